@@ -195,8 +195,10 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         app, resolved = self.app, self._resolved
         if resolved is None or resolved.version != app.conf.version + app.producer.generation:
             resolved = self.resolved()
-        if task_id is not None or link or link_error or shadow:
-            options.update(task_id=as_text(task_id), link=link, link_error=link_error, shadow=shadow)
+        if task_id is not None:
+            options["task_id"] = as_text(task_id)
+        if link or link_error or shadow:
+            options.update(link=link, link_error=link_error, shadow=shadow)
         if resolved.names_shadow and not shadow:
             options["shadow"] = self.shadow_name(args, kwargs, options)
         if blocking_detector.is_on:

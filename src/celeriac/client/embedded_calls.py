@@ -5,6 +5,8 @@ A worker receives them as plain data and cannot know their original types, so th
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from msgspec.structs import replace
 
 from celeriac.client.options import MAP_TASKS, resolve_options_by_name
@@ -21,7 +23,7 @@ from celeriac.wire.signatures import node_of
 
 def check_workflow(app: AppLike, workflow: Node) -> None:
     """Raise EncodeError if a model among the arguments of a later step would not arrive equal."""
-    for leaf, models in _steps_with_models(app, [(workflow, False)]):
+    for leaf, models in _steps_with_models(app, (workflow,), False):
         first = workflow
         while parts := parts_of(first):
             first = parts[0]
@@ -44,7 +46,7 @@ def with_models(app: AppLike, resolved: ResolvedOptions, call: Call) -> Call:
 def _check_embedded(app: AppLike, call: Call) -> None:
     """Check the callbacks of a call, and its items if it is a map."""
     links = (getattr(link, "node", link) for link in call.callbacks or ())
-    for step, step_models in _steps_with_models(app, [(link, True) for link in links if isinstance(link, NODES)]):
+    for step, step_models in _steps_with_models(app, [link for link in links if isinstance(link, NODES)], True):
         _check_leaf(app, step, step_models, call.serializer)
     if call.task in MAP_TASKS and holds_model(call.kwargs.get("it")):
         leaf = node_of(call.kwargs.get("task"))
@@ -54,27 +56,26 @@ def _check_embedded(app: AppLike, call: Call) -> None:
                 models.check((*args, *leaf.args), leaf.kwargs, call.serializer)
 
 
-def _steps_with_models(app: AppLike, pending: list[tuple[Node, bool]]) -> list[tuple[Leaf, TaskModels]]:
+def _steps_with_models(app: AppLike, nodes: Sequence[Node], follows: bool) -> list[tuple[Leaf, TaskModels]]:
     """Return the later steps that have models among their arguments, each with the models of its task.
 
-    Each node in `pending` is paired with whether it is sent later, with a result prepended to its arguments.
+    `follows` says whether `nodes` themselves are sent later, with a result prepended to their arguments.
     """
     found: list[tuple[Leaf, TaskModels]] = []
-    tasks = app.tasks
-    while pending:
-        node, follows = pending.pop()
-        if isinstance(node, Leaf):
-            task = tasks.get(node.task) if follows and (node.args or node.kwargs) else None
-            models = None if task is None else task.models()
-            if models is not None and holds_model((node.args, dict(node.kwargs))):
-                found.append((node, models))
-            if node.links:
-                pending += [(link, True) for link in node.links]
-        else:
-            is_sequence = not isinstance(node, Group)
-            for part in parts_of(node):
-                pending.append((part, follows))
-                follows = follows or is_sequence
+    tasks, pending = app.tasks, [(nodes, follows, False)]
+    for parts, first_follows, is_sequence in pending:
+        follows = first_follows
+        for node in parts:
+            if not isinstance(node, Leaf):
+                pending.append((parts_of(node), follows, not isinstance(node, Group)))
+            else:
+                task = tasks.get(node.task) if follows else None
+                models = None if task is None else task.models()
+                if models is not None and holds_model((node.args, dict(node.kwargs))):
+                    found.append((node, models))
+                if node.links:
+                    pending.append((node.links, True, False))
+            follows = follows or is_sequence
     return found
 
 

@@ -28,11 +28,11 @@ class DerivedIds:
 
     def __call__(self) -> str:
         """Return the next id as a version 8 UUID string, whose content is application-defined."""
-        block, low = divmod(self._count, _BLOCK)
-        if low == 0 and (block or not self._begin):
-            self._begin = self._block(block)
-        self._count += 1
-        return f"{self._begin}{low:05x}"
+        count = self._count
+        self._count = count + 1
+        if not count % _BLOCK and (count or not self._begin):
+            self._begin = self._block(count // _BLOCK)
+        return self._begin + hex(_BLOCK + count)[-_COUNT_DIGITS:]
 
     def _block(self, number: int) -> str:
         """Return the common prefix of a block of about a million ids."""

@@ -14,7 +14,6 @@ from collections.abc import Iterable
 from typing import Any
 
 _TICKS_PER_MS = 4096
-_RANDOM_DIGITS = 15
 _AGE_MAX_S = 365 * 86400
 """An id that appears to be older than this only happens to have the format."""
 
@@ -34,31 +33,19 @@ class TimeOrderedIds:
     def _reset(self) -> None:
         self._lock = threading.Lock()
         self._last = 0
-        self._ms = -1
-        self._begin = ""
-        self._random = ""
-        self._offset = 0
+        self._random: list[str] = []
 
     def __call__(self) -> str:
         """Return a new id as a string of 36 characters."""
         with self._lock:
             ticks = time.time_ns() * _TICKS_PER_MS // 1_000_000
-            if ticks <= self._last:
-                ticks = self._last + 1
-            self._last = ticks
-            ms, sub = divmod(ticks, _TICKS_PER_MS)
-            if ms != self._ms:
-                self._ms = ms
-                text = f"{ms & 0xFFFF_FFFF_FFFF:012x}"
-                self._begin = f"{text[:8]}-{text[8:]}-7"
-            offset = self._offset
-            random = self._random
-            if offset == len(random):
-                random = self._random = os.urandom(_RANDOM_DIGITS * self._BLOCK // 2).hex()
-                offset = 0
-            self._offset = end = offset + _RANDOM_DIGITS
-            # The digit before the random ones is the variant of RFC 9562: two bits 10, and two that are 0 here.
-            return f"{self._begin}{sub:03x}-8{random[offset : offset + 3]}-{random[offset + 3 : end]}"
+            self._last = ticks = ticks if ticks > self._last else self._last + 1
+            if not self._random:
+                self._random = os.urandom(8 * self._BLOCK).hex(" ", 8).split()
+            random = self._random.pop()
+        when = ticks.to_bytes(8, "big").hex()
+        # The digit before the random ones is the variant of RFC 9562: two bits 10, and two that are 0 here.
+        return f"{when[1:9]}-{when[9:13]}-7{when[13:]}-8{random[:3]}-{random[4:]}"
 
 
 new_id = TimeOrderedIds()

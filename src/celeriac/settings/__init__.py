@@ -165,13 +165,13 @@ class Settings(MutableMapping[str, Any]):
 
     def derived(self, make: Callable[[Settings], T]) -> T:
         """Return ``make(self)``, cached until any setting changes."""
-        self._configured()
-        known: dict[Any, tuple[int, Any]] = self.__dict__["_derived"]
-        version, found = known.get(make, (-1, None))
-        if version != self.__dict__["version"]:
-            version = self.__dict__["version"]
+        own = self.__dict__
+        version, found = own["_derived"].get(make, (-1, None))
+        if version != own["version"] or own["_source"] is None:
+            self._configured()
+            version = own["version"]
             found = make(self)
-            known[make] = (version, found)
+            own["_derived"][make] = (version, found)
         made: T = found
         return made
 

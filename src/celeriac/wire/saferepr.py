@@ -11,6 +11,7 @@ DEPTH_MAX = 3
 
 _FAST_ITEMS_MAX = 16
 _FAST_CHARS_MAX = 64
+_INT_SHORT = 1 << 63
 _INT_BITS_MAX = 4096
 """Larger integers are summarized, because printing them takes quadratic time."""
 _SIZED_MODULES = frozenset({"builtins", "collections", "array"})
@@ -25,7 +26,7 @@ def saferepr(value: Any, chars_max: int = CHARS_MAX, depth_max: int = DEPTH_MAX)
         for item in (*value, *value.values()) if cls is dict else value:
             kind = type(item)
             if kind is int:
-                if not -(1 << 63) < item < 1 << 63:
+                if not -_INT_SHORT < item < _INT_SHORT:
                     break
             elif kind is str:
                 if len(item) > _FAST_CHARS_MAX:
@@ -46,26 +47,35 @@ _BRACKETS: dict[Any, tuple[str, str]] = {
     frozenset.__repr__: ("frozenset({", "})"),
 }
 """Brackets keyed by `__repr__` method, so that a subclass that overrides it uses its own."""
+_OMITTED: dict[type, str] = {dict: "{...}", list: "[...]", tuple: "(...)"}
 
 
 def _shown(value: Any, depth: int, room: int, chars_max: int) -> str:
     """Return the repr of a value. It is exact only in its first `room` characters, after which items are left out."""
     shape: Any = type(value).__repr__
-    brackets = _BRACKETS.get(shape)
-    if brackets is None or not len(value):
+    if shape not in _BRACKETS or not len(value):
         return _leaf(value, chars_max)
-    opening, closing = brackets
+    opening, closing = _BRACKETS[shape]
     if depth <= 0:
         return f"{opening}...{closing}"
     depth -= 1
     is_dict = shape is dict.__repr__
+    if shape is list.__repr__ and not depth and len(value) <= _SIZED_ITEMS_MAX:
+        omitted: list[Any] = [*map(_OMITTED.get, map(type, value))]
+        if all(omitted) and all(value):  # rows at the depth limit need no loop
+            return f"[{', '.join(omitted)}]"
     parts: list[str] = []
     try:
-        for item in value:
-            is_short = type(item) is str and len(item) <= chars_max
-            text = repr(item) if is_short else _shown(item, depth, room, chars_max)
+        for key in value:
+            item = value[key] if is_dict else key
+            kind = type(item)
+            if (kind is str and len(item) <= chars_max) or (kind is int and -_INT_SHORT < item < _INT_SHORT):
+                text = f"{item!r}"
+            else:
+                text = _shown(item, depth, room, chars_max)
             if is_dict:
-                text = f"{text}: {_shown(value[item], depth, room, chars_max)}"
+                is_short = type(key) is str and len(key) <= chars_max
+                text = f"{key!r}: {text}" if is_short else f"{_shown(key, depth, room, chars_max)}: {text}"
             parts.append(text)
             room -= len(text) + 2
             if room < -2:
@@ -86,8 +96,8 @@ def _leaf(value: Any, chars_max: int) -> str:
         if shape is int.__repr__ and value.bit_length() > _INT_BITS_MAX:
             return f"<int of {value.bit_length()} bits>"
         if (
-            cls is not range
-            and cls.__module__ in _SIZED_MODULES
+            cls.__module__ in _SIZED_MODULES
+            and cls is not range
             and hasattr(cls, "__len__")
             and len(value) > _SIZED_ITEMS_MAX
         ):

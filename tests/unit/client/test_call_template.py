@@ -92,8 +92,8 @@ def test_the_body_is_that_of_the_standard_encoder_whichever_chord_came_before(ar
     ("fields", "path"),
     [
         ({"args": (1, object())}, r"args\[1\]"),
-        ({"chord": Leaf("t", (object(),))}, r"links\['chord'\]"),
-        ({"chain": [Leaf("t", (object(),))]}, r"links\['chain'\]"),
+        ({"chord": Leaf("t", (object(),))}, r'links\["chord"\]'),
+        ({"chain": [Leaf("t", (object(),))]}, r'links\["chain"\]'),
     ],
 )
 def test_what_cannot_be_encoded_is_named(fields: dict[str, Any], path: str):

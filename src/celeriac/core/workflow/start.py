@@ -64,8 +64,9 @@ def freeze(node: Node, new_id: NewId, task_id: str | None = None, reply_to: str 
     chosen = task_id or node.options.get("task_id")
     if isinstance(node, Chain):
         steps = [*strip_empty_group(node).steps]
+        last = len(steps) - 1
         for at, step in enumerate(steps):
-            steps[at] = freeze(step, new_id, chosen if at == len(steps) - 1 else None, reply_to)
+            steps[at] = freeze(step, new_id, chosen if at == last else None, reply_to)
         return Chain(tuple(steps), node.options and _without_id(node.options), node.immutable)
     if isinstance(node, Chord):
         header, body = split_chord(node)
