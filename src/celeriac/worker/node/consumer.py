@@ -411,6 +411,9 @@ class BrokerConsumer:
             self._report("broker_back", "the broker answers again")
             self._retry_at, self.lost_at, self._logged_error = 0.0, None, ""
             self._backoff.reset()
+        if deliveries and (self._take_max < sys.maxsize or len(deliveries[-1].message.body) > _SMALL_BODY_BYTES):
+            self._size_next_take(deliveries)
+            limit = min(limit, self._take_max)  # a broker may end a take early for its size
         if claims and len(deliveries) < limit:
             # The queues are empty, so wait for a wakeup. Poll once more for messages published before `listen`.
             self._drained = self._listening
@@ -419,8 +422,6 @@ class BrokerConsumer:
             self._poll_at = now + _POLL_S
         if deliveries:
             self._want, self._drained, self._delivered_at = 0, self._drained and len(deliveries) < limit, now
-            if self._take_max < sys.maxsize or len(deliveries[-1].message.body) > _SMALL_BODY_BYTES:
-                self._size_next_take(deliveries)
             news.append(Arrived(tuple(deliveries)))
         due_at = inf if not self._want or not self._queues else self._poll_at if self._drained else 0.0
         self.due_at = min(due_at, self._rejected_retry_at)

@@ -32,6 +32,9 @@ local KEEP_CANCELLED = 86400
 -- The maximum number of messages examined per step, even if none is due, because a script blocks the server. A
 -- connection that blocks on a list with messages left wakes immediately.
 local LOOKED_MAX = 2000
+-- A step claims no more once its messages have this many bytes. Each is copied several times, which is much slower when
+-- the copies do not fit in the CPU's cache or in memory that the server already has.
+local BYTES_MAX = 1500000
 
 local request = cmsgpack.unpack(ARGV[1])
 local holder, joins, lease, slot, number = request[1], request[2], request[3], request[4], request[5]
@@ -245,7 +248,7 @@ if not is_plain then
   paused = is_there(OWN .. 'paused', 'set')
   any_cancelled = is_there(OWN .. 'cancelled', 'zset')
 end
-local open, parked, looked = {}, false, 0
+local open, parked, looked, bytes = {}, false, 0, 0
 
 -- A server that dies while writing its append-only file may keep the first part of a step and replay it at a later
 -- start (see docs/adr/0004). A removal by position would then hit other messages. So messages are removed from their
@@ -294,6 +297,7 @@ local function claim(position, step, raws)
     else
       local count = #envelopes + 1
       envelopes[count] = raw
+      bytes = bytes + #raw
       local tag = base .. string.format('%d', first + count) .. tail
       claimed = claimed + 1
       values[2 * claimed - 1] = tag
@@ -377,8 +381,10 @@ if limit > 0 then
       break
     end
     local is_there = false
-    while #envelopes < limit and looked < LOOKED_MAX do
-      local wish = math.min(CHUNK, limit - #envelopes)
+    while #envelopes < limit and looked < LOOKED_MAX and bytes < BYTES_MAX do
+      -- Read a few messages first. Their size shows how many more are likely to fit.
+      local fit = bytes > 0 and math.ceil((BYTES_MAX - bytes) * #envelopes / bytes) or CHUNK
+      local wish = math.min(CHUNK, limit - #envelopes, 1 + 15 * looked, fit)
       local raws = next_of(list, wish)
       is_there = is_there or not raws or #raws > 0
       if not raws then
@@ -406,6 +412,11 @@ if limit > 0 then
   elseif #due > 0 and redis.pcall('GET', OWN .. 'janitor') ~= request[14] then
     -- Only the process that parked a message and the janitor wake up at its due time. Otherwise all workers would.
     due = {}
+  end
+  if bytes >= BYTES_MAX and open[1] then
+    -- More may be waiting, and a list that is only polled would not say so.
+    due[#due + 1] = open[1]
+    due[#due + 1] = string.format('%.6f', now)
   end
 end
 if #envelopes > 0 then
