@@ -115,6 +115,16 @@ def test_one_claim_goes_through_long_lists_of_all_priorities_and_queues(broker):
     assert names[1703:] == ["last"] * 17
 
 
+def test_a_claim_of_large_messages_ends_early_and_says_that_more_are_due(broker):
+    broker.publish([replace(message(str(number)), body=bytes(300_000)) for number in range(6)])
+
+    first = broker.take(["q"], 100, 0.0)
+
+    assert ids(first) == ["0", "1", "2", "3"]
+    assert broker.next_due_at(["q"]) is not None
+    assert ids(broker.take(["q"], 100, 0.0)) == ["4", "5"]
+
+
 class TestClaims:
     def test_a_claim_stands_in_the_registry_of_celery_and_can_be_put_back_by_its_workers(self, broker, outside):
         broker.publish([message("a")])
