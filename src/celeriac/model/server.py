@@ -92,6 +92,19 @@ class ListsBindings(Protocol):
 
 
 @runtime_checkable
+class Rearming(Protocol):
+    """A `Pollable` broker that must renew its wait after each delivery. Optional."""
+
+    def rearm(self) -> None:
+        """Renew the wait if that is due. Never raises.
+
+        A caller that calls this once must call it each time before it waits for the descriptor. For other callers, the
+        broker makes the descriptor readable and renews the wait in `heard`.
+        """
+        ...
+
+
+@runtime_checkable
 class Securing(Protocol):
     """A broker whose deliveries may be `unsecured`. Optional."""
 

@@ -56,6 +56,7 @@ def records_of(facts: PoolFacts) -> int:
 
 
 _SOCKET_BUFFER_BYTES = 1 << 20
+_CONGESTED_BYTES = 48 * 1024
 _MOMENT_NS = 200_000_000
 """Jobs that have run for less than this are not reported as running. Most finish sooner."""
 _EXITED_MAX = 64
@@ -137,6 +138,8 @@ class HostedPool(Pool):
         """The running and the most recently exited children."""
         self._exited: deque[int] = deque()
         """The exited children, oldest first."""
+        self.is_congested = False
+        """Set when much data waits in a child's socket, in either direction. The node resets it."""
 
     def start(self, child: int, pool: str) -> None:
         """Request a child for `pool`. It sends a `HelloFrame` when it is ready.
@@ -210,6 +213,7 @@ class HostedPool(Pool):
         except OSError:
             return True  # the child is exiting; `ChildExit` will report it
         if sent < len(frame):
+            self.is_congested = True
             connection.out += memoryview(frame)[sent:]
             with suppress(KeyError):  # already unregistered: the child is exiting
                 self.selector.modify(
@@ -261,6 +265,7 @@ class HostedPool(Pool):
         connection = self._connections.get(child)
         if connection is None:
             return
+        self.is_congested = True
         if connection.out and _flush(connection.data, connection.out):
             self.selector.modify(connection.data, selectors.EVENT_READ, ("child", connection.child))
         if connection.control_out and _flush(connection.control, connection.control_out):
@@ -278,6 +283,7 @@ class HostedPool(Pool):
         except OSError:
             data = b""
         if data:
+            self.is_congested |= len(data) >= _CONGESTED_BYTES
             try:
                 return connection.reader.feed(data)
             except DecodeError:

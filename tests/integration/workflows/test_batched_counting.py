@@ -94,7 +94,7 @@ def test_wide_chords_end_although_children_and_workers_are_killed(flows, start, 
     for turn in range(4):
         worker = start("-c", "2")
         eventually(lambda turn=turn: len(lines(folder / "kept")) > 1000 * turn + 300)
-        os.kill(max(worker.children()), signal.SIGKILL)
+        os.kill(max(worker.children), signal.SIGKILL)
         eventually(lambda turn=turn: len(lines(folder / "kept")) > 1000 * turn + 700)
         worker.kill_all()
     start("-c", "2")

@@ -13,6 +13,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
 
 from celeriac.adapters.base.errors import StoreUnavailable
@@ -111,6 +112,8 @@ class ResultMailbox(Generic[E]):
         self._pipe: Wakeup | None = None
         """A pipe that wakes the reading thread."""
         self._reading = False
+        self._has_sleepers = False
+        """Whether a thread may be waiting for the reader."""
         self._holds: dict[str, int] = {}
         """By id, the number of waits and watches that want it."""
         self._waits: dict[str, int] = {}
@@ -163,7 +166,7 @@ class ResultMailbox(Generic[E]):
                 self._hold(wanted)
                 number = self._listener.subscribe(wanted, len(wanted) > 1)
             try:
-                return self.until(lambda: self._ready_records(wanted, number, final), deadline)
+                return self.until(partial(self._ready_records, wanted, number, final), deadline)
             finally:
                 with self.lock:
                     self._unwait(wanted)
@@ -252,7 +255,8 @@ class ResultMailbox(Generic[E]):
             if guard.threat is not None:
                 guard.opened(bool)
             with self.lock:
-                self._adopt_orphans()
+                while self._orphans:
+                    self.end(*self._orphans.popleft())
                 found = check()
                 if found is not None:
                     return found
@@ -264,6 +268,7 @@ class ResultMailbox(Generic[E]):
                 if left_s <= 0:
                     return []
                 if self._reading:
+                    self._has_sleepers = True
                     self._changed.wait(min(left_s, _NAP_S_MAX))
                     continue
                 self._reading = True
@@ -272,8 +277,11 @@ class ResultMailbox(Generic[E]):
             finally:
                 with self.lock:
                     self._reading = False
-                    self._changed.notify_all()
-                    self._close_pipe()
+                    if self._has_sleepers:
+                        self._has_sleepers = False
+                        self._changed.notify_all()
+                    if not self._is_open:
+                        self._close_pipe()
 
     def _read(self, deadline: float) -> None:
         """Wait for data, a wakeup, the listener's next timer or the deadline, and process what has arrived."""
@@ -294,7 +302,7 @@ class ResultMailbox(Generic[E]):
                     else:
                         made.close()
             return
-        ready = shield.mine.opened(lambda: wait_readable(fds, max(0.0, wait_s)))
+        ready = shield.mine.opened(partial(wait_readable, fds, max(0.0, wait_s)))
         with self.lock:
             if wake_end in ready:
                 pipe.drain()
@@ -352,10 +360,6 @@ class ResultMailbox(Generic[E]):
     def abandon(self, wanted: WatchState, ids: set[str]) -> None:
         """Schedule `end` for a garbage-collected watch. Takes no lock, so it is safe in a finalizer."""
         self._orphans.append((wanted, ids))
-
-    def _adopt_orphans(self) -> None:
-        while self._orphans:
-            self.end(*self._orphans.popleft())
 
 
 _mailboxes = after_fork_each(ResultMailbox[Any].reset_after_fork)

@@ -117,6 +117,7 @@ class RedisBroker:
         self._waiting: set[RedisQueueListener] = set()
         self._buffered: list[Delivery] = []
         self._demand = _INITIAL_DEMAND
+        self._caller_rearms = self._is_rearm_due = False
         self._turn = 0
         self._polled_at = 0.0
         self._is_open = False
@@ -363,14 +364,36 @@ class RedisBroker:
         before = len(self._buffered)
         self._fetch()
         called, listener.poll_requested = listener.poll_requested, False
-        left = self._demand - len(self._buffered)
         if len(self._buffered) > before:
-            # Re-arming takes time, so defer it to the next call and let the new messages be dispatched first.
-            listener.wake()
-        elif listener.is_on and left > 0:
-            with suppress(*STORE_ERRORS):
-                listener.arm(left)
+            self._rearm_later(listener)
+        else:
+            self._arm(listener)
         return called or bool(self._buffered)
+
+    def rearm(self) -> None:
+        """Block again on the lists that have delivered. See `celeriac.model.server.Rearming`."""
+        self._caller_rearms = True
+        if self._is_rearm_due and self._listener is not None:
+            self._is_rearm_due = False
+            if self._buffered:
+                self._listener.wake()  # the caller takes these messages or hands them back
+            else:
+                self._arm(self._listener)
+
+    def _rearm_later(self, listener: RedisQueueListener) -> None:
+        """Defer re-arming, which takes time, so that new messages are dispatched first."""
+        if self._caller_rearms:
+            self._is_rearm_due = True
+        else:
+            listener.wake()
+
+    def _arm(self, listener: RedisQueueListener) -> None:
+        left = self._demand - len(self._buffered)
+        if listener.is_on and left > 0:
+            try:
+                listener.arm(left)
+            except STORE_ERRORS:
+                return  # the caller polls instead, and gets the error then
 
     def _fetch(self) -> None:
         listener = self._listener
@@ -415,20 +438,20 @@ class RedisBroker:
         """Remove and return up to `limit` messages of these queues that the listener has buffered."""
         if not self._buffered:
             return []
+        taken: list[Delivery] = []
         with self._lock:
-            fitting = [one for one in self._buffered if one.message.queue in queues][:limit]
-            taken = {one.receipt for one in fitting}
-            self._buffered = [one for one in self._buffered if one.receipt not in taken]
-        return fitting
+            buffered, self._buffered = self._buffered, []
+            for one in buffered:
+                (taken if len(taken) < limit and one.message.queue in queues else self._buffered).append(one)
+        return taken
 
     def _rearm(self, limit: int) -> None:
         """If demand remains, have the listener block again on the lists that have just delivered."""
         if limit > 0:
             self._demand = limit
             listener = self._listener
-            if listener is not None and listener.is_on and not listener.is_armed:
-                # Deferred, so that the messages just taken are dispatched first.
-                listener.wake()
+            if not self._is_rearm_due and listener is not None and listener.is_on and not listener.is_armed:
+                self._rearm_later(listener)
 
     # ---------------------------------------------------------------- BrokerAdmin
 

@@ -222,9 +222,10 @@ class RedisQueueListener:
         """Whether every list that is not paused has a blocked connection or wakeups, with no server error since."""
         if self._wakeup is not None and not self._wakeup.is_current:
             return False
-        return self._seen_error_epoch == self._claims.error_epoch and all(
-            watch.is_armed or watch.is_paused for watch in self._watches.values()
-        )
+        for watch in self._watches.values():
+            if not (watch.is_armed or watch.is_paused):
+                return False
+        return self._seen_error_epoch == self._claims.error_epoch
 
     def arm(self, limit: int) -> None:
         """Block on every list, each claiming at most `limit` messages. Raises a store error."""
@@ -322,7 +323,7 @@ class RedisQueueListener:
     def drain(self) -> list[Delivery]:
         """Return the claimed messages that have arrived, without blocking."""
         got: list[Delivery] = []
-        for fd, _ in self._poll.poll(0):
+        for fd, _ in self._poll.poll(0, len(self._by_fd) + 2):
             if fd == self._wake_fd:
                 self._pipe.drain()
             elif fd not in self._by_fd:

@@ -20,7 +20,7 @@ from celeriac.adapters.redis.client.errors import ServerError
 from celeriac.adapters.redis.client.resp import PushNotification
 from celeriac.adapters.redis.results import RecordLayout
 from celeriac.model.message import Record
-from celeriac.model.states import READY_STATES
+from celeriac.model.states import READY_STATES, SUCCESS
 from celeriac.runtime.backoff import Backoff
 
 _RECHECK_FIRST_S = 0.5
@@ -72,6 +72,10 @@ class RedisResultListener:
         """The number of the last request whose initial lookup is complete."""
         self._asked = 0
         self._subscribed: set[str] = set()
+        self._succeeded = ""
+        """The id of the latest SUCCESS that was published."""
+        self._spent: list[bytes] = []
+        """At most one channel that is given up with the next request."""
         self._seen: list[Record] = []
         """The records found while the current connection was being opened."""
         self._queue: deque[tuple[list[str], int]] = deque()
@@ -107,7 +111,11 @@ class RedisResultListener:
         if gone and self.conn is not None:
             self._subscribed.difference_update(gone)
             keys = list(map(self._layout.key, gone))
-            self._send([(b"UNSUBSCRIBE", *keys[start : start + _CHUNK]) for start in range(0, len(keys), _CHUNK)])
+            if not self._spent and gone == [self._succeeded]:
+                # Nothing follows a SUCCESS, so the caller of `get` need not wait for this write.
+                self._spent = keys
+            else:
+                self._send([(b"UNSUBSCRIBE", *keys[start : start + _CHUNK]) for start in range(0, len(keys), _CHUNK)])
 
     def run_timers(self) -> float:
         """Recheck a batch of wanted ids if that is due, and return the monotonic time of the next call."""
@@ -152,6 +160,8 @@ class RedisResultListener:
 
     def _send(self, commands: Sequence[Sequence[bytes]]) -> None:
         assert self.conn is not None
+        if self._spent:
+            commands, self._spent = [(b"UNSUBSCRIBE", *self._spent), *commands], []
         try:
             self.conn.send(commands)
         except StoreUnavailable:
@@ -187,7 +197,10 @@ class RedisResultListener:
             if kind == b"message":
                 task_id = channel[self._key_len :].decode("utf-8", "surrogatepass")
                 if task_id in self._wanted:
-                    self._on_record(record_of(task_id, data, self._layout.formats))
+                    record = record_of(task_id, data, self._layout.formats)
+                    if record.state == SUCCESS:
+                        self._succeeded = task_id
+                    self._on_record(record)
             return
         if isinstance(reply, ServerError):
             raise conn.translate_error(reply)
@@ -275,6 +288,7 @@ class RedisResultListener:
             conn.close()
             self._record_outage()
         self._subscribed.clear()
+        self._spent = []
         self._queue.clear()
         self._lookups.clear()
         self._round.clear()

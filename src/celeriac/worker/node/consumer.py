@@ -11,7 +11,7 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from math import inf
-from typing import Any, NamedTuple, Protocol, Union
+from typing import Any, Protocol, Union
 
 from msgspec import Struct
 
@@ -26,7 +26,7 @@ from celeriac.model.errors import (
 )
 from celeriac.model.message import Ack, Bury, Claim, Delivery, Receipt, Settled, Settlement
 from celeriac.model.ports import Backend, Broker, Clock, Kv
-from celeriac.model.server import Deduplicating, Fenced, Securing
+from celeriac.model.server import Deduplicating, Fenced, Rearming, Securing
 from celeriac.runtime.backoff import Backoff
 from celeriac.worker.health import ConsumerStatus
 from celeriac.worker.log import tasks
@@ -57,7 +57,7 @@ class ErrorReporter(Protocol):
         ...
 
 
-class Commit(NamedTuple):
+class Commit(Struct, frozen=True, gc=False):
     """The result of committing a batch of settlements."""
 
     settled: Settled
@@ -250,6 +250,7 @@ class BrokerConsumer:
     ) -> None:
         self._broker = broker
         self._securing = broker if isinstance(broker, Securing) else None
+        self.rearming = broker if isinstance(broker, Rearming) else None
         self._committer = committer
         self.chords = committer.chords
         self._claims_in_commit = committer.claims

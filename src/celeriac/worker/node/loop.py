@@ -22,7 +22,6 @@ from msgspec.structs import replace
 from celeriac.core.engine import effects as fx
 from celeriac.core.engine import events as ev
 from celeriac.core.engine.events import StopRequested
-from celeriac.core.engine.state import PoolState
 from celeriac.core.engine.step import new_state, start, step
 from celeriac.model.message import Delivery, Receipt, Record, Release, Settlement, history_of
 from celeriac.model.policy import TaskPolicy
@@ -58,6 +57,7 @@ from celeriac.worker.log.pools import log_engine_message
 from celeriac.worker.mail import FailureMailer
 from celeriac.worker.node.blocking_consumer import BlockingConsumer
 from celeriac.worker.node.consumer import UNAVAILABLE_ERRORS, Arrived, BrokerConsumer, Committer
+from celeriac.worker.node.gathering import Gathering
 from celeriac.worker.node.permits import LimitKeys, PermitService
 from celeriac.worker.node.start_failures import StartFailures
 from celeriac.worker.node.startup import revive_known
@@ -67,28 +67,6 @@ from celeriac.worker.steps.notifier import NODE_SIGNALS, TaskNotifier
 
 if TYPE_CHECKING:
     from celeriac.worker.metrics import WorkerMetrics
-
-GATHER_S = 0.0007
-"""Seconds to let outcomes accumulate for one commit while every child is busy. A child finishes dozens of small tasks
-in that time, and would run out of work during a longer pause.
-"""
-_GATHER_DEPTH = 24
-"""In-flight jobs that every child needs in order to count as busy."""
-_GATHER_EVENTS = 16
-"""Events per iteration that a multi-slot child needs in order to count as busy, since its jobs may all be blocked."""
-
-
-def is_worth_gathering(pools: Sequence[PoolState], gathered: int) -> bool:
-    """Return whether to pause and batch outcomes: some pool has work, and none of its children is about to run out."""
-    is_busy = False
-    for pool in pools:
-        in_flight = [len(child.in_flight) for child in pool.hosts if child.up]
-        if any(in_flight):
-            if min(in_flight) < _GATHER_DEPTH or (pool.shared and gathered < _GATHER_EVENTS):
-                return False
-            is_busy = True
-    return is_busy
-
 
 log = logging.getLogger("celeriac.worker")
 
@@ -254,12 +232,15 @@ class Node:
     def _work(self) -> None:
         """Run the event loop until the engine requests an exit."""
         state, consumer, clock, publisher = self._state, self._consumer, self._clock, self._publisher
-        pools, notifier = tuple(state.pools.values()), self.hooks.notifier
+        pool, gathering, notifier = self._pool, Gathering(tuple(state.pools.values())), self.hooks.notifier
         events: list[ev.Event] = []
         gathered = 0
         while True:
-            if is_worth_gathering(pools, gathered):
-                time.sleep(GATHER_S)
+            if consumer.rearming is not None:
+                consumer.rearming.rearm()
+            if pause_s := gathering.pause_s(gathered, pool.is_congested):
+                pool.is_congested = False
+                time.sleep(pause_s)
             now = clock.monotonic()
             ends_at = now if events else min(consumer.due_at, now + _WAIT_MAX_S, state.wake_at or inf)
             ready = self._selector.select(max(0.0, ends_at - now))

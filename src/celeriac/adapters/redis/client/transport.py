@@ -42,6 +42,7 @@ _ENDED = (EOFError, ConnectionError)
 _SHORTEST_S = 0.001
 # A nearby server replies faster than a sleeping core wakes up, so busy-poll this long before blocking. When replies
 # arrive in time, that costs no more CPU than sleeping. When they do not, it backs off to every 64th exchange.
+_DONT_WAIT = int(socket.MSG_DONTWAIT)
 _SPIN_NS = 60_000
 _SPIN_MISSES_MAX = 6
 _SLOWEST_BYTES_PER_S = 1_000_000
@@ -265,11 +266,10 @@ class RedisTransport:
         if sock is None:
             raise EOFError
         chunk = self._chunk
-        if timeout_s != self._wait_s:
+        flags = _DONT_WAIT if self._kernel_timeouts and timeout_s <= 0 else 0
+        if not flags and timeout_s != self._wait_s:
             self._set_timeout(timeout_s)
-        size = sock.recv_into(
-            chunk, _CHUNK_BYTES, socket.MSG_DONTWAIT if self._kernel_timeouts and timeout_s <= 0 else 0
-        )
+        size = sock.recv_into(chunk, _CHUNK_BYTES, flags)
         if not size:
             raise EOFError
         self._reader.feed(chunk, 0, size)  # type: ignore[arg-type]  # any buffer will do
@@ -285,7 +285,7 @@ class RedisTransport:
         until_ns = time.monotonic_ns() + _SPIN_NS
         while True:
             try:
-                size = receive(chunk, _CHUNK_BYTES, socket.MSG_DONTWAIT)
+                size = receive(chunk, _CHUNK_BYTES, _DONT_WAIT)
             except BlockingIOError:
                 if time.monotonic_ns() < until_ns:
                     continue

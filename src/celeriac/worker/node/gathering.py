@@ -1,0 +1,53 @@
+"""The pause with which a busy node lets outcomes accumulate, so that one commit serves many."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from celeriac.core.engine.state import PoolState
+
+PAUSE_MIN_S = 0.0007
+"""A child finishes dozens of small tasks in this time."""
+PAUSE_MAX_S = 0.008
+_DEPTH_MIN = 24
+"""In-flight jobs that every child needs in order to count as busy."""
+_EVENTS_MIN = 16
+"""Events per iteration that a multi-slot child needs in order to count as busy, since its jobs may all be blocked."""
+_SHARE = 0.15
+"""The longest pause, as a fraction of the time that a child needs for the jobs that it holds."""
+_GROWTH = 1.25
+
+
+class Gathering:
+    """The length of the pauses. It grows while the children have much work and their sockets have room."""
+
+    def __init__(self, pools: Sequence[PoolState]) -> None:
+        self._pools = pools
+        self._last_s = PAUSE_MIN_S
+
+    def pause_s(self, gathered: int, is_congested: bool) -> float:
+        """Return the seconds to pause, or 0 if no pool has work or a child is about to run out.
+
+        Args:
+            gathered: The number of events of the last iteration.
+            is_congested: Whether a child's socket was nearly full since the last call, so that the child may block.
+        """
+        longest_s = PAUSE_MIN_S if is_congested else min(self._last_s * _GROWTH, PAUSE_MAX_S)
+        pause_s = 0.0
+        for pool in self._pools:
+            has_idle = has_busy = False
+            for child in pool.hosts:
+                held = len(child.in_flight)
+                if held >= _DEPTH_MIN and (gathered >= _EVENTS_MIN or not pool.shared):
+                    has_busy = True
+                    longest_s = min(longest_s, 0.0 if pool.shared else _SHARE * held * (child.avg_s or 0.0))
+                    pause_s = max(longest_s, PAUSE_MIN_S)
+                elif held:
+                    return 0.0
+                elif child.up:
+                    has_idle = True
+            if has_idle and has_busy:
+                return 0.0
+        if pause_s:
+            self._last_s = pause_s
+        return pause_s
