@@ -33,6 +33,7 @@ HERE = Path(__file__).resolve().parent
 KILL_AT = 0.3
 """The child is killed when this share of the files is done."""
 LANGUAGES_SHOWN = 12
+PROGRESS_STEP = 20
 STOP_S = 20.0
 """How long the worker may take to stop before it is killed: its own grace is shorter."""
 ASK_S = 20.0
@@ -114,12 +115,10 @@ def stop_worker(worker: subprocess.Popen[bytes]) -> None:
 
 def answer_of(result: Any, worker: subprocess.Popen[bytes], ends_at: float) -> Answer:
     """Wait for one result, as long as the worker lives and time is left."""
-    from celeriac.exceptions import TimeoutError as NotYet
-
     while True:
         try:
             answer: Answer = result.get(timeout=1.0)
-        except NotYet:
+        except result.TimeoutError:
             if worker.poll() is not None:
                 raise DemoError(f"the worker ended with exit code {worker.returncode}") from None
             if time.monotonic() > ends_at:
@@ -137,7 +136,7 @@ def run_with_workers(paths: Sequence[str], worker: subprocess.Popen[bytes], ends
     run = Run()
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
     began = time.monotonic()
-    with Progress(*columns, console=console) as progress:
+    with Progress(*columns, console=console, refresh_per_second=5) as progress:
         bar = progress.add_task("surveying", total=len(paths))
         results = group(survey.s(path) for path in paths).delay()
         for path, result in zip(paths, results, strict=True):
@@ -145,7 +144,8 @@ def run_with_workers(paths: Sequence[str], worker: subprocess.Popen[bytes], ends
             if answer["path"] != path:
                 raise DemoError(f"asked about {path}, answered about {answer['path']}")
             run.answers.append(answer)
-            progress.advance(bar)
+            if len(run.answers) % PROGRESS_STEP == 0 or len(run.answers) == len(paths):
+                progress.update(bar, completed=len(run.answers))
             if run.killed is None and len(run.answers) >= KILL_AT * len(paths):
                 run.killed = kill(answer["pid"], worker)
                 progress.update(bar, description=f"process {run.killed} killed; surveying")

@@ -227,6 +227,17 @@ def test_all_threads_of_a_process_wait_on_one_connection(redis_url, outsider, ev
         backend.close()
 
 
+def test_the_channel_of_a_success_is_given_up_with_the_next_wait(backend, outsider, eventually):
+    for task_id in ("a", "b", "c"):
+        waiting = Waiting(backend, task_id)
+        eventually(subscribed(outsider, task_id))
+        backend.write([success(task_id)])
+        assert waiting.result() == [task_id]
+    backend.forget(["c"])
+    assert not backend.wait(["c"], 0.05, True)
+    eventually(subscribed(outsider))
+
+
 def test_calls_that_nobody_waits_for_leave_nothing_at_the_server_but_keys_that_end(backend, outsider):
     before = len(outsider.client_list())
     for start in range(0, 5000, 500):
