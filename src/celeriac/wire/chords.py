@@ -11,7 +11,8 @@ from celeriac.model.states import EXCEPTION_STATES
 from celeriac.wire.exceptions import ensure_picklable, exception_from, exception_record
 from celeriac.wire.records import COMPRESSED_MARK, decompress_record
 from celeriac.wire.result_formats import ResultFormats
-from celeriac.wire.serialization.serializers import load_body
+from celeriac.wire.serialization.json import decode
+from celeriac.wire.serialization.serializers import JSON, by_content_type, find_serializer, load_body
 
 _VERSION = 1
 
@@ -46,7 +47,8 @@ def decode_saved_group(data: bytes, formats: ResultFormats) -> Any:
 
 
 def _require_part(value: Any) -> None:
-    if not isinstance(value, (list, tuple)) or len(value) != 4 or not all(isinstance(text, str) for text in value[1:3]):
+    is_entry = isinstance(value, (list, tuple)) and len(value) == 4
+    if not (is_entry and isinstance(value[1], str) and isinstance(value[2], str)):
         raise DecodeError("a part of a chord is not written as [1, id, state, result]")
 
 
@@ -57,6 +59,13 @@ def _require_saved(value: Any) -> None:
 
 def _deserialize(data: bytes, formats: ResultFormats, require_shape: Callable[[Any], None]) -> Any:
     """Decode with the first serializer that gives the right shape, or raise the error of the most likely one."""
+    if "json" in formats.accepted and find_serializer(formats.written) is JSON is by_content_type(JSON.content_type):
+        try:
+            require_shape(value := decode(data))
+        except DecodeError:
+            pass  # the result may date from other settings
+        else:
+            return value
     if data.startswith(COMPRESSED_MARK):
         data = decompress_record(data)
     errors: list[Exception] = []

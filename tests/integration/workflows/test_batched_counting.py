@@ -60,8 +60,9 @@ def test_a_child_completes_the_chord_although_its_node_has_not_counted_yet(flows
         return True
 
     deferred = DeferredParts(hand_over)
-    assert [deferred.count(flows.add, part(index), may_defer=True) for index in range(2)] == [None, None]
-    assert deferred.count(flows.add, part(2), may_defer=False).entries == entries(3)
+    assert all(deferred.defer(part(index)) for index in range(2))
+    deferred.record(flows.add, "g")
+    assert store.join(part(2)).entries == entries(3)
     settlements = [Settlement(Receipt(f"t{index}", 1), Ack()) for index in range(3)]
     tally.before_commit(settlements)
     assert [one.verdict for one in settlements] == [Ack()] * 3

@@ -108,10 +108,11 @@ class RedisResultListener:
     def unsubscribe(self, ids: Iterable[str]) -> None:
         """Unsubscribe from these ids."""
         gone = [task_id for task_id in ids if task_id in self._subscribed]
+        succeeded, self._succeeded = self._succeeded, ""
         if gone and self.conn is not None:
             self._subscribed.difference_update(gone)
             keys = list(map(self._layout.key, gone))
-            if not self._spent and gone == [self._succeeded]:
+            if not self._spent and gone == [succeeded]:
                 # Nothing follows a SUCCESS, so the caller of `get` need not wait for this write.
                 self._spent = keys
             else:

@@ -68,20 +68,23 @@ class DeferredParts:
         self._parts: list[Part] = []
         self._size_bytes = 0
 
-    def count(self, task: WorkflowTask, part: Part, *, may_defer: bool) -> Whole | None:
-        """Defer or record a header result. Return all header results if it completed the chord."""
+    def defer(self, part: Part) -> bool:
+        """Leave the result of the current job to the node if that is possible, and return whether it is."""
         is_same_chord = bool(self._parts) and self._parts[0].group_id == part.group_id
         size_bytes = len(part.entry) + (self._size_bytes if is_same_chord else 0)
-        if may_defer and size_bytes <= _DEFERRED_BYTES_MAX and self._hand_over(part):
-            if not is_same_chord:
-                self._parts = []
-            self._parts.append(part)
-            self._size_bytes = size_bytes
-            return None
-        if is_same_chord:
+        if size_bytes > _DEFERRED_BYTES_MAX or not self._hand_over(part):
+            return False
+        if not is_same_chord:
+            self._parts = []
+        self._parts.append(part)
+        self._size_bytes = size_bytes
+        return True
+
+    def record(self, task: WorkflowTask, group_id: str) -> None:
+        """Record the deferred results of this chord. Call it before counting another of its results."""
+        if self._parts and self._parts[0].group_id == group_id:
             task.add_results(self._parts)  # the node handles any that are refused
             self._parts = []
-        return task.join(part)
 
 
 class WorkflowEnv(Protocol):
@@ -176,15 +179,11 @@ class FollowingStep(Struct, frozen=True):
     """The plan pages that are obsolete once the step is sent."""
 
 
-class HeaderOutcome(Struct, frozen=True):
-    """The outcome of one task in a chord header."""
+class HeaderOutcome(Struct, frozen=True, gc=False):
+    """The encoded outcome of one task in a chord header."""
 
     position: ChordPosition
-    state: str
-    value: Any
-    """The result, or the exception."""
-    failed_id: str = ""
-    """The id of the task that failed, or empty if it is the header task itself."""
+    part: Part
 
 
 def chord_position(task_id: str, group_id: str, index: object, chord: Any, reply_to: str = "") -> ChordPosition:
@@ -240,8 +239,7 @@ def join_chords(workflow: ChordWorkflow, ends: Iterable[HeaderOutcome]) -> Itera
         if (position.group_id, position.task_id) in seen:
             continue
         seen.add((position.group_id, position.task_id))
-        part = _build_part(workflow, end)
-        whole = retry_backend_call(partial(workflow.count, part))
+        whole = retry_backend_call(partial(workflow.count, end.part))
         if whole is None:
             continue
         new_id = DerivedIds(position.task_id, "JOINED")
@@ -264,7 +262,7 @@ def join_chords(workflow: ChordWorkflow, ends: Iterable[HeaderOutcome]) -> Itera
         yield from workflow.body_failed(position, error)
         # The body may itself be in the header of an outer chord, which would otherwise wait forever.
         outer = skipped_positions(workflow.behind(position.following), position.reply_to)
-        waiting.extend(HeaderOutcome(position, states.FAILURE, error) for position in outer)
+        waiting.extend(header_outcome(workflow.env, position, states.FAILURE, error) for position in outer)
 
 
 def retry_backend_call(do: Callable[[], R]) -> R:
@@ -280,17 +278,21 @@ def retry_backend_call(do: Callable[[], R]) -> R:
         pause_s = min(2 * pause_s, _RETRY_MAX_S)
 
 
-def _build_part(workflow: ChordWorkflow, end: HeaderOutcome) -> Part:
-    position, task_id = end.position, end.failed_id or end.position.task_id
-    value, kept = end.value, workflow.env.header_values
-    if kept is not None and end.state == states.SUCCESS:
+def header_outcome(
+    env: WorkflowEnv, position: ChordPosition, state: str, value: Any, failed_id: str = ""
+) -> HeaderOutcome:
+    """Encode a header task's result or exception. `failed_id` names an earlier task whose failure this is."""
+    task_id, kept = failed_id or position.task_id, env.header_values
+    if kept is not None and state == states.SUCCESS:
         kept[task_id], value = value, None
     try:
-        entry = encode_part(task_id, end.state, value, workflow.env.serializer)
+        entry = encode_part(task_id, state, value, env.serializer)
     except Exception as exc:  # noqa: BLE001 - serializers call user code; the others' results must not be lost by it
         reported = exc if isinstance(exc, EncodeError) else EncodeError(str(exc))
-        entry = encode_part(task_id, states.FAILURE, reported, workflow.env.serializer)
-    return Part(position.group_id, position.task_id, position.index, entry, workflow.env.results.expires_s)
+        entry = encode_part(task_id, states.FAILURE, reported, env.serializer)
+    return HeaderOutcome(
+        position, Part(position.group_id, position.task_id, position.index, entry, env.results.expires_s)
+    )
 
 
 def _decode_results(workflow: ChordWorkflow, whole: Whole) -> list[Any]:

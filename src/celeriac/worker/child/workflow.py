@@ -40,6 +40,7 @@ from celeriac.worker.child.chords import (
     WorkflowEnv,
     chord_position,
     header_of,
+    header_outcome,
     join_chords,
     resolve_next_step,
     retry_backend_call,
@@ -85,7 +86,6 @@ class Workflow(Struct, eq=False):
     """The plan pages that are obsolete once the outcome is committed."""
     known_behind: tuple[Following, Sequence[Any]] | None = None
     """The last argument and result of `behind`, as a cache."""
-    has_succeeded: bool = False
 
     def succeed(self, value: Any) -> None:
         """Encode the successors of a successful run. Any error fails the task, so no step is silently skipped.
@@ -158,39 +158,44 @@ class Workflow(Struct, eq=False):
         """
         if self.run.retry_calls:
             return
-        self.has_succeeded = outcome.state == states.SUCCESS
         if outcome.state == states.SUCCESS and self.position is None and not (self.binders or self.headers):
             return
         token = enter_run(self.run)
         try:
-            for item in join_chords(self, self._ends(outcome)):
+            ends = self._ends(outcome)
+            for item in join_chords(self, ends) if ends else ():
                 if isinstance(item, Message):
                     self.messages = (*self.messages, item)
                 else:
                     self.records = (*self.records, item)
         finally:
             leave_run(token)
-        pages = self.pages()
-        if pages:
+        if self.binders and (pages := self.pages()):
             retry_backend_call(partial(self.run.task.plans().write, pages))
         if self.headers:
             retry_backend_call(partial(self._counter().expect, self.headers))
 
-    def _ends(self, outcome: Outcome) -> Iterator[HeaderOutcome]:
-        """Yield the outcomes of the chord header tasks that end with this run."""
+    def _ends(self, outcome: Outcome) -> Sequence[HeaderOutcome]:
+        """Return the outcomes of the chord header tasks that end with this run, unless the node counts them."""
+        env, own, error = self.env, self.position, outcome.error
         if outcome.state == states.SUCCESS:
-            if self.position is not None:
-                yield HeaderOutcome(self.position, states.SUCCESS, tuple_if_handle(outcome.value))
-            return
-        error = outcome.error
+            if own is None:
+                return ()
+            end = header_outcome(env, own, states.SUCCESS, tuple_if_handle(outcome.value))
+            # If the node cannot count a result, it runs the task again.
+            if (
+                env.deferred is not None
+                and self.run.task.policy.acks_late is not False
+                and env.deferred.defer(end.part)
+            ):
+                return ()
+            return (end,)
         if error is None or outcome.state == states.RETRY or self.run.ended_by is not None:  # the last as in `end`
-            return
-        if self.position is not None:
-            yield HeaderOutcome(
-                self.position, states.FAILURE if outcome.state != states.REVOKED else states.REVOKED, error
-            )
-        for position in skipped_positions(self.behind(self.fields.chain or ()), self.fields.reply_to):
-            yield HeaderOutcome(position, states.FAILURE, error, self.fields.id)
+            return ()
+        state = states.REVOKED if outcome.state == states.REVOKED else states.FAILURE
+        skipped = skipped_positions(self.behind(self.fields.chain or ()), self.fields.reply_to)
+        ends = [header_outcome(env, position, states.FAILURE, error, self.fields.id) for position in skipped]
+        return ends if own is None else [header_outcome(env, own, state, error), *ends]
 
     # The `ChordWorkflow` protocol.
 
@@ -199,11 +204,9 @@ class Workflow(Struct, eq=False):
 
     def count(self, part: Part) -> Whole | None:
         """Record a finished header task. Return all header results if it completed the chord."""
-        deferred, task = self.env.deferred, self.run.task
-        if deferred is None:
-            return self._counter().join(part)
-        # If the node cannot count a result, it runs the task again.
-        return deferred.count(task, part, may_defer=self.has_succeeded and task.policy.acks_late is not False)
+        if self.env.deferred is not None:
+            self.env.deferred.record(self.run.task, part.group_id)
+        return self._counter().join(part)
 
     def binder(self, end: str) -> PlanBuilder | None:
         """Return a plan builder for the steps after the outcome `end`, or None if plans are not stored."""
@@ -386,7 +389,8 @@ def read_workflow(
             )
         if fields.group:
             position = chord_position(fields.id, fields.group, fields.group_index, fields.chord, fields.reply_to)
-            run.task.plans().renew(position.following, env.clock.wall())
+            if type(position.following[-1]) is dict:  # the body is stored
+                run.task.plans().renew(position.following, env.clock.wall())
     return Workflow(env, tasks, run, fields, links, position=position)
 
 
