@@ -12,7 +12,7 @@ from celeriac.wire.exceptions import ensure_picklable, exception_from, exception
 from celeriac.wire.records import COMPRESSED_MARK, decompress_record
 from celeriac.wire.result_formats import ResultFormats
 from celeriac.wire.serialization.json import decode
-from celeriac.wire.serialization.serializers import JSON, by_content_type, find_serializer, load_body
+from celeriac.wire.serialization.serializers import JSON, by_content_type, load_body
 
 _VERSION = 1
 
@@ -59,7 +59,7 @@ def _require_saved(value: Any) -> None:
 
 def _deserialize(data: bytes, formats: ResultFormats, require_shape: Callable[[Any], None]) -> Any:
     """Decode with the first serializer that gives the right shape, or raise the error of the most likely one."""
-    if "json" in formats.accepted and find_serializer(formats.written) is JSON is by_content_type(JSON.content_type):
+    if "json" in formats.accepted and formats.custom() is None and by_content_type(JSON.content_type) is JSON:
         try:
             require_shape(value := decode(data))
         except DecodeError:
