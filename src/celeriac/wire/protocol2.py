@@ -43,6 +43,7 @@ HEADERS_BYTES_MAX = 1024 * 1024
 """Maximum header size. Every process reads the headers, and logs and events repeat them."""
 _NO_STAMPS = b"{}}"
 """The end of the standard headers of a call without stamps."""
+_ONLY_DICTS = frozenset({dict})
 _PLAIN_PARTS = [list, dict, dict]
 _RESERVED_HEADERS = frozenset({"task", "id", "compression"})
 """Headers that custom headers cannot override, because the message would become unreadable."""
@@ -320,7 +321,8 @@ def _request(
     limits = fields.timelimit or (None, None)
     callbacks, errbacks = links.get("callbacks"), links.get("errbacks")
     chain, chord = links.get("chain"), links.get("chord")
-    if not (callbacks is None and errbacks is None and chain is None and chord is None):
+    is_plain = chain is None or (type(chain) is list and _ONLY_DICTS.issuperset(map(type, chain)))
+    if not (is_plain and callbacks is None and errbacks is None and chord is None):
         check_links(links)
     # In the order of the fields, because matching this many keywords would take as long as decoding the headers.
     return RequestFields(

@@ -80,7 +80,8 @@ def encode_success(head: RecordHead, result: Any, done_at: float) -> Record:
     if head.serializer is JSON and head.extended is None:
         # A string template takes a fifth of the time of encoding a mapping.
         done = utc_iso(done_at)
-        text = str(result) if type(result) is int and -_INT_MAX < result < _INT_MAX else encode_text(result)
+        is_short_int = type(result) is int and -_INT_MAX < result < _INT_MAX
+        text = "null" if result is None else str(result) if is_short_int else encode_text(result)
         tail = "" if head.group_id is None else f'"group_id": {escape(head.group_id)}, '
         if head.parent_id is not None:
             tail += f'"parent_id": {escape(head.parent_id)}, '

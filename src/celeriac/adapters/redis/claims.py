@@ -355,9 +355,10 @@ class RedisClaims:
             batch.add_record(position, *self._layout.args(record))
 
     def _add_follow_ups(self, batch: StepBatch, position: int, messages: Sequence[Message]) -> None:
-        fan_out = self._publisher.exchanges.fan_out(messages)
-        batch.broadcasts += fan_out.broadcasts
-        for message in fan_out.messages:
+        if len(messages) > 1 or messages[0].exchange:
+            messages, broadcasts = self._publisher.exchanges.fan_out(messages)
+            batch.broadcasts += broadcasts
+        for message in messages:
             batch.queues.add(message.queue)
             batch.follow_ups += (position, *self._publisher.encode(message))
 

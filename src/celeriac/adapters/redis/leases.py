@@ -6,6 +6,8 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 
+from msgspec.structs import replace
+
 from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.redis.claims import RedisClaims
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
@@ -83,7 +85,7 @@ class RedisLeases:
             return lost
         for key, claim in old:
             if held.get(key) is claim:
-                held[key] = claim._replace(scored_at=now)
+                held[key] = replace(claim, scored_at=now)
         for at in reply:
             receipt = asked[at - 1][0]
             lost.append(receipt)

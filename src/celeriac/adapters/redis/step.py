@@ -27,7 +27,7 @@ SHORT = b"short"
 """Script reply: the longer idle lease was refused, because the owner claimed a message recently."""
 
 
-class HeldClaim(NamedTuple):
+class HeldClaim(msgspec.Struct, frozen=True, gc=False):
     """The local record of a claim that this process holds."""
 
     tag: str

@@ -89,8 +89,11 @@ class OutcomeBuilder(Struct, eq=False):
         if not LINKS.isdisjoint(self.run.context.__dict__):
             outcome = self._relinked(outcome)
         workflow = self.workflow
-        if workflow is not None:  # first, because successors are recorded as children and may fail the run
-            outcome = self._followed(workflow, outcome)
+        if workflow is not None and outcome.state == states.SUCCESS:
+            try:  # first, because successors are recorded as children and may fail the run
+                workflow.succeed(tuple_if_handle(outcome.value))
+            except Exception as error:  # noqa: BLE001 - becomes the failure of the run
+                outcome = raised_outcome(error, outcome.runtime_s)
         state = outcome.state
         if state == states.SUCCESS:
             if not self.ignored:
@@ -124,15 +127,6 @@ class OutcomeBuilder(Struct, eq=False):
             self.workflow = read_workflow(self.env, tasks, self.run, fields, retries_backend=True)
         except Exception as error:  # noqa: BLE001 - it may have put anything there
             if outcome.state == states.SUCCESS:
-                return raised_outcome(error, outcome.runtime_s)
-        return outcome
-
-    def _followed(self, workflow: Workflow, outcome: Outcome) -> Outcome:
-        """Encode the successors of a successful run. The run fails if they cannot be sent."""
-        if outcome.state == states.SUCCESS:
-            try:
-                workflow.succeed(tuple_if_handle(outcome.value))
-            except Exception as error:  # noqa: BLE001 - becomes the failure of the run
                 return raised_outcome(error, outcome.runtime_s)
         return outcome
 
@@ -246,7 +240,7 @@ class OutcomeBuilder(Struct, eq=False):
             fields.id,
             fields.group,
             fields.parent_id,
-            [tuple_if_handle(child) for child in children] if children else (),
+            [*map(tuple_if_handle, children)] if children else (),
             _extended(fields, env.run_environment.hostname) if env.results.extended else None,
             env.results.expires_s,
             fields.reply_to,

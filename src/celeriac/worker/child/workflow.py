@@ -17,7 +17,7 @@ from msgspec import Struct, field
 
 from celeriac.core.workflow.advance import Links, after_success, errback_starts
 from celeriac.core.workflow.chords import first_tasks
-from celeriac.core.workflow.start import BeginChord, Handle, SendCall, StartAction, options_of, starts
+from celeriac.core.workflow.start import BeginChord, Handle, SendCall, StartAction, options_of
 from celeriac.model import states
 from celeriac.model.call import RequestFields
 from celeriac.model.canvas import Leaf, Node
@@ -103,8 +103,10 @@ class Workflow(Struct, eq=False):
         if type(step) is Leaf and step.options.get("task_id") and "reply_to" in step.options:
             # The usual step of a chain: one task that already has its id. A plan is not worth it for one more step.
             rest = links.rest or ()
-            binder = self.binder(states.SUCCESS) if len(rest) > 1 else None
-            self.messages = tuple(self.messages_of(starts(step, (value,), rest=rest, binder=binder)))
+            if len(rest) > 1 and (binder := self.binder(states.SUCCESS)) is not None and len(rest) >= binder.steps_min:
+                rest = binder.bind(rest, step)
+            args = step.args if step.immutable else (value, *step.args)
+            self.messages = tuple(self._encoded(SendCall(step, rest), args))
             self.children = [((step.options["task_id"], None), None)]
         else:
             followed = after_success(
@@ -263,14 +265,14 @@ class Workflow(Struct, eq=False):
                     raise NotImplementedError(E_CANNOT_JOIN)
                 headers.append(header_of(start, self.env.serializer, self.env.results.expires_s))
             else:
-                messages += self._encoded(start)
+                messages += self._encoded(start, start.leaf.args)
         self.headers += headers
         return messages
 
-    def _encoded(self, send: SendCall) -> Sequence[Message]:
+    def _encoded(self, send: SendCall, args: Sequence[Any]) -> Sequence[Message]:
         leaf = send.leaf
         try:
-            return self.run.task.follow_ups(leaf.task, leaf.args, leaf.kwargs, options_of(send))
+            return self.run.task.follow_ups(leaf.task, args, leaf.kwargs, options_of(send))
         except Exception as exc:
             cls = EncodeError if isinstance(exc, EncodeError) else CeleriacError
             raise cls(f"the next task {leaf.task} cannot be sent: {format_exception(exc)}") from exc
