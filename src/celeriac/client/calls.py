@@ -122,6 +122,11 @@ def make_follow_ups(
     resolved = resolve_options_by_name(app, name) if task is None else task.resolved()
     is_own = resolved.own_apply_async or resolved.own_send_task
     is_eager = run is not None and run.context.is_eager
+    if not (is_own or is_eager or resolved.names_shadow) and resolved.models is None:
+        message, _, _, on_published = make_call(app, resolved, args, kwargs, options, task)
+        if on_published is not None:
+            on_published()
+        return (message,)
     if not is_own or resolved.always_eager or is_eager:
         return (make_message(app, name, args, kwargs, options, is_sent=not is_eager),)
     send = partial(app.send_task, name) if task is None else task.apply_async
