@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Any, Union
 
-from msgspec import Struct, field
+from msgspec import Struct
 
 from celeriac.model.canvas import Node
 from celeriac.model.message import Priority
@@ -32,7 +32,7 @@ class Call(Struct, frozen=True, gc=False, kw_only=True):
     task: str
     queue: str
     args: Sequence[Any] = ()
-    kwargs: Mapping[str, Any] = field(default_factory=dict[str, Any])
+    kwargs: Mapping[str, Any] = {}
     eta: datetime | None = None
     expires: datetime | None = None
     priority: Priority = None
@@ -55,8 +55,8 @@ class Call(Struct, frozen=True, gc=False, kw_only=True):
     ignore_result: bool | None = None
     replaced_task_nesting: int = 0
     stamped_headers: Sequence[str] | None = None
-    stamps: Mapping[str, Any] = field(default_factory=dict[str, Any])
-    headers: Mapping[str, Any] = field(default_factory=dict[str, Any])
+    stamps: Mapping[str, Any] = {}
+    headers: Mapping[str, Any] = {}
     """Custom headers. They are sent with the protocol's headers and cannot replace `task`, `id` or `compression`."""
     reply_to: str = ""
     callbacks: Sequence[Linked] | None = None
@@ -64,7 +64,7 @@ class Call(Struct, frozen=True, gc=False, kw_only=True):
     chain: Sequence[Linked] | None = None
     """The remaining chain steps in reverse order: the next task is the last item."""
     chord: Linked | None = None
-    properties: Mapping[str, Any] = field(default_factory=dict[str, Any])
+    properties: Mapping[str, Any] = {}
     """Additional message properties from the caller."""
     exchange: str = ""
     """The exchange to publish to. If empty, the message goes directly to `queue`."""
@@ -78,7 +78,7 @@ class RequestFields(Struct, frozen=True, gc=False):
     task: str
     queue: str
     args: Sequence[Any] = ()
-    kwargs: Mapping[str, Any] = field(default_factory=dict[str, Any])
+    kwargs: Mapping[str, Any] = {}
     eta: datetime | None = None
     expires: datetime | None = None
     priority: Priority = None
@@ -100,15 +100,15 @@ class RequestFields(Struct, frozen=True, gc=False):
     ignore_result: bool | None = None
     replaced_task_nesting: int = 0
     stamped_headers: Sequence[str] | None = None
-    stamps: Mapping[str, Any] = field(default_factory=dict[str, Any])
-    headers: Mapping[str, Any] = field(default_factory=dict[str, Any])
+    stamps: Mapping[str, Any] = {}
+    headers: Mapping[str, Any] = {}
     """The caller's custom headers, without those of the protocol."""
     reply_to: str = ""
     callbacks: Sequence[Signature] | None = None
     errbacks: Sequence[Signature] | None = None
     chain: Sequence[Signature] | None = None
     chord: Signature | None = None
-    properties: Mapping[str, Any] = field(default_factory=dict[str, Any])
+    properties: Mapping[str, Any] = {}
     lang: str = ""
     """The language that the producer's library declares."""
     protocol: int = 2

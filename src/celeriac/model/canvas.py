@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Union
 
-from msgspec import Struct, field
+from msgspec import Struct
 from msgspec.structs import replace
 
 E_NESTED = (
@@ -22,8 +22,8 @@ class Leaf(Struct, frozen=True):
 
     task: str
     args: tuple[Any, ...] = ()
-    kwargs: Mapping[str, Any] = field(default_factory=dict[str, Any])
-    options: Mapping[str, Any] = field(default_factory=dict[str, Any])
+    kwargs: Mapping[str, Any] = {}
+    options: Mapping[str, Any] = {}
     """Call options. They include `task_id` once the workflow is frozen, and never `link` or `link_error`."""
     immutable: bool = False
     """Whether earlier results and arguments that are added later are ignored."""
@@ -40,7 +40,7 @@ class Chain(Struct, frozen=True):
     """
 
     steps: tuple[Node, ...] = ()
-    options: Mapping[str, Any] = field(default_factory=dict[str, Any])
+    options: Mapping[str, Any] = {}
     """Options for the first step, except `task_id`, which belongs to the last."""
     immutable: bool = False
 
@@ -49,7 +49,7 @@ class Group(Struct, frozen=True):
     """Members that run in parallel."""
 
     members: tuple[Node, ...] = ()
-    options: Mapping[str, Any] = field(default_factory=dict[str, Any])
+    options: Mapping[str, Any] = {}
     """Options for every member, except `task_id`, which is the id of the group."""
     immutable: bool = False
 
@@ -63,7 +63,7 @@ class Chord(Struct, frozen=True):
     header: Group
     """The header group. Its `task_id` is the id under which the header results are counted."""
     body: Node = Chain()
-    options: Mapping[str, Any] = field(default_factory=dict[str, Any])
+    options: Mapping[str, Any] = {}
     """Options for every header member and, except for the start time, for the body. `task_id` belongs to the body."""
     immutable: bool = False
 

@@ -12,7 +12,7 @@ from contextvars import ContextVar, Token
 from datetime import datetime
 from typing import Any
 
-from msgspec import Struct, field
+from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.model.call import Call, RequestFields, Signature
@@ -316,7 +316,7 @@ class Run(Struct, eq=False):
     """True in a worker, where retries are collected in `retry_calls` and committed with the end of the run. If False,
     the app sends or runs them itself.
     """
-    retry_calls: list[Call] = field(default_factory=list[Call])
+    retry_calls: list[Call] = []
     parent: Run | None = None
     """The run that called this one."""
     in_body: bool = False

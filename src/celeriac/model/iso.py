@@ -22,6 +22,14 @@ def utc_iso(at: float) -> str:
     return text[:-1] + "+00:00"
 
 
+def format_iso(moment: datetime) -> str:
+    """Return ``moment.isoformat()``. For a time in UTC this is several times faster."""
+    if moment.tzinfo is timezone.utc and type(moment) is datetime:
+        text: str = to_builtins(moment)
+        return text[:-1] + "+00:00"
+    return moment.isoformat()
+
+
 def parse_iso(text: str) -> datetime:
     """Parse an ISO 8601 string. The result is naive if the string has no offset.
 

@@ -12,6 +12,7 @@ from msgspec import UNSET
 from celeriac.model.call import Call, RequestFields
 from celeriac.model.canvas import NODES
 from celeriac.model.errors import DecodeError, EncodeError
+from celeriac.model.iso import format_iso
 from celeriac.model.message import Head, Message
 from celeriac.model.ports import Serializer
 from celeriac.wire import protocol1
@@ -82,12 +83,14 @@ def encode_call(call: Call, serializer: Serializer | None = None, protocol: int 
     if not call.stamps and (not custom or STANDARD_HEADERS.isdisjoint(custom)):
         try:
             headers = _encode_fields(_header_fields(call, compression))
+            if custom:
+                is_text = {*map(type, custom), *map(type, custom.values())} == {str}
+                more = _encode_fields(custom) if is_text else encode_mapping("headers", custom)
+                headers = b"%b,%b" % (headers[:-1], more[1:])
         except (ValueError, TypeError):
             headers = None  # lone surrogates, which JSON escapes can carry, or an invalid value, reported below
     if headers is None:
         headers = encode_mapping("headers", headers_of(call, compression))
-    elif custom:
-        headers = b"%b,%b" % (headers[:-1], encode_mapping("headers", custom)[1:])
     if len(headers) > HEADERS_BYTES_MAX:
         raise EncodeError(
             f"headers have {len(headers)} bytes, over the limit of {HEADERS_BYTES_MAX}: pass large data as arguments"
@@ -120,8 +123,8 @@ def _header_fields(call: Call, compression: str | None) -> HeaderFields:
         call.task,
         call.id,
         call.shadow,
-        None if eta is None else eta.isoformat(),
-        None if expires is None else expires.isoformat(),
+        None if eta is None else format_iso(eta),
+        None if expires is None else format_iso(expires),
         call.group,
         call.group_index,
         call.retries,

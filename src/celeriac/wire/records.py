@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from json.encoder import encode_basestring_ascii as escape
 from typing import Any
 
-from msgspec import Struct, field
+from msgspec import Struct
 
 from celeriac.model.errors import DecodeError, EncodeError, Retry
 from celeriac.model.iso import utc_iso
@@ -29,12 +29,12 @@ class ExtendedFields(Struct, frozen=True, gc=False):
 
     name: str
     args: Sequence[Any] = ()
-    kwargs: Mapping[str, Any] = field(default_factory=dict[str, Any])
+    kwargs: Mapping[str, Any] = {}
     worker: str | None = None
     retries: int | None = None
     queue: str | None = None
     stamped_headers: Sequence[str] | None = None
-    stamps: Mapping[str, Any] = field(default_factory=dict[str, Any])
+    stamps: Mapping[str, Any] = {}
 
 
 class RecordHead(Struct, frozen=True, gc=False):
@@ -72,7 +72,7 @@ class ResultMeta(Struct, frozen=True, gc=False, kw_only=True):
     retries: int | None = None
     queue: str | None = None
     stamped_headers: Sequence[str] | None = None
-    stamps: Mapping[str, Any] = field(default_factory=dict[str, Any])
+    stamps: Mapping[str, Any] = {}
 
 
 def encode_success(head: RecordHead, result: Any, done_at: float) -> Record:

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import json
+from datetime import timezone
 from decimal import Decimal
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from celeriac.model.call import Call
 from celeriac.model.errors import EncodeError
@@ -26,6 +29,29 @@ def test_a_mapping_that_looks_like_a_typed_value_is_refused_beside_real_ones():
     assert decode(encode_text(harmless).encode()) == harmless
     with pytest.raises(EncodeError, match="exactly the keys"):
         encode_text([Decimal(1), {"__type__": "decimal", "__value__": "2"}])
+
+
+_TYPED = st.one_of(
+    st.datetimes(timezones=st.sampled_from([None, timezone.utc, timezone.min])).map(
+        lambda value: (value, "datetime", value.isoformat())
+    ),
+    st.dates().map(lambda value: (value, "date", value.isoformat())),
+    st.times().map(lambda value: (value, "time", value.isoformat())),
+    st.decimals().map(lambda value: (value, "decimal", str(value))),
+    st.uuids().map(lambda value: (value, "uuid", {"hex": value.hex})),
+    st.just((b"data", "bytes", "data")),
+)
+
+
+@given(st.lists(_TYPED, max_size=5))
+def test_typed_values_are_written_in_order_and_as_their_mappings_would_be(typed):
+    mappings = [{"__type__": marker, "__value__": inner} for _, marker, inner in typed]
+    assert encode_text({"all": [value for value, _, _ in typed]}) == json.dumps({"all": mappings})
+
+
+@pytest.mark.parametrize("text", ["plain", "é\n", "\ud800"], ids=ascii)
+def test_custom_headers_of_any_text_arrive(text):
+    assert decode_request(encode_call(Call(id="1", task="t", queue="q", headers={text: text}))).headers == {text: text}
 
 
 def test_typed_custom_headers_arrive_beside_the_standard_ones():

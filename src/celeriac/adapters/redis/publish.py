@@ -8,10 +8,11 @@ import time
 import uuid
 from collections.abc import Collection, Sequence
 from contextlib import suppress
-from typing import Any
+from functools import lru_cache
+from typing import Any, cast
 
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreUnavailable
-from celeriac.adapters.redis.client.connection import Command
+from celeriac.adapters.redis.client.connection import Command, pack
 from celeriac.adapters.redis.client.errors import ServerError, connection_error, translate_error
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.exchanges import RedisExchanges
@@ -175,17 +176,20 @@ class RedisPublisher:
         return list(by_list.values())
 
     def _send(self, pushes: Sequence[Command], number: int, timeout_s: float) -> None:
-        commands: list[Command] = [*pushes, ("SET", self._marker, number, "EX", self._marker_s)]
-        is_transaction = len(pushes) > 1 or len(pushes[0]) > 3 or len(pushes[0][2]) > _ONE_PACKET_BYTES  # type: ignore[arg-type]
+        shared, listed, first = self._shared, self._listed, cast("Sequence[Any]", pushes[0])
+        is_single = len(pushes) == 1 and len(first) == 3
+        is_transaction = not is_single or len(first[2]) > _ONE_PACKET_BYTES
+        mark = ("SET", self._marker, number, "EX", self._marker_s)
+        commands: list[Command] = [("MULTI",), *pushes, mark, ("EXEC",)] if is_transaction else [first, mark]
+        at, count, data = 0, len(commands), b""
         if is_transaction:
-            commands = [("MULTI",), *commands, ("EXEC",)]
-        at = len(commands) - 1 if is_transaction else 0
-        shared = self._shared
-        if len(pushes) > 1 or shared.generation != self._generation or pushes[0][1] not in self._declared:
+            at = count - 1
+        if is_single and shared.generation == self._generation and first[1] in self._declared:
+            data = self._pack_single(first[1], first[2], number, is_transaction)
+        else:
             fresh = self._undeclared(pushes)
             commands = [*fresh, *commands]
             at += len(fresh)
-        listed = self._listed
         if listed:
             commands += self._wakeups(pushes, listed)  # best effort: a consumer that misses one polls soon
         polls = time.monotonic() - self._listed_at > _LISTED_S
@@ -193,8 +197,10 @@ class RedisPublisher:
             commands.append(("SMEMBERS", self._keys.listed))
         if self._replicas:
             commands.append(("WAIT", self._replicas, int(timeout_s * 800)))
+        if data and len(commands) > count:
+            data += pack(commands[count:])
         errors = shared.conn.errors_seen
-        replies = shared.run(commands, timeout_s)
+        replies = shared.run(commands, timeout_s, data)
         try:
             if shared.conn.errors_seen != errors:
                 self._check(replies, at)
@@ -211,6 +217,11 @@ class RedisPublisher:
                     self._shared.run(late)
         if self._replicas:
             self._check_replicas(replies[-1])
+
+    def _pack_single(self, list_key: str, envelope: bytes, number: int, is_transaction: bool) -> bytes:
+        """Return the RESP encoding of one push and its marker, in a fifth of the time that `pack` takes."""
+        before, between, after = _single_frame(list_key, self._marker, self._marker_s, is_transaction)
+        return b"%b%d\r\n%b%b%d\r\n%d%b" % (before, len(envelope), envelope, between, len(str(number)), number, after)
 
     def _check_replicas(self, response: Any) -> None:
         if type(response) is ServerError:
@@ -299,6 +310,17 @@ class RedisPublisher:
         """Return the commands that wake the consumers of those lists of a batch that are in `listed`."""
         list_keys = [str(push[1]).encode() for push in pushes]
         return [("PUBLISH", self._keys.wakeup_channel, list_key) for list_key in list_keys if list_key in listed]
+
+
+@lru_cache(maxsize=256)
+def _single_frame(list_key: str, marker: str, marker_s: int, is_transaction: bool) -> tuple[bytes, bytes, bytes]:
+    """Return the RESP before the length of a pushed envelope, before that of the marker's value, and after that value."""
+    empty = b"0\r\n\r\n"
+    before = pack([("LPUSH", list_key, "")]).removesuffix(empty)
+    between, _, after = pack([("SET", marker, "", "EX", marker_s)]).rpartition(empty)
+    if is_transaction:
+        before, after = pack([("MULTI",)]) + before, after + pack([("EXEC",)])
+    return before, b"\r\n" + between, b"\r\n" + after
 
 
 _publishers = after_fork_each(RedisPublisher._begin)  # noqa: SLF001 - our own class

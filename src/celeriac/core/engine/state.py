@@ -14,7 +14,7 @@ from itertools import chain
 from math import inf
 from typing import NamedTuple
 
-from msgspec import Struct, field
+from msgspec import Struct
 
 from celeriac.core.engine.effects import Effect, ExitNode, FinalState, RequestMessages, SettleItem
 from celeriac.core.engine.events import Arrival
@@ -407,7 +407,7 @@ class EngineState:
 class StepOutput(Struct):
     """The effects collected during one step."""
 
-    effects: list[Effect] = field(default_factory=list[Effect])
-    items: list[SettleItem] = field(default_factory=list[SettleItem])
+    effects: list[Effect] = []
+    items: list[SettleItem] = []
     take: RequestMessages | None = None
     exit: ExitNode | None = None

@@ -8,18 +8,20 @@ from __future__ import annotations
 
 import base64
 import json
+import os
 import uuid
 from collections.abc import Callable
 from datetime import date, datetime, time
 from decimal import Decimal
 from functools import partial
 from json import encoder as json_encoder
+from operator import attrgetter
 from typing import Any
 
 import msgspec
 
 from celeriac.model.errors import DecodeError, EncodeError
-from celeriac.model.iso import parse_iso
+from celeriac.model.iso import format_iso, parse_iso
 from celeriac.wire.serialization.diagnose import describe_encode_error
 from celeriac.wire.serialization.models import is_model, is_same, plain_model
 
@@ -58,13 +60,17 @@ _ENCODERS: dict[type, Encoder] = {
     bytes: _encode_bytes,
 }
 
-_AS_TEXT: dict[type, tuple[str, Callable[[Any], str]]] = {
-    datetime: ("datetime", datetime.isoformat),
-    date: ("date", date.isoformat),
-    time: ("time", time.isoformat),
-    Decimal: ("decimal", str),
+_AS_TEXT: dict[type, tuple[str, Callable[[Any], str], str]] = {
+    datetime: ('{"__type__": "datetime", "__value__": "', format_iso, '"}'),
+    date: ('{"__type__": "date", "__value__": "', date.isoformat, '"}'),
+    time: ('{"__type__": "time", "__value__": "', time.isoformat, '"}'),
+    Decimal: ('{"__type__": "decimal", "__value__": "', str, '"}'),
+    uuid.UUID: ('{"__type__": "uuid", "__value__": {"hex": "', attrgetter("hex"), '"}}'),
 }
-"""The marker and text of exactly these types, which saves the calls of `_ENCODERS` for the most frequent values."""
+"""The JSON before, of and after a value of exactly these types. Writing it is faster than encoding a mapping."""
+_PLACEHOLDER = os.urandom(8).hex()
+"""Stands for such a value, because the standard encoder accepts no finished JSON. It never leaves this module."""
+_QUOTED_PLACEHOLDER = f'"{_PLACEHOLDER}"'
 
 _DECODERS: dict[str, Decoder] = {
     "datetime": parse_iso,
@@ -130,16 +136,16 @@ def _is_lazy_text(cls: type) -> bool:
     return any((one.__module__, one.__qualname__) == _LAZY_TEXT for one in cls.__mro__)
 
 
-def _default(markers: list[str], value: Any) -> Any:
-    """Convert a value that JSON lacks to a typed mapping or plain data, or raise `TypeError`.
+def _default(markers: list[str], written: list[str], value: Any) -> Any:
+    """Convert a value that JSON lacks to a placeholder, a typed mapping or plain data, or raise `TypeError`.
 
-    The marker of each typed mapping is appended to `markers`.
+    The JSON for each placeholder is appended to `written`, and the marker of each typed mapping to `markers`.
     """
     cls = type(value)
-    if cls in _AS_TEXT:
-        name, text_of = _AS_TEXT[cls]
-        markers.append(name)
-        return {_TYPE: name, _VALUE: text_of(value)}
+    if cls in _AS_TEXT and (cls is not uuid.UUID or "__json__" not in vars(cls)):
+        before, text_of, after = _AS_TEXT[cls]
+        written.append(f"{before}{text_of(value)}{after}")
+        return _PLACEHOLDER
     reduce = getattr(cls, "__json__", None)
     if reduce is not None:
         return reduce(value)
@@ -170,10 +176,9 @@ def escape_long(text: str) -> str:
     return _escape(text)
 
 
-def _encode_plainly(value: Any, markers: list[str] | None = None) -> str:
-    """Encode through the public interface of the standard encoder, which repeats its setup for each value."""
-    default = partial(_default, [] if markers is None else markers)
-    return json.JSONEncoder(default=default, check_circular=False).encode(value)
+def _try_encoding(value: Any) -> str:
+    """Encode a value only to see whether that raises."""
+    return json.JSONEncoder(default=partial(_default, [], []), check_circular=False).encode(value)
 
 
 def encode_text(value: Any, has_long_text: bool = False) -> str:
@@ -183,19 +188,24 @@ def encode_text(value: Any, has_long_text: bool = False) -> str:
         EncodeError: An element cannot be encoded. The message gives its path.
     """
     markers: list[str] = []
+    written: list[str] = []
+    default = partial(_default, markers, written)
     try:
+        # Cycle detection is off, because it slows down every container. A circular value raises RecursionError.
         if _make_c_encoder is None:  # an interpreter without the C accelerator
-            text = _encode_plainly(value, markers)
+            text = json.JSONEncoder(default=default, check_circular=False).encode(value)
         else:
-            # Cycle detection is off, because it slows down every container. A circular value raises RecursionError.
             escape = escape_long if has_long_text else _escape
-            encode = _make_c_encoder(None, partial(_default, markers), escape, None, ": ", ", ", False, False, True)
-            text = "".join(encode(value, 0))
+            text = "".join(_make_c_encoder(None, default, escape, None, ": ", ", ", False, False, True)(value, 0))
     except Exception as exc:  # hooks are user code and may raise anything
-        raise EncodeError(describe_encode_error(value, exc, _encode_plainly, "JSON")) from exc
+        raise EncodeError(describe_encode_error(value, exc, _try_encoding, "JSON")) from exc
     if text.count(_TYPE_MARK_TEXT) != len(markers):
         _refuse_lookalikes(value)
-    return text
+    if not written:
+        return text
+    parts = [""] * (2 * len(written) + 1)
+    parts[::2], parts[1::2] = text.split(_QUOTED_PLACEHOLDER), written
+    return "".join(parts)
 
 
 def _refuse_lookalikes(value: Any) -> None:

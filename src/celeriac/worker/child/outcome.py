@@ -12,7 +12,7 @@ import logging
 import os
 from functools import partial
 
-from msgspec import Struct, field
+from msgspec import Struct
 
 from celeriac.core.execute import raised_outcome, release
 from celeriac.model import states
@@ -69,7 +69,7 @@ class OutcomeBuilder(Struct, eq=False):
     """None if nothing follows this task."""
     signals: RunSignals | None = None
     """None if no signal of a run has a receiver."""
-    follow_ups: list[Message] = field(default_factory=list[Message])
+    follow_ups: list[Message] = []
     unsendable: BaseException | None = None
     requeue_after_s: float = 0.0
 

@@ -13,7 +13,7 @@ from functools import partial
 from types import CoroutineType
 from typing import Any
 
-from msgspec import Struct, field
+from msgspec import Struct
 
 from celeriac.core.workflow.advance import Links, after_success, errback_starts
 from celeriac.core.workflow.chords import first_tasks
@@ -76,11 +76,11 @@ class Workflow(Struct, eq=False):
     """The records of the tasks that will not run because this one did not succeed."""
     position: ChordPosition | None = None
     """The task's position in a chord header, if any."""
-    children: list[Any] = field(default_factory=list[Any])
+    children: list[Any] = []
     """The results of successors that were added to the run's children."""
-    headers: list[Header] = field(default_factory=list[Header])
+    headers: list[Header] = []
     """The headers of the chords that these messages start."""
-    binders: list[PlanBuilder] = field(default_factory=list[PlanBuilder])
+    binders: list[PlanBuilder] = []
     """The builders of the plans that these messages refer to."""
     passed: tuple[str, ...] = ()
     """The plan pages that are obsolete once the outcome is committed."""

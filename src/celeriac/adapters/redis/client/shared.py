@@ -85,17 +85,17 @@ class SharedRedisConnection:
         """Run a script, loading it if necessary, and return its reply. An error reply raises a store exception."""
         return self._raise_if_error(self.run((("EVALSHA", script.sha, len(keys), *keys, *args),), timeout_s)[0])
 
-    def run(self, commands: Sequence[Command], timeout_s: float | None = None) -> list[Any]:
+    def run(self, commands: Sequence[Command], timeout_s: float | None = None, data: bytes = b"") -> list[Any]:
         """Send commands in one write and return all replies, with a `ServerError` in place of each error reply.
 
         A registered script that is missing on the server is loaded and run after the other commands. Cluster
-        redirections are followed.
+        redirections are followed. `data` is the result of `pack`, if the caller already has it.
 
         Raises:
             StoreUnavailable: The connection failed or the timeout expired.
         """
         bound_s = timeout_s or self.address.timeout_s
-        data = pack(commands)  # before the clock starts: packing a huge batch is not the server's time
+        data = data or pack(commands)  # before the clock starts: packing a huge batch is not the server's time
         now = time.monotonic()
         deadline = now + bound_s
         self._acquire(bound_s)
