@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 import warnings
 from collections.abc import Iterable, Mapping, Sequence
+from math import inf
 from typing import Any
 
 from msgspec import Struct
@@ -41,6 +42,7 @@ from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.errors import CeleriacWarning, EncodeError
 from celeriac.model.ids import new_id
 from celeriac.model.plans import PlanPage
+from celeriac.result import AsyncResult
 from celeriac.wire.serialization.compression import get_compression
 from celeriac.wire.serialization.serializers import serializer_named
 from celeriac.wire.signatures import node_of
@@ -67,16 +69,47 @@ def send_node(
         leaf = with_links(node, options)
         assert isinstance(leaf, Leaf)
         return send_leaf(app, SendCall(leaf), args, kwargs, without(options, "link", "link_error"))
-    if app.conf.derived(workflow_settings).always_eager:
+    settings = app.conf.derived(workflow_settings)
+    if settings.always_eager:
         return apply_node(node, app, args, kwargs, options)
     if blocking_detector.is_on:
         warn_if_send_blocks()
+    if isinstance(node, Chain) and not (options or node.options or node.immutable or settings.must_store):
+        is_short = len(node.steps) <= min(_LONG_CHAIN_STEPS, settings.steps_min if settings.is_stored else inf)
+        if is_short and (result := _send_flat_chain(node.steps, app, args, kwargs)) is not None:
+            return result
     ready = _prepare_workflow(node, app, args, kwargs, options)
     if ready is None:
         return None
     if ready.pages or ready.headers:
         ready.write_metadata(app)
     return ready.send(app, options)
+
+
+def _send_flat_chain(steps: Sequence[Node], app: AppLike, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+    """Send a chain of single tasks in one pass over it, where `_prepare_workflow` takes five, and return its result.
+
+    Returns None, and sends nothing, if a step is anything but a registered task without callbacks and models.
+    """
+    tasks, next_id, reply_to = app.tasks, DerivedIds(new_id()), app.result_consumer.address()
+    frozen: list[Node] = []
+    result: Any = None
+    for step in steps:
+        if not isinstance(step, Leaf) or step.links or step.errlinks:
+            return None
+        task = tasks.get(step.task)
+        if task is None or task.models() is not None:
+            return None
+        if step.options:
+            check_node_options(step, app, warn_long_chains=False)
+        leaf = freeze(step, next_id, None, reply_to)
+        frozen.append(leaf)
+        result = AsyncResult(leaf.options["task_id"], None, step.task, app, result, task.policy.ignore_result)
+    if frozen:
+        first = apply_partial(frozen[0], tuple(args), kwargs) if args or kwargs else frozen[0]
+        assert isinstance(first, Leaf)
+        add_to_parent_task(send_call(app, SendCall(first, tuple(frozen[:0:-1]) or None)), {})
+    return result
 
 
 class _PreparedWorkflow(Struct, frozen=True):

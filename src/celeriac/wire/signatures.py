@@ -56,9 +56,9 @@ def mapping_of(node: Node) -> dict[str, Any]:
 
 def _mapping_of(node: Node) -> dict[str, Any]:
     options = {**node.options}
-    if options.get("chain") is not None:
-        options["chain"] = [_plain(each) for each in options["chain"]]
-    if options.get("chord") is not None:
+    if "chain" in options and options["chain"] is not None:
+        options["chain"] = [*map(_plain, options["chain"])]
+    if "chord" in options and options["chord"] is not None:
         options["chord"] = _plain(options["chord"])
     if isinstance(node, Leaf):
         if node.links:

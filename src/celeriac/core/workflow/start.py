@@ -60,7 +60,7 @@ def freeze(node: Node, new_id: NewId, task_id: str | None = None, reply_to: str 
         options = {**node.options, "task_id": task_id or node.options.get("task_id") or new_id()}
         if reply_to:
             options.setdefault("reply_to", reply_to)
-        return replace(node, options=options)
+        return Leaf(node.task, node.args, node.kwargs, options, node.immutable, node.links, node.errlinks)
     chosen = task_id or node.options.get("task_id")
     if isinstance(node, Chain):
         steps = [*strip_empty_group(node).steps]
