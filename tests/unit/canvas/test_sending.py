@@ -9,7 +9,7 @@ import threading
 
 import pytest
 
-from celeriac import AsyncResult
+from celeriac import AsyncResult, Celeriac
 from celeriac.canvas import chain, chord, group, signature
 from celeriac.canvas.sending import long_chain_warner
 from celeriac.exceptions import CeleriacWarning, EncodeError, TimeoutError  # noqa: A004 - the public name
@@ -35,6 +35,39 @@ def test_a_later_answer_to_the_same_question_holds(tasks, peek):
     tasks.add.s(1, 1).set(countdown=3600, queue="a").apply_async(eta=tasks.app.now(), routing_key="b")
     (request,) = map(decode_request, peek(tasks.app, "b"))
     assert request.eta <= tasks.app.now()
+
+
+@pytest.mark.parametrize("length", [1, 2, 4])
+def test_a_chain_is_sent_alike_with_and_without_call_options(tasks, peek, length):
+    steps = [tasks.add.s(1).set(expires=None, shadow="first"), tasks.keep.s(x=1), tasks.mul.si(2, 3), tasks.add.s(4)]
+    workflow = chain(steps[:length])
+    workflow.freeze()
+    results = [workflow.apply_async((5,)), workflow.apply_async((5,), add_to_parent=True)]
+    first, second = peek(tasks.app)
+    assert first == second
+    lineages = [[], []]
+    for lineage, last in zip(lineages, results, strict=True):
+        result = last
+        while result is not None:
+            lineage.append((result.id, result.ignored))
+            result = result.parent
+    assert lineages[0] == lineages[1]
+    assert [ignored for _, ignored in reversed(lineages[0])] == [False, True, False, False][:length]
+
+
+def test_a_fast_generator_has_its_first_header_tasks_published_before_it_goes_on(tmp_path, peek):
+    app = Celeriac("header", broker=f"sqlite:///{tmp_path / 'store.db'}")
+    published = []
+
+    def members():
+        for number in range(70):
+            yield app.signature("part", (number,))
+        published.extend(peek(app))
+
+    chord(members())(app.signature("body"))
+    assert len(published) >= 63
+    assert [decode_request(message).group_index for message in peek(app)] == [*range(70)]
+    app.close()
 
 
 def test_the_result_of_a_long_chain_needs_no_deep_stack(tasks, drain):
