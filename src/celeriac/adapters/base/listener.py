@@ -280,8 +280,7 @@ class ResultMailbox(Generic[E]):
                     if self._has_sleepers:
                         self._has_sleepers = False
                         self._changed.notify_all()
-                    if not self._is_open:
-                        self._close_pipe()
+                    self._close_pipe()
 
     def _read(self, deadline: float) -> None:
         """Wait for data, a wakeup, the listener's next timer or the deadline, and process what has arrived."""

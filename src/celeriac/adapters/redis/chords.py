@@ -82,7 +82,7 @@ class RedisChordStore:
             some = parts[start : start + _PARTS_PER_SCRIPT]
             # The server's msgpack has no binary type, so the entries are separate arguments.
             names = msgspec.msgpack.encode(([part.task_id for part in some], list(map(_score, some))))
-            args = [names, int(self._ordered), life_s, base + _TAKEN, *[part.entry for part in some]]
+            args: list[Argument] = [names, int(self._ordered), life_s, base + _TAKEN, *[part.entry for part in some]]
             refused += self._shared.eval(script("chord_add"), keys, args)
         return [task_id.decode() for task_id in refused]
 

@@ -116,7 +116,8 @@ class Committer:
         self._one_step = facts.atomic_commit and (backend is None or backend.facts.store_id == facts.store_id)
         self._sends_with_ack = facts.atomic_commit or facts.atomic_follow_ups
         self._deduplicating = broker if isinstance(broker, Deduplicating) else None
-        self.chords = ChordTally(backend, report) if isinstance(backend, BatchJoins) else None
+        store: object = backend
+        self.chords = ChordTally(store, report) if isinstance(store, BatchJoins) else None
         self.claims = facts.claims_in_settle
         self.pushes = facts.lease == "connection"
         self._published: dict[int, Settlement] = {}
