@@ -46,7 +46,7 @@ $(PY):
 	@.ci/make-venv $(VENV)
 
 $(STAMP): $(PY) pyproject.toml
-	$(PY) -m pip install --quiet --disable-pip-version-check --no-compile -e '.[dev]'
+	.ci/install $(VENV) -e '.[dev]'
 	@touch $@
 
 .PHONY: setup
@@ -66,7 +66,7 @@ console: $(STAMP) ## the web console on the demo's job, at http://127.0.0.1:5555
 # ---------------------------------------------------------------- documentation
 
 $(VENV)/.docs-installed: $(STAMP)
-	$(PY) -m pip install --quiet --disable-pip-version-check -e '.[docs]'
+	.ci/install $(VENV) -e '.[docs]'
 	@touch $@
 
 SITE ?= out/site
@@ -112,7 +112,7 @@ test: $(STAMP) ## check and integration: what CI runs
 
 .PHONY: test-console
 test-console: $(STAMP) ## the web console in the Chromium that is on the PATH (SCREENSHOTS=folder keeps pictures)
-	$(PY) -m pip install --quiet --disable-pip-version-check -r tests/browser/requirements.txt
+	.ci/install $(VENV) -r tests/browser/requirements.txt
 	$(PYTEST) -m proof tests/browser
 
 .PHONY: adapter-venvs
