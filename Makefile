@@ -19,7 +19,7 @@ PY := $(VENV)/bin/python
 STAMP := $(VENV)/.installed
 # Test processes. Unit tests are bound by the processor; integration tests mostly wait for servers and workers.
 JOBS ?= 2
-INTEGRATION_JOBS ?= $(shell expr 3 + $(JOBS))
+INTEGRATION_JOBS ?= $(shell expr 4 + $(JOBS))
 PYTEST := $(PY) -m pytest -q
 # Stretches the leases, delays and time limits that tests use, which leaves room for a busy machine.
 export CELERIAC_TEST_SCALE ?= 2
@@ -31,7 +31,8 @@ FIRST := tests/integration/amqp/ tests/interop/ tests/conformance/ tests/shim/ $
 	tests/integration/worker/
 INTEGRATION := $(FIRST) $(filter-out $(FIRST),$(wildcard tests/integration/[a-z]*/)) tests/simulation/ tests/adapters/ \
 	--ignore $(ON_MEMORY)
-RUN_UNIT := $(PYTEST) -n $(JOBS) --dist loadfile -m 'not proof' $(UNIT)
+UNIT_JOBS = $(JOBS)
+RUN_UNIT = $(PYTEST) -n $(UNIT_JOBS) --dist loadfile -m 'not proof' $(UNIT)
 RUN_INTEGRATION := $(PYTEST) -n $(INTEGRATION_JOBS) --dist loadgroup --no-loadscope-reorder -m 'not proof' $(INTEGRATION)
 
 .PHONY: help
@@ -103,12 +104,14 @@ check: lint ## lint, types and unit tests; needs no server
 
 .PHONY: integration
 integration: servers peers ## deterministic tests with real workers and servers
+	@# Compiles the test modules once, instead of in every test process. The run itself reports any error.
+	@$(PYTEST) --collect-only $(INTEGRATION) >/dev/null || true
 	$(RUN_INTEGRATION)
 
 # Side by side: check uses the processor while the integration tests install, start and wait for servers.
 .PHONY: test
 test: $(STAMP) ## check and integration: what CI runs
-	@$(MAKE) --no-print-directory -j2 check integration
+	@$(MAKE) --no-print-directory -j2 check integration UNIT_JOBS=0
 
 .PHONY: test-console
 test-console: $(STAMP) ## the web console in the Chromium that is on the PATH (SCREENSHOTS=folder keeps pictures)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import signal
+import zlib
 from collections.abc import Callable
 from typing import Any
 
@@ -71,6 +72,10 @@ settings.register_profile("proof", max_examples=2000, **_COMMON)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "default"))
 
 
+_LONG_FILES = {"test_docs.py", "test_cli.py", "test_cli_nodes.py"}
+"""Files that take minutes and share no fixture between tests. They are spread over several processes."""
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
     """The time after which a test is taken for hanging is a bound like the others."""
@@ -98,6 +103,8 @@ def _group_of(item: pytest.Item) -> str:
         return f"interop-{params['world']}"
     if "rabbit_of_stages" in item.fixturenames or str(params.get("ledger")).startswith("rabbitmq"):
         return "restartable-rabbitmq"
+    if item.path.name in _LONG_FILES:
+        return f"{item.path.stem}-{zlib.crc32(item.name.encode()) % 4}"
     return f"{item.path.parent.name}-{item.path.stem}"
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import functools
+import gc
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -99,6 +100,7 @@ def modules() -> tuple[Module, ...]:
         text = path.read_text(encoding="utf-8")
         tree = ast.parse(text, filename=str(path))
         found.append(Module(".".join(parts), path, tree, len(text.splitlines())))
+    gc.freeze()  # or every later collection in this process would spend a second on the syntax trees
     return tuple(found)
 
 

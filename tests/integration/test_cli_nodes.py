@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from integration.worker.conftest import stop_between_writes
+from integration.worker.conftest import sleeps, stop_between_writes
 from waiting import limit_s
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -294,6 +294,8 @@ def test_following_stops_cleanly_on_ctrl_c(celeriac: Program, folder: Path, even
         )
     try:
         eventually(lambda: b"PENDING" in (folder / "seen").read_bytes(), within_s=20, what="it follows")
+        # An interrupt inside the constructor of a socket would add a ResourceWarning to the output.
+        eventually(lambda: sleeps(follower.pid), what="it waits")
         follower.send_signal(signal.SIGINT)
         assert follower.wait(timeout=RUN_S) == 130
     finally:

@@ -5,6 +5,7 @@ Imports are lazy: ``--help`` loads no app, and a command never loads the depende
 
 from __future__ import annotations
 
+import gc
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
@@ -28,6 +29,10 @@ def main(argv: Sequence[str] | None = None, *, prog_name: str = PROGRAM, app: An
     _patch_for_pool(sys.argv[1:] if argv is None else argv)
     from celeriac.cli.program import run
 
+    if argv is None and app is None:
+        # The modules loaded so far stay until the process exits. Scanning them in every garbage collection, above all
+        # in those at exit, would take a quarter of a short command's time.
+        gc.freeze()
     return run(argv, prog_name=prog_name, app=app)
 
 

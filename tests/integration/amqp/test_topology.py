@@ -212,6 +212,7 @@ def test_what_is_not_to_be_declared_must_be_there(connect: Callable[..., Client]
     assert ids(rabbit_vhost, "q") == ["id"]
 
 
+@pytest.mark.proof
 def test_many_that_start_at_once_declare_the_same_without_harm(connect: Callable[..., Client], rabbit_vhost: Vhost):
     clients = [connect() for _ in range(6)]
     failed: list[BaseException] = []

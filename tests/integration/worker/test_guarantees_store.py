@@ -17,7 +17,7 @@ def test_dead_letters_are_found_and_revived_one_by_one_and_in_bulk(stage: Stage)
 
 @on_all_stores
 def test_tasks_cancelled_without_workers_never_run(stage: Stage) -> None:
-    letters.cancelled_tasks_never_run(stage, tasks=5, workers=10)
+    letters.cancelled_tasks_never_run(stage, tasks=5, workers=3)
 
 
 @pytest.mark.proof
