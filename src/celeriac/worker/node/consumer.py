@@ -410,9 +410,7 @@ class BrokerConsumer:
                 self._back_off(now, exc)
                 return news
         if self._retry_at:
-            self._report("broker_back", "the broker answers again")
-            self._retry_at, self.lost_at, self._logged_error = 0.0, None, ""
-            self._backoff.reset()
+            self._end_outage()
         if deliveries and (self._take_max < sys.maxsize or len(deliveries[-1].message.body) > _SMALL_BODY_BYTES):
             self._size_next_take(deliveries)
             limit = min(limit, self._take_max)  # a broker may end a take early for its size
@@ -500,6 +498,11 @@ class BrokerConsumer:
             self._logged_error = text
             self._report("broker_away", f"the broker does not answer, trying again: {text}")
         self.due_at = self._retry_at = now + self._backoff.next_delay()
+
+    def _end_outage(self) -> None:
+        self._report("broker_back", "the broker answers again")
+        self._retry_at, self.lost_at, self._logged_error = 0.0, None, ""
+        self._backoff.reset()
 
     def close(self) -> None:
         """Stop listening."""
