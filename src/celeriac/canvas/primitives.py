@@ -64,7 +64,8 @@ class chain(Signature[R], node=Chain):  # noqa: N801 - Celery's public name
     def __init__(self: Any, *tasks: Any, **options: Any) -> None:  # type: ignore[misc] # covers every self type
         parts = collect_parts(tasks)
         self._app: AppLike | None = options.pop("app", None) or find_app(parts)
-        self.node = apply_partial(new_chain([*map(as_node, parts)]), options=options)
+        node = new_chain([*map(as_node, parts)])
+        self.node = apply_partial(node, options=options) if options else node
 
     @property
     def tasks(self) -> tuple[Signature[Any], ...]:

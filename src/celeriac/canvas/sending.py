@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 import warnings
 from collections.abc import Iterable, Mapping, Sequence
-from math import inf
 from typing import Any
 
 from msgspec import Struct
@@ -75,7 +74,8 @@ def send_node(
     if blocking_detector.is_on:
         warn_if_send_blocks()
     if isinstance(node, Chain) and not (options or node.options or node.immutable or settings.must_store):
-        is_short = len(node.steps) <= min(_LONG_CHAIN_STEPS, settings.steps_min if settings.is_stored else inf)
+        length = len(node.steps)
+        is_short = length <= _LONG_CHAIN_STEPS and (not settings.is_stored or length <= settings.steps_min)
         if is_short and (result := _send_flat_chain(node.steps, app, args, kwargs)) is not None:
             return result
     ready = _prepare_workflow(node, app, args, kwargs, options)

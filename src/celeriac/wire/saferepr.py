@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from datetime import datetime
 from typing import Any
+from uuid import UUID
 
 CHARS_MAX = 1024
 """The approximate maximum length of the output."""
@@ -47,6 +49,8 @@ _BRACKETS: dict[Any, tuple[str, str]] = {
     frozenset.__repr__: ("frozenset({", "})"),
 }
 """Brackets keyed by `__repr__` method, so that a subclass that overrides it uses its own."""
+_SHORT = frozenset({float, bool, type(None), datetime, UUID})
+"""Frequent types that need no check of their size."""
 _OMITTED: dict[type, str] = {dict: "{...}", list: "[...]", tuple: "(...)"}
 
 
@@ -61,9 +65,9 @@ def _shown(value: Any, depth: int, room: int, chars_max: int) -> str:
     depth -= 1
     is_dict = shape is dict.__repr__
     if shape is list.__repr__ and not depth and len(value) <= _SIZED_ITEMS_MAX:
-        omitted: list[Any] = [*map(_OMITTED.get, map(type, value))]
-        if all(omitted) and all(value):  # rows at the depth limit need no loop
-            return f"[{', '.join(omitted)}]"
+        kinds = {*map(type, value)}
+        if len(kinds) == 1 and (omitted := _OMITTED.get(kinds.pop())) and all(value):
+            return f"[{omitted}{f', {omitted}' * (len(value) - 1)}]"  # rows at the depth limit need no loop
     parts: list[str] = []
     try:
         for key in value:
@@ -90,6 +94,8 @@ def _shown(value: Any, depth: int, room: int, chars_max: int) -> str:
 def _leaf(value: Any, chars_max: int) -> str:
     try:
         cls = type(value)
+        if cls in _SHORT:
+            return repr(value)
         shape: Any = cls.__repr__
         if shape is str.__repr__ or shape is bytes.__repr__:
             return repr(value) if len(value) <= chars_max else repr(value[:chars_max]) + "..."

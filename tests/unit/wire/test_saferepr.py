@@ -55,6 +55,9 @@ def test_long_text_is_cut(value):
 
 
 def test_nesting_is_cut_at_three_levels():
+    assert saferepr([[[{"a": 1}, {"b": 2}]]]) == "[[[{...}, {...}]]]"
+    assert saferepr([[[{"a": 1}, {}, (1,), 2]]]) == "[[[{...}, {}, (...), 2]]]"
+    assert saferepr([[[(1,), ()]]]) == "[[[(...), ()]]]"
     assert saferepr([[[["deep"]]]]) == "[[[[...]]]]"
     assert saferepr({"a": {"b": {"c": {"d": 1}}}}) == "{'a': {'b': {'c': {...}}}}"
 
