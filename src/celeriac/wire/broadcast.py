@@ -8,7 +8,7 @@ from uuid import uuid4
 
 from celeriac.model.errors import DecodeError
 from celeriac.model.ports import Serializer
-from celeriac.wire.envelope import b64encode
+from celeriac.wire.envelope import to_base64
 from celeriac.wire.envelope_parts import parse_envelope_lenient
 from celeriac.wire.headers import decode_mapping
 from celeriac.wire.serialization.json import encode_text
@@ -52,7 +52,7 @@ def encode_broadcast_envelope(
         EncodeError: The body or a header cannot be serialized.
     """
     data = body if isinstance(body, bytes) else serializer.dumps(body)
-    text = b64encode(data).decode("ascii")
+    text = to_base64(data).decode("ascii")
     tag = tag or str(uuid4())
     info = encode_text({"exchange": exchange, "routing_key": routing_key})
     return (

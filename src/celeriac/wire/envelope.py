@@ -43,6 +43,9 @@ try:  # part of the extra for Redis; about ten times faster on large bodies
 except ImportError:
     from base64 import b64decode, b64encode  # type: ignore[assignment]
 
+to_base64 = b64encode
+"""The fastest available base64 encoder."""
+
 MARK = b'{"celeriac": [1, '
 """The prefix of every envelope that Celeriac writes."""
 
