@@ -426,6 +426,8 @@ class RabbitServer(Process, Rabbit):
             "RABBITMQ_GENERATED_CONFIG_DIR": str(folder / "generated"),
             # Else the first threads of all servers are bound to the same processor, and the others have nothing to do.
             "RABBITMQ_SCHEDULER_BIND_TYPE": "u",
+            # One scheduler needs less processor time for the same work, and tests share the processors.
+            "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "+S 1:1",
             # The script then becomes the server: whom we signal is the server itself.
             "RUNNING_UNDER_SYSTEMD": "true",
         }
