@@ -92,9 +92,15 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         item.add_marker(pytest.mark.xdist_group(_group_of(item)))
 
 
+def pytest_collection() -> None:
+    """Collect tests without garbage collections, which would find next to nothing."""
+    gc.disable()
+
+
 def pytest_collection_finish() -> None:
     """Keep the thousands of collected tests out of every later garbage collection, which would take a second each."""
     gc.freeze()
+    gc.enable()
 
 
 def _group_of(item: pytest.Item) -> str:
