@@ -31,8 +31,9 @@ FIRST := tests/integration/amqp/ tests/interop/ tests/conformance/ tests/shim/ $
 	tests/integration/worker/
 INTEGRATION := $(FIRST) $(filter-out $(FIRST),$(wildcard tests/integration/[a-z]*/)) tests/simulation/ tests/adapters/ \
 	--ignore $(ON_MEMORY)
-UNIT_JOBS = $(JOBS)
-RUN_UNIT = $(PYTEST) -n $(UNIT_JOBS) --dist loadfile -m 'not proof' $(UNIT)
+# Compiles the test modules once, instead of in every test process. The run that follows reports any error.
+compile = $(PYTEST) --collect-only $(1) >/dev/null || true
+RUN_UNIT := $(PYTEST) -n $(JOBS) --dist loadfile -m 'not proof' $(UNIT)
 RUN_INTEGRATION := $(PYTEST) -n $(INTEGRATION_JOBS) --dist loadgroup --no-loadscope-reorder -m 'not proof' $(INTEGRATION)
 
 .PHONY: help
@@ -100,18 +101,18 @@ peers: $(STAMP) ## install real Celery and the `import celery` shim, each in an 
 
 .PHONY: check
 check: lint ## lint, types and unit tests; needs no server
+	@$(call compile,$(UNIT))
 	$(RUN_UNIT)
 
 .PHONY: integration
 integration: servers peers ## deterministic tests with real workers and servers
-	@# Compiles the test modules once, instead of in every test process. The run itself reports any error.
-	@$(PYTEST) --collect-only $(INTEGRATION) >/dev/null || true
+	@$(call compile,$(INTEGRATION))
 	$(RUN_INTEGRATION)
 
 # Side by side: check uses the processor while the integration tests install, start and wait for servers.
 .PHONY: test
 test: $(STAMP) ## check and integration: what CI runs
-	@$(MAKE) --no-print-directory -j2 check integration UNIT_JOBS=0
+	@$(MAKE) --no-print-directory -j2 check integration
 
 .PHONY: test-console
 test-console: $(STAMP) ## the web console in the Chromium that is on the PATH (SCREENSHOTS=folder keeps pictures)
