@@ -19,7 +19,7 @@ PY := $(VENV)/bin/python
 STAMP := $(VENV)/.installed
 # Test processes. Unit tests are bound by the processor; integration tests mostly wait for servers and workers.
 JOBS ?= 2
-INTEGRATION_JOBS ?= $(shell expr 4 + $(JOBS))
+INTEGRATION_JOBS ?= $(shell expr 3 + $(JOBS))
 PYTEST := $(PY) -m pytest -q
 # Stretches the leases, delays and time limits that tests use, which leaves room for a busy machine.
 export CELERIAC_TEST_SCALE ?= 2
@@ -88,7 +88,11 @@ format: $(STAMP) ## put the source into its canonical form
 lint: $(STAMP) ## format, lint and types
 	$(VENV)/bin/ruff format --check --quiet . || { echo "run: make format"; exit 1; }
 	$(VENV)/bin/ruff check --quiet .
-	$(VENV)/bin/mypy & $(VENV)/bin/basedpyright || { wait; exit 1; }; wait $$!
+	$(VENV)/bin/mypy
+
+.PHONY: pyright
+pyright: $(STAMP) ## a second opinion on the types; part of make proof
+	$(VENV)/bin/basedpyright
 
 .PHONY: servers
 servers: ## install the servers that tests use, where that is possible; say what is left out without them
@@ -144,7 +148,7 @@ interpreters: $(STAMP) ## unit tests and a real worker under every other Python 
 .PHONY: proof
 proof: export CELERIAC_TEST_MIN_WAIT_S = 0
 proof: export HYPOTHESIS_PROFILE = proof
-proof: servers peers ## random faults, clusters, soaks, promptness and other interpreters; takes hours
+proof: servers peers pyright ## random faults, clusters, soaks, promptness and other interpreters; takes hours
 	$(PYTEST) --timeout 3600 -m proof tests
 	$(RUN_UNIT) --timeout 3600
 	$(RUN_INTEGRATION) --timeout 3600 -n $(JOBS)

@@ -97,6 +97,16 @@ def pytest_collection() -> None:
     gc.disable()
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_pycollect_makeitem(collector: pytest.Collector, obj: object) -> list[pytest.Item] | None:
+    """Do not build the thousands of tests in classes that would be deselected anyway."""
+    if isinstance(obj, type) and collector.config.option.markexpr == "not proof":
+        marks = (mark for base in obj.__mro__ for mark in vars(base).get("pytestmark", ()))
+        if any(mark.name == "proof" for mark in marks):
+            return []
+    return None
+
+
 def pytest_collection_finish() -> None:
     """Keep the thousands of collected tests out of every later garbage collection, which would take a second each."""
     gc.freeze()

@@ -6,6 +6,7 @@ to leave out. Another variant, or the test named in a comment, covers the same b
 
 from __future__ import annotations
 
+import os
 import re
 
 _ALL = ""
@@ -14,9 +15,8 @@ _OTHER_POOLS = r"^sync-options[12]|async-options[01]"
 _VARIANTS = {
     # The same behaviour on a further store, queue type or pool.
     "test_unstarted_tasks_of_a_dead_worker_start_elsewhere": "tree-sqlite|node-redis|main",
-    "test_future_tasks_survive_rolling_kills_and_fire_once": "sqlite",
     "test_any_death_at_any_moment_is_survived": "idle|all",
-    "test_a_shutdown_counts_the_running_task_and_not_the_reserved_one": "redis|quorum",
+    "test_a_shutdown_counts_the_running_task_and_not_the_reserved_one": "redis|quorum|classic",
     "test_a_lost_lease_is_logged_by_both_workers": "sqlite|quorum",
     "test_a_first_run_is_attempt_one_and_no_warning": "redis|quorum",
     "test_the_lease_is_renewed_while_a_task_holds_the_gil": "sqlite|rabbit",
@@ -55,13 +55,27 @@ _VARIANTS = {
     "test_a_cluster_of_several_pools_does_so_too": _ALL,
     "test_the_clusters_of_several_pools_meet_everything_that_they_are_for": _ALL,
     "test_guarantees_workers.py::test_dead_letters_are_found_and_revived_one_by_one_and_in_bulk": _ALL,
-    "test_a_project_prints_the_same_as_under_celery": "^(?!workflows|a package)",
+    "test_a_project_prints_the_same_as_under_celery": "^(?!workflows)",
+    "test_an_early_message_whose_priority_no_queue_knows_is_delivered_when_it_is_due": "True",
+    "test_of_suspects_that_a_node_dies_with_only_the_one_that_ran_is_counted": "quorum",
+    "test_whatever_strangers_write_is_delivered_once_and_holds_up_nobody": "quorum",
+    "test_a_workflow_whose_worker_is_killed_in_one_step_repeats_only_that_step": "sqlite",
+    "test_a_killed_child_is_logged_and_a_retry_counts_from_one_again": "quorum",
+    "test_a_wait_that_is_broken_into_at_any_line_leaves_nothing_behind": "True",
+    "test_each_of_many_threads_sees_its_own_request": "options1",
+    "test_a_registered_serializer_works_for_results_and_chords": "rabbitmq",
+    "test_a_quorum_queue_is_declared_and_served": r"\('theirs'",
+    "test_routing_by_topic_headers_and_key_brings_a_task_where_it_belongs": "ours-theirs",
+    "test_routing_by_topic_and_key_brings_a_task_where_it_belongs": "theirs-ours",
+    "test_a_date_far_ahead_lies_with_the_server_and_not_in_a_worker": "theirs",
+    # test_delayed_tasks_stay_in_the_store_and_survive_restarts kills at a chosen point.
+    "test_future_tasks_survive_rolling_kills_and_fire_once": _ALL,
     # The other direction, or the other broker, between Celery and Celeriac.
     "test_events_of_tasks_are_turned_on_and_off_from_afar": "rpc|theirs-ours",
     "test_workers_are_heard_coming_and_going": "rpc|theirs",
     "test_the_command_line_of_celery_dumps_events_of_ours": "rabbitmq",
     "test_the_command_lines_see_workers_of_both": "rabbitmq-rpc-words[1-9]",
-    "test_the_command_lines_tell_workers_of_both": "time_limit|theirs-ours-(cancel|enable)",
+    "test_the_command_lines_tell_workers_of_both": "time_limit",
     "test_a_worker_ends_when_the_other_side_tells_it_to": "ours-theirs",
     "test_records_lie_on_the_server_with_the_fields_that_celery_writes": "False",
     "test_whoever_comes_first_the_other_can_use_what_was_declared": "ours",
@@ -90,9 +104,23 @@ _VARIANTS = {
     "test_five_hundred_tests_each_get_a_fresh_sandbox": _ALL,
 }
 
+_SUITES = re.compile(
+    # Quorum queues and the suites of the other brokers and stores remain, as do the end-to-end tests of these adapters.
+    r"test_amqp_kinds\.py::TestPriorityQueues|third_party/test_shelf\.py::TestShelfBackend"
+    r"|test_(memcached|filesystem_store)\.py::Test(?!EndToEnd|Backend::)|test_sql\.py::Test(Keys|Topics)On"
+)
+"""Conformance suites that `make test` leaves out."""
+
+
+def examples(count: int) -> int:
+    """Return how many examples a property test draws: `count` in `make proof`, otherwise a fifth."""
+    return count if os.environ.get("HYPOTHESIS_PROFILE") == "proof" else count // 5
+
 
 def is_proof_only(node_id: str) -> bool:
     """Return whether `make test` leaves out the test with this pytest node id."""
+    if _SUITES.search(node_id):
+        return True
     test, _, parameters = node_id.partition("[")
     test = test.rpartition("/")[2]
     pattern = _VARIANTS.get(test, _VARIANTS.get(test.rpartition("::")[2]))

@@ -110,7 +110,8 @@ def names() -> frozenset[str]:
     return frozenset(module.name for module in modules())
 
 
-def definitions(module: Module) -> Iterator[Definition]:
+@functools.cache
+def definitions(module: Module) -> tuple[Definition, ...]:
     """Every function, method and class of a module, nested ones too."""
 
     def walk(node: ast.AST, prefix: str, parent: ast.AST | None) -> Iterator[Definition]:
@@ -122,7 +123,7 @@ def definitions(module: Module) -> Iterator[Definition]:
             else:
                 yield from walk(child, prefix, parent)
 
-    yield from walk(module.tree, "", None)
+    return tuple(walk(module.tree, "", None))
 
 
 def all_definitions() -> Iterator[Definition]:
@@ -144,7 +145,13 @@ def _is_type_checking(test: ast.expr) -> bool:
     return ast.unparse(test) in {"TYPE_CHECKING", "typing.TYPE_CHECKING"}
 
 
-def imports(module: Module) -> Iterator[Import]:
+@functools.cache
+def imports(module: Module) -> tuple[Import, ...]:
+    """Every import of a module."""
+    return tuple(_imports(module))
+
+
+def _imports(module: Module) -> Iterator[Import]:
     """Every import of a module, inside functions too.
 
     `from celeriac.model import errors` is an import of `celeriac.model.errors`. Strings given to

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import redis
 
-from interop.stage import OURS, REDIS, THEIRS, Client, Stage, celery_python
+from interop.stage import BOTH, OURS, REDIS, RPC, THEIRS, Client, Stage, celery_python
 from interop.worlds import ALONE, SHARED, WORLDS, World, is_in_full_only, is_run_in
 from servers.rabbit import Rabbit, is_installed
 from servers.redis import RedisServer
@@ -59,7 +59,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             world = getattr(item, "callspec", None) and item.callspec.params.get("world")  # type: ignore[attr-defined]
             if world is not None and (world not in wanted or not is_run_in(item, world)):
                 continue
-            if _is_of_one_side(item) or is_in_full_only(item, world) or _repeats_with_own_workers(item, world):
+            is_repeated = _repeats_with_own_workers(item, world) or (world == BOTH and is_run_in(item, RPC))
+            if _is_of_one_side(item) or is_in_full_only(item, world) or is_repeated:
                 item.add_marker(pytest.mark.proof)
             reason = _missing(item)
             if reason and os.environ.get("CELERIAC_REQUIRE_SERVERS") != "1":

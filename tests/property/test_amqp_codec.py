@@ -24,6 +24,7 @@ from celeriac.adapters.amqp.codec.frames import (
 from celeriac.adapters.amqp.codec.properties import Properties, decode_properties, encode_properties
 from celeriac.adapters.amqp.codec.publishing import publish_frames
 from celeriac.adapters.amqp.codec.replies import read_method
+from proof_only import examples
 
 FRAME_MAX = 256
 BODIES_MAX = 4096
@@ -82,7 +83,7 @@ def outcome_of(read, *args):
 # --------------------------------------------------------------------------------------------------------- tables
 
 
-@settings(max_examples=200)
+@settings(max_examples=examples(200))
 @given(tables)
 def test_a_table_comes_back_as_it_was(table):
     data = encode_table(table)
@@ -90,7 +91,7 @@ def test_a_table_comes_back_as_it_was(table):
     assert decode_table(b"--" + data + b"--", 2) == (table, len(data) + 2)
 
 
-@settings(max_examples=200)
+@settings(max_examples=examples(200))
 @given(st.binary(max_size=80) | st.binary(max_size=80).map(lambda data: len(data).to_bytes(4, "big") + data))
 @example(b"\x00\x00\x00\x06\x01aF\xff\xff\xff\xff")
 @example(b"\x00\x00\x00\x02\x05a")
@@ -124,14 +125,14 @@ def test_a_table_that_is_nested_without_end_is_refused(kind):
 # ------------------------------------------------------------------------------------------------------ properties
 
 
-@settings(max_examples=200)
+@settings(max_examples=examples(200))
 @given(properties, numbers)
 def test_properties_come_back_as_they_were(sent, size):
     header = bytes.fromhex("003c0000") + size.to_bytes(8, "big") + encode_properties(sent)
     assert decode_properties(header) == (size, sent)
 
 
-@settings(max_examples=200)
+@settings(max_examples=examples(200))
 @given(st.binary(max_size=80) | st.binary(max_size=80).map(lambda data: bytes.fromhex("003c0000") + bytes(8) + data))
 def test_arbitrary_bytes_are_a_content_header_or_refused(data):
     found = outcome_of(decode_properties, data)
@@ -140,7 +141,7 @@ def test_arbitrary_bytes_are_a_content_header_or_refused(data):
         assert decode_properties(data[:12] + encode_properties(found[1]))[0] == found[0]
 
 
-@settings(max_examples=200)
+@settings(max_examples=examples(200))
 @given(st.integers(0, 100), st.integers(0, 130), st.binary(max_size=60))
 @pytest.mark.parametrize("class_id", [10, 20, 40, 50, 60, 85])
 def test_arbitrary_arguments_of_a_method_are_read_or_refused(class_id, channel, method_id, args):
@@ -285,7 +286,7 @@ def fed(pieces):
 places = st.lists(st.integers(0, 10_000), max_size=12)
 
 
-@settings(max_examples=200)
+@settings(max_examples=examples(200))
 @given(streams(), places)
 def test_however_a_stream_is_cut_its_events_are_the_same(stream, cuts):
     data, events = stream
@@ -299,7 +300,7 @@ def test_a_stream_may_come_byte_by_byte(stream):
     assert fed([data[at : at + 1] for at in range(len(data))]) == (events, False)
 
 
-@settings(max_examples=200)
+@settings(max_examples=examples(200))
 @given(streams(), places, st.lists(st.tuples(st.integers(0, 10_000), st.integers(0, 255)), min_size=1, max_size=3))
 def test_a_stream_with_wrong_bytes_gives_events_or_a_refusal_the_same_however_it_is_cut(stream, cuts, wrong):
     data = bytearray(stream[0] or b"\x00")
@@ -313,7 +314,7 @@ def test_a_stream_with_wrong_bytes_gives_events_or_a_refusal_the_same_however_it
         assert refused or events == one_by_one
 
 
-@settings(max_examples=200)
+@settings(max_examples=examples(200))
 @given(st.lists(st.binary(max_size=60), max_size=5))
 @example([b"AMQP\x00\x00\x09\x01"])
 @example([b"HTTP/1.1 400 Bad Request\r\n\r\n"])

@@ -14,6 +14,7 @@ from celeriac.model.message import Message
 from celeriac.wire.protocol2 import decode_head, decode_request, encode_call
 from celeriac.wire.serialization.compression import decompress, encoders
 from celeriac.wire.serialization.serializers import SERIALIZERS, load_body
+from proof_only import examples
 
 READ = frozenset({"json", "msgpack", "yaml"})
 TYPES = st.sampled_from([SERIALIZERS[name].content_type for name in READ]) | st.text(max_size=8)
@@ -25,7 +26,7 @@ PLAIN = st.recursive(
     lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(max_size=8), inner, max_size=4),
     max_leaves=12,
 )
-quick = settings(deadline=timedelta(seconds=20), max_examples=150)
+quick = settings(deadline=timedelta(seconds=20), max_examples=examples(150))
 
 
 @quick

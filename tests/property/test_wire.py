@@ -20,6 +20,7 @@ from celeriac.wire.exceptions import exception_from, exception_record
 from celeriac.wire.saferepr import CHARS_MAX, saferepr
 from celeriac.wire.serialization.compression import compress, decompress, encoders
 from celeriac.wire.serialization.serializers import ACCEPT_DEFAULT, JSON, SERIALIZERS
+from proof_only import examples
 
 SAFE = frozenset({"json", "yaml", "msgpack"})
 CONTENT_TYPES = [
@@ -249,7 +250,7 @@ messages = st.builds(
 )
 
 
-@settings(max_examples=500)
+@settings(max_examples=examples(500))
 @given(messages)
 def test_an_arbitrary_message_is_read_or_refused_with_a_decode_error(message):
     for read in (protocol2.decode_head, protocol2.decode_request):
@@ -259,7 +260,7 @@ def test_an_arbitrary_message_is_read_or_refused_with_a_decode_error(message):
             assert found.task is not None
 
 
-@settings(max_examples=300)
+@settings(max_examples=examples(300))
 @given(
     st.binary(max_size=100)
     | st.dictionaries(

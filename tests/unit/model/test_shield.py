@@ -106,10 +106,19 @@ def test_nothing_is_raised_after_the_end_of_what_it_was_meant_for():
 
     def work() -> None:
         guard = ThreadGuard()
-        is_open = [True]
-        other = threading.Thread(target=lambda: [guard.strike(BrokenIn(), lambda: is_open[0]) for _ in range(50)])
+        is_open = [False]
+
+        def strike() -> None:
+            # Once, and only inside the `try`: a second exception could arrive in the handler of the first.
+            for _ in range(50):
+                time.sleep(0.0001)
+                if guard.strike(BrokenIn(), lambda: is_open[0]):
+                    return
+
+        other = threading.Thread(target=strike)
+        other.start()
         try:
-            other.start()
+            is_open[0] = True
             time.sleep(0.0002)
             is_open[0] = False
             guard.close()
