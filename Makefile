@@ -19,7 +19,7 @@ PY := $(VENV)/bin/python
 STAMP := $(VENV)/.installed
 # Test processes. Unit tests are bound by the processor; integration tests mostly wait for servers and workers.
 JOBS ?= 2
-INTEGRATION_JOBS ?= $(shell expr 3 + $(JOBS))
+INTEGRATION_JOBS ?= $(shell expr 4 + $(JOBS))
 PYTEST := $(PY) -m pytest -q
 # Stretches the leases, delays and time limits that tests use, which leaves room for a busy machine.
 export CELERIAC_TEST_SCALE ?= 2
@@ -27,9 +27,9 @@ ON_MEMORY := tests/conformance/test_memory.py
 UNIT := tests/arch tests/unit tests/property tests/golden tests/typing $(ON_MEMORY)
 # The slowest come first, so that all processes finish at about the same time. No folder may contain another one
 # of them: pytest would collect that one in the outer folder's order.
-FIRST := tests/integration/amqp/ tests/interop/ tests/conformance/ tests/shim/ $(wildcard tests/integration/test_*.py) \
+FIRST := tests/adapters/ tests/integration/amqp/ tests/interop/ tests/conformance/ tests/shim/ $(wildcard tests/integration/test_*.py) \
 	tests/integration/worker/
-INTEGRATION := $(FIRST) $(filter-out $(FIRST),$(wildcard tests/integration/[a-z]*/)) tests/simulation/ tests/adapters/ \
+INTEGRATION := $(FIRST) $(filter-out $(FIRST),$(wildcard tests/integration/[a-z]*/)) tests/simulation/ \
 	--ignore $(ON_MEMORY)
 # Compiles the test modules once, instead of in every test process. The run that follows reports any error.
 compile = $(PYTEST) --collect-only $(1) >/dev/null || true

@@ -42,6 +42,12 @@ _VARIANTS = {
     "test_a_django_test_case_sends_to_the_test_database_which_can_then_be_dropped": "postgres",
     "test_limits_hold_and_other_tasks_pass": "rabbit",
     "test_hostile_messages_are_dead_letters_with_their_reason_and_others_are_run": "sqlite",
+    "test_what_ran_when_the_node_was_killed_completes": "options1",
+    "test_a_poisonous_task_is_a_dead_letter_and_its_neighbours_complete": "options0",
+    "test_results_are_read_by_the_list_of_results_which_need_not_be_that_of_messages": "yaml|msgpack",
+    "test_ends_that_no_run_reports_fail_the_chain_too": "hard limit",
+    "test_pages_list_each_matching_run_of_several_workers_once_and_newest_first": "postgres",
+    "test_chords_in_all_places_come_to_their_ends": "sqlite",
     "test_many_parents_wait_at_once": "options[12]",
     "test_a_child_of_many_slots_is_replaced_after_its_number_of_tasks": "options[12]",
     "test_a_coroutine_retries_reports_and_sends": "options[01]",
@@ -89,24 +95,38 @@ _VARIANTS = {
     "test_what_a_killed_worker_of_ours_held_is_run_by_celery": "rabbitmq-rpc-classic",
     "test_results_whose_client_is_gone_disturb_nobody": "ours-theirs",
     "test_a_date_is_kept_when_the_other_side_takes_over": "theirs-ours",
+    # Mixed fleets in further settings. Each side is tested alone in `make test`.
+    "test_keys_with_a_prefix_are_shared_by_both": _ALL,
+    "test_a_chord_completes_though_a_worker_of_ours_is_killed_in_the_midst": _ALL,
+    "test_compressed_results_are_read_by_the_other_side": _ALL,
+    "test_migrate_empties_kombus_tables_into_ours_in_the_same_database": _ALL,
+    "test_a_worker_of_ours_declares_what_celery_s_own_declares": _ALL,
     "test_retries_and_dates_are_kept_by_whichever_worker_gets_them": _ALL,
     # RabbitMQ drops an expired message unless a consumer happens to be waiting, so the verdict would depend on luck.
     "test_an_expired_task_ends_as_revoked": "rabbitmq",
     "test_a_message_of_protocol_1_is_waited_for_retried_and_expires": "rabbitmq",
     # The guide to the command line runs these commands too.
     "test_every_verb_works_there_and_shows_no_password": _ALL,
+    "test_two_nodes_are_shown_asked_and_told": _ALL,
+    "test_depths_peek_and_purge_tell_what_waits": _ALL,
+    "test_no_nodes_is_an_error_of_its_own_and_leaves_no_database_behind": _ALL,
     "test_ids_by_the_thousand_pass_through_a_pipe": _ALL,
     # Tests of the test tools, and tests at scale.
     "test_a_planted_fault_is_caught": "^(?!never_recalls)",
     "test_a_proof_without_a_kill_that_hits_work_proves_nothing": _ALL,
     "test_a_suite_does_not_load_hypothesis_before_a_test_needs_it": _ALL,
     "test_a_soft_limit_while_sending_leaves_the_store_free": _ALL,
+    "test_pyright_refuses_wrong_lines_and_nothing_else": _ALL,
+    "test_a_worker_that_has_ended_leaves_no_file_open": _ALL,
+    "test_solo_may_be_stopped_at_any_moment_of_its_start": _ALL,
+    "test_a_first_send_that_is_broken_into_at_any_line_keeps_nobody_from_sending": _ALL,
     "test_five_hundred_tests_each_get_a_fresh_sandbox": _ALL,
 }
 
 _SUITES = re.compile(
     # Quorum queues and the suites of the other brokers and stores remain, as do the end-to-end tests of these adapters.
-    r"test_amqp_kinds\.py::TestPriorityQueues|third_party/test_shelf\.py::TestShelfBackend"
+    r"test_amqp_kinds\.py::TestPriorityQueues|third_party/test_shelf\.py::"
+    r"|(Postgres|Sqlite\w+|ClassicQueues|TestBroker)::test_random_histories"
     r"|test_(memcached|filesystem_store)\.py::Test(?!EndToEnd|Backend::)|test_sql\.py::Test(Keys|Topics)On"
 )
 """Conformance suites that `make test` leaves out."""
