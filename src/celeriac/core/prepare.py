@@ -129,6 +129,8 @@ def prepare(
         NotImplementedError: The broker does not support the exchange.
     """
     template = defaults.template
+    if not options and parent is None and not defaults.is_timed and template.priority is None:
+        return structs.replace(template, id=template.id or new_id(), args=args, kwargs=kwargs)
     fields: dict[str, Any] = {"args": args, "kwargs": kwargs}
     others: dict[str, Any] = {}
     for name, value in options.items():

@@ -8,7 +8,8 @@ from celeriac.core.engine.state import PoolState
 
 PAUSE_MIN_S = 0.0007
 """A child finishes dozens of small tasks in this time."""
-PAUSE_MAX_S = 0.008
+PAUSE_MAX_S = 0.004
+"""In a longer pause, the outcomes of the smallest tasks fill a child's socket, and the child blocks."""
 _DEPTH_MIN = 24
 """In-flight jobs that every child needs in order to count as busy."""
 _EVENTS_MIN = 16
