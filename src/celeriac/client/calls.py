@@ -57,7 +57,8 @@ def make_call(
             key = argument_key(limits.by, args, kwargs)
             chosen = {**chosen, "headers": {**(chosen.get("headers") or {}), LIMIT_KEY_HEADER: key}}
         times = app.times
-        call = prepare(defaults, args, kwargs, chosen and times.placed(chosen), parent, times.wall(), new_id)
+        now = times.wall() if chosen or defaults.is_timed else 0.0
+        call = prepare(defaults, args, kwargs, chosen and times.placed(chosen), parent, now, new_id)
         if resolved.models is not None or call.callbacks or call.task in MAP_TASKS:
             call = with_models(app, resolved, call)
         # `has_publish_receivers` is inlined here because every message takes this path.

@@ -187,18 +187,20 @@ def _encode_json_body(call: Call) -> bytes:
     args, kwargs = call.args, call.kwargs
     if type(args) not in _LISTS or type(kwargs) is not dict:
         return _encode_body(call, JSON)
+    end = None
+    if call.callbacks is None and call.errbacks is None and call.chain is None:
+        end = NO_LINKS if call.chord is None else _chord_links(call)
+        if end is not None and not args and not kwargs:
+            return b"[[], {}" + end
     has_long_text, has_only_ints = False, not kwargs
     for argument in (*args, *kwargs.values()) if kwargs else args:
         if type(argument) is not int or argument.bit_length() > 64:
             has_only_ints = False
             if type(argument) is str and len(argument) >= LONG_TEXT_CHARS:
                 has_long_text = True
-    end = None
-    if call.callbacks is None and call.errbacks is None and call.chain is None:
-        end = NO_LINKS if call.chord is None else _chord_links(call)
     if end is None:
         return encode_text((args, kwargs, links_of(call)), has_long_text).encode("ascii")
-    if has_only_ints:  # no arguments, or ids, which Python prints as JSON does
+    if has_only_ints:  # such as ids, which Python prints as JSON does
         return b"[%r, {}%b" % (list(args), end)
     return encode_text((args, kwargs), has_long_text)[:-1].encode("ascii") + end
 

@@ -9,7 +9,6 @@ from celeriac.core.engine.state import PoolState
 PAUSE_MIN_S = 0.0007
 """A child finishes dozens of small tasks in this time."""
 PAUSE_MAX_S = 0.004
-"""In a longer pause, the outcomes of the smallest tasks fill a child's socket, and the child blocks."""
 _DEPTH_MIN = 24
 """In-flight jobs that every child needs in order to count as busy."""
 _EVENTS_MIN = 16
@@ -26,12 +25,13 @@ class Gathering:
         self._pools = pools
         self._last_s = PAUSE_MIN_S
 
-    def pause_s(self, gathered: int, is_congested: bool) -> float:
+    def pause_s(self, gathered: int, is_congested: bool, busy_s: float = 0.0) -> float:
         """Return the seconds to pause, or 0 if no pool has work or a child is about to run out.
 
         Args:
             gathered: The number of events of the last iteration.
             is_congested: Whether a child's socket was nearly full since the last call, so that the child may block.
+            busy_s: How long the node worked in the last iteration. A node that can barely keep up pauses briefly.
         """
         longest_s = PAUSE_MIN_S if is_congested else min(self._last_s * _GROWTH, PAUSE_MAX_S)
         pause_s = 0.0
@@ -49,6 +49,7 @@ class Gathering:
                     has_idle = True
             if has_idle and has_busy:
                 return 0.0
-        if pause_s:
-            self._last_s = pause_s
-        return pause_s
+        if not pause_s:
+            return 0.0
+        self._last_s = pause_s
+        return max(pause_s - 2 * busy_s, PAUSE_MIN_S)

@@ -238,7 +238,7 @@ class Node:
         while True:
             if consumer.rearming is not None:
                 consumer.rearming.rearm()
-            if pause_s := gathering.pause_s(gathered, pool.is_congested):
+            if pause_s := gathering.pause_s(gathered, pool.is_congested, clock.monotonic() - self._moved_at):
                 pool.is_congested = False
                 time.sleep(pause_s)
             now = clock.monotonic()

@@ -42,3 +42,8 @@ def test_a_full_socket_shortens_the_pause():
         gathering.pause_s(1, is_congested=False)
     assert gathering.pause_s(1, is_congested=True) == PAUSE_MIN_S
     assert gathering.pause_s(1, is_congested=False) < 2 * PAUSE_MIN_S
+
+
+def test_a_node_that_is_busy_itself_pauses_briefly():
+    gathering = gathering_for((200, 200), 0.001)
+    assert {gathering.pause_s(1, is_congested=False, busy_s=PAUSE_MAX_S) for _ in range(20)} == {PAUSE_MIN_S}
