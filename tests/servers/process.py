@@ -48,7 +48,7 @@ def needs(program: str) -> str:
     return path
 
 
-_EACH = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % 5
+_EACH = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % 10
 _PORTS = range(10_000 + 2_000 * _EACH, 12_000 + 2_000 * _EACH)
 """Below those that the kernel gives to outgoing connections, and others for each process that runs tests beside us: a server
 that is restarted finds its port free."""
