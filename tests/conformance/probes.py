@@ -81,6 +81,9 @@ class CountingLock:
     def _is_owned(self):
         return self._lock._is_owned()
 
+    def locked(self):
+        return self._depth > 0
+
 
 class MemoryProbe:
     """How often the lock of a memory store was taken."""
