@@ -11,6 +11,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from celeriac import Celeriac
+from celeriac.adapters.sql.dialects import parse_database_url
 from celeriac.cli import main
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.urls import mask_url, parse_url, parse_urls
@@ -118,6 +119,8 @@ def test_a_percent_encoded_password_is_read_unchanged(password):
 def test_characters_that_cannot_end_a_password_need_no_escaping(password):
     url = parse_url(f"redis://:{password}@host:1/2")
     assert (url.password, url.host, url.port, url.path) == (password, "host", 1, "2")
+    _, database = parse_database_url(f"db+postgresql://me@site:{password}@host:1/name")
+    assert (database.username, database.password, database.host) == ("me@site", password, "host")
 
 
 def test_an_at_sign_in_a_file_name_is_accepted():

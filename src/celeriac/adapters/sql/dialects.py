@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import math
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -56,6 +57,8 @@ def parse_database_url(text: str, base_dir: str = "") -> tuple[str, sa.URL]:
     Raises:
         StoreMisconfigured: The URL is malformed or names an unsupported database.
     """
+    # SQLAlchemy ends a password at its first @, and would show the rest of it as the host.
+    text = re.sub(r"^[^/]*//[^/?#]*(?=@)", lambda start: start[0].replace("@", "%40"), text)
     prefix, _, rest = text.partition("+")
     try:
         url = sa.make_url(rest if prefix.lower() in {"db", "database", "sqla", "sqlalchemy"} else text)
