@@ -13,6 +13,7 @@ from celeriac.adapters.amqp.client.url import AmqpAddress
 from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.model.errors import BrokerUnavailable
+from celeriac.model.history import Cause, after
 from celeriac.model.message import Ack, Bury, Message, Release, Settlement
 from celeriac.testing.clients import AdapterSpec, ClientProcess, adapter_path, scale, wait_until
 from celeriac.testing.proxy import FaultyProxy
@@ -183,6 +184,18 @@ def test_a_task_whose_process_died_stands_behind_the_few_that_wait(opened, rabbi
 
     wait_until(all_wait, BOUND_S * scale(), lambda: f"three wait; {seen}")
     assert seen == ["b", "c", "a"]
+
+
+def test_handing_back_a_task_whose_process_died_counts_no_further_start(opened):
+    broker = opened(amqp_relay_s=60.0)
+    broker.publish([message("a")])
+    (got,) = heard(broker, 1)
+    broker.settle([Settlement(got.receipt, Release(crashed=True))])
+    (got,) = heard(broker, 1)
+    broker.listen([])
+    broker.settle([Settlement(got.receipt, Release())])
+    (again,) = heard(opened(amqp_relay_s=60.0), 1)
+    assert (again.crashes, again.history) == (1, after(0, Cause.PROCESS_DIED))
 
 
 def test_what_was_released_by_the_node_itself_is_no_suspect(opened, rabbit_vhost):

@@ -159,7 +159,8 @@ class AmqpSettler:
         for held, verdict in others:
             feed = held.consumer.feed
             is_unchanged = verdict is not _LATER and verdict == _UNSTARTED and not held.needs_copy
-            if is_unchanged and feed.kind == "classic" and not feed.is_hold:
+            # After a crash, a requeued message would be taken for one that was started yet again.
+            if is_unchanged and feed.kind == "classic" and not feed.is_hold and not held.crashes:
                 back.append(held)
             else:
                 moves.append(_copy_request(held, verdict, has_backlog=feed.task_queue in self._table.backlogs))
