@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import os
 import signal
+import sqlite3
+from contextlib import closing
 
 import pytest
 
 from celeriac.canvas import chord
+from celeriac.exceptions import BackendRejected, ChordError
 from celeriac.model.chords import Header, Part
 from celeriac.model.history import Cause
 from celeriac.model.message import Ack, Receipt, Release, Settlement
 from celeriac.worker.child.chords import DeferredParts
 from celeriac.worker.node.chords import ChordTally
 from integration.workflows.conftest import eventually, lines, on_stores
-
-pytestmark = on_stores
 
 
 def part(index: int) -> Part:
@@ -31,6 +32,7 @@ def store(flows):
     return flows.app.result_consumer.backend()
 
 
+@on_stores
 def test_a_batch_is_counted_once_and_leaves_the_last_result_to_join(store):
     store.expect([Header("g", 1200, b"", 3600.0)])
     parts = [part(index) for index in reversed(range(1200))]
@@ -43,6 +45,7 @@ def test_a_batch_is_counted_once_and_leaves_the_last_result_to_join(store):
     assert list(store.add_results([part(1), part(0)])) == ["t0"], "its run may not have started the body"
 
 
+@on_stores
 def test_a_batch_respects_a_late_size_and_added_tasks(store):
     assert not store.add_results([part(0)])
     store.expect([Header("g", 2, b"", 3600.0)])
@@ -51,6 +54,7 @@ def test_a_batch_respects_a_late_size_and_added_tasks(store):
     assert store.join(part(2)).entries == entries(3)
 
 
+@on_stores
 def test_a_child_completes_the_chord_although_its_node_has_not_counted_yet(flows, store):
     store.expect([Header("g", 3, b"", 3600.0)])
     tally = ChordTally(store, lambda _action, text: pytest.fail(text))
@@ -68,6 +72,7 @@ def test_a_child_completes_the_chord_although_its_node_has_not_counted_yet(flows
     assert [one.verdict for one in settlements] == [Ack()] * 3
 
 
+@on_stores
 def test_a_deferred_result_that_turns_out_to_be_the_last_is_run_again(store):
     store.expect([Header("g", 2, b"", 3600.0)])
     tally = ChordTally(store, lambda _action, text: pytest.fail(text))
@@ -80,6 +85,49 @@ def test_a_deferred_result_that_turns_out_to_be_the_last_is_run_again(store):
     assert not tally.is_due
 
 
+def refuse(folder, *events: str) -> None:
+    """Make the SQLite file refuse these writes as too big."""
+    with closing(sqlite3.connect(folder / "celeriac.db")) as conn:
+        for at, event in enumerate(events):
+            conn.execute(f"create trigger refuse{at} before {event} begin select zeroblob(1 << 40); end")
+
+
+def test_a_batch_that_the_store_refuses_is_run_again(flows, store, folder):
+    store.expect([Header("g", 3, b"", 3600.0)])
+    refuse(folder, "insert on chord_part when new.task_id = 't0'")
+    reported = []
+    tally, deferred = ChordTally(store, lambda action, _text: reported.append(action)), DeferredParts(lambda _: True)
+    for index in range(2):
+        tally.add(Receipt(index, 1), part(index))
+        assert deferred.defer(part(index))
+    deferred.record(flows.add, "g")
+    settlements = [Settlement(Receipt(index, 1), Ack()) for index in range(2)]
+    tally.before_commit(settlements)
+    assert [one.verdict for one in settlements] == [Release(cause=Cause.NOT_STORED)] * 2
+    assert reported == ["chord_not_counted"]
+
+
+def test_a_chord_that_the_store_refuses_fails_and_calls_its_error_callbacks(flows, start, folder):
+    def wide(*first):
+        return chord([*first, *(flows.keep.s(index) for index in range(9))], flows.keep.s())
+
+    by_value = wide(flows.keep.s("unwanted")).on_error(flows.refund.s(1)).delay()
+    by_id = wide(flows.keep.s().set(task_id="never")).on_error(flows.refund.s(2)).delay()
+    by_size = (flows.add.s(1, 2).on_error(flows.refund.s(3)) | wide()).delay()
+    refuse(
+        folder,
+        "insert on chord_part when instr(new.entry, cast('unwanted' as blob)) or new.task_id = 'never'",
+        "update of size on chord when new.size = 9",
+    )
+    start("-c", "1", "--prefetch-multiplier", "16")
+    for result, error in ((by_value, ChordError), (by_id, ChordError), (by_size, BackendRejected)):
+        with pytest.raises(error, match="too big"):
+            result.get(timeout=30)
+    eventually(lambda: len(lines(folder / "refunds")) >= 3)
+    assert sorted(line.split()[1] for line in lines(folder / "refunds")) == ["1", "2", "3"]
+
+
+@on_stores
 def test_each_task_of_wide_chords_runs_once(flows, start, folder):
     results = [chord(flows.keep.s(number, index) for index in range(60))(flows.keep.s()) for number in range(3)]
     start("-c", "2", "--prefetch-multiplier", "16")
@@ -88,6 +136,7 @@ def test_each_task_of_wide_chords_runs_once(flows, start, folder):
     assert len(lines(folder / "kept")) == 3 * 61
 
 
+@on_stores
 @pytest.mark.proof
 @pytest.mark.timeout(240)
 def test_wide_chords_end_although_children_and_workers_are_killed(flows, start, folder):

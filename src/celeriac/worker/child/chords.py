@@ -25,7 +25,7 @@ from celeriac.model import states
 from celeriac.model.canvas import NODES, Node
 from celeriac.model.chords import Header, Part, Whole
 from celeriac.model.derived_ids import DerivedIds
-from celeriac.model.errors import BackendUnavailable, ChordError, EncodeError
+from celeriac.model.errors import BackendError, BackendUnavailable, ChordError, EncodeError
 from celeriac.model.message import Message, Record
 from celeriac.model.plans import Following, NextStep, PlanBuilder
 from celeriac.model.ports import Clock, Serializer
@@ -83,7 +83,12 @@ class DeferredParts:
     def record(self, task: WorkflowTask, group_id: str) -> None:
         """Record the deferred results of this chord. Call it before counting another of its results."""
         if self._parts and self._parts[0].group_id == group_id:
-            task.add_results(self._parts)  # the node handles any that are refused
+            try:
+                task.add_results(self._parts)
+            except BackendUnavailable:
+                raise
+            except BackendError:
+                pass  # the node counts them too, and handles any that are refused
             self._parts = []
 
 
@@ -229,6 +234,8 @@ def skipped_positions(signatures: Iterable[Any], reply_to: str) -> Iterator[Chor
 def join_chords(workflow: ChordWorkflow, ends: Iterable[HeaderOutcome]) -> Iterator[Record | Message]:
     """Count the header outcomes, and yield the follow-up records and messages of each chord that they complete.
 
+    If the store cannot count a header task even as a failure, the body fails at once.
+
     Raises:
         BackendUnavailable: The result store stayed unavailable. Nothing follows, and the run must be repeated.
     """
@@ -239,11 +246,11 @@ def join_chords(workflow: ChordWorkflow, ends: Iterable[HeaderOutcome]) -> Itera
         if (position.group_id, position.task_id) in seen:
             continue
         seen.add((position.group_id, position.task_id))
-        whole = retry_backend_call(partial(workflow.count, end.part))
-        if whole is None:
-            continue
-        new_id = DerivedIds(position.task_id, "JOINED")
         try:
+            whole = _count(workflow, end)
+            if whole is None:
+                continue
+            new_id = DerivedIds(position.task_id, "JOINED")
             results, body = _decode_results(workflow, whole), workflow.open(position.following)
             binder = workflow.binder("JOINED")
             begun = body_starts(body.node, results, new_id, position.reply_to, body.rest or None, binder)
@@ -263,6 +270,17 @@ def join_chords(workflow: ChordWorkflow, ends: Iterable[HeaderOutcome]) -> Itera
         # The body may itself be in the header of an outer chord, which would otherwise wait forever.
         outer = skipped_positions(workflow.behind(position.following), position.reply_to)
         waiting.extend(header_outcome(workflow.env, position, states.FAILURE, error) for position in outer)
+
+
+def _count(workflow: ChordWorkflow, end: HeaderOutcome) -> Whole | None:
+    """Count a header outcome, or a failure in its place if the store refuses it. Raises BackendError."""
+    try:
+        return retry_backend_call(partial(workflow.count, end.part))
+    except BackendUnavailable:
+        raise
+    except BackendError as error:
+        failed = header_outcome(workflow.env, end.position, states.FAILURE, error)
+    return retry_backend_call(partial(workflow.count, failed.part))
 
 
 def retry_backend_call(do: Callable[[], R]) -> R:

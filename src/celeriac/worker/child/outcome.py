@@ -169,7 +169,8 @@ class OutcomeBuilder(Struct, eq=False):
     def _end_all(self, workflow: Workflow, outcome: Outcome) -> Outcome:
         """Propagate a failure to the task's successors, and count the task in its chord.
 
-        If the store is unavailable, requeue the message and commit nothing. After a permanent error, keep the outcome.
+        If the store is unavailable, requeue the message and commit nothing. A permanent error fails a chain step
+        whose successors could not be stored. Any other outcome is kept.
         """
         try:
             if outcome.state != states.SUCCESS:
@@ -178,7 +179,12 @@ class OutcomeBuilder(Struct, eq=False):
         except BackendError as error:
             log_tasks.chord_update_failed(self.fields, error)
             # A permanent error would recur, and requeueing would rerun the body forever.
-            if self.policy.acks_late is not False and isinstance(error, BackendUnavailable):
+            if not isinstance(error, BackendUnavailable):
+                if outcome.state == states.SUCCESS and workflow.position is None:
+                    failed = raised_outcome(error, outcome.runtime_s)
+                    self.store_error(failed, states.FAILURE)
+                    return self._end_all(workflow, failed)
+            elif self.policy.acks_late is not False:
                 workflow.discard_success()
                 self.run.record = None
                 self.requeue_after_s = _UNCOUNTED_S

@@ -5,7 +5,7 @@ See `celeriac.worker.child.chords.DeferredParts` for the results that are left, 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 
 from celeriac.model.chords import BatchJoins, Part
@@ -54,12 +54,12 @@ class ChordTally:
 
     def _count(self) -> None:
         for group_id, queued in list(self._uncounted.items()):
-            refused: Sequence[str] = ()
             try:
                 refused = self._store.add_results([part for _, part in queued])
             except BackendUnavailable:
                 raise
-            except BackendError as error:  # it would recur, so the outcomes are kept, as in a child
+            except BackendError as error:  # only a child can fail the chord, and it counts a repeated task itself
+                refused = [part.task_id for _, part in queued]
                 text = f"{len(queued)} header tasks of the chord {group_id} could not be counted: {error}"
                 self._report("chord_not_counted", text)
             self._refused.update(receipt for receipt, part in queued if part.task_id in refused)
