@@ -45,7 +45,7 @@ _ROWS: tuple[Setting, ...] = (
     Setting("task_blob_store", "any?", None, "", _USED, "storage for large bodies: a directory that all machines share, or a Redis or SQLite URL"),
     Setting("task_blob_expires_s", "secs", 2592000.0, "", _USED, "seconds that a message body stays in task_blob_store after its last use; no task may wait longer"),
     Setting("workflow_form", ("stored", "embedded"), None, "", _USED, "where a workflow's remaining steps are kept: stored once in the result store, or embedded in each message as in Celery; None: stored on memory and SQLite, embedded elsewhere"),
-    Setting("workflow_stored_steps_min", "positive", 8, "", _USED, "minimum number of steps or chord header tasks for the stored form; smaller workflows are embedded, which is faster"),
+    Setting("workflow_stored_steps_min", "positive", 8, "", _USED, "minimum number of remaining steps or chord header tasks for the stored form; smaller workflows are embedded, which is faster"),
     Setting("worker_start", ("fork", "exec", "auto"), "fork", "", _USED, "how a worker starts its child processes: fork, exec, or auto (exec if importing the app starts threads)"),
     Setting("worker_async_slots", "positive", 1000, "", _USED, "number of coroutines that one asyncio child process runs at once; -P asyncio alone uses worker_concurrency if that is set"),
     Setting("worker_http_port", "count?", None, "", _USED, "port on which a worker serves /healthz, /readyz and /metrics (--http-port); None: no server"),

@@ -13,7 +13,7 @@ from celeriac.core.engine.effects import FinalState
 from celeriac.exceptions import BackendRejected, CeleriacError, ChordError, TaskRevokedError
 from celeriac.model.context import RunEnvironment
 from celeriac.model.message import Bury, Settlement
-from celeriac.wire.plans import PREFIX
+from celeriac.wire.plans import MARK, PREFIX
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.execute import perform
 from celeriac.worker.node.consumer import Committer
@@ -246,6 +246,15 @@ def test_an_app_may_have_all_of_it_embedded(tasks, work, pages):
     assert pages() == []
     work()
     assert result.get() == 41
+
+
+@pytest.mark.parametrize(("steps_min", "stored"), [(1, [0, 1, 0]), (2, [0, 0, 0])])
+def test_a_worker_stores_a_single_remaining_step_if_the_setting_says_so(tasks, work, steps_min, stored):
+    tasks.app.conf.workflow_form = "embedded"
+    result = (tasks.add.s(1, 1) | tasks.add.s(1) | tasks.add.s(1)).delay()
+    tasks.app.conf.update(workflow_form="stored", workflow_stored_steps_min=steps_min)
+    assert [MARK.encode() in message.body for message, _ in work()] == stored
+    assert result.get(timeout=1) == 4
 
 
 def test_a_header_may_begin_with_a_chord_without_one(same, work):

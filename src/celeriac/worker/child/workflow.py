@@ -101,9 +101,10 @@ class Workflow(Struct, eq=False):
             return
         step = None if links.callbacks else links.next_step[0]
         if type(step) is Leaf and step.options.get("task_id") and "reply_to" in step.options:
-            # The usual step of a chain: one task that already has its id. A plan is not worth it for one more step.
+            # The usual step of a chain: one task that already has its id.
             rest = links.rest or ()
-            if len(rest) > 1 and (binder := self.binder(states.SUCCESS)) is not None and len(rest) >= binder.steps_min:
+            is_embedded = len(rest) > 1 or (rest and not (type(rest[0]) is dict and MARK in rest[0]))
+            if is_embedded and (binder := self.binder(states.SUCCESS)) is not None and len(rest) >= binder.steps_min:
                 rest = binder.bind(rest, step)
             args = step.args if step.immutable else (value, *step.args)
             self.messages = tuple(self._encoded(SendCall(step, rest), args))
