@@ -2,8 +2,7 @@
 cause.
 
 The exception is also a `CancelledError`, so the standard library performs its usual cleanup, such as cancelling the
-tasks
-of a group or releasing a lock.
+tasks of a group or releasing a lock.
 """
 
 from __future__ import annotations
@@ -54,8 +53,7 @@ class InterruptibleCoroutine:
         """Throw into the coroutine, replacing our own cancellation with the interrupt that caused it.
 
         An unstarted coroutine is started instead: code that cancels all tasks of a loop cannot mean a job that has not
-        begun, and
-        a coroutine that never starts would occupy its slot forever.
+        begun, and a coroutine that never starts would occupy its slot forever.
         """
         if inspect.getcoroutinestate(self._coroutine) == inspect.CORO_CREATED:
             while self._uncancel():

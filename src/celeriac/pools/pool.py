@@ -1,8 +1,7 @@
 """The node's side of its children: their sockets, slot table records and interrupts.
 
 The pool converts between bytes and frames. It never blocks: data that a child's socket does not accept is buffered
-until
-the socket is writable.
+until the socket is writable.
 """
 
 from __future__ import annotations

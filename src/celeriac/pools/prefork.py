@@ -1,8 +1,7 @@
 """The host of a prefork child: it runs jobs one at a time and reports each outcome before starting the next job.
 
 Two sockets connect it to the node. Jobs and outcomes use *data*. Recalls use *control*, where a thread answers them
-while
-the main thread runs a task. One lock guards the job queue, so a job is either started or returned, never both.
+while the main thread runs a task. One lock guards the job queue, so a job is either started or returned, never both.
 """
 
 from __future__ import annotations

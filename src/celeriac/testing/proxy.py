@@ -98,8 +98,7 @@ class FaultyProxy:
     """A TCP proxy that injects faults on demand.
 
     `start` listens on `host` and `port`. A free port is chosen on the first start and reused afterwards. The fault
-    methods
-    may be called from any thread and have taken effect when they return.
+    methods may be called from any thread and have taken effect when they return.
 
     Args:
         target: The server, as (host, port) or as the path of a Unix socket.

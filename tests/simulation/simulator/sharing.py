@@ -132,10 +132,8 @@ class OneAtATime:
     """Checks that, in a pool with one child and one slot, no task starts while another is active.
 
     A task that waits for a result is not active. However, a task whose result has arrived cannot be kept from resuming,
-    a
-    job in transit to a child cannot be recalled at once, and a child runs its reserved jobs. The check therefore
-    applies
-    only when nothing is reserved.
+    a job in transit to a child cannot be recalled at once, and a child runs its reserved jobs. The check therefore
+    applies only when nothing is reserved.
     """
 
     def __init__(self) -> None:

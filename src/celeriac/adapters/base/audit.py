@@ -27,8 +27,7 @@ class AuditLog(Protocol):
     """A log of every claim and every committed result write of the tasks of a chaos test.
 
     It includes writes that the store ignored because an earlier result takes precedence. The store itself writes the
-    log,
-    so it covers all processes.
+    log, so it covers all processes.
     """
 
     reply_to: str

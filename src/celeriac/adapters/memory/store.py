@@ -1,8 +1,7 @@
 """The in-process store: queues, claims and dead letters in plain Python objects under one lock.
 
 Nothing is durable. Leases, attempts, fencing, delays and dead letters follow the same rules as in the durable stores,
-so
-a program can be developed and tested on this store and then moved to another.
+so a program can be developed and tested on this store and then moved to another.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """Key-value storage in a SQLite store. Each function runs inside the caller's read or write transaction.
 
 Each expiry time is stored twice: on the monotonic lease clock together with the machine's boot id, and on the wall
-clock
-for readers after a reboot. Expired keys are hidden immediately. Writers remove a few with each write, because a file
-that is only a result store has no node to sweep it.
+clock for readers after a reboot. Expired keys are hidden immediately. Writers remove a few with each write, because a
+file that is only a result store has no node to sweep it.
 """
 
 from __future__ import annotations

@@ -104,8 +104,7 @@ class QueueIds:
     """A cache of queue ids by name.
 
     The cache is cleared when the connection's generation changes, because an id may then have been rolled back or the
-    file
-    may have been replaced.
+    file may have been replaced.
     """
 
     def __init__(self, connection: SqliteConnection) -> None:

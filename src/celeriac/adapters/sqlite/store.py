@@ -205,8 +205,7 @@ class SqliteStore:
         """Claim available messages without waiting.
 
         With `check_first`, a read comes first. That avoids the writer lock when the queues are empty and costs one
-        extra
-        statement when they are not.
+        extra statement when they are not.
         """
         if (
             not request.queues

@@ -211,8 +211,8 @@ def recoveries(evidence: Evidence) -> list[Recovery]:
     The recovery time is the longest gap, over those tasks, between the kill and the task's next start or final commit.
 
     A killed child affects the tasks that it had started. A killed node or main process affects all tasks that the
-    worker
-    had started or claimed. Two cases are ambiguous and are resolved conservatively, which can only lengthen a gap:
+    worker had started or claimed. Two cases are ambiguous and are resolved conservatively, which can only lengthen a
+    gap:
 
     - A claimed task with no logged start may have been queued in the killed child, so a child's kill counts all such
       tasks of its worker.

@@ -1,9 +1,8 @@
 """Chord handling at the end of a run: count the header task, and start the body if it was the last one.
 
 Counting is one atomic step in the result store. The resulting messages and records are committed with the run's
-outcome.
-A run that is repeated between the two steps is counted only once, and continues from there. A prefork child leaves
-most of the counting to its node (`DeferredParts`).
+outcome. A run that is repeated between the two steps is counted only once, and continues from there. A prefork child
+leaves most of the counting to its node (`DeferredParts`).
 """
 
 from __future__ import annotations
@@ -41,8 +40,7 @@ _RETRY_FIRST_S = 0.1
 _RETRY_MAX_S = 5.0
 _CHORD_S_MIN = 30 * 24 * 3600.0
 """The minimum lifetime of a chord, however soon results expire: workers may be down for days, and a header task may
-have
-a later ETA. A finished chord is always removed.
+have a later ETA. A finished chord is always removed.
 """
 _UNAVAILABLE_S_MAX = 300.0
 """How long a finished run waits for the result store before its message is requeued and run again."""

@@ -40,10 +40,9 @@ class CoroutineRunner:
     """A callable that runs a coroutine to completion.
 
     The thread that created the runner gets a loop on first use and keeps it, so that resources opened by one task (such
-    as
-    connection pools) serve the next. A forked process creates its own loop. Other threads use a new loop per coroutine.
-    A
-    thread whose loop is already running (an eager call in async code) blocks while another thread runs the coroutine.
+    as connection pools) serve the next. A forked process creates its own loop. Other threads use a new loop per
+    coroutine. A thread whose loop is already running (an eager call in async code) blocks while another thread runs the
+    coroutine.
 
     Args:
         guard: The guard of the creating thread, if other threads may interrupt it.

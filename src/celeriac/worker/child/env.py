@@ -84,8 +84,7 @@ class ExecutionSlot:
         """Raise `error` in the task body, now or as soon as it starts. Has no effect once the body has ended.
 
         Called by a signal handler on the slot's thread. The error is never raised in Celeriac's own code, so no outcome
-        or
-        transaction is left incomplete.
+        or transaction is left incomplete.
         """
         run = self.run
         if run is None:

@@ -2,8 +2,7 @@
 
 `OutcomeBuilder.seal` encodes the body's outcome before the hooks see it. `OutcomeBuilder.end_workflow` adds the retries
 requested by hooks or, without a retry, finishes the workflow step. `OutcomeBuilder.performed` adds the verdict,
-following
-the table in `celeriac.worker.child.execute`.
+following the table in `celeriac.worker.child.execute`.
 """
 
 from __future__ import annotations
@@ -134,8 +133,7 @@ class OutcomeBuilder(Struct, eq=False):
         """Encode the retries requested by hooks, finish the workflow step, and return the final outcome.
 
         Called after the hooks. A retry takes the workflow over. The call can be skipped if there is no retry and no
-        workflow and
-        the run was not ignored.
+        workflow and the run was not ignored.
         """
         if isinstance(outcome.raised, Replaced):
             return self._replace(outcome, outcome.raised)

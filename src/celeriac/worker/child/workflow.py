@@ -1,8 +1,7 @@
 """Workflow handling at the end of a run: successors are encoded and committed with the outcome.
 
 `celeriac.core.workflow.advance` decides which steps follow an outcome; this module turns them into messages and
-records.
-Both are part of the run's single settlement, so a crash neither loses nor repeats a step.
+records. Both are part of the run's single settlement, so a crash neither loses nor repeats a step.
 """
 
 from __future__ import annotations
@@ -133,8 +132,7 @@ class Workflow(Struct, eq=False):
         """Encode the consequences of an outcome other than success.
 
         FAILURE, including a final rejection, calls or sends the error callbacks. FAILURE and REVOKED propagate to the
-        rest of the
-        chain. Raises BackendError if the rest of the chain cannot be read.
+        rest of the chain. Raises BackendError if the rest of the chain cannot be read.
         """
         self.discard_success()
         run = self.run

@@ -146,8 +146,8 @@ def decode_table(data: bytes, at: int = 0) -> tuple[dict[str, Any], int]:
     """Decode the field table whose length prefix is at offset `at`, and return it with its end offset.
 
     If a name occurs twice, the last value wins. The result can always be encoded again: strings that are not UTF-8
-    become
-    bytes, timestamps become aware datetimes (integers after the year 9999), and invalid UTF-8 is dropped from names.
+    become bytes, timestamps become aware datetimes (integers after the year 9999), and invalid UTF-8 is dropped from
+    names.
 
     Raises:
         ProtocolError: The table is malformed.

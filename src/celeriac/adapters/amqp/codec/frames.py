@@ -303,8 +303,7 @@ class FrameParser:
         """Parse consecutive deliveries from `source` and return the end offset.
 
         This fast path handles only complete, valid messages with a single body frame. It stops at anything else, which
-        is then
-        parsed frame by frame.
+        is then parsed frame by frame.
         """
         layout, size_bytes, begin, middle, channel, consumer_tag, exchange, routing_key = source
         last, size_max = len(data) - size_bytes, self.frame_max - OVERHEAD

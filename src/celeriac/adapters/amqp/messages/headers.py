@@ -2,8 +2,7 @@
 
 Table types that JSON lacks (timestamps, decimals, bytes) become typed values, as in extended JSON. A typed value that a
 table would alter, such as a datetime with microseconds or in another time zone, stays a mapping in the table, so that
-it
-survives the round trip.
+it survives the round trip.
 """
 
 from __future__ import annotations

@@ -1,10 +1,9 @@
 """A message's delivery marks, stored in the AMQP property `app_id`, which Celery ignores and does not copy on retry.
 
 The header table stays as Celery writes it. Fields of a `Message` that no header or property can express (a task that
-the
-headers do not name, a named priority, properties that AMQP lacks) go into one extra header, `x-celeriac`. That header
-is
-trusted only if `app_id` announces it, because a message that Celery derived from one of ours carries a stale copy.
+the headers do not name, a named priority, properties that AMQP lacks) go into one extra header, `x-celeriac`. That
+header is trusted only if `app_id` announces it, because a message that Celery derived from one of ours carries a stale
+copy.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Task messages on AMQP, in Celery's format, with the delivery marks in `app_id` (see `celeriac.adapters.amqp.messages.marks`).
 
 Celery and Celeriac read each other's messages: the headers go into the header table and the body is unchanged. Fields
-of
-a `Message` that neither the table nor the properties can express are preserved in the header `x-celeriac`.
+of a `Message` that neither the table nor the properties can express are preserved in the header `x-celeriac`.
 """
 
 from __future__ import annotations
@@ -82,8 +81,7 @@ def amqp_priority(priority: Priority, maximum: int) -> int:
     """Return the AMQP priority for a queue whose `x-max-priority` is `maximum` (0 if it has none).
 
     Higher numbers are delivered first. An integer is unchanged, ``high`` is the maximum, ``normal`` is half of it and
-    ``low``
-    is 1. None becomes 0 and is delivered last.
+    ``low`` is 1. None becomes 0 and is delivered last.
 
     Raises:
         BrokerRejected: The priority is invalid.
@@ -232,8 +230,7 @@ def decode_message(header: bytes, body: bytes, queue: str) -> DecodedDelivery:
     """Decode a delivery from `queue`, written by any producer. `header` is the payload of its content header.
 
     Never raises. An undecodable delivery becomes a message with the content type `UNREADABLE` and the original body,
-    for
-    which `decode_head` reports the reason.
+    for which `decode_head` reports the reason.
     """
     quick = decode_message_fast(header, body, queue)
     if quick is None:
@@ -372,8 +369,7 @@ def copy_properties(
     """Encode the properties for a copy that replaces the message with this content header.
 
     The copy drops what would do harm: `x-death`, whose meaning goes into the marks; `expiration`; and `user_id`,
-    which
-    the broker would check against the publishing user. An undecodable header table is dropped too.
+    which the broker would check against the publishing user. An undecodable header table is dropped too.
 
     Args:
         header: The payload of the original's content header.
