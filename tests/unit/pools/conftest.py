@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import itertools
 import mmap
 import os
@@ -91,6 +92,10 @@ class ForkingSpawner:
         if pid == 0:
             code = 70
             try:
+                # Python discards an interrupt that lands in a finalizer or in a callback of the garbage collector, so
+                # the child must not inherit those of other tests.
+                gc.freeze()
+                gc.callbacks.clear()
                 data[0].close()
                 control[0].close()
                 self._be(ChildPosition(child, pool, record), Sockets(data[1], control[1]))
