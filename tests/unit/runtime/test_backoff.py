@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from celeriac.runtime.backoff import Backoff
+from celeriac.runtime.backoff import Backoff, PollPacer
 
 
 def test_the_delay_doubles_up_to_the_maximum():
@@ -20,3 +20,8 @@ def test_reset_starts_again_from_the_first_delay():
     backoff.next_delay()
     backoff.reset()
     assert [backoff.next_delay() for _ in range(2)] == [0.25, 0.5]
+
+
+def test_polls_that_stay_slow_are_paced_and_a_single_slow_one_is_not():
+    pacer = PollPacer(3)
+    assert [pacer.pause_after(poll_s) for poll_s in (30, 1, 30, 1, 8, 8, 1)] == [0, 3, 3, 3, 3, 24, 3]

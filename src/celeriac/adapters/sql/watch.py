@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from celeriac.adapters.base.watch import WatchState
 from celeriac.adapters.sql.listener import Listener
 from celeriac.model.message import Record
-from celeriac.runtime.backoff import Backoff
+from celeriac.runtime.backoff import Backoff, PollPacer
 
 _POLL_FIRST_S = 0.01
 _POLL_MAX_S = 0.1
@@ -26,6 +26,7 @@ class SqlWatch:
         self._changed = threading.Condition()
         self._wanted = WatchState()
         self._backoff = Backoff(_POLL_FIRST_S, _POLL_MAX_S)
+        self._pacer = PollPacer(_PAUSE_PER_READ)
         self._poll_at = time.monotonic() + _POLL_FIRST_S
         listener.add(self._on_notification)
 
@@ -67,7 +68,7 @@ class SqlWatch:
                 if is_poll:
                     if found:
                         self._backoff.reset()
-                    self._poll_at = now + max(self._backoff.next_delay(), _PAUSE_PER_READ * (now - began_at))
+                    self._poll_at = now + max(self._backoff.next_delay(), self._pacer.pause_after(now - began_at))
                 if found or wanted.woken or now >= deadline:
                     wanted.woken = False
                     return found

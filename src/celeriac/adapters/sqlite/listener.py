@@ -20,7 +20,7 @@ from celeriac.adapters.base.watch import WatchState
 from celeriac.model.message import Record
 from celeriac.model.shield import shield
 from celeriac.model.states import READY_STATES, SUCCESS
-from celeriac.runtime.backoff import Backoff
+from celeriac.runtime.backoff import Backoff, PollPacer
 
 # A datagram must fit the sender's socket buffer. The waiter reads larger results from the database.
 _DATAGRAM_BYTES_MAX = 32 * 1024
@@ -326,6 +326,8 @@ class SqliteWatch:
         self._wanted = WatchState()
         self._backoff = Backoff(2 * POLL_FIRST_S, POLL_MAX_S)
         """The delays that follow the first poll."""
+        # Spend at most a tenth of the time polling, however many ids are watched.
+        self._pacer = PollPacer(10)
         self._next_poll_at = time.monotonic() + POLL_FIRST_S
         """When to poll the database next for results whose datagram did not arrive."""
         result_listener.add_watch(self._wanted)
@@ -386,8 +388,7 @@ class SqliteWatch:
                 if record is not None:
                     self._wanted.offer(record)
         now = time.monotonic()
-        # Spend at most a tenth of the time polling, however many ids are watched.
-        self._next_poll_at = max(self._next_poll_at, now + 10 * (now - began_at))
+        self._next_poll_at = max(self._next_poll_at, now + self._pacer.pause_after(now - began_at))
 
     def _collect(self) -> list[Record] | None:
         """Return new records, an empty list if the caller must poll or was woken, or None to keep waiting."""
