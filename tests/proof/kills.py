@@ -80,7 +80,9 @@ def _judge(stage: Stage, ids: Sequence[str]) -> None:
 
 def _assert_prompt(stage: Stage, run: Run, again_at: float) -> None:
     """Something was killed after `run` began, and the next run began soon after the last such kill."""
-    causes = [at for at in stage.kills if run.at - 0.5 <= at <= again_at]
+    # Without a state store, a kill while RabbitMQ's message is being copied leaves two, and both run afterwards.
+    since = run.at - 0.5 if stage.ledger.has_book else 0.0
+    causes = [at for at in stage.kills if since <= at <= again_at]
     assert causes, f"{run} was repeated at {again_at} though nobody was killed"
     assert again_at - max(causes) < (_LEASE_S + _SLACK_S) * SCALE, (run, again_at, max(causes))
 

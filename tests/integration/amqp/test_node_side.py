@@ -259,13 +259,21 @@ def test_a_second_task_with_the_id_of_one_that_is_done_outlives_a_lost_connectio
     assert not broker.settle([Settlement(got.receipt, Ack())]).stale
 
 
-def test_a_queue_that_is_deleted_is_declared_and_consumed_again(opened, rabbit_vhost):
+def test_a_queue_that_is_deleted_is_declared_and_consumed_again(opened, rabbit_vhost, kind):
     broker = opened()
     broker.publish([message("a")])
     (got,) = heard(broker, 1)
     broker.settle([Settlement(got.receipt, Ack())])
     rabbit_vhost.delete("q")
-    broker.take(["q"], 10, 0.2)
+
+    def is_connected():
+        # RabbitMQ 3.10 sometimes closes the connection of a deleted quorum queue's consumer, with an internal error.
+        with suppress(BrokerUnavailable) if kind == "quorum" else nullcontext():
+            broker.take(["q"], 10, 0.2)
+            return True
+        return False
+
+    wait_until(is_connected, BOUND_S * scale(), "the broker is connected")
     broker.publish([message("b")])
     assert [each.message.id for each in heard(broker, 1)] == ["b"]
 

@@ -31,8 +31,8 @@ def test_a_virtual_host_begins_empty_and_is_seen_from_outside(rabbit_vhost: Vhos
 @pytest.mark.proof
 def test_what_is_stored_outlives_a_crash_and_an_orderly_restart(make_rabbit: Callable[..., RabbitServer]) -> None:
     server = make_rabbit({"consumer_timeout": 6000}, advanced="[{rabbit, [{channel_tick_interval, 1000}]}].")
-    assert server.evaluate("application:get_env(rabbit, consumer_timeout).").strip() == "{ok,6000}"
-    assert server.evaluate("application:get_env(rabbit, channel_tick_interval).").strip() == "{ok,1000}"
+    assert server.evaluate("application:get_env(rabbit, consumer_timeout).") == "{ok, 6000}"
+    assert server.evaluate("application:get_env(rabbit, channel_tick_interval).") == "{ok, 1000}"
     vhost = server.make_vhost("kept")
     vhost.declare("orders")
     vhost.put("orders", b"one", {"delivery_mode": 2})
