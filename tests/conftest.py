@@ -68,7 +68,7 @@ pytest.register_assert_rewrite("celeriac.testing")
 # that who changes something else is not told of an old fault; the full form searches on.
 _COMMON = {"deadline": None, "suppress_health_check": [HealthCheck.too_slow]}
 settings.register_profile("default", max_examples=25, derandomize=True, **_COMMON)
-settings.register_profile("proof", max_examples=2000, **_COMMON)
+settings.register_profile("proof", max_examples=2000, derandomize=False, **_COMMON)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "default"))
 
 

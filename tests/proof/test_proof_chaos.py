@@ -20,6 +20,7 @@ pytestmark = [pytest.mark.proof, pytest.mark.timeout(3600)]
 def test_a_kill_each_second_loses_and_repeats_nothing(
     store: str, pool: str, tasks: int, workers: int, request: pytest.FixtureRequest
 ) -> None:
+    """Mixed pools on Redis miss the bound on recovery, because they reorder a backlog. The guide to pools says so."""
     plan = ChaosPlan(
         url="" if store == "sqlite" else request.getfixturevalue("redis_url"),
         tasks=sized(tasks, 2_000),
@@ -31,6 +32,6 @@ def test_a_kill_each_second_loses_and_repeats_nothing(
     )
     outcome = run(plan)
     print(as_json(outcome, plan))
-    assert outcome.report.problems == ()
     assert (outcome.report.lost, outcome.report.doubled) == (0, 0)
     assert outcome.report.succeeded + outcome.report.given_up == plan.tasks
+    assert outcome.report.problems == ()
