@@ -384,13 +384,13 @@ def test_a_part_that_cannot_be_counted_goes_back_to_its_queue_for_a_while_and_le
 
 
 @pytest.mark.parametrize(("end", "kind"), [(".s", "rpush"), (".j", "set"), (".d", "set")])
-def test_a_part_that_can_never_be_counted_is_not_run_for_ever(app, outsider, perform_next, end, kind):
+def test_a_part_that_can_never_be_counted_runs_once_and_fails_the_body(app, outsider, perform_next, end, kind):
     send_header(outsider, "g", signature("t.tsum", task_id="b"), ("t.add", 1, 1))
     outsider.delete(BASE + "g" + end)
     getattr(outsider, kind)(BASE + "g" + end, "x")
     (ended,) = perform_next()
     assert (ended.state, ended.verdict, ended.follow_ups) == ("SUCCESS", Ack(), ())
-    assert [record.state for record in ended.records] == ["SUCCESS"]
+    assert [(record.id, record.state) for record in ended.records] == [("g-0", "SUCCESS"), ("b", "FAILURE")]
 
 
 def test_a_part_whose_result_is_ignored_counts(app, outsider, drain):
