@@ -17,7 +17,7 @@ import pytest
 from celeriac import Celeriac
 from celeriac.adapters.amqp.client.channel import ChannelEnded, ChannelEvent
 from celeriac.adapters.amqp.client.errors import ChannelRefused
-from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Outgoing, Unroutable
+from celeriac.adapters.amqp.client.publisher import _TRUST_S, AmqpPublisher, Outgoing, Unroutable
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.transport import AmqpSocket
 from celeriac.adapters.amqp.client.url import AmqpAddress
@@ -325,6 +325,7 @@ def test_a_connection_that_was_lost_while_nobody_used_it_is_no_error(
         return bool(select.select([descriptor], [], [], 0.0)[0])
 
     eventually(is_closed, within_s=15.0)
+    time.sleep(_TRUST_S)  # a connection that was used more recently is not checked before a publish
 
     publisher.publish([to("q", b"2")])
 
