@@ -171,7 +171,7 @@ class SqlProbe:
     delayed message.
     """
 
-    _TIMED = ("SELECT 1", "DISCARD PLANS", "SELECT min(celeriac_message.due_at)")
+    _TIMED = ("SELECT 1", "DO $$ BEGIN DISCARD PLANS", "SELECT min(celeriac_message.due_at)")
 
     def __init__(self, adapter):
         from sqlalchemy import event

@@ -6,6 +6,7 @@
 | memfd | a temporary file without a name |
 | a signal at the parent's death | a thread that watches the parent's process id |
 | locks of an open file description on a range | one `flock` file for each unit of the range |
+| the byte counters of a TCP socket | none, so a long transfer looks like silence |
 | /proc | `getrusage` for memory, and no check for what only /proc can tell |
 """
 
@@ -35,6 +36,9 @@ _F_SETSIG = 10
 _F_OFD_GETLK = 36
 _F_OFD_SETLK = 37
 _FLOCK = struct.Struct("hhqqi4x")
+_IPPROTO_TCP = 6
+_TCP_INFO = 11
+_TCP_INFO_BYTES = struct.Struct("120xQQ")  # tcpi_bytes_acked, tcpi_bytes_received
 
 READABLE = 1
 """The event mask for `Poller.register`."""
@@ -221,6 +225,14 @@ def _range_lock(units: range, unit_bytes: int) -> bytes:
 
 
 # Waiting for descriptors.
+
+
+def transferred_bytes(sock: Any) -> int:
+    """Return the bytes that a TCP socket has delivered and received, or 0 if the system does not count them."""
+    if _IS_LINUX:
+        with suppress(OSError, struct.error):
+            return sum(_TCP_INFO_BYTES.unpack(sock.getsockopt(_IPPROTO_TCP, _TCP_INFO, _TCP_INFO_BYTES.size)))
+    return 0
 
 
 class Poller(Protocol):

@@ -1,4 +1,4 @@
-"""Validation of URL and transport options: durations and misspelled names.
+"""Validation of URL and transport options: durations, credential providers and misspelled names.
 
 An unknown option that is not a likely misspelling usually belongs to another library and is ignored.
 """
@@ -6,8 +6,9 @@ An unknown option that is not a likely misspelling usually belongs to another li
 from __future__ import annotations
 
 import difflib
+import importlib
 import math
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
 from celeriac.adapters.base.errors import StoreMisconfigured
@@ -44,3 +45,29 @@ def parse_seconds_option(options: Mapping[str, Any], names: tuple[str, ...], def
         if seconds > 0:
             return seconds
     return default
+
+
+def load_credential_provider(provider: Any) -> Callable[[], tuple[str, str]] | None:
+    """Return a function that fetches user and password from an object, a class, or the dotted path of either."""
+    if not provider:
+        return None
+    try:
+        if isinstance(provider, str):
+            module, _, name = provider.replace(":", ".").rpartition(".")
+            provider = getattr(importlib.import_module(module), name)
+        if isinstance(provider, type):
+            provider = provider()
+        get = provider.get_credentials
+    except (ImportError, AttributeError, TypeError, ValueError) as exc:
+        raise StoreMisconfigured(
+            f"credential_provider={provider!r} cannot be used ({exc}); pass an object with get_credentials(), which "
+            "returns a user and a password, its class, or the dotted path of one"
+        ) from exc
+
+    def pair() -> tuple[str, str]:
+        values = get()
+        # A password without a user belongs to the default user.
+        user, password = values if len(values) == 2 else ("", values[0])
+        return str(user or ""), str(password)
+
+    return pair

@@ -9,11 +9,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from typing import Any, TypeVar
 
-from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.kv import check_entry, check_key, check_swap, check_ttl
 from celeriac.adapters.sql import chords, kv, schema, sorted_keys
 from celeriac.adapters.sql.database import BATCH_ROWS, BulkInsert, Database
-from celeriac.adapters.sql.dialects import POSTGRESQL
+from celeriac.adapters.sql.deadlines import Timeout
+from celeriac.adapters.sql.dialects import POSTGRESQL, STALL_S
 from celeriac.adapters.sql.listener import Listener
 from celeriac.adapters.sql.results import Results, result_channel
 from celeriac.adapters.sql.watch import SqlWatch
@@ -29,6 +30,8 @@ from celeriac.runtime.fork import after_fork_each
 T = TypeVar("T")
 
 _CLEAN_EACH_S = 60.0
+_READ_MIN_S = 1.0
+"""The time that a read gets even if the wait that it belongs to has less left."""
 
 
 def backend_database(url: str, options: Mapping[str, Any]) -> tuple[Database, dict[str, Any]]:
@@ -63,6 +66,8 @@ class SqlBackend:
         self._may_create = options.get("create_tables", True)
         self._listener = Listener(self.database, lambda: result_channel(self.address), options)
         self._clean_at = -math.inf
+        self._failing: tuple[float, float] | None = None
+        """When the reads of waiting callers began to fail, and when the last one did."""
         self._insert_sorted: BulkInsert | None = None
         self.renew_address()
         _backends.add(self)
@@ -115,7 +120,23 @@ class SqlBackend:
 
     def read(self, ids: Sequence[str]) -> Sequence[Record | None]:
         """Return the records in the order of `ids`, with None for unknown or expired ones."""
-        return self.database.read(self.results.read, ids)
+        return self.database.read(self.results.read, ids, timeout=self.database.fixed_timeout)
+
+    def _read_while_waiting(self, ids: Sequence[str], left_s: float) -> Sequence[Record | None] | None:
+        """Read within the time that a wait has left. Return None during an outage, until it has lasted `STALL_S`."""
+        db, began_at = self.database, time.monotonic()
+        try:
+            timeout = Timeout(min(db.fixed_timeout.first_s, max(left_s, _READ_MIN_S)))
+            records = db.read(self.results.read, ids, timeout=timeout)
+        except StoreUnavailable:
+            db.check_open()
+            first_at, last_at = self._failing or (began_at, began_at)
+            self._failing = first_at, last_at = first_at if began_at - last_at < STALL_S else began_at, time.monotonic()
+            if last_at - first_at > STALL_S:
+                raise
+            return None
+        self._failing = None
+        return records
 
     def forget(self, ids: Sequence[str]) -> None:
         """Delete records; unknown ids are ignored."""
@@ -135,11 +156,11 @@ class SqlBackend:
     def watch(self) -> Watch:
         """Return a new watch, a long-lived wait for many results."""
         self.database.check_open()
-        return SqlWatch(self.read, self._listener)
+        return SqlWatch(self._read_while_waiting, self._listener)
 
     def _write(self, body: Callable[..., T], *args: Any) -> T:
         """Run a transaction on keys or chords. Once a minute, also delete a batch of those that have expired."""
-        result = self.database.write(body, *args)
+        result = self.database.write(body, *args, timeout=self.database.fixed_timeout)
         now = time.monotonic()
         if now >= self._clean_at:
             self._clean_at = now + _CLEAN_EACH_S
@@ -189,7 +210,7 @@ class SqlBackend:
 
     def get_many(self, keys: Sequence[str]) -> Sequence[bytes | None]:
         """Return the values in the order of `keys`, with None for missing keys."""
-        return self.database.read(kv.get_many, keys)
+        return self.database.read(kv.get_many, keys, timeout=self.database.fixed_timeout)
 
     def set(self, key: str, value: bytes, ttl_s: float | None) -> None:
         """Set the value and lifetime of `key`, replacing any existing ones."""

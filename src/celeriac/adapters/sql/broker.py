@@ -6,18 +6,19 @@ import itertools
 import math
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import sqlalchemy as sa
 
-from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.options import parse_seconds_option, reject_misspelled_options
 from celeriac.adapters.sql import admin, bus, leases, schema
 from celeriac.adapters.sql.backend import backend_database
 from celeriac.adapters.sql.database import BATCH_ROWS, ENGINE_OPTIONS, Database, Row
-from celeriac.adapters.sql.dialects import ORACLE, POSTGRESQL
+from celeriac.adapters.sql.deadlines import BULK, Timeout
+from celeriac.adapters.sql.dialects import ORACLE, POSTGRESQL, STALL_S
 from celeriac.adapters.sql.listener import Callback, Listener
 from celeriac.adapters.sql.messages import (
     CHANNEL,
@@ -58,7 +59,12 @@ _CLEAN_EACH_S = 30.0
 _DUE_CHECK_S = 0.5
 """The longest time between two lookups of the next delayed message."""
 _LOCKED_RETRY_S = 0.01
-_OPTIONS = ("schema", "create_tables", "engine_options", "engine_callback", "listen_url", "polling_interval")
+_RENEWAL_TIMEOUT_MIN_S = 2.0
+_SLOWEST_ROWS_PER_S = 2000
+_OPTIONS = (
+    "schema", "create_tables", "engine_options", "engine_callback", "credential_provider", "listen_url",
+    "polling_interval",
+)  # fmt: skip
 
 
 class _StaleReceiptError(Exception):
@@ -89,6 +95,9 @@ class SqlBroker:
             self._results = Results(db, their_options) if theirs.store_id == db.store_id else None
         self._may_create = options.get("create_tables", True)
         self._lease_s = parse_seconds_option(options, ("lease_s",), 6.0)
+        # A silent connection must leave the thread that renews the lease enough time to try another.
+        renewal_s = min(db.fixed_timeout.first_s, max(self._lease_s / 3, _RENEWAL_TIMEOUT_MIN_S))
+        self._lease_timeout = Timeout(renewal_s, STALL_S)
         self._dead_expires_s = options.get("dead_expires_s", 30 * _DAY_S)
         self._messages = Messages(db)
         self._listener = Listener(db, lambda: CHANNEL, options)
@@ -132,7 +141,8 @@ class SqlBroker:
 
     def open(self) -> None:
         """Connect, and create or upgrade the tables. Idempotent."""
-        self.database.open(self._prepare)
+        with self._noticing_outages(math.inf):
+            self.database.open(self._prepare)
 
     def _prepare(self) -> None:
         schema.prepare(self.database, schema.BROKER, self._may_create)
@@ -151,9 +161,14 @@ class SqlBroker:
             wakeup.close()
 
     def publish(self, messages: Sequence[Message]) -> None:
-        """Store all of `messages` in one transaction, or raise and store none."""
+        """Store all of `messages` in one transaction, or none. After an error with `maybe_sent`, either may be true."""
         if messages:
-            self._write_once(self._messages.insert, rows_of(messages))
+            timeout = Timeout(self.database.fixed_timeout.first_s + len(messages) // _SLOWEST_ROWS_PER_S)
+            try:
+                self._write_once(self._messages.insert, rows_of(messages), timeout=timeout)
+            except StoreUnavailable as exc:
+                exc.maybe_sent = exc.maybe_done
+                raise
             if any(each.eta_at is not None for each in messages):
                 self._check_due_at = -math.inf
 
@@ -293,29 +308,43 @@ class SqlBroker:
 
     def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
         """Renew the lease on all of this broker's claims and return the receipts that it no longer holds."""
-        held = self.database.write(leases.renew, self._owner, lease_s, self._held)
+        self.database.pool.limit_to_worker()
+        with self._noticing_outages(self._lease_s / 3):
+            held = self.database.write(leases.renew, self._owner, lease_s, self._held, timeout=self._lease_timeout)
         lost = [receipt for receipt in receipts if receipt not in held]
         self._held.difference_update(lost)
         return lost
 
     def note_running(self, keys: Sequence[int]) -> None:
         """Record which messages are running, so that only those count a crash if this process dies."""
-        self.database.write(leases.note_running, self._owner, keys)
+        self.database.write(leases.note_running, self._owner, keys, timeout=self._lease_timeout)
+
+    @contextmanager
+    def _noticing_outages(self, slow_s: float) -> Iterator[None]:
+        """Count it as an outage if the block fails or takes more than `slow_s`.
+
+        No owner can renew its lease during an outage, so they all get time to reconnect before they are taken for dead.
+        """
+        began_at, is_outage = time.monotonic(), False
+        try:
+            yield
+        except STORE_ERRORS:
+            is_outage = True
+            raise
+        finally:
+            if is_outage or time.monotonic() - began_at > slow_s:
+                self._recover_at = time.monotonic() + self._lease_s + _RENEWAL_TIMEOUT_MIN_S
 
     def sweep(self) -> int:
         """Requeue the claims of dead owners and delete expired rows. Return the number of messages requeued."""
-        db, now = self.database, time.monotonic()
-        try:
-            has_lost, has_ended = db.read(leases.needs_sweep)
-        except StoreUnavailable:
-            # No owner can renew its lease during an outage. Give them time before they are taken for dead.
-            self._recover_at = time.monotonic() + self._lease_s
-            raise
-        count = db.write(leases.recover) if has_lost and now >= self._recover_at else 0
+        db, now, timeout = self.database, time.monotonic(), self._lease_timeout
+        with self._noticing_outages(self._lease_s / 3):
+            has_lost, has_ended = db.read(leases.needs_sweep, timeout=timeout)
+        count = db.write(leases.recover, timeout=timeout) if has_lost and now >= self._recover_at else 0
         if has_ended:
-            db.write(leases.expire_cancellations)
+            db.write(leases.expire_cancellations, timeout=timeout)
         if now >= self._clean_at:
-            is_done = db.write(leases.delete_expired, self._dead_expires_s) < BATCH_ROWS
+            is_done = db.write(leases.delete_expired, self._dead_expires_s, timeout=timeout) < BATCH_ROWS
             self._clean_at = now + _CLEAN_EACH_S if is_done else now
         if self._results is not None:
             self._results.clean_if_due()
@@ -369,23 +398,24 @@ class SqlBroker:
 
     def depth(self, queues: Sequence[str] = ()) -> Sequence[Depth]:
         """Return the message counts per queue, sorted by name."""
-        return self.database.read(admin.depth, queues)
+        return self.database.read(admin.depth, queues, timeout=BULK)
 
     def peek(self, queue: str, limit: int, state: WaitingState | None = None) -> Sequence[Waiting]:
         """Return the next messages in delivery order, optionally only those in `state`."""
-        return self.database.read(admin.peek, queue, limit, state)
+        return self.database.read(admin.peek, queue, limit, state, timeout=BULK)
 
     def purge(self, queue: str) -> int:
         """Delete the ready and delayed messages of a queue and return their number."""
-        return self.database.write(admin.purge, queue)
+        return self.database.write(admin.purge, queue, timeout=BULK)
 
     def dead(self, queue: str | None, limit: int) -> Sequence[DeadLetter]:
         """Return dead letters, including parked ones, newest first."""
-        return self.database.read(admin.dead, queue, limit)
+        return self.database.read(admin.dead, queue, limit, timeout=BULK)
 
     def revive(self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = ()) -> int:
         """Requeue dead letters, clearing their crash counts and failure results. Return their number."""
-        tasks = sorted(self.database.read(admin.parked_tasks).intersection(parked_tasks)) if parked_tasks else []
+        parked = self.database.read(admin.parked_tasks, timeout=self._lease_timeout) if parked_tasks else set()
+        tasks = sorted(parked.intersection(parked_tasks))
 
         def revive(conn: sa.Connection) -> int:
             revived = admin.revive(conn, ids, tasks)
@@ -393,7 +423,7 @@ class SqlBroker:
                 self._results.tasks.delete(conn, revived, keep_success=True)
             return len(revived)
 
-        return self.database.write(revive) if ids or tasks else 0
+        return self.database.write(revive, timeout=BULK) if ids or tasks else 0
 
     def drop(self, ids: Sequence[str]) -> int:
         """Delete dead letters permanently and return their number."""

@@ -6,6 +6,7 @@ import random
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, Literal, TypeVar
 
 import sqlalchemy as sa
@@ -14,11 +15,14 @@ from sqlalchemy import exc as sa_exc
 from sqlalchemy.dialects import postgresql
 
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
-from celeriac.adapters.base.options import parse_seconds_option
+from celeriac.adapters.base.options import load_credential_provider, parse_seconds_option
 from celeriac.adapters.sql import dialects
-from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL
+from celeriac.adapters.sql.deadlines import Call, Timeout, connect_within, current_call, descriptor_of
+from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL, SQLITE
+from celeriac.adapters.sql.pool import ConnectionPool, shared_pool
 from celeriac.model.shield import shielded
 from celeriac.runtime.fork import after_fork_each
+from celeriac.runtime.system import wait_readable
 
 T = TypeVar("T")
 Row = dict[str, Any]
@@ -27,23 +31,43 @@ BATCH_ROWS = 1000
 """The most rows that one statement looks up or cleans up. Oracle accepts no longer list."""
 ENGINE_OPTIONS = ("connect_args", "echo", "max_overflow", "pool_recycle", "pool_size", "pool_timeout", "poolclass")
 """Arguments of `sqlalchemy.create_engine` that are also accepted outside ``engine_options``, as in Celery."""
+_CONNECTION_OPTIONS = (*ENGINE_OPTIONS, "engine_options", "engine_callback", "credential_provider", "ssl")
+"""The beginnings of the names of all options that affect a connection."""
 _ATTEMPTS_MAX = 10
 _CONFLICT_PAUSE_S = 0.005
 _PING_AFTER_S = 2.0
 """A connection that was idle for longer is tested before use, because the server may have closed it."""
+_DISCARD_PLANS = "DO $$ BEGIN DISCARD PLANS; END $$"
+"""At the plain statement, Pgpool-II forgets the session's prepared statements and then ends the session."""
 _PREPARE_AFTER_RUNS = 5
 _LARGE_BYTES = 1 << 18
 
 
+_Mode = Literal["read", "execute", "write"]
+
+
+class _Call(Call):
+    """A call with its timeouts for connecting and for its own statements, and the progress of its current attempt."""
+
+    __slots__ = ("connecting_s", "has_started", "is_committing", "running_s")
+
+    def __init__(self, running_s: float, connecting_s: float) -> None:
+        super().__init__(connecting_s)
+        self.running_s, self.connecting_s = running_s, connecting_s
+        self.has_started = self.is_committing = False
+
+
 class Database:
-    """A pool of connections. Thread-safe; a forked child opens its own connections.
+    """Access to a database. Thread-safe; a forked child opens its own connections.
 
     `read`, `execute` and `write` call a function with a connection and raise only store errors. They call it again after
-    a deadlock or a duplicate key, so it must have no effects outside the database.
+    a deadlock or a duplicate key, so it must have no effects outside the database. Their `timeout` starts at
+    ``connect_timeout_s`` and grows by default; callers that do not repeat a call pass `fixed_timeout`.
 
     Args:
         url: A SQLAlchemy URL, optionally after ``db+``, ``sqla+`` or ``sqlalchemy+``.
-        options: ``connect_timeout_s``, ``base_dir``, ``schema`` (also accepted in the URL), ``engine_options`` for
+        options: ``connect_timeout_s``, ``base_dir``, ``credential_provider``, ``schema`` (also accepted in the URL),
+            ``engine_options`` for
             `sqlalchemy.create_engine`, and ``engine_callback``, which is called with each new engine. ``join_caller``
             is called before each write, and may return a context manager with the connection to use for it.
     """
@@ -57,24 +81,35 @@ class Database:
         self._where = f"the database {self.store_id.partition('#')[0]}"
         self._options = options
         self._timeout_s = parse_seconds_option(options, ("connect_timeout_s",), 4.0)
-        self._engine: sa.Engine | None = None
+        self.fixed_timeout = Timeout(self._timeout_s)
+        self._growing_timeout = Timeout(self._timeout_s, dialects.STALL_S)
+        self._grown_s: dict[object, float] = {}
+        """By the code of a function whose last call timed out, the timeout of its next call."""
+        self._pool: ConnectionPool | None = None
         self._opening = threading.Lock()
-        self._inherited: list[object] = []
         _databases.add(self)
+
+    @property
+    def pool(self) -> ConnectionPool:
+        """The connections. Raises StoreUnavailable unless the database is open."""
+        pool = self._pool
+        if pool is None:
+            raise StoreUnavailable(f"{self._where} is closed; call open() first")
+        return pool
 
     def check_open(self) -> sa.Engine:
         """Return the engine. Raises StoreUnavailable unless the database is open."""
-        engine = self._engine
-        if engine is None:
-            raise StoreUnavailable(f"{self._where} is closed; call open() first")
-        return engine
+        return self.pool.engine
 
     @shielded
     def open(self, prepare: Callable[[], object]) -> None:
-        """Create the pool and call `prepare`, which checks the tables. Idempotent."""
+        """Find or create the pool and call `prepare`, which checks the tables. Idempotent."""
         with self._opening:
-            if self._engine is None:
-                self._engine = self._create_engine()
+            if self._pool is None:
+                given = sorted(each for each in self._options.items() if each[0].startswith(_CONNECTION_OPTIONS))
+                url = self.url.render_as_string(hide_password=False) if self.is_shared else id(self)
+                key = (url, self.schema, self._timeout_s, [each for each in given if each[1] not in (None, {})])
+                self._pool = shared_pool(key, self, self._create_engine)
                 try:
                     prepare()
                 except BaseException:
@@ -82,17 +117,14 @@ class Database:
                     raise
 
     def close(self) -> None:
-        """Close all connections; one that is in use is closed after its transaction. Idempotent."""
-        engine, self._engine = self._engine, None
-        if engine is not None:
-            engine.pool.dispose()
+        """Give up the pool, whose last user closes the connections. Idempotent."""
+        pool, self._pool = self._pool, None
+        if pool is not None:
+            pool.leave(self)
 
     def reset_after_fork(self) -> None:
-        """Start an empty pool. The parent's connections stay referenced, so that no finalizer closes them."""
+        """Replace the lock, which a thread of the parent may hold."""
         self._opening = threading.Lock()
-        if self._engine is not None:
-            self._inherited.append(self._engine.pool)
-            self._engine.dispose(close=False)
 
     def _create_engine(self) -> sa.Engine:
         given = dict(self._options.get("engine_options") or {})
@@ -104,6 +136,8 @@ class Database:
             given |= {"isolation_level": "AUTOCOMMIT", "skip_autocommit_rollback": True}
         if not self.is_shared:
             given |= {"poolclass": sa.QueuePool, "pool_size": 1, "max_overflow": 0, "pool_recycle": -1}
+        if "poolclass" not in given:
+            given.setdefault("pool_timeout", self._timeout_s)
         if self.schema:
             given["execution_options"] = {"schema_translate_map": {None: self.schema}}
         may_prepare = "prepare_threshold" not in given.get("connect_args", {})
@@ -125,24 +159,28 @@ class Database:
             event.listen(engine, "connect", _prepare_statements_if_direct)
         if self._options.get("engine_callback"):
             self._options["engine_callback"](engine)
+        if self.family != SQLITE:  # after the callback, whose handlers may change the arguments
+            credentials = load_credential_provider(self._options.get("credential_provider"))
+            event.listen(engine, "do_connect", partial(_connect, credentials))
+            event.listen(engine, "connect", _watch_new_connection, insert=True)
         return engine
 
     # ---------------------------------------------------------------- transactions
 
-    def read(self, body: Callable[..., T], *args: Any) -> T:
+    def read(self, body: Callable[..., T], *args: Any, timeout: Timeout | None = None) -> T:
         """Return ``body(connection, *args)``, without a transaction. It is repeated if the connection is lost."""
-        return self._run(body, args, "read")
+        return self._run(body, args, "read", timeout or self._growing_timeout)
 
-    def execute(self, body: Callable[..., T], *args: Any) -> T:
+    def execute(self, body: Callable[..., T], *args: Any, timeout: Timeout | None = None) -> T:
         """Return ``body(connection, *args)``, which writes with a single statement and so needs no transaction."""
-        return self._run(body, args, "execute")
+        return self._run(body, args, "execute", timeout or self._growing_timeout)
 
-    def write(self, body: Callable[..., T], *args: Any) -> T:
+    def write(self, body: Callable[..., T], *args: Any, timeout: Timeout | None = None) -> T:
         """Return ``body(connection, *args)`` after committing it as one transaction."""
-        return self._run(body, args, "write")
+        return self._run(body, args, "write", timeout or self._growing_timeout)
 
     @shielded
-    def _run(self, body: Callable[..., T], args: Sequence[Any], mode: Literal["read", "execute", "write"]) -> T:
+    def _run(self, body: Callable[..., T], args: Sequence[Any], mode: _Mode, timeout: Timeout) -> T:
         join = self._options.get("join_caller")
         if join is not None and mode != "read" and (joined := join()) is not None:
             try:
@@ -150,45 +188,72 @@ class Database:
                     return body(conn, *args)
             except (sa_exc.SQLAlchemyError, ValueError) as exc:
                 raise self.error(exc) from exc
-        attempt = 0
-        while True:
-            attempt += 1
-            engine, maybe_done = self.check_open(), False
+        pool, kind = self.pool, getattr(body, "__code__", type(body))
+        limit_s = self._grown_s.get(kind, timeout.first_s) if timeout.max_s > timeout.first_s else timeout.first_s
+        call, attempt = _Call(limit_s, min(timeout.first_s, self._timeout_s)), 0
+        with pool.watching(call):
+            while True:
+                attempt += 1
+                try:
+                    result = self._attempt(pool, call, body, args, mode)
+                    self._grown_s.pop(kind, None)
+                    return result
+                except (sa_exc.SQLAlchemyError, ValueError, TimeoutError) as exc:
+                    is_lost = call.is_expired or getattr(exc, "connection_invalidated", False)
+                    maybe_done = is_lost and call.is_committing
+                    if must_reconnect := is_lost or dialects.needs_new_connection(exc):
+                        pool.discard()
+                    if call.has_started and (call.is_expired or dialects.is_lock_timeout(exc)):
+                        self._grown_s[kind] = min(2 * limit_s, max(timeout))
+                        pool.note_timeout()
+                    elif must_reconnect and attempt == 1 and not maybe_done:
+                        continue
+                    if call.is_expired or isinstance(exc, (TimeoutError, sa_exc.TimeoutError)):
+                        raise self.error(TimeoutError(call.limit_s), maybe_done) from exc
+                    if not dialects.is_conflict(exc) or attempt == _ATTEMPTS_MAX:
+                        raise self.error(exc, maybe_done) from exc
+                time.sleep(random.uniform(0, _CONFLICT_PAUSE_S * attempt))
+
+    def _attempt(
+        self, pool: ConnectionPool, call: _Call, body: Callable[..., T], args: Sequence[Any], mode: _Mode
+    ) -> T:
+        call.is_expired = call.has_started = call.is_committing = False
+        call.limit_s, generation = call.connecting_s, pool.generation
+        begin = dialects.BEGIN.get(self.family)
+        # Only a transaction has a lock timeout. Without one, each repeat would leave a session waiting on the server.
+        in_transaction = mode == "write" or (self.family == POSTGRESQL and pool.has_timed_out())
+        with pool.engine.connect() as conn:
             try:
-                with engine.connect() as conn:
-                    try:
-                        _ping_if_idle(conn)
-                        maybe_done = mode == "execute"
-                        if mode == "write" and self.family in dialects.BEGIN:
-                            conn.exec_driver_sql(dialects.BEGIN[self.family])
-                        result = body(conn, *args)
-                        maybe_done = mode != "read"
-                        if self.family not in dialects.BEGIN:
-                            conn.commit()
-                        elif mode == "write":
-                            conn.exec_driver_sql("COMMIT")
-                        return result
-                    except BaseException:
-                        if mode == "write":
-                            _roll_back(conn)
-                        raise
-                    finally:
-                        if self._engine is not engine:
-                            conn.invalidate()
-            except (sa_exc.SQLAlchemyError, ValueError) as exc:
-                is_lost = getattr(exc, "connection_invalidated", False)
-                if is_lost and attempt == 1 and not maybe_done:
-                    continue
-                if attempt == 1 and dialects.is_outdated_statement(exc):
-                    engine.pool.dispose()
-                    continue
-                if not dialects.is_conflict(exc) or attempt == _ATTEMPTS_MAX:
-                    raise self.error(exc, maybe_done and is_lost) from exc
-            time.sleep(random.uniform(0, _CONFLICT_PAUSE_S * attempt))
+                call.connection = conn.connection.dbapi_connection
+                _ping_if_idle(conn, call)
+                call.limit_s, call.has_started = call.running_s, True
+                call.is_committing = mode == "execute" and not in_transaction
+                if in_transaction and begin:
+                    conn.exec_driver_sql(begin.format(timeout_s=call.limit_s))
+                result = body(conn, *args)
+                call.is_committing = mode != "read"
+                if not begin:
+                    conn.commit()
+                elif in_transaction:
+                    conn.exec_driver_sql("COMMIT")
+                return result
+            except BaseException:
+                if in_transaction:
+                    _roll_back(conn)
+                raise
+            finally:
+                pool.watchdog.release(call)
+                if call.is_expired or generation != pool.generation:
+                    conn.invalidate()
 
     def error(self, exc: Exception, maybe_done: bool = False) -> Exception:
         """Return the store error for an error of SQLAlchemy or the driver."""
         error = dialects.translate(exc, self._where)
+        if isinstance(exc, TimeoutError):
+            error = StoreUnavailable(
+                f"{self._where} has not answered for {exc.args[0]:g} s; check the server and its locks, or raise "
+                "broker_connection_timeout if it is merely slow"
+            )
         if isinstance(error, StoreUnavailable):
             error.maybe_done = maybe_done
         return error
@@ -295,15 +360,44 @@ def _array_item(column: sa.Column[Any]) -> Any:
     return sa.Text() if isinstance(column.type, sa.String) else column.type
 
 
-def _ping_if_idle(conn: sa.Connection) -> None:
-    now = time.monotonic()
-    used_at, conn.info["used_at"] = conn.info.get("used_at", now), now
-    if now - conn.info.get("planned_at", now) > _PING_AFTER_S:
-        # A plan that was made for an empty queue is slow on a long one. This statement also serves as the ping.
-        conn.info["planned_at"] = now
-        conn.exec_driver_sql("DISCARD PLANS")
-    elif now - used_at > _PING_AFTER_S:
-        conn.execute(sa.select(1))
+def _connect(
+    credentials: Callable[[], tuple[str, str]] | None, dialect: Any, _record: Any, args: Any, kwargs: Any
+) -> Any:
+    """Open a driver's connection within the time that the caller has left."""
+
+    def connect() -> Any:
+        try:
+            login = {} if credentials is None else dict(zip(("user", "password"), credentials(), strict=True))
+        except Exception as exc:
+            raise StoreUnavailable(f"the credential_provider failed: {exc!r}") from exc
+        return dialect.connect(*args, **(kwargs | {name: value for name, value in login.items() if value}))
+
+    call = current_call.get()
+    connection = connect() if call is None else connect_within(call.left_s, connect)
+    if connection is None:
+        raise TimeoutError
+    return connection
+
+
+def _watch_new_connection(connection: Any, _record: Any) -> None:
+    """Watch the statements that set a connection up. A paused pooler accepts the login and answers none of them."""
+    if (call := current_call.get()) is not None:
+        call.connection = connection
+
+
+def _ping_if_idle(conn: sa.Connection, call: Call) -> None:
+    """Test a connection that may be dead. Once a statement is sent, nobody can tell whether it was carried out."""
+    now, info, descriptor = time.monotonic(), conn.info, descriptor_of(call.connection)
+    used_at, info["used_at"] = info.get("used_at", now), now
+    # A plan that was made for an empty queue is slow on a long one. Discarding the plans also serves as the ping.
+    has_old_plans = now - info.get("planned_at", now) > _PING_AFTER_S
+    if has_old_plans or now - used_at > _PING_AFTER_S or (descriptor is not None and wait_readable([descriptor], 0)):
+        call.limit_s /= 2  # the other half is for a new connection
+        if has_old_plans:
+            info["planned_at"] = now
+            conn.exec_driver_sql(_DISCARD_PLANS)
+        else:
+            conn.execute(sa.select(1))
 
 
 def is_direct(connection: Any) -> bool:

@@ -36,16 +36,17 @@ INSTALL = {
 }
 
 STALL_S = 30
-"""Seconds after which a silent connection, a wait for a lock or an abandoned transaction is given up."""
+"""Seconds after which a slow statement or an abandoned transaction is given up."""
 
 BEGIN = {
-    # A process that freezes inside a transaction must not keep its rows locked.
+    # A process that freezes inside a transaction must not keep its rows locked. And the server does not notice that a
+    # client has left while it waits for a lock, so it needs the client's timeout.
     POSTGRESQL: "BEGIN ISOLATION LEVEL READ COMMITTED; "
-    f"SET LOCAL idle_in_transaction_session_timeout = '{STALL_S}s'; SET LOCAL lock_timeout = '{STALL_S}s'",
+    f"SET LOCAL idle_in_transaction_session_timeout = '{STALL_S}s'; SET LOCAL lock_timeout = '{{timeout_s:.3f}}s'",
     MYSQL: "BEGIN",
     SQLITE: "BEGIN IMMEDIATE",
 }
-"""The statement that starts a transaction on a connection in autocommit mode. Oracle has none."""
+"""The template of the statement that starts a transaction on a connection in autocommit mode. Oracle has none."""
 
 
 # ---------------------------------------------------------------- URLs
@@ -97,17 +98,17 @@ def store_id(family: str, url: sa.URL, schema: str | None) -> str:
 
 
 def connect_arguments(url: sa.URL, timeout_s: float) -> dict[str, Any]:
-    """Return driver arguments that bound every wait. Those that the URL sets are left out."""
+    """Return driver arguments for connecting and for keeping a connection. Those that the URL sets are left out."""
     seconds = math.ceil(timeout_s)
     libpq = {"connect_timeout": seconds, "keepalives_idle": STALL_S, "tcp_user_timeout": STALL_S * 1000}
-    of_mysql = {"connect_timeout": seconds, "read_timeout": 2 * STALL_S, "write_timeout": STALL_S, "charset": "utf8mb4"}
+    of_mysql = {"connect_timeout": seconds, "read_timeout": 2 * STALL_S, "charset": "utf8mb4"}
     by_driver: dict[str, Mapping[str, Any]] = {
         # Prepared statements do not work through every pooler. `Database` turns them on for direct connections.
         "psycopg": {**libpq, "prepare_threshold": None},
         "psycopg2": libpq,
         "pymysql": of_mysql,
         "mysqldb": of_mysql,
-        "pysqlite": {"timeout": STALL_S, "check_same_thread": False},
+        "pysqlite": {"timeout": timeout_s, "check_same_thread": False},
     }
     return {name: value for name, value in by_driver.get(url.get_driver_name(), {}).items() if name not in url.query}
 
@@ -164,6 +165,15 @@ def expiry(ttl_s: float | None) -> Any:
 
 _CONFLICTS = {"40001", "40P01", 1213}
 _TOO_LARGE = {"54000", 1118, 1153, 1301, 1366, 1406}
+_LOCK_TIMEOUTS = {"55P03", 1205}
+_READ_ONLY = {"25006", 1290, 1792, 1836}
+_PASSING_FIXES: tuple[tuple[set[object], str], ...] = (
+    (set(_CONFLICTS), "other transactions use the same rows, try again"),
+    (set(_LOCK_TIMEOUTS), "another session holds a lock on the table, try again"),
+    (set(_READ_ONLY), "the next attempt reconnects; if this is not a failover, let the URL name the primary"),
+    ({"53100", 1021, 1114}, "its disk is full; make room"),
+)
+"""The codes of errors that may pass, and the advice."""
 _FIXES: tuple[tuple[set[object], tuple[str, ...], str], ...] = (
     (
         {"42501", 1044, 1142, 1143, 1227},
@@ -201,9 +211,17 @@ def is_conflict(exc: Exception) -> bool:
     return isinstance(exc, sa_exc.IntegrityError) or _code(getattr(exc, "orig", None) or exc) in _CONFLICTS
 
 
-def is_outdated_statement(exc: Exception) -> bool:
-    """Return whether PostgreSQL may have refused a prepared statement because the type of a column has changed."""
-    return _code(getattr(exc, "orig", None) or exc) == "0A000"
+def is_lock_timeout(exc: Exception) -> bool:
+    """Return whether the server has given up waiting for a lock."""
+    return _code(getattr(exc, "orig", None) or exc) in _LOCK_TIMEOUTS
+
+
+def needs_new_connection(exc: Exception) -> bool:
+    """Return whether the server has refused a statement that another connection may be able to run.
+
+    Either the server is no longer the primary, or the type of a column has changed since the statement was prepared.
+    """
+    return _code(getattr(exc, "orig", None) or exc) in {"0A000", *_READ_ONLY}
 
 
 def translate(exc: Exception, where: str) -> Exception:
@@ -212,11 +230,14 @@ def translate(exc: Exception, where: str) -> Exception:
     code, text = _code(error), str(error).strip().partition("\n")[0][:300]
     if code in _TOO_LARGE or isinstance(exc, (sa_exc.DataError, sa_exc.IntegrityError, ValueError)):
         return StoreRejected(f"{where} refuses a value: {text}; store less, or enlarge the column that it names")
+    for codes, fix in _PASSING_FIXES:
+        if code in codes:
+            return StoreUnavailable(f"{where}: {text}; {fix}")
+    if "too many c" in text.lower() or "connection slots" in text:
+        return StoreUnavailable(f"{where}: {text}; raise the server's max_connections, or use a pooler")
     for codes, parts, fix in _FIXES:
         if code in codes or (code is None and any(part in text for part in parts)):
             return StoreMisconfigured(f"{where}: {text}; {fix}")
     if isinstance(exc, (sa_exc.ProgrammingError, sa_exc.NotSupportedError)):
         return StoreMisconfigured(f"{where}: {text}; check the URL's options and the server's version")
-    if code in _CONFLICTS:
-        return StoreUnavailable(f"{where}: {text}; other transactions use the same rows, try again")
     return StoreUnavailable(f"{where} is unavailable: {text}; check that the server is running and reachable")

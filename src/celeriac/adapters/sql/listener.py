@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import logging
-import select
 import threading
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from typing import Any
 
 from celeriac.adapters.base.options import parse_seconds_option
 from celeriac.adapters.sql.database import Database, is_direct
+from celeriac.adapters.sql.deadlines import Call
 from celeriac.runtime.backoff import Backoff
 from celeriac.runtime.fork import after_fork_each
+from celeriac.runtime.system import wait_readable
 from celeriac.runtime.wakeup import Wakeup
 
 log = logging.getLogger("celeriac.sql")
@@ -106,9 +108,10 @@ class Listener:
             except Exception as exc:  # noqa: BLE001 - the polls report an outage to their callers
                 log.debug("cannot listen for notifications, polling meanwhile: %s", exc)
             finally:
+                self.is_listening = False
                 self._has_tried.set()
             self._dispatch(None)
-            if _readable([stop.fileno()], backoff.next_delay()):
+            if wait_readable([stop.fileno()], backoff.next_delay()):
                 break
         if self._owns_db:
             self._db.close()
@@ -119,33 +122,31 @@ class Listener:
         """Dispatch notifications until `stop` is readable. Return at once if the connection goes through a pooler."""
         if self._owns_db:
             self._db.open(lambda: None)
-        pooled = self._db.check_open().raw_connection()
-        conn: Any = pooled.driver_connection
-        pooled.detach()
-        try:
-            if not is_direct(conn):  # a pooler would accept LISTEN and give the notifications to others
-                self.is_possible = False
-                return
-            conn.execute(f'LISTEN "{self._channel()}"')
+        pool = self._db.pool
+        generation = pool.generation
+        with ExitStack() as stack:
+            with pool.watching(call := Call(self._db.fixed_timeout.first_s)):
+                pooled = pool.engine.raw_connection()
+                call.connection = conn = pooled.driver_connection
+                assert conn is not None
+                pooled.detach()
+                stack.callback(pooled.invalidate)
+                stack.callback(conn.close)
+                if not is_direct(conn):  # a pooler would accept LISTEN and give the notifications to others
+                    self.is_possible = False
+                    return
+                conn.execute(f'LISTEN "{self._channel()}"')
             self.is_listening = True
             backoff.reset()
             self._dispatch(None)
             self._has_tried.set()
-            while stop.fileno() not in _readable([stop.fileno(), conn.fileno()], None):
+            while stop.fileno() not in wait_readable([stop.fileno(), conn.fileno()], _POLL_WHILE_LISTENING_S):
+                # This connection sends nothing, so it cannot tell that its server is silent or no longer the primary.
+                if pool.generation != generation:
+                    raise ConnectionError("the other connections were given up")
                 conn.pgconn.consume_input()
                 while (notification := conn.pgconn.notifies()) is not None:
                     self._dispatch(notification.extra.decode("utf-8", "replace"))
-        finally:
-            self.is_listening = False
-            conn.close()
-            pooled.invalidate()
 
 
 _listeners = after_fork_each(Listener._reset)  # noqa: SLF001 - our own class
-
-
-def _readable(descriptors: list[int], wait_s: float | None) -> list[int]:
-    poll = select.poll()
-    for descriptor in descriptors:
-        poll.register(descriptor, select.POLLIN)
-    return [descriptor for descriptor, _ in poll.poll(None if wait_s is None else wait_s * 1000)]

@@ -12,6 +12,7 @@ import sqlalchemy as sa
 
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.sql.database import Database, put
+from celeriac.adapters.sql.deadlines import BULK
 from celeriac.adapters.sql.dialects import BYTES, KEY, MYSQL, POSTGRESQL, SECONDS, SERIAL, SQLITE, STALL_S, name_type
 
 _CREATION_LOCK = 0x63656C6572696163
@@ -204,7 +205,7 @@ def change_schema(db: Database, change: Callable[..., None], *args: object) -> N
             if db.family == MYSQL and not conn.invalidated:
                 conn.execute(sa.select(sa.func.release_lock("celeriac_schema")))
 
-    db.write(locked)
+    db.write(locked, timeout=BULK)
 
 
 def has_table(conn: sa.Connection, table: sa.Table) -> bool:

@@ -13,14 +13,21 @@ from celeriac.runtime.backoff import Backoff, PollPacer
 
 _POLL_FIRST_S = 0.01
 _POLL_MAX_S = 0.1
+_POLL_AFTER_FAILURE_S = 0.5
 _PAUSE_PER_READ = 3
 """A pause lasts at least this many times as long as the reads before it, which limits the load of a large watch."""
 
 
 class SqlWatch:
-    """A `Watch` that looks up each id that it is notified of, and all of its ids at a growing interval."""
+    """A `Watch` that looks up each id that it is notified of, and all of its ids at a growing interval.
 
-    def __init__(self, read: Callable[[Sequence[str]], Sequence[Record | None]], listener: Listener) -> None:
+    Args:
+        read: Takes ids and the seconds that the wait has left. Returns their records, or None if it failed.
+    """
+
+    def __init__(
+        self, read: Callable[[Sequence[str], float], Sequence[Record | None] | None], listener: Listener
+    ) -> None:
         self._read = read
         self._listener = listener
         self._changed = threading.Condition()
@@ -59,13 +66,15 @@ class SqlWatch:
                 if is_poll:
                     wanted.schedule_recheck()
                 ids = [each for some in iter(lambda: wanted.unseen() or None, None) for each in some]
-            records = self._read(list(dict.fromkeys(ids))) if ids else ()
+            records = self._read(list(dict.fromkeys(ids)), deadline - began_at) if ids else ()
             now = time.monotonic()
             with self._changed:
-                for record in filter(None, records):
+                for record in filter(None, records or ()):
                     wanted.offer(record)
                 found = wanted.pop_updates()
-                if is_poll:
+                if records is None:
+                    self._poll_at = now + _POLL_AFTER_FAILURE_S
+                elif is_poll:
                     if found:
                         self._backoff.reset()
                     self._poll_at = now + max(self._backoff.next_delay(), self._pacer.pause_after(now - began_at))

@@ -6,7 +6,6 @@ parameters are transport options.
 
 from __future__ import annotations
 
-import importlib
 import os
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -15,7 +14,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.adapters.base.errors import StoreMisconfigured
-from celeriac.adapters.base.options import parse_seconds_option, reject_misspelled_options
+from celeriac.adapters.base.options import load_credential_provider, parse_seconds_option, reject_misspelled_options
 from celeriac.adapters.base.tls import TlsOptions, parse_tls_options
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.urls import Url, mask_url, parse_urls
@@ -152,7 +151,7 @@ def _parse(url: str, options: Mapping[str, Any]) -> RedisAddress:
     address = RedisAddress(
         user=_first(urls, "user") or str(merged.get("username") or ""),
         password=_first(urls, "password") or str(merged.get("password") or ""),
-        credentials=_load_credential_provider(merged.get("credential_provider")),
+        credentials=load_credential_provider(merged.get("credential_provider")),
         tls=parse_tls_options(merged, wanted=first.scheme in _TLS_SCHEMES),
         client_name=str(merged.get("client_name") or ""),
         connect_timeout_s=parse_seconds_option(
@@ -227,32 +226,6 @@ def _with_sentinel(address: RedisAddress, merged: Mapping[str, Any], url: str) -
         sentinel_tls=parse_tls_options({**kwargs, "base_dir": merged.get("base_dir", "")}, wanted=False),
         min_other_sentinels=int(merged.get("min_other_sentinels") or 0),
     )
-
-
-def _load_credential_provider(provider: Any) -> Callable[[], tuple[str, str]] | None:
-    """Return a function that fetches user and password from an object, a class, or the dotted path of either."""
-    if not provider:
-        return None
-    try:
-        if isinstance(provider, str):
-            module, _, name = provider.replace(":", ".").rpartition(".")
-            provider = getattr(importlib.import_module(module), name)
-        if isinstance(provider, type):
-            provider = provider()
-        get = provider.get_credentials
-    except (ImportError, AttributeError, TypeError, ValueError) as exc:
-        raise StoreMisconfigured(
-            f"credential_provider={provider!r} cannot be used ({exc}); pass an object with get_credentials(), which "
-            "returns a user and a password, its class, or the dotted path of one"
-        ) from exc
-
-    def pair() -> tuple[str, str]:
-        values = get()
-        # A password without a user belongs to the default user.
-        user, password = values if len(values) == 2 else ("", values[0])
-        return str(user or ""), str(password)
-
-    return pair
 
 
 def _first(urls: list[Url], field: str) -> str:

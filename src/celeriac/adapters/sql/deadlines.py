@@ -1,0 +1,154 @@
+"""Deadlines for calls to a SQL server.
+
+The drivers wait for ever on a server that keeps the connection open and does not answer. So a thread watches the calls
+in progress, and shuts down the socket of one that has been silent for too long. The driver then reports a lost
+connection.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future, wait
+from contextlib import closing, suppress
+from contextvars import ContextVar
+from typing import Any, NamedTuple
+
+from celeriac.runtime.system import transferred_bytes
+
+_CHECK_S = 0.25
+_IDLE_CHECKS_MAX = 8
+"""The thread ends after this many checks without a call."""
+
+
+class Timeout(NamedTuple):
+    """For how long the server may be silent during a call.
+
+    A call that times out gets twice as long the next time, up to `max_s`. A worker repeats its calls, so it then makes
+    progress on a server that is merely slow.
+    """
+
+    first_s: float
+    max_s: float = 0.0
+
+
+BULK = Timeout(600.0)
+"""For statements whose duration depends on the size of a table. Connecting keeps the usual timeout."""
+
+
+class Call:
+    """One call in progress."""
+
+    __slots__ = ("connection", "is_expired", "limit_s", "seen_at", "seen_bytes", "silent_s")
+
+    def __init__(self, limit_s: float) -> None:
+        self.limit_s = limit_s
+        self.silent_s = 0.0
+        self.seen_at = time.monotonic()
+        self.seen_bytes: int | None = None
+        self.connection: Any = None
+        """The driver's connection that the call waits for, if any."""
+        self.is_expired = False
+        """Whether the socket of `connection` was shut down."""
+
+    @property
+    def left_s(self) -> float:
+        """The seconds of silence that remain."""
+        return self.limit_s - self.silent_s - min(time.monotonic() - self.seen_at, 2 * _CHECK_S)
+
+    def check(self) -> None:
+        """Count the time since the last check, and end the connection if the limit is reached."""
+        # A late check counts as a short one: this process was suspended, which says nothing about the server.
+        self.silent_s, self.seen_at = self.limit_s - self.left_s, time.monotonic()
+        if (descriptor := descriptor_of(self.connection)) is None:
+            return
+        with suppress(OSError), closing(socket.SocketType(fileno=os.dup(descriptor))) as sock:
+            before, self.seen_bytes = self.seen_bytes, transferred_bytes(sock)
+            if before not in {None, self.seen_bytes}:
+                self.silent_s = 0.0
+            elif self.silent_s >= self.limit_s:
+                self.is_expired = True
+                sock.shutdown(socket.SHUT_RDWR)
+
+
+current_call: ContextVar[Call | None] = ContextVar("celeriac_sql_call", default=None)
+"""The caller's call, for the event handlers that run while it connects."""
+
+
+class Watchdog:
+    """The thread that checks the calls on one pool. It runs only while there are calls."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._calls: set[Call] = set()
+        self._idle_checks = 0
+        self._is_running = False
+
+    def add(self, call: Call) -> None:
+        """Start watching a call."""
+        with self._lock:
+            self._calls.add(call)
+            self._idle_checks = 0
+            self._is_running = self._is_running or _start(self._run, "sql-watchdog")
+
+    def remove(self, call: Call) -> None:
+        """Stop watching a call. Its connection is not touched afterwards."""
+        with self._lock:
+            self._calls.discard(call)
+
+    def release(self, call: Call) -> None:
+        """Stop watching the connection of a call, so that it can go back to the pool."""
+        with self._lock:
+            call.connection = call.seen_bytes = None
+
+    def _run(self) -> None:
+        while True:
+            with self._lock:
+                self._idle_checks += not self._calls
+                if self._idle_checks > _IDLE_CHECKS_MAX:
+                    self._is_running = False
+                    return
+                for call in self._calls:
+                    call.check()
+                pause_s = min([_CHECK_S, *(left_s for call in self._calls if (left_s := call.left_s) > 0)])
+            time.sleep(pause_s)
+
+
+def descriptor_of(connection: Any) -> int | None:
+    """Return the socket of a driver's connection, or None if it is closed or the driver does not tell."""
+    try:
+        return int(getattr(connection, "_sock", connection).fileno())  # PyMySQL has no fileno of its own
+    except Exception:  # noqa: BLE001 - each driver has its own error for a closed connection
+        return None
+
+
+def connect_within(timeout_s: float, connect: Callable[[], Any]) -> Any:
+    """Return ``connect()``, or None if that takes longer than `timeout_s`. A connection that comes later is closed.
+
+    The drivers' own timeouts are whole seconds, and leave out the name lookup or the login.
+    """
+    future: Future[Any] = Future()
+
+    def run() -> None:
+        try:
+            future.set_result(connect())
+        except BaseException as exc:  # noqa: BLE001 - raised in the caller's thread
+            future.set_exception(exc)
+
+    if not _start(run, "sql-connect"):
+        return connect()
+    if wait([future], timeout_s).done:
+        return future.result()
+    future.add_done_callback(lambda late: late.exception() or late.result().close())
+    return None
+
+
+def _start(target: Callable[[], None], name: str) -> bool:
+    try:
+        threading.Thread(target=target, name=name, daemon=True).start()
+    except RuntimeError:  # the interpreter is shutting down, or the process has too many threads
+        return False
+    return True

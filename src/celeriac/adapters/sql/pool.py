@@ -1,0 +1,96 @@
+"""The connections of a process to one SQL database. Its brokers, result backends and state stores share them."""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from weakref import WeakSet, WeakValueDictionary
+
+import sqlalchemy as sa
+
+from celeriac.adapters.sql.deadlines import Call, Watchdog, current_call
+from celeriac.adapters.sql.dialects import STALL_S
+from celeriac.runtime.fork import after_fork_each
+
+_WORKER_CONNECTIONS = 2
+"""One for the node's loop, and one for its other threads. The listener has a third."""
+
+
+class ConnectionPool:
+    """An engine with the watchdog of its calls. Thread-safe; a forked child starts with no connections."""
+
+    def __init__(self, engine: sa.Engine, key: object) -> None:
+        self.engine = engine
+        self.users: WeakSet[object] = WeakSet()
+        self.watchdog = Watchdog()
+        self.generation = 0
+        """Changes when all connections are given up. Whoever is using an older one closes it afterwards."""
+        self._key = key  # keeps the functions in it alive, so that no other gets the same address
+        self._slots: threading.Semaphore | None = None
+        self._timed_out_at = -math.inf
+        self._inherited: list[object] = []
+        _pools.add(self)
+
+    def reset_after_fork(self) -> None:
+        """Start an empty pool. The parent's connections stay referenced, so that no finalizer closes them."""
+        self.watchdog, self._slots = Watchdog(), None
+        self._inherited.append(self.engine.pool)
+        self.engine.dispose(close=False)
+
+    def leave(self, user: object) -> None:
+        """Remove a user, and close the connections if it was the last."""
+        self.users.discard(user)
+        if not self.users:
+            self.discard()
+
+    def discard(self) -> None:
+        """Close all connections; one that is in use is closed after its transaction."""
+        self.generation += 1
+        self.engine.pool.dispose()
+
+    def limit_to_worker(self) -> None:
+        """Keep at most two connections from now on. The threads of a worker's node take turns."""
+        self._slots = self._slots or threading.Semaphore(_WORKER_CONNECTIONS)
+
+    def note_timeout(self) -> None:
+        """Record that a statement has timed out."""
+        self._timed_out_at = time.monotonic()
+
+    def has_timed_out(self) -> bool:
+        """Return whether a statement has timed out recently, so that a table may be locked."""
+        return time.monotonic() - self._timed_out_at < 2 * STALL_S
+
+    @contextmanager
+    def watching(self, call: Call) -> Iterator[None]:
+        """Apply the timeout of `call` to the block, which takes its connections from the engine."""
+        slots, watchdog, token = self._slots, self.watchdog, current_call.set(call)
+        watchdog.add(call)
+        # Two slow calls must not keep a lease from being renewed, so a third one soon gets a connection of its own.
+        has_slot = slots is not None and slots.acquire(timeout=call.limit_s / 4)
+        try:
+            yield
+        finally:
+            watchdog.remove(call)
+            current_call.reset(token)
+            if slots is not None:
+                pool = self.engine.pool
+                if isinstance(pool, sa.QueuePool) and pool.checkedin() > _WORKER_CONNECTIONS:
+                    pool.dispose()
+                if has_slot:
+                    slots.release()
+
+
+_pools = after_fork_each(ConnectionPool.reset_after_fork)
+_by_key: WeakValueDictionary[str, ConnectionPool] = WeakValueDictionary()
+
+
+def shared_pool(key: object, user: object, create_engine: Callable[[], sa.Engine]) -> ConnectionPool:
+    """Add `user` to the pool whose key has the same `repr`, which is created if it has no other user."""
+    pool = _by_key.get(repr(key))
+    if pool is None or not pool.users:
+        pool = _by_key[repr(key)] = ConnectionPool(create_engine(), key)
+    pool.users.add(user)
+    return pool
