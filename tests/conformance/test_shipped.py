@@ -15,7 +15,7 @@ try:
 except ImportError:  # Python 3.10, where pytest brings it
     import tomli as tomllib
 
-SUITES = ("broker_suite", "backend_suite", "bus_suite", "kv_suite")
+SUITES = ("broker_suite", "backend_suite", "bus_suite", "kv_suite", "fault_suite")
 BLOCK = """
 import sys
 

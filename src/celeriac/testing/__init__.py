@@ -1,6 +1,6 @@
 """Test tools for adapter authors: conformance suites, a simulator and fault injection.
 
-The suites `broker_suite`, `backend_suite`, `bus_suite`, `kv_suite` and `joins_suite` verify an adapter;
+The suites `broker_suite`, `backend_suite`, `bus_suite`, `kv_suite`, `joins_suite` and `fault_suite` verify an adapter;
 `celeriac.testing.faults` and `celeriac.testing.clients` hold their helpers. The suites need pytest, and their model
 tests need Hypothesis: ``pip install 'celeriac[testing]'`` installs both. Importing this package loads neither.
 """

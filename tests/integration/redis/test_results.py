@@ -21,7 +21,6 @@ from celeriac.serialization import register, unregister
 from celeriac.testing.proxy import FaultyProxy
 from celeriac.wire.records import RecordHead, encode_state, encode_success
 from celeriac.wire.serialization.serializers import serializer_named
-from waiting import limit_s
 
 SCALE = float(os.environ.get("CELERIAC_TEST_SCALE", "1"))
 KEY = "celery-task-meta-"
@@ -417,25 +416,3 @@ def test_what_was_stored_while_the_network_failed_reaches_who_waits_after_it(pro
     assert waiting.result(30.0) == ["x"]
     watch.close()
     writer.close()
-
-
-def test_reading_and_writing_through_a_dead_network_end_in_time_with_our_own_error(proxied):
-    backend, proxy = proxied
-    backend.write([success("a")])
-    proxy.black_hole()
-    for verb in (lambda: backend.read(["a"]), lambda: backend.write([success("b")]), lambda: backend.forget(["a"])):
-        began = time.monotonic()
-        with pytest.raises(BackendUnavailable):
-            verb()
-        assert time.monotonic() - began < limit_s(10 * SCALE)
-    proxy.heal()
-    assert [record.state for record in backend.read(["a"])] == ["SUCCESS"]
-
-
-def test_a_short_wait_is_short_while_the_network_is_dead(proxied):
-    backend, proxy = proxied
-    proxy.black_hole()
-    proxy.reset()
-    began = time.monotonic()
-    assert not backend.wait(["never"], 0.2, True)
-    assert time.monotonic() - began < limit_s(8 * SCALE)
