@@ -31,7 +31,7 @@ all=""
 while read -r pid; do all="$all $pid"; done
 for pid in $all; do
     case "$(cat /proc/$pid/comm 2>/dev/null)" in redis-*|beam.smp|epmd|mariadbd|pgbouncer) kill -9 "$pid" ;;
-        postgres) kill -QUIT "$pid" ;; esac
+        postgres|pgpool) kill -QUIT "$pid" ;; esac
 done
 """
 _guard: subprocess.Popen[bytes] | None = None

@@ -1,4 +1,4 @@
-"""PostgreSQL, MariaDB and PgBouncer from the system's packages, and MySQL, on free ports."""
+"""PostgreSQL, MariaDB, PgBouncer and Pgpool-II from the system's packages, and MySQL, on free ports."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ class SqlServer(Process):
 
 
 class PostgresServer(SqlServer):
-    """PostgreSQL. Only the user ``guarded`` needs a password.
+    """PostgreSQL. Only the users ``guarded`` and ``rotated`` need a password.
 
     Args:
         durable: Whether commits wait for the disk.
@@ -80,7 +80,7 @@ class PostgresServer(SqlServer):
         server, initdb = _program("postgres"), _program("initdb")
         folder, self.port = _folder(), free_port()
         self.root = f"postgresql://test@127.0.0.1:{self.port}/postgres"
-        (folder / "hba.conf").write_text("host all guarded all scram-sha-256\nhost all all all trust\n")
+        (folder / "hba.conf").write_text("host all guarded,rotated all scram-sha-256\nhost all all all trust\n")
         settings = [f"fsync={'on' if durable else 'off'}", f"hba_file={folder}/hba.conf", "unix_socket_directories="]
         self._set_up(
             folder,
@@ -139,9 +139,30 @@ class PgBouncer(SqlServer):
             f"[databases]\n* = host=127.0.0.1 port={postgres.port}\n"
             f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {self.port}\nunix_socket_dir =\n"
             "pool_mode = transaction\nserver_round_robin = 1\nauth_type = trust\nauth_file = users\n"
+            "admin_users = test\n"
         )
         self._set_up(folder, "pgbouncer", [server, "pgbouncer.ini"])
 
     def new_schema(self) -> str:
         """Create an empty schema and return its URL."""
         return self.postgres.new_schema().replace(self.postgres.root, self.root)
+
+
+class Pgpool(SqlServer):
+    """Pgpool-II with its default settings, in front of all databases of a server."""
+
+    def __init__(self, postgres: PostgresServer) -> None:
+        server = _program("pgpool")
+        folder, self.port = _folder(), free_port()
+        self.root = f"postgresql://test@127.0.0.1:{self.port}/postgres"
+        settings = {
+            "backend_hostname0": "127.0.0.1", "backend_port0": postgres.port, "backend_weight0": 1, "port": self.port,
+            "listen_addresses": "127.0.0.1", "pcp_listen_addresses": "127.0.0.1", "pcp_port": free_port(),
+            "socket_dir": folder, "pcp_socket_dir": folder, "logdir": folder, "pid_file_name": folder / "pid",
+            "pool_passwd": "", "sr_check_user": "test", "num_init_children": 12,
+        }  # fmt: skip
+        (folder / "pgpool.conf").write_text("".join(f"{name} = '{value}'\n" for name, value in settings.items()))
+        (folder / "pcp.conf").touch()
+        self._set_up(folder, "pgpool", [server, "-n", "-f", f"{folder}/pgpool.conf", "-F", f"{folder}/pcp.conf"])
+
+    kill = PostgresServer.kill

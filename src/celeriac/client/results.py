@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Callable, Generator, Sequence
 from contextlib import closing
+from functools import partial
 from typing import Any, cast
 
 from celeriac.client.listener import ResultListener
@@ -18,6 +19,7 @@ from celeriac.client.plans import StoredPlans
 from celeriac.model.chords import BatchJoins, Header, Joins, Part, Whole
 from celeriac.model.clock import SystemClock
 from celeriac.model.context import get_current_run, uncommitted_record
+from celeriac.model.errors import TimeoutError  # noqa: A004 - Celery's public name
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
 from celeriac.model.plans import Plans
@@ -107,6 +109,7 @@ class PolledWatch:
 
 _WAIT_S_MAX = 5.0
 """The longest single wait in a backend, which bounds the cost of a missed wakeup."""
+_READ_S_MIN = 1.0
 _STEP_S_MIN = 0.002
 """The shortest interval between calls of `on_interval`."""
 
@@ -271,6 +274,22 @@ class ResultConsumer:
             return own
         backend = self._backend if self._is_open and self._backend is not None else self.backend()
         return backend.read((task_id,))[0]
+
+    def read_promptly(self, ids: Sequence[str], timeout_s: float | None) -> Sequence[Record | None]:
+        """Return what `read_many` returns, for a caller whose timeout may be shorter than the store's.
+
+        Raises:
+            TimeoutError: The store has not answered within `timeout_s`, or within a second if that is longer.
+        """
+        if timeout_s is None or timeout_s >= _WAIT_S_MAX or get_current_run() is not None:
+            return self.read_many(ids)
+        from celeriac.runtime.background import run_within  # deferred: it imports logging
+
+        limit_s = max(timeout_s, _READ_S_MIN)
+        future = run_within(limit_s, partial(self.backend().read, ids), "celeriac-read")
+        if not future.done():
+            raise TimeoutError(f"no result of {ids[0]}: the result store has not answered for {limit_s:g} s")
+        return future.result()
 
     def read_many(self, ids: Sequence[str]) -> Sequence[Record | None]:
         """Return the current record of each task, as `read` does, with one request."""

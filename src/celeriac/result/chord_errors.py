@@ -13,7 +13,7 @@ from contextlib import closing
 from typing import Any, TypeVar
 
 from celeriac.model import states
-from celeriac.model.errors import ChordError
+from celeriac.model.errors import BackendUnavailable, ChordError, TimeoutError  # noqa: A004 - Celery's public name
 from celeriac.model.message import Record
 from celeriac.result.base import ResultBase
 from celeriac.result.outcomes import throw
@@ -85,12 +85,15 @@ class HeaderWatch:
         await asyncio.to_thread(self.explain, error, timeout_s)
 
     def _check(self) -> None:
-        failures, _ = self._read()
+        try:
+            failures, _ = self._read(self._poll_s)
+        except (BackendUnavailable, TimeoutError):
+            return  # the wait itself decides for how long an outage is tolerated
         _raise_own(failures)
         for meta in failures:
             throw(meta)
 
-    def _read(self) -> tuple[list[ResultMeta], list[str]]:
+    def _read(self, timeout_s: float | None = None) -> tuple[list[ResultMeta], list[str]]:
         """Return the failures in workflow order, and the ids of the tasks that have not ended."""
         known: dict[str, ResultMeta | None] = {
             one.id: one.known() for one in self._leaves if one.id not in self._succeeded
@@ -98,7 +101,7 @@ class HeaderWatch:
         unknown = [task_id for task_id, meta in known.items() if meta is None]
         records: dict[str, Record | None] = {}
         if unknown:
-            records.update(zip(unknown, self._app.result_consumer.backend().read(unknown), strict=True))
+            records.update(zip(unknown, self._app.result_consumer.read_promptly(unknown, timeout_s), strict=True))
         failures: list[ResultMeta] = []
         missing: list[str] = []
         for task_id, meta in known.items():

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from celeriac import Celeriac
+from celeriac.adapters.sql.broker import SqlBroker
 from integration.worker.conftest import Worker
 from waiting import SCALE
 
@@ -58,3 +59,18 @@ def make_app() -> Iterator[Callable[..., Celeriac]]:
     yield make
     for app in apps:
         app.close()
+
+
+@pytest.fixture
+def opened():
+    """Open brokers or backends from a URL and options. They are closed after the test."""
+    adapters = []
+
+    def open_adapter(url, kind=SqlBroker, **options):
+        adapters.append(adapter := kind(url, {"lease_s": 600, **options}))
+        adapter.open()
+        return adapter
+
+    yield open_adapter
+    for adapter in adapters:
+        adapter.close()

@@ -53,6 +53,12 @@ def hold(self, name):
     return os.getpid()
 
 
+@app.task(name="send_and_report", bind=True)
+def send_and_report(self):
+    self.update_state(state="SENDING")
+    return add.delay(1, 2).id
+
+
 @app.task(name="twice_a_second", rate_limit="2/s", rate_scope="global")
 def twice_a_second():
     return time.time()

@@ -11,7 +11,6 @@ import sqlalchemy as sa
 from celeriac.adapters.sql import schema
 from celeriac.adapters.sql.audit import SqlAuditLog
 from celeriac.adapters.sql.backend import SqlBackend
-from celeriac.adapters.sql.broker import SqlBroker
 from celeriac.adapters.sql.database import Database
 from celeriac.exceptions import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
 from celeriac.model.chords import Header, Part
@@ -29,20 +28,6 @@ def message(name="a"):
 @pytest.fixture(params=variants("mariadb", "mysql"))
 def url(request, tmp_path):
     return new_url(request, request.param, tmp_path)
-
-
-@pytest.fixture
-def opened():
-    adapters = []
-
-    def open_adapter(url, kind=SqlBroker, **options):
-        adapters.append(adapter := kind(url, {"lease_s": 600, **options}))
-        adapter.open()
-        return adapter
-
-    yield open_adapter
-    for adapter in adapters:
-        adapter.close()
 
 
 def end_connections(url):

@@ -17,10 +17,11 @@ from sqlalchemy.dialects import postgresql
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.options import load_credential_provider, parse_seconds_option
 from celeriac.adapters.sql import dialects
-from celeriac.adapters.sql.deadlines import Call, Timeout, connect_within, current_call, descriptor_of
+from celeriac.adapters.sql.deadlines import WatchedCall, Timeout, current_call, descriptor_of
 from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL, SQLITE
-from celeriac.adapters.sql.pool import ConnectionPool, shared_pool
+from celeriac.adapters.sql.pool import SqlPool, shared_pool
 from celeriac.model.shield import shielded
+from celeriac.runtime.background import run_within
 from celeriac.runtime.fork import after_fork_each
 from celeriac.runtime.system import wait_readable
 
@@ -31,8 +32,10 @@ BATCH_ROWS = 1000
 """The most rows that one statement looks up or cleans up. Oracle accepts no longer list."""
 ENGINE_OPTIONS = ("connect_args", "echo", "max_overflow", "pool_recycle", "pool_size", "pool_timeout", "poolclass")
 """Arguments of `sqlalchemy.create_engine` that are also accepted outside ``engine_options``, as in Celery."""
-_CONNECTION_OPTIONS = (*ENGINE_OPTIONS, "engine_options", "engine_callback", "credential_provider", "ssl")
-"""The beginnings of the names of all options that affect a connection."""
+_CONNECTION_OPTIONS = ("engine_callback", "credential_provider", "ssl")
+"""The beginnings of the names of the other options that affect a connection."""
+_RECYCLE_S = 3600
+"""As in the default of ``database_engine_options``, so that a broker and a backend can share their connections."""
 _ATTEMPTS_MAX = 10
 _CONFLICT_PAUSE_S = 0.005
 _PING_AFTER_S = 2.0
@@ -46,15 +49,15 @@ _LARGE_BYTES = 1 << 18
 _Mode = Literal["read", "execute", "write"]
 
 
-class _Call(Call):
+class _Call(WatchedCall):
     """A call with its timeouts for connecting and for its own statements, and the progress of its current attempt."""
 
-    __slots__ = ("connecting_s", "has_started", "is_committing", "running_s")
+    __slots__ = ("connecting_s", "has_started", "is_committing", "is_lost", "running_s")
 
     def __init__(self, running_s: float, connecting_s: float) -> None:
         super().__init__(connecting_s)
         self.running_s, self.connecting_s = running_s, connecting_s
-        self.has_started = self.is_committing = False
+        self.has_started = self.is_committing = self.is_lost = False
 
 
 class Database:
@@ -85,12 +88,12 @@ class Database:
         self._growing_timeout = Timeout(self._timeout_s, dialects.STALL_S)
         self._grown_s: dict[object, float] = {}
         """By the code of a function whose last call timed out, the timeout of its next call."""
-        self._pool: ConnectionPool | None = None
+        self._pool: SqlPool | None = None
         self._opening = threading.Lock()
         _databases.add(self)
 
     @property
-    def pool(self) -> ConnectionPool:
+    def pool(self) -> SqlPool:
         """The connections. Raises StoreUnavailable unless the database is open."""
         pool = self._pool
         if pool is None:
@@ -106,9 +109,10 @@ class Database:
         """Find or create the pool and call `prepare`, which checks the tables. Idempotent."""
         with self._opening:
             if self._pool is None:
-                given = sorted(each for each in self._options.items() if each[0].startswith(_CONNECTION_OPTIONS))
+                given = {name: value for name, value in self._options.items() if name.startswith(_CONNECTION_OPTIONS)}
+                given = {name: value for name, value in given.items() if value is not None} | self._engine_options()
                 url = self.url.render_as_string(hide_password=False) if self.is_shared else id(self)
-                key = (url, self.schema, self._timeout_s, [each for each in given if each[1] not in (None, {})])
+                key = (url, self._timeout_s, sorted(given.items()))
                 self._pool = shared_pool(key, self, self._create_engine)
                 try:
                     prepare()
@@ -126,8 +130,8 @@ class Database:
         """Replace the lock, which a thread of the parent may hold."""
         self._opening = threading.Lock()
 
-    def _create_engine(self) -> sa.Engine:
-        given = dict(self._options.get("engine_options") or {})
+    def _engine_options(self) -> dict[str, Any]:
+        given = {"pool_recycle": _RECYCLE_S, **(self._options.get("engine_options") or {})}
         given |= {name: self._options[name] for name in ENGINE_OPTIONS if name in self._options}
         # Idle connections are always tested, and the isolation level is part of the adapter's guarantees.
         given |= {"pool_pre_ping": False, "isolation_level": "READ COMMITTED"}
@@ -140,6 +144,10 @@ class Database:
             given.setdefault("pool_timeout", self._timeout_s)
         if self.schema:
             given["execution_options"] = {"schema_translate_map": {None: self.schema}}
+        return given
+
+    def _create_engine(self) -> sa.Engine:
+        given = self._engine_options()
         may_prepare = "prepare_threshold" not in given.get("connect_args", {})
         try:
             given["connect_args"] = dialects.connect_arguments(self.url, self._timeout_s) | given.get(
@@ -199,7 +207,7 @@ class Database:
                     self._grown_s.pop(kind, None)
                     return result
                 except (sa_exc.SQLAlchemyError, ValueError, TimeoutError) as exc:
-                    is_lost = call.is_expired or getattr(exc, "connection_invalidated", False)
+                    is_lost = call.is_expired or call.is_lost
                     maybe_done = is_lost and call.is_committing
                     if must_reconnect := is_lost or dialects.needs_new_connection(exc):
                         pool.discard()
@@ -215,9 +223,9 @@ class Database:
                 time.sleep(random.uniform(0, _CONFLICT_PAUSE_S * attempt))
 
     def _attempt(
-        self, pool: ConnectionPool, call: _Call, body: Callable[..., T], args: Sequence[Any], mode: _Mode
+        self, pool: SqlPool, call: _Call, body: Callable[..., T], args: Sequence[Any], mode: _Mode
     ) -> T:
-        call.is_expired = call.has_started = call.is_committing = False
+        call.is_expired = call.is_lost = call.has_started = call.is_committing = False
         call.limit_s, generation = call.connecting_s, pool.generation
         begin = dialects.BEGIN.get(self.family)
         # Only a transaction has a lock timeout. Without one, each repeat would leave a session waiting on the server.
@@ -237,13 +245,14 @@ class Database:
                 elif in_transaction:
                     conn.exec_driver_sql("COMMIT")
                 return result
-            except BaseException:
-                if in_transaction:
+            except BaseException as exc:
+                call.is_lost = dialects.is_lost_connection(self.family, exc)
+                if in_transaction and not call.is_lost:
                     _roll_back(conn)
                 raise
             finally:
                 pool.watchdog.release(call)
-                if call.is_expired or generation != pool.generation:
+                if call.is_expired or call.is_lost or generation != pool.generation:
                     conn.invalidate()
 
     def error(self, exc: Exception, maybe_done: bool = False) -> Exception:
@@ -372,11 +381,14 @@ def _connect(
             raise StoreUnavailable(f"the credential_provider failed: {exc!r}") from exc
         return dialect.connect(*args, **(kwargs | {name: value for name, value in login.items() if value}))
 
-    call = current_call.get()
-    connection = connect() if call is None else connect_within(call.left_s, connect)
-    if connection is None:
-        raise TimeoutError
-    return connection
+    if (call := current_call.get()) is None:
+        return connect()
+    # The drivers' own timeouts are whole seconds, and leave out the name lookup or the login.
+    future = run_within(call.left_s, connect, "sql-connect")
+    if future.done():
+        return future.result()
+    future.add_done_callback(lambda late: late.exception() or late.result().close())
+    raise TimeoutError
 
 
 def _watch_new_connection(connection: Any, _record: Any) -> None:
@@ -385,7 +397,7 @@ def _watch_new_connection(connection: Any, _record: Any) -> None:
         call.connection = connection
 
 
-def _ping_if_idle(conn: sa.Connection, call: Call) -> None:
+def _ping_if_idle(conn: sa.Connection, call: WatchedCall) -> None:
     """Test a connection that may be dead. Once a statement is sent, nobody can tell whether it was carried out."""
     now, info, descriptor = time.monotonic(), conn.info, descriptor_of(call.connection)
     used_at, info["used_at"] = info.get("used_at", now), now

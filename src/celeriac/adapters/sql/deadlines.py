@@ -11,8 +11,6 @@ import os
 import socket
 import threading
 import time
-from collections.abc import Callable
-from concurrent.futures import Future, wait
 from contextlib import closing, suppress
 from contextvars import ContextVar
 from typing import Any, NamedTuple
@@ -39,7 +37,7 @@ BULK = Timeout(600.0)
 """For statements whose duration depends on the size of a table. Connecting keeps the usual timeout."""
 
 
-class Call:
+class WatchedCall:
     """One call in progress."""
 
     __slots__ = ("connection", "is_expired", "limit_s", "seen_at", "seen_bytes", "silent_s")
@@ -74,7 +72,7 @@ class Call:
                 sock.shutdown(socket.SHUT_RDWR)
 
 
-current_call: ContextVar[Call | None] = ContextVar("celeriac_sql_call", default=None)
+current_call: ContextVar[WatchedCall | None] = ContextVar("celeriac_sql_call", default=None)
 """The caller's call, for the event handlers that run while it connects."""
 
 
@@ -83,23 +81,37 @@ class Watchdog:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._calls: set[Call] = set()
+        self._calls: set[WatchedCall] = set()
         self._idle_checks = 0
-        self._is_running = False
+        self._thread: threading.Thread | None = None
+        self._interrupt = threading.Event()
 
-    def add(self, call: Call) -> None:
+    def add(self, call: WatchedCall) -> None:
         """Start watching a call."""
         with self._lock:
             self._calls.add(call)
             self._idle_checks = 0
-            self._is_running = self._is_running or _start(self._run, "sql-watchdog")
+            if self._thread is None:
+                thread = threading.Thread(target=self._run, name="sql-watchdog", daemon=True)
+                with suppress(RuntimeError):  # the interpreter is shutting down
+                    thread.start()
+                    self._thread = thread
 
-    def remove(self, call: Call) -> None:
+    def stop_if_idle(self) -> None:
+        """End the thread now, unless a call is in progress. The next call starts a new one."""
+        with self._lock:
+            thread = None if self._calls else self._thread
+            self._idle_checks = _IDLE_CHECKS_MAX
+        if thread is not None:
+            self._interrupt.set()
+            thread.join(2 * _CHECK_S)
+
+    def remove(self, call: WatchedCall) -> None:
         """Stop watching a call. Its connection is not touched afterwards."""
         with self._lock:
             self._calls.discard(call)
 
-    def release(self, call: Call) -> None:
+    def release(self, call: WatchedCall) -> None:
         """Stop watching the connection of a call, so that it can go back to the pool."""
         with self._lock:
             call.connection = call.seen_bytes = None
@@ -107,14 +119,15 @@ class Watchdog:
     def _run(self) -> None:
         while True:
             with self._lock:
-                self._idle_checks += not self._calls
+                self._idle_checks = 0 if self._calls else self._idle_checks + 1
                 if self._idle_checks > _IDLE_CHECKS_MAX:
-                    self._is_running = False
+                    self._thread = None
                     return
                 for call in self._calls:
                     call.check()
                 pause_s = min([_CHECK_S, *(left_s for call in self._calls if (left_s := call.left_s) > 0)])
-            time.sleep(pause_s)
+            if self._interrupt.wait(pause_s):
+                self._interrupt.clear()
 
 
 def descriptor_of(connection: Any) -> int | None:
@@ -123,32 +136,3 @@ def descriptor_of(connection: Any) -> int | None:
         return int(getattr(connection, "_sock", connection).fileno())  # PyMySQL has no fileno of its own
     except Exception:  # noqa: BLE001 - each driver has its own error for a closed connection
         return None
-
-
-def connect_within(timeout_s: float, connect: Callable[[], Any]) -> Any:
-    """Return ``connect()``, or None if that takes longer than `timeout_s`. A connection that comes later is closed.
-
-    The drivers' own timeouts are whole seconds, and leave out the name lookup or the login.
-    """
-    future: Future[Any] = Future()
-
-    def run() -> None:
-        try:
-            future.set_result(connect())
-        except BaseException as exc:  # noqa: BLE001 - raised in the caller's thread
-            future.set_exception(exc)
-
-    if not _start(run, "sql-connect"):
-        return connect()
-    if wait([future], timeout_s).done:
-        return future.result()
-    future.add_done_callback(lambda late: late.exception() or late.result().close())
-    return None
-
-
-def _start(target: Callable[[], None], name: str) -> bool:
-    try:
-        threading.Thread(target=target, name=name, daemon=True).start()
-    except RuntimeError:  # the interpreter is shutting down, or the process has too many threads
-        return False
-    return True

@@ -211,6 +211,16 @@ def is_conflict(exc: Exception) -> bool:
     return isinstance(exc, sa_exc.IntegrityError) or _code(getattr(exc, "orig", None) or exc) in _CONFLICTS
 
 
+def is_lost_connection(family: str, exc: BaseException) -> bool:
+    """Return whether a statement failed because its connection broke."""
+    if not isinstance(exc, sa_exc.DBAPIError):
+        return False
+    # After a reset, psycopg may leave the connection open and refuse all further statements. Only the client's own
+    # errors have no SQLSTATE.
+    is_of_client = family == POSTGRESQL and isinstance(exc, sa_exc.OperationalError) and _code(exc.orig or exc) is None
+    return exc.connection_invalidated or is_of_client
+
+
 def is_lock_timeout(exc: Exception) -> bool:
     """Return whether the server has given up waiting for a lock."""
     return _code(getattr(exc, "orig", None) or exc) in _LOCK_TIMEOUTS

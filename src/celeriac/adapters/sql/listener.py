@@ -10,7 +10,7 @@ from typing import Any
 
 from celeriac.adapters.base.options import parse_seconds_option
 from celeriac.adapters.sql.database import Database, is_direct
-from celeriac.adapters.sql.deadlines import Call
+from celeriac.adapters.sql.deadlines import WatchedCall
 from celeriac.runtime.backoff import Backoff
 from celeriac.runtime.fork import after_fork_each
 from celeriac.runtime.system import wait_readable
@@ -125,7 +125,7 @@ class Listener:
         pool = self._db.pool
         generation = pool.generation
         with ExitStack() as stack:
-            with pool.watching(call := Call(self._db.fixed_timeout.first_s)):
+            with pool.watching(call := WatchedCall(self._db.fixed_timeout.first_s)):
                 pooled = pool.engine.raw_connection()
                 call.connection = conn = pooled.driver_connection
                 assert conn is not None

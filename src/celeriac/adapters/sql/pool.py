@@ -11,15 +11,15 @@ from weakref import WeakSet, WeakValueDictionary
 
 import sqlalchemy as sa
 
-from celeriac.adapters.sql.deadlines import Call, Watchdog, current_call
+from celeriac.adapters.sql.deadlines import WatchedCall, Watchdog, current_call
 from celeriac.adapters.sql.dialects import STALL_S
-from celeriac.runtime.fork import after_fork_each
+from celeriac.runtime.fork import WORKER_FORK_HOOKS, after_fork_each
 
 _WORKER_CONNECTIONS = 2
 """One for the node's loop, and one for its other threads. The listener has a third."""
 
 
-class ConnectionPool:
+class SqlPool:
     """An engine with the watchdog of its calls. Thread-safe; a forked child starts with no connections."""
 
     def __init__(self, engine: sa.Engine, key: object) -> None:
@@ -45,6 +45,7 @@ class ConnectionPool:
         self.users.discard(user)
         if not self.users:
             self.discard()
+            self.watchdog.stop_if_idle()
 
     def discard(self) -> None:
         """Close all connections; one that is in use is closed after its transaction."""
@@ -64,7 +65,7 @@ class ConnectionPool:
         return time.monotonic() - self._timed_out_at < 2 * STALL_S
 
     @contextmanager
-    def watching(self, call: Call) -> Iterator[None]:
+    def watching(self, call: WatchedCall) -> Iterator[None]:
         """Apply the timeout of `call` to the block, which takes its connections from the engine."""
         slots, watchdog, token = self._slots, self.watchdog, current_call.set(call)
         watchdog.add(call)
@@ -83,14 +84,23 @@ class ConnectionPool:
                     slots.release()
 
 
-_pools = after_fork_each(ConnectionPool.reset_after_fork)
-_by_key: WeakValueDictionary[str, ConnectionPool] = WeakValueDictionary()
+_pools = after_fork_each(SqlPool.reset_after_fork)
+_by_key: WeakValueDictionary[str, SqlPool] = WeakValueDictionary()
 
 
-def shared_pool(key: object, user: object, create_engine: Callable[[], sa.Engine]) -> ConnectionPool:
+def _stop_watchdogs() -> None:
+    """Leave no thread behind from queries at import, because a worker would then not fork its children."""
+    for pool in list(_pools):
+        pool.watchdog.stop_if_idle()
+
+
+WORKER_FORK_HOOKS.append(_stop_watchdogs)
+
+
+def shared_pool(key: object, user: object, create_engine: Callable[[], sa.Engine]) -> SqlPool:
     """Add `user` to the pool whose key has the same `repr`, which is created if it has no other user."""
     pool = _by_key.get(repr(key))
     if pool is None or not pool.users:
-        pool = _by_key[repr(key)] = ConnectionPool(create_engine(), key)
+        pool = _by_key[repr(key)] = SqlPool(create_engine(), key)
     pool.users.add(user)
     return pool
