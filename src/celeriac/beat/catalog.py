@@ -22,10 +22,11 @@ from celeriac.beat.store import (
     run_key,
 )
 from celeriac.beat.ticks import tick_options
-from celeriac.model.errors import CeleriacError, CeleriacWarning
+from celeriac.model.errors import CeleriacError, CeleriacWarning, ImproperlyConfigured
 from celeriac.model.ids import new_id
 from celeriac.result import AsyncResult
 from celeriac.schedules.entries import InvalidEntry, PeriodicEntry, coming_runs, fields_of_call, make_entry
+from celeriac.wire.serialization.signing import current_signer
 
 _TIMING_FIELDS = ("schedule", "relative", "timezone", "enabled", "task")
 """Changing one of these starts the entry anew, so that no earlier time counts as missed."""
@@ -42,9 +43,9 @@ class EntryInfo(Struct, frozen=True):
     source: Literal["code", "store", "edited"]
     """Where the entry is defined. ``edited`` is an entry in the code with changes in the store."""
     entry: PeriodicEntry | None
-    """The fields with their defaults (`task`, `schedule`, `args`, `enabled`, ...), or None if there is an `error`."""
+    """The fields with their defaults (`task`, `schedule`, `args`, `enabled`, ...), or None if the entry is invalid."""
     error: str | None = None
-    """Why the entry cannot be scheduled."""
+    """Why the entry cannot be scheduled, or why the stored changes to an entry in the code are refused."""
     next_run_at: datetime | None = None
     """None if the entry is paused or has no further run."""
     last_run_at: datetime | None = None
@@ -57,6 +58,7 @@ class Schedules:
 
     Every method imports the app's task modules, and raises `BackendUnavailable` if the store cannot be reached. Those
     that take a name raise `EntryNotFound` if there is no such entry. Only the default scheduler follows these changes.
+    With message signing, changes are signed, and stored entries without a trusted signature are refused.
     """
 
     def __init__(self, app: Any) -> None:
@@ -79,8 +81,7 @@ class Schedules:
         Raises:
             InvalidEntry: The entry is invalid.
         """
-        declared, stored = self._find(name)
-        entry = self._entry(name, declared, stored)
+        entry, stored = self._find_entry(name)
         return self._coming(entry, stored, self._store.runs.read([run_key(entry)]).get(run_key(entry)), count)
 
     def add(self, name: str, task: Any, schedule: Any, *, replace: bool = False, **fields: Any) -> EntryInfo:
@@ -101,7 +102,7 @@ class Schedules:
         self._check(name, given)
         encoded = encode_fields(name, given)
 
-        def change(old: StoredEntry | None) -> StoredEntry:
+        def change(old: StoredEntry | None, _refusal: str | None) -> StoredEntry:
             is_stored = old is not None and not old.is_override
             if declared is not None or (is_stored and not replace):
                 raise InvalidEntry(
@@ -119,14 +120,16 @@ class Schedules:
             **fields: The new values. None restores the default or, for an entry in the code, the value given there.
 
         Raises:
-            InvalidEntry: A field is invalid or cannot be stored as JSON.
+            InvalidEntry: A field is invalid or cannot be stored as JSON, or the entry's signature is refused.
         """
         declared = self._declared().get(name)
         if fields.get("task") is not None:
             fields = _with_call(fields.pop("task"), fields)
 
-        def change(old: StoredEntry | None) -> StoredEntry:
+        def change(old: StoredEntry | None, refusal: str | None) -> StoredEntry:
             is_override = old is None or old.is_override
+            if refusal is not None and (declared is None or old is not None):
+                raise InvalidEntry(refusal)
             if is_override and declared is None:
                 raise _not_found(name)
             own = {**({} if old is None else decode_fields(old)), **fields}
@@ -155,10 +158,10 @@ class Schedules:
         declared = self._declared().get(name)
         stored = self._store.entries.read([name]).get(name)
         if declared is not None:
-            if stored is None or (stored.is_override and not decode_fields(stored)):
+            if stored is None or stored.changes_nothing:
                 raise InvalidEntry(f"periodic task {name!r} is declared in the code; remove it there, or pause it")
             # The empty row keeps the time, so that the runs of a pause do not count as missed.
-            self._change(name, lambda old: self._row(old, b"{}", is_override=True))
+            self._change(name, lambda old, _refusal: self._row(old, b"{}", is_override=True))
             return
         if stored is None:
             raise _not_found(name)
@@ -176,10 +179,37 @@ class Schedules:
             InvalidEntry: The entry is invalid.
             BrokerUnavailable: The broker cannot be reached.
         """
-        entry = self._entry(name, *self._find(name))
+        entry, _ = self._find_entry(name)
         options = tick_options(self._store, entry, new_id())
         result: AsyncResult[Any] = send_entry(self._app, entry, options, self._app.send_task)
         return result
+
+    def sign(self, approve: Callable[[str, str, str | None], bool]) -> Sequence[str]:
+        """Sign stored entries with the key of this process, and return their names.
+
+        Use it after turning on message signing, and before a signer's certificate expires or is removed.
+
+        Args:
+            approve: Called with each entry's name, its stored fields as JSON text, and the reason why its signature is
+                refused, if it is. Return True to sign it. Anyone with access to the store may have written the fields.
+
+        Raises:
+            ImproperlyConfigured: Message signing is off.
+        """
+        self._declared()  # a task module may set up the key
+        if current_signer() is None:
+            raise ImproperlyConfigured("there is no key to sign periodic tasks with; call app.setup_security() first")
+        approved = {
+            name: (row, self._store.sign(name, row))
+            for name, row in sorted(self._store.entries.read().items())
+            if not row.changes_nothing
+            and approve(name, row.fields.decode("utf-8", "replace"), self._store.verify(name, row)[1])
+        }
+        # A row that has changed since its approval stays as it is.
+        self._store.entries.update(approved, lambda name, row: approved[name][1] if row == approved[name][0] else row)
+        self._announce()
+        rows = self._store.entries.read(approved)
+        return [name for name, (_, signed) in approved.items() if rows.get(name) == signed]
 
     def close(self) -> None:
         """Close the local file that is used without a state store. `Celeriac.close` calls this."""
@@ -189,11 +219,19 @@ class Schedules:
         return {**default_entries(self._app), **self._app.load_schedule()}
 
     def _find(self, name: str) -> tuple[Any, StoredEntry | None]:
-        """Return the entry in the code and in the store."""
+        """Return the entry in the code and the unverified one in the store."""
         declared, stored = self._declared().get(name), self._store.entries.read([name]).get(name)
         if declared is None and (stored is None or stored.is_override):
             raise _not_found(name)
         return declared, stored
+
+    def _find_entry(self, name: str) -> tuple[PeriodicEntry, StoredEntry | None]:
+        """Return the entry that applies, and its verified row."""
+        declared, row = self._find(name)
+        stored, refusal = self._store.verify(name, row)
+        if refusal is not None and declared is None:
+            raise InvalidEntry(refusal)
+        return self._entry(name, declared, stored), stored
 
     def _entry(self, name: str, declared: Any, stored: StoredEntry | None) -> PeriodicEntry:
         return make_entry(name, effective_fields(declared, stored) or {}, self._app.tasks, self._app)
@@ -211,8 +249,10 @@ class Schedules:
             return StoredEntry(fields, is_override, self._app.times.wall())
         return row
 
-    def _change(self, name: str, change: Callable[[StoredEntry | None], StoredEntry]) -> EntryInfo:
-        self._store.entries.update([name], lambda _name, old: change(old))
+    def _change(self, name: str, change: Callable[[StoredEntry | None, str | None], StoredEntry]) -> EntryInfo:
+        """Sign and store ``change(verified row, refusal)``. It never sees forged fields, so it cannot carry them over."""
+        store = self._store
+        store.entries.update([name], lambda _name, old: store.sign(name, change(*store.verify(name, old))))
         self._announce()
         return self.get(name)
 
@@ -229,8 +269,11 @@ class Schedules:
     def _info(
         self, name: str, declared: Any, stored: StoredEntry | None, records: Mapping[str, RunRecord] | None
     ) -> EntryInfo:
+        stored, refusal = self._store.verify(name, stored)
+        if refusal is not None and declared is None:
+            return EntryInfo(name, "store", None, refusal)
         source: Any = (
-            "code" if stored is None or stored.fields == b"{}" else "edited" if stored.is_override else "store"
+            "code" if stored is None or stored.changes_nothing else "edited" if stored.is_override else "store"
         )
         try:
             entry = self._entry(name, declared, stored)
@@ -243,9 +286,9 @@ class Schedules:
             return EntryInfo(name, source, None, f"periodic task {name!r}: its schedule raised {exc!r}")
         next_run_at = coming[0] if coming else None
         if record is None or record.last_run_at is None:
-            return EntryInfo(name, source, entry, None, next_run_at)
+            return EntryInfo(name, source, entry, refusal, next_run_at)
         last_run_at = datetime.fromtimestamp(record.last_run_at, getattr(entry.schedule, "tz", timezone.utc))
-        return EntryInfo(name, source, entry, None, next_run_at, last_run_at, record.last_task_id, record.count)
+        return EntryInfo(name, source, entry, refusal, next_run_at, last_run_at, record.last_task_id, record.count)
 
 
 def _with_call(task: Any, fields: Mapping[str, Any]) -> dict[str, Any]:

@@ -14,16 +14,18 @@ from zlib import crc32
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from celeriac.adapters.registry import open_backend_class
 from celeriac.client.state import StateConnection
 from celeriac.core.schedule.cron import as_bits
-from celeriac.model.errors import BackendRejected, BackendUnavailable, EncodeError, ImproperlyConfigured
+from celeriac.model.errors import BackendRejected, BackendUnavailable, EncodeError, ImproperlyConfigured, SignatureError
 from celeriac.model.ports import KvAtomic
 from celeriac.schedules import clocked, crontab, schedule, solar
 from celeriac.schedules.entries import InvalidEntry, PeriodicEntry
 from celeriac.schedules.zones import get_zone
 from celeriac.wire.serialization import json
+from celeriac.wire.serialization.signing import CertificateExpired, SignedSerializer, current_signer
 
 _Row = TypeVar("_Row")
 
@@ -42,6 +44,13 @@ class StoredEntry(Struct, frozen=True, array_like=True, gc=False):
     """Whether `fields` only changes some fields of the entry of that name in the code."""
     since: float
     """When the entry was added, resumed or given another schedule, in POSIX seconds. No run is due before that."""
+    signature: bytes = b""
+    """Covers the other fields, the name and the namespace. Empty if the writer does not sign."""
+
+    @property
+    def changes_nothing(self) -> bool:
+        """Whether this is what remains after the changes to an entry in the code were undone."""
+        return self.is_override and self.fields == b"{}"
 
 
 class RunRecord(Struct, frozen=True, array_like=True, gc=False):
@@ -152,6 +161,33 @@ class ScheduleStore:
     def key(self, name: str) -> str:
         """Return the full key for a name."""
         return f"beat:{self.namespace}:{name}"
+
+    def sign(self, name: str, row: StoredEntry) -> StoredEntry:
+        """Return a row with the signature of this process, or without one if it does not sign."""
+        signer = self._signer()
+        return replace(row, signature=b"" if signer is None else signer.sign_stored(*self._facts(name, row)))
+
+    def verify(self, name: str, row: StoredEntry | None) -> tuple[StoredEntry | None, str | None]:
+        """Return the row that applies, and the reason if that is not `row`. Pass every row through this before using it."""
+        if row is None or row.changes_nothing or (signer := self._signer()) is None:
+            return row, None
+        try:
+            signer.verify_stored(row.signature, *self._facts(name, row))
+        except SignatureError as exc:
+            # Going back to the entry in the code would end a pause just because time has passed.
+            instead = StoredEntry(b'{"enabled": false}', True, 0.0) if isinstance(exc, CertificateExpired) else None
+            advice = "review it with `celeriac schedule sign`, or remove it"
+            return instead, f"periodic task {name!r}: its stored version is refused: {exc}; {advice}"
+        return row, None
+
+    def _facts(self, name: str, row: StoredEntry) -> tuple[str | bytes | float, ...]:
+        return "periodic task", self.namespace, name, row.is_override, float(row.since), row.fields
+
+    def _signer(self) -> SignedSerializer | None:
+        signer = current_signer()
+        if signer is None and self._app.conf["task_serializer"] == SignedSerializer.name:
+            raise ImproperlyConfigured("stored periodic tasks need the signing key; call app.setup_security() first")
+        return signer
 
     def close(self) -> None:
         """Close the local file, if one is used. The state store belongs to the app."""

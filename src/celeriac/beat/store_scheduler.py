@@ -10,6 +10,7 @@ from __future__ import annotations
 import gc
 import heapq
 import itertools
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, MutableMapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import datetime, tzinfo
@@ -34,6 +35,7 @@ from celeriac.beat.ticks import overlap_key, tick_id, tick_options
 from celeriac.core.schedule.ticks import plan_ticks
 from celeriac.model.errors import (
     BackendError,
+    BackendRejected,
     BackendUnavailable,
     BrokerRejected,
     BrokerUnavailable,
@@ -108,7 +110,8 @@ class StoreScheduler(Scheduler):
         self._lease_s: float = app.conf.seconds("beat_lease_s") or 5.0
         self._token = random_id().encode("ascii")
         self._declared: dict[str, Any] = {}
-        self._stored: dict[str, StoredEntry] = {}
+        self._stored: defaultdict[int, dict[str, StoredEntry]] = defaultdict(dict)
+        """The unverified rows by bucket, so that a row in the wrong bucket cannot replace the right one."""
         self._stored_buckets: dict[int, bytes | None] = {}
         self._version: bytes | None = None
         self._read_at = -inf
@@ -167,12 +170,14 @@ class StoreScheduler(Scheduler):
             table = self.store.entries
             for bucket, value in table.read_buckets().items():
                 if value != self._stored_buckets.get(bucket):
-                    old, new = table.decode(self._stored_buckets.get(bucket)), table.decode(value)
-                    self._changed.update(name for name in old.keys() | new.keys() if old.get(name) != new.get(name))
-                    for name in old:
-                        del self._stored[name]
-                    self._stored.update(new)
                     self._stored_buckets[bucket] = value
+                    try:
+                        old, new = self._stored[bucket], table.decode(value)
+                    except BackendRejected as exc:
+                        logger.error("Stored periodic tasks are unreadable: %s", exc, extra={"action": "beat.invalid"})
+                        continue
+                    self._changed.update(name for name in old.keys() | new.keys() if old.get(name) != new.get(name))
+                    self._stored[bucket] = new
             self._version, self._read_at = version, now
         if not self._has_pruned:
             self._prune()
@@ -187,7 +192,7 @@ class StoreScheduler(Scheduler):
             for name, fields in self._declared.items()
             if not isinstance(fields, dict) or fields.get("enabled", True)
         }
-        known.update(self._stored)
+        known.update(*self._stored.values())
         records = self.store.runs.read().items()
         ours = (key for key, record in records if record.declared_by == (self.app.main or ""))
         self.store.runs.update([key for key in ours if key.partition("\n")[0] not in known], lambda _key, _row: None)
@@ -220,8 +225,10 @@ class StoreScheduler(Scheduler):
 
     def _load(self, name: str, app_zone: tzinfo, tasks: Mapping[str, Any]) -> _Active | None:
         """Return an enabled, valid entry, or None. An invalid entry is logged."""
-        stored = self._stored.get(name)
         try:
+            stored, refusal = self.store.verify(name, self._stored[bucket_of(str(name))].get(name))
+            if refusal is not None:
+                logger.error("Ignored: %s", refusal, extra={"action": "beat.unverified"})
             fields = effective_fields(self._declared.get(name), stored)
             entry = None if fields is None else make_entry(name, fields, tasks, self.app)
             if entry is None or not entry.enabled:

@@ -196,6 +196,23 @@ def remove(invocation: Invocation, /, name: str) -> None:
         click.echo(f"Restored {name} as it is in the code." if is_edited else f"Removed {name}.")
 
 
+@schedule.command(cls=CliCommand)
+@click.argument("names", nargs=-1, metavar="[NAME]...")
+@click.pass_obj
+def sign(invocation: Invocation, /, names: Sequence[str]) -> None:
+    """Show stored periodic tasks, and sign those that you confirm."""
+
+    def approve(name: str, fields: str, refusal: str | None) -> bool:
+        if names and name not in names:
+            return False
+        # Quoted, because control characters could hide a part of a forged entry.
+        click.echo(f"{name!r} ({'trusted' if refusal is None else 'NOT TRUSTED'}): {fields!r}")
+        return click.confirm("Sign it?")
+
+    with _schedules(invocation) as schedules:
+        click.echo(f"Signed: {', '.join(schedules.sign(approve)) or 'nothing'}")
+
+
 @schedule.command("next", cls=CliCommand)
 @click.argument("name", required=False)
 @click.option(
@@ -276,4 +293,4 @@ def _show(invocation: Invocation, infos: Sequence[EntryInfo]) -> None:
     make_display(invocation, time.time()).console.print(rows)
     for info in infos:
         if info.error:
-            click.echo(f"Not scheduled: {info.error}", err=True)
+            click.echo(f"{'Not scheduled' if info.entry is None else 'Ignored'}: {info.error}", err=True)

@@ -1,11 +1,14 @@
-"""Encoding of chord header results, stored as ``[1, id, state, result]`` with the result serializer."""
+"""Encoding of chord header results, stored as ``[1, id, state, result]`` with the result serializer.
+
+They become the arguments of a signed message, so with `security_signed_headers` they are signed too.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any
 
-from celeriac.model.errors import ContentDisallowed, DecodeError, SecurityError
+from celeriac.model.errors import ContentDisallowed, DecodeError, SecurityError, SignatureError
 from celeriac.model.ports import Serializer
 from celeriac.model.states import EXCEPTION_STATES
 from celeriac.wire.exceptions import ensure_picklable, exception_from, exception_record
@@ -13,8 +16,11 @@ from celeriac.wire.records import COMPRESSED_MARK, decompress_record
 from celeriac.wire.result_formats import ResultFormats
 from celeriac.wire.serialization.json import decode
 from celeriac.wire.serialization.serializers import JSON, by_content_type, load_body
+from celeriac.wire.serialization.signing import current_signer
 
 _VERSION = 1
+_SIGNED = b"\xc1signed "
+"""Starts a signed entry, followed by the signature, a line break and the entry. No serializer writes this."""
 
 
 def encode_part(task_id: str, state: str, value: Any, serializer: Serializer) -> bytes:
@@ -34,6 +40,27 @@ def decode_part(data: bytes, formats: ResultFormats) -> tuple[str, str, Any]:
     if state in EXCEPTION_STATES and value is not None:
         value = exception_from(value)
     return task_id, state, value
+
+
+def sign_part(group_id: str, entry: bytes) -> bytes:
+    """Sign an entry for one chord, unless Celery's workers may have to read it."""
+    signer = current_signer()
+    if signer is None or not signer.requires_seal:
+        return entry
+    return b"%b%b\n%b" % (_SIGNED, signer.sign_stored("chord result", group_id, entry), entry)
+
+
+def verify_part(group_id: str, data: bytes) -> bytes:
+    """Return the entry without its signature. Raises SignatureError if that is wrong, or required and missing."""
+    signature, entry, signer = b"", data, current_signer()
+    if data.startswith(_SIGNED):
+        signature, _, entry = data.removeprefix(_SIGNED).partition(b"\n")
+    if signer is not None and (signature or signer.requires_seal):
+        try:
+            signer.verify_stored(signature, "chord result", group_id, entry)
+        except SignatureError as exc:
+            raise SignatureError(f"a header result is forged, or the result store has lost it: {exc}") from None
+    return entry
 
 
 def encode_saved_group(form: Any, serializer: Serializer) -> bytes:

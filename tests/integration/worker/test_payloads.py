@@ -11,11 +11,15 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from celeriac import Celeriac, chain
-from celeriac.exceptions import DecodeError
+from celeriac import Celeriac, chain, chord
+from celeriac.client.blobs import make_blobs
+from celeriac.exceptions import ChordError, DecodeError
 from celeriac.model.blobs import BLOB
 from celeriac.model.call import Call
+from celeriac.model.chords import Part
 from celeriac.model.message import Message
+from celeriac.wire.chords import sign_part
+from celeriac.wire.plans import bookmark_of, decode_page, encode_page
 from celeriac.wire.protocol2 import decode_request, encode_call
 from celeriac.wire.serialization.serializers import SERIALIZERS
 from mutations import examples, mutated_json
@@ -196,6 +200,66 @@ def test_what_a_stranger_signs_is_a_dead_letter(make_site: Callable[..., Site], 
         reasons = site.reasons(2)
         assert "task was changed in transit: signed as 't.again', received as 't.same'" in reasons["changed"]
         assert re.search("signed by 'stranger .*security_cert_store", reasons["strange"])
+    finally:
+        unregister("auth")
+        enable_insecure_serializers()
+
+
+def test_a_signing_worker_runs_nothing_that_was_forged_in_a_store(
+    make_site: Callable[..., Site], tmp_path: Path
+) -> None:
+    pytest.importorskip("cryptography", reason="signed messages need cryptography")
+    from celeriac.wire.serialization.registry import enable_insecure_serializers, unregister
+    from signers import make_signer
+
+    settings = make_signer(tmp_path, "friend").settings(security_signed_headers=True, workflow_stored_steps_min=2)
+    blobs = {"task_blob_store": str(tmp_path / "blobs"), "task_blob_bytes_min": 10_000}
+    site = make_site(broker=f"sqlite:///{tmp_path}/celeriac.db", **settings, **blobs)
+    app: Any = site.app
+    broker, store, same = app.producer.broker(), app.result_consumer.backend(), app.signature("t.same")
+
+    def header() -> list[Any]:
+        return [same.clone((number,)) for number in range(3)]
+
+    def held_back(workflow: Any) -> tuple[Any, list[Message]]:
+        results = []
+        messages = app.producer.collect_messages(lambda: results.append(workflow.delay()))
+        return results[0], list(messages)
+
+    try:
+        app.setup_security()
+        assert chord(header(), same.clone()).delay().get(timeout=30) == [0, 1, 2]
+        assert app.send_task("t.same", ["x" * 20_000]).get(timeout=30) == "x" * 20_000
+
+        # The stored rest of a chain, and the stored body of a chord: unsigned, or signed for another workflow.
+        for workflow in (chain(same.clone((1,)), same.clone(), same.clone()), chord(header(), same.clone())):
+            for serializer, plan in (("json", None), ("auth", "another")):
+                result, messages = held_back(workflow.clone())
+                fields = decode_request(messages[0], {"auth"})
+                mark = bookmark_of(fields.chord or fields.chain[-1])
+                steps = decode_page(store.get_many([mark.key])[0], mark, {"auth"})
+                store.set(mark.key, encode_page(SERIALIZERS[serializer], plan or mark.plan, 0, steps), None)
+                broker.publish(messages)
+                result.get(timeout=30, propagate=False)
+                assert result.state == "FAILURE"
+
+        # A header result: unsigned, or signed for another chord.
+        entry = b'[1, "first", "SUCCESS", "forged"]'
+        for forged, reason in ((entry, "not signed"), (sign_part("another", entry), "changed or moved")):
+            result, (first, *others) = held_back(chord(header(), same.clone()))
+            store.join(Part(decode_request(first, {"auth"}).group, first.id, 0, forged))
+            broker.publish(others)
+            with pytest.raises(ChordError, match=reason):
+                app.AsyncResult(result.id).get(timeout=30)
+
+        # An unsigned body, in the message or in the blob store, is refused again when it is revived.
+        broker.drop([letter.message.id for letter in broker.dead(None, 100)])
+        calls = [Call(id=f"size-{size}", task="t.same", queue="celery", args=("x" * size,)) for size in (1, 20_000)]
+        messages = make_blobs(app.conf).away([encode_call(call) for call in calls])
+        assert messages[1].content_type == BLOB
+        broker.publish(messages)
+        assert broker.revive(list(site.reasons(2))) == 2
+        assert all("accept_content" in reason for reason in site.reasons(2).values())
     finally:
         unregister("auth")
         enable_insecure_serializers()

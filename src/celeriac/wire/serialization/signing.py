@@ -1,6 +1,7 @@
 """Message signing in the format of Celery's ``auth`` serializer.
 
-Only the body is signed. `celeriac.wire.serialization.seal` copies the headers into it.
+Only the body is signed. `celeriac.wire.serialization.seal` copies the headers into it. The same key signs the values
+that are stored now and sent later (`SignedSerializer.sign_stored`).
 """
 
 from __future__ import annotations
@@ -13,10 +14,10 @@ from collections.abc import Collection, Mapping
 from datetime import datetime, timezone
 from typing import Any
 
-from msgspec import Struct
+from msgspec import Struct, msgpack
 
 from celeriac.model.errors import CeleriacWarning, ImproperlyConfigured, SecurityError, SignatureError
-from celeriac.wire.serialization.registry import serializer_named
+from celeriac.wire.serialization.registry import SERIALIZERS, serializer_named
 from celeriac.wire.serialization.serializers import load_body
 
 SIGNED = "application/data"
@@ -24,6 +25,12 @@ SIGNED = "application/data"
 _SEPARATOR = b"\0\1"
 _PARTS = 5
 """Signer, signature, content type, charset, body."""
+_STORED = b"\xc1celeriac stored value\0"
+"""No serializer starts a body with this, so the signatures of messages and of stored values are not interchangeable."""
+
+
+class CertificateExpired(SignatureError):
+    """The signature is genuine, but the signer's certificate has expired."""
 
 
 def _library(name: str) -> Any:
@@ -145,10 +152,8 @@ class SignedSerializer:
         """Serialize and sign a value, or raise `EncodeError` naming the offending element."""
         inner = self._inner
         body = inner.dumps(value)
-        signature = self._key.sign(body, self._padding, self._hash)
         kind, charset = inner.content_type.encode("ascii"), inner.content_encoding.encode("ascii")
-        signer = b64encode(self._own.name.encode())
-        return b64encode(_SEPARATOR.join((signer, b64encode(signature), kind, charset, body)))
+        return b64encode(_SEPARATOR.join((self._sign(body), kind, charset, body)))
 
     def loads(self, data: bytes) -> Any:
         """Verify the signature and deserialize the body.
@@ -159,21 +164,46 @@ class SignedSerializer:
         """
         try:
             parts = b64decode(data).split(_SEPARATOR, _PARTS - 1)
-            signer, signature = b64decode(parts[0]).decode(), b64decode(parts[1])
             kind, charset, body = parts[2].decode("ascii"), parts[3].decode("ascii"), parts[4]
         except (ValueError, IndexError):
             raise SignatureError("the body is not a signed message") from None
+        self._verify(_SEPARATOR.join(parts[:2]), body, "the body: the message was changed in transit")
+        return load_body(body, kind, charset, accept=self._accept)
+
+    def sign_stored(self, *facts: str | bytes | float) -> bytes:
+        """Return the signature of a stored value. `facts` are its purpose, its place and its content."""
+        return self._sign(_STORED + msgpack.encode(facts))
+
+    def verify_stored(self, signature: bytes, *facts: str | bytes | float) -> None:
+        """Raise SignatureError unless a trusted, unexpired signer made `signature` with `sign_stored` for these facts."""
+        self._verify(signature, _STORED + msgpack.encode(facts), "the stored value: it was changed or moved")
+
+    def _sign(self, data: bytes) -> bytes:
+        signature = self._key.sign(data, self._padding, self._hash)
+        return b64encode(self._own.name.encode()) + _SEPARATOR + b64encode(signature)
+
+    def _verify(self, signed: bytes, data: bytes, mismatch: str) -> None:
+        try:
+            name, signature = map(b64decode, signed.split(_SEPARATOR))
+            signer = name.decode()
+        except ValueError:
+            raise SignatureError("it is not signed") from None
         certificate = self._trusted.get(signer)
         if certificate is None:
             raise SignatureError(
                 f"signed by {signer[:200]!r}, whose certificate is not in security_cert_store; add it if you trust it"
             )
-        if certificate.is_expired():
-            raise SignatureError(f"signed by {signer!r}, whose certificate expired on {certificate.ends_at:%Y-%m-%d}")
         try:
-            certificate.key.verify(signature, body, self._padding, self._hash)
+            certificate.key.verify(signature, data, self._padding, self._hash)
         except self._invalid:
-            raise SignatureError(
-                f"the signature of {signer!r} does not match the body: the message was changed in transit"
-            ) from None
-        return load_body(body, kind, charset, accept=self._accept)
+            raise SignatureError(f"the signature of {signer!r} does not match {mismatch}") from None
+        if certificate.is_expired():
+            raise CertificateExpired(
+                f"signed by {signer!r}, whose certificate expired on {certificate.ends_at:%Y-%m-%d}"
+            )
+
+
+def current_signer() -> SignedSerializer | None:
+    """Return the signer that `app.setup_security` has set up for this process, or None."""
+    found = SERIALIZERS.get(SignedSerializer.name)
+    return found if isinstance(found, SignedSerializer) else None

@@ -29,7 +29,14 @@ from celeriac.model.message import Message, Record
 from celeriac.model.plans import Following, NextStep, PlanBuilder
 from celeriac.model.ports import Clock, Serializer
 from celeriac.model.run import ChordCounter, ResultPolicy, WorkflowTask
-from celeriac.wire.chords import decode_part, decode_saved_group, encode_part, encode_saved_group
+from celeriac.wire.chords import (
+    decode_part,
+    decode_saved_group,
+    encode_part,
+    encode_saved_group,
+    sign_part,
+    verify_part,
+)
 from celeriac.wire.plans import bookmark_of
 from celeriac.wire.result_formats import ResultFormats
 from celeriac.wire.signatures import iter_task_ids, node_of
@@ -249,7 +256,7 @@ def join_chords(workflow: ChordWorkflow, ends: Iterable[HeaderOutcome]) -> Itera
             if whole is None:
                 continue
             new_id = DerivedIds(position.task_id, "JOINED")
-            results, body = _decode_results(workflow, whole), workflow.open(position.following)
+            results, body = _decode_results(workflow, position.group_id, whole), workflow.open(position.following)
             binder = workflow.binder("JOINED")
             begun = body_starts(body.node, results, new_id, position.reply_to, body.rest or None, binder)
         except BackendUnavailable:
@@ -306,16 +313,17 @@ def header_outcome(
     except Exception as exc:  # noqa: BLE001 - serializers call user code; the others' results must not be lost by it
         reported = exc if isinstance(exc, EncodeError) else EncodeError(str(exc))
         entry = encode_part(task_id, states.FAILURE, reported, env.serializer)
+    entry = sign_part(position.group_id, entry)
     return HeaderOutcome(
         position, Part(position.group_id, position.task_id, position.index, entry, env.results.expires_s)
     )
 
 
-def _decode_results(workflow: ChordWorkflow, whole: Whole) -> list[Any]:
+def _decode_results(workflow: ChordWorkflow, group_id: str, whole: Whole) -> list[Any]:
     written = workflow.env.serializer.name
     formats = ResultFormats(written, workflow.env.accept | {written})
     kept = workflow.env.header_values or {}
-    parts = (decode_part(entry, formats) for entry in whole.entries)
+    parts = (decode_part(verify_part(group_id, entry), formats) for entry in whole.entries)
     entries = [HeaderEntry(task_id, state, kept.get(task_id, value)) for task_id, state, value in parts]
     return results_of(entries, decode_saved_group(whole.saved, formats) if whole.saved else None)
 

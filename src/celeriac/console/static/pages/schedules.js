@@ -3,9 +3,10 @@ import { callArguments, dateTime, relative } from "../format.js";
 import { action, amount, badge, card, empty, table, time, url } from "../widgets.js";
 
 function entryCell(entry) {
-  if (entry.error) return [h("b.clip", entry.name), h("div.toned.bad", entry.error)];
+  const error = entry.error && h("div.toned.bad", entry.error);
+  if (!entry.task) return [h("b.clip", entry.name), error];
   const call = `${entry.task}(${callArguments(entry)})`;
-  return [h("b.clip", entry.name), h("a.mono.faint.clip", { href: url("tasks", { name: entry.task }), title: call }, call)];
+  return [h("b.clip", entry.name), h("a.mono.faint.clip", { href: url("tasks", { name: entry.task }), title: call }, call), error];
 }
 
 function nextRuns({ next_runs_at: [next, ...later] }) {
@@ -14,9 +15,9 @@ function nextRuns({ next_runs_at: [next, ...later] }) {
   return [time(next), then && h("div.faint.clip", { title: later.map(dateTime).join("\n") }, `then ${then}`)];
 }
 
-function actions(page, { name, paused, error }) {
+function actions(page, { name, paused, task }) {
   const [label, path, done] = paused ? ["Resume", "schedules/resume", "resumed"] : ["Pause", "schedules/pause", "paused"];
-  return !error && h(
+  return task && h(
     "div.actions",
     action(page, "Run now", {
       path: "schedules/trigger",
@@ -37,7 +38,7 @@ export default {
     const columns = [
       { title: "Name", cell: entryCell },
       { title: "Schedule", width: 200, cell: ({ schedule }) => h("div.mono.clip", { title: schedule }, schedule) },
-      { title: "Status", width: 104, cell: ({ error, paused }) => (error ? badge("Invalid", "bad") : paused ? badge("Paused", "warn") : badge("Active", "good")) },
+      { title: "Status", width: 104, cell: ({ task, paused }) => (!task ? badge("Invalid", "bad") : paused ? badge("Paused", "warn") : badge("Active", "good")) },
       { title: "Next runs", width: 220, cell: nextRuns },
       { title: "Last run", width: 116, cell: lastRun },
       { title: "Runs", class: "number", width: 72, cell: ({ runs }) => amount(runs ?? 0) },
