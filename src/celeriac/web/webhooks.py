@@ -7,9 +7,14 @@ Importing this module registers the task `dispatch`, which requests only the hos
 from __future__ import annotations
 
 import json
+import logging
+import socket
 import ssl
-import time
-from collections.abc import Iterable, Mapping
+import threading
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import Future, wait
+from contextlib import suppress
+from contextvars import ContextVar, copy_context
 from fnmatch import fnmatchcase
 from functools import cache
 from typing import Any, cast
@@ -23,6 +28,7 @@ from celeriac.app.decorators import shared_task
 from celeriac.app.task import Task
 from celeriac.model.errors import CeleriacError, SecurityError
 from celeriac.result import AsyncResult
+from celeriac.wire.saferepr import saferepr
 
 __all__ = [
     "URL",
@@ -41,6 +47,10 @@ _METHODS = ("GET", "POST", "PUT", "PATCH", "DELETE")
 _DEFAULT_PORTS = {"http": 80, "https": 443}
 _TRY_AGAIN = (408, 429)
 """The status codes below 500 after which a request is repeated."""
+
+_in_request = ContextVar("in_webhook_request", default=False)
+for _name in ("httpx", "httpcore.http11"):  # they log the whole URL, and the headers of the response
+    logging.getLogger(_name).addFilter(lambda _record: not _in_request.get())
 
 
 class RemoteExecuteError(CeleriacError):
@@ -75,11 +85,11 @@ class HttpDispatch:
         **_options: Ignored; accepted for compatibility with Celery.
 
     Raises:
-        ValueError: The URL or the method is invalid.
+        ValueError: The URL, the method or a header is invalid.
     """
 
     timeout: float | None = None
-    """Seconds to wait for the server. None uses `webhook_timeout_s`."""
+    """The limit for the whole request in seconds. None uses `webhook_timeout_s`."""
     user_agent = f"celeriac/{__version__}"
 
     def __init__(
@@ -98,10 +108,13 @@ class HttpDispatch:
         self.headers = dict(headers or {})
         self._app: Any = app or get_current_app()
         self._target = _parse_url(url)
-        # Credentials and the query may be secret, so errors leave them out.
-        self._shown = f"{self.method} {self._target.copy_with(userinfo=b'', query=None, fragment=None)}"
+        self._shown = f"{self.method} {_without_secrets(url)}"
         if self.method not in _METHODS:
             raise ValueError(f"method: expected one of {', '.join(_METHODS)}, not {method!r}")
+        for name, value in self.headers.items():
+            # The error of httpx would quote the value.
+            if not (value.isascii() and value.isprintable() and value == value.strip()):
+                raise ValueError(f"header {name}: use printable ASCII, without line breaks or spaces at either end")
 
     def dispatch(self) -> Any:
         """Make the request and return the ``retval`` of the response. Redirects are not followed.
@@ -113,8 +126,11 @@ class HttpDispatch:
             InvalidResponseError: The response has another format, or is larger than `webhook_response_bytes_max`.
         """
         _check_host(self._target, self._app.conf["webhook_allowed_hosts"])
+        timeout_s = self.timeout or self._app.conf.seconds("webhook_timeout_s")
         try:
-            code, body = self._request()
+            code, body = _Exchange(timeout_s).run(self._request)
+        except httpx.TimeoutException:
+            raise WebhookUnavailable(f"{self._shown}: Timeout after {timeout_s:g} s (webhook_timeout_s)") from None
         except httpx.TransportError as exc:
             raise WebhookUnavailable(f"{self._shown}: {type(exc).__name__}: {exc}") from None
         try:
@@ -135,18 +151,20 @@ class HttpDispatch:
             raise UnknownStatusError(f"{self._shown}: the status {status!r:.80} is neither success nor failure")
         return answer.get("retval")
 
-    def _request(self) -> tuple[int, bytes]:
-        conf = self._app.conf
-        timeout_s, bytes_max = self.timeout or conf.seconds("webhook_timeout_s"), conf["webhook_response_bytes_max"]
+    def _request(self, exchange: _Exchange) -> tuple[int, bytes]:
+        bytes_max = self._app.conf["webhook_response_bytes_max"]
         fields = {name: _form_value(value) for name, value in self.task_kwargs.items()}
         url, form = (self._target.copy_merge_params(fields), None) if self.method == "GET" else (self._target, fields)
         # The response is read without decompression, which the size limit could not bound.
         headers = {"User-Agent": self.user_agent, "Accept": "application/json", "Accept-Encoding": "identity"}
-        deadline = time.monotonic() + timeout_s
         body = bytearray()
         with (
-            httpx.Client(verify=_tls_context(), timeout=timeout_s, headers=headers, follow_redirects=False) as client,
-            client.stream(self.method, url, data=form, headers=self.headers) as response,
+            httpx.Client(
+                verify=_tls_context(), timeout=exchange.timeout_s, headers=headers, follow_redirects=False
+            ) as client,
+            client.stream(
+                self.method, url, data=form, headers=self.headers, extensions={"trace": exchange.trace}
+            ) as response,
         ):
             for chunk in response.iter_raw():
                 body += chunk
@@ -154,9 +172,54 @@ class HttpDispatch:
                     raise InvalidResponseError(
                         f"{self._shown}: the response is larger than webhook_response_bytes_max ({bytes_max})"
                     )
-                if time.monotonic() > deadline:
-                    raise WebhookUnavailable(f"{self._shown}: the response took longer than {timeout_s:g} s")
             return response.status_code, bytes(body)
+
+
+class _Exchange:
+    """One request with a deadline.
+
+    The timeouts of httpx apply to each read, and not to name resolution. So the request runs on a thread, and the caller
+    shuts its socket down when it stops waiting.
+    """
+
+    def __init__(self, timeout_s: float) -> None:
+        self.timeout_s = timeout_s
+        self._lock = threading.Lock()
+        self._socket: socket.socket | None = None
+        self._is_over = False
+
+    def run(self, request: Callable[[_Exchange], tuple[int, bytes]]) -> tuple[int, bytes]:
+        """Return or raise as `request` does, or raise httpx.TimeoutException at the deadline."""
+        outcome: Future[tuple[int, bytes]] = Future()
+
+        def perform() -> None:
+            _in_request.set(True)
+            try:
+                outcome.set_result(request(self))
+            except Exception as exc:  # noqa: BLE001 - raised in the caller
+                outcome.set_exception(exc)
+
+        try:
+            threading.Thread(target=copy_context().run, args=(perform,), name="webhook", daemon=True).start()
+            if not wait([outcome], self.timeout_s).done:
+                raise httpx.TimeoutException("the deadline has passed")
+            return outcome.result()
+        finally:
+            with self._lock:
+                self._is_over = True
+            if self._socket is not None:
+                with self._socket, suppress(OSError):  # the server may have closed it
+                    self._socket.shutdown(socket.SHUT_RDWR)
+
+    def trace(self, event: str, info: Mapping[str, Any]) -> None:
+        """Take hold of the request's socket. This is the ``trace`` extension of httpx."""
+        if event.endswith(".connect_tcp.complete"):
+            stream = info["return_value"]
+            with self._lock:
+                if self._is_over:
+                    stream.close()
+                    raise httpx.TimeoutException("connected after the deadline")
+                self._socket = stream.get_extra_info("socket").dup()  # TLS detaches the original
 
 
 @cache
@@ -174,6 +237,15 @@ def _parse_url(url: object) -> httpx.URL:
     if parsed is None or parsed.scheme not in _DEFAULT_PORTS or not parsed.host:
         raise ValueError("url: expected a URL that starts with http:// or https://")
     return parsed
+
+
+def _without_secrets(url: object) -> str:
+    """Return the scheme, host and port of a URL. Webhook URLs also have their tokens in the path or in the query."""
+    try:
+        parsed = _parse_url(url)
+    except ValueError:
+        return "**"
+    return f"{parsed.scheme}://{parsed.netloc.decode('ascii')}/**"
 
 
 def _check_host(url: httpx.URL, allowed: Iterable[str]) -> None:
@@ -199,32 +271,57 @@ class WebhookTask(Task[Any, Any]):
     """
 
     url: str | None = None
-    """The URL to request if the call names none."""
-    method: str = "GET"
-    """The HTTP method to use if the call names none."""
+    """The URL to request. If it is set, a call cannot change the URL, its query parameters or the method."""
+    method: str | None = None
+    """The HTTP method. If it is set, a call cannot change it. The default is GET."""
     http_headers: Mapping[str, str] | None = None
-    """Further request headers, such as ``Authorization``. They are sent only to `url`, never to a caller's URL."""
+    """Further request headers, such as ``Authorization``. They are sent only to `url`, never to another URL."""
 
     autoretry_for = (WebhookUnavailable,)
     retry_backoff = True
 
-    def run(self, url: str | None = None, method: str | None = None, **kwargs: Any) -> Any:
-        """Request `url` with the keyword arguments and return the ``retval``. See `HttpDispatch` for the errors."""
+    def apply_async(
+        self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, *more: Any, **options: Any
+    ) -> AsyncResult[Any]:
+        """Send the task. Events and the history show only the host of a URL among the arguments."""
+
+        def shown(value: Any) -> Any:
+            return _without_secrets(value) if isinstance(value, str) and "://" in value else value
+
+        if isinstance(args, (list, tuple)) and options.get("argsrepr") is None:
+            options["argsrepr"] = saferepr(tuple(map(shown, args)))
+        if isinstance(kwargs, Mapping) and options.get("kwargsrepr") is None:
+            options["kwargsrepr"] = saferepr({name: shown(value) for name, value in kwargs.items()})
+        return super().apply_async(args, kwargs, *more, **options)
+
+    def run(self, /, url: str | None = None, method: str | None = None, **kwargs: Any) -> Any:
+        """Request `url` with the keyword arguments and return the ``retval``.
+
+        Raises:
+            SecurityError: The call tries to change what the class has fixed. See `HttpDispatch` for the other errors.
+        """
+        fixed = [name for name in _parse_url(self.url).params if name in kwargs] if self.url else []
+        if url and self.url and url != self.url:
+            fixed.append("url")
+        if method and (self.url or self.method) and str(method).upper() != (self.method or "GET").upper():
+            fixed.append("method")
+        if fixed:
+            raise SecurityError(f"{fixed[0]}: the webhook {self.name} has a fixed value; leave this argument out")
         return self.request_url(url, method, kwargs)
 
     def request_url(self, url: str | None, method: str | None, arguments: Mapping[str, Any]) -> Any:
-        """Make the request of this run. Call it from your own `run` to choose the URL or the arguments there."""
+        """Make the request of this run. Your own `run` may call it with any URL, method and arguments."""
         url = url or self.url or ""
         headers = dict(self.http_headers or {}) if url == self.url else {}
         if self.request.id and self.request.id.isascii():
             headers["Idempotency-Key"] = self.request.id
-        return HttpDispatch(url, method or self.method, arguments, app=self.app, headers=headers).dispatch()
+        return HttpDispatch(url, method or self.method or "GET", arguments, app=self.app, headers=headers).dispatch()
 
 
 @shared_task(name="celery.task.http.dispatch", base=WebhookTask, bind=True)
 def dispatch(self: WebhookTask, /, url: str | None = None, method: str | None = None, **kwargs: Any) -> Any:
     """Request `url` with the keyword arguments and return the ``retval`` of the response."""
-    return self.request_url(url, method, kwargs)
+    return WebhookTask.run(self, url, method, **kwargs)
 
 
 HttpDispatchTask = dispatch

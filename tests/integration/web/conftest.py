@@ -6,8 +6,9 @@ import json
 import re
 import shutil
 import threading
+import time
 from collections import Counter
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from types import SimpleNamespace
@@ -43,13 +44,21 @@ class Hook(BaseHTTPRequestHandler):
         if path == "/silent":
             self.rfile.read(1)  # until the client hangs up
             return
+        if path in ("/slow-headers", "/slow-body"):
+            self.wfile.write(b"HTTP/1.0 200 OK\r\n" + (b"\r\n" if path == "/slow-body" else b"Slow: "))
+            with suppress(OSError):
+                while True:  # until the client hangs up
+                    self.wfile.write(b"x")
+                    time.sleep(0.02)
+            self.server.hung_up.add(key)
+            return
         echo = {"method": self.command, "query": parse_qs(query), "form": parse_qs(form)}
         echo["authorization"] = self.headers["Authorization"]
         code, text = ANSWERS.get(path, (200, json.dumps({"status": "success", "retval": echo})))
         if path == "/flaky" and self.server.requests[key] == 1:
             code, text = ANSWERS["/down"]
         self.send_response(code)
-        self.send_header("Location", "/echo")
+        self.send_header("Location", f"/echo?{query}")
         self.end_headers()
         self.wfile.write(text.encode())
 
@@ -62,7 +71,7 @@ class Hook(BaseHTTPRequestHandler):
 @pytest.fixture(scope="package")
 def hook():
     with ThreadingHTTPServer(("127.0.0.1", 0), Hook) as server:
-        server.requests = Counter()
+        server.requests, server.hung_up = Counter(), set()
         server.url = f"http://127.0.0.1:{server.server_port}"
         threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
         yield server

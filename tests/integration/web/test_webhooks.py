@@ -1,12 +1,19 @@
 """Webhook tasks, run by a real worker against a real web server."""
 
+import asyncio
+import logging
+import socket
 import subprocess
 import sys
+import threading
+import traceback
 
 import pytest
 
 from celeriac import Celeriac
+from celeriac.exceptions import SecurityError
 from integration.web.conftest import WAIT_S
+from waiting import eventually
 
 
 @pytest.fixture(scope="module")
@@ -42,7 +49,7 @@ def test_post_sends_the_arguments_as_a_form(site, hook, webhooks):
         ("/unknown", "UnknownStatusError", "maybe"),
         ("/html", "InvalidResponseError", "expected a JSON object"),
         ("/list", "InvalidResponseError", "expected a JSON object"),
-        ("/missing", "InvalidResponseError", "/missing: HTTP status 404"),
+        ("/missing", "InvalidResponseError", r"^GET http://127.0.0.1:\d+/\*\*: HTTP status 404"),
         ("/moved", "InvalidResponseError", "redirects are not followed"),
         ("/large", "InvalidResponseError", "webhook_response_bytes_max"),
     ],
@@ -63,17 +70,98 @@ def test_a_host_that_is_not_listed_gets_no_request(site, hook, webhooks):
 
 def test_a_temporary_error_is_retried(site, hook, webhooks):
     flaky = webhooks.URL(f"{hook.url}/flaky", app=site.app).get_async()
-    down = site.app.send_task("hooks.signed", [f"{hook.url}/down"])
+    down = site.app.send_task("hooks.down")
     assert flaky.get(WAIT_S)["method"] == "GET"
     with pytest.raises(webhooks.WebhookUnavailable, match="503"):
         down.get(WAIT_S)
     assert (hook.requests[flaky.id], hook.requests[down.id]) == (2, 3)
 
 
-def test_a_subclass_sends_its_headers_only_to_its_own_url(site, hook):
+def test_a_subclass_sends_its_headers_only_to_its_own_url(site, hook, webhooks):
     own = site.app.send_task("hooks.signed", kwargs={"x": 1}).get(WAIT_S)
     assert (own["method"], own["form"], own["authorization"]) == ("POST", {"x": ["1"]}, "Bearer hook")
-    assert site.app.send_task("hooks.signed", [f"{hook.url}/other"]).get(WAIT_S)["authorization"] is None
+    app = Celeriac(broker="memory://", set_as_current=False, webhook_allowed_hosts=["*"])
+
+    @app.task(base=webhooks.WebhookTask, bind=True, url=hook.url, http_headers={"Authorization": "x"}, shared=False)
+    def elsewhere(self):
+        return self.request_url(f"{hook.url}/other", None, {})
+
+    assert elsewhere()["authorization"] is None
+
+
+@pytest.mark.parametrize(
+    ("task", "name", "value"),
+    [
+        ("hooks.signed", "method", "GET"),
+        ("hooks.signed", "url", "{}/other"),
+        ("hooks.down", "method", "POST"),
+        ("hooks.down", "key", "2"),
+    ],
+)
+def test_a_caller_cannot_change_a_fixed_url_or_its_method(site, hook, task, name, value):
+    result = site.app.send_task(task, kwargs={name: value.format(hook.url)})
+    with pytest.raises(SecurityError, match=f"^{name}: .* fixed"):
+        result.get(WAIT_S)
+    assert result.id not in hook.requests
+
+
+def test_a_caller_may_repeat_the_fixed_values(site, hook):
+    assert site.app.send_task("hooks.signed", [f"{hook.url}/echo", "post"]).get(WAIT_S)["method"] == "POST"
+
+
+@pytest.mark.parametrize("on_loop", [False, True])
+@pytest.mark.parametrize("path", ["/slow-headers", "/slow-body"])
+def test_the_timeout_ends_a_response_that_keeps_arriving(hook, webhooks, path, on_loop):
+    app = Celeriac(broker="memory://", set_as_current=False, webhook_allowed_hosts=["*"], webhook_timeout_s=0.3)
+    key = f"{path} {on_loop}"
+    request = webhooks.HttpDispatch(hook.url + path, "GET", {}, app=app, headers={"Idempotency-Key": key})
+
+    async def in_coroutine():
+        request.dispatch()
+
+    with pytest.raises(webhooks.WebhookUnavailable, match="webhook_timeout_s"):
+        asyncio.run(in_coroutine()) if on_loop else request.dispatch()
+    eventually(lambda: not is_requesting() and (key in hook.hung_up or key not in hook.requests))
+
+
+def is_requesting():
+    return any(thread.name == "webhook" for thread in threading.enumerate())
+
+
+def test_no_request_follows_a_name_resolution_that_outlasts_the_timeout(hook, webhooks, monkeypatch):
+    app = Celeriac(broker="memory://", set_as_current=False, webhook_allowed_hosts=["*"], webhook_timeout_s=0.05)
+    answers, resolve = threading.Event(), socket.getaddrinfo
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *args: answers.wait() and resolve(*args))
+    with pytest.raises(webhooks.WebhookUnavailable, match="webhook_timeout_s"):
+        webhooks.HttpDispatch(hook.url, "GET", {}, app=app, headers={"Idempotency-Key": "late"}).dispatch()
+    answers.set()
+    eventually(lambda: not is_requesting())
+    assert "late" not in hook.requests
+
+
+@pytest.mark.parametrize(("path", "token"), [("/down", "Tiger"), ("/moved", "Tiger"), ("/echo", "Tiger\n")])
+def test_credentials_are_in_no_log_line_and_no_error(hook, webhooks, caplog, path, token):
+    """httpx 0.29 logs each URL at the level INFO, and httpcore 1.0 the response's headers at DEBUG (observed)."""
+    caplog.set_level(logging.DEBUG)
+    app = Celeriac(broker="memory://", set_as_current=False, webhook_allowed_hosts=["*"])
+    url = f"{hook.url.replace('//', '//shop:Tiger@')}{path}?k=Tiger"
+    for target in (url, url.replace("shop:Tiger@", "")):
+        with pytest.raises((webhooks.InvalidResponseError, webhooks.WebhookUnavailable, ValueError)) as caught:
+            webhooks.HttpDispatch(target, "GET", {}, app=app, headers={"X-Token": token}).dispatch()
+        assert "Tiger" not in "".join(traceback.format_exception(caught.value))
+    assert "Tiger" not in caplog.text
+    webhooks.httpx.get(f"{hook.url}/unrelated")
+    assert "/unrelated" in caplog.text
+
+
+def test_events_and_the_history_get_only_the_host_of_a_callers_url(webhooks):
+    url = "https://shop:Tiger@example.com/Tiger?k=Tiger"
+    with Celeriac(broker="memory://", set_as_current=False) as app:
+        task = app.tasks[webhooks.dispatch.name]
+        for send in (webhooks.URL(url, app=app).get_async, lambda: task.delay(url=url), task.s(url).delay):
+            (message,) = app.producer.collect_messages(send)
+            assert b"https://example.com/**" in message.headers
+            assert b"Tiger" not in message.headers
 
 
 def test_a_silent_server_times_out(hook, webhooks):

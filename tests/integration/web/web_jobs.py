@@ -63,7 +63,14 @@ class Signed(WebhookTask):
     max_retries = 2
 
 
+class Down(Signed):
+    name = "hooks.down"
+    url = os.environ.get("HOOK_URL", "") + "/down?key=1"
+    method = None
+
+
 app.register_task(Signed)
+app.register_task(Down)
 
 
 @signals.worker_process_init.connect
