@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import traceback
 from contextlib import suppress
+from types import SimpleNamespace
 from urllib.parse import quote
 
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
+from sqlalchemy import make_url
 
 from celeriac import Celeriac
 from celeriac.adapters.sql.dialects import parse_database_url
@@ -137,6 +139,50 @@ def test_secret_settings_are_hidden_whatever_their_type():
         with pytest.raises(ImproperlyConfigured, match="not a mapping") as caught:
             app.conf.broker_transport_options = '{"password": "Tiger"}'
         assert not leaked(str(caught.value))
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        "postgresql://me:Tiger@db/shop",
+        "jdbc:postgresql://db/shop?user=me&password=Tiger",
+        "jdbc:sqlserver://db;user=me;password=Tiger",
+        "mssql+pyodbc:///?odbc_connect=UID%3Dme%3BPWD%3DTiger",
+        "https://Tiger@sentry.example.com/1",
+        "host=db password=Tiger user=me",
+        "host=db password = 'Tiger Walnut'",
+        "Server=db;Uid=me;Pwd={Tiger;Walnut}",
+        "AccountName=me;AccountKey=Tiger",
+        "me:Tiger@tcp(db:3306)/shop",
+        "me/Tiger@db:1521/shop",
+        b"redis://:Tiger@host",
+        {"redis://:Tiger@host"},
+        {"redis://:Tiger@host": 1},
+        {"replicas": [{"main": "host=db password=Tiger"}]},
+        {"secrets": {"shop": "Tiger"}},
+        {"headers": {"Authorization": "Bearer Tiger"}},
+        SimpleNamespace(host="db", password="Tiger"),
+        make_url("postgresql://me@db/shop?password=Tiger"),
+        {"task": "a", "args": ["Tiger"], "kwargs": {"a": "Comet"}, "options": {"argsrepr": "", "kwargsrepr": "{}"}},
+    ],
+    ids=repr,
+)
+def test_a_password_is_hidden_under_any_name(value):
+    with Celeriac(warehouse=value, set_as_current=False) as app:
+        assert "warehouse" in app.bugreport()
+        assert not leaked(f"{app.bugreport()} {app.conf.table()}")
+
+
+def test_settings_without_secrets_are_shown_as_they_are():
+    plain = {
+        "admin": "Ada <ada@example.com>",
+        "dsn": "host=db user=me",
+        "file": "/openssl@3/ca.pem",
+        "home": "https://example.com/?page=1",
+    }
+    with Celeriac(warehouse=plain, set_as_current=False) as app:
+        assert app.conf.table()["warehouse"] == plain
+        assert "**" not in app.conf.humanize(with_defaults=True).replace("********", "")
 
 
 @pytest.mark.parametrize(

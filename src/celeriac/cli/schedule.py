@@ -17,6 +17,7 @@ from celeriac.cli.command import CliCommand, CliGroup, without_none
 from celeriac.cli.failure import EXIT_DATA, EXIT_FAILED, EXIT_USAGE, CommandError
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, load_tasks, notice, suggest_command
+from celeriac.core.options import with_reprs
 from celeriac.model.iso import parse_iso
 from celeriac.schedules import solar
 from celeriac.schedules.text import UNITS_S, describe_schedule
@@ -265,7 +266,7 @@ def _as_dict(info: EntryInfo) -> dict[str, Any]:
             "schedule": describe_schedule(entry.schedule),
             "timezone": entry.timezone and str(entry.timezone),
         }
-        data |= {name: _plain(getattr(entry, name)) for name in ("args", "kwargs", "options")}
+        data |= with_reprs({name: _plain(getattr(entry, name)) for name in ("args", "kwargs", "options")})
         data |= {name: getattr(entry, name) for name in ("enabled", "missed", "deadline_s", "overlap", "jitter_s")}
     return {
         **data,

@@ -13,6 +13,7 @@ from celeriac.beat import EntryInfo
 from celeriac.console.cluster import Cluster
 from celeriac.console.params import ActivityParams, DeadLetterParams, MessagesParams, NoParams
 from celeriac.console.tasks import describe_message, describe_progress
+from celeriac.core.options import with_reprs
 from celeriac.history import Activity
 from celeriac.model.errors import CeleriacError
 from celeriac.model.urls import mask_url
@@ -138,11 +139,13 @@ def _describe_entry(cluster: Cluster, info: EntryInfo) -> dict[str, Any]:
     if info.entry.enabled:
         with suppress(CeleriacError):  # it was removed or changed meanwhile
             data["next_runs_at"] = [at.timestamp() for at in cluster.app.schedules.next(info.name, _NEXT_RUNS)]
+    arguments = {"args": saferepr(tuple(info.entry.args)), "kwargs": saferepr(dict(info.entry.kwargs))}
+    shown = with_reprs({**arguments, "options": info.entry.options})
     return {
         **data,
         "task": info.entry.task,
-        "args": saferepr(tuple(info.entry.args)),
-        "kwargs": saferepr(dict(info.entry.kwargs)),
+        "args": shown["args"],
+        "kwargs": shown["kwargs"],
         "schedule": describe_schedule(info.entry.schedule),
         "paused": not info.entry.enabled,
         "last_run_at": info.last_run_at and info.last_run_at.timestamp(),

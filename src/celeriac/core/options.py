@@ -237,6 +237,15 @@ _CARRIED = _PROPERTIES | {"argsrepr", "kwargsrepr"}
 """Celery also puts the texts that mask secret arguments in the properties."""
 
 
+def with_reprs(call: Mapping[Any, Any]) -> dict[Any, Any]:
+    """Return a signature or a periodic task's fields for display: `argsrepr` and `kwargsrepr` replace the arguments."""
+    options, shown = call.get("options"), dict(call)
+    for name in ("args", "kwargs"):
+        if isinstance(options, Mapping) and options.get(f"{name}repr") is not None:
+            shown[name] = options[f"{name}repr"]
+    return shown
+
+
 def nearest(name: str, known: Iterable[str]) -> str | None:
     """Return the known name that `name` is most likely a typo of, or None.
 

@@ -23,7 +23,13 @@ _ENTRY = re.compile(
 )
 _LOCAL_FILE = re.compile(r"(?:sqlite|file|unix|socket|redis\+socket):///", re.IGNORECASE)
 """A URL that is only a path, in which ``;``, ``:`` and ``@`` are ordinary characters."""
-_SECRET_PARAMETER = re.compile(r"(?:pass(?:word|wd|phrase)?|pwd|secret|token|key|sig|signature)=", re.IGNORECASE)
+_SECRET_PARAMETER = re.compile(
+    r"(?:pass(?:word|wd|phrase)?|pwd|secret|token|(?<!routing_)key|sig|signature|auth|credentials?)\s*(?:=|%3D)",
+    re.IGNORECASE,
+)
+"""The name of a secret in a query, or in a DSN such as ``host=db password=x``, which may be nested in a query."""
+_CREDENTIALS = re.compile(r"://|^(?:[^\s:/@]*:|\w+/)\S+@")
+"""A URL, or a DSN without a scheme: ``user:password@tcp(host)/db``, ``user/password@host``."""
 _TEXT_PARAMETER = re.compile(r"[?&](?:ssl_\w+|\w*(?:name|password|prefix))=[^&]*")
 """Query parameters whose values may contain ``@``, such as ``ssl_ca_certs=/etc/openssl@3/cert.pem``."""
 _ESCAPING = (
@@ -88,6 +94,11 @@ def parse_urls(text: str) -> list[Url]:
 def netloc(host: str, port: int | str | None) -> str:
     """Return ``host:port`` for use in a URL, or only the host if there is no port. An IPv6 address gets brackets."""
     return (f"[{host}]" if ":" in host else host) + ("" if port in {None, ""} else f":{port}")
+
+
+def may_hold_password(text: str) -> bool:
+    """Return whether a text of unknown meaning looks like a URL or a DSN, and so needs `mask_url`."""
+    return bool(_CREDENTIALS.search(text) or _SECRET_PARAMETER.search(text))
 
 
 def mask_url(text: str) -> str:
@@ -161,7 +172,8 @@ def _url(entry: re.Match[str], first_scheme: str) -> Url:
 
 def _without_password(entry: re.Match[str]) -> str:
     user, colon, _ = (entry["credentials"] or "").partition(":")
-    if not colon:
+    is_token = bool(user) and (entry["scheme"] or "").lower() in {"http", "https"}  # as in https://token@host
+    if not colon and not is_token:
         return entry[0]
     start, end = entry.span("credentials")
-    return f"{entry[0][:start]}{user}:{_MASK}{entry[0][end:]}"
+    return f"{entry[0][:start]}{user + colon if colon else ''}{_MASK}{entry[0][end:]}"

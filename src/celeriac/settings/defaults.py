@@ -52,7 +52,7 @@ _ROWS: tuple[Setting, ...] = (
     Setting("worker_http_host", "text", "127.0.0.1", "", _USED, "address on which a worker serves its probes and metrics (--http-host)"),
     Setting("worker_http_stall_s", "secs", 30.0, "", _USED, "seconds for which consuming must have stalled before /healthz fails"),
     Setting("webhook_allowed_hosts", "texts", (), "", _USED, "hosts that webhook tasks may request: names, name:port, or patterns such as *.example.com"),
-    Setting("webhook_timeout_s", "secs", 5.0, "", _USED, "seconds that a webhook task waits for the server"),
+    Setting("webhook_timeout_s", "secs", 5.0, "", _USED, "seconds that a webhook's whole request may take"),
     Setting("webhook_response_bytes_max", "positive", 1048576, "", _USED, "size limit of the response to a webhook task"),
     Setting("worker_log_json", "flag", False, "", _USED, "write log lines as JSON objects"),
     Setting("worker_task_history", "flag", False, "", _USED, "record each finished run in the state store, for the console and app.history"),

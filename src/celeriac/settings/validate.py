@@ -9,16 +9,19 @@ from datetime import timedelta
 from typing import Any
 
 from celeriac.core.limits import rate_interval_s
-from celeriac.core.options import nearest
+from celeriac.core.options import nearest, with_reprs
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.message import PRIORITY_MAX
 from celeriac.model.tolerance import refuse_or_warn
-from celeriac.model.urls import mask_url
+from celeriac.model.urls import mask_url, may_hold_password
 from celeriac.settings.defaults import OLD_NAMES, SETTINGS
 
-_SECRET = re.compile(r"API|TOKEN|KEY|SECRET|PASS|PROFANITIES_LIST|SIGNATURE|DATABASE|BEAT_DBURI", re.IGNORECASE)
+_SECRET = re.compile(
+    r"API|TOKEN|KEY|SECRET|PASS|PWD|AUTHORIZATION|CREDENTIALS|PROFANITIES_LIST|SIGNATURE|DATABASE|BEAT_DBURI",
+    re.IGNORECASE,
+)
 _PASSWORD = re.compile(r"PASSWORD|SECRET", re.IGNORECASE)
-_CONNECTION = re.compile(r"(URL|URI|BACKEND|STORE|OPTIONS|SSL)$", re.IGNORECASE)
+_CONNECTION = re.compile(r"(URL|URI|DSN|BACKEND|STORE|OPTIONS|SSL)$", re.IGNORECASE)
 _STARS = "********"
 
 
@@ -114,19 +117,25 @@ def _check_value(name: str, value: Any) -> None:
 def censor(name: str, value: Any) -> Any:
     """Return the value of a setting for display, with secrets and the passwords in URLs replaced by asterisks."""
     if isinstance(value, Mapping):
-        return {key: censor(str(key), item) for key, item in value.items()}
-    if isinstance(value, (list, tuple)):
+        within = f"{name} " if _PASSWORD.search(name) else ""  # all that a mapping of secrets holds is secret
+        return {
+            censor("", key) if isinstance(key, str) else key: censor(f"{within}{key}", item)
+            for key, item in with_reprs(value).items()
+        }
+    if isinstance(value, (list, tuple, set, frozenset)):
         return [censor(name, item) for item in value]
     if not value or isinstance(value, (bool, type)):
         return value
     if _PASSWORD.search(name) or (isinstance(value, (str, bytes)) and _SECRET.search(name)):
         return _STARS
-    if _CONNECTION.search(name):
-        # Also a malformed URL, an object that stands for a URL, and options that were given as text.
-        text = str(value)
-        masked = _STARS if "://" not in text and _PASSWORD.search(text) else mask_url(text)
-        return value if masked == text else masked
-    return mask_url(value) if isinstance(value, str) and "://" in value else value
+    # Also a malformed URL, an object that stands for a URL, and options that were given as text.
+    text, is_connection = str(value), _CONNECTION.search(name)
+    if is_connection and "://" not in text and _PASSWORD.search(text):
+        return _STARS
+    for shown in (text,) if isinstance(value, str) else (text, repr(value)):
+        if (is_connection or may_hold_password(shown)) and (masked := mask_url(shown)) != shown:
+            return masked
+    return value
 
 
 def _hint(kind: str, value: Any) -> str:

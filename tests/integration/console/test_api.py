@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import pickle
 import re
 import subprocess
@@ -129,6 +130,21 @@ def test_a_queue_is_paused_listed_resumed_and_purged_and_the_command_gives_the_s
     api.post("queues/resume", queue="a/b ü")
     assert api.post("queues/purge", queue="a/b ü") == {"count": 1}
     assert (api.queue("a/b ü")["paused"], api.queue("a/b ü")["ready"]) == (False, 0)
+
+
+def test_a_schedule_is_listed_with_its_argsrepr_and_kwargsrepr(shop, api, capsys):
+    options = {"argsrepr": "(<x>,)", "kwargsrepr": "{'y': <y>}"}
+    shop.schedules.add("secret", "add", 86400, args=["Tiger"], kwargs={"y": "Tiger"}, options=options)
+    try:
+        page = api.get("schedules")["schedules"]
+        with Celeriac(broker=shop.conf.broker_url, set_as_current=False) as app:
+            main(["schedule", "list", "--json"], app=app)
+    finally:
+        shop.schedules.remove("secret")
+    for entries in (page, json.loads(capsys.readouterr().out)):
+        (entry,) = (each for each in entries if each["name"] == "secret")
+        assert (entry["args"], entry["kwargs"]) == tuple(options.values())
+        assert "Tiger" not in str(entries)
 
 
 def test_a_schedule_is_listed_paused_triggered_and_resumed(shop, api):
