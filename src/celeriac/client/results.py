@@ -268,35 +268,42 @@ class ResultConsumer:
         """Call `BatchJoins.add_results` on a backend that has it. Also raises as `joins` does."""
         return cast("BatchJoins", self.joins()).add_results(parts)
 
-    def read(self, task_id: str) -> Record | None:
-        """Return a task's current record, or None if it is unknown or has expired."""
+    def read(self, task_id: str, timeout_s: float | None = None) -> Record | None:
+        """Return a task's current record, or None if it is unknown or has expired.
+
+        Args:
+            task_id: The task's id.
+            timeout_s: The caller's own timeout, which may be shorter than the store's. At least a second is allowed.
+                It has no effect on a store that is polled.
+
+        Raises:
+            TimeoutError: The store has not answered within `timeout_s`.
+        """
         if get_current_run() is not None and (own := uncommitted_record(task_id)) is not None:
             return own
+        if timeout_s is not None and timeout_s < _WAIT_S_MAX:
+            return self._read_within((task_id,), timeout_s)[0]
         backend = self._backend if self._is_open and self._backend is not None else self.backend()
         return backend.read((task_id,))[0]
 
-    def read_promptly(self, ids: Sequence[str], timeout_s: float | None) -> Sequence[Record | None]:
-        """Return what `read_many` returns, for a caller whose timeout may be shorter than the store's.
-
-        Raises:
-            TimeoutError: The store has not answered within `timeout_s`, or within a second if that is longer.
-        """
-        if timeout_s is None or timeout_s >= _WAIT_S_MAX or get_current_run() is not None:
-            return self.read_many(ids)
-        from celeriac.runtime.background import run_within  # deferred: it imports logging
-
-        limit_s = max(timeout_s, _READ_S_MIN)
-        future = run_within(limit_s, partial(self.backend().read, ids), "celeriac-read")
-        if not future.done():
-            raise TimeoutError(f"no result of {ids[0]}: the result store has not answered for {limit_s:g} s")
-        return future.result()
-
-    def read_many(self, ids: Sequence[str]) -> Sequence[Record | None]:
+    def read_many(self, ids: Sequence[str], timeout_s: float | None = None) -> Sequence[Record | None]:
         """Return the current record of each task, as `read` does, with one request."""
-        records = self.backend().read(ids)
+        is_short = timeout_s is not None and timeout_s < _WAIT_S_MAX
+        records = self._read_within(ids, timeout_s or 0.0) if is_short else self.backend().read(ids)
         if get_current_run() is None:
             return records
         return [uncommitted_record(task_id) or record for task_id, record in zip(ids, records, strict=True)]
+
+    def _read_within(self, ids: Sequence[str], timeout_s: float) -> Sequence[Record | None]:
+        from celeriac.runtime.background import run_within  # deferred: it imports logging
+
+        backend, limit_s = self.backend(), max(timeout_s, _READ_S_MIN)
+        if not self._is_waiter:  # it may be user code that depends on its thread, such as Django's ORM
+            return backend.read(ids)
+        future = run_within(limit_s, partial(backend.read, ids), "celeriac-read")
+        if not future.done():
+            raise TimeoutError(f"no result of {ids[0]}: the result store has not answered for {limit_s:g} s")
+        return future.result()
 
     def watch(self) -> Watch:
         """Return a watch on the backend, which polls if the backend cannot push. The caller must close it."""

@@ -312,13 +312,13 @@ class AsyncResult(ResultBase, Generic[R_co]):
         if self._sent and not followed and on_message is None and get_current_run() is None:
             record = app.result_consumer.wait(self.id, timeout_s, None, on_interval, interval_s)
         else:
-            record = None if followed else app.result_consumer.read_promptly((self.id,), timeout_s)[0]
+            record = None if followed else app.result_consumer.read(self.id, timeout_s)
             if record is None or record.state not in states.READY_STATES:
                 record = wait_for_end(app, self.id, followed, timeout_s, on_message, on_interval, interval_s)
             elif on_message is not None:
                 on_message(as_dict(app.decode_result(record)))
         if record is None:
-            last = app.result_consumer.read_promptly((self.id,), 0)[0]
+            last = app.result_consumer.read(self.id, 0)
             raise self._timeout_error(timeout_s, states.PENDING if last is None else last.state)
         return app.decode_result(record)
 

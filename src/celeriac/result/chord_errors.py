@@ -101,7 +101,7 @@ class HeaderWatch:
         unknown = [task_id for task_id, meta in known.items() if meta is None]
         records: dict[str, Record | None] = {}
         if unknown:
-            records.update(zip(unknown, self._app.result_consumer.read_promptly(unknown, timeout_s), strict=True))
+            records.update(zip(unknown, self._app.result_consumer.read_many(unknown, timeout_s), strict=True))
         failures: list[ResultMeta] = []
         missing: list[str] = []
         for task_id, meta in known.items():

@@ -12,7 +12,6 @@ import socket
 import ssl
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from concurrent.futures import Future, wait
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from fnmatch import fnmatchcase
@@ -28,6 +27,7 @@ from celeriac.app.decorators import shared_task
 from celeriac.app.task import Task
 from celeriac.model.errors import CeleriacError, SecurityError
 from celeriac.result import AsyncResult
+from celeriac.runtime.background import run_within
 from celeriac.wire.saferepr import saferepr
 
 __all__ = [
@@ -190,18 +190,11 @@ class _Exchange:
 
     def run(self, request: Callable[[_Exchange], tuple[int, bytes]]) -> tuple[int, bytes]:
         """Return or raise as `request` does, or raise httpx.TimeoutException at the deadline."""
-        outcome: Future[tuple[int, bytes]] = Future()
-
-        def perform() -> None:
-            _in_request.set(True)
-            try:
-                outcome.set_result(request(self))
-            except Exception as exc:  # noqa: BLE001 - raised in the caller
-                outcome.set_exception(exc)
-
+        context = copy_context()
+        context.run(_in_request.set, True)
         try:
-            threading.Thread(target=copy_context().run, args=(perform,), name="webhook", daemon=True).start()
-            if not wait([outcome], self.timeout_s).done:
+            outcome = run_within(self.timeout_s, lambda: context.run(request, self), "webhook")
+            if not outcome.done():
                 raise httpx.TimeoutException("the deadline has passed")
             return outcome.result()
         finally:

@@ -17,7 +17,7 @@ from sqlalchemy.dialects import postgresql
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.options import load_credential_provider, parse_seconds_option
 from celeriac.adapters.sql import dialects
-from celeriac.adapters.sql.deadlines import WatchedCall, Timeout, current_call, descriptor_of
+from celeriac.adapters.sql.deadlines import Timeout, WatchedCall, current_call, socket_of
 from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL, SQLITE
 from celeriac.adapters.sql.pool import SqlPool, shared_pool
 from celeriac.model.shield import shielded
@@ -222,9 +222,7 @@ class Database:
                         raise self.error(exc, maybe_done) from exc
                 time.sleep(random.uniform(0, _CONFLICT_PAUSE_S * attempt))
 
-    def _attempt(
-        self, pool: SqlPool, call: _Call, body: Callable[..., T], args: Sequence[Any], mode: _Mode
-    ) -> T:
+    def _attempt(self, pool: SqlPool, call: _Call, body: Callable[..., T], args: Sequence[Any], mode: _Mode) -> T:
         call.is_expired = call.is_lost = call.has_started = call.is_committing = False
         call.limit_s, generation = call.connecting_s, pool.generation
         begin = dialects.BEGIN.get(self.family)
@@ -232,7 +230,7 @@ class Database:
         in_transaction = mode == "write" or (self.family == POSTGRESQL and pool.has_timed_out())
         with pool.engine.connect() as conn:
             try:
-                call.connection = conn.connection.dbapi_connection
+                call.socket = conn.info.get("socket")
                 _ping_if_idle(conn, call)
                 call.limit_s, call.has_started = call.running_s, True
                 call.is_committing = mode == "execute" and not in_transaction
@@ -391,19 +389,20 @@ def _connect(
     raise TimeoutError
 
 
-def _watch_new_connection(connection: Any, _record: Any) -> None:
+def _watch_new_connection(connection: Any, record: Any) -> None:
     """Watch the statements that set a connection up. A paused pooler accepts the login and answers none of them."""
+    record.info["socket"] = socket_of(connection)
     if (call := current_call.get()) is not None:
-        call.connection = connection
+        call.socket = record.info["socket"]
 
 
 def _ping_if_idle(conn: sa.Connection, call: WatchedCall) -> None:
     """Test a connection that may be dead. Once a statement is sent, nobody can tell whether it was carried out."""
-    now, info, descriptor = time.monotonic(), conn.info, descriptor_of(call.connection)
+    now, info = time.monotonic(), conn.info
     used_at, info["used_at"] = info.get("used_at", now), now
     # A plan that was made for an empty queue is slow on a long one. Discarding the plans also serves as the ping.
     has_old_plans = now - info.get("planned_at", now) > _PING_AFTER_S
-    if has_old_plans or now - used_at > _PING_AFTER_S or (descriptor is not None and wait_readable([descriptor], 0)):
+    if has_old_plans or now - used_at > _PING_AFTER_S or (call.socket and wait_readable([call.socket.descriptor], 0)):
         call.limit_s /= 2  # the other half is for a new connection
         if has_old_plans:
             info["planned_at"] = now

@@ -37,20 +37,27 @@ BULK = Timeout(600.0)
 """For statements whose duration depends on the size of a table. Connecting keeps the usual timeout."""
 
 
+class SocketId(NamedTuple):
+    """A driver's socket. The inode tells it from a file that got the same descriptor after the driver closed it."""
+
+    descriptor: int
+    inode: int
+
+
 class WatchedCall:
     """One call in progress."""
 
-    __slots__ = ("connection", "is_expired", "limit_s", "seen_at", "seen_bytes", "silent_s")
+    __slots__ = ("is_expired", "limit_s", "seen_at", "seen_bytes", "silent_s", "socket")
 
     def __init__(self, limit_s: float) -> None:
         self.limit_s = limit_s
         self.silent_s = 0.0
         self.seen_at = time.monotonic()
         self.seen_bytes: int | None = None
-        self.connection: Any = None
-        """The driver's connection that the call waits for, if any."""
+        self.socket: SocketId | None = None
+        """The socket on which the call waits, if any."""
         self.is_expired = False
-        """Whether the socket of `connection` was shut down."""
+        """Whether `socket` was shut down."""
 
     @property
     def left_s(self) -> float:
@@ -61,9 +68,9 @@ class WatchedCall:
         """Count the time since the last check, and end the connection if the limit is reached."""
         # A late check counts as a short one: this process was suspended, which says nothing about the server.
         self.silent_s, self.seen_at = self.limit_s - self.left_s, time.monotonic()
-        if (descriptor := descriptor_of(self.connection)) is None:
+        if (known := self.socket) is None:
             return
-        with suppress(OSError), closing(socket.SocketType(fileno=os.dup(descriptor))) as sock:
+        with suppress(OSError), closing(socket.SocketType(fileno=_duplicate(known))) as sock:
             before, self.seen_bytes = self.seen_bytes, transferred_bytes(sock)
             if before not in {None, self.seen_bytes}:
                 self.silent_s = 0.0
@@ -114,7 +121,7 @@ class Watchdog:
     def release(self, call: WatchedCall) -> None:
         """Stop watching the connection of a call, so that it can go back to the pool."""
         with self._lock:
-            call.connection = call.seen_bytes = None
+            call.socket = call.seen_bytes = None
 
     def _run(self) -> None:
         while True:
@@ -130,9 +137,13 @@ class Watchdog:
                 self._interrupt.clear()
 
 
-def descriptor_of(connection: Any) -> int | None:
-    """Return the socket of a driver's connection, or None if it is closed or the driver does not tell."""
-    try:
-        return int(getattr(connection, "_sock", connection).fileno())  # PyMySQL has no fileno of its own
-    except Exception:  # noqa: BLE001 - each driver has its own error for a closed connection
-        return None
+def socket_of(connection: Any) -> SocketId | None:
+    """Return the socket of a driver's idle connection, or None if the driver does not tell."""
+    owner = getattr(connection, "_sock", connection)  # PyMySQL has no fileno of its own
+    return SocketId(descriptor := owner.fileno(), os.fstat(descriptor).st_ino) if hasattr(owner, "fileno") else None
+
+
+def _duplicate(known: SocketId) -> int:
+    if os.fstat(known.descriptor).st_ino != known.inode:
+        raise ConnectionError("the driver has closed the socket")
+    return os.dup(known.descriptor)

@@ -127,7 +127,7 @@ class Listener:
         with ExitStack() as stack:
             with pool.watching(call := WatchedCall(self._db.fixed_timeout.first_s)):
                 pooled = pool.engine.raw_connection()
-                call.connection = conn = pooled.driver_connection
+                conn, call.socket = pooled.driver_connection, pooled.info.get("socket")
                 assert conn is not None
                 pooled.detach()
                 stack.callback(pooled.invalidate)

@@ -11,7 +11,7 @@ from weakref import WeakSet, WeakValueDictionary
 
 import sqlalchemy as sa
 
-from celeriac.adapters.sql.deadlines import WatchedCall, Watchdog, current_call
+from celeriac.adapters.sql.deadlines import Watchdog, WatchedCall, current_call
 from celeriac.adapters.sql.dialects import STALL_S
 from celeriac.runtime.fork import WORKER_FORK_HOOKS, after_fork_each
 
