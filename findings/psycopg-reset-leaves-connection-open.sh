@@ -1,7 +1,7 @@
 #!/bin/sh
-# psycopg 3.3.11 (binary): if a TCP reset arrives between sending a statement and waiting for its reply, execute() raises
-# "connection socket closed", but the connection says that it is neither closed nor broken. A pool therefore keeps it, and
-# every later statement fails. A reset that arrives during the wait closes it. The script repeats until one arrives early.
+# psycopg 3.3.11 (binary): after a TCP reset in the middle of a reply, execute() now and then raises "connection socket closed"
+# while the connection says that it is neither closed nor broken. A pool therefore keeps it, and every later statement raises.
+# Most resets close the connection, so the script repeats until one does not. It needs two processors.
 # Seen: connection socket closed; closed=False broken=False; then: sending query failed: another command is already in progress
 set -eu
 folder=$(mktemp -d)
@@ -28,7 +28,10 @@ def relay():
             while True:
                 source = select.select([client, server], [], [])[0][0]
                 data = source.recv(65536)
-                if not data or b"SELECT 1" in data:
+                if source is server and b"SELECT 1" in data:
+                    client.sendall(data[:10])
+                    break
+                if not data:
                     break
                 (server if source is client else client).sendall(data)
 
