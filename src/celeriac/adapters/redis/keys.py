@@ -21,6 +21,7 @@ broker.
 - ``cancelled`` (zset): task id -> server time at which the cancellation expires.
 - ``letters`` and related keys: dead and parked letters, described in ``letters.lua``.
 - ``history:keys`` (zset) and ``history:values`` (hash): the task history, described in ``sorted_keys.py``.
+- ``swept``, ``grace`` (strings, expiring): exist after each sweep, and for one lease after an outage.
 - ``janitor`` (string, expiring): the id of the process that currently does the maintenance.
 - ``replies`` (zset): reply list or per-worker queue -> server time at which it counts as abandoned.
 

@@ -56,7 +56,7 @@ class RedisPublisher:
         self._declared: set[str] = set()
         self._generation = -1
         self._listed: frozenset[bytes] = frozenset()
-        self._listed_at = 0.0
+        self._listed_at = self._unanswered_at = 0.0
         self._can_kill = True
         self._due: dict[str, float] = {}
         self._default_step = priority_step(None, keys.steps)
@@ -85,9 +85,14 @@ class RedisPublisher:
 
     def _store(self, messages: Sequence[Message]) -> None:
         """Push each message onto the list of its queue."""
+        called_at = time.monotonic()
         with self._lock:
             self._number = number = self._number + 1
             tag, timeout_s = f"{self._client}-{number:x}", self._shared.address.timeout_s
+            if self._unanswered_at > called_at:  # the wait behind a thread that got no reply counts
+                timeout_s -= time.monotonic() - called_at
+                if timeout_s < _PAUSE_S:
+                    raise StoreUnavailable(f"{self._shared.conn.where or 'Redis'} did not answer in time; try again")
             if len(messages) == 1:
                 pushes: list[Command] = [("LPUSH", *self._encode(messages[0], tag))]
             else:
@@ -98,6 +103,7 @@ class RedisPublisher:
             try:
                 self._send(pushes, number, _FIRST_SHARE * timeout_s)
             except StoreUnavailable as exc:
+                self._unanswered_at = deadline
                 if not exc.maybe_done:
                     raise
                 self._confirm_or_resend(pushes, number, deadline, exc)

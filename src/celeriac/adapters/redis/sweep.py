@@ -179,6 +179,8 @@ _ASK_AGAIN_MAX_S = 30.0
 _LETTERS_EACH_S = 60.0
 _REPLIES_MAX = 200
 _SWEEP_IN_TAKE_EACH_S = 0.5
+# Half a lease without any sweep counts as an outage, but never less than this. Workers sweep twice a second.
+_OUTAGE_MIN_S = 1.0
 
 
 class _Work(NamedTuple):
@@ -215,6 +217,10 @@ class RedisJanitor:
         self._keys = keys
         self._owner = owner
         self._term_s = min(_TERM_S, lease_s)
+        self._lease_s = lease_s
+        self._outage_s = max(lease_s / 2, _OUTAGE_MIN_S)
+        self._new_until = time.monotonic() + self._outage_s
+        """Until then, the lack of recent sweeps only means that no worker was running."""
         self._dead_expires_s = dead_expires_s
         self._visibility_s = visibility_s
         self._letters = RedisDeadLetters(shared, keys)
@@ -259,11 +265,13 @@ class RedisJanitor:
     def _fetch_work(self) -> _Work | None:
         """Run the janitor script and return the pending work, or None if another process is the janitor."""
         keys = self._keys
+        outage = int(self._outage_s * 1000), int(self._lease_s * 1000) if time.monotonic() > self._new_until else 0
         response: list[Any] = self._shared.eval(
             script("janitor"),
             [keys.own_prefix, keys.prefix, keys.unacked_index],
-            [self._owner, int(self._term_s * 1000), keys.sep, self._visibility_s, _PROMOTE_MAX, *keys.steps],
+            [self._owner, int(self._term_s * 1000), keys.sep, self._visibility_s, _PROMOTE_MAX, *outage, *keys.steps],
         )
+        self._new_until = 0.0
         self.is_janitor, self.saw_parked = bool(response[0]), bool(response[2])
         if not self.is_janitor:
             self._cancellations.forget()

@@ -55,9 +55,10 @@ class SqliteBroker:
         self._store = get_sqlite_store(
             path, float(options.get("connect_timeout_s", DEFAULT_TIMEOUT_S)), durable=durability == "power"
         )
-        self._owner = SqliteLeaseOwner(path, float(options.get("lease_s", DEFAULT_LEASE_S)), self._store.oid)
+        lease_s = float(options.get("lease_s", DEFAULT_LEASE_S))
+        self._owner = SqliteLeaseOwner(path, lease_s, self._store.oid)
         self._store.owners.add(self._owner)
-        self._sweeper = SqliteSweeper(self._store, float(options.get("dead_expires_s", 30 * _DAY_S)))
+        self._sweeper = SqliteSweeper(self._store, float(options.get("dead_expires_s", 30 * _DAY_S)), lease_s)
         self._listener: FifoListener | None = None
         self._seen_version = -1
         self._notified = False

@@ -16,6 +16,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from math import inf
 from pathlib import Path
 from typing import Concatenate, ParamSpec, TypeVar
 
@@ -79,6 +80,8 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 _BUSY_SLEEP_S = 0.002
+# Busy writers take turns within milliseconds. After a wait this long, one of them has kept all others from writing.
+_STALLED_S = 0.4
 # How long to assume that the file has not been replaced. Checking costs as much as a small statement.
 _TRUST_S = 0.05
 # WAL pages between checkpoints. Rare checkpoints are cheaper, and a 16 MB log is acceptable.
@@ -120,6 +123,8 @@ class SqliteConnection:
         self.durable = durable
         self.generation = 0
         """Incremented by every connect and rollback, so that callers can invalidate their caches."""
+        self.stalled_at = -inf
+        """The monotonic time at which a write last failed or waited long for another writer."""
         self._migrations = migrations
         self._lock = threading.RLock()
         self._writer_lock = WriterLock(f"{path}-gate")
@@ -143,11 +148,11 @@ class SqliteConnection:
                 try:
                     fcntl.flock(self._writer_lock.fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 except BlockingIOError:
-                    self._writer_lock.acquire(deadline)
+                    self._wait(now, self._writer_lock.acquire, deadline)
                 try:
                     conn.execute("begin immediate")
                 except sqlite3.OperationalError as exc:
-                    _execute_with_retry(conn, "begin immediate", deadline, exc)
+                    self._wait(now, _execute_with_retry, conn, "begin immediate", deadline, exc)
                 result = work(conn, *args, **kwargs)
                 conn.execute("commit")
                 return result
@@ -160,9 +165,19 @@ class SqliteConnection:
             finally:
                 fcntl.flock(self._writer_lock.fd, fcntl.LOCK_UN)
         except (sqlite3.Error, OverflowError, UnicodeError, OSError) as exc:
+            if isinstance(exc, sqlite3.OperationalError):
+                self.stalled_at = time.monotonic()
             raise self._translate_error(exc) from exc
         finally:
             self._leave()
+
+    def _wait(self, since: float, lock: Callable[P, object], *args: P.args, **kwargs: P.kwargs) -> None:
+        """Call `lock`, which waits for another writer, and note if that takes long."""
+        try:
+            lock(*args, **kwargs)
+        finally:
+            if (now := time.monotonic()) - since >= _STALLED_S:
+                self.stalled_at = now
 
     def read(self, work: Callable[Concatenate[sqlite3.Connection, P], T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run `work`, which must only read. Raises one of `STORE_ERRORS`."""

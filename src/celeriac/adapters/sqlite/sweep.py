@@ -51,8 +51,9 @@ _CANCEL_EXPIRED = "until_at<=? and max(upto, until_at*1e6) < ifnull((select min(
 class SqliteSweeper:
     """This process's sweeper for one store."""
 
-    def __init__(self, store: SqliteStore, dead_expires_s: float) -> None:
+    def __init__(self, store: SqliteStore, dead_expires_s: float, lease_s: float) -> None:
         self._store = store
+        self._lease_s = lease_s
         self._dead_expires_s = dead_expires_s
         self._tidied_at = self._swept_at = 0.0
         self._refused = 0
@@ -91,7 +92,7 @@ class SqliteSweeper:
     def _reclaimable(self, lost: Iterable[LostOwner]) -> set[int]:
         """Return the ids of owners that are dead, or whose lease this process has seen expired for a grace period.
 
-        The grace period lets owners renew after the whole machine was frozen or one writer blocked all others.
+        The grace period lets owners renew after the whole machine was frozen.
         """
         now = time.monotonic()
         self._suspects = {one.node: self._suspects.get(one.node, now) for one in lost}
@@ -103,14 +104,15 @@ class SqliteSweeper:
         )
         if not reclaimable:
             return 0, set()
-        checked_at = time.monotonic()
 
         def work(conn: sqlite3.Connection) -> tuple[int, set[str]]:
             back, queues = 0, set[str]()
             # Check again: an owner may have renewed its lease while this process waited for the writer lock.
-            waited = time.monotonic() - checked_at >= _RENEW_WITHIN_S
+            # If this process could not write, no owner could, so each gets another lease period.
+            stalled_at = max(self._store.main.stalled_at, self._store.renewal.stalled_at)
+            was_stalled = time.monotonic() - stalled_at < self._lease_s
             for node, region, units, is_dead in find_lost_owners(conn, fd, self._store.path):
-                if not is_dead and (waited or node not in reclaimable):
+                if not is_dead and (was_stalled or node not in reclaimable):
                     continue
                 running = running_keys(fd, region, units) if region is not None else _pop_running(conn, node)
                 rows = conn.execute("select distinct queue from claimed where node=?", (node,)).fetchall()

@@ -1,7 +1,8 @@
 -- Become or stay the janitor if the role is free, promote due messages, and report the remaining maintenance work.
 -- KEYS: the prefix of Celeriac's own keys; the global prefix; Celery's claim index.
 -- ARGV: the janitor id; its term in milliseconds; the priority separator; the visibility timeout in seconds; the maximum
--- number of messages to promote; the steps.
+-- number of messages to promote; the milliseconds without a sweep that mean an outage; the milliseconds that owners then
+-- have to renew their leases, or 0 if the caller is too new to know of an outage; the steps.
 -- If another process is the janitor, returns 0, the number of lease owners, and 1 if tasks are parked. Otherwise returns 1;
 -- the same two values; the numbers of overdue Celery claims, expired cancellations and expired reply lists; and three
 -- lists: owners with an expired lease, dead owners whose inboxes are still checked, and unusable keys.
@@ -11,6 +12,14 @@
 local own, prefix, index = KEYS[1], KEYS[2], KEYS[3]
 local holders = redis.call('ZCARD', own .. 'nodes')
 local parked = redis.call('EXISTS', own .. 'parked-tasks')
+also_when_full(own)
+-- If a live process could not sweep, no owner could renew its lease. The sweep after that never counts as late, or a
+-- program that sweeps rarely would never find a dead owner.
+local is_back = ARGV[7] ~= '0' and redis.call('EXISTS', own .. 'swept') == 0
+redis.call('SET', own .. 'swept', 1, 'PX', is_back and 3600000 or ARGV[6])
+if is_back then
+  redis.call('SET', own .. 'grace', 1, 'PX', ARGV[7])
+end
 local janitor = redis.pcall('GET', own .. 'janitor')
 if type(janitor) == 'string' and janitor ~= ARGV[1] then
   local left = redis.call('PTTL', own .. 'janitor')
@@ -18,13 +27,12 @@ if type(janitor) == 'string' and janitor ~= ARGV[1] then
     return {0, holders, parked}
   end
 end
-also_when_full(own)
 redis.call('SET', own .. 'janitor', ARGV[1], 'PX', ARGV[2])
 local clock = redis.call('TIME')
 local now = clock[1] + clock[2] / 1000000
 local at = string.format('%.6f', now)
 local left = tonumber(ARGV[5])
-local steps = {unpack(ARGV, 6)}
+local steps = {unpack(ARGV, 8)}
 
 -- Return a command's reply, or `nothing` on error, so that one bad key does not stop the other checks.
 local function seen(nothing, command, key, ...)
@@ -48,7 +56,10 @@ for _, queue in ipairs(seen({}, 'ZRANGEBYSCORE', own .. 'soonest', '-inf', at, '
     break
   end
 end
-local gone = redis.call('ZRANGEBYSCORE', own .. 'nodes', '-inf', at, 'LIMIT', 0, 64)
+local gone = {}
+if redis.call('EXISTS', own .. 'grace') == 0 then
+  gone = redis.call('ZRANGEBYSCORE', own .. 'nodes', '-inf', at, 'LIMIT', 0, 64)
+end
 local before = seen({}, 'ZRANGE', own .. 'gone', 0, 255)
 local told = {
   1,
