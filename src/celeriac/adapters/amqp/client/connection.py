@@ -8,7 +8,7 @@ from __future__ import annotations
 import threading
 import time
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -98,6 +98,8 @@ class AmqpConnection:
         """The resource alarm that blocks publishing on this connection, or an empty string."""
         self.has_reader = False
         """True while a dedicated thread reads all input. Other callers of `poll_events` then only wait."""
+        self.holds_claims: Callable[[], object] = bool
+        """Returns whether closing would requeue tasks. Such a connection is given up only for missed heartbeats."""
         self.heartbeat_s = address.heartbeat_s
         self.timeouts = AdaptiveTimeout(address.timeout_s, address.connect_timeout_s)
         self._endpoint: Endpoint | None = None

@@ -229,6 +229,8 @@ class SharedAmqpConnection(AmqpConnection):
             now = time.monotonic()
             sock, asked_at, alarm = self._sock, self._asked_at, self.blocked_by
             is_silent = bool(asked_at) and now - asked_at >= _SILENCE_TOLERANCE * timeouts.silence_s
+            if self.agreed_heartbeat_s and self.holds_claims():
+                is_silent = False
             if is_silent or now >= deadline:
                 text = f"{self.peer} did not answer within {min(bound_s, timeouts.silence_s):.3g} s"
                 hint = f"it has an alarm: {alarm}" if alarm else "if it is only busy, raise broker_connection_timeout"

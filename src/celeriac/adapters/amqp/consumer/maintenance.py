@@ -125,7 +125,8 @@ class NodeConsumer:
     ) -> None:
         self._work = push.connection
         self._send = send
-        self._table = triage.table
+        self._table = table = triage.table
+        self._work.holds_claims = lambda: table.held
         self._triage = triage
         self._push = push
         self._fronts = fronts
