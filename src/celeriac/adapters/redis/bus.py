@@ -206,6 +206,9 @@ class _Channels(_Subscription):
             else:
                 self._commands.append(("SUBSCRIBE", prefix + name))
         self._conn.connect(_CONNECT_S)
+        if self._conn.is_replica:  # the master would not count this subscriber, so requests would not wait for it
+            self._conn.close()
+            raise StoreUnavailable(f"{self._conn.where} is a replica now; the next attempt reconnects to the master")
         for reply in self._conn.run(self._commands, _CONNECT_S):
             if isinstance(reply, ServerError):
                 self._conn.close()

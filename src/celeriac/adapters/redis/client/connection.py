@@ -56,6 +56,7 @@ class RedisConnection(RedisTransport):
         self.name = address.client_name or name
         self.mode: Literal["standalone", "cluster"] = "standalone"
         self.server_version = ""
+        self.is_replica = False
         self.client_id = 0
         """The server's id for this connection, as needed by CLIENT UNBLOCK."""
         self.redirect: Target | None = None
@@ -268,6 +269,7 @@ class RedisConnection(RedisTransport):
             raise StoreMisconfigured(f"{self.where} is Redis {hello.version}; celeriac needs 6.2 or newer, or Valkey")
         self.server_version = hello.version
         self.client_id = hello.client_id
+        self.is_replica = hello.role == "replica"
         return hello
 
 
