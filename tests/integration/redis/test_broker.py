@@ -674,4 +674,4 @@ class TestProcesses:
         broker.listen(["q"])
         broker.close()
         kept = {key for key in outside.keys("*") if not key.startswith((b"_kombu", b"celeriac:1:sent:"))}
-        assert kept == {b"celeriac:1:queues"}
+        assert kept == {b"celeriac:1:queues", b"celeriac:1:swept"}

@@ -233,7 +233,7 @@ def test_nothing_is_left_of_a_dead_holder_in_the_end(store, monkeypatch):
     janitor.sweep()
     janitor.sweep()
     left = {key.decode() for key in store.client.scan_iter()}
-    assert left == {"q", store.keys.janitor}
+    assert left == {"q", store.keys.janitor, "celeriac:1:swept"}
 
 
 def test_many_claims_come_back_in_batches_and_in_order(store, monkeypatch):

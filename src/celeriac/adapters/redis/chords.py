@@ -14,7 +14,7 @@ from celeriac.adapters.base.chords import COMPLETED_CHORD_TTL_S
 from celeriac.adapters.redis.client.connection import Argument, Command
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
-from celeriac.adapters.redis.results import RecordLayout, run_repeatable
+from celeriac.adapters.redis.results import RecordLayout, run_repeatable, set_command
 from celeriac.model.chords import Header, Part, Whole
 
 _LIFE_S_MAX = 10**9
@@ -42,8 +42,8 @@ class RedisChordStore:
         for header in headers:
             base, life = self._layout.group_key(header.group_id), _life(header.expires_s)
             if header.saved:
-                commands.append(("SET", base, header.saved, *life))
-            commands.append(("SET", f"{base}.s", header.size, *life))
+                commands.append(set_command(base, header.saved, *life))
+            commands.append(set_command(f"{base}.s", b"%d" % header.size, *life))
         if commands:
             run_repeatable(self._shared, commands)
 

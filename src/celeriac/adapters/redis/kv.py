@@ -1,4 +1,8 @@
-"""A key-value store with expiry on Redis, under a versioned key prefix."""
+"""A key-value store with expiry on Redis, under a versioned key prefix.
+
+The conditional writes succeed even at ``maxmemory``. Workers take permits and locks with them, and could not drain a
+full server otherwise.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ from celeriac.adapters.base.kv import add_to_counter, check_entry, check_key, ch
 from celeriac.adapters.redis.client.errors import ServerError, translate_error
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
-from celeriac.adapters.redis.results import milliseconds
+from celeriac.adapters.redis.results import milliseconds, set_command
 
 _OWN = "celeriac:1:kv:"
 _CHUNK = 1000
@@ -44,7 +48,7 @@ class RedisKv:
     def set(self, key: str, value: bytes, ttl_s: float | None) -> None:
         """Set the value and lifetime of `key`, replacing any previous ones."""
         check_entry(key, value, ttl_s)
-        self._shared.call(b"SET", self._key(key), value, *_life(ttl_s))
+        self._shared.call(*set_command(self._key(key), value, *_life(ttl_s)))
 
     def delete_many(self, keys: Sequence[str]) -> None:
         """Delete `keys`."""
@@ -72,7 +76,7 @@ class RedisKv:
     def add_if_absent(self, key: str, value: bytes, ttl_s: float | None) -> bool:
         """Set `key` only if it does not exist, and return whether it was set."""
         check_entry(key, value, ttl_s)
-        return self._shared.call(b"SET", self._key(key), value, *_life(ttl_s), b"NX") is not None
+        return self.compare_and_set(key, None, value, ttl_s)
 
     def incr(self, key: str, by: int, ttl_s: float | None) -> int:
         """Add `by` to the integer at `key` and return the sum. `ttl_s` applies only when the key is created."""
@@ -93,6 +97,7 @@ class RedisKv:
             b"" if old is None else b"=" + old,
             b"" if new is None else b"=" + new,
             milliseconds(ttl_s),
+            self._key("\0"),
         ]
         return bool(self._shared.eval(script("swap"), [self._key(key)], args))
 

@@ -13,16 +13,19 @@ from msgspec import Struct
 
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.base.records import record_of, value_of
-from celeriac.adapters.redis.client.connection import Command
+from celeriac.adapters.redis.client.connection import Argument, Command
 from celeriac.adapters.redis.client.errors import ServerError
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.url import RedisAddress, merge_url_options
+from celeriac.model.context import get_current_run
 from celeriac.model.message import Record
 from celeriac.model.states import SUCCESS
 from celeriac.wire.records import SAVED_GROUP
 from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
 
+_WHEN_FULL_BYTES_MAX = 256 * 1024
+"""A larger value is a blob, which has a fallback and which a script would copy twice."""
 _TASK = "celery-task-meta-"
 _ENDS_OF_PREFIXES = (":", "_", "-", ".")
 _CHUNK = 1000
@@ -149,6 +152,14 @@ class RedisResults:
             run_repeatable(
                 self._shared, [(b"UNLINK", *keys[start : start + _CHUNK]) for start in range(0, len(keys), _CHUNK)]
             )
+
+
+def set_command(key: str | bytes, value: bytes, *options: Argument) -> Command:
+    """Return a SET. Inside a task it succeeds even at ``maxmemory``, so that the workflows in a backlog can go on."""
+    if len(value) > _WHEN_FULL_BYTES_MAX or get_current_run() is None:
+        return ("SET", key, value, *options)
+    prefix = key + b"\0" if isinstance(key, bytes) else f"{key}\0"
+    return ("EVALSHA", script("when_full").sha, 1, key, prefix, "SET", value, *options)
 
 
 def run_repeatable(shared: SharedRedisConnection, commands: Sequence[Command]) -> list[Any]:

@@ -40,6 +40,7 @@ from celeriac.wire.chords import (
 from celeriac.wire.plans import bookmark_of
 from celeriac.wire.result_formats import ResultFormats
 from celeriac.wire.signatures import iter_task_ids, node_of
+from celeriac.worker.log.errors import log_server_error
 
 R = TypeVar("R")
 
@@ -294,9 +295,11 @@ def retry_backend_call(do: Callable[[], R]) -> R:
     while True:
         try:
             return do()
-        except BackendUnavailable:
+        except BackendUnavailable as exc:
             if time.monotonic() + pause_s > ends_at:
                 raise
+            if pause_s == _RETRY_FIRST_S:
+                log_server_error("workflow_waits", f"a workflow waits for the result store, trying again: {exc}")
         time.sleep(pause_s)
         pause_s = min(2 * pause_s, _RETRY_MAX_S)
 

@@ -16,7 +16,16 @@ from msgspec import Struct
 from celeriac.core.execute import raised_outcome, release
 from celeriac.model import states
 from celeriac.model.call import RequestFields
-from celeriac.model.context import LINKS, DeferredStart, Run, amend_fields, get_current_run, leave_run, set_current_run
+from celeriac.model.context import (
+    LINKS,
+    DeferredStart,
+    Run,
+    amend_fields,
+    enter_run,
+    get_current_run,
+    leave_run,
+    set_current_run,
+)
 from celeriac.model.errors import (
     BackendError,
     BackendUnavailable,
@@ -150,6 +159,7 @@ class OutcomeBuilder(Struct, eq=False):
     def _replace(self, outcome: Outcome, replaced: Replaced) -> Outcome:
         """Hand the workflow over to the tasks that replace this one."""
         if replaced.headers:
+            token = enter_run(self.run)
             try:
                 retry_backend_call(partial((self.env.counter or self.run.task).expect, replaced.headers))
             except BackendUnavailable as error:
@@ -161,6 +171,8 @@ class OutcomeBuilder(Struct, eq=False):
                 failed = raised_outcome(error, outcome.runtime_s)
                 self.store_error(failed, states.FAILURE)
                 return failed if self.workflow is None else self._end_all(self.workflow, failed)
+            finally:
+                leave_run(token)
         self.follow_ups += replaced.messages
         return outcome
 

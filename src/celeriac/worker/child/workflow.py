@@ -169,12 +169,12 @@ class Workflow(Struct, eq=False):
                     self.messages = (*self.messages, item)
                 else:
                     self.records = (*self.records, item)
+            if self.binders and (pages := self.pages()):
+                retry_backend_call(partial(self.run.task.plans().write, pages))
+            if self.headers:
+                retry_backend_call(partial(self._counter().expect, self.headers))
         finally:
             leave_run(token)
-        if self.binders and (pages := self.pages()):
-            retry_backend_call(partial(self.run.task.plans().write, pages))
-        if self.headers:
-            retry_backend_call(partial(self._counter().expect, self.headers))
 
     def _ends(self, outcome: Outcome) -> Sequence[HeaderOutcome]:
         """Return the outcomes of the chord header tasks that end with this run, unless the node counts them."""

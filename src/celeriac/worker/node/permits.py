@@ -130,7 +130,7 @@ class PermitStore:
         if not self._kv.compare_and_set(key, b"1", b"1", self._lease_s):
             # The lease has ended or the store has lost its data, so other nodes may have removed this node's counts.
             self._unwritten.update(self._held)
-            self._kv.set(key, b"1", self._lease_s)
+            self._kv.add_if_absent(key, b"1", self._lease_s)
         self._renew_at = now + self._lease_s / _RENEWALS_PER_LEASE
 
     def _write_count(self, name: str, wanted: int = 0, limit: int = 0) -> int:

@@ -4,7 +4,9 @@
 -- of the keys in seconds ('0' leaves it unchanged); the lifetime of `taken` in seconds.
 -- Returns {-1} if another task took the results, {0} if some are missing, or {1, entries, saved group or ''}. The task
 -- that took the results gets them again, so that it can be rerun after a crash.
+--@include full
 local parts, extra, size, counted, claim, saved, taken = unpack(KEYS)
+also_when_full(taken)
 
 local function kind_of(key)
   return redis.call('TYPE', key)['ok']

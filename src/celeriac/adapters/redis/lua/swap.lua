@@ -1,7 +1,9 @@
 -- Compare and set a value.
 -- KEYS: the key. ARGV: '=' followed by the old value ('' for absent); the new value in the same form; its lifetime in
--- milliseconds ('0' for none).
+-- milliseconds ('0' for none); a prefix for also_when_full.
 -- Returns 1, or 0 if the current value differs.
+--@include full
+also_when_full(ARGV[4])
 local old = redis.call('GET', KEYS[1])
 if ARGV[1] == '' then
   if old then
