@@ -281,7 +281,7 @@ class ThreadExecutor:
         except INTERRUPT_ERRORS as error:
             # A second, late interrupt escaped all handlers.
             slot.guard.close()
-            performed = slot.runner.perform(replace(job, conclude=("FAILURE", type(error).__name__, error.args)))
+            performed = slot.runner.perform(replace(job, conclude=("FAILURE", type(error).__name__, error.args, ())))
         if os.getpid() != self._pid:
             # The task forked and this is the forked process. Only the original reports the outcome.
             os._exit(0)

@@ -285,7 +285,7 @@ class PreforkHost:
 def pack_failure(job: JobFrame, error: Exception, retiring: bool, perform: Performer) -> bytes:
     """Pack a final failure for a job whose outcome cannot be packed."""
     reason = f"its outcome cannot be sent to the node: {error}"
-    failed = perform(replace(job, conclude=("FAILURE", "EncodeError", (reason,))))
+    failed = perform(replace(job, conclude=("FAILURE", "EncodeError", (reason,), ())))
     try:
         return pack(DoneFrame(job.seq, failed.state, failed.verdict, 0.0, failed.records, failed.follow_ups, retiring))
     except Exception:  # noqa: BLE001 - the same again

@@ -28,7 +28,7 @@ FRAME_BYTES_MAX = 1 << 31
 
 
 class JobFrame(Struct, frozen=True, gc=False, array_like=True):
-    """A job for a child. `conclude` is ``(state, error name, error arguments)`` for a run whose process died."""
+    """A job for a child. `conclude` has the fields of a `FinalState`, for a run that ended without a stored outcome."""
 
     seq: int
     key: int
@@ -37,7 +37,7 @@ class JobFrame(Struct, frozen=True, gc=False, array_like=True):
     history: int
     """Earlier starts of the task (see `celeriac.model.history`)."""
     redelivered: bool
-    conclude: tuple[str, str, tuple[Any, ...]] | None = None
+    conclude: tuple[str, str, tuple[Any, ...], tuple[Message, ...]] | None = None
     tells: bool = False
     """Whether the outcome should also be reported as text, for monitors."""
     group: str | None = None

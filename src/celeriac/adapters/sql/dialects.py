@@ -164,7 +164,7 @@ def expiry(ttl_s: float | None) -> Any:
 # ---------------------------------------------------------------- errors
 
 _CONFLICTS = {"40001", "40P01", 1213}
-_TOO_LARGE = {"54000", 1118, 1153, 1301, 1366, 1406}
+_TOO_LARGE = {"54000", 1118, 1153, 1301, 1366, 1406, 3819, 4025}  # the last two: a CHECK constraint
 _LOCK_TIMEOUTS = {"55P03", 1205}
 _READ_ONLY = {"25006", 1290, 1792, 1836}
 _PASSING_FIXES: tuple[tuple[set[object], str], ...] = (

@@ -14,7 +14,7 @@ from contextvars import Context
 from typing import Any, NamedTuple, cast
 
 from msgspec import Struct, field
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from celeriac.contrib.testing.crashes import CrashInjector, Point, SandboxKill
 from celeriac.core.engine import effects as fx
@@ -195,7 +195,7 @@ class SandboxNode:
             delivery.receipt.attempt,
             delivery.history or 0,
             delivery.redelivered,
-            None if final is None else (final.state, final.error, final.args),
+            None if final is None else astuple(final),
         )
         child.running, child.start_reported, child.began_at = job.seq, False, self._clock.monotonic()
         died = final is None and self._crashes.should_crash("before_body", message)

@@ -14,12 +14,14 @@ class FinalState(Struct, frozen=True, gc=False):
     """A final task state that the engine decided and no child reported. The node encodes its record.
 
     `error` names a class in `celeriac.model.errors` (WorkerLostError, TimeLimitExceeded, TaskRevokedError,
-    NotRegistered or DecodeError), and `args` are its arguments.
+    NotRegistered, DecodeError, BrokerRejected or BackendRejected), and `args` are its arguments.
     """
 
     state: str
     error: str
     args: tuple[Any, ...]
+    unsent: tuple[Message, ...] = ()
+    """Follow-ups that the broker has refused. If there are any, the state is theirs and not that of the job's task."""
 
 
 class Job(Struct, frozen=True, gc=False):

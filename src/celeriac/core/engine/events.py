@@ -100,6 +100,16 @@ class Confirmed(Struct, frozen=True, gc=False):
     stale: tuple[Receipt, ...]
 
 
+class OutcomeRefused(Struct, frozen=True, gc=False):
+    """A store has refused a part of a job's outcome for good. `final` has the fields of a `FinalState`."""
+
+    arrival: Arrival
+    head: Head
+    acked: bool
+    verdict: Verdict
+    final: tuple[str, str, tuple[str, ...], tuple[Message, ...]]
+
+
 class LeaseLost(Struct, frozen=True, gc=False):
     """The node no longer holds these claims, so other nodes may run them."""
 
@@ -176,6 +186,7 @@ Event = Union[
     ChildDied,
     Confirmed,
     LeaseLost,
+    OutcomeRefused,
     TasksCancelled,
     TimeLimitsChanged,
     RateLimitChanged,

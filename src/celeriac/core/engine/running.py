@@ -9,19 +9,20 @@ from msgspec.structs import replace
 
 from celeriac.core.engine.children import begin_retirement, condemn, kill, leave_if_empty
 from celeriac.core.engine.dispatch import recall
-from celeriac.core.engine.effects import Dropped, InterruptJob, SettleItem
+from celeriac.core.engine.effects import Dropped, FinalState, InterruptJob, SettleItem
 from celeriac.core.engine.events import (
     JobFinished,
     JobsReturned,
     JobStarted,
     LeaseLost,
     Now,
+    OutcomeRefused,
     TasksCancelled,
     TimeLimitsChanged,
 )
 from celeriac.core.engine.interrupts import enforce_hard_limit, interrupt_job, limits_of, mark_started, terminate
 from celeriac.core.engine.pool_size import retire_spare, swap_with_spare
-from celeriac.core.engine.settle import finish_interrupted, requeue_jobs, revoke, settle_without_child
+from celeriac.core.engine.settle import conclude, finish_interrupted, requeue_jobs, revoke, settle_without_child
 from celeriac.core.engine.state import (
     END,
     EPSILON_S,
@@ -35,7 +36,8 @@ from celeriac.core.engine.state import (
     StepOutput,
 )
 from celeriac.core.engine.waits import stop_waiting
-from celeriac.model.message import Release
+from celeriac.model.message import Bury, Release
+from celeriac.model.policy import TaskPolicy
 from celeriac.model.states import FAILURE, RETRY
 
 ALARMS_MANY = 1024
@@ -80,6 +82,14 @@ def on_finished(state: EngineState, event: JobFinished, now: Now, out: StepOutpu
         begin_retirement(state, child, now, out)
     if child.leaving and not child.retired:
         leave_if_empty(state, child, now, out)
+
+
+def on_refused(state: EngineState, event: OutcomeRefused, now: Now, out: StepOutput) -> None:
+    """Run the failure path for an outcome that cannot be committed. Its message becomes a dead letter."""
+    head, final = event.head, FinalState(*event.final)
+    task = state.tasks.get(head.task) or TaskPolicy(head.task)
+    job = InFlightJob(state.take_seq(), event.arrival, head, task, acked=event.acked)
+    conclude(state, out, now, job, event.verdict if isinstance(event.verdict, Bury) else Bury(final.args[0]), final)
 
 
 def on_started(state: EngineState, event: JobStarted, now: Now, out: StepOutput) -> None:

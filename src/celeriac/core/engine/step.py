@@ -31,6 +31,7 @@ from celeriac.core.engine.events import (
     JobWaiting,
     LeaseLost,
     Now,
+    OutcomeRefused,
     PermitsAnswered,
     RateLimitChanged,
     ResizeRequested,
@@ -49,6 +50,7 @@ from celeriac.core.engine.running import (
     on_finished,
     on_lease_lost,
     on_limits,
+    on_refused,
     on_returned,
     on_started,
 )
@@ -73,6 +75,7 @@ _HANDLERS: dict[type[Event], Callable[[EngineState, Any, Now, StepOutput], None]
     ChildDied: on_died,
     Confirmed: on_confirmed,
     LeaseLost: on_lease_lost,
+    OutcomeRefused: on_refused,
     TasksCancelled: on_cancelled,
     TimeLimitsChanged: on_limits,
     RateLimitChanged: on_rate_limit,

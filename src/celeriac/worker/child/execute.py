@@ -11,6 +11,8 @@ The message is settled as follows (the options are Celery's):
 | retry that cannot be encoded | FAILURE, dead letter | FAILURE |
 | message body or workflow that cannot be decoded | FAILURE, dead letter | FAILURE |
 | an error while the outcome is processed | FAILURE, ack | - |
+| a store refuses the result (the node decides) | FAILURE, dead letter | FAILURE |
+| the broker refuses a follow-up (the node decides) | the follow-up fails, dead letter | the follow-up fails |
 | hard time limit (the node decides) | FAILURE, ack; `acks_on_timeout=False`: requeued | FAILURE |
 | the process dies (the node decides) | rerun up to the crash limit, then FAILURE and dead letter | FAILURE |
 
@@ -248,6 +250,8 @@ def _begin(
 ) -> OutcomeBuilder | JobResult:
     """Prepare the run. Return the final job result instead if there is no body to run."""
     env = slot.env
+    if conclude is not None and conclude.unsent:
+        return _conclude_unsent(tasks, slot, conclude)
     try:
         if message.content_type == BLOB:
             message = _with_body(tasks, message)
@@ -364,6 +368,19 @@ def _conclude(builder: OutcomeBuilder, final: FinalState) -> JobResult:
         return JobResult(states.REJECTED, Release(builder.requeue_after_s))
     passed = () if builder.workflow is None else builder.workflow.passed
     return JobResult(final.state, ACK, 0.0, builder.records(), builder.messages(), passed=passed)
+
+
+def _conclude_unsent(tasks: Mapping[str, Runnable], slot: ExecutionSlot, final: FinalState) -> JobResult:
+    """Fail each follow-up that the broker has refused, as if it had been delivered and its process had died."""
+    records: list[Record] = []
+    messages: list[Message] = []
+    for message in final.unsent:
+        result = perform(tasks, message, slot, conclude=FinalState(final.state, final.error, final.args))
+        if isinstance(result.verdict, Release):
+            return result
+        records += result.records
+        messages += result.follow_ups
+    return JobResult(final.state, ACK, 0.0, tuple(records), tuple(messages))
 
 
 def _outcome_of(final: FinalState) -> Outcome:

@@ -8,13 +8,15 @@ from __future__ import annotations
 import selectors
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from math import inf
 from typing import Any, Protocol, Union
 
 from msgspec import Struct
+from msgspec.structs import replace
 
+from celeriac.core.engine.effects import FinalState
 from celeriac.model.chords import BatchJoins
 from celeriac.model.errors import (
     BackendRejected,
@@ -24,9 +26,11 @@ from celeriac.model.errors import (
     ImproperlyConfigured,
     OperationalError,
 )
-from celeriac.model.message import Ack, Bury, Claim, Delivery, Receipt, Settled, Settlement
+from celeriac.model.history import Cause
+from celeriac.model.message import Ack, Bury, Claim, Delivery, Message, Receipt, Record, Release, Settled, Settlement
 from celeriac.model.ports import Backend, Broker, Clock, Kv
 from celeriac.model.server import Deduplicating, Fenced, Rearming, Securing
+from celeriac.model.states import FAILURE, READY_STATES, SUCCESS
 from celeriac.runtime.backoff import Backoff
 from celeriac.worker.health import ConsumerStatus
 from celeriac.worker.log import tasks
@@ -100,6 +104,10 @@ def _log_dropped(settlements: Sequence[Settlement], reason: str) -> None:
             tasks.outcome_dropped(one.head, reason)
 
 
+def _refusal(exc: OperationalError) -> FinalState:
+    return FinalState(FAILURE, "BackendRejected", (f"its outcome cannot be stored: {exc}",))
+
+
 class Committer:
     """The writer of settlements to the broker and the result backend.
 
@@ -120,13 +128,17 @@ class Committer:
         self.chords = ChordTally(store, report) if isinstance(store, BatchJoins) else None
         self.claims = facts.claims_in_settle
         self.pushes = facts.lease == "connection"
-        self._published: dict[int, Settlement] = {}
-        """Uncommitted settlements whose follow-ups are already published, by `id()`, so that a retry skips them."""
+        self._published: dict[int, tuple[Settlement, Sequence[Message]]] = {}
+        """By `id()`, uncommitted settlements with published follow-ups, and those that a retry has yet to publish."""
+        self.conclude: Callable[[Settlement, FinalState], bool] | None = None
+        """Has a child run the failure path for a refused settlement, and settle anew. Returns False if none can."""
+        self.encode_failure: Callable[[Record, FinalState], Sequence[Record]] = lambda _record, _final: ()
+        """Returns the short record that is written in place of a refused one."""
 
     def commit(self, settlements: Sequence[Settlement], claim: Claim | None) -> Commit:
         """Commit the settlements, then delete the keys that they no longer need.
 
-        A settlement that the store rejects even as a dead letter is returned in `Commit.left`. One of
+        A settlement that the store rejects even without its payload is returned in `Commit.left`. One of
         `UNAVAILABLE_ERRORS` is raised if the store is unavailable, possibly after part of the batch was written.
         """
         try:
@@ -163,6 +175,8 @@ class Committer:
             except UNAVAILABLE_ERRORS as exc:
                 # Report the progress so far. A committed settlement would look stale if it were retried.
                 return Commit(Settled(tuple(stale)), (*refused, *settlements[at:]), exc, is_unavailable=True)
+            if done.is_unavailable:
+                return replace(done, settled=Settled(tuple(stale)), left=(*refused, *done.left, *settlements[at + 1 :]))
             stale.extend(done.settled.stale)
             refused.extend(done.left)
             error = done.error or error
@@ -182,15 +196,18 @@ class Committer:
                     self._published.pop(id(one), None)
             settlements = [one for one in settlements if one.receipt not in lost]
         for settlement in () if self._sends_with_ack else settlements:
-            if settlement.follow_ups and id(settlement) not in self._published:
-                if self._deduplicating is None or settlement.receipt is None:
-                    self._broker.publish(settlement.follow_ups)
-                else:
-                    self._deduplicating.publish_follow_ups(settlement.receipt, settlement.follow_ups)
-                self._published[id(settlement)] = settlement
-        records = [record for settlement in settlements for record in settlement.records]
-        if records and self._backend is not None:
-            self._backend.write(records)
+            if messages := self._unpublished(settlement):
+                try:
+                    if self._deduplicating is None or settlement.receipt is None:
+                        self._broker.publish(messages)
+                    else:
+                        self._deduplicating.publish_follow_ups(settlement.receipt, messages)
+                except BrokerRejected as exc:
+                    if exc.refused is not None:
+                        self._published[id(settlement)] = settlement, [messages[at] for at in exc.refused]
+                    raise
+                self._published[id(settlement)] = settlement, ()
+        self._write([record for settlement in settlements for record in settlement.records])
         if self._sends_with_ack:
             bare = [
                 Settlement(s.receipt, s.verdict, (), s.follow_ups) for s in settlements if s.receipt or s.follow_ups
@@ -202,14 +219,73 @@ class Committer:
             self._published.pop(id(settlement), None)
         return Settled((*lost, *settled.stale), settled.deliveries) if lost else settled
 
+    def _write(self, records: Sequence[Record]) -> None:
+        if records and self._backend is not None:
+            self._backend.write(records)
+
+    def _unpublished(self, settlement: Settlement) -> Sequence[Message]:
+        known = self._published.get(id(settlement))
+        return settlement.follow_ups if known is None else known[1]
+
     def _commit_rejected(self, settlement: Settlement, exc: OperationalError) -> Commit:
-        """Commit an individually rejected settlement without its payload, or return it for a retry."""
-        try:
-            settled = self._without_payload(settlement, exc)
-        except (BrokerRejected, BackendRejected) as still:
-            return Commit(Settled(), (settlement,), still)
+        """Commit the acceptable parts of an individually rejected settlement, and fail the tasks of the others.
+
+        The message becomes a dead letter. If the store rejects that too, the verdict is returned for a retry.
+        """
+        receipt, verdict, head = settlement.receipt, settlement.verdict, settlement.head
+        has_payload = bool(settlement.records or settlement.follow_ups)
+        final, needs_child = self._commit_parts(settlement) if has_payload else (_refusal(exc), False)
         self._published.pop(id(settlement), None)
-        return Commit(settled)
+        if final is not None:
+            if has_payload:
+                label = "A task" if head is None else f"Task {head.task}[{head.id}]"
+                self._report("settlement_refused", f"{label}: {final.args[0]}")
+            if needs_child and self.conclude is not None:
+                if self.conclude(settlement, final):
+                    return Commit(Settled())
+                verdict = Release(cause=Cause.NOT_STORED)
+            elif isinstance(verdict, Ack):
+                verdict = Bury(final.args[0])
+        if receipt is None:
+            return Commit(Settled())
+        bare = Settlement(receipt, verdict, head=head)
+        try:
+            return Commit(self._broker.settle([bare]))
+        except BrokerRejected as still:
+            return Commit(Settled(), (bare if has_payload else settlement,), still)
+        except UNAVAILABLE_ERRORS as away:
+            return Commit(Settled(), (bare,), away, is_unavailable=True)
+
+    def _commit_parts(self, settlement: Settlement) -> tuple[FinalState | None, bool]:
+        """Write each record and publish each follow-up by itself.
+
+        Returns:
+            The failure that the refusals mean, if any, and whether it affects other tasks or needs to run hooks.
+        """
+        final, messages = None, self._unpublished(settlement)
+        for record in settlement.records:
+            try:
+                self._write([record])
+            except BackendRejected as exc:
+                if record.state not in READY_STATES:
+                    continue
+                final = _refusal(exc)
+                # A workflow whose next step has been sent goes on without this result.
+                if record.state == SUCCESS and len(messages) == len(settlement.follow_ups):
+                    return final, True
+                with suppress(BackendRejected):  # the store may refuse every record of this task
+                    self._write(self.encode_failure(record, final))
+        unsent: list[Message] = []
+        for at, message in enumerate(messages):
+            try:
+                self._broker.publish([message])
+            except BrokerRejected as exc:
+                unsent.append(message)
+                final = FinalState(FAILURE, "BrokerRejected", (f"the next task {message.task} cannot be sent: {exc}",))
+            except UNAVAILABLE_ERRORS:
+                self._published[id(settlement)] = settlement, [*unsent, *messages[at:]]
+                raise
+        return (replace(final, unsent=tuple(unsent)), True) if final and unsent else (final, False)
 
     def _lost(self, settlements: Sequence[Settlement]) -> tuple[Receipt, ...]:
         """Return the receipts known to be stale, if the broker can check that before anything is written."""
@@ -217,20 +293,6 @@ class Committer:
         if fenced is None or not any(one.records or one.follow_ups for one in settlements):
             return ()
         return tuple(fenced.stale([one.receipt for one in settlements if one.receipt is not None]))
-
-    def _without_payload(self, settlement: Settlement, exc: OperationalError) -> Settled:
-        """Settle without records and follow-ups. An acknowledgement becomes a dead letter that states the reason."""
-        settled = Settled()
-        if settlement.receipt is not None:
-            verdict = settlement.verdict
-            reason = f"its outcome cannot be stored: {exc}"
-            settled = self._broker.settle(
-                [Settlement(settlement.receipt, Bury(reason) if isinstance(verdict, Ack) else verdict)]
-            )
-        # Log only after success: if the store rejects this too, the whole settlement is retried.
-        self._report("settlement_refused", f"an outcome cannot be stored and its message is now a dead letter: {exc}")
-        _log_dropped([settlement], f"the store refused it: {exc}")
-        return settled
 
 
 class BrokerConsumer:
@@ -290,6 +352,11 @@ class BrokerConsumer:
     def pending(self) -> int:
         """The number of settlements not yet committed."""
         return len(self._pending) + len(self._rejected)
+
+    @property
+    def has_outcomes(self) -> bool:
+        """Whether results or follow-ups may be waiting for their commit."""
+        return bool(self._pending)
 
     def status(self) -> ConsumerStatus:
         """Return what the consumer is doing. This may be called from any thread."""

@@ -17,13 +17,14 @@ from math import inf
 from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from celeriac.core.engine import effects as fx
 from celeriac.core.engine import events as ev
 from celeriac.core.engine.events import StopRequested
+from celeriac.core.engine.state import InFlightJob
 from celeriac.core.engine.step import new_state, start, step
-from celeriac.model.message import Delivery, Receipt, Record, Release, Settlement, history_of
+from celeriac.model.message import Delivery, Head, Receipt, Record, Release, Settlement, history_of
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.ports import Backend, Clock, Pollable
 from celeriac.pools.pool import HostedPool
@@ -114,6 +115,8 @@ class Node:
         self._state = new_state(config.policy, tasks)
         self._held: dict[Receipt, Delivery] = {}
         self._records: list[Record] = []
+        self._finished: list[InFlightJob] = []  # those whose outcomes a store may yet refuse
+        self._refused: list[ev.Event] = []
         self._exit: int | None = None
         self._stops = StopSignals(config.grace_s, config.soft_grace_s)
         self._start_failures = StartFailures()
@@ -125,6 +128,7 @@ class Node:
             BrokerConsumer if isinstance(broker, Pollable) else BlockingConsumer
         )
         committer = Committer(self._broker, backend, log_server_error)
+        committer.conclude, committer.encode_failure = self._conclude_refused, self._encode_failure
         self._consumer = consumer_class(self._broker, committer, config.queues, selector, clock, log_server_error)
         self._renewer = LeaseRenewer(
             broker,
@@ -269,6 +273,8 @@ class Node:
                 if now < consumer.due_at:
                     break
                 results = consumer.step()
+                if self._refused:
+                    events, self._refused = self._refused, []
                 if consumer.unsecured:
                     # Secure after the commit, so that finished jobs are not charged a crash if one of these kills the
                     # node.
@@ -312,6 +318,8 @@ class Node:
         return [ev.JobStarted(child, seq, at) for child, seq, at in seen]
 
     def _gather(self, ready: Sequence[tuple[selectors.SelectorKey, int]], events: list[ev.Event]) -> None:
+        if self._finished and not self._consumer.has_outcomes:
+            self._finished = []
         for key, mask in ready:
             kind, child = key.data
             if kind == "child":
@@ -356,6 +364,7 @@ class Node:
         for frame in frames:
             if isinstance(frame, DoneFrame):
                 if (job := in_flight.get(frame.seq)) is not None:
+                    self._finished.append(job)
                     if job.head.task in totals:
                         totals[job.head.task] += 1
                     if frame.part is not None and chords is not None:
@@ -469,7 +478,7 @@ class Node:
                             attempt,
                             delivery.history or (history_of(delivery) if delivery.redelivered else 0),
                             delivery.redelivered,
-                            None if final is None else (final.state, final.error, final.args),
+                            None if final is None else astuple(final),
                             is_watched,
                             head.group if head and head.linked and is_first and self._consumer.chords else None,
                         )
@@ -538,6 +547,19 @@ class Node:
                     confirm.append(receipt)
             settlements.append(Settlement(receipt, item.verdict, records, item.follow_ups, item.passed, item.head))
         self._consumer.settle(settlements, confirm)
+
+    def _conclude_refused(self, settlement: Settlement, final: fx.FinalState) -> bool:
+        """Give the job of a refused settlement back to the engine. Return False if no child can conclude it."""
+        job = next((job for job in self._finished if job.head is settlement.head), None)
+        if job is None or self._exit is not None:
+            return False
+        if job.receipt is not None:
+            self._held[job.receipt] = job.arrival.delivery
+        self._refused.append(ev.OutcomeRefused(job.arrival, job.head, job.acked, settlement.verdict, astuple(final)))
+        return True
+
+    def _encode_failure(self, record: Record, final: fx.FinalState) -> Sequence[Record]:
+        return [final_record(final, Head(record.id, ""), record.reply_to, self._config.results, self._clock.wall())]
 
     def _write_records(self) -> None:
         """Write STARTED and later intermediate states. They are informational, so a failure is only logged."""

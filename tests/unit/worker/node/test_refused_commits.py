@@ -194,6 +194,25 @@ def test_who_got_all_that_he_wished_for_finds_more_though_nothing_changed_since(
         link.want(1)
 
 
+def test_a_task_whose_follow_up_is_refused_goes_back_if_no_child_can_fail_the_workflow(broker, link, told, held):
+    accept = broker.publish
+
+    def publish(messages):
+        """As RabbitMQ, which stores the rest of a batch."""
+        accept([each for each in messages if each.queue == "next"])
+        error = BrokerRejected("no such queue")
+        error.refused = [at for at, each in enumerate(messages) if each.queue != "next"]
+        if error.refused:
+            raise error
+
+    broker.publish, link._committer.conclude = publish, lambda *_: False
+    follow_ups = tuple(Message(queue, "t", queue, b"{}", b"[]") for queue in ("missing", "next"))
+    link.settle([Settlement(held[0], Ack(), follow_ups=follow_ups), Settlement(held[1], Ack())], ())
+    link.step()
+    assert told == ["settlement_refused"]
+    assert [(each.ready, each.claimed, each.dead) for each in broker.depth(["next", "q"])] == [(1, 0, 0), (1, 1, 0)]
+
+
 class Fencing(Picky):
     """One that knows what it has lost."""
 
