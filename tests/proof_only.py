@@ -124,6 +124,9 @@ _VARIANTS = {
 }
 
 _SUITES = re.compile(
+    # Of the server faults, each is tested once through workers or on the adapter.
+    r"test_faults\.py::(\w+::test_a_silence_.*no_error|TestBackendOnPostgres::test_each_call|TestBroker\w+::.*stay_silent)"
+    r"|test_server_faults\.py::TestOnPostgres::test_a_(client_keeps|refused_result)|"
     # Quorum queues and the suites of the other brokers and stores remain, as do the end-to-end tests of these adapters.
     r"test_amqp_kinds\.py::TestPriorityQueues|third_party/test_shelf\.py::"
     r"|(Postgres|Sqlite\w+|ClassicQueues|TestBroker)::test_random_histories"

@@ -22,7 +22,7 @@ class OnRedis:
     def new_url(self, folder: Path) -> str:
         # A new store is a new prefix, because the proxy keeps its target.
         if not hasattr(self, "server"):
-            self.server = self._started(password="secret")
+            self.server = self._started({"repl-diskless-sync-delay": "0"}, password="secret")
         return self.server.url(global_keyprefix=f"{_name()}:")
 
     def _started(self, options=None, **kwargs) -> RedisServer:
@@ -41,7 +41,9 @@ class OnRedis:
 
     @contextmanager
     def read_only(self):
-        replica = self._started({"replicaof": "127.0.0.1 1"}, password="secret")
+        replica = self._started(
+            {"replicaof": f"127.0.0.1 {self.server.port}", "masterauth": "secret"}, password="secret"
+        )
         primary, self.proxy.target = self.proxy.target, ("127.0.0.1", replica.port)
         yield
         self.proxy.target = primary
