@@ -70,7 +70,7 @@ if what == 'revive' and results ~= '' and #back > 0 then
       redis.call('DEL', results .. id)
     elseif success == 2 then
       unsure[#unsure + 1] = results .. id
-      unsure[#unsure + 1] = redis.call('GET', results .. id)
+      unsure[#unsure + 1] = redis.call('GET', results .. id) or '' -- on Kvrocks it may just have expired
     end
   end
   if results_db ~= our_db then

@@ -149,7 +149,7 @@ if last_record > 1 then
     local key, value, ms = ARGV[at + 1], ARGV[at + 2], ARGV[at + 3]
     if not gone[tonumber(ARGV[at])] and store_record(key, value, ms) == 2 then
       local old = redis.call('GET', key)
-      if seen ~= 0 and seen[redis.sha1hex(old)] then
+      if not old or (seen ~= 0 and seen[redis.sha1hex(old)]) then -- on Kvrocks it may just have expired
         put_record(key, value, ms)
       elseif old ~= value then -- otherwise the previous attempt stored it
         unsure[#unsure + 1] = (at - 2) / 4
@@ -260,8 +260,8 @@ local taken, emptied = {}, {}
 -- Return up to `wish` next messages of a list, or false if the key is not a list.
 local function next_of(list, wish)
   if not looks then
-    local raws = redis.pcall('RPOP', list, wish)
-    return raws and not is_strange(raws, list) and raws
+    local raws = redis.pcall('RPOP', list, wish) or {}
+    return not is_strange(raws, list) and raws
   end
   local before = taken[list] or 0
   local raws = redis.pcall('LRANGE', list, -before - wish, -before - 1)
