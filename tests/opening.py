@@ -3,10 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import Any, TypeVar
 
 B = TypeVar("B")
+
+
+def opened(adapter: Any) -> closing[Any]:
+    """Open an adapter for a ``with`` block, which closes it."""
+    adapter.open()
+    return closing(adapter)
 
 
 @contextmanager

@@ -1,7 +1,6 @@
 """The paths of the base classes that systems with fewer features take, tested on the file system."""
 
 import time
-from contextlib import closing
 
 from adapters import harness
 from celeriac.adapters.base.broker import BaseBroker
@@ -11,6 +10,7 @@ from celeriac.adapters.filesystem.broker import FileBroker
 from celeriac.model.chords import Header, Part, Whole
 from celeriac.model.message import Message, Record
 from celeriac.model.ports import Bus
+from opening import opened
 from waiting import eventually
 
 PLAIN_STORE = """
@@ -20,11 +20,6 @@ from celeriac.adapters.filesystem.backend import FileBackend
 class Plain(FileBackend):
     _update, _chords = KeyValueBackend._update, KeyValueBackend._chords
 """
-
-
-def opened(adapter):
-    adapter.open()
-    return closing(adapter)
 
 
 def test_a_delay_beyond_the_limit_of_the_system_is_never_cut_short(tmp_path):
@@ -54,6 +49,8 @@ def test_a_polled_chord_is_completed_by_one_task_which_gets_the_results_again(tm
         whole = Whole(tuple(part.entry for part in parts))
         assert chords.join(parts[0]) == whole
         assert [chords.join(part) for part in parts[:2]] == [whole, None]
+        eventually(lambda: chords.join(Part("g", "t0", 0, b"0", 0.001)) == Whole(()))
+        assert chords.join(parts[1]) is None
 
 
 def test_workflows_run_on_a_store_without_atomic_operations(tmp_path, monkeypatch):

@@ -149,6 +149,12 @@ class TakesTheLifetimeOfTheLastPart(Joins):
         return super().join(part)
 
 
+@caught_by("test_the_results_of_a_completed_chord_expire_and_no_repeated_part_completes_it_again")
+class KeepsResultsAsLongAsTheChord(Joins):
+    def join(self, part):
+        return super().join(replace(part, expires_s=3600.0))
+
+
 @caught_by("test_two_objects_of_one_store_count_together_and_two_stores_do_not")
 class CountsByItself(Joins):
     def __init__(self, url, options):

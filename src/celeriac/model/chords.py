@@ -30,14 +30,17 @@ class Part(Struct, frozen=True, gc=False, array_like=True):
     entry: bytes
     """``[1, id, state, result]``, encoded with the result serializer."""
     expires_s: float | None = None
-    """Extends the chord's lifetime to this many seconds from now. None or a shorter time leaves it unchanged."""
+    """Extends the chord's lifetime to this many seconds from now. None or a shorter time leaves it unchanged.
+
+    If this task completes the chord, the header results are kept for at most this long.
+    """
 
 
 class Whole(Struct, frozen=True):
     """All results of a chord header."""
 
     entries: tuple[bytes, ...]
-    """The `Part.entry` of each task, in header order."""
+    """The `Part.entry` of each task, in header order. Empty if the store no longer has all of them."""
     saved: bytes = b""
     """The `Header.saved` of the chord."""
 
@@ -87,7 +90,7 @@ class Joins(Protocol):
 
         Returns:
             All header results if this task completed the chord, else None. Only the completing task receives them, and
-                it receives them again if the call is repeated.
+                it receives them again if the call is repeated. Once they have expired, it receives no entries.
 
         Raises:
             BackendUnavailable: The result may have been recorded; retry.

@@ -339,8 +339,19 @@ def test_what_celery_would_find_after_the_body_was_begun_is_what_it_leaves_itsel
     assert [outsider.exists(f"{BASE}g.{end}") for end in "jtsd"] == [0] * 4
     assert outsider.get(f"{BASE}g.c") == "done"
     assert 0 < outsider.ttl(f"{BASE}g.c") <= 300
-    (own,) = outsider.scan_iter(f"{BASE}g.celeriac:1:*")
-    assert outsider.ttl(own) > 0
+    assert [outsider.ttl(own) > 0 for own in outsider.scan_iter(f"{BASE}g.celeriac:1:*")] == [True, True]
+
+
+def test_a_last_part_that_is_repeated_after_the_results_expired_fails_the_body(app, outsider, perform_next):
+    body = signature("t.tsum", task_id="b")
+    send_header(outsider, "g", body, ("t.add", 1, 1))
+    assert len(perform_next()[0].follow_ups) == 1
+    assert outsider.delete(f"{BASE}g.celeriac:1:taken:g-0") == 1
+    send(outsider, "t.add", [1, 1], "g-0", "g", 0, body)
+    (again,) = perform_next()
+    assert again.follow_ups == ()
+    (failure,) = [record for record in again.records if record.id == "b"]
+    assert (failure.state, b"have expired (result_expires)" in failure.payload) == ("FAILURE", True)
 
 
 def test_of_many_parts_that_end_at_once_exactly_one_gets_all(redis_url, outsider):

@@ -3,8 +3,14 @@
 from __future__ import annotations
 
 COMPLETED_CHORD_TTL_S = 6 * 3600.0
-"""How long a completed chord is kept: longer than any lease and most outages, after which a header task may run again.
+"""How long a store remembers which task completed a chord: longer than any lease and most outages, after which a header
+task may run again.
 """
+
+
+def results_ttl_s(expires_s: float | None) -> float:
+    """Return how long a completed chord keeps its header results, given the `Part.expires_s` of the last one."""
+    return COMPLETED_CHORD_TTL_S if expires_s is None else min(expires_s, COMPLETED_CHORD_TTL_S)
 
 
 def header_sort_key(index: int | None, task_id: str) -> tuple[bool, int, str]:

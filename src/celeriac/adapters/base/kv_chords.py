@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from celeriac.adapters.base.chords import header_sort_key
+from celeriac.adapters.base.chords import header_sort_key, results_ttl_s
 from celeriac.adapters.base.errors import StoreRejected, StoreUnavailable
 from celeriac.model.chords import Header, Part, Whole
 from celeriac.model.ports import Kv, KvAtomic
@@ -76,10 +76,15 @@ def _ttl_s(until: float) -> float | None:
     return None if until == math.inf else max(0.001, until - time.time())
 
 
-def _whole(values: Sequence[bytes | None], saved: bytes) -> Whole:
-    """Order the header results. One that the store has lost fails the chord."""
-    lost = _Result("", None, _failure("unknown", "a header result has expired or was evicted from the result store"))
-    results = [lost if value is None else _decode_result(value) for value in values]
+def _take_results(kv: Kv, values: Mapping[str, bytes | None], saved: bytes, expires_s: float | None) -> Whole:
+    """Shorten the lifetime of a completed chord's header results, given by key, and return them in order."""
+    results = []
+    for key, value in values.items():
+        if value is not None:
+            kv.set(key, value, results_ttl_s(expires_s))
+            results.append(_decode_result(value))
+    if len(results) < len(values):
+        return Whole(())
     results.sort(key=lambda result: header_sort_key(result.index, result.task_id))
     return Whole(tuple(result.entry for result in results), saved)
 
@@ -145,7 +150,8 @@ class CountedChords:
             return None
         ids = self._kv.get_many([_key(group_id, "slot", slot) for slot in range((chord.size or 0) + len(chord.added))])
         keys = [_key(group_id, "result", (task_id or b"").decode()) for task_id in ids]
-        return _whole(self._kv.get_many(keys), chord.saved)
+        values = dict(zip(keys, self._kv.get_many(keys), strict=True))
+        return _take_results(self._kv, values, chord.saved, part.expires_s)
 
     def _adopt(self, group_id: str) -> _Chord | None:
         """Take the size from the group that a Celery client saves on stores where it counts, if that is JSON."""
@@ -209,26 +215,29 @@ class PolledChords:
     def join(self, part: Part) -> Whole | None:
         """Store a header result. Return all header results if this task completed the chord, else None."""
         kv, group_id = self._kv, part.group_id
-        (stored,) = kv.get_many([_key(group_id, "chord")])
+        elected, me = _key(group_id, "completed_by"), part.task_id.encode()
+        stored, completed_by = kv.get_many([_key(group_id, "chord"), elected])
         if stored is None:
             return None  # a Celery client began the chord, and has sent celery.chord_unlock
+        if completed_by not in {None, me}:
+            return None
         chord = _decode_chord(stored)
         ttl_s = _ttl_s(chord.until)
         # A flat header is known only by its size. In a nested one, positions repeat, but the ids are saved.
-        for key in (_key(group_id, "position", part.index), _key(group_id, "result", part.task_id)):
-            if kv.get_many([key])[0] is None:
-                _store_result(partial(kv.set, key, ttl_s=ttl_s), _Result(part.task_id, part.index, part.entry))
         kind = "result" if chord.saved else "position"
+        key = _key(group_id, kind, part.task_id if chord.saved else part.index)
+        if completed_by is None and kv.get_many([key])[0] is None:
+            _store_result(partial(kv.set, key, ttl_s=ttl_s), _Result(part.task_id, part.index, part.entry))
         names = _leaves(decode_saved_group(chord.saved, self._formats)) if chord.saved else range(chord.size or 0)
         # The last tasks usually finish last, so most polls end after the first batch.
         keys = (_key(group_id, kind, name) for name in reversed(names))
-        values: list[bytes | None] = []
-        while batch := kv.get_many(list(islice(keys, _POLL_KEYS))):
-            if None in batch:
+        values: dict[str, bytes | None] = {}
+        while batch := list(islice(keys, _POLL_KEYS)):
+            found = kv.get_many(batch)
+            if None in found and completed_by is None:
                 return None
-            values += batch
-        elected, me = _key(group_id, "completed_by"), part.task_id.encode()
+            values.update(zip(batch, found, strict=True))
         if kv.get_many([elected])[0] is None:
             kv.set(elected, me, ttl_s)
             time.sleep(_ELECTION_S)
-        return _whole(values, chord.saved) if kv.get_many([elected])[0] == me else None
+        return _take_results(kv, values, chord.saved, part.expires_s) if kv.get_many([elected])[0] == me else None

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from collections.abc import Sequence
 
-from celeriac.adapters.base.chords import COMPLETED_CHORD_TTL_S, header_sort_key
+from celeriac.adapters.base.chords import COMPLETED_CHORD_TTL_S, header_sort_key, results_ttl_s
 from celeriac.model.chords import Header, Part, Whole
 from celeriac.model.ports import Clock
 
@@ -15,7 +16,7 @@ _SWEEP_EACH_CHORDS = 100
 class _Chord:
     """The state of one chord."""
 
-    __slots__ = ("expected", "parts", "saved", "size", "taken_by", "until")
+    __slots__ = ("expected", "parts", "parts_until", "saved", "size", "taken_by", "until")
 
     def __init__(self) -> None:
         self.size: int | None = None
@@ -23,8 +24,13 @@ class _Chord:
         self.expected: set[str] = set()
         """Ids of the tasks added by `enlarge`."""
         self.parts: dict[str, Part] = {}
+        self.parts_until = math.inf
         self.taken_by = ""
         self.until: float | None = None
+
+    def drop_expired_parts(self, now: float) -> None:
+        if self.parts_until <= now:
+            self.parts.clear()
 
 
 class MemoryChordStore:
@@ -56,8 +62,8 @@ class MemoryChordStore:
                 chord.parts.setdefault(part.task_id, part)
                 if chord.size is None or len(chord.parts) < chord.size + len(chord.expected):
                     return None
-                chord.taken_by = part.task_id
-                chord.until = self._clock.monotonic() + COMPLETED_CHORD_TTL_S
+                chord.taken_by, now = part.task_id, self._clock.monotonic()
+                chord.until, chord.parts_until = now + COMPLETED_CHORD_TTL_S, now + results_ttl_s(part.expires_s)
             if chord.taken_by != part.task_id:
                 return None
             parts = sorted(chord.parts.values(), key=lambda one: header_sort_key(one.index, one.task_id))
@@ -69,6 +75,7 @@ class MemoryChordStore:
         if chord is None or (chord.until is not None and chord.until <= now):
             self._sweep(now)
             chord = self._chords[group_id] = _Chord()
+        chord.drop_expired_parts(now)
         if expires_s is not None and not chord.taken_by:
             chord.until = max(now + expires_s, chord.until or 0.0)
         return chord
@@ -78,5 +85,7 @@ class MemoryChordStore:
         if self._new_until_sweep <= 0:
             for other in [key for key, one in self._chords.items() if one.until is not None and one.until <= now]:
                 del self._chords[other]
+            for chord in self._chords.values():
+                chord.drop_expired_parts(now)
             # The interval grows with the number of chords, which keeps the amortized cost constant.
             self._new_until_sweep = max(_SWEEP_EACH_CHORDS, len(self._chords))

@@ -10,11 +10,11 @@ from collections.abc import Sequence
 
 import msgspec
 
-from celeriac.adapters.base.chords import COMPLETED_CHORD_TTL_S
+from celeriac.adapters.base.chords import COMPLETED_CHORD_TTL_S, results_ttl_s
 from celeriac.adapters.redis.client.connection import Argument, Command
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
-from celeriac.adapters.redis.results import RecordLayout, run_repeatable
+from celeriac.adapters.redis.results import RecordLayout, milliseconds, run_repeatable
 from celeriac.model.chords import Header, Part, Whole
 
 _LIFE_S_MAX = 10**9
@@ -22,6 +22,7 @@ _PARTS_PER_SCRIPT = 500
 """A script blocks the server, and Lua's stack is small."""
 _ENDINGS = (".j", ".t", ".s", ".d", ".c", "")
 _TAKEN = ".celeriac:1:taken:"
+_LAST = ".celeriac:1:last:"
 
 
 class RedisChordStore:
@@ -57,7 +58,7 @@ class RedisChordStore:
         """Record one header result. Return all results if it completed the chord, otherwise None."""
         base = self._layout.group_key(part.group_id)
         score = _score(part)
-        keys = [f"{base}{end}" for end in (*_ENDINGS, _TAKEN + part.task_id)]
+        keys = [f"{base}{end}" for end in (*_ENDINGS, _TAKEN + part.task_id, _LAST + part.task_id)]
         life_s = _seconds(part.expires_s)
         args: list[Argument] = [
             f"{part.task_id}:{score}",
@@ -65,6 +66,7 @@ class RedisChordStore:
             int(self._ordered),
             score,
             life_s,
+            milliseconds(results_ttl_s(part.expires_s)),
             int(COMPLETED_CHORD_TTL_S),
         ]
         status, *rest = self._shared.eval(script("chord_part"), keys, args)
@@ -82,7 +84,7 @@ class RedisChordStore:
             some = parts[start : start + _PARTS_PER_SCRIPT]
             # The server's msgpack has no binary type, so the entries are separate arguments.
             names = msgspec.msgpack.encode(([part.task_id for part in some], list(map(_score, some))))
-            args: list[Argument] = [names, int(self._ordered), life_s, base + _TAKEN, *[part.entry for part in some]]
+            args: list[Argument] = [names, int(self._ordered), life_s, base + _LAST, *[part.entry for part in some]]
             refused += self._shared.eval(script("chord_add"), keys, args)
         return [task_id.decode() for task_id in refused]
 

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import sqlalchemy as sa
 
-from celeriac.adapters.base.chords import COMPLETED_CHORD_TTL_S, header_sort_key
+from celeriac.adapters.base.chords import COMPLETED_CHORD_TTL_S, header_sort_key, results_ttl_s
 from celeriac.adapters.sql.database import BATCH_ROWS
 from celeriac.adapters.sql.dialects import NEVER, NOW, expiry
 from celeriac.adapters.sql.schema import chord, chord_part
@@ -60,7 +60,7 @@ def join(conn: sa.Connection, part: Part) -> bool:
     if state.expected is None or counted < state.expected + state.added:
         _update(conn, group_id, state, part.expires_s, counted=counted)
         return False
-    values = {"counted": counted, "completed_by": part.task_id, "expires_at": state.now + COMPLETED_CHORD_TTL_S}
+    values = {"counted": counted, "completed_by": part.task_id, "expires_at": state.now + results_ttl_s(part.expires_s)}
     conn.execute(_UPDATE, {"group_id": group_id, **values})
     return True
 
@@ -81,18 +81,18 @@ def delete_expired(conn: sa.Connection) -> int:
     ids = conn.scalars(sa.select(chord.c.id).where(is_expired).limit(BATCH_ROWS)).all()
     if ids:
         ids = conn.scalars(sa.select(chord.c.id).where(chord.c.id.in_(ids), is_expired).with_for_update()).all()
-        _delete(conn, ids)
+        _expire(conn, ids)
     return len(ids)
 
 
 def _lock(conn: sa.Connection, group_id: str) -> _Chord:
     """Lock and return a chord, which starts empty if it is missing or has expired."""
     row = conn.execute(_LOCK, {"group_id": group_id}).first()
+    if row is not None and (state := _Chord(*row)).expires_at <= state.now:
+        _expire(conn, [group_id])
+        row = conn.execute(_LOCK, {"group_id": group_id}).first()
     if row is not None:
-        state = _Chord(*row)
-        if state.expires_at > state.now:
-            return state
-        _delete(conn, [group_id])
+        return _Chord(*row)
     conn.execute(chord.insert().values(id=group_id, added=0, counted=0, expires_at=expiry(None)))
     return _Chord(*conn.execute(_LOCK, {"group_id": group_id}).one())
 
@@ -111,6 +111,9 @@ def _add_part(conn: sa.Connection, **values: Any) -> bool:
     return True
 
 
-def _delete(conn: sa.Connection, ids: Sequence[str]) -> None:
+def _expire(conn: sa.Connection, ids: Sequence[str]) -> None:
+    """Delete these expired chords. The row of a completed one stays for a while longer, without its results."""
     conn.execute(chord_part.delete().where(chord_part.c.chord_id.in_(ids)))
-    conn.execute(chord.delete().where(chord.c.id.in_(ids)))
+    had_results = chord.update().where(chord.c.id.in_(ids), chord.c.completed_by.is_not(None), chord.c.counted > 0)
+    conn.execute(had_results.values(counted=0, saved=None, expires_at=chord.c.expires_at + COMPLETED_CHORD_TTL_S))
+    conn.execute(chord.delete().where(chord.c.id.in_(ids), chord.c.expires_at <= NOW))

@@ -19,7 +19,7 @@ import sqlalchemy as sa
 from sqlalchemy.dialects import postgresql
 
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured
-from celeriac.adapters.sql import schema
+from celeriac.adapters.sql import chords, schema
 from celeriac.adapters.sql.database import BATCH_ROWS, BulkInsert, Database, Row, batches, column_parameter, delete_some
 from celeriac.adapters.sql.dialects import BYTES, MOMENT, MYSQL, NEVER, POSTGRESQL, SECONDS, SERIAL, TEXT, name_type
 from celeriac.adapters.sql.rows import columns_of, record_of
@@ -257,6 +257,8 @@ class Results:
             for table in (self.tasks, self.groups):
                 if self._db.write(table.delete_expired, self._expires_s) == BATCH_ROWS:
                     self._clean_at = now
+            if self._db.write(chords.delete_expired) == BATCH_ROWS:  # they hold copies of results
+                self._clean_at = now
 
 
 def _row_of(record: Record, now: float) -> Row:

@@ -1,7 +1,9 @@
 """Chord counting in a SQLite store. Each function runs inside the caller's read or write transaction.
 
 Each chord has a row that counts its header results, so adding one costs the same for any chord size. Expired chords are
-hidden immediately and removed a few rows per write, like expired keys.
+hidden immediately and removed a few rows per write and by each sweep.
+
+The row of a completed chord is renamed and expires with its results. A new row remembers which task completed the chord.
 """
 
 from __future__ import annotations
@@ -9,7 +11,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Sequence
 
-from celeriac.adapters.base.chords import COMPLETED_CHORD_TTL_S
+from celeriac.adapters.base.chords import COMPLETED_CHORD_TTL_S, results_ttl_s
 from celeriac.adapters.sqlite.kv import ALIVE, Clocks, clocks
 from celeriac.model.chords import Header, Part, Whole
 
@@ -17,9 +19,9 @@ from celeriac.model.chords import Header, Part, Whole
 _REMOVE_WITH_EACH_WRITE = 4
 _LIFE = "expires_at=:wall + :ttl, until=:mono + :ttl, boot_id=:boot"
 _FIND = f"select key, size + more, told, taker, {ALIVE} from chord where id=:id"  # noqa: S608 - our own text, here and below
-_NEW = "insert into chord(id, expires_at, until, boot_id) values(:id, :wall + :ttl, :mono + :ttl, :boot)"
+_NEW = "insert into chord(id, taker, expires_at, until, boot_id) values(:id, :task, :wall + :ttl, :mono + :ttl, :boot)"
 # A chord without an id is being removed.
-_END = "update chord set id=null, expires_at=0, until=0 where key=:key"
+_END = "update chord set id=null, expires_at=0, until=0 where id=:id"
 # Never shortens the lifetime. The remainder is taken from the wall clock, as the monotonic one restarts at boot.
 _RENEW = (
     "update chord set until=:mono + max(:ttl, coalesce(expires_at, 0) - :wall), "
@@ -39,7 +41,9 @@ _ADD_RESULT = (
 )
 _COUNT = "update chord set told=told + :added where key=:key"
 _IS_COUNTED = "select 1 from chord_part where chord=:key and task_id=:task and entry is not null"
-_COMPLETE = f"update chord set taker=:task, {_LIFE} where key=:key"  # noqa: S608
+_COMPLETE = f"update chord set id=:id, {_LIFE} where key=:key"  # noqa: S608
+_NO_RESULTS = -1
+"""A key that no row has."""
 _READ_RESULTS = (
     "select saved, 0 as after, 0 as place, '' as task_id from chord_header where chord=:key "
     "union all select entry, 1 + (place is null), place, task_id from chord_part where chord=:key and entry is not null "
@@ -72,7 +76,7 @@ def expect(conn: sqlite3.Connection, headers: Sequence[Header]) -> None:
         conn.execute(_SIZE, {"key": row.key, "size": header.size})
         if header.saved:
             conn.execute(_SAVE, {"key": row.key, "saved": header.saved})
-    _remove_expired(conn, now)
+    remove_expired(conn, now)
 
 
 def enlarge(conn: sqlite3.Connection, group_id: str, task_id: str, expires_s: float | None) -> None:
@@ -84,18 +88,23 @@ def enlarge(conn: sqlite3.Connection, group_id: str, task_id: str, expires_s: fl
 
 def join(conn: sqlite3.Connection, part: Part) -> int | None:
     """Count a header result. If this task completed the chord, return the key to pass to `read_results`."""
-    now = clocks()
+    now, results_id = clocks(), f"{part.group_id}\nresults"
     row = _get_or_create(conn, part.group_id, part.expires_s, now)
+    if row.taker == part.task_id:
+        found = conn.execute(_FIND, {**now, "id": results_id}).fetchone()
+        return found[0] if found and found[-1] else _NO_RESULTS
     if row.taker is not None:
-        return row.key if row.taker == part.task_id else None
+        return None
     params = {"key": row.key, "task": part.task_id, "place": part.index, "entry": part.entry}
     if conn.execute(_ADD_RESULT, params).rowcount:
         conn.execute(_COUNT, {"key": row.key, "added": 1})
         row.counted += 1
-    _remove_expired(conn, now)
+    remove_expired(conn, now)
     if row.size is None or row.counted < row.size:
         return None
-    conn.execute(_COMPLETE, {**now, "key": row.key, "task": part.task_id, "ttl": COMPLETED_CHORD_TTL_S})
+    conn.execute(_END, {"id": results_id})  # an earlier chord with this id may not have been removed yet
+    conn.execute(_COMPLETE, {**now, "key": row.key, "id": results_id, "ttl": results_ttl_s(part.expires_s)})
+    conn.execute(_NEW, {**now, "id": part.group_id, "task": part.task_id, "ttl": COMPLETED_CHORD_TTL_S})
     return row.key
 
 
@@ -113,7 +122,7 @@ def add_results(conn: sqlite3.Connection, parts: Sequence[Part]) -> list[str]:
         elif conn.execute(_IS_COUNTED, params).fetchone() is None:
             refused.append(part.task_id)
     conn.execute(_COUNT, {"key": row.key, "added": added})
-    _remove_expired(conn, now, _REMOVE_WITH_EACH_WRITE * len(parts))
+    remove_expired(conn, now, _REMOVE_WITH_EACH_WRITE * len(parts))
     return refused
 
 
@@ -134,15 +143,21 @@ def _get_or_create(conn: sqlite3.Connection, group_id: str, expires_s: float | N
             if expires_s is not None and row.taker is None:
                 conn.execute(_RENEW, {**now, "key": row.key, "ttl": expires_s})
             return row
-        conn.execute(_END, {"key": row.key})
-    key = conn.execute(_NEW, {**now, "id": group_id, "ttl": expires_s}).lastrowid
+        conn.execute(_END, {"id": group_id})
+    key = conn.execute(_NEW, {**now, "id": group_id, "task": None, "ttl": expires_s}).lastrowid
     assert key is not None
     return _Row(key)
 
 
-def _remove_expired(conn: sqlite3.Connection, now: Clocks, many: int = _REMOVE_WITH_EACH_WRITE) -> None:
-    """Delete a few header results of one expired chord, and the chord itself once none are left."""
+def any_expired(conn: sqlite3.Connection) -> bool:
+    """Return whether `remove_expired` has anything to delete."""
+    return conn.execute(_EXPIRED, clocks()).fetchone() is not None
+
+
+def remove_expired(conn: sqlite3.Connection, now: Clocks, many: int = _REMOVE_WITH_EACH_WRITE) -> bool:
+    """Delete a few header results of one expired chord, and the chord once none are left. Return whether there was one."""
     expired = conn.execute(_EXPIRED, now).fetchone()
     if expired is not None and conn.execute(_REMOVE, {"key": expired[0], "many": many}).rowcount < many:
         conn.execute("delete from chord_header where chord=?", expired)
         conn.execute("delete from chord where key=?", expired)
+    return expired is not None

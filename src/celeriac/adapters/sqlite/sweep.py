@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from celeriac.adapters.sqlite import kv
+from celeriac.adapters.sqlite import chords, kv
 from celeriac.adapters.sqlite import messages as messages_sql
 from celeriac.adapters.sqlite.leases import (
     BOOT_ID,
@@ -139,7 +139,7 @@ class SqliteSweeper:
             f"or exists(select 1 from cancel where {_CANCEL_EXPIRED})",
             (now - _BROADCAST_TTL_S, now - self._dead_expires_s, lease_now(), BOOT_ID, now),
         ).fetchone()
-        return bool(due)
+        return bool(due) or chords.any_expired(conn)
 
     def _remove_expired(self, conn: sqlite3.Connection) -> bool:
         """Remove one batch of each kind of expired row and return whether there may be more."""
@@ -159,7 +159,8 @@ class SqliteSweeper:
             f"delete from cancel where id in (select id from cancel where {_CANCEL_EXPIRED} limit ?)",  # noqa: S608
             (now, _EXPIRE_MAX),
         ).rowcount
-        return max(len(old_broadcasts), len(dead_letters), flags) >= _EXPIRE_MAX
+        had_chord = chords.remove_expired(conn, kv.clocks(), _EXPIRE_MAX)
+        return had_chord or max(len(old_broadcasts), len(dead_letters), flags) >= _EXPIRE_MAX
 
     def _tidy(self) -> None:
         """Remove result sockets and subscriber FIFOs that no process owns any more."""

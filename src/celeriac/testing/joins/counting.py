@@ -103,6 +103,18 @@ class JoinsCountingTests(JoinsTestBase):
         self.expect("g", 2)
         assert self.add_part("g", "c", 2) == Whole(entries_of("bc"))
 
+    def test_the_results_of_a_completed_chord_expire_and_no_repeated_part_completes_it_again(self) -> None:
+        self.expect("g", 2)
+        self.add_part("g", "a", 0, _SHORT_S)
+        assert self.add_part("g", "b", 1, _SHORT_S) is not None
+        sleep_for(_SHORT_S * 1.3)
+        for _ in range(2):
+            self.expect("g", 2)
+            assert self.add_part("g", "a", 0) is None
+            whole = self.add_part("g", "b", 1)
+            assert whole is not None, "the task that completed the chord must learn that its results are gone"
+            assert whole.entries == ()
+
     def test_each_part_renews_the_lifetime_of_its_chord_and_none_shortens_it(self) -> None:
         self.expect("long", 2, b"saved")
         self.add_part("long", "a", 0, _SHORT_S)

@@ -320,6 +320,8 @@ def header_outcome(
 
 
 def _decode_results(workflow: ChordWorkflow, group_id: str, whole: Whole) -> list[Any]:
+    if not whole.entries:
+        raise ChordError("the header results have expired (result_expires) or were evicted from the result store")
     written = workflow.env.serializer.name
     formats = ResultFormats(written, workflow.env.accept | {written})
     kept = workflow.env.header_values or {}

@@ -1,7 +1,7 @@
 -- Record several finished header tasks of one chord in Celery's keys, but never the one that would complete it.
 -- KEYS: parts (zset or list), extra (number), size (number), counted (set), claim, saved group; as in chord_part.lua.
 -- ARGV: msgpack of {ids, scores}; '1' if results are ordered; the minimum lifetime of the keys in seconds ('0' leaves it
--- unchanged); the prefix of the `taken` keys; the result entry of each task.
+-- unchanged); the prefix of the `last` keys; the result entry of each task.
 -- Returns the ids of the tasks that must be counted by chord_part.lua instead.
 
 --@include full
@@ -16,22 +16,22 @@ for at, id in ipairs(ids) do
   members[at] = id .. ':' .. scores[at]
 end
 local known = redis.call('SMISMEMBER', counted, unpack(members))
-local new, taken, seen = {}, {}, {}
+local new, last, seen = {}, {}, {}
 for at, member in ipairs(members) do
   if known[at] == 0 and not seen[member] then
     seen[member] = true
     new[#new + 1] = at
-    taken[#new] = ARGV[4] .. ids[at]
+    last[#new] = ARGV[4] .. ids[at]
   end
 end
 local refused = {}
 if #new == 0 then
   return refused
 end
-if redis.call('EXISTS', unpack(taken)) > 0 then
+if redis.call('EXISTS', unpack(last)) > 0 then
   -- An earlier run of one of these tasks completed the chord, and may not have started the body.
   for index, at in ipairs(new) do
-    if redis.call('EXISTS', taken[index]) == 1 then
+    if redis.call('EXISTS', last[index]) == 1 then
       refused[#refused + 1] = ids[at]
     end
   end

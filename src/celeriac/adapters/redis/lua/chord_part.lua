@@ -1,10 +1,11 @@
 -- Record one finished header task of a chord in Celery's keys. The task that completes the chord takes all results.
--- KEYS: parts (zset or list), extra (number), size (number), counted (set), claim, saved group, taken (Celeriac's own).
+-- KEYS: parts (zset or list), extra (number), size (number), counted (set), claim, saved group; and Celeriac's own keys
+-- of this task: taken (the results), last (a marker that it took them).
 -- ARGV: the task's member in `counted`; its result entry; '1' if results are ordered; its score; the minimum lifetime
--- of the keys in seconds ('0' leaves it unchanged); the lifetime of `taken` in seconds.
+-- of the keys in seconds ('0' leaves it unchanged); that of `taken` in milliseconds; that of `last` in seconds.
 -- Returns {-1} if another task took the results, {0} if some are missing, or {1, entries, saved group or ''}. The task
--- that took the results gets them again, so that it can be rerun after a crash.
-local parts, extra, size, counted, claim, saved, taken = unpack(KEYS)
+-- that took the results gets them again until they expire, so that it can be rerun after a crash.
+local parts, extra, size, counted, claim, saved, taken, last = unpack(KEYS)
 
 local function kind_of(key)
   return redis.call('TYPE', key)['ok']
@@ -17,7 +18,7 @@ local function all_of(key)
   return redis.call('LRANGE', key, 0, -1)
 end
 
-if redis.call('EXISTS', taken) == 1 then
+if redis.call('EXISTS', taken, last) > 0 then
   return {1, all_of(taken), redis.call('GET', saved) or ''}
 end
 local holder = redis.call('GET', claim)
@@ -57,11 +58,13 @@ end
 if holder then
   return {-1}
 end
+local whole = {1, all_of(parts), redis.call('GET', saved) or ''} -- read first: a short lifetime can end at once
+redis.call('SET', last, 1, 'EX', ARGV[7])
 redis.call('RENAME', parts, taken)
-redis.call('EXPIRE', taken, ARGV[6])
+redis.call('PEXPIRE', taken, ARGV[6])
 redis.call('DEL', extra, size, counted)
 if ARGV[5] ~= '0' then
-  redis.call('EXPIRE', saved, math.max(tonumber(ARGV[5]), tonumber(ARGV[6])))
+  redis.call('EXPIRE', saved, ARGV[5] + 1) -- rounded up, so that it outlasts `taken`
 end
 redis.call('SET', claim, 'done', 'EX', 300)
-return {1, all_of(taken), redis.call('GET', saved) or ''}
+return whole

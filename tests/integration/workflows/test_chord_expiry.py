@@ -1,0 +1,43 @@
+"""The header results of a completed chord leave the store when results expire, even if no other chord follows."""
+
+import sqlite3
+from contextlib import closing
+
+from celeriac.adapters.sql.backend import SqlBackend
+from celeriac.adapters.sqlite.backend import SqliteBackend
+from celeriac.adapters.sqlite.broker import SqliteBroker
+from celeriac.model.chords import Header, Part, Whole
+from celeriac.model.message import Record
+from opening import opened
+from waiting import eventually
+
+LAST = Part("g", "t", 0, b"result", 0.001)
+
+
+def rows(path, table):
+    with closing(sqlite3.connect(path)) as conn:
+        return conn.execute(f"select * from {table}").fetchall()
+
+
+def test_a_sweep_deletes_them_on_sqlite(tmp_path):
+    url = f"sqlite:///{tmp_path}/q.db"
+    with opened(SqliteBackend(url, {})) as store, opened(SqliteBroker(url, {})) as broker:
+        store.expect([Header("g", 1)])
+        store.join(LAST)
+        eventually(lambda: broker.sweep() == 0 and not rows(tmp_path / "q.db", "chord_part"))
+        assert store.join(LAST) == Whole(())
+
+
+def test_they_are_deleted_with_the_expired_results_of_a_sql_database(tmp_path):
+    url = f"db+sqlite:///{tmp_path}/r.db"
+
+    def are_deleted():
+        with opened(SqlBackend(url, {"result_expires_s": 1.0})) as other:
+            other.write([Record("other", "SUCCESS", b'{"status": "SUCCESS", "result": 1}')])
+        return not rows(tmp_path / "r.db", "celeriac_chord_part")
+
+    with opened(SqlBackend(url, {})) as store:
+        store.expect([Header("g", 1)])
+        store.join(LAST)
+        eventually(are_deleted)
+        assert store.join(LAST) == Whole(())
