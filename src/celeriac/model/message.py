@@ -28,7 +28,7 @@ On the memory and SQLite brokers, larger numbers go first and None equals ``norm
 numbers go first and None equals ``high``.
 """
 
-_BROKER_HEADERS = frozenset({"x-death", "x-delivery-count", "x-celeriac"})
+_BROKER_HEADERS = frozenset({"x-death", "x-delivery-count", "x-acquired-count", "x-celeriac"})
 _BROKER_HEADER_PREFIXES = ("x-first-death-", "x-last-death-", "x-celeriac-")
 
 

@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, Union
 
 from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEvent
-from celeriac.adapters.amqp.client.errors import NOT_FOUND, PRECONDITION_FAILED, ChannelRefused
+from celeriac.adapters.amqp.client.errors import NOT_FOUND, PRECONDITION_FAILED, ChannelRefused, FeatureRetired
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.codec.replies import (
@@ -168,6 +168,8 @@ _BUSY_MS_MAX = 24 * 3600 * 1000
 """How long all workers of a queue may be busy with long tasks."""
 _DEFAULT_TYPE_VERSION = (3, 11)
 """The first RabbitMQ version in which a virtual host can have a default queue type."""
+_QUORUM_PRIORITIES_VERSION = (4, 0)
+"""The first RabbitMQ version in which quorum queues have priorities. They need no argument for that."""
 _SCRATCH = {_TYPE: "quorum", "x-expires": 60_000, "x-quorum-initial-group-size": 1}
 """A single replica, because deleting a queue takes five seconds while one of its replicas is down."""
 _PERSIST_DELAY_S = 1.2
@@ -204,11 +206,22 @@ class Declarer:
         """Whether the user was denied a queue declaration, and so has created no queue."""
         self._skipped: set[str] = set()
         """The refused exchanges and bindings that have been logged."""
+        self._retired: dict[str, str] = {}
+        """The error of each declaration that made the server close the connection. It is never sent again."""
 
     def declare_all(self, steps: Sequence[Declaration]) -> None:
         """Send all declarations in one write. Raises the server's first refusal; later declarations are then skipped."""
-        channel = self._opened()
-        channel.calls([step.frames(channel.number) for step in steps])
+        error = next((self._retired[key] for key in map(repr, steps) if key in self._retired), "")
+        if not error:
+            try:
+                channel = self._opened()
+                channel.calls([step.frames(channel.number) for step in steps])
+            except FeatureRetired as exc:
+                error = str(exc)
+                if len(steps) == 1:
+                    self._retired[repr(steps[0])] = error
+        if error:
+            raise ChannelRefused(error, PRECONDITION_FAILED, "")
 
     def _opened(self) -> AmqpChannel:
         channel = self._channel
@@ -245,6 +258,11 @@ class Declarer:
         except (ChannelRefused, StoreMisconfigured) as refused:
             return isinstance(refused, ChannelRefused) and refused.code == NOT_FOUND
         return False
+
+    @property
+    def has_quorum_priorities(self) -> bool:
+        """Whether the quorum queues of this server have priorities."""
+        return _version(self._connection.server) >= _QUORUM_PRIORITIES_VERSION
 
     def counts(self, names: Sequence[str]) -> list[replies.DeclareOk]:
         """Return the message and consumer counts of each queue. Raises a store error, also for a missing queue."""
@@ -347,7 +365,8 @@ class Declarer:
                     raise
                 learned = correct_declaration(step, refused.reason)
                 if learned is None or learned == step:
-                    self.declare_all([step._replace(passive=True)])
+                    if self.is_missing(step.name):
+                        raise
                     break
                 step = learned
             else:

@@ -262,10 +262,16 @@ class Topology:
         if queue.name in self._warned:
             return
         self._warned.add(queue.name)
+        if queue.kind == "quorum" and self._declarer.has_quorum_priorities:
+            return
+        advice = (
+            "quorum queues have them from RabbitMQ 4.0 on"
+            if queue.kind == "quorum"
+            else "declare it with x-max-priority (setting task_queue_max_priority, or Queue(max_priority=10)); an "
+            "existing queue must be deleted first"
+        )
         warnings.warn(
-            f"queue {queue.name!r} has no priorities, so message priorities have no effect there: declare it "
-            "with x-max-priority (setting task_queue_max_priority, or Queue(max_priority=10)); an existing queue "
-            "must be deleted first",
+            f"queue {queue.name!r} has no priorities, so message priorities have no effect there: {advice}",
             CeleriacWarning,
             stacklevel=2,
         )

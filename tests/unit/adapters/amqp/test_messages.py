@@ -233,7 +233,8 @@ def test_headers_of_other_clients_with_every_type_are_read():
 
 def test_deaths_and_deliveries_are_told_apart_from_the_task():
     deaths = [{"queue": "hold", "reason": "expired", "count": 2, "exchange": ""}, "odd", {"queue": 5}]
-    arrival = foreign({"task": "t", "id": "i", "x-death": deaths, "x-first-death-queue": "hold", "x-delivery-count": 4})
+    counts = {"x-delivery-count": 4, "x-acquired-count": 5}  # as a quorum queue of RabbitMQ 4.3.5 redelivers
+    arrival = foreign({"task": "t", "id": "i", "x-death": deaths, "x-first-death-queue": "hold", **counts})
     assert arrival.deaths == (DeathRecord("hold", "expired", 2), DeathRecord("5", "", 0))
     assert arrival.delivery_count == 4
     assert json.loads(arrival.message.headers) == {"task": "t", "id": "i"}

@@ -29,6 +29,10 @@ class InternalServerError(StoreUnavailable):
     """An internal error of the server, which may recur whenever the same request is made."""
 
 
+class FeatureRetired(InternalServerError):
+    """The server closed the connection because a declaration used a feature that it no longer permits."""
+
+
 # Reply code -> (exception class, explanation that ends the message).
 _MEANINGS: dict[int, tuple[type[Exception], str]] = {
     311: (StoreRejected, "the message is larger than the server's max_message_size"),
@@ -72,6 +76,13 @@ _BY_REASON: tuple[tuple[int, str, type[Exception], str], ...] = (
         StoreUnavailable,
         "the node that hosts this queue is unavailable; try again",
     ),
+    (
+        INTERNAL_ERROR,
+        "is deprecated",
+        FeatureRetired,
+        "a queue uses a retired feature, such as durable=False or x-queue-master-locator; correct task_queues",
+    ),
+    (PRECONDITION_FAILED, "invalid arg", StoreRejected, "an argument is not valid for this queue; correct task_queues"),
     (PRECONDITION_FAILED, "larger than", StoreRejected, "the message is larger than the server's max_message_size"),
 )
 

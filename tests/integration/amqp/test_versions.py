@@ -1,0 +1,95 @@
+"""Where versions of RabbitMQ differ. `make test-versions` runs this file on each of them."""
+
+from __future__ import annotations
+
+import warnings
+from pathlib import Path
+
+import pytest
+
+from celeriac import Celeriac, Queue
+from celeriac.adapters.amqp.broker import AmqpBroker
+from celeriac.exceptions import BrokerRejected
+from celeriac.model.entities import Entities
+from celeriac.model.message import Message
+from integration.worker.conftest import Worker, eventually, lines
+from opening import opened
+from servers.rabbit import PATIENT, Rabbit, Vhost
+
+JOBS = """
+from pathlib import Path
+
+from celeriac import Celeriac, Queue
+
+queues = [Queue("before"), Queue("transient", durable=False), Queue("after")]
+app = Celeriac("jobs", broker={url!r}, task_queues=queues)
+
+
+@app.task
+def note(name):
+    with Path("noted").open("a") as file:
+        file.write(name + "\\n")
+"""
+
+
+def is_version_4(server: Rabbit) -> bool:
+    return bool(Vhost(server, "/").filled_in({}))
+
+
+def message(name: str, priority: str | None = None) -> Message:
+    return Message(name, "t", "q", b"{}", b"[]", priority=priority)
+
+
+def test_a_refused_queue_argument_is_named(rabbit_url: str) -> None:
+    """RabbitMQ 3.10 and 4.2 answer x-max-priority on a quorum queue with 406, and create no queue."""
+    entities = Entities([Queue("q", queue_arguments={"x-queue-type": "quorum", "x-max-priority": 10})])
+    with (
+        opened(AmqpBroker(rabbit_url, {**PATIENT, "entities": entities})) as broker,
+        pytest.raises(BrokerRejected, match=r"not valid for this queue.*x-max-priority"),
+    ):
+        broker.publish([message("m")])
+
+
+def test_a_priority_on_a_quorum_queue_takes_effect_or_warns(rabbit_vhost: Vhost) -> None:
+    """Quorum queues have priorities from RabbitMQ 4.0 on (its guide to quorum queues; seen on 4.2.5)."""
+    with (
+        opened(AmqpBroker(rabbit_vhost.url(), {**PATIENT, "queue_type": "quorum"})) as broker,
+        warnings.catch_warnings(record=True) as caught,
+    ):
+        warnings.simplefilter("always")
+        broker.publish([*(message(f"plain-{number}") for number in range(6)), message("high", "high")])
+    order = [each.properties["correlation_id"] for each in rabbit_vhost.take("q")]
+    advice = [str(each.message).rpartition(": ")[2] for each in caught]
+    expected = (
+        (True, []) if is_version_4(rabbit_vhost.server) else (False, ["quorum queues have them from RabbitMQ 4.0 on"])
+    )
+    assert (order.index("high") < 3, advice) == expected
+
+
+def test_a_queue_with_a_retired_feature_stops_no_other_queue(
+    rabbit_server: Rabbit, make_rabbit, tmp_path: Path
+) -> None:
+    """RabbitMQ 4.3.5 closes the connection (541) that declares a transient queue. 4.2.5 does so with this setting."""
+    if not is_version_4(rabbit_server):
+        pytest.skip("RabbitMQ 3.10 has retired no feature; make test-versions runs this test on 4.2")
+    server = make_rabbit({"deprecated_features.permit.transient_nonexcl_queues": "false"})
+    (tmp_path / "jobs.py").write_text(JOBS.format(url=server.url()))
+    worker = Worker(tmp_path, "-c", "1")
+    try:
+        worker.ready()
+        with Celeriac("client", broker=server.url(), set_as_current=False) as app:
+            app.conf.task_queues = [Queue("before"), Queue("transient", durable=False), Queue("after")]
+            with pytest.raises(BrokerRejected, match=r"retired feature.*transient_nonexcl_queues"):
+                app.send_task("jobs.note", ["never"], queue="transient")
+            for queue in ("before", "after"):
+                app.send_task("jobs.note", [queue], queue=queue)
+            eventually(lambda: len(lines(tmp_path / "noted")) == 2, 20)
+            assert "queue transient cannot be consumed" in worker.output()
+            Vhost(server, "/").declare("transient")  # an operator creates it as a durable queue
+            app.send_task("jobs.note", ["transient"], queue="transient")
+            eventually(lambda: len(lines(tmp_path / "noted")) == 3, 20)
+        assert worker.stop() == 0
+        assert sorted(lines(tmp_path / "noted")) == ["after", "before", "transient"]
+        assert "does not answer" not in worker.output()
+    finally:
+        worker.kill_all()
