@@ -30,7 +30,7 @@ _GUARD = """
 all=""
 while read -r pid; do all="$all $pid"; done
 for pid in $all; do
-    case "$(cat /proc/$pid/comm 2>/dev/null)" in redis-*|beam.smp|epmd|mariadbd|pgbouncer) kill -9 "$pid" ;;
+    case "$(cat /proc/$pid/comm 2>/dev/null)" in redis-*|kvrocks|beam.smp|epmd|mariadbd|pgbouncer) kill -9 "$pid" ;;
         postgres|pgpool) kill -QUIT "$pid" ;; esac
 done
 """

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 import tempfile
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,8 @@ from servers.process import START_S, Process, free_port, needs
 from servers.tls import Authority
 
 HOST = "127.0.0.1"
+KVROCKS = os.environ.get("CELERIAC_TEST_KVROCKS", "")
+"""The path of a Kvrocks to start in place of redis-server."""
 
 
 class RedisServer(Process):
@@ -72,6 +75,8 @@ class RedisServer(Process):
                 "tls-ca-cert-file": str(tls.cert),
                 "tls-auth-clients": "yes" if client_certs else "no",
             }
+        if KVROCKS:
+            lines = {name: value for name, value in lines.items() if name not in {"save", "databases", "appendfsync"}}
         lines |= dict(options or {})
         folder.mkdir(parents=True, exist_ok=True)
         self.config = folder / "redis.conf"
@@ -82,7 +87,7 @@ class RedisServer(Process):
                 for value in (values if isinstance(values, list) else [values])
             )
         )
-        command = [needs(program), str(self.config)]
+        command = [KVROCKS, "-c", str(self.config)] if KVROCKS else [needs(program), str(self.config)]
         super().__init__(folder, "redis", command, self._ping)
 
     def url(self, db: int = 0, **parameters: object) -> str:
@@ -276,6 +281,26 @@ class ClusterTrio:
     def stop(self) -> None:
         for node in self.nodes:
             node.kill()
+
+    def move_slot(self, key: str) -> Iterator[None]:
+        """Move the slot of a key to another node as ``redis-cli`` does, and yield before and after each key moves."""
+
+        def ask(node: RedisServer, *words: object) -> Any:
+            with node.client() as client:
+                return client.execute_command(*words)  # type: ignore[no-untyped-call]
+
+        slot = ask(self.nodes[0], "CLUSTER", "KEYSLOT", key)
+        (old,) = [node for node in self.nodes if ask(node, "CLUSTER", "COUNTKEYSINSLOT", slot)]
+        new = self.nodes[self.nodes.index(old) - 1]
+        ask(new, "CLUSTER", "SETSLOT", slot, "IMPORTING", ask(old, "CLUSTER", "MYID"))
+        ask(old, "CLUSTER", "SETSLOT", slot, "MIGRATING", ask(new, "CLUSTER", "MYID"))
+        yield
+        # The worst order: the one key that a worker's scripts declare moves first.
+        for name in sorted(ask(old, "CLUSTER", "GETKEYSINSLOT", slot, 10_000), key=lambda name: b":nodes" not in name):
+            ask(old, "MIGRATE", HOST, new.port, name, 0, 10_000)
+            yield
+        for node in (new, old):
+            ask(node, "CLUSTER", "SETSLOT", slot, "NODE", ask(new, "CLUSTER", "MYID"))
 
     @staticmethod
     def _is_complete(node: RedisServer) -> bool:

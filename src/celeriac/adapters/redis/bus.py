@@ -299,7 +299,6 @@ class _Replies(_Subscription):
         self._all_lists = keys.lists_of(queue)
         self._replies = keys.replies
         self._deadlines = keys.binding_deadlines
-        self._read_timeout_s = address.timeout_s
         self._renew_at = 0.0
         self._waits = False
         """Whether a blocking read is outstanding."""
@@ -325,23 +324,19 @@ class _Replies(_Subscription):
         if not conn.is_open:
             self._waits = False
             conn.connect()
+        more = ("RPOP", self._list, _READ_MAX)
         if not self._waits:
-            more = ("RPOP", self._list, _READ_MAX)
             if wait_s < _BLOCK_MIN_S:
                 return self._topics(self._checked(conn.run([more])[0]))
-            # Block for the first reply, and fetch all others that are present in the same round trip.
-            conn.send([("BRPOP", self._list, round(wait_s, 3)), more])
+            # The other replies are fetched afterwards, which works on Kvrocks too.
+            conn.send([("BRPOP", self._list, round(wait_s, 3))])
             self._waits = True
         first = conn.receive(wait_s)
         if first is NOTHING:
             return ()
         self._waits = False
-        rest = conn.receive(self._read_timeout_s)
-        if rest is NOTHING:
-            conn.close()
-            raise StoreUnavailable(f"{conn.where} did not answer within {self._read_timeout_s:g} s")
         popped = self._checked(first)
-        return self._topics([*([] if popped is None else [popped[1]]), *(self._checked(rest) or ())])
+        return self._topics(popped and [popped[1], *(self._checked(conn.run([more])[0]) or ())])
 
     def _checked(self, reply: Any) -> Any:
         if isinstance(reply, ServerError):

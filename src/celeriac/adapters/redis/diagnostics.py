@@ -22,7 +22,8 @@ def fetch_notices(shared: SharedRedisConnection, publish_replicas: int = 0) -> l
 
     Takes one round trip. Raises `StoreUnavailable` or `StoreMisconfigured`.
     """
-    replies = shared.run([("INFO", section) for section in ("persistence", "memory", "replication", "cluster")])
+    sections = ("server", "persistence", "memory", "replication", "cluster")
+    replies = shared.run([("INFO", section) for section in sections])
     facts: dict[str, str] = {}
     for reply in replies:
         # ACL rules may forbid INFO, or the section may not exist. There is nothing to report then.
@@ -51,6 +52,11 @@ def build_notices(facts: Mapping[str, str], address: RedisAddress, publish_repli
         notices.append(
             f"the Redis server has maxmemory-policy {policy}: when memory is low it silently evicts {what}; set "
             f"maxmemory-policy {KEEPS_ALL}"
+        )
+    if address.db and "kvrocks_version" in facts:
+        notices.append(
+            f"Kvrocks ignores the database number {address.db}: apps that differ only in it take each other's tasks; "
+            "give each app its own global_keyprefix"
         )
     replicas = int(facts.get("connected_slaves") or 0)
     is_cluster = facts.get("cluster_enabled") == "1"

@@ -39,6 +39,7 @@ _CONNECT_TIMEOUT_MIN_S = 1.0
 """Minimum connect timeout. Without it, a caller that waits in short intervals would never connect."""
 _OUTAGE_S_MAX = 60.0
 """After an outage this long, waiters get an error. It exceeds a failover and the startup of a large server."""
+_PUSHES = (b"message", b"subscribe", b"unsubscribe")
 
 
 class _Lookup(Struct):
@@ -193,7 +194,8 @@ class RedisResultListener:
             raise
 
     def _dispatch(self, conn: RedisConnection, reply: object) -> None:
-        if isinstance(reply, PushNotification):
+        # Kvrocks sends plain arrays in place of pushes. No record is one of these words.
+        if isinstance(reply, PushNotification) or (isinstance(reply, list) and len(reply) == 3 and reply[0] in _PUSHES):
             kind, channel, data = reply
             if kind == b"message":
                 task_id = channel[self._key_len :].decode("utf-8", "surrogatepass")

@@ -165,7 +165,6 @@ def test_slots_are_those_of_the_servers():
         ("sentinel://box", {}, r"master_name"),
         ("sentinel://box", {"master_name": "m", "sentinel_kwargs": 1}, r"sentinel_kwargs"),
         ("redis+socket://", {}, r"has no socket path"),
-        ("redis://box/1?cluster=true", {}, r"database 0 only"),
         ("redis://box?cluster=perhaps", {}, r"cluster='perhaps'"),
         ("redis://box?cluster=true", {"global_keyprefix": "shop:"}, r"use for example {shop}:"),
         ("redis://box", {"socket_timeout": "long"}, r"socket_timeout='long'"),

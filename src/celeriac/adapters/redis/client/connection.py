@@ -29,6 +29,8 @@ __all__ = ["NOTHING", "Argument", "Command", "RedisConnection", "pack"]
 
 MIN_VERSION = (6, 2)
 """The oldest Redis version that supports every command Celeriac uses."""
+_HELLO_VERSION = (6, 0)
+"""The first Redis version with HELLO. A server that gives a lower one in its reply only imitates Redis, as Kvrocks does."""
 
 # Pause between attempts to connect to the master that the sentinels name.
 _MASTER_RETRY_S = 0.1
@@ -38,6 +40,7 @@ _SLOW_HANDSHAKE_S = 0.1
 _HANDSHAKE_MIN_S = 0.3
 # Maximum number of cluster redirections. More than this means that the nodes disagree.
 _HOPS_MAX = 4
+_NO_PROXIES = "note that twemproxy and Envoy's Redis filter cannot be used: they lack subscriptions and blocking reads"
 
 _in_use: dict[tuple[tuple[str, int], ...], Target] = {}
 """By failover list, the server that all connections of this process use. Claims are valid on one server only."""
@@ -122,9 +125,10 @@ class RedisConnection(RedisTransport):
         transport = RedisTransport()
         transport.open_socket(target, min(timeout_s, address.connect_timeout_s), self._tls)
         try:
-            sent = [self._hello_command(target), *commands]
+            greeting = self._greeting(target)
+            sent = [*greeting, *commands]
             self.trips += 1
-            return transport.exchange(pack(sent), len(sent), timeout_s)[1:]
+            return transport.exchange(pack(sent), len(sent), timeout_s)[len(greeting) :]
         finally:
             transport.disconnect()
 
@@ -237,8 +241,9 @@ class RedisConnection(RedisTransport):
             self._handshake(target, deadline)
         raise StoreUnavailable(f"the cluster nodes disagree about the owner of slot {slot}; try again")
 
-    def _hello_command(self, target: Target) -> Command:
-        return hello_command(*_get_credentials(self.address, target), self.name)
+    def _greeting(self, target: Target) -> list[Command]:
+        hello = hello_command(*_get_credentials(self.address, target), self.name)
+        return [hello, ("SELECT", self.address.db)] if self.address.db else [hello]
 
     def _handshake(self, target: Target, deadline: float) -> HelloReply:
         address = self.address
@@ -247,9 +252,7 @@ class RedisConnection(RedisTransport):
         self.open_socket(target, share_s if len(address.endpoints) < 2 else max(share_s / 2, 0.05), self._tls)
         if address.is_failover_list:
             deadline -= _remaining(deadline, self.where) / 2  # nor must a frozen server
-        commands: list[Command] = [self._hello_command(target)]
-        if address.db:
-            commands.append(("SELECT", address.db))
+        commands = self._greeting(target)
         try:
             replies = self.exchange(pack(commands), len(commands), _remaining(deadline, self.where))
         except StoreUnavailable as exc:
@@ -257,6 +260,8 @@ class RedisConnection(RedisTransport):
             exc.maybe_done = False
             if "invalid RESP reply" in str(exc):
                 raise StoreMisconfigured(f"{self.where} is not a Redis server: {exc}") from exc
+            if str(exc).endswith("closed the connection"):
+                exc.args = (f"{exc} during the handshake; if it is a proxy, {_NO_PROXIES}",)
             raise
         for reply in replies:
             if isinstance(reply, ServerError):
@@ -265,7 +270,10 @@ class RedisConnection(RedisTransport):
         hello = HelloReply(replies[0])
         if _is_too_old(hello.version):
             self.close()
-            raise StoreMisconfigured(f"{self.where} is Redis {hello.version}; celeriac needs 6.2 or newer, or Valkey")
+            raise StoreMisconfigured(
+                f"{self.where} is Redis {hello.version}; celeriac needs 6.2 or newer, or Valkey. If it is a proxy, "
+                f"{_NO_PROXIES}"
+            )
         self.server_version = hello.version
         self.client_id = hello.client_id
         return hello
@@ -281,10 +289,10 @@ def _get_credentials(address: RedisAddress, target: Target) -> tuple[str, str]:
 
 
 def _is_too_old(version: str) -> bool:
-    """Return whether a version is below `MIN_VERSION`. An unparsable version is accepted."""
+    """Return whether a version is that of a Redis below `MIN_VERSION`. An unparsable version is accepted."""
     major, _, rest = version.partition(".")
     minor = rest.partition(".")[0]
-    return major.isdecimal() and minor.isdecimal() and (int(major), int(minor)) < MIN_VERSION
+    return major.isdecimal() and minor.isdecimal() and _HELLO_VERSION <= (int(major), int(minor)) < MIN_VERSION
 
 
 def _owns_slot(slot: int, nodes: Any, me: Any) -> bool:

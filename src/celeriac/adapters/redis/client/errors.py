@@ -52,14 +52,15 @@ _REJECTED = {
 # Errors with the generic code ERR, recognized by their text.
 _BY_TEXT: tuple[tuple[str, type[Exception], str], ...] = (
     ("max number of clients", StoreUnavailable, "it has reached its connection limit (maxclients)"),
-    ("non local key", StoreUnavailable, "the keys are being moved to another node of the cluster; try again"),
+    ("non local key", StoreUnavailable, _UNAVAILABLE["TRYAGAIN"]),
+    ("rehashing of slot", StoreUnavailable, _UNAVAILABLE["TRYAGAIN"]),
     (
         "db index is out of range",
         StoreMisconfigured,
         "it has no database with that number; check its databases setting",
     ),
     ("invalid db index", StoreMisconfigured, "the database number is invalid"),
-    ("select is not allowed in cluster", StoreMisconfigured, "a cluster has database 0 only; correct the URL"),
+    ("select is not allowed in cluster", StoreMisconfigured, "this cluster has database 0 only; correct the URL"),
     ("unknown command", StoreMisconfigured, "it lacks a command that celeriac needs: Redis 6.2 or newer, or Valkey"),
     ("unknown subcommand", StoreMisconfigured, "it lacks a command that celeriac needs: Redis 6.2 or newer, or Valkey"),
     ("the user executing the script", StoreMisconfigured, _MISCONFIGURED["NOPERM"]),

@@ -205,12 +205,12 @@ class SharedRedisConnection:
 
     def _retry_recoverable(self, commands: Sequence[Command], replies: list[Any], deadline: float) -> list[Any]:
         """Retry the commands that failed because of a missing script or a redirection, and return the updated replies."""
-        wrong = [index for index, reply in enumerate(replies) if type(reply) is ServerError]
-        codes = {replies[index].code for index in wrong}
-        if codes & _REDIRECTED:
-            return self._follow_redirect(commands, replies, deadline)
-        if "NOSCRIPT" in codes:
-            again = [index for index in wrong if replies[index].code == "NOSCRIPT"]
+        if any(type(reply) is ServerError and reply.code in _REDIRECTED for reply in replies):
+            replies = self._follow_redirect(commands, replies, deadline)
+        again = [
+            index for index, reply in enumerate(replies) if type(reply) is ServerError and reply.code == "NOSCRIPT"
+        ]
+        if again:
             texts = [_as_eval(commands[index]) for index in again]
             if all(texts):
                 for index, reply in zip(again, self.conn.run(texts, _time_left(deadline)), strict=True):
@@ -221,7 +221,11 @@ class SharedRedisConnection:
         return replies
 
     def _follow_redirect(self, commands: Sequence[Command], replies: list[Any], deadline: float) -> list[Any]:
-        """Resend the redirected commands, or the whole transaction, to the node that the error names."""
+        """Resend the redirected commands, or the whole transaction, to the node that the error names.
+
+        While a slot is being moved (ASK), scripts and transactions keep their errors. The server checks only the keys
+        that a script declares, so on the new node it would create keys that are still on the old one.
+        """
         conn = self.conn
         errors = [reply for reply in replies if type(reply) is ServerError and reply.code in _REDIRECTED]
         whole = any(isinstance(c[0], str) and c[0].upper() == "MULTI" for c in commands)
@@ -232,6 +236,9 @@ class SharedRedisConnection:
         assert target is not None
         target = (target[0] or self.address.endpoints[0][0], target[1])
         if errors[0].code == "ASK":
+            again = [i for i in again if not whole and commands[i][0] not in {"EVALSHA", "EVAL"}]
+            if not again:
+                return replies
             sent = [each for i in again for each in (("ASKING",), commands[i])]
             answers = conn.run_on_node(target, sent, _time_left(deadline))[1::2]
         else:

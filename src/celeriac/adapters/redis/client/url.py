@@ -187,8 +187,6 @@ def _parse(url: str, options: Mapping[str, Any]) -> RedisAddress:
         shared = (address.user, address.password)
         logins = tuple((each.user or "", each.password) if each.password else shared for each in urls)
         return replace(address, logins=logins)
-    if address.is_cluster and address.db:
-        raise StoreMisconfigured(f"{mask_url(url)!r}: a cluster has database 0 only; remove the {address.db}")
     return address
 
 
