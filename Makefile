@@ -132,6 +132,10 @@ test-adapters: adapter-venvs ## all further brokers and result stores, on their 
 	-scripts/servers install
 	.venvs/adapters/bin/python -m pytest -q -n $(JOBS) --dist loadfile -m '' tests/adapters $(if $(ONLY),-k '$(ONLY)')
 
+.PHONY: test-versions
+test-versions: $(STAMP) ## the conformance suites on the oldest and newest servers; needs micromamba (ONLY=redis-6.2 for one)
+	$(PY) scripts/test-versions --only '$(ONLY)' -n $(INTEGRATION_JOBS) --dist worksteal
+
 .PHONY: test-ecosystem
 test-ecosystem: $(STAMP) ## other projects' packages with ours, each installed in an environment of its own (ONLY=tryton for some)
 	$(PYTEST) -n $(JOBS) --dist loadfile -m '' tests/ecosystem $(if $(ONLY),-k '$(ONLY)')

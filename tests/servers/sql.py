@@ -31,6 +31,8 @@ def sql(url: str, statement: str, **parameters: Any) -> list[tuple[Any, ...]]:
 
 
 def _program(name: str) -> str:
+    if chosen := shutil.which(name, path=os.environ.get("CELERIAC_TEST_POSTGRES_PATH", "")):
+        return chosen
     found = sorted(Path("/usr/lib/postgresql").glob(f"*/bin/{name}")) or list(Path("/usr/sbin").glob(name))
     return str(found[-1]) if found else needs(name)
 
