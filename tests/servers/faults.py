@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from servers.redis import RedisServer
+from servers.redis import KVROCKS, RedisServer
 from servers.sql import sql
 from waiting import eventually
 
@@ -50,6 +50,8 @@ class OnRedis:
         return self._configured("requirepass", "other")
 
     def full(self):
+        if KVROCKS:
+            pytest.skip("Kvrocks has no maxmemory")
         return self._configured("maxmemory", "1")
 
 

@@ -65,6 +65,7 @@ _BY_TEXT: tuple[tuple[str, type[Exception], str], ...] = (
     ("unknown subcommand", StoreMisconfigured, "it lacks a command that celeriac needs: Redis 6.2 or newer, or Valkey"),
     ("the user executing the script", StoreMisconfigured, _MISCONFIGURED["NOPERM"]),
     ("without any password configured", StoreMisconfigured, "it has no password; remove the password from the URL"),
+    ("invalid password", StoreMisconfigured, _MISCONFIGURED["WRONGPASS"]),  # Kvrocks
     ("operation not permitted", StoreMisconfigured, "it requires a password; correct the URL"),
     ("string exceeds maximum", StoreRejected, "the value is too large for it (proto-max-bulk-len)"),
     ("invalid bulk length", StoreRejected, "the value is too large for it (proto-max-bulk-len)"),
