@@ -81,7 +81,8 @@ def _take_results(kv: Kv, values: Mapping[str, bytes | None], saved: bytes, expi
     results = []
     for key, value in values.items():
         if value is not None:
-            kv.set(key, value, results_ttl_s(expires_s))
+            with suppress(StoreRejected):  # it then expires with the chord, which is better than failing the body
+                kv.set(key, value, results_ttl_s(expires_s))
             results.append(_decode_result(value))
     if len(results) < len(values):
         return Whole(())
