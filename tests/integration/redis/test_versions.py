@@ -121,18 +121,19 @@ def test_moving_the_slot_of_a_busy_app_creates_no_key_twice_and_loses_nothing(cl
                 broker.settle([Settlement(each.receipt, Ack()) for each in deliveries[1:]])
             return len(taken) >= len(confirmed)
 
-        send(10)
-        work(3)
         store.expect([Header("g", 2)])
-        store.join(Part("g", "a", 0, b"a"))
-        for _ in cluster.move_slot(prefix):
-            before = len(confirmed)
-            send(1)
-            assert len(confirmed) == before + 1
-            send(2)
-            work(2)
-            with suppress(BackendUnavailable):
-                store.join(Part("g", "a", 0, b"a"))
+        for _ in range(3):  # the last move returns to the first node, which has the scripts already
+            send(10)
+            work(3)
+            store.join(Part("g", "a", 0, b"a"))
+            for _ in cluster.move_slot(prefix):
+                before = len(confirmed)
+                send(1)
+                assert len(confirmed) == before + 1
+                send(2)
+                work(2)
+                with suppress(BackendUnavailable):
+                    store.join(Part("g", "a", 0, b"a"))
         eventually(lambda: work(100))
         assert sorted(taken) == sorted(confirmed)
         assert store.join(Part("g", "b", 1, b"b")).entries == (b"a", b"b")
