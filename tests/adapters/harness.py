@@ -181,6 +181,11 @@ class Stage:
     def task(self, name: str, *args: Any) -> Any:
         return self.app.signature(f"jobs.{name}", args)
 
+    def steps(self) -> list[str]:
+        """Return the starts and ends that the task `step` has noted."""
+        path = self.folder / "steps"
+        return path.read_text().split() if path.exists() else []
+
     def worker(self, library: str = "celeriac") -> subprocess.Popen[bytes]:
         """Start a worker without waiting for it. Its log is shown if the test fails."""
         python, options = sys.executable, ["-c", "2"]

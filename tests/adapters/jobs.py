@@ -47,6 +47,23 @@ def wait_for(name):
 
 
 @app.task
+def step(name, seconds=0.0, then=""):
+    """Note the start and the end in the file `steps`. `then` is "fail", "requeue", or "crash" for the first run."""
+    steps = Path("steps")
+    with steps.open("a") as notes:
+        notes.write(f"+{name} ")
+    time.sleep(seconds)
+    if then == "fail":
+        raise ValueError("as requested")
+    if then == "requeue":
+        raise importlib.import_module(f"{library.__name__}.exceptions").Reject(requeue=True)
+    if then == "crash" and steps.read_text().split().count(f"+{name}") == 1:
+        os._exit(1)
+    with steps.open("a") as notes:
+        notes.write(f"-{name} ")
+
+
+@app.task
 def touch(name):
     Path(name).touch()
     return name

@@ -1,3 +1,4 @@
+import json
 import time
 from contextlib import closing
 
@@ -5,8 +6,9 @@ import pytest
 
 from adapters import harness
 from celeriac import Celeriac
-from celeriac.model.errors import BrokerRejected
-from celeriac.model.message import Ack, Message, Release, Settlement
+from celeriac.model.errors import BrokerMisconfigured, BrokerRejected
+from celeriac.model.history import Cause
+from celeriac.model.message import Ack, Bury, Message, Release, Settlement
 from celeriac.settings.adapters import worker_lease_s
 from waiting import eventually
 
@@ -70,3 +72,139 @@ def test_predefined_queues_are_used_under_an_assumed_role_and_others_are_refused
                 broker.publish([message("b", "other")])
             assert any("celeriac-dead" in notice for notice in broker.notices())
         assert [each.message.id for each in owner.take(["real"], 1, 5)] == ["a"]
+
+
+def with_redrive(broker, queue, receives=2):
+    """Create a queue whose messages SQS moves after this many receives. Return a function that counts the moved ones."""
+    client, failed = broker._client(queue), f"failed-{queue}"
+    policy = {"deadLetterTargetArn": broker._attributes(failed, ["All"])["QueueArn"], "maxReceiveCount": receives}
+    attributes = {"VisibilityTimeout": "1", "RedrivePolicy": json.dumps(policy)}
+    client.set_queue_attributes(QueueUrl=broker._url(queue), Attributes=attributes)
+    return lambda: broker._count(failed).ready
+
+
+def staged(tmp_path, **more):
+    tests = harness.EndToEnd()
+    tests.system = SYSTEM
+    return tests.stage(tmp_path, **more)
+
+
+def broker_of(stage):
+    return opened({name: stage.app.conf[name] for name in ("broker_url", "broker_transport_options")})
+
+
+@pytest.mark.parametrize(
+    ("library", "queue", "then"),
+    [("celery", "q", "fail"), ("celeriac", "q", "fail"), ("celeriac", "q", "requeue"), ("celeriac", "q.fifo", "fail")],
+)
+def test_a_failing_task_runs_as_often_as_the_redrive_policy_says_as_with_celery_5_7(tmp_path, library, queue, then):
+    late = {"task_acks_late": True, "task_acks_on_failure_or_timeout": False, "worker_enable_remote_control": False}
+    with staged(tmp_path, task_default_queue=queue, **late) as stage, broker_of(stage) as broker:
+        moved = with_redrive(broker, queue, receives=4)
+        stage.task("step", "a", 0.6, then).delay()  # long enough to be noted as running, which must count no crash
+        after = stage.task("add", 1, 2).delay() if queue.endswith(".fifo") else None
+        stage.worker(library)
+        eventually(moved, 60)
+        assert stage.steps() == ["+a"] * 4
+        assert after is None or after.get(harness.WAIT_S) == 3
+        assert moved() == 1
+        assert not broker.dead(None, 10)
+
+
+@pytest.mark.parametrize("queue", ["q", "q.fifo"])
+def test_hand_backs_do_not_count_towards_the_redrive_policy(tmp_path, queue):
+    with opened(SYSTEM.fresh(tmp_path)) as broker:
+        moved = with_redrive(broker, queue, receives=1)
+        broker.publish([message("a", queue)])
+        for verdict in (Release(), Release(0.1), Release(crashed=True), Release(), Bury("crashed too often")):
+            (got,) = eventually(lambda: broker.take([queue], 1, 0.1))
+            assert not broker.settle([Settlement(got.receipt, verdict)]).stale
+        assert [(each.message.id, each.crashes) for each in broker.dead(None, 10)] == [("a", 1)]
+        assert not moved()
+
+
+def test_without_a_state_store_failures_under_a_redrive_policy_count_no_crash(tmp_path):
+    with opened(SYSTEM.fresh(tmp_path)) as broker:
+        with_redrive(broker, "q", receives=10)
+        broker.publish([message("a", "q")])
+        for _ in range(8):
+            (got,) = eventually(lambda: broker.take(["q"], 1, 0.1))
+            assert got.crashes == 0
+            broker.settle([Settlement(got.receipt, Release(cause=Cause.REQUEUED))])
+
+
+def test_listing_dead_letters_does_not_redrive_them(tmp_path):
+    given = SYSTEM.fresh(tmp_path)
+    with opened(given) as owner:
+        with_redrive(owner, "q", receives=1)
+        attributes = {"RedrivePolicy": owner._attributes("q", ["All"])["RedrivePolicy"]}
+    with opened(given, **{"sqs-creation-attributes": attributes}) as broker:
+        broker.publish([message("a", "new")])
+        (got,) = eventually(lambda: broker.take(["new"], 1, 0.1))
+        broker.settle([Settlement(got.receipt, Bury("unreadable"))])
+        assert [len(broker.dead(None, 10)) for _ in range(3)] == [1, 1, 1]
+
+
+@pytest.mark.parametrize("verdict", [Bury("unreadable"), Bury("unknown", parked=True)])
+def test_without_a_predefined_queue_for_it_a_dead_letter_is_left_to_the_redrive_policy(tmp_path, verdict):
+    given = SYSTEM.fresh(tmp_path)
+    with opened(given) as owner, opened(given, predefined_queues={"q": {"url": owner._url("q")}}) as broker:
+        moved = with_redrive(owner, "q", receives=1)
+        broker.publish([message("a", "q")])
+        (got,) = eventually(lambda: broker.take(["q"], 1, 0.1))
+        assert not broker.settle([Settlement(got.receipt, verdict)]).stale
+        eventually(lambda: not broker.take(["q"], 1, 0.1) and moved())
+
+
+def test_a_fifo_group_runs_in_order_across_a_crash_and_a_rate_limit_while_others_run_beside_it(tmp_path):
+    limited = {"jobs.step": {"rate_limit": "2/s"}}
+    with staged(tmp_path, task_default_queue="q.fifo", task_annotations=limited) as stage:
+        for number in range(20):  # short tasks, which raise the prefetch limit
+            stage.task("add", 1, 2).apply_async(MessageGroupId=f"other-{number}")
+        for name, seconds, then in (("a", 1, ""), ("b", 0, "crash"), ("c", 1, ""), ("d", 0, ""), ("e", 0, "")):
+            stage.task("step", name, seconds, then).apply_async(MessageGroupId="account")
+        stage.task("wait_for", "gate").apply_async(MessageGroupId="blocked")
+        stage.worker()
+        eventually(lambda: "-e" in stage.steps(), 60)
+        assert " ".join(stage.steps()) == "+a -a +b +b -b +c -c +d -d +e -e"
+
+
+def count_requests(broker):
+    """Return a list that receives the name of each request that the broker makes from now on."""
+    requests = []
+    for wait_s in {0, broker._wait_s}:
+        events = broker._client("q", wait_s).meta.events
+        events.register("before-send", lambda event_name, **_: requests.append(event_name))
+    return requests
+
+
+@pytest.mark.parametrize(("wait_time_seconds", "requests_max"), [(20, 0), (0, 6)])
+def test_idle_queues_are_long_polled_or_else_polled_once_a_second(tmp_path, wait_time_seconds, requests_max):
+    given, queues = SYSTEM.fresh(tmp_path), ["a", "b", "c"]
+    with opened(given, wait_time_seconds=wait_time_seconds) as broker, opened(given) as sender:
+        requests = count_requests(broker)
+        for _ in range(3):
+            assert not broker.take(queues, 1, 1.0)
+        requests.clear()
+        for _ in range(5):  # longer than the connection timeout, which must not end a long poll
+            assert not broker.take(queues, 1, 1.0)
+        assert len(requests) <= requests_max * len(queues)
+        sender.publish([message("late", "c")])
+        assert [each.message.id for each in broker.take(queues, 1, 10.0)] == ["late"]
+
+
+def test_a_message_that_a_long_poll_brings_to_a_busy_worker_goes_to_another(tmp_path):
+    given = SYSTEM.fresh(tmp_path)
+    with opened(given, wait_time_seconds=20, lease_s=600) as busy, opened(given) as other:
+        moved = with_redrive(other, "q", receives=1)
+        assert not busy.take(["q"], 1, 1.0)
+        other.publish([message("a", "q")])
+        eventually(lambda: not busy._long_polls)
+        (got,) = eventually(lambda: other.take(["q"], 1, 0.1))
+        assert (got.redelivered, moved()) == (False, 0)
+
+
+@pytest.mark.parametrize("value", [21, -1, 0.5, "10"])
+def test_a_wait_time_that_sqs_does_not_allow_is_refused(tmp_path, value):
+    with pytest.raises(BrokerMisconfigured, match="wait_time_seconds"):
+        opened(SYSTEM.fresh(tmp_path), wait_time_seconds=value)

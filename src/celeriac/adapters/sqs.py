@@ -1,6 +1,8 @@
 """The Amazon SQS broker: ``sqs://`` or ``sqs://KEY:SECRET@[host:port]``, on boto3.
 
 The body of an SQS message is Celery's JSON envelope. Celery encodes it with base64 once more, and reads both forms.
+SQS counts every receive towards a queue's redrive policy. A message is therefore replaced by a copy, or on a FIFO queue
+kept by its worker, unless its own task has failed.
 """
 
 from __future__ import annotations
@@ -14,18 +16,21 @@ import threading
 import time
 import uuid
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from typing import Any
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, NamedTuple
 
 from botocore import exceptions  # pyright: ignore[reportMissingImports]
 from botocore.config import Config  # pyright: ignore[reportMissingImports]
 
 from celeriac.adapters.base.aws import classify, error_code, make_session
 from celeriac.adapters.base.dead_letters import DEAD_QUEUE, PARKED_QUEUE
-from celeriac.adapters.base.errors import StoreRejected, StoreUnavailable
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.queues import QueueItem, Received, Traits
-from celeriac.adapters.base.simple_broker import SimpleBroker
+from celeriac.adapters.base.simple_broker import HOLD_S_MAX, HeldMessage, SimpleBroker
 from celeriac.model.errors import CeleriacError
-from celeriac.model.message import Depth
+from celeriac.model.history import Cause, after
+from celeriac.model.message import Bury, Depth, Receipt, Release
 from celeriac.model.urls import netloc, parse_url
 
 _BYTES_MAX = 1024 * 1024
@@ -33,12 +38,26 @@ _BYTES_MAX = 1024 * 1024
 _BATCH = 10
 _RECEIVE_S_MAX = 1.0
 _RETENTION_S = 14 * 86400
-_TRAITS = Traits(
-    "sqs", "replicas", delay_max_s=900.0, message_bytes_max=_BYTES_MAX, long_polls=True, poll_s=1.0, prefetch_scale=10.0
-)
+_WAIT_S_MAX = 20
+_VISIBILITY_S = 1800
+_POLICY_CACHE_S = 60.0
+_UNWANTED_S = 1.0
+"""A long poll cannot be cancelled. A message that it brings is handed back if nobody takes it within this time."""
+_CONNECTIONS_MAX = 100
+_TRAITS = Traits("sqs", "replicas", delay_max_s=900.0, message_bytes_max=_BYTES_MAX, poll_s=1.0, prefetch_scale=10.0)
+_TASK_QUEUES_ONLY = re.compile(r"Redrive|Fifo|Deduplication")
+"""The attributes that are not for dead letters: listing them is a receive, and their queues are standard ones."""
 _NO_QUEUE = re.compile(r"NonExistentQueue|QueueDoesNotExist")
 _NOT_ALLOWED = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]")
 _COUNTS = ("ApproximateNumberOfMessages", "ApproximateNumberOfMessagesDelayed", "ApproximateNumberOfMessagesNotVisible")
+
+
+class _Policy(NamedTuple):
+    """What a queue does with a message that is not deleted."""
+
+    redrives: bool
+    visibility_s: int
+    read_at: float
 
 
 class SqsBroker(SimpleBroker):
@@ -61,10 +80,16 @@ class SqsBroker(SimpleBroker):
         self._urls: dict[str, str] = {}
         self._clients: dict[tuple[Any, ...], tuple[Any, float]] = {}
         self._creating = threading.Lock()
+        self._policies: dict[str, _Policy] = {}
+        self._long_polls: dict[str, float] = {}
+        """For each queue with a thread that polls it, the monotonic time until which `take` waits for it."""
+        self._wait_s = options.get("wait_time_seconds", 10)
+        if self._wait_s not in range(_WAIT_S_MAX + 1):
+            raise StoreMisconfigured(f"wait_time_seconds={self._wait_s!r}: use a whole number from 0 to {_WAIT_S_MAX}")
         super().__init__(url, options, _TRAITS, f"sqs://{parsed.host or ''}/{self._region}/{self._prefix}")
 
     def _connect(self) -> None:
-        self._clients, self._creating = {}, threading.Lock()
+        self._clients, self._long_polls, self._creating = {}, {}, threading.Lock()
         if not self._predefined:  # their policies often allow nothing but sending and receiving
             self._find(DEAD_QUEUE)
 
@@ -84,7 +109,8 @@ class SqsBroker(SimpleBroker):
             return super().notices()
         return [
             *super().notices(),
-            f"predefined_queues lacks {' and '.join(missing)}, so a dead letter stays claimed by its worker; add them",
+            f"predefined_queues lacks {' and '.join(missing)}, so dead letters return to their queue after its "
+            "visibility timeout, until its redrive policy removes them; add them, or such a policy",
         ]
 
     # ---------------------------------------------------------------- clients and queues
@@ -97,22 +123,26 @@ class SqsBroker(SimpleBroker):
     def _entry(self, queue: str) -> Mapping[str, Any]:
         return self._predefined.get(self._name(queue)) or self._predefined.get(queue) or {}
 
-    def _client(self, queue: str) -> Any:
+    def _client(self, queue: str, wait_s: int = 0) -> Any:
         entry, keys = self._entry(queue), self._keys_in_url
         if entry.get("access_key_id"):
             keys = {"aws_access_key_id": entry["access_key_id"], "aws_secret_access_key": entry["secret_access_key"]}
         region = entry.get("region") or self._region
-        identity = (region, *keys.values())
+        identity = (region, wait_s, *keys.values())
         with self._creating:  # boto3 sessions are not thread-safe, unlike their clients
             client, until = self._clients.get(identity, (None, 0.0))
             if time.monotonic() >= until:
-                client, until = self._clients[identity] = self._new_client(region, keys)
+                client, until = self._clients[identity] = self._new_client(region, keys, wait_s)
         return client
 
-    def _new_client(self, region: str, keys: Mapping[str, Any]) -> tuple[Any, float]:
+    def _new_client(self, region: str, keys: Mapping[str, Any], wait_s: int) -> tuple[Any, float]:
         """Return a client, and the monotonic time at which it needs new credentials."""
-        limits = {"connect_timeout": self.timeout_s, "read_timeout": self.timeout_s + 5}
-        config = Config(**{**limits, "retries": {"max_attempts": 1}, **self.options.get("client-config", {})})
+        limits = {"connect_timeout": self.timeout_s, "read_timeout": self.timeout_s}
+        # botocore would repeat a send whose reply was lost.
+        settings = {**limits, "retries": {"total_max_attempts": 1}, "max_pool_connections": _CONNECTIONS_MAX}
+        config = Config(**{**settings, **self.options.get("client-config", {})})
+        if wait_s:
+            config = config.merge(Config(read_timeout=wait_s + self.timeout_s))
         session, until = make_session(region_name=region, **keys), math.inf
         if role := self.options.get("sts_role_arn"):
             life_s = int(self.options.get("sts_token_timeout", 900))
@@ -145,11 +175,14 @@ class SqsBroker(SimpleBroker):
         if url is None:
             if self._predefined:
                 raise StoreRejected(f"the queue {name!r} is not in the transport option predefined_queues; add it")
+            given = self.options.get("sqs-creation-attributes", {})
+            if queue in {DEAD_QUEUE, PARKED_QUEUE}:
+                given = {key: value for key, value in given.items() if not _TASK_QUEUES_ONLY.search(key)}
             attributes = {
-                "VisibilityTimeout": str(int(self.options.get("visibility_timeout") or 1800)),
+                "VisibilityTimeout": str(int(self.options.get("visibility_timeout") or _VISIBILITY_S)),
                 "MessageRetentionPeriod": str(_RETENTION_S),
                 **({"FifoQueue": "true"} if name.endswith(".fifo") else {}),
-                **self.options.get("sqs-creation-attributes", {}),
+                **given,
             }
             tags = {"tags": self.options["queue_tags"]} if self.options.get("queue_tags") else {}
             url = self._client(queue).create_queue(QueueName=name, Attributes=attributes, **tags)["QueueUrl"]
@@ -167,8 +200,109 @@ class SqsBroker(SimpleBroker):
     def _delay_max_s(self, queue: str) -> float:
         return 0.0 if queue.endswith(".fifo") else math.inf
 
-    def _releases_in_place(self, queue: str) -> bool:
-        return queue.endswith(".fifo")
+    def _policy(self, queue: str) -> _Policy:
+        policy = self._policies.get(queue)
+        if policy is None or time.monotonic() > policy.read_at + _POLICY_CACHE_S:
+            try:
+                found = self._attributes(queue, ["All"])
+            except exceptions.ClientError as exc:
+                if "AccessDenied" not in error_code(exc):
+                    raise
+                found = {}  # the role may only send and receive
+            visibility_s = found.get("VisibilityTimeout") or self.options.get("visibility_timeout") or _VISIBILITY_S
+            policy = _Policy(bool(found.get("RedrivePolicy")), int(visibility_s), time.monotonic())
+            self._policies[queue] = policy
+        return policy
+
+    def _attributes(self, queue: str, names: Sequence[str]) -> Any:
+        return self._client(queue).get_queue_attributes(QueueUrl=self._url(queue), AttributeNames=names)["Attributes"]
+
+    # ---------------------------------------------------------------- returning messages
+
+    def _bury(self, claim: HeldMessage, verdict: Bury) -> bool:
+        has_queue = not self._predefined or self._entry(PARKED_QUEUE if verdict.parked else DEAD_QUEUE)
+        if has_queue and not (verdict.by_task and self._policy(claim.source).redrives):
+            return super()._bury(claim, verdict)
+        return self._leave(claim, self._policy(claim.source).visibility_s)
+
+    def _return(self, claim: HeldMessage, verdict: Release) -> bool:
+        if verdict.cause in {Cause.REQUEUED, Cause.TIME_LIMIT} and self._policy(claim.source).redrives:
+            return self._leave(claim, verdict.after_s)
+        if not _is_in_order(claim):
+            return super()._return(claim, verdict)
+        if verdict == Release() and not self._policy(claim.source).redrives:
+            return self._leave(claim, 0.0)
+        # A copy would go to the end of its group, so this process delivers the message again.
+        receipt, old = Receipt(next(self._keys), claim.receipt.attempt + 1), claim.envelope
+        history = after(old.history, verdict.interruption)
+        kept = replace(
+            claim,
+            received=claim.received._replace(deliveries=1),  # the envelope includes the lost deliveries
+            envelope=old._replace(attempts=receipt.attempt, crashes=old.crashes + verdict.crashed, history=history),
+            receipt=receipt,
+            claimed_at=time.monotonic(),
+            due_at=time.time() + verdict.after_s,
+        )
+        with self._lock:
+            self._undelivered[receipt.key] = kept
+        return True
+
+    def _hand_back(self, claim: HeldMessage) -> None:
+        if _is_in_order(claim):
+            self._leave(claim, 0.0)
+        else:
+            super()._hand_back(claim)
+
+    def _is_overdue(self, claim: HeldMessage, unwanted_s: float) -> bool:
+        if not _is_in_order(claim):
+            return super()._is_overdue(claim, unwanted_s)
+        policy = self._policies.get(claim.source)
+        due_s = min(time.monotonic() - claim.claimed_at, time.time() - claim.due_at)
+        return due_s > (HOLD_S_MAX if policy is not None and policy.redrives else unwanted_s)
+
+    def _return_undelivered(self, unwanted_s: float) -> None:
+        with self._lock:
+            queues = {claim.source for claim in self._undelivered.values() if _is_in_order(claim)}
+        for queue in queues:
+            self._policy(queue)  # `_is_overdue` runs under the lock, and cannot ask
+        super()._return_undelivered(unwanted_s)
+
+    def _leave(self, claim: HeldMessage, after_s: float) -> bool:
+        """Let SQS deliver the stored message again, or redrive it, after `after_s` seconds."""
+        if claim.receipt.key in self._running:  # or the next delivery would count a crash
+            self._store_runs(claim, claim.lost_runs)
+        return not self._renew(claim.source, [claim.received.handle], after_s)
+
+    # ---------------------------------------------------------------- long polls
+
+    def _on_idle(self, queues: Sequence[str], until: float) -> None:
+        with self._lock:
+            for queue in queues if self._wait_s else ():
+                for source in self._sources(queue):
+                    if source not in self._long_polls:
+                        arguments = queue, source, self._long_polls
+                        threading.Thread(target=self._long_poll, args=arguments, name="sqs-poll", daemon=True).start()
+                    self._long_polls[source] = until
+
+    def _long_poll(self, queue: str, source: str, polls: dict[str, float]) -> None:
+        """Receive one message, for as long as `take` waits for it. After an error, `take` polls and raises it."""
+        lease_s, got = self._lease_s + self._wait_s, list[Received]()
+        with suppress(*STORE_ERRORS), self._translating():
+            try:
+                while not got and self._is_open:
+                    began = time.monotonic()
+                    with self._lock:
+                        if began > polls[source] + _UNWANTED_S:
+                            return
+                    got = self._receive_batch(source, 1, lease_s, int(self._wait_s))
+                    for received in got:
+                        self._admit(queue, source, received, began + lease_s)
+            finally:
+                with self._lock:
+                    del polls[source]
+            self._wake()
+            time.sleep(_UNWANTED_S if self._is_open else 0.0)
+            self._return_undelivered(_UNWANTED_S if self._is_open else 0.0)
 
     # ---------------------------------------------------------------- messages
 
@@ -180,30 +314,37 @@ class SqsBroker(SimpleBroker):
                 raise error(f"SQS refused a message for {queue!r}: {failed['Code']}: {failed.get('Message', '')}")
 
     def _receive(self, queue: str, limit: int, lease_s: float, wait_s: float) -> Sequence[Received]:
+        if queue in self._long_polls:
+            return ()
+        # A batch from a FIFO queue may have several messages of a group. They must not run together, and SQS would
+        # count a receive for each of them whenever the first one fails.
+        size = 1 if queue.endswith(".fifo") else _BATCH
         # A worker takes a short answer to mean that the queue is empty, and then waits for one message at a time.
-        got = last = self._receive_batch(queue, min(limit, _BATCH), lease_s, wait_s)
+        got = last = self._receive_batch(queue, min(limit, size), lease_s)
         until = time.monotonic() + min(_RECEIVE_S_MAX, lease_s / 4)
-        while len(last) == _BATCH and len(got) < limit and time.monotonic() < until:
+        while len(last) == size and len(got) < limit and time.monotonic() < until:
             try:
-                last = self._receive_batch(queue, min(limit - len(got), _BATCH), lease_s, 0.0)
+                last = self._receive_batch(queue, min(limit - len(got), size), lease_s)
             except (exceptions.BotoCoreError, exceptions.ClientError):
                 break  # the others are claimed already; the next call raises the error
             got = [*got, *last]
         return got
 
-    def _receive_batch(self, queue: str, limit: int, lease_s: float, wait_s: float) -> list[Received]:
-        # SQS waits in whole seconds. Even the shortest wait asks all its servers, whereas no wait asks only some.
-        reply = self._client(queue).receive_message(
+    def _receive_batch(self, queue: str, limit: int, lease_s: float, wait_s: int = 0) -> list[Received]:
+        reply = self._client(queue, wait_s).receive_message(
             QueueUrl=self._url(queue),
             MaxNumberOfMessages=limit,
             VisibilityTimeout=math.ceil(lease_s),
-            WaitTimeSeconds=round(wait_s),
+            WaitTimeSeconds=wait_s,
             AttributeNames=["ApproximateReceiveCount"],
         )
-        return [
-            Received(each["ReceiptHandle"], _data_of(each["Body"]), int(each["Attributes"]["ApproximateReceiveCount"]))
-            for each in reply.get("Messages", ())
-        ]
+        got: list[Received] = []
+        for each in reply.get("Messages", ()):
+            count = int(each["Attributes"]["ApproximateReceiveCount"])
+            if count > 2 and self._policy(queue).redrives:
+                count = 2  # the earlier receives may have been failures, and the policy limits them
+            got.append(Received(each["ReceiptHandle"], _data_of(each["Body"]), count))
+        return got
 
     def _ack(self, queue: str, handles: Sequence[Any]) -> Collection[Any]:
         return self._for_handles("delete_message_batch", queue, handles)
@@ -226,12 +367,16 @@ class SqsBroker(SimpleBroker):
         return lost
 
     def _count(self, queue: str) -> Depth:
-        url = self._find(queue)
-        if url is None:
+        if self._find(queue) is None:
             return Depth(queue)
-        counts = self._client(queue).get_queue_attributes(QueueUrl=url, AttributeNames=list(_COUNTS))["Attributes"]
+        counts = self._attributes(queue, _COUNTS)
         ready, delayed, claimed = (int(counts[name]) for name in _COUNTS)
         return Depth(queue, ready, delayed, claimed)
+
+
+def _is_in_order(claim: HeldMessage) -> bool:
+    """Return whether a message has a place in a FIFO group. A delayed one has a group of its own."""
+    return claim.source.endswith(".fifo") and claim.envelope.message.eta_at is None
 
 
 def _entry_of(outgoing: QueueItem, is_fifo: bool) -> dict[str, Any]:

@@ -126,6 +126,5 @@ class QueueHooks(BaseBroker):
         """Return a limit below `Traits.delay_max_s` for a queue that has one."""
         return math.inf
 
-    def _releases_in_place(self, queue: str) -> bool:
-        """Return whether a message that was not started must keep its position, at the cost of a counted delivery."""
-        return False
+    def _on_idle(self, queues: Sequence[str], until: float) -> None:
+        """Note that `take` has found these queues empty, and waits for them until the monotonic time `until`."""

@@ -51,7 +51,7 @@ _HEADERS_BYTES = 16 * 1024
 """The part of the size limit that `facts.body_bytes_max` leaves for the rest of the envelope."""
 _GROWTH_BYTES = 4096
 """The part that is left for counters and for the reason of a dead letter."""
-_HOLD_S_MAX = 600.0
+HOLD_S_MAX = 600.0
 """A delayed message that is held in memory is replaced after this time, because systems limit the length of a claim."""
 _FREE_DELIVERIES = 5
 """Without a state store, it is unknown whether a lost delivery was running. Those beyond this number count a crash."""
@@ -62,7 +62,7 @@ _EXPIRY_CHECK_S = 3600.0
 
 
 @dataclass
-class _Claim:
+class HeldMessage:
     """A message that this process holds."""
 
     source: str
@@ -75,6 +75,16 @@ class _Claim:
     lease_until: float
     """Both times are monotonic."""
     lost_runs: int = 0
+    due_at: float = 0.0
+    """The earliest time of delivery, in POSIX seconds."""
+
+
+@dataclass
+class _Idle:
+    """The polls of queues that were found empty. It outlives a call of `take`, which a worker repeats each second."""
+
+    pauses: Backoff
+    poll_at: float = 0.0
 
 
 class SimpleBroker(QueueHooks):
@@ -131,11 +141,12 @@ class SimpleBroker(QueueHooks):
 
     def _reset_claims(self) -> None:
         self._lock = threading.Condition()
-        self._claims: dict[int | str, _Claim] = {}
+        self._claims: dict[int | str, HeldMessage] = {}
         """The delivered messages, by the key of their receipt."""
-        self._undelivered: dict[int | str, _Claim] = {}
+        self._undelivered: dict[int | str, HeldMessage] = {}
         """Messages that are claimed, but are not due or could not be checked for revocation yet."""
         self._running: set[int] = set()
+        self._idle: dict[tuple[str, ...], _Idle] = {}
         self._keys = itertools.count(1 + secrets.randbits(52))
         self._turn = itertools.count()
 
@@ -149,12 +160,13 @@ class SimpleBroker(QueueHooks):
             undelivered, self._undelivered = list(self._undelivered.values()), {}
         with suppress(*STORE_ERRORS), self._calling():  # otherwise their leases end
             for claim in self._still_held(undelivered):
-                self._requeue(claim, claim.envelope._replace(attempts=claim.envelope.attempts - 1))
+                self._hand_back(claim)
         super().close()
         self._wake()
 
     def _wake(self) -> None:
         with self._lock:
+            self._idle.clear()
             self._lock.notify_all()
 
     # ---------------------------------------------------------------- publishing
@@ -194,15 +206,23 @@ class SimpleBroker(QueueHooks):
         """Return the system's queues for a queue, highest priority first."""
         return (f"{queue}.high", queue, f"{queue}.low") if self._priority_queues else (queue,)
 
-    def _requeue(self, claim: _Claim, envelope: Envelope) -> bool:
+    def _requeue(self, claim: HeldMessage, envelope: Envelope) -> bool:
         return self._move(claim.source, claim.received.handle, *self._outgoing(envelope))
+
+    def _hand_back(self, claim: HeldMessage) -> None:
+        """Return an undelivered message to its queue."""
+        self._requeue(claim, claim.envelope._replace(attempts=claim.envelope.attempts - 1))
 
     # ---------------------------------------------------------------- taking
 
     def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
         """Claim up to `limit` messages, waiting up to `wait_s` seconds for the first."""
-        deadline, backoff = time.monotonic() + wait_s, Backoff(min(0.01, self._poll_s), self._poll_s)
+        deadline, key = time.monotonic() + wait_s, tuple(queues)
         while True:
+            with self._lock:
+                idle = self._idle.setdefault(key, _Idle(Backoff(min(0.01, self._poll_s), self._poll_s)))
+                if (pause_s := min(deadline, idle.poll_at) - time.monotonic()) > 0:
+                    self._lock.wait(pause_s)
             with self._calling():
                 active = [queue for queue in queues if not self.state.is_paused(queue)]
                 can_wait = self.traits.long_polls and len(active) == 1 and not self._priority_queues
@@ -211,19 +231,22 @@ class SimpleBroker(QueueHooks):
                 has_received = self._fill(active, limit, long_poll_s)
                 deliveries = self._deliver(active, limit)
             now = time.monotonic()
+            if deliveries or has_received:
+                self._idle.pop(key, None)
+            elif wait_s:
+                idle.poll_at = (began if can_wait else now) + idle.pauses.next_delay()
+                if wait_s >= _LONG_POLL_S:
+                    self._on_idle(active, deadline)
             if deliveries or (now >= deadline and not (has_received and now < deadline + _LONG_POLL_S)):
                 return deliveries
-            if not has_received:
-                with self._lock:
-                    self._lock.wait(max(0.0, min(deadline, began + backoff.next_delay()) - now))
 
-    def _due(self, queues: Collection[str]) -> list[_Claim]:
+    def _due(self, queues: Collection[str]) -> list[HeldMessage]:
         now = time.time()
         with self._lock:
             return [
                 claim
                 for claim in self._undelivered.values()
-                if claim.envelope.message.queue in queues and (claim.envelope.message.eta_at or 0.0) <= now
+                if claim.envelope.message.queue in queues and claim.due_at <= now
             ]
 
     def _fill(self, queues: Sequence[str], limit: int, wait_s: float) -> bool:
@@ -244,10 +267,11 @@ class SimpleBroker(QueueHooks):
     def _admit(self, queue: str, source: str, received: Received, lease_until: float) -> bool:
         """Keep a received message for delivery, or postpone it. Return whether it is due."""
         envelope, lost = decode_envelope(received.data, queue), received.deliveries - 1
-        is_due = (envelope.message.eta_at or 0.0) <= time.time()
+        due_at = envelope.message.eta_at or 0.0
+        is_due = due_at <= time.time()
         receipt = Receipt(next(self._keys), envelope.attempts + 1 + (lost if is_due else 0))
         lease_until = math.inf if self.traits.connection_lease else lease_until
-        claim = _Claim(source, received, envelope, receipt, time.monotonic(), lease_until)
+        claim = HeldMessage(source, received, envelope, receipt, time.monotonic(), lease_until, due_at=due_at)
         if not is_due and (lost or min(self.traits.delay_max_s, self._delay_max_s(source)) > 0):
             self._requeue(claim, envelope)
             return False
@@ -279,7 +303,7 @@ class SimpleBroker(QueueHooks):
                 deliveries.append(Delivery(message, claim.receipt, crashes, attempt > 1, is_cancelled, False, history))
         return deliveries
 
-    def _with_lost_deliveries(self, claim: _Claim) -> Envelope:
+    def _with_lost_deliveries(self, claim: HeldMessage) -> Envelope:
         """Add the deliveries whose leases ended to the crash count and the run history."""
         envelope, deliveries = claim.envelope, claim.received.deliveries
         if deliveries == 1:
@@ -290,44 +314,49 @@ class SimpleBroker(QueueHooks):
             history = after(history, Cause.WORKER_LOST if claim.lost_runs else Cause.HELD_BY_LOST_WORKER)
         return envelope._replace(crashes=envelope.crashes + crashes, history=history)
 
-    def _runs_key(self, claim: _Claim) -> str:
+    def _runs_key(self, claim: HeldMessage) -> str:
         """Return the key that counts the runs of a stored message that have not ended."""
         assert self._store is not None
         return self._store.key("runs", sha256(claim.received.data).hexdigest()[:32])
 
     def note_running(self, keys: Sequence[int]) -> None:
         """Record in the state store which messages are running, so that only they count a crash if this process dies."""
+        for key in self._running.symmetric_difference(keys):
+            if (claim := self._claims.get(key)) is not None:
+                self._store_runs(claim, claim.lost_runs + (key in keys))
+        self._running = set(keys)
+
+    def _store_runs(self, claim: HeldMessage, count: int) -> None:
         if self._store is None:
             return
         with self._store.session() as kv:
-            for key in self._running.symmetric_difference(keys):
-                claim = self._claims.get(key)
-                if claim is not None and (count := claim.lost_runs + (key in keys)):
-                    kv.set(self._runs_key(claim), b"%d" % count, _RUNS_S)
-                elif claim is not None:  # on a store without expiry, every task would leave a key
-                    kv.delete_many([self._runs_key(claim)])
-        self._running = set(keys)
+            if count:
+                kv.set(self._runs_key(claim), b"%d" % count, _RUNS_S)
+            else:  # on a store without expiry, every task would leave a key
+                kv.delete_many([self._runs_key(claim)])
 
     # ---------------------------------------------------------------- leases and settlement
 
-    def _claim_of(self, receipt: Receipt) -> _Claim | None:
+    def _claim_of(self, receipt: Receipt) -> HeldMessage | None:
         claim = self._claims.get(receipt.key)
         return claim if claim is not None and claim.receipt == receipt else None
 
-    def _drop(self, claims: Iterable[_Claim]) -> None:
+    def _drop(self, claims: Iterable[HeldMessage]) -> None:
         with self._lock:
             for claim in claims:
                 self._claims.pop(claim.receipt.key, None)
                 self._undelivered.pop(claim.receipt.key, None)
 
-    def _apply(self, claims: Iterable[_Claim], hook: Callable[[str, list[Any]], Collection[Any]]) -> list[_Claim]:
+    def _apply(
+        self, claims: Iterable[HeldMessage], hook: Callable[[str, list[Any]], Collection[Any]]
+    ) -> list[HeldMessage]:
         """Call a hook with the handles of each queue, and return the claims that it reports as lost."""
-        by_source: dict[str, dict[Any, _Claim]] = defaultdict(dict)
+        by_source: dict[str, dict[Any, HeldMessage]] = defaultdict(dict)
         for claim in claims:
             by_source[claim.source][claim.received.handle] = claim
         return [batch[handle] for source, batch in by_source.items() for handle in hook(source, list(batch))]
 
-    def _renew_claims(self, claims: Sequence[_Claim], lease_s: float) -> list[_Claim]:
+    def _renew_claims(self, claims: Sequence[HeldMessage], lease_s: float) -> list[HeldMessage]:
         """Renew leases, forget the lost claims, and return the others."""
         now = time.monotonic()
         # Where a late renewal could succeed although another consumer has the message, the clock decides.
@@ -341,7 +370,7 @@ class SimpleBroker(QueueHooks):
             claim.lease_until = now + lease_s
         return held
 
-    def _still_held(self, claims: Sequence[_Claim]) -> list[_Claim]:
+    def _still_held(self, claims: Sequence[HeldMessage]) -> list[HeldMessage]:
         """Return the claims that are still held. The system is asked only about those whose lease has ended."""
         now = time.monotonic()
         late = [claim for claim in claims if claim.lease_until <= now]
@@ -354,22 +383,21 @@ class SimpleBroker(QueueHooks):
             claims = [*self._claims.values(), *self._undelivered.values()]
         with self._calling():
             self._renew_claims(claims, lease_s)
-            self._return_undelivered()
+            self._return_undelivered(self._lease_s)
         return [receipt for receipt in receipts if self._claim_of(receipt) is None]
 
-    def _return_undelivered(self) -> None:
-        """Requeue messages that were held for too long, or that are due while this process takes none."""
-        now, wall = time.monotonic(), time.time()
+    def _return_undelivered(self, unwanted_s: float) -> None:
+        """Hand back overdue messages, few at a time, because the next renewal must not be late."""
         with self._lock:
-            overdue = [
-                claim
-                for claim in self._undelivered.values()
-                if now > claim.claimed_at + _HOLD_S_MAX
-                or min(now - claim.claimed_at, wall - (claim.envelope.message.eta_at or 0.0)) > self._lease_s
-            ][:10]  # few at a time, because the next renewal must not be late
+            overdue = [claim for claim in self._undelivered.values() if self._is_overdue(claim, unwanted_s)][:10]
             self._drop(overdue)
         for claim in overdue:
-            self._requeue(claim, claim.envelope._replace(attempts=claim.envelope.attempts - 1))
+            self._hand_back(claim)
+
+    def _is_overdue(self, claim: HeldMessage, unwanted_s: float) -> bool:
+        """Return whether an undelivered message was held for too long, or has been due for `unwanted_s` seconds."""
+        held_s = time.monotonic() - claim.claimed_at
+        return held_s > HOLD_S_MAX or min(held_s, time.time() - claim.due_at) > unwanted_s
 
     def stale(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
         """Return those of `receipts` that are known to be no longer held."""
@@ -404,10 +432,7 @@ class SimpleBroker(QueueHooks):
             self._drop(acked)
         return Settled((*stale, *(receipt for receipt in verdicts if receipt not in done)))
 
-    def _return(self, claim: _Claim, verdict: Release) -> bool:
-        if verdict == Release() and self._releases_in_place(claim.source):
-            self._release(claim.source, [claim.received.handle])
-            return True
+    def _return(self, claim: HeldMessage, verdict: Release) -> bool:
         old = claim.envelope
         message = replace(old.message, eta_at=time.time() + verdict.after_s) if verdict.after_s > 0 else old.message
         history = after(old.history, verdict.interruption)
@@ -415,7 +440,7 @@ class SimpleBroker(QueueHooks):
             claim, old._replace(message=message, crashes=old.crashes + verdict.crashed, history=history)
         )
 
-    def _bury(self, claim: _Claim, verdict: Bury) -> bool:
+    def _bury(self, claim: HeldMessage, verdict: Bury) -> bool:
         envelope = claim.envelope._replace(crashes=claim.envelope.crashes + verdict.crashed)
         letter = QueueItem(encode_dead_letter(envelope, verdict, claim.received.data))
         return self._move(claim.source, claim.received.handle, PARKED_QUEUE if verdict.parked else DEAD_QUEUE, letter)
@@ -440,7 +465,7 @@ class SimpleBroker(QueueHooks):
                 depths.append(Depth(queue, ready, delayed, claimed, parked.count(False), sum(parked), queue in paused))
         return depths
 
-    def _own(self, queue: str) -> list[_Claim]:
+    def _own(self, queue: str) -> list[HeldMessage]:
         with self._lock:
             return [claim for claim in self._claims.values() if claim.envelope.message.queue == queue]
 

@@ -361,11 +361,11 @@ class OutcomeBuilder(Struct, eq=False):
             raised = outcome.raised
             if isinstance(raised, Reject) and raised.requeue:
                 return Release(self.requeue_after_s, cause=Cause.NOT_STORED if self.requeue_after_s else Cause.REQUEUED)
-            return Bury(f"rejected: {reason_of(raised)}")
+            return Bury(f"rejected: {reason_of(raised)}", by_task=True)
         if self.unsendable is not None:
             return Bury(f"its retry could not be sent: {reason_of(self.unsendable)}")
         if policy.acks_on_failure is False:
-            return Bury(f"failed: {reason_of(outcome.error)}")
+            return Bury(f"failed: {reason_of(outcome.error)}", by_task=True)
         return ACK
 
 

@@ -99,7 +99,7 @@ class ReceivedMessage:
 
     def reject(self, requeue: bool = False) -> None:
         """Move the message to the dead letters or, with `requeue`, back to its queue."""
-        self.settle(Release() if requeue else Bury("rejected by its consumer"))
+        self.settle(Release() if requeue else Bury("rejected by its consumer", by_task=True))
 
     def requeue(self) -> None:
         """Return the message to its queue."""

@@ -188,10 +188,16 @@ def test_failures_of_ignored_tasks_are_recorded_only_on_request():
         (lambda: 1, {"acks_on_failure": False}, "SUCCESS", Ack(), "SUCCESS"),
         (raising(ValueError("no")), {}, "FAILURE", Ack(), "FAILURE"),
         (raising(ValueError("no")), {"acks_late": True}, "FAILURE", Ack(), "FAILURE"),
-        (raising(ValueError("no")), {"acks_on_failure": False}, "FAILURE", Bury("failed: ValueError('no')"), "FAILURE"),
+        (
+            raising(ValueError("no")),
+            {"acks_on_failure": False},
+            "FAILURE",
+            Bury("failed: ValueError('no')", by_task=True),
+            "FAILURE",
+        ),
         (raising(ValueError("no")), {"acks_on_failure": False, "acks_late": False}, "FAILURE", Ack(), "FAILURE"),
         (raising(Ignore()), {}, "IGNORED", Ack(), None),
-        (raising(Reject("bad")), {}, "FAILURE", Bury("rejected: bad"), "FAILURE"),
+        (raising(Reject("bad")), {}, "FAILURE", Bury("rejected: bad", by_task=True), "FAILURE"),
         (raising(Reject("bad", requeue=True)), {}, "REJECTED", Release(cause=Cause.REQUEUED), None),
         (raising(Reject("bad", requeue=True)), {"acks_late": False}, "FAILURE", Ack(), "FAILURE"),
         (raising(Reject("bad")), {"acks_late": False}, "FAILURE", Ack(), "FAILURE"),
@@ -208,7 +214,7 @@ def test_what_becomes_of_the_message_follows_the_table(body, options, state, ver
 def test_a_reason_that_is_no_text_is_written_out(caplog):
     with caplog.at_level(logging.CRITICAL):  # what runs the tests cannot pass such text on
         _, performed, _ = run(raising(Reject("bad \udcff")))
-    assert performed.verdict == Bury("rejected: bad \\udcff")
+    assert performed.verdict == Bury("rejected: bad \\udcff", by_task=True)
 
 
 def test_a_retry_records_its_cause_and_sends_the_next_attempt_with_the_end():
