@@ -11,6 +11,7 @@ from celeriac.adapters.base.key_value import AtomicKeyValueBackend, Stored
 from celeriac.adapters.base.stored_fields import expiry_fields, expiry_of
 from celeriac.model.errors import CeleriacError
 from celeriac.model.facts import BackendFacts
+from celeriac.model.urls import parse_url
 
 _LOST_RACE = {"PreconditionFailed", "ConditionalRequestConflict", "NoSuchKey"}
 
@@ -20,10 +21,12 @@ class S3Backend(AtomicKeyValueBackend):
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         super().__init__(url, options)
-        self._bucket = options.get("s3_bucket")
+        self._bucket, path = options.get("s3_bucket"), options.get("s3_base_path", "")
+        if options.get("bucket_in_url") and (parsed := parse_url(url)).host:  # Celery ignores a result backend's URL
+            self._bucket, path = parsed.host, parsed.path and f"{parsed.path.rstrip('/')}/"
         if not self._bucket:
             raise StoreMisconfigured("s3_bucket is not set; set it to the name of an existing bucket")
-        self.prefix = options.get("s3_base_path", "") + self.prefix
+        self.prefix = path + self.prefix
         self._client: Any = None
         store_id = f"s3://{options.get('s3_endpoint_url', '')}/{self._bucket}/{self.prefix}"
         self.facts = BackendFacts(

@@ -16,7 +16,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.adapters.registry import open_backend_class, open_blob_folder
+from celeriac.adapters.registry import open_blob_folder
 from celeriac.model.blobs import BLOB, Shelf
 from celeriac.model.clock import SystemClock
 from celeriac.model.errors import DecodeError, ImproperlyConfigured
@@ -24,6 +24,7 @@ from celeriac.model.message import Message, Record
 from celeriac.model.ports import Clock, Kv
 from celeriac.model.urls import mask_url
 from celeriac.settings import Settings
+from celeriac.settings.adapters import make_store
 
 _PREFIX = "celeriac-blob-"
 _KEY_CHARS = 64
@@ -191,7 +192,7 @@ def _store_location(conf: Settings) -> str:
     location = conf["task_blob_store"]
     if not location:
         raise ImproperlyConfigured(
-            "setting task_blob_store is missing: set it to a directory that all machines share, or a Redis or SQLite URL"
+            "setting task_blob_store is missing: set it to a directory that all machines share, or a Redis, SQLite or S3 URL"
         )
     return str(location)
 
@@ -204,14 +205,10 @@ def make_blobs(conf: Settings) -> BlobOffloader:
     def open_store() -> Shelf:
         if "://" not in location or location.startswith(_FOLDER):
             return open_blob_folder(conf.resolve_path(location.removeprefix(_FOLDER)), clock)
-        options = {
-            "connect_timeout_s": conf.seconds("broker_connection_timeout") or 4.0,
-            "base_dir": conf.resolve_path(),
-        }
-        backend = open_backend_class(location, options, conf["override_backends"] or {})
+        backend = make_store(conf, location)
         if backend is None or not isinstance(backend, Kv):
             raise ImproperlyConfigured(
-                f"task_blob_store: {mask_url(location)!r} is not a key-value store; use a directory, Redis or SQLite"
+                f"task_blob_store: {mask_url(location)!r} is not a key-value store; use a directory, Redis, SQLite or S3"
             )
         backend.open()
         return KvBlobStore(backend)

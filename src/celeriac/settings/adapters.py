@@ -122,6 +122,12 @@ def make_backend(conf: Settings, **overrides: Any) -> Backend | None:
     return open_backend_class(backend_url(conf), options, conf["override_backends"] or {}, conf.owner)
 
 
+def make_store(conf: Settings, url: Any) -> Backend | None:
+    """Return a new, unopened store other than the result backend. Raises BackendMisconfigured."""
+    options = {**_options(conf), **_row_settings(conf, backend_row(url)), "bucket_in_url": True}
+    return open_backend_class(url, options, conf["override_backends"] or {}, conf.owner)
+
+
 def make_state(conf: Settings) -> Backend | None:
     """Return a new, unopened `KvAtomic` store for the state that a broker cannot keep, or None.
 
@@ -137,8 +143,7 @@ def make_state(conf: Settings) -> Backend | None:
         is_default = getattr(made, "is_default_state", True) or backend_row(backend_url(conf)).name == broker.name
         return made if _keeps_state(made) and is_default else None
     try:
-        options = {**_options(conf), **_row_settings(conf, backend_row(named))}
-        state = open_backend_class(named, options, conf["override_backends"] or {}, conf.owner)
+        state = make_store(conf, named)
     except BackendMisconfigured as exc:
         raise BrokerMisconfigured(f"state_backend: {exc}") from exc
     if state is None or _keeps_state(state):
