@@ -6,18 +6,25 @@ import inspect
 import math
 import time
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from operator import methodcaller
+from typing import Any, TypeVar
 
 from pymemcache.client.base import PooledClient
 from pymemcache.client.rendezvous import RendezvousHash
-from pymemcache.exceptions import MemcacheIllegalInputError, MemcacheServerError
+from pymemcache.exceptions import MemcacheIllegalInputError, MemcacheServerError, MemcacheUnexpectedCloseError
 
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
-from celeriac.adapters.base.key_value import AtomicKeyValueBackend, Stored
+from celeriac.adapters.base.key_value import KV_PREFIX, AtomicKeyValueBackend, Stored
+from celeriac.adapters.base.records import value_of
 from celeriac.model.errors import CeleriacError
 from celeriac.model.facts import BackendFacts
+from celeriac.model.message import Record
+from celeriac.model.states import FAILURE
 from celeriac.model.urls import parse_urls
+
+T = TypeVar("T")
 
 _RELATIVE_S_MAX = 30 * 86400
 """memcached reads a longer lifetime as a POSIX time."""
@@ -25,6 +32,15 @@ _TIME_MAX = 2**31 - 1
 _VALUE_BYTES_MAX = 1024 * 1024 - 1024
 """The server's default item size, less the key and the item's header."""
 _KEYS_PER_GET = 500
+_NO_ANSWER = (OSError, MemcacheUnexpectedCloseError)
+_PAUSE_FACTOR = 10
+"""A lost server is left alone for this multiple of the time that the last attempt took."""
+
+
+class _ServerLost(StoreRejected):
+    """A server is lost, and `substitute` answers."""
+
+    substitute = ""
 
 
 class MemcachedBackend(AtomicKeyValueBackend):
@@ -32,6 +48,9 @@ class MemcachedBackend(AtomicKeyValueBackend):
 
     ``cache_backend_options`` are passed to the client. The transport option ``value_bytes_max`` raises the size limit
     for a server that was started with ``-I``.
+
+    A server is lost if it has not answered for the connection timeout while another one did. Its keys are then
+    rejected, and only failures are stored in its place, so that callers stop waiting.
     """
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
@@ -40,6 +59,9 @@ class MemcachedBackend(AtomicKeyValueBackend):
         self._servers = {f"{host}:{port}": (host, port) for host, port in sorted(servers)}
         self._ring = RendezvousHash(list(self._servers))
         self._clients: dict[str, Any] = {}
+        self._down_since: dict[str, float] = {}
+        self._retry_at: dict[str, float] = {}
+        """Both are monotonic times, for the servers that do not answer while another one does."""
         self.facts = BackendFacts(
             "memcached",
             shared=True,
@@ -62,7 +84,7 @@ class MemcachedBackend(AtomicKeyValueBackend):
         }
         settings |= {"default_noreply": False, "ignore_exc": False}
         self._clients = {name: PooledClient(server, **settings) for name, server in self._servers.items()}
-        self._get("celeriac-probe")
+        self._first_answering(list(self._servers))
 
     def _disconnect(self) -> None:
         for client in self._clients.values():
@@ -78,11 +100,60 @@ class MemcachedBackend(AtomicKeyValueBackend):
         # Hashing is slow. Celery's keys are bytes, whose repr is what gets hashed.
         return next(iter(self._servers)) if len(self._servers) == 1 else str(self._ring.get_node(key.encode()))
 
-    def _client(self, key: str) -> Any:
-        return self._clients[self._server_of(key)]
+    def _first_answering(self, servers: Sequence[str]) -> str:
+        """Return the first of `servers` that answers, or raise the error of the last."""
+        for server in servers[:-1]:
+            with suppress(*_NO_ANSWER):
+                self._clients[server].get("celeriac-probe")
+                return server
+        self._clients[servers[-1]].get("celeriac-probe")
+        return servers[-1]
+
+    def _request(self, server: str, send: Callable[[Any], T]) -> T:
+        """Call `send` with the client of a server. Raises `_ServerLost`, or the driver's error during an outage."""
+        began = time.monotonic()
+        if began >= self._retry_at.get(server, 0.0):
+            try:
+                reply = send(self._clients[server])
+            except _NO_ANSWER:
+                if len(self._servers) == 1:
+                    raise
+                now = time.monotonic()
+                if now < self._down_since.setdefault(server, now) + self.timeout_s:
+                    self._substitute(server)
+                    raise
+                self._retry_at[server] = now + _PAUSE_FACTOR * (now - began)
+            else:
+                self._down_since.pop(server, None)
+                return reply
+        lost = _ServerLost(f"the memcached server {server} is lost; restart it, or remove it from result_backend")
+        lost.substitute = self._substitute(server)
+        raise lost
+
+    def _substitute(self, server: str) -> str:
+        """Return another server that answers. If there is none, the whole store is down, and no server is lost."""
+        others = sorted(self._servers.keys() - {server}, key=lambda each: (each in self._down_since, each))
+        try:
+            return self._first_answering(others)
+        except _NO_ANSWER:
+            self._down_since, self._retry_at = {}, {}
+            raise
+
+    def _for_key(self, command: str, key: str, *arguments: Any) -> Any:
+        return self._request(self._server_of(key), methodcaller(command, key, *arguments))
+
+    def _write(self, record: Record) -> None:
+        try:
+            super()._write(record)
+        except _ServerLost as lost:
+            if record.state != FAILURE:
+                raise
+            key, value = self._record_key(record.id), value_of(record, self.formats)
+            with self._calling():
+                self._clients[lost.substitute].set(key, value, _expiry(record.expires_s))
 
     def _get(self, key: str) -> Stored | None:
-        value, version = self._client(key).gets(key)
+        value, version = self._for_key("gets", key)
         return None if value is None else Stored(value, version)
 
     def _get_many(self, keys: Sequence[str]) -> Sequence[Stored | None]:
@@ -92,19 +163,26 @@ class MemcachedBackend(AtomicKeyValueBackend):
         found: dict[str, bytes] = {}
         for server, names in by_server.items():
             for start in range(0, len(names), _KEYS_PER_GET):
-                found |= self._clients[server].get_many(names[start : start + _KEYS_PER_GET])
+                read = methodcaller("get_many", names[start : start + _KEYS_PER_GET])
+                try:
+                    found |= self._request(server, read)
+                except (_ServerLost, *_NO_ANSWER):
+                    # A result that seems to be missing only makes its caller wait. Other keys decide what runs.
+                    if len(self._servers) == 1 or names[0].startswith(self.prefix + KV_PREFIX):
+                        raise
+                    found |= read(self._clients[self._substitute(server)])
         return [Stored(found[key]) if key in found else None for key in keys]
 
     def _set(self, key: str, value: bytes, ttl_s: float | None) -> None:
-        self._client(key).set(key, value, _expiry(ttl_s))
+        self._for_key("set", key, value, _expiry(ttl_s))
 
     def _set_if(self, key: str, value: bytes, ttl_s: float | None, version: Any) -> bool:
         if version is None:
-            return bool(self._client(key).add(key, value, _expiry(ttl_s)))
-        return bool(self._client(key).cas(key, value, version, _expiry(ttl_s)))
+            return bool(self._for_key("add", key, value, _expiry(ttl_s)))
+        return bool(self._for_key("cas", key, value, version, _expiry(ttl_s)))
 
     def _delete(self, key: str) -> None:
-        self._client(key).delete(key)
+        self._for_key("delete", key)
 
 
 def _expiry(ttl_s: float | None) -> int:
