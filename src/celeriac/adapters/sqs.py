@@ -18,6 +18,7 @@ import uuid
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from http import HTTPStatus
 from typing import Any, NamedTuple
 
 from botocore import exceptions  # pyright: ignore[reportMissingImports]
@@ -102,16 +103,21 @@ class SqsBroker(SimpleBroker):
             self._urls.clear()  # it was deleted, so the retry creates it
         return classify(exc)
 
+    def _was_not_sent(self, exc: BaseException) -> bool:
+        if isinstance(exc, exceptions.ClientError):  # such as throttling, or a queue that was deleted
+            return bool(exc.response["ResponseMetadata"]["HTTPStatusCode"] < HTTPStatus.INTERNAL_SERVER_ERROR)
+        return isinstance(exc, (exceptions.EndpointConnectionError, exceptions.ConnectTimeoutError))
+
     def notices(self) -> Sequence[str]:
         """Return the notices to log when a worker starts."""
         missing = [self._name(queue) for queue in (DEAD_QUEUE, PARKED_QUEUE) if not self._entry(queue)]
         if not (self._predefined and missing):
             return super().notices()
-        return [
-            *super().notices(),
+        notice = (
             f"predefined_queues lacks {' and '.join(missing)}, so dead letters return to their queue after its "
-            "visibility timeout, until its redrive policy removes them; add them, or such a policy",
-        ]
+            "visibility timeout, until its redrive policy removes them; add them, or such a policy"
+        )
+        return [*super().notices(), notice]
 
     # ---------------------------------------------------------------- clients and queues
 

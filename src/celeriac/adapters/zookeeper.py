@@ -148,7 +148,7 @@ class ZooKeeperBroker(SimpleBroker):
         """Make messages ready whose delay or lease has ended, and list the ready ones in order."""
         folder, hidden_folder = self._folders(queue)
         now, hidden = time.time(), sorted(self._hidden(queue))
-        claimed = [name for name in hidden if name.deliveries]
+        claimed = [name for name in hidden if name.deliveries and self._outages.leases_may_end()]
         leases = dict(zip(claimed, self._read(f"{hidden_folder}/{name}/lease" for name in claimed), strict=True))
         due = [name for name in hidden if not name.deliveries and name.due_ms <= now * 1000]
         due += [name for name, lease in leases.items() if lease and float(lease[0]) <= now]

@@ -40,10 +40,10 @@ _IDLE_S = 5.0
 
 
 class PolledWatch:
-    """A `Watch` that polls a backend."""
+    """A `Watch` that polls a backend by calling `read`."""
 
-    def __init__(self, backend: Backend) -> None:
-        self._backend = backend
+    def __init__(self, read: Callable[[Sequence[str]], Sequence[Record | None]]) -> None:
+        self._read = read
         self._changed = threading.Condition()
         self._last_payloads: dict[str, bytes | None] = {}
         self._woken = False
@@ -74,7 +74,7 @@ class PolledWatch:
             with self._changed:
                 ids = list(self._last_payloads)
             began_at = time.monotonic()
-            records = self._backend.read(ids) if ids else ()
+            records = self._read(ids) if ids else ()
             now = time.monotonic()
             with self._changed:
                 found = [
@@ -298,17 +298,33 @@ class ResultConsumer:
         from celeriac.runtime.background import run_within  # deferred: it imports logging
 
         backend, limit_s = self.backend(), max(timeout_s, _READ_S_MIN)
-        if not self._is_waiter:  # it may be user code that depends on its thread, such as Django's ORM
+        # A polled backend may be user code that depends on its thread, such as Django's ORM.
+        if not (self._is_waiter or getattr(backend, "reads_on_any_thread", False)):
             return backend.read(ids)
         future = run_within(limit_s, partial(backend.read, ids), "celeriac-read")
         if not future.done():
             raise TimeoutError(f"no result of {ids[0]}: the result store has not answered for {limit_s:g} s")
         return future.result()
 
-    def watch(self) -> Watch:
-        """Return a watch on the backend, which polls if the backend cannot push. The caller must close it."""
+    def watch(self, deadline: float | None = None) -> Watch:
+        """Return a watch on the backend, which polls if the backend cannot push. The caller must close it.
+
+        Args:
+            deadline: The monotonic time at which the caller stops waiting, even for a poll that is not answered.
+        """
         backend = self.backend()
-        return cast("Waiter", backend).watch() if self._is_waiter else PolledWatch(backend)
+        if self._is_waiter:
+            return cast("Waiter", backend).watch()
+        if deadline is None or get_current_run() is not None:
+            return PolledWatch(backend.read)
+
+        def read(ids: Sequence[str]) -> Sequence[Record | None]:
+            try:
+                return self.read_many(ids, deadline - self._clock.monotonic())
+            except TimeoutError:
+                return ()  # the deadline has passed
+
+        return PolledWatch(read)
 
     # ---------------------------------------------------------------- in the caller's thread
 
@@ -353,7 +369,7 @@ class ResultConsumer:
         deadline = None if timeout_s is None else self._clock.monotonic() + timeout_s
         step_s = _WAIT_S_MAX if on_interval is None else max(_STEP_S_MIN, interval_s)
         left = set(ids)
-        with closing(self.watch()) as watch:
+        with closing(self.watch(deadline)) as watch:
             watch.add(tuple(left))
             while left:
                 left_s = step_s if deadline is None else min(step_s, deadline - self._clock.monotonic())

@@ -128,6 +128,8 @@ class DocumentBroker(SimpleBroker):
         listed_at, entries = self._backlogs.pop(queue, (0.0, []))
         if len(entries) < _BACKLOG or time.monotonic() > listed_at + _BACKLOG_S:
             listed_at, entries = time.monotonic(), self._ready(queue, limit)[::-1]
+        if not self._outages.leases_may_end():
+            entries = [entry for entry in entries if not entry.is_claimed]
         got: list[Received] = []
         while entries and len(got) < limit:
             got += self._claim(queue, [entries.pop() for _ in range(min(len(entries), limit - len(got)))], lease_s)

@@ -56,6 +56,8 @@ class KeyValueBackend(BaseAdapter):
     facts: BackendFacts
     is_default_state = False
     """Whether this result backend also holds the state of other brokers when ``state_backend`` is not set."""
+    reads_on_any_thread = False
+    """Whether ``get(timeout=)`` may read on a thread of its own, so that a silent server cannot make it late."""
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         super().__init__(url, options)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import socket
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any, NamedTuple
 
@@ -125,6 +126,11 @@ class QueueHooks(BaseBroker):
     def _delay_max_s(self, queue: str) -> float:
         """Return a limit below `Traits.delay_max_s` for a queue that has one."""
         return math.inf
+
+    def _was_not_sent(self, exc: BaseException) -> bool:
+        """Return whether this exception of `_send` proves that nothing was stored, so that the sender may retry."""
+        cause = exc.__cause__ or exc.__context__
+        return isinstance(exc, (ConnectionRefusedError, socket.gaierror)) or bool(cause and self._was_not_sent(cause))
 
     def _on_idle(self, queues: Sequence[str], until: float) -> None:
         """Note that `take` has found these queues empty, and waits for them until the monotonic time `until`."""

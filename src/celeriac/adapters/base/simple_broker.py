@@ -14,8 +14,8 @@ import threading
 import time
 import uuid
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from hashlib import sha256
 from typing import Any
@@ -23,8 +23,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from celeriac.adapters.base.dead_letters import DEAD_QUEUE, PARKED_QUEUE, DeadLetterStore, encode_dead_letter
-from celeriac.adapters.base.errors import STORE_ERRORS, StoreRejected
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.options import parse_seconds_option
+from celeriac.adapters.base.outages import OutageWatch
 from celeriac.adapters.base.priorities import LEVELS, NORMAL, priority_level, validate_message
 from celeriac.adapters.base.queues import QueueHooks, QueueItem, Received, Traits
 from celeriac.model.facts import BrokerFacts
@@ -146,6 +147,7 @@ class SimpleBroker(QueueHooks):
         self._undelivered: dict[int | str, HeldMessage] = {}
         """Messages that are claimed, but are not due or could not be checked for revocation yet."""
         self._running: set[int] = set()
+        self._outages = OutageWatch(self._lease_s, self.timeout_s)
         self._idle: dict[tuple[str, ...], _Idle] = {}
         self._keys = itertools.count(1 + secrets.randbits(52))
         self._turn = itertools.count()
@@ -164,6 +166,11 @@ class SimpleBroker(QueueHooks):
         super().close()
         self._wake()
 
+    @contextmanager
+    def _calling(self) -> Iterator[None]:
+        with self._outages.request(), super()._calling():
+            yield
+
     def _wake(self) -> None:
         with self._lock:
             self._idle.clear()
@@ -172,7 +179,7 @@ class SimpleBroker(QueueHooks):
     # ---------------------------------------------------------------- publishing
 
     def publish(self, messages: Sequence[Message]) -> None:
-        """Store messages. After an error, some of them may be stored."""
+        """Store messages. If some may be stored despite an error, it has `maybe_sent`."""
         batches: dict[str, list[QueueItem]] = defaultdict(list)
         for message in messages:
             validate_message(message)
@@ -186,8 +193,13 @@ class SimpleBroker(QueueHooks):
                 )
             batches[target].append(outgoing._replace(is_new=True))
         with self._calling():
-            for target, batch in batches.items():
-                self._send(target, batch)
+            try:
+                with self._translating():
+                    for target, batch in batches.items():
+                        self._send(target, batch)
+            except StoreUnavailable as exc:
+                exc.maybe_sent = len(messages) > 1 or not self._was_not_sent(exc.__cause__ or exc)
+                raise
         self._wake()
 
     def _outgoing(self, envelope: Envelope) -> tuple[str, QueueItem]:
@@ -329,7 +341,7 @@ class SimpleBroker(QueueHooks):
     def _store_runs(self, claim: HeldMessage, count: int) -> None:
         if self._store is None:
             return
-        with self._store.session() as kv:
+        with self._outages.request(), self._store.session() as kv:
             if count:
                 kv.set(self._runs_key(claim), b"%d" % count, _RUNS_S)
             else:  # on a store without expiry, every task would leave a key

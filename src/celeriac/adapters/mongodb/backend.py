@@ -14,7 +14,17 @@ from bson import ObjectId  # pyright: ignore[reportMissingImports]
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.base.key_value import AtomicKeyValueBackend, Stored
 from celeriac.adapters.base.records import value_of
-from celeriac.adapters.mongodb.client import VALUE_BYTES_MAX, classify, connect, ensure_index, hosts_of, journaled
+from celeriac.adapters.mongodb.client import (
+    BULK_S,
+    VALUE_BYTES_MAX,
+    classify,
+    connect,
+    disconnect,
+    ensure_index,
+    hosts_of,
+    journaled,
+    open_collection,
+)
 from celeriac.adapters.mongodb.documents import expiry, to_document, to_record
 from celeriac.model.errors import CeleriacError
 from celeriac.model.facts import BackendFacts
@@ -28,6 +38,8 @@ _DUPLICATE_KEY = 11000
 
 class MongoBackend(AtomicKeyValueBackend):
     """Results and groups in Celery's two collections, and chords and other keys in ``celeriac_kv``."""
+
+    reads_on_any_thread = True
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         super().__init__(url, options)
@@ -57,15 +69,16 @@ class MongoBackend(AtomicKeyValueBackend):
     def _connect(self) -> None:
         self._client = connect(self.url, self.timeout_s, self._arguments)
         try:
-            self._tasks, self._groups, self._kv = (journaled(self._client[self._database][n]) for n in self._names)
-            for collection in (self._tasks, self._groups, self._kv):
+            collections = [journaled(open_collection(self._client, self._database, name)) for name in self._names]
+            self._tasks, self._groups, self._kv = collections
+            for collection in collections:
                 ensure_index(collection, [("expires_at", 1)], expireAfterSeconds=0)
         except Exception:
-            self._client.close()
+            self._disconnect()
             raise
 
     def _disconnect(self) -> None:
-        self._client.close()
+        disconnect(self._client)
 
     def _translate(self, exc: Exception) -> type[CeleriacError]:
         return classify(exc)
@@ -134,7 +147,7 @@ class MongoBackend(AtomicKeyValueBackend):
         """Delete the expired documents that Celery has written, which the TTL index does not cover."""
         if keep_s := self.options.get("result_expires_s"):
             oldest = datetime.fromtimestamp(time.time() - keep_s, timezone.utc)
-            with self._calling():
+            with self._calling(), pymongo.timeout(BULK_S):
                 for collection in (self._tasks, self._groups):
                     collection.delete_many({"celeriac": None, "date_done": {"$lt": oldest}})
 

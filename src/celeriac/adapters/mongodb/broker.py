@@ -12,19 +12,32 @@ import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
+import pymongo  # pyright: ignore[reportMissingImports]
 from bson import ObjectId  # pyright: ignore[reportMissingImports]
 
 from celeriac.adapters.base.documents import document_traits
 from celeriac.adapters.base.queues import QueueItem, Received
 from celeriac.adapters.base.simple_broker import SimpleBroker
 from celeriac.adapters.mongodb.backend import MongoBackend
-from celeriac.adapters.mongodb.client import VALUE_BYTES_MAX, classify, connect, ensure_index, hosts_of, journaled
+from celeriac.adapters.mongodb.client import (
+    BULK_S,
+    VALUE_BYTES_MAX,
+    classify,
+    connect,
+    disconnect,
+    ensure_index,
+    hosts_of,
+    journaled,
+    open_collection,
+)
 from celeriac.model.errors import CeleriacError
 from celeriac.model.message import Depth
 from celeriac.model.urls import parse_url
 
 _TRAITS = document_traits("mongodb", "power", message_bytes_max=VALUE_BYTES_MAX)
 _ORDER = [("priority", 1), ("_id", 1)]
+_BATCH = 1000
+"""Each request has a time limit, so a large group is sent in parts."""
 
 
 class MongoBroker(SimpleBroker):
@@ -49,28 +62,31 @@ class MongoBroker(SimpleBroker):
     def _connect(self) -> None:
         self._client = connect(self.url, self.timeout_s, self._arguments)
         try:
-            self._messages = self._client[self._database][self._collection]
+            self._messages = open_collection(self._client, self._database, self._collection)
             ensure_index(self._messages, [("queue", 1), ("due_at", 1), *_ORDER])
             ensure_index(self._messages, [("home", 1), ("due_at", 1)], sparse=True)
         except Exception:
-            self._client.close()
+            self._disconnect()
             raise
 
     def _disconnect(self) -> None:
-        self._client.close()
+        disconnect(self._client)
 
     def _translate(self, exc: Exception) -> type[CeleriacError]:
         return classify(exc)
 
+    def _was_not_sent(self, exc: BaseException) -> bool:
+        # If the driver finds no server for a retry, it raises the error of the first attempt.
+        return isinstance(exc, pymongo.errors.ServerSelectionTimeoutError)
+
     def _send(self, queue: str, messages: Sequence[QueueItem]) -> None:
-        journaled(self._messages).insert_many([_document(queue, message) for message in messages])
+        for start in range(0, len(messages), _BATCH):
+            journaled(self._messages).insert_many([_document(queue, each) for each in messages[start : start + _BATCH]])
 
     def _make_due_ready(self, queue: str) -> None:
         """Make messages ready whose delay or lease has ended."""
-        self._messages.update_many(
-            {"home": queue, "due_at": {"$lte": time.time()}},
-            {"$set": {"queue": queue}, "$unset": {"home": 1, "due_at": 1, "claim": 1}},
-        )
+        due = _due(queue) if self._outages.leases_may_end() else _due(queue) | {"claim": None}
+        self._messages.update_many(due, {"$set": {"queue": queue}, "$unset": {"home": 1, "due_at": 1, "claim": 1}})
 
     def _receive(self, queue: str, limit: int, lease_s: float, wait_s: float) -> Sequence[Received]:
         self._make_due_ready(queue)
@@ -104,19 +120,19 @@ class MongoBroker(SimpleBroker):
         return not self._lost([handle]) and super()._move(queue, handle, target, message)
 
     def _count(self, queue: str) -> Depth:
-        self._make_due_ready(queue)
-        count = self._messages.count_documents
-        ready, delayed = count({"queue": queue, "due_at": None}), count({"queue": queue, "due_at": {"$gt": 0}})
-        return Depth(queue, ready, delayed, count({"home": queue, "queue": None}))
+        # Counting and listing end no lease, because a tool that has just started knows of no outage.
+        count, later = self._messages.count_documents, {"home": queue, "due_at": {"$gt": time.time()}}
+        ready = count({"queue": queue, "due_at": None}) + count(_due(queue))
+        return Depth(queue, ready, count(later | {"claim": None}), count(later | {"queue": None}))
 
     def _purge(self, queue: str) -> int:
         self._make_due_ready(queue)
-        return int(self._messages.delete_many({"queue": queue}).deleted_count)
+        with pymongo.timeout(BULK_S):
+            return int(self._messages.delete_many({"queue": queue}).deleted_count)
 
     def _peek(self, queue: str, limit: int) -> Sequence[bytes]:
-        self._make_due_ready(queue)
-        found = self._messages.find({"queue": queue, "due_at": None}, sort=_ORDER, limit=min(limit, 2**31 - 1))
-        return [_data(each) for each in found]
+        ready = {"$or": [{"queue": queue, "due_at": None}, _due(queue)]}
+        return [_data(each) for each in self._messages.find(ready, sort=_ORDER, limit=min(limit, 2**31 - 1))]
 
     def _queues(self) -> Iterable[str]:
         return {name for field in ("queue", "home") for name in self._messages.distinct(field) if name}
@@ -129,6 +145,11 @@ def _document(queue: str, message: QueueItem) -> dict[str, Any]:
     payload = message.data if message.message is None else message.data.decode()
     document = {"_id": key, "payload": payload, "queue": queue, "priority": 9 - message.level}
     return document | {"home": queue, "due_at": time.time() + message.delay_s} if message.delay_s else document
+
+
+def _due(queue: str) -> dict[str, Any]:
+    """Return the filter for the documents whose delay or lease has ended."""
+    return {"home": queue, "due_at": {"$lte": time.time()}}
 
 
 def _data(document: Mapping[str, Any]) -> bytes:

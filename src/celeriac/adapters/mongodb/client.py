@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 import pymongo  # pyright: ignore[reportMissingImports]
+from pymongo.read_concern import ReadConcern  # pyright: ignore[reportMissingImports]
 
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.model.errors import CeleriacError
@@ -14,6 +15,9 @@ from celeriac.model.urls import parse_url
 
 VALUE_BYTES_MAX = 15 * 1024 * 1024
 """A document has at most 16 MiB. The rest is left for the other fields."""
+BULK_S = 3600.0
+"""The time limit for requests that take longer on a larger collection, such as building an index."""
+_HEARTBEAT_MS = 2000
 _UNAUTHORIZED = 13
 _AUTHENTICATION_FAILED = 18
 
@@ -27,27 +31,45 @@ def connect(url: str, timeout_s: float, arguments: Mapping[str, Any]) -> Any:
     """Return a client. Options in the URL override our defaults, and `arguments` override both."""
     parsed, timeout_ms = parse_url(url), int(timeout_s * 1000)
     defaults = {"connectTimeoutMS": timeout_ms, "serverSelectionTimeoutMS": timeout_ms, "socketTimeoutMS": 60_000}
+    # After an error, the driver may not use a server until its next heartbeat, which is 10 s by default.
+    defaults["heartbeatFrequencyMS"] = _HEARTBEAT_MS
     given = {name.lower() for name in (*parsed.query, *arguments)}
+    if not given & {"sockettimeoutms", "serverselectiontimeoutms"}:
+        defaults["timeoutMS"] = timeout_ms  # it covers an operation with all its retries, and replaces those two
     settings: dict[str, Any] = {name: value for name, value in defaults.items() if name.lower() not in given}
     settings["host"] = re.sub(r"^mongodb(?:://)?(?=/|$)", "mongodb://localhost", url)
     return pymongo.MongoClient(**{**settings, **arguments})
 
 
+def disconnect(client: Any) -> None:
+    """Close a client, without waiting long for a silent server to end its sessions."""
+    with pymongo.timeout(0.1):
+        client.close()
+
+
+def open_collection(client: Any, database: str, name: str) -> Any:
+    """Return a collection whose reads see all earlier writes, whatever the URL's read preference and read concern."""
+    return client[database].get_collection(
+        name, read_preference=pymongo.ReadPreference.PRIMARY, read_concern=ReadConcern()
+    )
+
+
 def journaled(collection: Any) -> Any:
-    """Return the collection with writes that wait for the journal, unless the user has chosen a write concern."""
+    """Return the collection with writes that survive a power loss and a failover, unless the user has chosen others."""
     if collection.write_concern.document:
         return collection
-    return collection.with_options(write_concern=pymongo.WriteConcern(j=True))
+    return collection.with_options(write_concern=pymongo.WriteConcern(w="majority", j=True))
 
 
 def ensure_index(collection: Any, keys: list[tuple[str, int]], **options: Any) -> None:
     """Create an index. A user who may only read the collection does without."""
+    collection.find_one({"_id": ""})  # a silent server must not hold up the caller for `BULK_S`
     try:
-        collection.create_index(keys, **options)
+        with pymongo.timeout(BULK_S):
+            collection.create_index(keys, **options)
     except pymongo.errors.OperationFailure as exc:
         if exc.code != _UNAUTHORIZED:
             raise
-        collection.find_one({"_id": ""})
 
 
 def classify(exc: Exception) -> type[CeleriacError]:
