@@ -84,6 +84,8 @@ class SqsBroker(SimpleBroker):
         self._policies: dict[str, _Policy] = {}
         self._long_polls: dict[str, float] = {}
         """For each queue with a thread that polls it, the monotonic time until which `take` waits for it."""
+        self._unblocked: set[str] = set()
+        """FIFO queues in which a group may have become free. A long poll that began earlier may miss that."""
         self._wait_s = options.get("wait_time_seconds", 10)
         if self._wait_s not in range(_WAIT_S_MAX + 1):
             raise StoreMisconfigured(f"wait_time_seconds={self._wait_s!r}: use a whole number from 0 to {_WAIT_S_MAX}")
@@ -320,8 +322,9 @@ class SqsBroker(SimpleBroker):
                 raise error(f"SQS refused a message for {queue!r}: {failed['Code']}: {failed.get('Message', '')}")
 
     def _receive(self, queue: str, limit: int, lease_s: float, wait_s: float) -> Sequence[Received]:
-        if queue in self._long_polls:
+        if queue in self._long_polls and queue not in self._unblocked:
             return ()
+        self._unblocked.discard(queue)
         # A batch from a FIFO queue may have several messages of a group. They must not run together, and SQS would
         # count a receive for each of them whenever the first one fails.
         size = 1 if queue.endswith(".fifo") else _BATCH
@@ -353,7 +356,11 @@ class SqsBroker(SimpleBroker):
         return got
 
     def _ack(self, queue: str, handles: Sequence[Any]) -> Collection[Any]:
-        return self._for_handles("delete_message_batch", queue, handles)
+        lost = self._for_handles("delete_message_batch", queue, handles)
+        if queue.endswith(".fifo"):
+            self._unblocked.add(queue)
+            self._wake()
+        return lost
 
     def _renew(self, queue: str, handles: Sequence[Any], lease_s: float) -> Collection[Any]:
         return self._for_handles(
