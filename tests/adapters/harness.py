@@ -15,7 +15,7 @@ import sys
 import time
 import uuid
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
@@ -77,12 +77,16 @@ class System:
         except ModuleNotFoundError:
             return False
 
-    def fresh(self, folder: Path) -> dict[str, Any]:
-        """Return the settings for a new, empty store. Skips the test without the driver or the server."""
+    def require(self) -> None:
+        """Skip the test without the driver or the server."""
         if not self.has_driver():
             pytest.skip(f"{self.driver} is not installed; `make test-adapters` runs this test")
         if self.server and not catalog.is_installed(self.server):
             pytest.skip(f"{self.server} is not installed; run scripts/servers install {self.server}")
+
+    def fresh(self, folder: Path) -> dict[str, Any]:
+        """Return the settings for a new, empty store. Skips the test as `require` does."""
+        self.require()
         place = Place(folder, catalog.port_of(self.server) if self.server else 0)
         self.prepare(place)
         return self.settings(place)
@@ -188,7 +192,7 @@ class Stage:
 
     def worker(self, library: str = "celeriac") -> subprocess.Popen[bytes]:
         """Start a worker without waiting for it. Its log is shown if the test fails."""
-        python, options = sys.executable, ["-c", "2"]
+        python, options = sys.executable, ["-c", "2", "-n", f"w{time.monotonic_ns()}"]
         if library == "celery":
             python, options = celery_python(), ["-P", "solo", "--without-mingle", "--without-gossip"]
         log = self.folder / f"{library}-{time.monotonic_ns()}.log"
@@ -233,20 +237,27 @@ def kill(worker: subprocess.Popen[bytes]) -> None:
     worker.wait()
 
 
+@contextmanager
+def staged(folder: Path, **settings: Any) -> Iterator[Stage]:
+    """Yield a stage on these settings, with the results and the state in files unless they say otherwise."""
+    (folder / "results").mkdir(exist_ok=True)
+    defaults = {"result_backend": (folder / "results").as_uri(), "state_backend": (folder / "state").as_uri()}
+    with ExitStack() as stack:
+        yield Stage(folder, {**defaults, "worker_lease_s": 4, **settings}, stack)
+
+
 class EndToEnd(SystemTests):
     """Tests with real workers. The file system takes the role that is not under test."""
 
-    @contextmanager
-    def stage(self, folder: Path, **more: Any) -> Iterator[Stage]:
-        for name in ("queues", "results", "store"):
+    def stage(self, folder: Path, **more: Any) -> AbstractContextManager[Stage]:
+        for name in ("queues", "store"):
             (folder / name).mkdir()
         settings = self.system.fresh(folder / "store")
-        defaults = {"result_backend": (folder / "results").as_uri(), "state_backend": (folder / "state").as_uri()}
         if self.system.role == "store":
             folders = dict.fromkeys(("data_folder_in", "data_folder_out"), str(folder / "queues"))
-            defaults = {"broker_url": "filesystem://", "broker_transport_options": folders}
-        with ExitStack() as stack:
-            yield Stage(folder, {**defaults, "worker_lease_s": 4, **settings, **more}, stack)
+            settings = {"broker_url": "filesystem://", "broker_transport_options": folders, **settings}
+            more = {"state_backend": None, **more}
+        return staged(folder, **settings | more)
 
     @pytest.fixture
     def running(self, tmp_path):

@@ -45,3 +45,19 @@ globals().update(harness.tests_of(SYSTEM))
 def test_a_wrong_setting_gives_a_typed_error(tmp_path, name):
     with pytest.raises(BackendMisconfigured):
         SYSTEM.adapter({**SYSTEM.fresh(tmp_path), name: "wrong"}).open()
+
+
+@pytest.mark.parametrize("has_bucket_in_url", [False, True])
+def test_large_arguments_and_results_travel_through_s3_as_the_blob_store(tmp_path, has_bucket_in_url):
+    given = SYSTEM.fresh(tmp_path)
+    blobs = {**given, "result_backend": None, "task_blob_store": "s3://", "task_blob_bytes_min": 1000}
+    if has_bucket_in_url:
+        path = given["s3_base_path"].rstrip("/")
+        blobs |= {"task_blob_store": f"s3://results/{path}", "s3_bucket": "other", "s3_base_path": "other/"}
+    with harness.staged(tmp_path, broker_url=f"sqlite:///{tmp_path}/tasks.db", state_backend=None, **blobs) as stage:
+        result = stage.task("add", "x" * 5000, "y").delay()
+        stage.worker()
+        assert result.get(harness.WAIT_S) == "x" * 5000 + "y"
+    with closing(SYSTEM.adapter(given)) as store:
+        store.open()
+        assert len(list(store._keys(f"{given['s3_base_path']}celeriac-kv-celeriac-blob-"))) == 2

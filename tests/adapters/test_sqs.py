@@ -6,10 +6,11 @@ import pytest
 
 from adapters import harness
 from celeriac import Celeriac
-from celeriac.model.errors import BrokerMisconfigured, BrokerRejected
+from celeriac.model.errors import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
 from celeriac.model.history import Cause
 from celeriac.model.message import Ack, Bury, Message, Release, Settlement
 from celeriac.settings.adapters import worker_lease_s
+from celeriac.testing.proxy import FaultyProxy
 from waiting import eventually
 
 
@@ -84,9 +85,7 @@ def with_redrive(broker, queue, receives=2):
 
 
 def staged(tmp_path, **more):
-    tests = harness.EndToEnd()
-    tests.system = SYSTEM
-    return tests.stage(tmp_path, **more)
+    return harness.staged(tmp_path, **SYSTEM.fresh(tmp_path), **more)
 
 
 def broker_of(stage):
@@ -169,6 +168,17 @@ def test_a_fifo_group_runs_in_order_across_a_crash_and_a_rate_limit_while_others
         assert " ".join(stage.steps()) == "+a -a +b +b -b +c -c +d -d +e -e"
 
 
+def test_the_next_message_of_a_group_does_not_wait_for_a_long_poll_to_end(tmp_path):
+    """In moto 5.2, a long poll skips the groups that were in flight when it began."""
+    with opened(SYSTEM.fresh(tmp_path), wait_time_seconds=20) as broker:
+        broker.publish([message(name, "q.fifo") for name in "ab"])
+        (first,) = broker.take(["q.fifo"], 2, 5.0)
+        assert not broker.take(["q.fifo"], 1, 1.0)
+        broker.settle([Settlement(first.receipt, Ack())])
+        (second,) = broker.take(["q.fifo"], 1, 0.0)
+        assert (first.message.id, second.message.id) == ("a", "b")
+
+
 def count_requests(broker):
     """Return a list that receives the name of each request that the broker makes from now on."""
     requests = []
@@ -208,3 +218,17 @@ def test_a_message_that_a_long_poll_brings_to_a_busy_worker_goes_to_another(tmp_
 def test_a_wait_time_that_sqs_does_not_allow_is_refused(tmp_path, value):
     with pytest.raises(BrokerMisconfigured, match="wait_time_seconds"):
         opened(SYSTEM.fresh(tmp_path), wait_time_seconds=value)
+
+
+def test_a_send_whose_reply_is_lost_is_not_repeated_and_a_refused_connection_may_be(tmp_path):
+    given = SYSTEM.fresh(tmp_path)
+    port = int(given["broker_url"].rpartition(":")[2])
+    with FaultyProxy(("127.0.0.1", port)) as proxy, opened(given) as direct:
+        with opened({**given, "broker_url": f"sqs://key:secret@127.0.0.1:{proxy.port}"}) as broker:
+            broker.publish([message("first", "q")])
+            for fault, maybe_sent in ((lambda: proxy.cut_after(0), True), (proxy.refuse, False)):
+                fault()
+                with pytest.raises(BrokerUnavailable) as caught:
+                    broker.publish([message("second", "q")])
+                assert caught.value.maybe_sent is maybe_sent
+        assert direct.depth(["q"])[0].ready == 2

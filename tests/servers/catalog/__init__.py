@@ -18,8 +18,8 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Sequence
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
@@ -116,9 +116,9 @@ def install(name: str) -> None:
             subprocess.run(list(map(str, command)), check=True, stdout=subprocess.DEVNULL)
 
 
-def _launch(name: str) -> tuple[subprocess.Popen[bytes], Run]:
+def _launch(name: str, *options: str) -> tuple[subprocess.Popen[bytes], Run]:
     wanted, run = server(name), Run(HOME / name, Path(tempfile.mkdtemp(prefix=f"celeriac-{name}-")), free_port())
-    command, log = list(map(str, wanted.command(run))), run.folder / "server.log"
+    command, log = [*map(str, wanted.command(run)), *options], run.folder / "server.log"
     with log.open("wb") as output:
         process = subprocess.Popen(
             command, cwd=run.folder, stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True
@@ -137,6 +137,17 @@ def _end(pid: int, folder: Path) -> None:
     with suppress(ProcessLookupError):
         os.killpg(pid, signal.SIGKILL)
     shutil.rmtree(folder, ignore_errors=True)
+
+
+@contextmanager
+def private(name: str, *options: str) -> Iterator[tuple[subprocess.Popen[bytes], int]]:
+    """Run a server that a test may stop or kill, with further command line options. Yield its process and port."""
+    process, run = _launch(name, *options)
+    try:
+        yield process, run.port
+    finally:
+        _end(process.pid, run.folder)
+        process.wait()
 
 
 def _running(name: str) -> tuple[int, Run] | None:
