@@ -122,7 +122,7 @@ def test_a_backend_that_is_away_is_told_to_all_who_wait(app, plain, later):
 
 def test_without_anything_to_look_at_nobody_looks(plain):
     plain.open()
-    watch = PolledWatch(plain)
+    watch = PolledWatch(plain.read)
     assert not watch.wait(0.05)
     watch.wake()
     assert not watch.wait(20)
