@@ -115,7 +115,7 @@ def test_claims_results_and_state_are_read_on_the_primary_while_a_secondary_lags
 
 
 def test_a_send_is_confirmed_only_when_it_would_survive_a_failover(replicas):
-    """MongoDB 8.3 takes a write concern with only `j` for ``w: 1``, although its default is ``majority``."""
+    """Observed on MongoDB 8.3: a write concern with only `j` keeps the server's default of ``w: majority``."""
     url, (_, secondary) = replicas
     with closing(MongoBroker(url, {"connect_timeout_s": SCALE})) as broker:
         broker.open()

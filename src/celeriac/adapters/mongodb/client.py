@@ -55,10 +55,10 @@ def open_collection(client: Any, database: str, name: str) -> Any:
 
 
 def journaled(collection: Any) -> Any:
-    """Return the collection with writes that survive a power loss and a failover, unless the user has chosen others."""
+    """Return the collection with writes that wait for the journal, unless the user has chosen a write concern."""
     if collection.write_concern.document:
         return collection
-    return collection.with_options(write_concern=pymongo.WriteConcern(w="majority", j=True))
+    return collection.with_options(write_concern=pymongo.WriteConcern(j=True))
 
 
 def ensure_index(collection: Any, keys: list[tuple[str, int]], **options: Any) -> None:
