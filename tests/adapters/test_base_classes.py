@@ -1,7 +1,11 @@
 """The paths of the base classes that systems with fewer features take, tested on the file system."""
 
+import socket
 import time
 from contextlib import closing
+from urllib.request import ProxyHandler, build_opener
+
+import pytest
 
 from adapters import harness
 from celeriac.adapters.base.broker import BaseBroker
@@ -9,8 +13,10 @@ from celeriac.adapters.base.kv_chords import PolledChords
 from celeriac.adapters.filesystem.backend import FileBackend
 from celeriac.adapters.filesystem.broker import FileBroker
 from celeriac.model.chords import Header, Part, Whole
+from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Message, Record
 from celeriac.model.ports import Bus
+from celeriac.testing.proxy import FaultyProxy
 from waiting import eventually
 
 PLAIN_STORE = """
@@ -74,3 +80,16 @@ def test_cleanup_deletes_expired_results_and_keys_and_nothing_else(tmp_path):
         eventually(lambda: store.read(["a"]) == [None])
         store.cleanup()
         assert sorted(path.name for path in tmp_path.glob("c*")) == ["celeriac-kv-kept", "celery.conf"]
+
+
+def test_a_send_that_failed_may_be_repeated_only_if_it_never_reached_the_server(tmp_path):
+    class Relayed(FileBroker):
+        def _send(self, queue, messages):
+            build_opener(ProxyHandler({})).open(f"http://{proxy.host}:{proxy.port}/", messages[0].data, timeout=0.1)
+
+    with socket.create_server(("127.0.0.1", 0)) as silent, FaultyProxy(silent.getsockname()) as proxy:
+        for maybe_sent in (True, False):
+            with opened(Relayed(f"filesystem://{tmp_path}", {})) as broker, pytest.raises(BrokerUnavailable) as caught:
+                broker.publish([Message("a", "t", "q", b"{}", b"")])
+            assert caught.value.maybe_sent is maybe_sent
+            proxy.refuse()
