@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import socket
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any, NamedTuple
 
@@ -126,6 +127,10 @@ class QueueHooks(BaseBroker):
         """Return a limit below `Traits.delay_max_s` for a queue that has one."""
         return math.inf
 
-    def _releases_in_place(self, queue: str) -> bool:
-        """Return whether a message that was not started must keep its position, at the cost of a counted delivery."""
-        return False
+    def _was_not_sent(self, exc: BaseException) -> bool:
+        """Return whether this exception of `_send` proves that nothing was stored, so that the sender may retry."""
+        cause = exc.__cause__ or exc.__context__
+        return isinstance(exc, (ConnectionRefusedError, socket.gaierror)) or bool(cause and self._was_not_sent(cause))
+
+    def _on_idle(self, queues: Sequence[str], until: float) -> None:
+        """Note that `take` has found these queues empty, and waits for them until the monotonic time `until`."""
