@@ -82,6 +82,7 @@ class PostgresServer(SqlServer):
         self.root = f"postgresql://test@127.0.0.1:{self.port}/postgres"
         (folder / "hba.conf").write_text("host all guarded,rotated all scram-sha-256\nhost all all all trust\n")
         settings = [f"fsync={'on' if durable else 'off'}", f"hba_file={folder}/hba.conf", "unix_socket_directories="]
+        settings.append("max_prepared_transactions=2")
         self._set_up(
             folder,
             "postgres",

@@ -2,8 +2,11 @@
 
 import asyncio
 import signal
+import sqlite3
 import subprocess
 import sys
+from contextlib import closing
+from types import SimpleNamespace
 
 import psycopg
 import pytest
@@ -15,7 +18,8 @@ from celeriac.adapters.sql.broker import SqlBroker
 from celeriac.adapters.sql.dialects import parse_database_url
 from celeriac.exceptions import BrokerRejected
 from celeriac.model.message import Message
-from integration.sql.conftest import WAIT_S, new_url, variants
+from integration.sql.conftest import new_url, variants
+from servers.sql import sql
 
 
 def engine_of(url):
@@ -118,13 +122,17 @@ def test_other_brokers_refuse_a_transaction(make_app):
         make_app().send_task("add", transaction=connection)
 
 
-def test_an_asynchronous_session_sends_through_run_sync(postgres_server, make_app):
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+def test_an_asynchronous_session_sends_through_run_sync(postgres_server, make_app, driver):
     from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
     app = make_app(postgres_server.new_schema())
 
     async def send():
-        engine = create_async_engine(parse_database_url(postgres_server.root)[1], poolclass=sa.NullPool)
+        engine = create_async_engine(postgres_server.root.replace("://", f"+{driver}://"), poolclass=sa.NullPool)
+        async with AsyncSession(engine) as session:
+            await session.run_sync(lambda sync: app.send_task("add", transaction=sync))
+            await session.rollback()
         async with AsyncSession(engine) as session, session.begin():
             with pytest.raises(BrokerRejected, match="run_sync"):
                 app.send_task("add", transaction=session)
@@ -149,13 +157,57 @@ os.kill(os.getpid(), 9)
     assert queued(make_app(url)) == ["committed"]
 
 
-def test_a_commit_notifies_the_consumers(postgres_server, make_app):
+def test_a_send_notifies_nobody_and_so_allows_a_two_phase_commit(postgres_server, make_app):
+    """PostgreSQL 15 refuses to prepare a transaction that has sent a notification; see its page on NOTIFY.
+
+    It also commits such transactions one at a time, so this test stands for the rate of the caller's commits too.
+    """
     app = make_app(postgres_server.new_schema())
-    with psycopg.connect(postgres_server.root, autocommit=True) as listener:
-        listener.execute("LISTEN celeriac")
+    with orm.Session(engine_of(postgres_server.root), twophase=True) as session:
+        result = app.send_task("add", transaction=session)
+        session.prepare()
+        assert len(sql(postgres_server.root, "SELECT gid FROM pg_prepared_xacts")) == 1
+        assert queued(app) == []
+        session.commit()
+    assert queued(app) == [result.id]
+
+
+def test_a_listening_consumer_polls_at_the_polling_interval(postgres_server):
+    with closing(SqlBroker(postgres_server.new_schema(), {"polling_interval": 1e-9})) as broker:
+        broker.open()
+        assert broker.listen(["q"]) is not None
         with psycopg.connect(postgres_server.root) as connection:
-            app.send_task("add", queue="mail", transaction=connection)
-        assert [each.payload for each in listener.notifies(timeout=WAIT_S, stop_after=1)] == ["queue mail"]
+            broker.publish_in(connection, [Message("a", "add", "q", b"{}", b"")])
+        assert [broker.changed() for _ in range(3)] == [True] * 3
+        assert len(broker.take(["q"], 1, 0)) == 1
+
+
+@pytest.mark.parametrize(
+    "factories",
+    [
+        {"row_factory": psycopg.rows.scalar_row},
+        {"row_factory": psycopg.rows.kwargs_row(SimpleNamespace)},
+        {"cursor_factory": psycopg.RawCursor},
+        {"cursor_factory": psycopg.ClientCursor},
+    ],
+)
+def test_a_connection_may_have_any_row_and_cursor_factory(postgres_server, make_app, factories):
+    app = make_app(postgres_server.new_schema())
+    with psycopg.connect(postgres_server.root, **factories) as connection:
+        result = app.send_task("add", transaction=connection)
+    assert queued(app) == [result.id]
+
+
+@pytest.mark.parametrize("kind", OPENERS)
+def test_the_table_is_found_whatever_the_search_paths_are(postgres_server, make_app, kind):
+    ours, theirs = (postgres_server.new_schema().rpartition("=")[2] for _ in range(2))
+    url = f"{postgres_server.root}?options=-csearch_path%3D"
+    first = make_app(url + ours).send_task("add")
+    app = make_app(f"{url}{theirs},{ours}")
+    with OPENERS[kind](url + theirs) as transaction:
+        second = app.send_task("add", transaction=transaction)
+        transaction.commit()
+    assert queued(app) == [first.id, second.id]
 
 
 def test_the_sql_broker_joins_a_transaction_on_sqlite_too(tmp_path):
@@ -167,4 +219,8 @@ def test_the_sql_broker_joins_a_transaction_on_sqlite_too(tmp_path):
             broker.publish_in(connection, [Message(name, "add", "q", b"{}", b"")])
             end()
     assert [each.message.id for each in broker.peek("q", 9)] == ["kept"]
+    with closing(sqlite3.connect(tmp_path / "site.db")) as connection, connection:
+        connection.row_factory = lambda _cursor, _row: object()
+        broker.publish_in(connection, [Message("driver", "add", "q", b"{}", b"")])
+    assert len(broker.peek("q", 9)) == 2
     broker.close()

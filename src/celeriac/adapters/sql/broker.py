@@ -186,7 +186,7 @@ class SqlBroker:
         self._listener.add(on_notification)
         try:
             while not (deliveries := self._take_once(claim)) and (now := time.monotonic()) < deadline:
-                notified.wait(min(deadline - now, self._check_due_at - now, self._listener.poll_s))
+                notified.wait(min(deadline - now, self._check_due_at - now, self._listener.interval_s))
                 notified.clear()
             return deliveries
         finally:
@@ -372,11 +372,11 @@ class SqlBroker:
         return self._wakeup is not None and self._wakeup.drain()
 
     def changed(self) -> bool:
-        """Return True once per polling interval. Asking the database would cost as much as a claim."""
+        """Return True once per polling interval, also while listening: `publish_in` sends no notification."""
         now = time.monotonic()
         if now < self._poll_at:
             return False
-        self._poll_at = now + self._listener.poll_s
+        self._poll_at = now + self._listener.interval_s
         return True
 
     def next_due_at(self, queues: Sequence[str]) -> float | None:

@@ -41,7 +41,7 @@ class Listener:
         self._db = Database(direct, options) if direct else db
         self._owns_db = bool(direct)
         self._channel = channel
-        self._poll_s = parse_seconds_option(options, ("polling_interval",), _POLL_S)
+        self.interval_s = parse_seconds_option(options, ("polling_interval",), _POLL_S)
         self.is_possible = self._db.url.get_driver_name() == "psycopg"
         self._reset()
         _listeners.add(self)
@@ -56,7 +56,7 @@ class Listener:
     @property
     def poll_s(self) -> float:
         """The seconds between two polls of a waiter. Polls are rare while notifications arrive."""
-        return max(self._poll_s, _POLL_WHILE_LISTENING_S) if self.is_listening else self._poll_s
+        return max(self.interval_s, _POLL_WHILE_LISTENING_S) if self.is_listening else self.interval_s
 
     def add(self, callback: Callback) -> None:
         """Call `callback` on the listener's thread for each notification. It must not block or raise."""

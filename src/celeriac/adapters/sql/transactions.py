@@ -1,9 +1,14 @@
-"""Publishing on a connection of the caller, so that the messages are committed or rolled back with the caller's data."""
+"""Publishing on a connection of the caller, so that the messages are committed or rolled back with the caller's data.
+
+No notification is sent, and consumers find these messages by polling. PostgreSQL commits the transactions that have sent
+one in turn, under a lock for the whole server, and cannot prepare them for a two-phase commit.
+"""
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Mapping, Sequence
+import sys
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from typing import Any
 
@@ -13,7 +18,7 @@ from sqlalchemy import exc as sa_exc
 from celeriac.adapters.base.errors import StoreRejected
 from celeriac.adapters.sql.database import Database, Row, fit_mysql_row
 from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL, SQLITE, family_of
-from celeriac.adapters.sql.messages import ROW_COLUMNS, notifications_of
+from celeriac.adapters.sql.messages import ROW_COLUMNS
 from celeriac.adapters.sql.schema import message
 
 _IDENTITY = {
@@ -23,6 +28,15 @@ _IDENTITY = {
 }
 """Queries that tell two databases apart, however they are reached. They cannot fail and so abort a transaction."""
 _DRIVERS = {"psycopg": POSTGRESQL, "psycopg2": POSTGRESQL, "pymysql": MYSQL, "MySQLdb": MYSQL, "sqlite3": SQLITE}
+_PLAIN_CURSORS: dict[str, Callable[[Any, Any], Any]] = {
+    "psycopg": lambda driver, connection: driver.ClientCursor(connection, row_factory=driver.rows.tuple_row),
+    "psycopg2": lambda driver, connection: connection.cursor(cursor_factory=driver.extensions.cursor),
+    "sqlite3": lambda driver, connection: driver.Cursor(connection),
+}
+"""Cursors with the usual rows and placeholders, whichever factories the caller has set on the connection."""
+_SCHEMA_IN_SEARCH_PATH = sa.text(
+    "SELECT nspname FROM pg_namespace JOIN pg_class c ON relnamespace = pg_namespace.oid WHERE c.oid = to_regclass(:name)"
+)
 _ACCEPTED = "pass a SQLAlchemy Session or Connection, or a DB-API connection such as psycopg's"
 
 
@@ -32,6 +46,7 @@ class CallerTransactions:
     def __init__(self, db: Database) -> None:
         self._db = db
         self._identity: object = None
+        self._table = sa.table(message.name)
         self._insert = ""
         self._packet_bytes: int | None = None
 
@@ -44,32 +59,40 @@ class CallerTransactions:
         """
         db = self._db
         try:
-            connection = _driver_connection(transaction, db.family)
-            with closing(connection.cursor()) as cursor:
+            connection = _connection_of(transaction, db.family)
+            if isinstance(connection, sa.Connection):
+                self._check_identity(connection.exec_driver_sql(_IDENTITY[db.family]).scalar())
+                connection.execute(self._table.insert(), self._fitted(rows))
+                return
+            with closing(_plain_cursor(connection)) as cursor:
                 cursor.execute(_IDENTITY[db.family])
                 found = cursor.fetchone()
-                identity = next(iter(found.values() if isinstance(found, Mapping) else found))
-                if identity != self._identity:  # also after a restart of the server
-                    db.read(self._describe)
-                if identity != self._identity:
-                    raise StoreRejected(
-                        f"transaction is connected to another database than the broker ({db.store_id}), so the task "
-                        "cannot be committed with it; send the task after the commit instead"
-                    )
-                values = [tuple(row[name] for name in ROW_COLUMNS) for row in rows]
-                if self._packet_bytes:
-                    values = [fit_mysql_row(each, self._packet_bytes - len(self._insert)) for each in values]
-                cursor.executemany(self._insert, values)
-                for notification in notifications_of(rows) if db.family == POSTGRESQL else ():
-                    cursor.execute("SELECT pg_notify(%s, %s)", notification)
+                self._check_identity(next(iter(found.values() if isinstance(found, Mapping) else found)))
+                cursor.executemany(self._insert, [tuple(map(row.get, ROW_COLUMNS)) for row in self._fitted(rows)])
         except Exception as exc:
-            if isinstance(exc, sa_exc.SQLAlchemyError) or _driver_family(exc):
+            if isinstance(exc, sa_exc.SQLAlchemyError) or _driver_of(exc):
                 raise db.error(exc) from exc
             raise
 
+    def _check_identity(self, identity: object) -> None:
+        if identity != self._identity:  # also after a restart of the server
+            self._db.read(self._describe)
+        if identity != self._identity:
+            raise StoreRejected(
+                f"transaction is connected to another database than the broker ({self._db.store_id}), so the task "
+                "cannot be committed with it; send the task after the commit instead"
+            )
+
+    def _fitted(self, rows: Sequence[Row]) -> Sequence[Row]:
+        limit = self._packet_bytes
+        return [fit_mysql_row(row, limit - len(self._insert)) for row in rows] if limit else rows
+
     def _describe(self, conn: sa.Connection) -> None:
         # With the schema, because the caller's connection may have another search path.
-        table = sa.table(message.name, schema=self._db.schema or conn.dialect.default_schema_name)
+        schema = self._db.schema
+        if not schema and self._db.family == POSTGRESQL:
+            schema = conn.scalar(_SCHEMA_IN_SEARCH_PATH, {"name": message.name})
+        self._table = table = sa.table(message.name, *map(sa.column, ROW_COLUMNS), schema=schema)
         marks = ", ".join(["?" if self._db.family == SQLITE else "%s"] * len(ROW_COLUMNS))
         name = conn.dialect.identifier_preparer.format_table(table)
         self._insert = f"INSERT INTO {name} ({', '.join(ROW_COLUMNS)}) VALUES ({marks})"  # noqa: S608 - our own names
@@ -77,8 +100,8 @@ class CallerTransactions:
         self._identity = conn.exec_driver_sql(_IDENTITY[self._db.family]).scalar()
 
 
-def _driver_connection(transaction: Any, family: str) -> Any:
-    """Return the DB-API connection behind a session or connection, which must be to this family of databases."""
+def _connection_of(transaction: Any, family: str) -> Any:
+    """Return the SQLAlchemy or DB-API connection of a transaction, which must be to this family of databases."""
     if hasattr(transaction, "run_sync") or inspect.iscoroutinefunction(getattr(transaction, "commit", None)):
         raise StoreRejected(
             f"transaction is an asynchronous {type(transaction).__name__}; with SQLAlchemy, write "
@@ -86,21 +109,23 @@ def _driver_connection(transaction: Any, family: str) -> Any:
         )
     if hasattr(transaction, "get_bind"):  # a Session or scoped_session
         transaction = transaction.connection()
-    found: str | None
     if isinstance(transaction, sa.Connection):
-        if not transaction.in_transaction():
-            transaction.begin()  # as a statement would; otherwise its commit() does nothing
-        found, connection = family_of(transaction.dialect.name), transaction.connection
+        found = family_of(transaction.dialect.name)
+    elif (driver := _driver_of(transaction)) and hasattr(transaction, "cursor"):
+        found = _DRIVERS[driver]
     else:
-        found, connection = _driver_family(transaction), transaction
-    if found is None or not hasattr(connection, "cursor"):
         raise StoreRejected(f"transaction is a {type(transaction).__name__}; {_ACCEPTED}")
     if found != family:
         raise StoreRejected(f"transaction is connected to {found}, but the broker's database is {family}")
-    return connection
+    return transaction
 
 
-def _driver_family(value: object) -> str | None:
-    """Return the family of the driver that defines the class of `value` or one of its bases."""
+def _plain_cursor(connection: Any) -> Any:
+    driver = _driver_of(connection)
+    return _PLAIN_CURSORS[driver](sys.modules[driver], connection) if driver in _PLAIN_CURSORS else connection.cursor()
+
+
+def _driver_of(value: object) -> str:
+    """Return the package of the driver that defines the class of `value` or one of its bases, or an empty string."""
     packages = (each.__module__.partition(".")[0] for each in type(value).__mro__)
-    return next((_DRIVERS[package] for package in packages if package in _DRIVERS), None)
+    return next((package for package in packages if package in _DRIVERS), "")
