@@ -16,7 +16,9 @@ from celeriac.model.message import DeadLetter, Depth, Waiting, WaitingState
 
 _IS_DUE = in_state(DELAYED) & (m.due_at <= NOW)
 """Such a message counts as ready, although only a consumer changes its state."""
-_IS_BURIED = m.state.in_((DEAD, PARKED))
+_IS_PARKED = in_state(PARKED) & m.due_at.is_not(None)
+_IS_BURIED = m.state.in_((DEAD, PARKED)) & m.due_at.is_not(None)
+"""Such messages always have a ``due_at``. Saying so lets PostgreSQL use the index on it."""
 _LISTED = sa.select(m.data, m.due_at, m.attempt, m.crashes)
 _VIEWS: dict[WaitingState, Any] = {
     "ready": _LISTED.where(in_state(READY) | _IS_DUE).order_by(m.precedence, m.id),
@@ -72,13 +74,13 @@ def dead(conn: sa.Connection, queue: str | None, limit: int) -> list[DeadLetter]
 
 def parked_tasks(conn: sa.Connection) -> set[str]:
     """Return the task names of the parked messages."""
-    return set(conn.scalars(sa.select(m.task).where(in_state(PARKED)).distinct()))
+    return set(conn.scalars(sa.select(m.task).where(_IS_PARKED).distinct()))
 
 
 def revive(conn: sa.Connection, ids: Sequence[str], tasks: Sequence[str]) -> list[str]:
     """Requeue the dead letters with these task ids and the parked messages of these tasks. Return their task ids."""
     conditions = [_IS_BURIED & m.task_id.in_(some) for some in batches(ids)]
-    conditions += [in_state(PARKED) & m.task.in_(some) for some in batches(tasks)]
+    conditions += [_IS_PARKED & m.task.in_(some) for some in batches(tasks)]
     return [task_id for condition in conditions for task_id in _requeue(conn, condition)]
 
 
@@ -101,12 +103,12 @@ def cancel(conn: sa.Connection, ids: Sequence[str], keep_s: float) -> None:
     for task_id in sorted(set(ids)):
         put(conn, cancellation.c.task_id, task_id, keep_s=keep_s, expires_at=NOW + float(keep_s))
     for some in batches(ids):
-        _requeue(conn, in_state(PARKED) & m.task_id.in_(some))
+        _requeue(conn, _IS_PARKED & m.task_id.in_(some))
 
 
 def _requeue(conn: sa.Connection, condition: sa.ColumnElement[bool]) -> list[str]:
     rows = conn.execute(sa.select(m.id, m.queue, m.task_id).where(condition).with_for_update()).all()
     for keys in batches([row.id for row in rows]):
-        conn.execute(message.update().where(m.id.in_(keys)).values(state=READY, due_at=None, crashes=0, reason=None))
+        conn.execute(message.update().where(m.id.in_(keys)).values(state=READY, due_at=NOW, crashes=0, reason=None))
     notify_queues(conn, (row.queue for row in rows))
     return [row.task_id for row in rows]

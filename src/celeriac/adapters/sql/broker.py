@@ -28,7 +28,6 @@ from celeriac.adapters.sql.messages import (
     next_due_s,
     promote,
     queue_payload,
-    ready_queues,
     rows_of,
 )
 from celeriac.adapters.sql.results import Results
@@ -100,6 +99,7 @@ class SqlBroker:
         self._lease_timeout = Timeout(renewal_s, STALL_S)
         self._dead_expires_s = options.get("dead_expires_s", 30 * _DAY_S)
         self._messages = Messages(db)
+        self._bounds = self._messages.bounds
         self._listener = Listener(db, lambda: CHANNEL, options)
         self._callers = CallerTransactions(db)
         self._write_once = db.execute if db.family == POSTGRESQL else db.write
@@ -210,12 +210,13 @@ class SqlBroker:
         if claim.limit <= 0:
             return ()
         if len(claim.queues) != 1 or not self._messages.claims_in_one_statement:
-            claim = Claim(tuple(self.database.read(ready_queues, claim.queues)), claim.limit)
+            claim = Claim(self.database.read(self._messages.ready_queues, claim.queues), claim.limit)
         if not claim.queues:
             return ()
         run = self._write_once if len(claim.queues) == 1 else self.database.write
         deliveries = run(self._messages.claim, self._owner, self._lease_s, claim)
         self._held.update(each.receipt for each in deliveries)
+        self._bounds.claims += len(deliveries)
         return deliveries
 
     def _rotated(self, claim: Claim) -> Claim:
@@ -225,14 +226,15 @@ class SqlBroker:
 
     def _promote_if_due(self) -> None:
         """Make the delayed messages of all queues ready if they are due. Most calls do nothing."""
+        self._bounds.refresh_if_due()
         now = time.monotonic()
         if now < self._check_due_at:
             return
         self._check_due_at = now + _DUE_CHECK_S
-        due_s = self.database.read(next_due_s)
+        due_s = self.database.read(next_due_s, self._bounds.due_from)
         self._due_at = None if due_s is None else {}
         if due_s is not None and due_s <= 0:
-            due_s = 0.0 if self.database.write(promote) else _LOCKED_RETRY_S
+            due_s = 0.0 if self.database.write(promote, self._bounds.due_from) else _LOCKED_RETRY_S
             self._poll_at = -math.inf
         if due_s is not None:
             self._check_due_at = min(self._check_due_at, time.monotonic() + due_s)
@@ -259,6 +261,7 @@ class SqlBroker:
             raise
         self._held.difference_update([each.receipt for each in settlements])
         self._held.update(each.receipt for each in settled.deliveries)
+        self._bounds.claims += len(settled.deliveries)
         if any(row["due_at"] for rows in follow_ups for row in rows) or (
             not only_acks and any(isinstance(each.verdict, Release) and each.verdict.after_s for each in settlements)
         ):
@@ -301,7 +304,7 @@ class SqlBroker:
         if rows := [row for index in effective for row in follow_ups[index]]:
             self._messages.insert(conn, rows)
         if claim is not None and len(claim.queues) > 1:
-            claim = Claim(tuple(ready_queues(conn, claim.queues)), claim.limit)
+            claim = Claim(self._messages.ready_queues(conn, claim.queues), claim.limit)
         deliveries = () if claim is None else self._messages.claim(conn, self._owner, self._lease_s, claim)
         stale = [receipt for (receipt, _), was_held in zip(verdicts, were_held, strict=True) if not was_held]
         return Settled(tuple(stale), tuple(deliveries))
@@ -309,8 +312,9 @@ class SqlBroker:
     def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
         """Renew the lease on all of this broker's claims and return the receipts that it no longer holds."""
         self.database.pool.limit_to_worker()
+        arguments = (self._owner, lease_s, self._held, self._bounds.is_claimed(each.key for each in receipts))
         with self._noticing_outages(self._lease_s / 3):
-            held = self.database.write(leases.renew, self._owner, lease_s, self._held, timeout=self._lease_timeout)
+            held = self.database.write(leases.renew, *arguments, timeout=self._lease_timeout)
         lost = [receipt for receipt in receipts if receipt not in held]
         self._held.difference_update(lost)
         return lost
@@ -339,8 +343,10 @@ class SqlBroker:
         """Requeue the claims of dead owners and delete expired rows. Return the number of messages requeued."""
         db, now, timeout = self.database, time.monotonic(), self._lease_timeout
         with self._noticing_outages(self._lease_s / 3):
-            has_lost, has_ended = db.read(leases.needs_sweep, timeout=timeout)
-        count = db.write(leases.recover, timeout=timeout) if has_lost and now >= self._recover_at else 0
+            self._bounds.refresh_if_due(timeout)
+            is_claimed = self._bounds.is_claimed()
+            has_lost, has_ended = db.read(leases.needs_sweep, is_claimed, timeout=timeout)
+        count = db.write(leases.recover, is_claimed, timeout=timeout) if has_lost and now >= self._recover_at else 0
         if has_ended:
             db.write(leases.expire_cancellations, timeout=timeout)
         if now >= self._clean_at:
@@ -386,7 +392,7 @@ class SqlBroker:
         if known is None:
             return None
         if key not in known:
-            known[key] = self.database.read(next_due_at, key)
+            known[key] = self.database.read(next_due_at, key, self._bounds.due_from)
         return known[key]
 
     def ring(self, queue: str) -> None:

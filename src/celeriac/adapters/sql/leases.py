@@ -21,21 +21,24 @@ from celeriac.model.message import Receipt, Release
 _LEASE_KEEP_S = 3600.0
 
 _RETURNED = sa.select(m.id, m.queue, m.crashes, m.history, m.owner)
-_IS_LOST = (in_state(CLAIMED), m.due_at < NOW, ~sa.exists().where(lease.c.owner == m.owner, lease.c.expires_at > NOW))
-_CLAIMS = sa.select(m.id, m.attempt, m.due_at < NOW).where(
-    in_state(CLAIMED), m.due_at.is_not(None), m.owner == sa.bindparam("me")
-)
+_IS_LOST = (m.due_at < NOW, ~sa.exists().where(lease.c.owner == m.owner, lease.c.expires_at > NOW))
+_CLAIMS = sa.select(m.id, m.attempt, m.due_at < NOW).where(m.owner == sa.bindparam("me"))
 _CANCELLATION_ENDED = cancellation.c.expires_at < NOW
-_NEEDS_SWEEP = sa.select(sa.exists().where(*_IS_LOST), sa.exists().where(_CANCELLATION_ENDED))
+
+IsClaimed = sa.ColumnElement[bool]
+"""The condition from `ScanBounds.is_claimed`."""
 
 
-def renew(conn: sa.Connection, owner: str, lease_s: float, known: Collection[Receipt]) -> set[Receipt]:
+def renew(
+    conn: sa.Connection, owner: str, lease_s: float, known: Collection[Receipt], is_claimed: IsClaimed
+) -> set[Receipt]:
     """Renew an owner's lease and return the receipts that it holds.
 
     An old claim that is not in `known` is released: its commit succeeded, but the reply never reached the owner.
     """
     put(conn, lease.c.owner, owner, expires_at=NOW + lease_s)
-    claims = {Receipt(key, attempt): is_old for key, attempt, is_old in conn.execute(_CLAIMS, {"me": owner})}
+    rows = conn.execute(_CLAIMS.where(is_claimed), {"me": owner})
+    claims = {Receipt(key, attempt): is_old for key, attempt, is_old in rows}
     unknown = [receipt for receipt, is_old in claims.items() if is_old and receipt not in known][:BATCH_ROWS]
     if unknown:
         query = _RETURNED.where(m.owner == owner, sa.tuple_(m.id, m.attempt).in_(unknown))
@@ -48,15 +51,18 @@ def note_running(conn: sa.Connection, owner: str, keys: Sequence[int]) -> None:
     put(conn, lease.c.owner, owner, running=json.dumps(list(keys)).encode())
 
 
-def needs_sweep(conn: sa.Connection) -> tuple[bool, bool]:
+def needs_sweep(conn: sa.Connection, is_claimed: IsClaimed) -> tuple[bool, bool]:
     """Return whether there are lost claims, and whether there are cancellations to expire."""
-    has_lost, has_ended = conn.execute(_NEEDS_SWEEP).one()
+    query = sa.select(sa.exists().where(is_claimed, *_IS_LOST), sa.exists().where(_CANCELLATION_ENDED))
+    has_lost, has_ended = conn.execute(query).one()
     return bool(has_lost), bool(has_ended)
 
 
-def recover(conn: sa.Connection) -> int:
+def recover(conn: sa.Connection, is_claimed: IsClaimed) -> int:
     """Requeue one batch of the claims of dead owners and return their number. Only running tasks count a crash."""
-    rows = conn.execute(_RETURNED.where(*_IS_LOST).limit(BATCH_ROWS).with_for_update(skip_locked=True)).all()
+    rows = conn.execute(
+        _RETURNED.where(is_claimed, *_IS_LOST).limit(BATCH_ROWS).with_for_update(skip_locked=True)
+    ).all()
     owners = conn.execute(sa.select(lease.c.owner, lease.c.running).where(lease.c.owner.in_({r.owner for r in rows})))
     running = {(owner, key) for owner, keys in owners for key in json.loads(keys or b"[]")}
     crashed, held = Release(crashed=True, cause=Cause.WORKER_LOST), Release(cause=Cause.HELD_BY_LOST_WORKER)
@@ -74,7 +80,7 @@ def expire_cancellations(conn: sa.Connection) -> None:
 
 def delete_expired(conn: sa.Connection, dead_expires_s: float | None) -> int:
     """Delete a batch of each kind of row that is no longer needed, and return the size of the largest batch."""
-    holds_nothing = ~sa.exists().where(in_state(CLAIMED), m.owner == lease.c.owner)
+    holds_nothing = ~sa.exists().where(in_state(CLAIMED), m.due_at.is_not(None), m.owner == lease.c.owner)
     return max(
         delete_some(conn, m.id, in_state(DEAD), m.due_at < NOW - dead_expires_s) if dead_expires_s else 0,
         delete_some(conn, broadcast.c.id, broadcast.c.expires_at < NOW),

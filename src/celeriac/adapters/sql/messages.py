@@ -16,6 +16,7 @@ import msgspec
 import sqlalchemy as sa
 
 from celeriac.adapters.base.priorities import LEVELS, validate_message
+from celeriac.adapters.sql.bounds import ScanBounds
 from celeriac.adapters.sql.database import BATCH_ROWS, BulkInsert, Database, Row, batches, notify
 from celeriac.adapters.sql.dialects import NOW, POSTGRESQL, SECONDS
 from celeriac.adapters.sql.schema import CLAIMED, DEAD, DELAYED, PARKED, READY, cancellation, message, paused_queue
@@ -94,44 +95,34 @@ def _first_ready(queues: tuple[str, ...]) -> sa.Select[Any]:
     return sa.select(*(_next_ready(sa.literal(queue)).limit(1).scalar_subquery() for queue in queues))
 
 
-def ready_queues(conn: sa.Connection, queues: tuple[str, ...]) -> list[str]:
-    """Return those of `queues` from which a message can be claimed, with one statement for a thousand queues."""
-    found = [key for some in batches(queues) for key in conn.execute(_first_ready(tuple(some))).one()]
-    return [queue for queue, key in zip(queues, found, strict=True) if key is not None]
+_IS_DELAYED = in_state(DELAYED) & (m.due_at >= sa.bindparam("due_from", type_=SECONDS))
+"""``due_from`` is `ScanBounds.due_from`."""
+_NEXT_DUE_S = sa.select(sa.func.min(m.due_at) - NOW).where(_IS_DELAYED)
 
 
-_NEXT_DUE_S = sa.select(sa.func.min(m.due_at) - NOW).where(in_state(DELAYED), m.due_at.is_not(None))
-
-
-def next_due_s(conn: sa.Connection) -> float | None:
+def next_due_s(conn: sa.Connection, due_from: float) -> float | None:
     """Return the seconds until the next delayed message of any queue is due, or None if there is none."""
-    due_s: float | None = conn.scalar(_NEXT_DUE_S)
+    due_s: float | None = conn.scalar(_NEXT_DUE_S, {"due_from": due_from})
     return due_s
 
 
-_DUE_FIRST = (
-    sa.select(m.queue, m.due_at)
-    .where(in_state(DELAYED), m.due_at.is_not(None))
-    .order_by(m.due_at)
-    .limit(BATCH_ROWS)
-    .subquery()
-)
+_DUE_FIRST = sa.select(m.queue, m.due_at).where(_IS_DELAYED).order_by(m.due_at).limit(BATCH_ROWS).subquery()
 
 
-def next_due_at(conn: sa.Connection, queues: Sequence[str]) -> float | None:
+def next_due_at(conn: sa.Connection, queues: Sequence[str], due_from: float) -> float | None:
     """Return when the next delayed message of `queues` is due, if it is among the first batch of all queues."""
     due_at: float | None = conn.scalar(
-        sa.select(sa.func.min(_DUE_FIRST.c.due_at)).where(_DUE_FIRST.c.queue.in_(queues))
+        sa.select(sa.func.min(_DUE_FIRST.c.due_at)).where(_DUE_FIRST.c.queue.in_(queues)), {"due_from": due_from}
     )
     return due_at
 
 
-def promote(conn: sa.Connection) -> int:
+def promote(conn: sa.Connection, due_from: float) -> int:
     """Make one batch of the delayed messages that are due ready, and return their number."""
-    due = sa.select(m.id, m.queue).where(in_state(DELAYED), m.due_at <= NOW).order_by(m.due_at)
-    rows = conn.execute(due.limit(BATCH_ROWS).with_for_update(skip_locked=True)).all()
+    due = sa.select(m.id, m.queue).where(_IS_DELAYED, m.due_at <= NOW).order_by(m.due_at)
+    rows = conn.execute(due.limit(BATCH_ROWS).with_for_update(skip_locked=True), {"due_from": due_from}).all()
     if rows:
-        conn.execute(message.update().where(m.id.in_([row.id for row in rows])).values(state=READY, due_at=None))
+        conn.execute(message.update().where(m.id.in_([row.id for row in rows])).values(state=READY, due_at=NOW))
         notify_queues(conn, (row.queue for row in rows))
     return len(rows)
 
@@ -149,6 +140,7 @@ class Messages:
 
     def __init__(self, db: Database) -> None:
         self.claims_in_one_statement = db.family == POSTGRESQL
+        self.bounds = ScanBounds(db)
         self._insert = BulkInsert(db.family, message, ROW_COLUMNS)
         is_cancelled = sa.exists().where(cancellation.c.task_id == m.task_id).correlate(message)
         delivered = (m.precedence, m.id, m.attempt, m.crashes, m.history, is_cancelled.label("is_cancelled"), m.data)
@@ -161,8 +153,11 @@ class Messages:
             due_at=NOW + sa.bindparam("lease_s", type_=SECONDS),
         )
         # ARRAY makes the server run the subquery once; with IN, a plan may repeat it and exceed the limit.
-        chosen = sa.func.array(self._next.correlate(None).scalar_subquery())
-        self.claim_statement = mark.where(m.id == sa.any_(chosen)).returning(*delivered)
+        self.claim_statements = [
+            mark.where(m.id == sa.any_(sa.func.array(chosen.scalar_subquery()))).returning(*delivered)
+            for chosen in (self._next.correlate(None), self.bounds.next_ready)
+        ]
+        """PostgreSQL's claim, without and with the parameters of `ScanBounds.spans_of`."""
         self._mark = mark.where(db.among(m.id, "ids"))
         self._delivered = sa.select(*delivered).where(db.among(m.id, "ids"))
         mine = (db.among(m.id, "ids"), m.owner == sa.bindparam("me"))
@@ -173,13 +168,21 @@ class Messages:
         """Add the rows of new messages and wake their consumers."""
         self._insert(conn, rows, notifications_of(rows))
 
+    def ready_queues(self, conn: sa.Connection, queues: tuple[str, ...]) -> tuple[str, ...]:
+        """Return those of `queues` from which a message can be claimed, with one statement for a thousand queues."""
+        if spans := self.bounds.spans_of(queues):
+            return tuple(filter(self.bounds.ready_queues(conn, spans).__contains__, queues))
+        found = [key for some in batches(queues) for key in conn.execute(_first_ready(tuple(some))).one()]
+        return tuple(queue for queue, key in zip(queues, found, strict=True) if key is not None)
+
     def claim(self, conn: sa.Connection, owner: str, lease_s: float, claim: Claim) -> list[Delivery]:
         """Claim messages from the queues in their given order."""
         deliveries: list[Delivery] = []
         for queue in claim.queues:
             values = {"source": queue, "limit": claim.limit - len(deliveries), "me": owner, "lease_s": lease_s}
             if self.claims_in_one_statement:
-                rows: Sequence[Any] = conn.execute(self.claim_statement, values).all()
+                spans = self.bounds.spans_of((queue,)) or {}
+                rows: Sequence[Any] = conn.execute(self.claim_statements[bool(spans)], values | spans).all()
             elif ids := conn.scalars(self._next, values).all():
                 conn.execute(self._mark, {"ids": ids, "me": owner, "lease_s": lease_s})
                 rows = conn.execute(self._delivered, {"ids": ids}).all()
@@ -229,13 +232,12 @@ def give_back(conn: sa.Connection, verdicts: Sequence[tuple[Any, Release | Bury]
     """Release or bury locked messages. Each row has ``id``, ``queue``, ``crashes`` and ``history``."""
     changes: list[Row] = []
     woken: list[Row] = []
-    after_s: float | None
     for row, verdict in verdicts:
         if isinstance(verdict, Bury):
             state, after_s = PARKED if verdict.parked else DEAD, 0.0
             history, reason = row.history if verdict.parked else 0, verdict.reason.encode("utf-8", "backslashreplace")
         else:
-            state, after_s = (DELAYED, verdict.after_s) if verdict.after_s > 0 else (READY, None)
+            state, after_s = (DELAYED, verdict.after_s) if verdict.after_s > 0 else (READY, 0.0)
             history, reason = after(row.history, verdict.interruption), None
             woken.append({"queue": row.queue, "state": state})
         values = {"state": state, "crashes": row.crashes + verdict.crashed, "history": history, "reason": reason}

@@ -75,6 +75,7 @@ message = sa.Table(
     sa.Column("queue", name_type(), nullable=False),
     sa.Column("precedence", sa.SmallInteger, nullable=False),  # 9 minus the priority level: the smallest goes first
     # DELAYED: when it is due. CLAIMED: when it is lost unless its owner is alive. DEAD, PARKED: when it was buried.
+    # READY: when it became ready again, or NULL if it is new.
     sa.Column("due_at", SECONDS),
     sa.Column("owner", name_type(36)),
     *(sa.Column(name, sa.Integer, nullable=False, server_default="0") for name in ("attempt", "crashes", "history")),
@@ -82,8 +83,13 @@ message = sa.Table(
     sa.Column("task", name_type(), nullable=False),
     sa.Column("reason", BYTES),
     sa.Column("data", BYTES, nullable=False),
-    sa.Index("celeriac_message_order", "state", "queue", "precedence", "id"),
-    sa.Index("celeriac_message_due", "state", "due_at", postgresql_where=sa.text("due_at IS NOT NULL")),
+    # The conditions on the queue and the state always hold. They reserve each index for the statements that name these
+    # columns. Once the table has been analyzed while empty, PostgreSQL considers all indexes equally cheap, and would
+    # read the whole of one to find a row by its id.
+    sa.Index(
+        "celeriac_message_order", "state", "queue", "precedence", "id", postgresql_where=sa.text("queue IS NOT NULL")
+    ),
+    sa.Index("celeriac_message_due", "state", "due_at", postgresql_where=sa.text("state >= 0 AND due_at IS NOT NULL")),
     sa.Index("celeriac_message_task", "task_id"),
     sqlite_autoincrement=True,
 )

@@ -34,15 +34,16 @@ class SingleAck:
     """The statement for one database. The tables of `results` must have been prepared."""
 
     def __init__(self, messages: Messages, results: Results | None) -> None:
+        self._bounds = messages.bounds
         self._results = results
         is_held = (m.id == sa.bindparam("key"), m.owner == sa.bindparam("me"), m.attempt == sa.bindparam("number"))
         acked = message.delete().where(*is_held, _BOUND_LOCK_WAITS).returning(m.id).cte("acked")
-        claimed = messages.claim_statement.cte("claimed")
-        self._without_result = self._with_result = sa.select(acked.c.id.label("acked"), claimed).select_from(
-            acked.join(claimed, sa.true(), full=True)
-        )
+        self._without_result = self._with_result = [
+            sa.select(acked.c.id.label("acked"), claimed).select_from(acked.join(claimed, sa.true(), full=True))
+            for claimed in (each.cte("claimed") for each in messages.claim_statements)
+        ]
         if results is not None:
-            self._with_result = self._without_result.add_cte(results.tasks.write_after(acked))
+            self._with_result = [each.add_cte(results.tasks.write_after(acked)) for each in self._without_result]
 
     def __call__(
         self, conn: sa.Connection, owner: str, lease_s: float, settlement: Settlement, claim: Claim | None
@@ -52,9 +53,10 @@ class SingleAck:
         assert receipt is not None, "is_single_ack has checked it"
         values: dict[str, Any] = {"key": receipt.key, "number": receipt.attempt, "me": owner, "lease_s": lease_s}
         values |= {"source": "", "limit": 0} if claim is None else {"source": claim.queues[0], "limit": claim.limit}
+        spans = (claim and self._bounds.spans_of(claim.queues)) or {}
+        statements = self._without_result
         if self._results is not None and settlement.records:
-            rows = conn.execute(self._with_result, values | self._results.parameters_of(settlement.records[0])).all()
-        else:
-            rows = conn.execute(self._without_result, values).all()
+            statements, values = self._with_result, values | self._results.parameters_of(settlement.records[0])
+        rows = conn.execute(statements[bool(spans)], values | spans).all()
         stale = () if rows and rows[0].acked is not None else (receipt,)
         return Settled(stale, tuple(deliveries_of(row[1:] for row in rows if row.id is not None)))

@@ -1,0 +1,248 @@
+"""Bounds for the recurring scans of ``celeriac_message`` while PostgreSQL keeps deleted rows for an old snapshot.
+
+Every message that was handled since that snapshot then stays in the indexes, ahead of the live rows. A consumer that
+notices this surveys the table twice a second, and its other statements read only where the survey allows. A survey reads
+where the previous one found rows, and where rows can have appeared since:
+
+- A new row has a larger id than any that had been issued when its transaction first wrote to the table.
+- A row that changes its state gets a ``due_at`` that is not earlier than that moment.
+
+The table's locks tell which transactions have written to it and not yet ended.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+import sqlalchemy as sa
+from sqlalchemy.dialects import postgresql
+
+from celeriac.adapters.base.errors import StoreMisconfigured
+from celeriac.adapters.base.priorities import LEVELS
+from celeriac.adapters.sql.database import Database, Row
+from celeriac.adapters.sql.deadlines import Timeout
+from celeriac.adapters.sql.dialects import NOW, POSTGRESQL
+from celeriac.adapters.sql.schema import CLAIMED, DELAYED, READY, message, paused_queue
+from celeriac.runtime.fork import after_fork_each
+
+log = logging.getLogger("celeriac.sql")
+
+CHECK_EACH_S = 0.5
+FULL_SURVEY_EACH_S = 300.0
+"""A survey of the whole table finds rows that break the rules above, as after the server's clock was set back."""
+_OLD_AFTER_S = 5.0
+_OLD_AFTER_CLAIMS = 1000
+"""A snapshot is old after that time, or after this process has claimed so many messages."""
+_MARGIN_S = 1.0
+"""A statement reads the clock before it locks the table."""
+_IDS_PER_SPAN = 100
+_GAP_IDS = 256
+"""Spans that are closer than this are read as one."""
+_ID_MAX = 2**63 - 1
+_NO_ID = 0
+"""Pads a list of ids. An empty list implies the condition of every partial index, which the planner may then read."""
+
+Span = tuple[int, int]
+
+_CHECK = """
+SELECT coalesce(pg_sequence_last_value(pg_get_serial_sequence(:table, 'id')), 0), {now},
+    txid_snapshot_xmax(txid_current_snapshot()) % 4294967296, age(CAST(CAST(:xid AS text) AS xid)),
+    (SELECT max(age(xmin)) FROM (
+        SELECT backend_xmin FROM pg_stat_activity
+        WHERE usesysid IS NOT NULL AND coalesce(datname, current_database()) = current_database()
+        UNION ALL SELECT xmin FROM pg_replication_slots
+    ) AS held(xmin))
+"""
+_WRITERS = """
+SELECT virtualtransaction FROM pg_locks WHERE relation = to_regclass(:table) AND mode = 'RowExclusiveLock'
+    AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
+"""
+_REQUEUED = f"""
+SELECT queue, precedence, min(id), max(id) FROM {{table}} WHERE state = {READY} AND due_at >= :since
+GROUP BY queue, precedence, id / {_GAP_IDS}
+"""  # noqa: S608 - our own constants
+# Adding 0 to a column keeps the planner from using an index on it.
+_DUE = f"""
+SELECT least(
+    (SELECT min(due_at) FROM {{table}} WHERE state = {DELAYED} AND due_at >= :due_from),
+    (SELECT min(due_at + 0) FROM {{table}} WHERE state + 0 = {DELAYED} AND id BETWEEN :low AND :high)
+), ARRAY(
+    SELECT id FROM {{table}} WHERE state = {CLAIMED} AND due_at BETWEEN :since AND {{now}}
+    UNION SELECT id FROM {{table}} WHERE state + 0 = {CLAIMED} AND id = ANY(CAST(:overdue AS bigint[]))
+)
+"""  # noqa: S608 - our own constants
+_SPANS = """
+unnest(CAST(:queues AS text[]), CAST(:levels AS integer[]), CAST(:lows AS bigint[]), CAST(:highs AS bigint[]))
+    AS span(queue, precedence, low, high)
+"""
+_IN_SPAN = f"""
+SELECT id FROM {{table}} WHERE state = {READY} AND queue = span.queue AND precedence = span.precedence
+    AND id BETWEEN low AND high ORDER BY id
+"""  # noqa: S608 - our own constants
+_SURVEY = f"SELECT queue, precedence, high, ARRAY({_IN_SPAN} LIMIT {_IDS_PER_SPAN}) FROM {_SPANS}"  # noqa: S608
+_READY_QUEUES = f"SELECT queue FROM {_SPANS}, LATERAL ({_IN_SPAN} LIMIT 1) AS found EXCEPT SELECT queue FROM {{paused}}"  # noqa: S608
+_NEXT = f"""
+SELECT found.id FROM {_SPANS}, LATERAL ({_IN_SPAN} LIMIT :limit FOR UPDATE SKIP LOCKED) AS found
+WHERE NOT EXISTS (SELECT FROM {{paused}} WHERE queue = :source) LIMIT :limit
+"""  # noqa: S608 - our own constants
+
+
+class _Mark(NamedTuple):
+    """A moment in the table's history. The default precedes all rows."""
+
+    last_id: int = 0
+    at: float = 0.0
+
+
+class _Survey(NamedTuple):
+    """Where the live rows were. The default allows them to be anywhere."""
+
+    mark: _Mark = _Mark()
+    writers: Mapping[str, _Mark] = {}
+    """For each open transaction that has written to the table, a moment before it did."""
+    spans: Mapping[tuple[str, int], Sequence[Span]] = {}
+    """By queue and precedence, the ranges of ids in which ready messages are, in order."""
+    due_from: float = 0.0
+    overdue: Sequence[int] = ()
+    """The claimed messages whose first lease period has ended."""
+
+
+class ScanBounds:
+    """The bounds for one consumer. There are none on other databases, or while no snapshot is old. Thread-safe."""
+
+    def __init__(self, db: Database) -> None:
+        self._db = db
+        dialect = postgresql.dialect(paramstyle="named")  # type: ignore[no-untyped-call]
+        self._table, paused = (
+            dialect.identifier_preparer.format_table(sa.table(each.name, schema=db.schema))
+            for each in (message, paused_queue)
+        )
+        self._names = {"table": self._table, "paused": paused, "now": NOW.compile(dialect=dialect)}
+        self.next_ready = self._text(_NEXT).columns(message.c.id)
+        """Locks up to ``limit`` messages of the queue ``source``, given the parameters of `spans_of`."""
+        self.claims = 0
+        """The number of messages that the consumer has claimed."""
+        self._queues: frozenset[str] = frozenset()
+        self._reset()
+        _instances.add(self)
+
+    def _reset(self) -> None:
+        self._lock = threading.Lock()
+        self._survey: _Survey | None = None
+        self._check_at = time.monotonic() + CHECK_EACH_S if self._db.family == POSTGRESQL else math.inf
+        self._full_at = math.inf
+        self._mark, self._claims_at_mark = _Mark(), self.claims
+        self._watched: tuple[int | None, float, int] = (None, 0.0, 0)
+        """A transaction id, with the time and `claims` from which on snapshots that precede it count as old."""
+
+    def _text(self, statement: str) -> sa.TextClause:
+        return sa.text(statement.format_map(self._names))
+
+    @property
+    def due_from(self) -> float:
+        """A time before which no delayed message is due."""
+        return (self._survey or _Survey()).due_from
+
+    def is_claimed(self, keys: Iterable[int | str] = ()) -> sa.ColumnElement[bool]:
+        """Return the condition that a message is claimed. Beyond `keys`, it may miss those claimed within a lease."""
+        m, survey, claimed = message.c, self._survey, sa.literal_column(str(CLAIMED))
+        if survey is None:
+            return (m.state == claimed) & m.due_at.is_not(None)
+        ids = sa.literal([_NO_ID, *survey.overdue, *keys], postgresql.ARRAY(sa.BigInteger))
+        return (m.state + 0 == claimed) & (m.id == sa.any_(ids))
+
+    def spans_of(self, queues: Sequence[str]) -> Row | None:
+        """Return the parameters that bound a scan for the ready messages of `queues`, or None if there are no bounds."""
+        if not self._queues.issuperset(queues):
+            self._queues = self._queues.union(queues)
+        survey = self._survey
+        if survey is None:
+            return None
+        keys = [(queue, precedence) for queue in queues for precedence in range(LEVELS)]
+        return _arrays({key: survey.spans.get(key, [(0, _ID_MAX)]) for key in keys})
+
+    def ready_queues(self, conn: sa.Connection, spans: Row) -> set[str]:
+        """Return the queues from which a message can be claimed, given the parameters of `spans_of`."""
+        return set(conn.scalars(self._text(_READY_QUEUES), spans))
+
+    def refresh_if_due(self, timeout: Timeout | None = None) -> None:
+        """Look for an old snapshot, and survey the table if there is one. Most calls do nothing."""
+        now = time.monotonic()
+        if now < self._check_at or not self._lock.acquire(blocking=False):
+            return
+        try:
+            self._check_at = now + CHECK_EACH_S
+            self._refresh(now, timeout)
+        except StoreMisconfigured as exc:  # the broker works without access to the server's statistics
+            log.warning("cannot look for old snapshots, which make claims slower: %s", exc)
+            self._survey, self._check_at = None, now + FULL_SURVEY_EACH_S
+        finally:
+            self._lock.release()
+
+    def _refresh(self, now: float, timeout: Timeout | None) -> None:
+        xid, watched_at, claims = self._watched
+        check, values = self._text(_CHECK), {"table": self._table, "xid": xid}
+        found = self._db.read(lambda conn: conn.execute(check, values).one(), timeout=timeout)
+        last_id, at, next_xid, age, oldest_age = found
+        mark = _Mark(last_id, at - _MARGIN_S)
+        if xid is None or (oldest_age or 0) < age or age <= 0:
+            self._survey, self._watched = None, (next_xid, now, self._claims_at_mark)
+        elif now - watched_at >= _OLD_AFTER_S or self.claims - claims >= _OLD_AFTER_CLAIMS:
+            previous = self._survey
+            if previous is None or now - self._full_at >= FULL_SURVEY_EACH_S:
+                previous, self._full_at = _Survey(), now
+            self._survey = self._db.read(self._next_survey, previous, mark, timeout=timeout)
+        self._mark, self._claims_at_mark = mark, self.claims
+
+    def _next_survey(self, conn: sa.Connection, previous: _Survey, mark: _Mark) -> _Survey:
+        # In this order: the mark, the writers, the rows. A row that is not yet visible then belongs to one of these
+        # writers, or follows the mark.
+        names = conn.scalars(self._text(_WRITERS), {"table": self._table})
+        writers = {name: previous.writers.get(name, previous.mark) for name in names}
+        start = min([previous.mark, *(before for name, before in previous.writers.items() if name not in writers)])
+
+        keys = [(queue, precedence) for queue in self._queues for precedence in range(LEVELS)]
+        wanted = {key: [*previous.spans.get(key, [(0, _ID_MAX)]), (start.last_id + 1, _ID_MAX)] for key in keys}
+        for queue, precedence, low, high in conn.execute(self._text(_REQUEUED), {"since": start.at}):
+            wanted.get((queue, precedence), []).append((low, high))
+        # From the previous check on, so that the messages of short transactions need not wait for a survey.
+        found = {key: [(self._mark.last_id + 1, _ID_MAX)] for key in keys}
+        spans = _arrays({key: _merged(each) for key, each in wanted.items()})
+        for queue, precedence, high, ids in conn.execute(self._text(_SURVEY), spans):
+            found[queue, precedence] += [(key, key) for key in ids]
+            if len(ids) == _IDS_PER_SPAN:
+                found[queue, precedence].append((ids[-1], high))
+
+        values = {
+            "since": start.at,
+            "due_from": min(previous.due_from, start.at),
+            "overdue": [_NO_ID, *previous.overdue],
+        }
+        due_at, overdue = conn.execute(
+            self._text(_DUE), values | {"low": start.last_id + 1, "high": mark.last_id}
+        ).one()
+        due_from = mark.at if due_at is None else min(mark.at, due_at)
+        return _Survey(mark, writers, {key: _merged(each) for key, each in found.items()}, due_from, overdue)
+
+
+_instances = after_fork_each(ScanBounds._reset)  # noqa: SLF001 - our own class
+
+
+def _merged(spans: Iterable[Span]) -> list[Span]:
+    merged: list[Span] = []
+    for low, high in sorted(spans):
+        if merged and low <= merged[-1][1] + _GAP_IDS:
+            merged[-1] = (merged[-1][0], max(high, merged[-1][1]))
+        else:
+            merged.append((low, high))
+    return merged
+
+
+def _arrays(spans: Mapping[tuple[str, int], Sequence[Span]]) -> Row:
+    rows = [(*key, *span) for key, each in spans.items() for span in each]
+    return {name: [row[at] for row in rows] for at, name in enumerate(("queues", "levels", "lows", "highs"))}
