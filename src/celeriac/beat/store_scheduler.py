@@ -40,6 +40,7 @@ from celeriac.model.errors import (
     BrokerRejected,
     BrokerUnavailable,
     OperationalError,
+    SchemaTooNew,
 )
 from celeriac.model.ids import random_id
 from celeriac.runtime.backoff import Backoff
@@ -267,6 +268,8 @@ class StoreScheduler(Scheduler):
             self._refresh(now)
             if self._checks and self._checks[0][0] <= now and not self._send_due(now):
                 return _LOCK_RETRY_S
+        except SchemaTooNew:
+            raise
         except (OperationalError, BackendError) as exc:
             self._is_failing = True
             self._report("beat.unavailable", f"Periodic tasks cannot be sent now; trying again: {exc}")
@@ -409,7 +412,7 @@ class StoreScheduler(Scheduler):
         try:
             return super().apply_async(entry, producer, advance=False)
         except SchedulingError as exc:
-            if advance or not isinstance(exc.__cause__, (BrokerUnavailable, BackendUnavailable)):
+            if advance or not isinstance(exc.__cause__, (BrokerUnavailable, BackendUnavailable, SchemaTooNew)):
                 raise
             self._send_error = exc.__cause__  # `apply_entry` would only log it, and the run would be lost
             return None

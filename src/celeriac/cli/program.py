@@ -37,6 +37,7 @@ COMMANDS: dict[str, str] = {
     "queues": "Show and manage queues and dead letters.",
     "purge": "Delete waiting messages from the queues.",
     "migrate": "Copy or move waiting messages to another broker.",
+    "schema": "Create or upgrade the tables in SQL databases.",
     "serve": "Serve a SQLite store to other machines.",
     "list": "List the bindings of queues to exchanges.",
     "multi": "Start and stop several workers in the background.",

@@ -117,6 +117,10 @@ class BackendMisconfigured(BackendError, ImproperlyConfigured):
     """The backend cannot work as configured."""
 
 
+class SchemaTooNew(ImproperlyConfigured):
+    """A newer release has upgraded a store beyond what this one can use. Waiting will not help."""
+
+
 class TimeoutError(CeleriacError, OSError):  # noqa: A001 - Celery's public name
     """The result did not arrive in time. The task goes on.
 

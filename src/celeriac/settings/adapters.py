@@ -171,7 +171,7 @@ def _own_options(conf: Settings) -> dict[str, Any]:
     """Return the options of a store on the broker's server."""
     given = conf["broker_transport_options"]
     if broker_row(broker_url(conf)).name == "sql":
-        return {**_options(conf), **given}
+        return {**_options(conf), **given, "has_results": False}
     names = [name for name in given if name in (*_CONNECTION_OPTIONS, "global_keyprefix") or name.startswith("ssl")]
     return {**_options(conf), **_tls(conf["broker_use_ssl"]), **{name: given[name] for name in names}}
 

@@ -11,7 +11,6 @@ import sqlalchemy as sa
 from celeriac.adapters.sql import schema
 from celeriac.adapters.sql.audit import SqlAuditLog
 from celeriac.adapters.sql.backend import SqlBackend
-from celeriac.adapters.sql.database import Database
 from celeriac.exceptions import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
 from celeriac.model.chords import Header, Part
 from celeriac.model.message import Ack, Bury, Claim, Message, Record, Settlement
@@ -154,18 +153,6 @@ def test_errors_of_the_url_name_the_fix_and_hide_the_password(postgres_server, o
 def test_a_name_that_does_not_fit_is_rejected(postgres_server, opened):
     with pytest.raises(BrokerRejected, match=r"id has .* 255 characters"):
         opened(postgres_server.new_schema()).publish([message("x" * 256)])
-
-
-def test_older_tables_are_upgraded_and_newer_ones_are_refused(url, opened):
-    with pytest.raises(BrokerMisconfigured, match="create_tables"):
-        opened(url, create_tables=False)
-    db: Database = opened(url).database
-    upgrade = schema.BROKER._replace(upgrades=(lambda conn: conn.execute(sa.text("CREATE TABLE added (a int)")),))
-    for _ in range(2):
-        schema.prepare(db, upgrade, True)
-    assert sql(url, "SELECT * FROM added") == []
-    with pytest.raises(BrokerMisconfigured, match="version 2"):
-        opened(url)
 
 
 def test_expired_rows_are_deleted_from_every_table(url, opened):

@@ -141,7 +141,7 @@ def test_every_statement_of_the_backend_compiles_for_oracle(tmp_path):
     statements = []
     db = Database(f"sqlite:///{tmp_path}/a.db", {})
     store = results.Results(db, {})
-    db.open(lambda: (store.prepare(), schema.prepare(db, schema.RESULTS, True)))
+    db.open(lambda: (store.prepare(), schema.Tables(db, True, [schema.RESULTS], ()).require(schema.RESULTS)))
 
     @sa.event.listens_for(db.check_open(), "before_execute")
     def collect(_conn, statement, many, one, _options):

@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.kv import check_entry, check_key, check_swap, check_ttl
+from celeriac.adapters.base.versions import StoreTooNew
 from celeriac.adapters.sql import chords, kv, schema, sorted_keys
 from celeriac.adapters.sql.database import BATCH_ROWS, BulkInsert, Database
 from celeriac.adapters.sql.deadlines import Timeout
@@ -57,13 +58,17 @@ class SqlBackend:
 
     Args:
         url: A SQLAlchemy URL, optionally after ``db+``.
-        options: The ``database_*`` settings, and the options of `Database`, `Results` and `Listener`.
+        options: The ``database_*`` settings, and the options of `Database`, `Results` and `Listener`. With
+            ``has_results`` off, it is only a state store and does without Celery's tables.
     """
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         self.database, options = backend_database(url, options)
         self.results = Results(self.database, options)
         self._may_create = options.get("create_tables", True)
+        self._has_results = options.get("has_results", True)
+        unversioned = self.results.tables if self._has_results else ()
+        self.sql_tables = schema.Tables(self.database, self._may_create, (schema.RESULTS, schema.HISTORY), unversioned)
         self._listener = Listener(self.database, lambda: result_channel(self.address), options)
         self._clean_at = -math.inf
         self._failing: tuple[float, float] | None = None
@@ -99,8 +104,13 @@ class SqlBackend:
         self.database.open(self._prepare)
 
     def _prepare(self) -> None:
-        self.results.prepare()
-        schema.prepare(self.database, schema.RESULTS, self._may_create)
+        if self._has_results:
+            self.results.prepare()
+        try:
+            self._own(schema.RESULTS)
+        except STORE_ERRORS as exc:  # plain tasks need none of our own tables, and whatever does gets the error
+            if isinstance(exc, StoreTooNew):
+                raise
 
     def close(self) -> None:
         """Close all connections. Idempotent."""
@@ -110,6 +120,7 @@ class SqlBackend:
     def write(self, records: Sequence[Record]) -> None:
         """Store records. The last record of an id wins, but a SUCCESS is never replaced."""
         db = self.database
+        self.sql_tables.notice_upgrade()
         try:
             (db.execute if db.family == POSTGRESQL else db.write)(self.results.write, records)
         except StoreRejected as exc:
@@ -158,9 +169,14 @@ class SqlBackend:
         self.database.check_open()
         return SqlWatch(self._read_while_waiting, self._listener)
 
+    def _own(self, component: schema.Component = schema.RESULTS) -> Database:
+        """Return the database, after making sure that it has the tables of `component`."""
+        self.sql_tables.require(component, self.database.fixed_timeout)
+        return self.database
+
     def _write(self, body: Callable[..., T], *args: Any) -> T:
         """Run a transaction on keys or chords. Once a minute, also delete a batch of those that have expired."""
-        result = self.database.write(body, *args, timeout=self.database.fixed_timeout)
+        result = self._own().write(body, *args, timeout=self.database.fixed_timeout)
         now = time.monotonic()
         if now >= self._clean_at:
             self._clean_at = now + _CLEAN_EACH_S
@@ -186,9 +202,9 @@ class SqlBackend:
     # ---------------------------------------------------------------- SortedStore
 
     def prepare_history(self) -> BulkInsert:
-        """Check or create the table of the task history on first use, and return the statement that fills it."""
+        """Check or create the table of the task history, and return the statement that fills it."""
+        self._own(schema.HISTORY)
         if self._insert_sorted is None:
-            schema.prepare(self.database, schema.HISTORY, self._may_create)
             self._insert_sorted = BulkInsert(self.database.family, schema.task_history, ("name", "data"))
         return self._insert_sorted
 
@@ -210,7 +226,7 @@ class SqlBackend:
 
     def get_many(self, keys: Sequence[str]) -> Sequence[bytes | None]:
         """Return the values in the order of `keys`, with None for missing keys."""
-        return self.database.read(kv.get_many, keys, timeout=self.database.fixed_timeout)
+        return self._own().read(kv.get_many, keys, timeout=self.database.fixed_timeout)
 
     def set(self, key: str, value: bytes, ttl_s: float | None) -> None:
         """Set the value and lifetime of `key`, replacing any existing ones."""
@@ -219,13 +235,13 @@ class SqlBackend:
 
     def delete_many(self, keys: Sequence[str]) -> None:
         """Delete `keys`."""
-        self.database.write(kv.delete_many, keys)
+        self._own().write(kv.delete_many, keys)
 
     def scan(self, prefix: str) -> Iterator[str]:
         """Yield the keys that start with `prefix`, in order, reading them in batches."""
         last: str | None = None
         while True:
-            keys = self.database.read(kv.scan_after, prefix, last)
+            keys = self._own().read(kv.scan_after, prefix, last)
             yield from keys
             if len(keys) < BATCH_ROWS:
                 return

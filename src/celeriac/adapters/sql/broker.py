@@ -93,6 +93,11 @@ class SqlBroker:
             theirs, their_options = backend_database(backend["url"], backend["options"])
             self._results = Results(db, their_options) if theirs.store_id == db.store_id else None
         self._may_create = options.get("create_tables", True)
+        components, unversioned = (
+            (schema.BROKER, schema.RESULTS, schema.HISTORY),
+            self._results and self._results.tables,
+        )
+        self.sql_tables = schema.Tables(db, self._may_create, components, unversioned or ())
         self._lease_s = parse_seconds_option(options, ("lease_s",), 6.0)
         # A silent connection must leave the thread that renews the lease enough time to try another.
         renewal_s = min(db.fixed_timeout.first_s, max(self._lease_s / 3, _RENEWAL_TIMEOUT_MIN_S))
@@ -145,7 +150,7 @@ class SqlBroker:
             self.database.open(self._prepare)
 
     def _prepare(self) -> None:
-        schema.prepare(self.database, schema.BROKER, self._may_create)
+        self.sql_tables.require(schema.BROKER)
         if self._results is not None:
             self._results.prepare()
         if self.database.family == POSTGRESQL:
@@ -164,6 +169,7 @@ class SqlBroker:
         """Store all of `messages` in one transaction, or none. After an error with `maybe_sent`, either may be true."""
         if messages:
             timeout = Timeout(self.database.fixed_timeout.first_s + len(messages) // _SLOWEST_ROWS_PER_S)
+            self.sql_tables.require(schema.BROKER, timeout)
             try:
                 self._write_once(self._messages.insert, rows_of(messages), timeout=timeout)
             except StoreUnavailable as exc:
@@ -343,6 +349,7 @@ class SqlBroker:
         """Requeue the claims of dead owners and delete expired rows. Return the number of messages requeued."""
         db, now, timeout = self.database, time.monotonic(), self._lease_timeout
         with self._noticing_outages(self._lease_s / 3):
+            self.sql_tables.require(schema.BROKER, timeout)
             self._bounds.refresh_if_due(timeout)
             is_claimed = self._bounds.is_claimed()
             has_lost, has_ended = db.read(leases.needs_sweep, is_claimed, timeout=timeout)

@@ -183,7 +183,7 @@ _FIXES: tuple[tuple[set[object], tuple[str, ...], str], ...] = (
     (
         {"42P01", "42703", 1054, 1146},
         ("no such table", "no such column", "ORA-00942"),
-        "restart the process so that it creates the tables, or create them if the option create_tables is off",
+        "run `celeriac schema create`, or restart the process if it may create the tables",
     ),
     (
         {"3F000", 1046, 1049},

@@ -5,16 +5,23 @@ Columns that end in ``_at`` hold POSIX seconds on the database's clock.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import NamedTuple
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing
+from typing import Any, NamedTuple, TypeVar
 
 import sqlalchemy as sa
 
 from celeriac.adapters.base.errors import StoreMisconfigured
-from celeriac.adapters.sql.database import Database, put
-from celeriac.adapters.sql.deadlines import BULK
+from celeriac.adapters.base.versions import check_usable, oldest_version
+from celeriac.adapters.sql.database import Database
+from celeriac.adapters.sql.deadlines import BULK, Timeout
 from celeriac.adapters.sql.dialects import BYTES, KEY, MYSQL, POSTGRESQL, SECONDS, SERIAL, SQLITE, STALL_S, name_type
 
+T = TypeVar("T")
+
+RECHECK_S = 5.0
+"""Seconds for which a process relies on the versions that it has read."""
 _CREATION_LOCK = 0x63656C6572696163
 _VACUUM = "autovacuum_vacuum_scale_factor = 0.01, autovacuum_vacuum_threshold = 1000, autovacuum_vacuum_cost_delay = 0"
 """Rows in these tables are short-lived, so PostgreSQL should reclaim their space early and at full speed."""
@@ -24,7 +31,7 @@ METADATA = sa.MetaData()
 versions = sa.Table(
     "celeriac_schema",
     METADATA,
-    sa.Column("component", name_type(50), primary_key=True),
+    sa.Column("component", name_type(50), primary_key=True),  # or NAME.oldest; see `adapters.base.versions`
     sa.Column("version", sa.Integer, nullable=False),
 )
 
@@ -136,13 +143,27 @@ broadcast = sa.Table(
 )
 
 
+class Upgrade(NamedTuple):
+    """The step from one version of a component to the next."""
+
+    statements: Callable[[sa.Connection], Iterable[Any]]
+    """Returns the statements for this database without running them. New tables need none."""
+    is_compatible: bool
+    """Whether the releases that use the previous version work correctly with this one."""
+
+
 class Component(NamedTuple):
-    """Tables that are created and versioned together."""
+    """Tables that are versioned together."""
 
     name: str
     tables: tuple[sa.Table, ...]
-    upgrades: tuple[Callable[[sa.Connection], None], ...] = ()
+    upgrades: tuple[Upgrade, ...] = ()
     """Entry n upgrades version n + 1 to n + 2. Never change a released entry; add one and update the tables."""
+
+    @property
+    def version(self) -> int:
+        """The version that this release creates."""
+        return len(self.upgrades) + 1
 
 
 RESULTS = Component("results", (kv, chord, chord_part))
@@ -150,76 +171,143 @@ HISTORY = Component("history", (task_history,))
 BROKER = Component("broker", (message, lease, paused_queue, cancellation, subscription, broadcast))
 
 
-def prepare(db: Database, component: Component, may_create: bool) -> None:
-    """Check the version of a component's tables, and create or upgrade them if that is needed and allowed.
+class Tables:
+    """The tables of a broker or backend. When one component is needed, all are created, so that rights can be granted.
 
-    Raises:
-        StoreMisconfigured: The tables are newer than this release, or are missing and cannot be created.
+    Args:
+        may_create: Whether `require` may create and upgrade tables.
+        unversioned: Celery's tables, for `migrate`.
     """
-    current = len(component.upgrades) + 1
-    version = db.read(_version, component)
-    if version > current:
-        raise StoreMisconfigured(
-            f"the {component.name} tables have schema version {version} and this release knows {current} at most; "
-            "upgrade this installation"
-        )
-    if version < current:
-        if not may_create:
-            raise StoreMisconfigured(
-                f"the {component.name} tables are missing or outdated; connect once with the option create_tables on"
-            )
-        change_schema(db, install, component)
 
+    def __init__(
+        self, db: Database, may_create: bool, components: Sequence[Component], unversioned: Sequence[sa.Table]
+    ) -> None:
+        self.database = db
+        self._may_create = may_create
+        self._components = components
+        self._unversioned = unversioned
+        self._usable_until: dict[str, float] = {}
+        self._noticed_at = time.monotonic()
 
-def install(conn: sa.Connection, component: Component) -> None:
-    """Create or upgrade a component's tables on a connection. Idempotent."""
-    create_tables(conn, [versions])
-    version = _version(conn, component)
-    if version > len(component.upgrades):
-        return
-    if version:
-        for upgrade in component.upgrades[version - 1 :]:
-            upgrade(conn)
-    create_tables(conn, component.tables)
-    for table in component.tables if conn.dialect.name == POSTGRESQL else ():
-        conn.execute(sa.DDL(f"ALTER TABLE %(fullname)s SET ({_VACUUM})").against(table))  # type: ignore[no-untyped-call]
-    put(conn, versions.c.component, component.name, version=len(component.upgrades) + 1)
+    def require(self, component: Component, timeout: Timeout | None = None) -> None:
+        """Make sure that a component's tables can be used. Most calls answer from memory.
+
+        Raises:
+            StoreTooNew: A newer release has upgraded the tables.
+            StoreMisconfigured: The tables are missing or outdated, and this process cannot change them.
+        """
+        now = time.monotonic()
+        if now < self._usable_until.get(component.name, now):
+            return
+        if self.database.read(self._versions, timeout=timeout).get(component.name, 0) < component.version:
+            problem = f"the {component.name} tables are missing or outdated"
+            fix = "run `celeriac schema upgrade` as a user who may create tables"
+            if not self._may_create:
+                raise StoreMisconfigured(f"{problem} and the option create_tables is off; {fix}")
+            try:
+                change_schema(self.database, lambda conn: list(map(conn.execute, list(self._changes(conn, True)))))
+            except StoreMisconfigured as exc:
+                raise StoreMisconfigured(f"{problem} and cannot be created ({exc}); {fix}") from exc
+        self._usable_until[component.name] = now + RECHECK_S
+
+    def notice_upgrade(self) -> None:
+        """Raise StoreTooNew now and then if `require` would. This is for calls that work without these tables."""
+        now = time.monotonic()
+        if self._usable_until and now - self._noticed_at >= RECHECK_S:
+            self._noticed_at = now
+            self.database.read(self._versions)
+
+    def migrate(self, may_upgrade: bool, is_dry_run: bool) -> list[str]:
+        """Connect, create and upgrade all tables, and disconnect. Return the statements that this takes."""
+        db = self.database
+        options: dict[str, Any] = {"compile_kwargs": {"literal_binds": True}}
+        if db.schema:
+            options |= {"schema_translate_map": {None: db.schema}, "render_schema_translate": True}
+
+        def run(conn: sa.Connection) -> list[str]:
+            statements = [*_creation(conn, self._unversioned), *self._changes(conn, may_upgrade)]
+            for statement in () if is_dry_run else statements:
+                conn.execute(statement)
+            return [str(each.compile(dialect=conn.dialect, **options)).strip() for each in statements]
+
+        with closing(db):
+            db.open(lambda: None)
+            return db.read(run, timeout=BULK) if is_dry_run else change_schema(db, run)
+
+    def _versions(self, conn: sa.Connection) -> dict[str, int]:
+        exists = bool(self._usable_until) or has_table(conn, versions)
+        found = {row.component: row.version for row in conn.execute(versions.select())} if exists else {}
+        for each in self._components:
+            name = each.name
+            check_usable(f"the {name} tables", found.get(name, 0), found.get(f"{name}.oldest"), each.version)
+        return found
+
+    def _changes(self, conn: sa.Connection, may_upgrade: bool) -> Iterator[Any]:
+        """Yield the statements that bring all components to their versions. A version is recorded after its tables."""
+        found = self._versions(conn)
+        yield from _creation(conn, [versions])
+        for each in self._components:
+            version = found.get(each.name, 0)
+            if version >= each.version:
+                continue
+            if version and not may_upgrade:
+                raise StoreMisconfigured(f"the {each.name} tables are outdated; run `celeriac schema upgrade`")
+            for upgrade in each.upgrades[version - 1 :] if version else ():
+                yield from upgrade.statements(conn)
+            yield from _creation(conn, each.tables, _VACUUM)
+            oldest = oldest_version([False, *(upgrade.is_compatible for upgrade in each.upgrades)])
+            for name, number in ((f"{each.name}.oldest", oldest), (each.name, each.version)):
+                if name in found:
+                    yield versions.update().where(versions.c.component == name).values(version=number)
+                else:
+                    yield versions.insert().values(component=name, version=number)
 
 
 def create_tables(conn: sa.Connection, tables: Sequence[sa.Table]) -> None:
     """Create those of the tables and their indexes that are missing."""
+    for statement in _creation(conn, tables):
+        conn.execute(statement)
+
+
+def _creation(conn: sa.Connection, tables: Sequence[sa.Table], storage: str = "") -> Iterator[Any]:
+    """Yield the statements that create the missing tables. `storage` has PostgreSQL's storage parameters for them."""
+    dialect = conn.dialect
     for table in tables:
-        table.create(conn, checkfirst=True)
-        # Elsewhere each statement commits, so an interrupted creation may have left a table without its indexes.
-        for index in table.indexes if conn.dialect.name not in {POSTGRESQL, SQLITE} else ():
-            index.create(conn, checkfirst=True)
+        schema, indexes = conn.schema_for_object(table), sorted(table.indexes, key=lambda index: str(index.name))
+        if not has_table(conn, table):
+            for each in (column.default for column in table.c if dialect.supports_sequences):
+                if isinstance(each, sa.Sequence) and not dialect.has_sequence(conn, each.name, schema):
+                    yield sa.schema.CreateSequence(each)
+            yield sa.schema.CreateTable(table)
+            yield from map(sa.schema.CreateIndex, indexes)
+            if storage and dialect.name == POSTGRESQL:
+                yield sa.DDL(f"ALTER TABLE %(fullname)s SET ({storage})").against(table)  # type: ignore[no-untyped-call]
+        elif table.metadata is METADATA and dialect.name not in {POSTGRESQL, SQLITE}:
+            # Here each statement commits, so an interrupted creation may have left a table without its indexes.
+            missing = (each for each in indexes if not dialect.has_index(conn, table.name, str(each.name), schema))
+            yield from map(sa.schema.CreateIndex, missing)
 
 
-def change_schema(db: Database, change: Callable[..., None], *args: object) -> None:
+def change_schema(db: Database, change: Callable[..., T], *args: object) -> T:
     """Run an idempotent ``change(connection, *args)``, in one process at a time. Oracle has no such lock."""
 
-    def locked(conn: sa.Connection) -> None:
+    def locked(conn: sa.Connection) -> T:
         if db.family == POSTGRESQL:
             conn.execute(sa.select(sa.func.pg_advisory_xact_lock(_CREATION_LOCK)))
         elif db.family == MYSQL:  # each statement commits, so the lock belongs to the session
             conn.execute(sa.select(sa.func.get_lock("celeriac_schema", STALL_S)))
         try:
-            change(conn, *args)
+            result = change(conn, *args)
             if db.family == MYSQL:
                 conn.exec_driver_sql("COMMIT")
+            return result
         finally:
             if db.family == MYSQL and not conn.invalidated:
                 conn.execute(sa.select(sa.func.release_lock("celeriac_schema")))
 
-    db.write(locked, timeout=BULK)
+    return db.write(locked, timeout=BULK)
 
 
 def has_table(conn: sa.Connection, table: sa.Table) -> bool:
     """Return whether the table exists."""
     return conn.dialect.has_table(conn, table.name, conn.schema_for_object(table))
-
-
-def _version(conn: sa.Connection, component: Component) -> int:
-    if not has_table(conn, versions):
-        return 0
-    return conn.scalar(sa.select(versions.c.version).where(versions.c.component == component.name)) or 0

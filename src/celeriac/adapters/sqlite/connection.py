@@ -79,7 +79,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 _BUSY_SLEEP_S = 0.002
-# How long to assume that the file has not been replaced. Checking costs as much as a small statement.
+# How long to assume that the file has not been replaced or upgraded. Checking costs as much as three small statements.
 _TRUST_S = 0.05
 # WAL pages between checkpoints. Rare checkpoints are cheaper, and a 16 MB log is acceptable.
 _CHECKPOINT_PAGES = 4000
@@ -208,7 +208,7 @@ class SqliteConnection:
             guard.out()
 
     def _connected(self, now: float, deadline: float) -> sqlite3.Connection:
-        """Return the connection, opening it if needed and checking that the file was not replaced (cached briefly)."""
+        """Return the connection, opening it if needed and checking that the file was not replaced or upgraded (cached briefly)."""
         conn = self._conn
         if conn is not None:
             try:
@@ -216,6 +216,7 @@ class SqliteConnection:
             except OSError:
                 found = None
             if found is not None and (found.st_ino, found.st_dev) == self._file:
+                check_version(conn, self._migrations)
                 self._trusted_until = now + _TRUST_S
                 return conn
             self._disconnect()

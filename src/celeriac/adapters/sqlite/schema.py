@@ -11,8 +11,10 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 from celeriac.adapters.base.errors import StoreMisconfigured
+from celeriac.adapters.base.versions import check_usable, oldest_version
 
 _FIRST = """
 create table meta(name text primary key, value) without rowid;
@@ -70,7 +72,13 @@ create table chord_part(chord int not null, task_id text not null, place int, an
 # "CelQ": distinguishes this file from another program's database.
 APPLICATION_ID = 0x43656C51
 
-Migration = Callable[[sqlite3.Connection], None]
+
+class Migration(NamedTuple):
+    """The step from one version of the schema to the next."""
+
+    apply: Callable[[sqlite3.Connection], None]
+    is_compatible: bool
+    """Whether the releases that use the previous version work correctly with this one."""
 
 
 def _run(conn: sqlite3.Connection, statements: str) -> None:
@@ -105,12 +113,12 @@ def _add_task_history(conn: sqlite3.Connection) -> None:
 
 
 MIGRATIONS: tuple[Migration, ...] = (
-    _create,
-    _add_kv,
-    _drop_result_expiry_index,
-    _add_chords,
-    _add_history,
-    _add_task_history,
+    Migration(_create, is_compatible=False),
+    Migration(_add_kv, is_compatible=False),
+    Migration(_drop_result_expiry_index, is_compatible=False),
+    Migration(_add_chords, is_compatible=False),
+    Migration(_add_history, is_compatible=False),
+    Migration(_add_task_history, is_compatible=True),
 )
 """Entry n migrates version n to n + 1. Never change a released migration; add a new one."""
 
@@ -131,19 +139,19 @@ def version_of(conn: sqlite3.Connection) -> int:
 
 
 def check_version(conn: sqlite3.Connection, migrations: Sequence[Migration] = MIGRATIONS) -> bool:
-    """Return whether the file's schema is current. Raises StoreMisconfigured if it is newer."""
+    """Return whether the file needs no migration. Raises StoreTooNew if this release cannot use it."""
     version = version_of(conn)
     if version > len(migrations):
-        raise StoreMisconfigured(
-            f"the database has schema version {version} and this release knows {len(migrations)} at most; "
-            "upgrade this installation, or use another file"
-        )
-    return version == len(migrations)
+        (oldest,) = conn.execute("select max(value) from meta where name='schema_oldest'").fetchone()
+        check_usable("the database", version, oldest, len(migrations))
+    return version >= len(migrations)
 
 
 def migrate(conn: sqlite3.Connection, migrations: Sequence[Migration] = MIGRATIONS) -> None:
-    """Upgrade the schema inside the caller's transaction. Raises StoreMisconfigured if the file is newer."""
-    check_version(conn, migrations)
+    """Upgrade the schema inside the caller's transaction. Raises StoreTooNew if this release cannot use it."""
+    if check_version(conn, migrations):
+        return
     for step in migrations[version_of(conn) :]:
-        step(conn)
-    conn.execute("insert or replace into meta values('schema', ?)", (len(migrations),))
+        step.apply(conn)
+    numbers = (len(migrations), oldest_version([step.is_compatible for step in migrations]))
+    conn.execute("insert or replace into meta values('schema', ?), ('schema_oldest', ?)", numbers)

@@ -23,6 +23,7 @@ from celeriac.model.errors import (
     BrokerUnavailable,
     ImproperlyConfigured,
     OperationalError,
+    SchemaTooNew,
 )
 from celeriac.model.message import Ack, Bury, Claim, Delivery, Receipt, Settled, Settlement
 from celeriac.model.ports import Backend, Broker, Clock, Kv
@@ -285,6 +286,8 @@ class BrokerConsumer:
         """The monotonic time before which `step` has nothing to do."""
         self.lost_at: float | None = None
         """The monotonic time at which the current outage of the broker began, or None if there is none."""
+        self.too_new: SchemaTooNew | None = None
+        """The error of a store that this release can no longer use."""
 
     @property
     def pending(self) -> int:
@@ -491,6 +494,8 @@ class BrokerConsumer:
             self._broker.listen(())
 
     def _back_off(self, now: float, exc: Exception) -> None:
+        if isinstance(exc, SchemaTooNew):
+            self.too_new = exc
         if self.lost_at is None and isinstance(exc, (BrokerUnavailable, BrokerMisconfigured)):
             self.lost_at = now
         text = str(exc)

@@ -23,6 +23,7 @@ from celeriac.core.engine import effects as fx
 from celeriac.core.engine import events as ev
 from celeriac.core.engine.events import StopRequested
 from celeriac.core.engine.step import new_state, start, step
+from celeriac.model.errors import SchemaTooNew
 from celeriac.model.message import Delivery, Receipt, Record, Release, Settlement, history_of
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.ports import Backend, Clock, Pollable
@@ -255,7 +256,9 @@ class Node:
             if state.wake_at is not None and state.wake_at <= now:
                 events += self._poll_started()
                 events.append(ev.Tick())
-            if consumer.lost_at is not None:
+            if consumer.too_new is not None:
+                events += self._stop(str(consumer.too_new), "misconfigured")
+            elif consumer.lost_at is not None:
                 events += self._stop_after_outage(now - consumer.lost_at)
             if self._records:
                 # Write these before the next commit, so that STARTED cannot overwrite a task's final state.
@@ -294,10 +297,16 @@ class Node:
     def _stop_after_outage(self, outage_s: float) -> list[ev.Event]:
         """Return a request to stop if the broker has been unavailable for longer than the settings allow."""
         limit_s = self._config.outage_max_s
-        if limit_s is None or outage_s < limit_s or not self._stops.begin():
+        if limit_s is None or outage_s < limit_s:
             return []
         text = "the broker is unavailable; giving up (see broker_connection_retry and broker_connection_max_retries)"
-        log.critical(text, extra={"action": "broker_away"})
+        return self._stop(text, "broker_away")
+
+    def _stop(self, reason: str, action: str) -> list[ev.Event]:
+        """Log the reason and return the request for a warm shutdown, unless one is under way."""
+        if not self._stops.begin():
+            return []
+        log.critical("%s", reason, extra={"action": action})
         request = StopRequested(self._config.grace_s, os.EX_UNAVAILABLE)
         self.hooks.on_stop("SIGTERM", request, False)
         return [request]
@@ -339,6 +348,9 @@ class Node:
                 event = event.cancelled  # noqa: PLW2901 - the reply lists the tasks that it ends
             elif isinstance(event, Future):
                 event.set_result(self._take_snapshot())
+                continue
+            elif isinstance(event, SchemaTooNew):
+                self._consumer.too_new = event
                 continue
             elif isinstance(event, SetQueues):
                 self._consumer.take_from(event.queues)

@@ -13,7 +13,7 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
-from celeriac.model.errors import ImproperlyConfigured, OperationalError
+from celeriac.model.errors import ImproperlyConfigured, OperationalError, SchemaTooNew
 from celeriac.model.policy import EnginePolicy, PoolPolicy
 from celeriac.model.run import Runnable
 from celeriac.pools.pool import HostedPool, facts_of, records_of
@@ -80,7 +80,7 @@ def run_node(
             node = stack.enter_context(build_node(worker, tasks, host))
         except ImproperlyConfigured as exc:
             log.critical("%s", exc, extra={"action": "misconfigured"})
-            return EXIT_FATAL
+            return os.EX_UNAVAILABLE if isinstance(exc, SchemaTooNew) else EXIT_FATAL
         except OperationalError as exc:
             text = "%s; giving up (see broker_connection_retry_on_startup and broker_connection_max_retries)"
             log.critical(text, exc, extra={"action": "broker_away"})

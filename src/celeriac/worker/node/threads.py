@@ -17,6 +17,7 @@ from celeriac.control.client import ControlChannel
 from celeriac.control.commands import BadArguments, checked_arguments, find_command
 from celeriac.control.messages import MalformedMessage, Request, control_topic, decode_request
 from celeriac.core.engine.events import LeaseLost, TasksCancelled
+from celeriac.model.errors import SchemaTooNew
 from celeriac.model.message import Receipt
 from celeriac.model.ports import Clock, Nodes, Running, Subscription, Swept
 from celeriac.model.process_signals import signal_number
@@ -186,6 +187,8 @@ class LeaseRenewer(threading.Thread):
                 if not self._is_node:
                     # A new worker checks at once. Older ones back off to spare a remote server.
                     self._unpark_at = now + self._unpark_backoff.next_delay()
+        except SchemaTooNew as exc:
+            self._mailbox.post(exc)
         except Exception as exc:  # noqa: BLE001 - data left by a dead node must not kill this one
             self._report("sweep_failed", f"could not recover the tasks of dead workers, trying again: {exc}")
         else:

@@ -13,13 +13,17 @@ from celeriac.adapters.sqlite.connection import SqliteConnection
 from celeriac.adapters.sqlite.schema import MIGRATIONS, Migration
 
 
-def add_colour(conn: sqlite3.Connection) -> None:
+def _add_colour(conn: sqlite3.Connection) -> None:
     conn.execute("alter table queue add column colour text not null default 'green'")
 
 
-def add_and_break(conn: sqlite3.Connection) -> None:
+def _add_and_break(conn: sqlite3.Connection) -> None:
     conn.execute("alter table queue add column shape text")
     raise RuntimeError("power gone")
+
+
+add_colour = Migration(_add_colour, is_compatible=False)
+add_and_break = Migration(_add_and_break, is_compatible=False)
 
 
 def versions(path: Path, migrations: tuple[Migration, ...]) -> str:
@@ -48,6 +52,14 @@ def test_a_newer_file_is_refused_with_both_versions(tmp_path: Path) -> None:
     versions(path, (*MIGRATIONS, add_colour))
     ours, theirs = len(MIGRATIONS), len(MIGRATIONS) + 1
     with pytest.raises(StoreMisconfigured, match=rf"schema version {theirs} .* knows {ours}.*upgrade"):
+        versions(path, MIGRATIONS)
+
+
+def test_a_file_can_be_used_back_to_its_last_incompatible_migration(tmp_path: Path) -> None:
+    path, harmless = tmp_path / "x.db", Migration(lambda _: None, is_compatible=True)
+    newest = versions(path, (*MIGRATIONS, add_colour, harmless, harmless))
+    assert versions(path, (*MIGRATIONS, add_colour)) == newest
+    with pytest.raises(StoreMisconfigured, match="newer release"):
         versions(path, MIGRATIONS)
 
 

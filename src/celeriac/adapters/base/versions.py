@@ -1,0 +1,30 @@
+"""The rule by which two releases share the tables of a SQLite store or a SQL database.
+
+A store records its schema version, and the oldest version whose releases can still use it. An upgrade that only adds
+what older releases can ignore leaves the second number as it is.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from celeriac.adapters.base.errors import StoreMisconfigured
+from celeriac.model.errors import SchemaTooNew
+
+
+class StoreTooNew(StoreMisconfigured, SchemaTooNew):
+    """A newer release has changed the store in a way that this one cannot work with."""
+
+
+def oldest_version(are_compatible: Sequence[bool]) -> int:
+    """Return the oldest version that can use a schema. Entry n tells whether version n can use version n + 1."""
+    return max((number for number, is_compatible in enumerate(are_compatible, 1) if not is_compatible), default=1)
+
+
+def check_usable(what: str, version: int, oldest: int | None, known: int) -> None:
+    """Raise StoreTooNew unless a release that knows the versions up to `known` can use or upgrade this schema."""
+    if known < (version if oldest is None else oldest):
+        raise StoreTooNew(
+            f"a newer release has upgraded {what} to schema version {version} and this release knows {known} at most; "
+            "upgrade this installation"
+        )

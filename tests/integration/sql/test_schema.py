@@ -1,0 +1,181 @@
+"""Creating and upgrading tables, users who may not create any, and releases that share them during a deploy."""
+
+import subprocess
+import sys
+from contextlib import closing, nullcontext
+
+import pytest
+import sqlalchemy as sa
+
+from celeriac.adapters.sql import schema
+from celeriac.adapters.sql.backend import SqlBackend
+from celeriac.adapters.sql.database import Database
+from celeriac.adapters.sqlite.connection import SqliteConnection
+from celeriac.adapters.sqlite.schema import MIGRATIONS, Migration
+from celeriac.cli.program import run
+from celeriac.exceptions import BackendMisconfigured, BrokerMisconfigured, ImproperlyConfigured
+from celeriac.model.chords import Header
+from integration.sql.conftest import WAIT_S, new_url, variants, working
+from integration.worker.conftest import lines
+from servers.sql import sql
+from waiting import eventually
+
+CELERYS_TABLES = {"celery_taskmeta", "celery_tasksetmeta"}
+ALL_TABLES = {*schema.METADATA.tables, *CELERYS_TABLES}
+
+
+@pytest.fixture(params=variants("mariadb", "mysql"))
+def url(request, tmp_path):
+    return new_url(request, request.param, tmp_path)
+
+
+def tables_in(url):
+    with closing(Database(url, {})) as db:
+        db.open(lambda: None)
+        return set(db.read(lambda conn: sa.inspect(conn).get_table_names(db.schema)))
+
+
+def with_data_rights(url):
+    """Return the URL for a new user who may use the existing tables and create none."""
+    user = url.rpartition("/")[2]
+    sql(url, f"CREATE USER {user}; GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO {user}")
+    sql(url, f"GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO {user}")
+    return url.replace("test@", f"{user}@")
+
+
+def command(app, action):
+    return run(["schema", action], prog_name="celeriac", app=app)
+
+
+def upgraded(component, is_compatible):
+    step = schema.Upgrade(lambda _: [sa.DDL("ALTER TABLE celeriac_kv ADD added integer")], is_compatible)
+    return component._replace(upgrades=(*component.upgrades, step))
+
+
+def upgrade_as_a_newer_release(url, component, is_compatible):
+    if url.startswith("sqlite"):
+        step = Migration(lambda conn: conn.execute("alter table kv add added int"), is_compatible)
+        with closing(SqliteConnection(url.removeprefix("sqlite:///"), WAIT_S, False, (*MIGRATIONS, step))) as file:
+            file.read(lambda _: None)
+    else:
+        schema.Tables(Database(url, {}), True, [upgraded(component, is_compatible)], ()).migrate(True, False)
+
+
+def test_the_first_send_creates_all_tables_so_that_data_rights_suffice_afterwards(postgres_server, make_app, tmp_path):
+    url = postgres_server.new_database()
+    result = make_app(url).send_task("add", (1, 2))
+    assert tables_in(url) == ALL_TABLES
+    with working(tmp_path, with_data_rights(url)):
+        assert result.get(WAIT_S) == 3
+
+
+def test_a_broker_without_results_has_a_state_store_without_celerys_tables(postgres_server, make_app):
+    url = postgres_server.new_database()
+    make_app(url, "disabled").send_task("add")
+    assert tables_in(url) == ALL_TABLES - CELERYS_TABLES
+    assert make_app(with_data_rights(url), "disabled").state_store.open("a test").incr("n", 1, None) == 1
+
+
+def test_plain_tasks_need_only_celerys_tables(postgres_server, make_app, tmp_path):
+    url = postgres_server.new_database()
+    assert command(make_app(backend=f"db+{url}"), "create") == 0
+    sql(url, f"DROP TABLE {', '.join(tables_in(url) - CELERYS_TABLES)}")
+    broker, limited = f"sqlite:///{tmp_path}/tasks.db", f"db+{with_data_rights(url)}"
+    with working(tmp_path, broker, limited), closing(SqlBackend(limited, {})) as backend:
+        assert make_app(broker, limited).send_task("add", (1, 2)).get(WAIT_S) == 3
+        backend.open()
+        with pytest.raises(BackendMisconfigured, match=r"permission denied.*celeriac schema upgrade"):
+            backend.expect([Header("group", 1)])
+
+
+@pytest.mark.parametrize("kind", variants("mariadb", "mysql", first="schema"))
+def test_the_printed_statements_create_all_tables(request, kind, postgres_server, make_app, capsys, tmp_path):
+    url = postgres_server.new_schema() if kind == "schema" else new_url(request, kind, tmp_path)
+    app = make_app(url, broker_transport_options={"create_tables": False})
+    assert command(app, "sql") == 0
+    assert tables_in(url) == set()
+    for statement in capsys.readouterr().out.partition("\n")[2].split(";\n")[:-1]:
+        sql(url.partition("?")[0], statement)
+    assert tables_in(url) >= ALL_TABLES
+    assert command(app, "upgrade") == 0
+    assert "already up to date" in capsys.readouterr().out
+    app.send_task("add")
+    app.backend.store_result("a", 1, "SUCCESS")
+
+
+def test_only_upgrade_changes_older_tables_if_create_tables_is_off(url, make_app, monkeypatch, capsys):
+    def app():
+        return make_app(url, broker_transport_options={"create_tables": False})
+
+    with pytest.raises(BrokerMisconfigured, match="create_tables is off; run `celeriac schema upgrade`"):
+        app().send_task("add")
+    assert command(app(), "create") == 0
+    app().send_task("add")
+    monkeypatch.setattr(schema, "BROKER", upgraded(schema.BROKER, True))
+    with pytest.raises(BrokerMisconfigured, match="outdated"):
+        app().send_task("add")
+    assert [command(app(), action) for action in ("create", "sql", "upgrade", "upgrade")] == [78, 0, 0, 0]
+    assert "ADD added integer;" in capsys.readouterr().out
+    assert sql(url, "SELECT added FROM celeriac_kv") == []
+    app().send_task("add")
+
+
+def test_the_command_says_if_there_is_no_sql_database(make_app, capsys):
+    assert command(make_app(), "create") == 78
+    assert "SQL database" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("is_compatible", [True, False])
+def test_a_newer_release_upgrades_the_tables_and_older_ones_go_on_or_are_refused(
+    url, make_app, monkeypatch, is_compatible
+):
+    monkeypatch.setattr(schema, "RECHECK_S", 0)
+    running = make_app(url)
+    running.send_task("add")
+    running.backend.store_result("a", 1, "SUCCESS")
+    with monkeypatch.context() as patch:
+        patch.setattr(schema, "RESULTS", upgraded(schema.RESULTS, is_compatible))
+        with closing(SqlBackend(url, {})) as newer:
+            newer.open()
+    for app in (running, make_app(url)):
+        for call in (
+            lambda app: app.send_task("add"),
+            lambda app: app.backend.store_result("b", 1, "SUCCESS"),
+            lambda app: app.producer.broker().sweep(),
+        ):
+            with nullcontext() if is_compatible else pytest.raises(ImproperlyConfigured, match=r"version 2.* knows 1"):
+                call(app)
+    assert sql(url, "SELECT added FROM celeriac_kv") == []
+
+
+def test_an_old_worker_goes_on_after_a_compatible_migration_of_its_file(make_app, tmp_path):
+    url = f"sqlite:///{tmp_path}/tasks.db"
+    with working(tmp_path, url):
+        upgrade_as_a_newer_release(url, None, True)
+        assert make_app(url).send_task("add", (1, 2)).get(WAIT_S) == 3
+
+
+@pytest.mark.parametrize("kind", variants("postgres", "mariadb", first="sqlite"))
+def test_an_old_worker_and_scheduler_exit_after_an_incompatible_upgrade(request, kind, tmp_path):
+    url = new_url(request, kind, tmp_path)
+    beat = [sys.executable, "-m", "celeriac", "-A", "sql_jobs", "-b", url, "beat"]
+    with working(tmp_path, url) as worker, subprocess.Popen(beat, cwd=tmp_path, stderr=subprocess.PIPE) as scheduler:
+        try:
+            eventually(lambda: lines(tmp_path / "ticks"), WAIT_S)
+            upgrade_as_a_newer_release(url, schema.RESULTS, False)
+            assert worker.process.wait(WAIT_S) == scheduler.wait(WAIT_S) == 69
+        finally:
+            scheduler.kill()
+        for output in (worker.output(), scheduler.stderr.read().decode()):
+            assert "a newer release has upgraded" in output
+            assert "Traceback" not in output
+
+
+@pytest.mark.proof
+def test_an_old_worker_exits_if_only_its_result_backend_was_upgraded(postgres_server, make_app, tmp_path):
+    broker, url = f"sqlite:///{tmp_path}/tasks.db", postgres_server.new_database()
+    app = make_app(broker, "disabled")
+    with working(tmp_path, broker, f"db+{url}") as worker:
+        upgrade_as_a_newer_release(url, schema.RESULTS, False)
+        eventually(lambda: app.send_task("add", (1, 2)) and worker.process.poll() is not None, WAIT_S)
+        assert worker.process.returncode == 69
