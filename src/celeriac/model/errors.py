@@ -117,8 +117,12 @@ class BackendMisconfigured(BackendError, ImproperlyConfigured):
     """The backend cannot work as configured."""
 
 
-class SchemaTooNew(ImproperlyConfigured):
-    """A newer release has upgraded a store beyond what this one can use. Waiting will not help."""
+class SchemaTooNew(BackendUnavailable, ImproperlyConfigured):
+    """A newer release has upgraded a store beyond what this one can use.
+
+    It counts as an outage, so that a worker leaves its workflows to that release and does not fail them. But waiting
+    will not help.
+    """
 
 
 class TimeoutError(CeleriacError, OSError):  # noqa: A001 - Celery's public name

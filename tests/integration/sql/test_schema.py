@@ -7,6 +7,7 @@ from contextlib import closing, nullcontext
 import pytest
 import sqlalchemy as sa
 
+from celeriac import chord
 from celeriac.adapters.sql import schema
 from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.adapters.sql.database import Database
@@ -16,7 +17,7 @@ from celeriac.cli.program import run
 from celeriac.exceptions import BackendMisconfigured, BrokerMisconfigured, ImproperlyConfigured
 from celeriac.model.chords import Header
 from integration.sql.conftest import WAIT_S, new_url, variants, working
-from integration.worker.conftest import lines
+from integration.worker.conftest import Worker, lines
 from servers.sql import sql
 from waiting import eventually
 
@@ -169,6 +170,23 @@ def test_an_old_worker_and_scheduler_exit_after_an_incompatible_upgrade(request,
         for output in (worker.output(), scheduler.stderr.read().decode()):
             assert "a newer release has upgraded" in output
             assert "Traceback" not in output
+    assert Worker(tmp_path, app="sql_jobs", environment={"CELERY_BROKER_URL": url}).process.wait(WAIT_S) == 69
+
+
+@pytest.mark.proof
+def test_a_chord_that_an_old_worker_cannot_count_is_finished_by_another(postgres_server, make_app, tmp_path):
+    url = postgres_server.new_database()
+    app = make_app(url)
+    with working(tmp_path, url) as worker:
+        result = chord([app.signature("hold", ("go",))], app.signature("total")).delay()
+        eventually(lambda: result.parent.results[0].state == "HOLDING", WAIT_S)
+        upgrade_as_a_newer_release(url, schema.RESULTS, False)
+        eventually(lambda: "a newer release" in worker.output(), WAIT_S)
+        (tmp_path / "go").touch()
+        assert worker.process.wait(WAIT_S) == 69
+    sql(url, "UPDATE celeriac_schema SET version = 1")  # this release now stands for the newer one
+    with working(tmp_path, url):
+        assert result.get(WAIT_S) > 0
 
 
 @pytest.mark.proof

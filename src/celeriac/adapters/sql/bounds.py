@@ -150,7 +150,7 @@ class ScanBounds:
 
     def is_claimed(self, keys: Iterable[int | str] = ()) -> sa.ColumnElement[bool]:
         """Return the condition that a message is claimed. Beyond `keys`, it may miss those claimed within a lease."""
-        m, survey, claimed = message.c, self._survey, sa.literal_column(str(CLAIMED))
+        m, survey, claimed = message.c, self._survey, sa.literal_column(str(CLAIMED), sa.Integer)
         if survey is None:
             return (m.state == claimed) & m.due_at.is_not(None)
         ids = sa.literal([_NO_ID, *survey.overdue, *keys], postgresql.ARRAY(sa.BigInteger))

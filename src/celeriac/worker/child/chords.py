@@ -24,7 +24,7 @@ from celeriac.model import states
 from celeriac.model.canvas import NODES, Node
 from celeriac.model.chords import Header, Part, Whole
 from celeriac.model.derived_ids import DerivedIds
-from celeriac.model.errors import BackendError, BackendUnavailable, ChordError, EncodeError
+from celeriac.model.errors import BackendError, BackendUnavailable, ChordError, EncodeError, SchemaTooNew
 from celeriac.model.message import Message, Record
 from celeriac.model.plans import Following, NextStep, PlanBuilder
 from celeriac.model.ports import Clock, Serializer
@@ -294,8 +294,8 @@ def retry_backend_call(do: Callable[[], R]) -> R:
     while True:
         try:
             return do()
-        except BackendUnavailable:
-            if time.monotonic() + pause_s > ends_at:
+        except BackendUnavailable as exc:
+            if isinstance(exc, SchemaTooNew) or time.monotonic() + pause_s > ends_at:
                 raise
         time.sleep(pause_s)
         pause_s = min(2 * pause_s, _RETRY_MAX_S)
