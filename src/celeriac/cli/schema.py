@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -14,7 +14,6 @@ from celeriac.cli.invocation import Invocation, load_app
 from celeriac.model.errors import ImproperlyConfigured
 
 if TYPE_CHECKING:
-    from celeriac.adapters.sql.schema import Tables
     from celeriac.app.base import Celeriac
 
 _EPILOG = """
@@ -44,11 +43,12 @@ def schema(invocation: Invocation, /, action: str) -> int:
     return 0
 
 
-def _tables_by_database(app: Celeriac) -> dict[str, list[Tables]]:
+def _tables_by_database(app: Celeriac) -> dict[str, list[Any]]:
+    """Return the ``sql_tables`` of the app's stores. Only the SQL adapter has them."""
     stores: list[object] = [app.make_broker(), app.make_backend()]
     with suppress(ImproperlyConfigured):  # an app need not have one
         stores.append(app.make_state_store("schema"))
-    found: dict[str, list[Tables]] = defaultdict(list)
+    found: dict[str, list[Any]] = defaultdict(list)
     for store in stores:
         if (tables := getattr(store, "sql_tables", None)) is not None:
             found[tables.database.store_id].append(tables)

@@ -12,7 +12,7 @@ from celeriac.adapters.sql import schema
 from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.adapters.sql.database import Database
 from celeriac.adapters.sqlite.connection import SqliteConnection
-from celeriac.adapters.sqlite.schema import MIGRATIONS, Migration
+from celeriac.adapters.sqlite.schema import MIGRATIONS, MigrationStep
 from celeriac.cli.program import run
 from celeriac.exceptions import BackendMisconfigured, BrokerMisconfigured, ImproperlyConfigured
 from celeriac.model.chords import Header
@@ -55,7 +55,7 @@ def upgraded(component, is_compatible):
 
 def upgrade_as_a_newer_release(url, component, is_compatible):
     if url.startswith("sqlite"):
-        step = Migration(lambda conn: conn.execute("alter table kv add added int"), is_compatible)
+        step = MigrationStep(lambda conn: conn.execute("alter table kv add added int"), is_compatible)
         with closing(SqliteConnection(url.removeprefix("sqlite:///"), WAIT_S, False, (*MIGRATIONS, step))) as file:
             file.read(lambda _: None)
     else:

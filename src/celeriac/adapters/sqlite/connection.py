@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Concatenate, ParamSpec, TypeVar
 
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
-from celeriac.adapters.sqlite.schema import MIGRATIONS, Migration, check_version, migrate
+from celeriac.adapters.sqlite.schema import MIGRATIONS, MigrationStep, check_version, migrate
 from celeriac.model.shield import shield
 from celeriac.model.urls import mask_url, parse_url
 from celeriac.runtime.system import read_proc
@@ -113,7 +113,7 @@ class SqliteConnection:
     """
 
     def __init__(
-        self, path: str, timeout_s: float, durable: bool, migrations: Sequence[Migration] = MIGRATIONS
+        self, path: str, timeout_s: float, durable: bool, migrations: Sequence[MigrationStep] = MIGRATIONS
     ) -> None:
         self.path = path
         self.timeout_s = timeout_s

@@ -73,7 +73,7 @@ create table chord_part(chord int not null, task_id text not null, place int, an
 APPLICATION_ID = 0x43656C51
 
 
-class Migration(NamedTuple):
+class MigrationStep(NamedTuple):
     """The step from one version of the schema to the next."""
 
     apply: Callable[[sqlite3.Connection], None]
@@ -112,13 +112,13 @@ def _add_task_history(conn: sqlite3.Connection) -> None:
     conn.execute("create table task_history(key blob not null unique, value blob not null)")
 
 
-MIGRATIONS: tuple[Migration, ...] = (
-    Migration(_create, is_compatible=False),
-    Migration(_add_kv, is_compatible=False),
-    Migration(_drop_result_expiry_index, is_compatible=False),
-    Migration(_add_chords, is_compatible=False),
-    Migration(_add_history, is_compatible=False),
-    Migration(_add_task_history, is_compatible=True),
+MIGRATIONS: tuple[MigrationStep, ...] = (
+    MigrationStep(_create, is_compatible=False),
+    MigrationStep(_add_kv, is_compatible=False),
+    MigrationStep(_drop_result_expiry_index, is_compatible=False),
+    MigrationStep(_add_chords, is_compatible=False),
+    MigrationStep(_add_history, is_compatible=False),
+    MigrationStep(_add_task_history, is_compatible=True),
 )
 """Entry n migrates version n to n + 1. Never change a released migration; add a new one."""
 
@@ -138,7 +138,7 @@ def version_of(conn: sqlite3.Connection) -> int:
     return 0
 
 
-def check_version(conn: sqlite3.Connection, migrations: Sequence[Migration] = MIGRATIONS) -> bool:
+def check_version(conn: sqlite3.Connection, migrations: Sequence[MigrationStep] = MIGRATIONS) -> bool:
     """Return whether the file needs no migration. Raises StoreTooNew if this release cannot use it."""
     version = version_of(conn)
     if version > len(migrations):
@@ -147,7 +147,7 @@ def check_version(conn: sqlite3.Connection, migrations: Sequence[Migration] = MI
     return version >= len(migrations)
 
 
-def migrate(conn: sqlite3.Connection, migrations: Sequence[Migration] = MIGRATIONS) -> None:
+def migrate(conn: sqlite3.Connection, migrations: Sequence[MigrationStep] = MIGRATIONS) -> None:
     """Upgrade the schema inside the caller's transaction. Raises StoreTooNew if this release cannot use it."""
     if check_version(conn, migrations):
         return

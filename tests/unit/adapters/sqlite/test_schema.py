@@ -10,7 +10,7 @@ import pytest
 
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.sqlite.connection import SqliteConnection
-from celeriac.adapters.sqlite.schema import MIGRATIONS, Migration
+from celeriac.adapters.sqlite.schema import MIGRATIONS, MigrationStep
 
 
 def _add_colour(conn: sqlite3.Connection) -> None:
@@ -22,11 +22,11 @@ def _add_and_break(conn: sqlite3.Connection) -> None:
     raise RuntimeError("power gone")
 
 
-add_colour = Migration(_add_colour, is_compatible=False)
-add_and_break = Migration(_add_and_break, is_compatible=False)
+add_colour = MigrationStep(_add_colour, is_compatible=False)
+add_and_break = MigrationStep(_add_and_break, is_compatible=False)
 
 
-def versions(path: Path, migrations: tuple[Migration, ...]) -> str:
+def versions(path: Path, migrations: tuple[MigrationStep, ...]) -> str:
     link = SqliteConnection(str(path), 5.0, durable=False, migrations=migrations)
     try:
         return str(link.read(lambda conn: conn.execute("select value from meta where name='schema'").fetchone()[0]))
@@ -56,7 +56,7 @@ def test_a_newer_file_is_refused_with_both_versions(tmp_path: Path) -> None:
 
 
 def test_a_file_can_be_used_back_to_its_last_incompatible_migration(tmp_path: Path) -> None:
-    path, harmless = tmp_path / "x.db", Migration(lambda _: None, is_compatible=True)
+    path, harmless = tmp_path / "x.db", MigrationStep(lambda _: None, is_compatible=True)
     newest = versions(path, (*MIGRATIONS, add_colour, harmless, harmless))
     assert versions(path, (*MIGRATIONS, add_colour)) == newest
     with pytest.raises(StoreMisconfigured, match="newer release"):
