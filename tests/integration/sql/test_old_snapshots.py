@@ -103,6 +103,11 @@ def test_no_recurring_statement_reads_the_deleted_rows(site):
     sql(site.url, "VACUUM ANALYZE celeriac_message")  # the planner now takes the table for empty
     churn(site, 1)
     assert costly_statements(site) == {}
+    site.other.publish([message("backlog", "elsewhere")] * 20)
+    sql(site.url, "VACUUM ANALYZE celeriac_message")
+    churn(site, 1)
+    site.other.publish([message("backlog", "elsewhere")] * 500)
+    assert costly_statements(site) == {}
 
 
 def test_messages_that_appear_behind_the_deleted_rows_are_delivered_in_order(site):

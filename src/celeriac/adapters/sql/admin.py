@@ -11,7 +11,17 @@ import sqlalchemy as sa
 from celeriac.adapters.sql.database import batches, put
 from celeriac.adapters.sql.dialects import NOW
 from celeriac.adapters.sql.messages import decode_message, in_state, m, notify_queues
-from celeriac.adapters.sql.schema import CLAIMED, DEAD, DELAYED, PARKED, READY, cancellation, message, paused_queue
+from celeriac.adapters.sql.schema import (
+    CLAIMED,
+    DEAD,
+    DELAYED,
+    PARKED,
+    POSITION,
+    READY,
+    cancellation,
+    message,
+    paused_queue,
+)
 from celeriac.model.message import DeadLetter, Depth, Waiting, WaitingState
 
 _IS_DUE = in_state(DELAYED) & (m.due_at <= NOW)
@@ -21,7 +31,7 @@ _IS_BURIED = m.state.in_((DEAD, PARKED)) & m.due_at.is_not(None)
 """Such messages always have a ``due_at``. Saying so lets PostgreSQL use the index on it."""
 _LISTED = sa.select(m.data, m.due_at, m.attempt, m.crashes)
 _VIEWS: dict[WaitingState, Any] = {
-    "ready": _LISTED.where(in_state(READY) | _IS_DUE).order_by(m.precedence, m.id),
+    "ready": _LISTED.where(in_state(READY) | _IS_DUE).order_by(m.precedence, POSITION),
     "delayed": _LISTED.where(in_state(DELAYED), ~_IS_DUE).order_by(m.due_at, m.id),
     "claimed": _LISTED.where(in_state(CLAIMED)).order_by(m.id),
 }

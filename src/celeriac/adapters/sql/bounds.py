@@ -27,7 +27,7 @@ from celeriac.adapters.base.priorities import LEVELS
 from celeriac.adapters.sql.database import Database, Row
 from celeriac.adapters.sql.deadlines import Timeout
 from celeriac.adapters.sql.dialects import NOW, POSTGRESQL
-from celeriac.adapters.sql.schema import CLAIMED, DELAYED, READY, message, paused_queue
+from celeriac.adapters.sql.schema import CLAIMED, DELAYED, POSITION, READY, message, paused_queue
 from celeriac.runtime.fork import after_fork_each
 
 log = logging.getLogger("celeriac.sql")
@@ -82,7 +82,7 @@ unnest(CAST(:queues AS text[]), CAST(:levels AS integer[]), CAST(:lows AS bigint
 """
 _IN_SPAN = f"""
 SELECT id FROM {{table}} WHERE state = {READY} AND queue = span.queue AND precedence = span.precedence
-    AND id BETWEEN low AND high ORDER BY id
+    AND {{position}} BETWEEN low AND high ORDER BY {{position}}
 """  # noqa: S608 - our own constants
 _SURVEY = f"SELECT queue, precedence, high, ARRAY({_IN_SPAN} LIMIT {_IDS_PER_SPAN}) FROM {_SPANS}"  # noqa: S608
 _READY_QUEUES = f"SELECT queue FROM {_SPANS}, LATERAL ({_IN_SPAN} LIMIT 1) AS found EXCEPT SELECT queue FROM {{paused}}"  # noqa: S608
@@ -122,7 +122,8 @@ class ScanBounds:
             dialect.identifier_preparer.format_table(sa.table(each.name, schema=db.schema))
             for each in (message, paused_queue)
         )
-        self._names = {"table": self._table, "paused": paused, "now": NOW.compile(dialect=dialect)}
+        self._names = {"table": self._table, "paused": paused}
+        self._names |= {"now": str(NOW.compile(dialect=dialect)), "position": str(POSITION.compile(dialect=dialect))}
         self.next_ready = self._text(_NEXT).columns(message.c.id)
         """Locks up to ``limit`` messages of the queue ``source``, given the parameters of `spans_of`."""
         self.claims = 0

@@ -19,7 +19,17 @@ from celeriac.adapters.base.priorities import LEVELS, validate_message
 from celeriac.adapters.sql.bounds import ScanBounds
 from celeriac.adapters.sql.database import BATCH_ROWS, BulkInsert, Database, Row, batches, notify
 from celeriac.adapters.sql.dialects import NOW, POSTGRESQL, SECONDS
-from celeriac.adapters.sql.schema import CLAIMED, DEAD, DELAYED, PARKED, READY, cancellation, message, paused_queue
+from celeriac.adapters.sql.schema import (
+    CLAIMED,
+    DEAD,
+    DELAYED,
+    PARKED,
+    POSITION,
+    READY,
+    cancellation,
+    message,
+    paused_queue,
+)
 from celeriac.model.errors import BrokerRejected
 from celeriac.model.history import after
 from celeriac.model.message import Ack, Bury, Claim, Delivery, Message, Receipt, Release, Verdict
@@ -87,7 +97,7 @@ def in_state(state: int) -> sa.ColumnElement[bool]:
 
 def _next_ready(queue: Any) -> sa.Select[Any]:
     is_paused = sa.exists().where(paused_queue.c.queue == queue)
-    return sa.select(m.id).where(in_state(READY), m.queue == queue, ~is_paused).order_by(m.precedence, m.id)
+    return sa.select(m.id).where(in_state(READY), m.queue == queue, ~is_paused).order_by(m.precedence, POSITION)
 
 
 @lru_cache(maxsize=16)

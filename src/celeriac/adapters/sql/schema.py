@@ -11,6 +11,7 @@ from contextlib import closing
 from typing import Any, NamedTuple, TypeVar
 
 import sqlalchemy as sa
+from sqlalchemy.ext.compiler import compiles
 
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.base.versions import check_usable, oldest_version
@@ -74,6 +75,17 @@ task_history = sa.Table(
 READY, DELAYED, CLAIMED, DEAD, PARKED = range(5)
 """The values of ``celeriac_message.state``."""
 
+
+class _Position(sa.ColumnElement[int]):
+    type = SERIAL
+    inherit_cache = True
+
+
+compiles(_Position)(lambda _element, compiler, **_: "(id + 0)" if compiler.dialect.name == POSTGRESQL else "id")
+
+POSITION = _Position()
+"""A message's id as it appears in the index of the delivery order. The primary key cannot serve this expression."""
+
 message = sa.Table(
     "celeriac_message",
     METADATA,
@@ -92,9 +104,14 @@ message = sa.Table(
     sa.Column("data", BYTES, nullable=False),
     # The conditions on the queue and the state always hold. They reserve each index for the statements that name these
     # columns. Once the table has been analyzed while empty, PostgreSQL considers all indexes equally cheap, and would
-    # read the whole of one to find a row by its id.
+    # read the whole of one to find a few rows.
     sa.Index(
-        "celeriac_message_order", "state", "queue", "precedence", "id", postgresql_where=sa.text("queue IS NOT NULL")
+        "celeriac_message_order",
+        "state",
+        "queue",
+        "precedence",
+        POSITION,
+        postgresql_where=sa.text("queue IS NOT NULL"),
     ),
     sa.Index("celeriac_message_due", "state", "due_at", postgresql_where=sa.text("state >= 0 AND due_at IS NOT NULL")),
     sa.Index("celeriac_message_task", "task_id"),
