@@ -113,10 +113,14 @@ def test_no_recurring_statement_reads_the_deleted_rows(site):
 def test_messages_that_appear_behind_the_deleted_rows_are_delivered_in_order(site):
     consumer, other = site.consumer, site.other
     churn(site, 1)
-    other.publish([message(name) for name in ("released", "retried", "revived", "lost")])
+    for name in ("released", "retried", "revived", "lost"):
+        other.publish([message(name)])
+        skip_ids = "SELECT setval('celeriac_message_id_seq', nextval('celeriac_message_id_seq') + :rows)"
+        sql(site.url, skip_ids, rows=ROWS)  # far apart, so that finding one does not find the next
     released, retried, revived, _ = other.take(["q"], 4, 0)
     other.extend([], 600)
     other.settle([Settlement(revived.receipt, Bury("why"))])
+    churn(site, 1)
     with psycopg.connect(site.url, prepare_threshold=None) as late, psycopg.connect(site.url) as prepared:
         consumer.publish_in(late, [message("late"), message("late delay", eta_at=time.time() + 0.5)])
         prepared.tpc_begin("order")

@@ -79,7 +79,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 _BUSY_SLEEP_S = 0.002
-# How long to assume that the file has not been replaced or upgraded. Checking costs as much as three small statements.
+# How long to assume that the file has not been replaced or upgraded. Checking costs as much as a small statement.
 _TRUST_S = 0.05
 # WAL pages between checkpoints. Rare checkpoints are cheaper, and a 16 MB log is acceptable.
 _CHECKPOINT_PAGES = 4000
@@ -216,7 +216,8 @@ class SqliteConnection:
             except OSError:
                 found = None
             if found is not None and (found.st_ino, found.st_dev) == self._file:
-                check_version(conn, self._migrations)
+                if os.fstat(self._writer_lock.fd).st_size > len(self._migrations):
+                    check_version(conn, self._migrations)
                 self._trusted_until = now + _TRUST_S
                 return conn
             self._disconnect()
@@ -248,6 +249,8 @@ class SqliteConnection:
             conn.execute(f"pragma mmap_size={_MMAP_BYTES}")
             conn.execute("pragma temp_store=MEMORY")
             if not check_version(conn, self._migrations):
+                # The lock file's size tells open connections of older releases to read the version again.
+                os.ftruncate(self._writer_lock.fd, len(self._migrations))
                 _execute_with_retry(conn, "begin immediate", deadline)
                 migrate(conn, self._migrations)
                 conn.execute("commit")
