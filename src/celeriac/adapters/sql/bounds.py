@@ -33,6 +33,8 @@ from celeriac.runtime.fork import after_fork_each
 log = logging.getLogger("celeriac.sql")
 
 CHECK_EACH_S = 0.5
+_CHECK_EACH_CLAIMS = 1000
+"""A busy consumer checks sooner, because it leaves more rows behind."""
 FULL_SURVEY_EACH_S = 300.0
 """A survey of the whole table finds rows that break the rules above, as after the server's clock was set back."""
 _OLD_AFTER_S = 5.0
@@ -136,7 +138,7 @@ class ScanBounds:
         self._lock = threading.Lock()
         self._survey: _Survey | None = None
         self._check_at = time.monotonic() + CHECK_EACH_S if self._db.family == POSTGRESQL else math.inf
-        self._full_at = math.inf
+        self._check_at_claims = self._full_at = math.inf
         self._mark, self._claims_at_mark = _Mark(), self.claims
         self._watched: tuple[int | None, float, int] = (None, 0.0, 0)
         """A transaction id, with the time and `claims` from which on snapshots that precede it count as old."""
@@ -174,14 +176,15 @@ class ScanBounds:
     def refresh_if_due(self, timeout: Timeout | None = None) -> None:
         """Look for an old snapshot, and survey the table if there is one. Most calls do nothing."""
         now = time.monotonic()
-        if now < self._check_at or not self._lock.acquire(blocking=False):
+        is_due = now >= self._check_at or self.claims >= self._check_at_claims
+        if not is_due or not self._lock.acquire(blocking=False):
             return
         try:
-            self._check_at = now + CHECK_EACH_S
+            self._check_at, self._check_at_claims = now + CHECK_EACH_S, self.claims + _CHECK_EACH_CLAIMS
             self._refresh(now, timeout)
         except StoreMisconfigured as exc:  # the broker works without access to the server's statistics
             log.warning("cannot look for old snapshots, which make claims slower: %s", exc)
-            self._survey, self._check_at = None, now + FULL_SURVEY_EACH_S
+            self._survey, self._check_at, self._check_at_claims = None, now + FULL_SURVEY_EACH_S, math.inf
         finally:
             self._lock.release()
 
