@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Concatenate, ParamSpec, TypeVar
 
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
-from celeriac.adapters.sqlite.schema import MIGRATIONS, Migration, check_version, migrate
+from celeriac.adapters.sqlite.schema import MIGRATIONS, MigrationStep, check_version, migrate
 from celeriac.model.shield import shield
 from celeriac.model.urls import mask_url, parse_url
 from celeriac.runtime.system import read_proc
@@ -82,7 +82,7 @@ T = TypeVar("T")
 _BUSY_SLEEP_S = 0.002
 # Busy writers take turns within milliseconds. After a wait this long, one of them has kept all others from writing.
 _STALLED_S = 0.4
-# How long to assume that the file has not been replaced. Checking costs as much as a small statement.
+# How long to assume that the file has not been replaced or upgraded. Checking costs as much as a small statement.
 _TRUST_S = 0.05
 # WAL pages between checkpoints. Rare checkpoints are cheaper, and a 16 MB log is acceptable.
 _CHECKPOINT_PAGES = 4000
@@ -116,7 +116,7 @@ class SqliteConnection:
     """
 
     def __init__(
-        self, path: str, timeout_s: float, durable: bool, migrations: Sequence[Migration] = MIGRATIONS
+        self, path: str, timeout_s: float, durable: bool, migrations: Sequence[MigrationStep] = MIGRATIONS
     ) -> None:
         self.path = path
         self.timeout_s = timeout_s
@@ -223,7 +223,7 @@ class SqliteConnection:
             guard.out()
 
     def _connected(self, now: float, deadline: float) -> sqlite3.Connection:
-        """Return the connection, opening it if needed and checking that the file was not replaced (cached briefly)."""
+        """Return the connection, opening it if needed and checking that the file was not replaced or upgraded (cached briefly)."""
         conn = self._conn
         if conn is not None:
             try:
@@ -231,6 +231,8 @@ class SqliteConnection:
             except OSError:
                 found = None
             if found is not None and (found.st_ino, found.st_dev) == self._file:
+                if os.fstat(self._writer_lock.fd).st_size > len(self._migrations):
+                    check_version(conn, self._migrations)
                 self._trusted_until = now + _TRUST_S
                 return conn
             self._disconnect()
@@ -262,6 +264,8 @@ class SqliteConnection:
             conn.execute(f"pragma mmap_size={_MMAP_BYTES}")
             conn.execute("pragma temp_store=MEMORY")
             if not check_version(conn, self._migrations):
+                # The lock file's size tells open connections of older releases to read the version again.
+                os.ftruncate(self._writer_lock.fd, len(self._migrations))
                 _execute_with_retry(conn, "begin immediate", deadline)
                 migrate(conn, self._migrations)
                 conn.execute("commit")

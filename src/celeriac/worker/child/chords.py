@@ -24,7 +24,7 @@ from celeriac.model import states
 from celeriac.model.canvas import NODES, Node
 from celeriac.model.chords import Header, Part, Whole
 from celeriac.model.derived_ids import DerivedIds
-from celeriac.model.errors import BackendError, BackendUnavailable, ChordError, EncodeError
+from celeriac.model.errors import BackendError, BackendUnavailable, ChordError, EncodeError, SchemaTooNew
 from celeriac.model.message import Message, Record
 from celeriac.model.plans import Following, NextStep, PlanBuilder
 from celeriac.model.ports import Clock, Serializer
@@ -296,7 +296,7 @@ def retry_backend_call(do: Callable[[], R]) -> R:
         try:
             return do()
         except BackendUnavailable as exc:
-            if time.monotonic() + pause_s > ends_at:
+            if isinstance(exc, SchemaTooNew) or time.monotonic() + pause_s > ends_at:
                 raise
             if pause_s == _RETRY_FIRST_S:
                 log_server_error("workflow_waits", f"a workflow waits for the result store, trying again: {exc}")
