@@ -13,6 +13,7 @@ _IN_MAKE_TEST = {
     "http_stores",
     "memcached",
     "table",
+    "tls",
 }
 
 

@@ -140,7 +140,7 @@ def test_tls_needs_a_trusted_certificate_and_survives_a_lost_connection(system, 
             proxy.stall()
             with pytest.raises(BrokerUnavailable):
                 broker.publish([message("b")])
-        with pytest.raises((BrokerUnavailable, BrokerMisconfigured)):
+        with pytest.raises(BrokerMisconfigured, match="certificate that is not trusted"):
             opened(system, given, port, ssl=True)
 
 

@@ -9,7 +9,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from celeriac.adapters.base.errors import StoreUnavailable
+from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.base.http import HttpClient
 from celeriac.adapters.registry import open_backend_class
 from servers.tls import Authority
@@ -42,7 +42,7 @@ def server(tmp_path_factory):
 def test_https_verifies_the_server_and_requests_are_not_logged(scheme, server, caplog):
     pytest.importorskip(DRIVERS[scheme])
     url = f"{scheme}+https://user:secret@127.0.0.1:{server.server_port}/results"
-    with pytest.raises(StoreUnavailable, match="CERTIFICATE_VERIFY_FAILED"):
+    with pytest.raises(StoreMisconfigured, match="certificate that is not trusted"):
         open_backend_class(url, {}, {}).open()
     caplog.clear()
     with (

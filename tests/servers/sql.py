@@ -15,6 +15,7 @@ from typing import Any
 import sqlalchemy as sa
 
 from servers.process import Process, free_port, needs
+from servers.tls import Authority
 
 _NOBODY = 65534
 _AS_NOBODY = ["setpriv", f"--reuid={_NOBODY}", f"--regid={_NOBODY}", "--clear-groups"] if os.getuid() == 0 else []
@@ -41,6 +42,14 @@ def _folder() -> Path:
     if _AS_NOBODY:
         os.chown(folder, _NOBODY, _NOBODY)
     return folder
+
+
+def _certificates(folder: Path, tls: Authority) -> list[Path]:
+    """Copy the server's certificate, its key and the authority's certificate to where the server can read them."""
+    copies = [Path(shutil.copy(each, folder)) for each in (*tls.certificate("server"), tls.cert)]
+    for each in copies:
+        os.chown(each, folder.stat().st_uid, -1)
+    return copies
 
 
 class SqlServer(Process):
@@ -74,14 +83,20 @@ class PostgresServer(SqlServer):
 
     Args:
         durable: Whether commits wait for the disk.
+        tls: Offer TLS, with a certificate of this authority. The user ``certified`` then needs one too.
     """
 
-    def __init__(self, durable: bool = False) -> None:
+    def __init__(self, durable: bool = False, tls: Authority | None = None) -> None:
         server, initdb = _program("postgres"), _program("initdb")
         folder, self.port = _folder(), free_port()
         self.root = f"postgresql://test@127.0.0.1:{self.port}/postgres"
         (folder / "hba.conf").write_text("host all guarded,rotated all scram-sha-256\nhost all all all trust\n")
         settings = [f"fsync={'on' if durable else 'off'}", f"hba_file={folder}/hba.conf", "unix_socket_directories="]
+        if tls is not None:
+            cert, key, ca = _certificates(folder, tls)
+            settings += ["ssl=on", f"ssl_cert_file={cert}", f"ssl_key_file={key}", f"ssl_ca_file={ca}"]
+            hba = folder / "hba.conf"
+            hba.write_text("hostssl all certified all cert\n" + hba.read_text())
         self._set_up(
             folder,
             "postgres",
@@ -101,15 +116,17 @@ class PostgresServer(SqlServer):
 
 
 class MariaDbServer(SqlServer):
-    """MariaDB, with its default limits."""
+    """MariaDB, with its default limits. With `tls`, it offers TLS with a certificate of that authority."""
 
-    def __init__(self) -> None:
+    def __init__(self, tls: Authority | None = None) -> None:
         server, install = _program("mariadbd"), _program("mariadb-install-db")
         folder, self.port = _folder(), free_port()
         self.root = f"mysql://root@127.0.0.1:{self.port}/mysql"
         # A starting server deletes the temporary tables in its tmpdir, also those of another server.
         shared = ["--no-defaults", f"--datadir={folder}/data", f"--tmpdir={folder}", "--innodb-log-file-size=64M"]
         fast = ["--innodb-flush-log-at-trx-commit=2", "--innodb-file-per-table=0", "--debug-no-sync"]
+        if tls is not None:
+            fast += map("--ssl-{}={}".format, ("cert", "key", "ca"), _certificates(folder, tls))
         self._set_up(
             folder,
             "mariadb",

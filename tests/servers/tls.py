@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import subprocess
+from datetime import datetime, timezone
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from servers.process import needs
 
@@ -15,11 +16,11 @@ class Certificate(NamedTuple):
 
 
 class Authority:
-    """Signs certificates for 127.0.0.1 and localhost, made when first asked for."""
+    """Signs certificates for 127.0.0.1 and localhost, or other `names`, made when first asked for."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, names: str = "IP:127.0.0.1,DNS:localhost") -> None:
         folder.mkdir(parents=True, exist_ok=True)
-        self.folder = folder
+        self.folder, self._names = folder, names
         self.cert = folder / "ca.crt"
         self.key = folder / "ca.key"
         self._openssl(
@@ -34,7 +35,7 @@ class Authority:
         if made.cert.exists():
             return made
         request, extensions = self.folder / f"{name}.csr", self.folder / f"{name}.ext"
-        extensions.write_text("subjectAltName=IP:127.0.0.1,DNS:localhost\n")
+        extensions.write_text(f"subjectAltName={self._names}\n")
         self._openssl(
             "req",
             "-newkey",
@@ -52,6 +53,19 @@ class Authority:
             "-CAcreateserial", "-extfile", str(extensions), "-out", str(made.cert),
         )  # fmt: skip
         return made
+
+    def expired(self) -> Path:
+        """The authority's own certificate with a date in the past, with which all that it has signed is expired."""
+        from cryptography import x509
+        from cryptography.hazmat.primitives import hashes, serialization
+
+        own = x509.load_pem_x509_certificate(self.cert.read_bytes())
+        key: Any = serialization.load_pem_private_key(self.key.read_bytes(), None)
+        dates = [datetime(2020, 1, day, tzinfo=timezone.utc) for day in (1, 2)]
+        made = x509.CertificateBuilder(own.issuer, own.subject, key.public_key(), 1, *dates, list(own.extensions))
+        path = self.folder / "expired.crt"
+        path.write_bytes(made.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
+        return path
 
     @staticmethod
     def _openssl(*words: str) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 from arango import ArangoClient, exceptions  # pyright: ignore[reportMissingImports]
 
 from celeriac.adapters.base.key_value import AtomicKeyValueBackend, Stored
+from celeriac.adapters.base.options import refuse_tls_options
 from celeriac.adapters.base.stored_fields import error_of_status, expiry_fields, stored_of, to_json
 from celeriac.model.errors import CeleriacError
 from celeriac.model.facts import BackendFacts
@@ -43,6 +44,12 @@ class ArangoBackend(AtomicKeyValueBackend):
             **options.get("arangodb_backend_settings", {}),
             **{name: value for name, value in in_url.items() if value},
         }
+        # A flag is harmless without HTTPS, and Celery's users set it for both. A path asks for a verified server.
+        is_applied = self._given.get("http_protocol") == "https" or not isinstance(self._given.get("verify"), str)
+        unused = {**self._given, "verify": None} if is_applied else self._given
+        refuse_tls_options(
+            "", unused, "ArangoDB", "set http_protocol to https, and verify to the file of its authority"
+        )
         self._client: Any = None
         self._database: Any = None
         self._documents: Any = None

@@ -15,6 +15,7 @@ from couchbase.options import ClusterOptions  # pyright: ignore[reportMissingImp
 
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.base.key_value import AtomicKeyValueBackend, Stored
+from celeriac.adapters.base.options import refuse_tls_options
 from celeriac.adapters.base.stored_fields import from_json, to_json
 from celeriac.model.errors import CeleriacError
 from celeriac.model.facts import BackendFacts
@@ -37,6 +38,7 @@ class CouchbaseBackend(AtomicKeyValueBackend):
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         super().__init__(url, options)
         parsed, given = parse_url(url), options.get("couchbase_backend_settings", {})
+        refuse_tls_options("", given, "Couchbase", "connect through a tunnel")
         host, port = parsed.host or given.get("host", "localhost"), int(parsed.port or given.get("port", _CONSOLE_PORT))
         self._address = f"couchbase://{host}" + ("" if port == _CONSOLE_PORT else f":{port}")
         self._bucket = parsed.path.strip("/") or given.get("bucket", "default")

@@ -44,6 +44,8 @@ if (_log := logging.getLogger("elastic_transport.transport")).level == logging.N
 class ElasticsearchBackend(AtomicKeyValueBackend):
     """Results in an index, which is created if necessary. A document type after the index is ignored."""
 
+    handles_tls_options = True
+
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         super().__init__(url, options)
         parsed = parse_url(url)
@@ -65,7 +67,7 @@ class ElasticsearchBackend(AtomicKeyValueBackend):
     def _connect(self) -> None:
         at, tls = self._endpoint, dict[str, Any]()
         if at.tls is not None:
-            tls = {"ssl_context": at.tls.context(), "verify_certs": bool(at.tls.verify)}
+            tls = {"ssl_context": at.tls.context(), "verify_certs": at.tls.verifies}
         node = elastic_transport.NodeConfig(at.scheme, at.host, at.port, request_timeout=self._request_timeout_s, **tls)
         self._transport = elastic_transport.Transport(
             [node],
@@ -73,6 +75,12 @@ class ElasticsearchBackend(AtomicKeyValueBackend):
             retry_on_timeout=bool(self.options.get("elasticsearch_retry_on_timeout")),
             meta_header=False,
         )
+        if at.tls is not None:
+            # Only the context decides. The library would add certifi's authorities, lower the minimum version,
+            # and check the host name itself.
+            pool = self._transport.node_pool.get().pool
+            pool.conn_kw["ssl_context"] = at.tls.context()
+            pool.ca_certs, pool.assert_hostname = None, None if at.tls.check_hostname else False
         if self._request("GET", f"{self._index}/_doc/celeriac-probe", None, {404}).get("error"):
             # A user who may not create the index can still read it, and may create it by a write.
             error = self._request("PUT", self._index, None, {400, 403}).get("error") or {}

@@ -15,6 +15,7 @@ from pymemcache.exceptions import MemcacheIllegalInputError, MemcacheServerError
 
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.key_value import AtomicKeyValueBackend, Stored
+from celeriac.adapters.base.options import refuse_tls_options
 from celeriac.model.errors import CeleriacError
 from celeriac.model.facts import BackendFacts
 from celeriac.model.urls import parse_urls
@@ -36,6 +37,8 @@ class MemcachedBackend(AtomicKeyValueBackend):
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         super().__init__(url, options)
+        given = {**options.get("cache_backend_options", {}), "tls_context": None}
+        refuse_tls_options("", given, "memcached", "put an ssl.SSLContext into cache_backend_options as tls_context")
         servers = {(each.host or "localhost", each.port or 11211) for each in parse_urls(url)}
         self._servers = {f"{host}:{port}": (host, port) for host, port in sorted(servers)}
         self._ring = RendezvousHash(list(self._servers))

@@ -25,7 +25,7 @@ from celeriac.adapters.base.connection_broker import ConnectionBroker
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.options import parse_seconds_option
 from celeriac.adapters.base.queues import QueueItem, Received, Traits
-from celeriac.adapters.base.tls import parse_tls_options
+from celeriac.adapters.base.tls import TlsOptions, parse_tls_options
 from celeriac.model.urls import Url, parse_urls
 
 _TRAITS = Traits(
@@ -59,7 +59,7 @@ def _error(condition: Any, what: str) -> Exception:
 class _Connection:
     """A `QueueConnection` with one session, and a thread that reads the socket and sends heartbeats."""
 
-    def __init__(self, url: Url, options: Mapping[str, Any], timeout_s: float) -> None:
+    def __init__(self, url: Url, options: Mapping[str, Any], timeout_s: float, tls: TlsOptions | None) -> None:
         self.error: Exception | None = None
         self._prefix, self._timeout_s = options.get("queue_name_prefix", ""), timeout_s
         self._changed = threading.Condition()
@@ -68,7 +68,7 @@ class _Connection:
         self._receivers: dict[str, Any] = {}
         self._receiving: dict[str, threading.Lock] = defaultdict(threading.Lock)
         self._claimed: dict[int, Any] = {}
-        host, tls = url.host or "localhost", parse_tls_options(options, wanted=False)
+        host, context = url.host or "localhost", tls and tls.context()
         self._engine = engine = proton.Connection()
         engine.container, engine.hostname = f"celeriac-{uuid.uuid4()}", url.path.strip("/") or host
         self._transport = proton.Transport()
@@ -84,8 +84,8 @@ class _Connection:
         self._session.open()
         self._socket = socket.create_connection((host, url.port or (5671 if tls else 5672)), timeout_s)
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        if tls:
-            self._socket = tls.context().wrap_socket(self._socket, server_hostname=host)
+        if tls and context:
+            self._socket = context.wrap_socket(self._socket, server_hostname=tls.server_hostname or host)
         threading.Thread(target=self._read, name="celeriac-qpid", daemon=True).start()
         with self._changed:
             self._wait(lambda: self._session.state & proton.Endpoint.REMOTE_ACTIVE)
@@ -276,8 +276,10 @@ def _decode(handle: int, encoded: bytes) -> Received:
 class QpidBroker(ConnectionBroker):
     """Queues on an AMQP 1.0 server. The transport options are ``queue_name_prefix``, ``heartbeat`` and ``login_method``."""
 
+    handles_tls_options = True
+
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
-        self._urls = parse_urls(url)
+        self._urls, self._tls = parse_urls(url), parse_tls_options(url, options)
         hosts = ",".join(sorted(f"{each.host or 'localhost'}:{each.port or 5672}" for each in self._urls))
         store_id = f"qpid://{hosts}/{self._urls[0].path.strip('/')}/{options.get('queue_name_prefix', '')}"
         super().__init__(url, options, _TRAITS, store_id)
@@ -285,5 +287,5 @@ class QpidBroker(ConnectionBroker):
     def _new_connection(self) -> _Connection:
         for url in self._urls[:-1]:
             with suppress(OSError, StoreUnavailable):  # try the next server
-                return _Connection(url, self.options, self.timeout_s)
-        return _Connection(self._urls[-1], self.options, self.timeout_s)
+                return _Connection(url, self.options, self.timeout_s, self._tls)
+        return _Connection(self._urls[-1], self.options, self.timeout_s, self._tls)

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
+from celeriac.adapters.base.options import refuse_tls_options
 from celeriac.adapters.table import BACKENDS, BROKERS, Adapter, backend_row, broker_row, find_row
 from celeriac.model.blobs import Shelf
 from celeriac.model.errors import BackendMisconfigured, BrokerMisconfigured, ImproperlyConfigured
@@ -37,7 +38,9 @@ def open_broker_class(url: str, options: Mapping[str, Any]) -> Broker:
     path = _find(BROKERS, BROKER_GROUP, url, BrokerMisconfigured)
     if path is None:
         raise BrokerMisconfigured(_unknown_scheme_message("broker_url", url, BROKERS, BROKER_GROUP))
-    broker: Broker = _load(path, url, BrokerMisconfigured)(url, options)
+    cls = _load(path, url, BrokerMisconfigured)
+    _check_tls_options(cls, url, options)
+    broker: Broker = cls(url, options)
     return broker
 
 
@@ -80,8 +83,18 @@ def _new_backend(cls: Any, url: str, options: Mapping[str, Any], app: object) ->
         raise BackendMisconfigured(
             f"result_backend: {mask_url(url)} is written for Celery; replace Celery with the compatibility package"
         )
+    else:
+        _check_tls_options(cls, url, options)
     made: Backend = cls(url, options)
     return made
+
+
+def _check_tls_options(cls: Any, url: str, options: Mapping[str, Any]) -> None:
+    """Refuse TLS options, unless the class declares that it applies or refuses each of them itself."""
+    if not getattr(cls, "handles_tls_options", False):
+        refuse_tls_options(
+            url, options, mask_url(url), "set up TLS for this system as docs/guides/security.md describes"
+        )
 
 
 def find_kombu_tables(url: str, options: Mapping[str, Any]) -> Broker | None:

@@ -24,6 +24,7 @@ from celeriac.adapters.base.dead_letters import DEAD_QUEUE, PARKED_QUEUE
 from celeriac.adapters.base.errors import StoreRejected, StoreUnavailable
 from celeriac.adapters.base.queues import QueueItem, Received, Traits
 from celeriac.adapters.base.simple_broker import SimpleBroker
+from celeriac.adapters.base.tls import parse_tls_options
 from celeriac.model.errors import CeleriacError
 from celeriac.model.message import Depth
 from celeriac.model.urls import netloc, parse_url
@@ -47,13 +48,16 @@ class SqsBroker(SimpleBroker):
     Without keys in the URL, boto3 finds the credentials, such as those of an IAM role.
     """
 
+    handles_tls_options = True
+
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         parsed = parse_url(url)
         self._keys_in_url = {"aws_access_key_id": parsed.user, "aws_secret_access_key": parsed.password}
         self._endpoint = None
+        wants_tls = parse_tls_options(url, options, supported=()) is not None  # boto3 has AWS_CA_BUNDLE
         if parsed.host:
             port, is_secure = parsed.port or options.get("port"), options.get("is_secure")
-            scheme = "https" if is_secure or (is_secure is None and port in {None, 443}) else "http"
+            scheme = "https" if wants_tls or is_secure or (is_secure is None and port in {None, 443}) else "http"
             self._endpoint = f"{scheme}://{netloc(parsed.host, port)}"
         self._region = options.get("region") or make_session().region_name or "us-east-1"
         self._prefix = str(options.get("queue_name_prefix") or "")

@@ -26,7 +26,7 @@ from celeriac.adapters.base.connection_broker import ConnectionBroker
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.base.options import parse_seconds_option
 from celeriac.adapters.base.queues import QueueItem, Received, Traits
-from celeriac.adapters.base.tls import parse_tls_options
+from celeriac.adapters.base.tls import FILE_NAMES, TlsOptions, parse_tls_options
 from celeriac.model.urls import Url, parse_urls
 
 _TRAITS = Traits(
@@ -89,7 +89,7 @@ class _Connection:
         self._ended = threading.Event()
         self._client: Any = None
 
-    def open(self, urls: Sequence[Url]) -> None:
+    def open(self, urls: Sequence[Url], tls: TlsOptions | None) -> None:
         """Connect to the first server that answers, with the credentials of the first URL."""
         hosts = [(url.host or "localhost", url.port or 61613) for url in urls]
         beat_ms = int(parse_seconds_option(self._options, ("heartbeat",), 30.0) * 1000)
@@ -103,12 +103,18 @@ class _Connection:
             heart_beat_receive_scale=2.0,
             auto_decode=False,
         )
-        if tls := parse_tls_options(self._options, wanted=urls[0].scheme == "stomp+ssl"):
+        if tls:
+            tls.context()  # reports an unusable file by the name of its option
             files = (tls.keyfile or None, tls.certfile or None, tls.ca_certs or None)
-            client.set_ssl(hosts, *files, password=tls.keyfile_password or None, verify=bool(tls.verify))
+            client.set_ssl(hosts, *files, password=tls.keyfile_password or None, verify=tls.verifies)
             client.transport.receive = self._noticing_the_end(client.transport.receive)
         client.set_listener("celeriac", self)
-        client.connect(urls[0].user, urls[0].password)
+        try:
+            client.connect(urls[0].user, urls[0].password)
+        except Exception:
+            if tls:
+                tls.check_certificates(hosts, self._timeout_s)
+            raise
         # The server ends a connection at the first late heartbeat, so they are sent more often than promised.
         self._wait(lambda: self._server is not None)
         client.send_sleep = min(client.send_sleep, beat_ms / 3000)
@@ -325,15 +331,20 @@ class _Connection:
 class StompBroker(ConnectionBroker):
     """Queues on ActiveMQ Classic. The transport options are ``queue_name_prefix`` and ``heartbeat``."""
 
+    handles_tls_options = True
+
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         self._urls = parse_urls(url)
+        wanted = any(each.scheme == "stomp+ssl" for each in self._urls)
+        supported = [name for name in FILE_NAMES if name != "check_hostname"]  # the driver always checks it
+        self._tls = parse_tls_options(url, options, wanted=wanted, supported=supported)
         hosts = ",".join(sorted(f"{each.host or 'localhost'}:{each.port or 61613}" for each in self._urls))
         super().__init__(url, options, _TRAITS, f"stomp://{hosts}/{options.get('queue_name_prefix', '')}")
 
     def _new_connection(self) -> _Connection:
         connection = _Connection(self.options, self.timeout_s, _IDLE_S + 2 * self._poll_s)
         try:
-            connection.open(self._urls)
+            connection.open(self._urls, self._tls)
         except Exception:
             connection.close()
             raise

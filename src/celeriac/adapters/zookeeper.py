@@ -23,7 +23,7 @@ from kazoo.security import make_digest_acl  # pyright: ignore[reportMissingImpor
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.base.queues import QueueItem, Received, Traits
 from celeriac.adapters.base.simple_broker import SimpleBroker
-from celeriac.adapters.base.tls import parse_tls_options
+from celeriac.adapters.base.tls import FILE_NAMES, parse_tls_options
 from celeriac.model.errors import CeleriacError
 from celeriac.model.message import Depth
 from celeriac.model.urls import netloc, parse_urls
@@ -75,9 +75,13 @@ def _escape(queue: str) -> str:
 class ZooKeeperBroker(SimpleBroker):
     """Queues in a ZooKeeper ensemble. With credentials in the URL, only that user has access to new nodes."""
 
+    handles_tls_options = True
+
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         urls = parse_urls(url)
-        self._hosts = ",".join(sorted({netloc(each.host or "localhost", each.port or 2181) for each in urls}))
+        self._servers = {(each.host or "localhost", each.port or 2181) for each in urls}
+        self._hosts = ",".join(sorted(netloc(*server) for server in self._servers))
+        self._tls = parse_tls_options(url, options, supported=FILE_NAMES)
         self._root = f"/{urls[0].path.strip('/')}".rstrip("/")
         self._user, self._password = urls[0].user, urls[0].password or ""
         self._client: Any = None
@@ -89,13 +93,13 @@ class ZooKeeperBroker(SimpleBroker):
         if self._user:
             arguments["auth_data"] = [("digest", f"{self._user}:{self._password}")]
             arguments["default_acl"] = [make_digest_acl(self._user, self._password, all=True)]
-        if tls := parse_tls_options(self.options, wanted=False):
+        if tls := self._tls:
             arguments |= {
                 "use_ssl": True,
-                "verify_certs": bool(tls.verify),
+                "verify_certs": tls.verifies,
                 "check_hostname": tls.context().check_hostname,
             }
-            files = {"ca": tls.ca_certs, "certfile": tls.certfile, "keyfile": tls.keyfile}
+            files = {"ca": tls.ca_certs, "certfile": tls.certfile, "keyfile": tls.keyfile or tls.certfile}
             arguments |= {name: value or None for name, value in files.items()}
             arguments["keyfile_password"] = tls.keyfile_password or None
         self._client = KazooClient(self._hosts, **arguments)
@@ -104,6 +108,8 @@ class ZooKeeperBroker(SimpleBroker):
             self._children(self._root or "/")
         except Exception:
             self._disconnect()
+            if tls:
+                tls.check_certificates(self._servers, self.timeout_s)
             raise
 
     def _disconnect(self) -> None:

@@ -24,6 +24,7 @@ from celeriac.model.message import Message, Record
 from celeriac.model.ports import Clock, Kv
 from celeriac.model.urls import mask_url
 from celeriac.settings import Settings
+from celeriac.settings.adapters import inherited_tls
 
 _PREFIX = "celeriac-blob-"
 _KEY_CHARS = 64
@@ -207,6 +208,7 @@ def make_blobs(conf: Settings) -> BlobOffloader:
         options = {
             "connect_timeout_s": conf.seconds("broker_connection_timeout") or 4.0,
             "base_dir": conf.resolve_path(),
+            **inherited_tls(conf, location),
         }
         backend = open_backend_class(location, options, conf["override_backends"] or {})
         if backend is None or not isinstance(backend, Kv):

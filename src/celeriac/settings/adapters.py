@@ -11,6 +11,8 @@ from celeriac.adapters.table import Adapter, backend_row, broker_row
 from celeriac.model.entities import Entities, Exchange, Queue, queue_of
 from celeriac.model.errors import BackendMisconfigured, BrokerMisconfigured, ImproperlyConfigured
 from celeriac.model.ports import Backend, Broker, KvAtomic
+from celeriac.model.tls import find_tls_options
+from celeriac.model.urls import parse_url
 from celeriac.settings import Settings
 from celeriac.wire.result_formats import ResultFormats
 
@@ -137,7 +139,7 @@ def make_state(conf: Settings) -> Backend | None:
         is_default = getattr(made, "is_default_state", True) or backend_row(backend_url(conf)).name == broker.name
         return made if _keeps_state(made) and is_default else None
     try:
-        options = {**_options(conf), **_row_settings(conf, backend_row(named))}
+        options = {**_options(conf), **_row_settings(conf, backend_row(named)), **inherited_tls(conf, named)}
         state = open_backend_class(named, options, conf["override_backends"] or {}, conf.owner)
     except BackendMisconfigured as exc:
         raise BrokerMisconfigured(f"state_backend: {exc}") from exc
@@ -170,10 +172,36 @@ def make_state_store(conf: Settings, needed_by: str) -> Backend:
 def _own_options(conf: Settings) -> dict[str, Any]:
     """Return the options of a store on the broker's server."""
     given = conf["broker_transport_options"]
-    if broker_row(broker_url(conf)).name == "sql":
-        return {**_options(conf), **given}
-    names = [name for name in given if name in (*_CONNECTION_OPTIONS, "global_keyprefix") or name.startswith("ssl")]
-    return {**_options(conf), **_tls(conf["broker_use_ssl"]), **{name: given[name] for name in names}}
+    if broker_row(broker_url(conf)).name != "sql":
+        given = {name: value for name, value in given.items() if name in (*_CONNECTION_OPTIONS, "global_keyprefix")}
+    return {**_options(conf), **_broker_tls(conf), **given}
+
+
+def inherited_tls(conf: Settings, url: Any) -> dict[str, Any]:
+    """Return the TLS settings of the result backend or broker on the same server, for a store that has none itself."""
+    for other, options in ((backend_url(conf), _backend_tls(conf)), (broker_url(conf), _broker_tls(conf))):
+        if options and (url == other or (_is_same_server(url, other) and not find_tls_options(url, {}))):
+            return options
+    return {}
+
+
+def _is_same_server(*urls: Any) -> bool:
+    if not all(backend_row(url).name and "://" in url for url in urls):
+        return False
+    try:
+        one, other = ((each.host, each.port or backend_row(each.text).name) for each in map(parse_url, urls))
+    except ImproperlyConfigured:  # the adapter reports it
+        return False
+    return one[0] is not None and one == other
+
+
+def _broker_tls(conf: Settings) -> dict[str, Any]:
+    return find_tls_options("", {"broker_use_ssl": conf["broker_use_ssl"] or None, **conf["broker_transport_options"]})
+
+
+def _backend_tls(conf: Settings) -> dict[str, Any]:
+    setting = conf["redis_backend_use_ssl"] if backend_row(backend_url(conf)).name == "redis" else None
+    return find_tls_options("", {"redis_backend_use_ssl": setting or None, **conf["result_backend_transport_options"]})
 
 
 def _keeps_state(backend: Any) -> bool:
@@ -215,7 +243,7 @@ def _row_settings(conf: Settings, row: Adapter) -> dict[str, Any]:
 
 def _broker_options(conf: Settings, row: Adapter) -> dict[str, Any]:
     derived = _BROKER_OPTIONS[row.name](conf) if row.name in _BROKER_OPTIONS else {}
-    options = {**_options(conf), **_tls(conf["broker_use_ssl"]), **derived, **_row_settings(conf, row)}
+    options = {**_options(conf), **_broker_tls(conf), **derived, **_row_settings(conf, row)}
     return {**options, **conf["broker_transport_options"]}
 
 
@@ -223,7 +251,8 @@ def _backend_options(conf: Settings) -> dict[str, Any]:
     row = backend_row(backend_url(conf))
     derived = _BACKEND_OPTIONS[row.name](conf) if row.name in _BACKEND_OPTIONS else {}
     options = {**_options(conf), "result_formats": result_formats(conf), **derived, **_row_settings(conf, row)}
-    return {**options, **conf["result_backend_transport_options"]}
+    tls = _backend_tls(conf) or inherited_tls(conf, backend_url(conf))
+    return {**options, **tls, **conf["result_backend_transport_options"]}
 
 
 def _redis_backend_options(conf: Settings) -> dict[str, Any]:
@@ -232,15 +261,11 @@ def _redis_backend_options(conf: Settings) -> dict[str, Any]:
     if conf["result_backend"] is None or is_rpc:
         # The backend is on the broker's server, so it inherits the broker's connection options.
         broker = conf["broker_transport_options"]
-        inherited = {
-            name: value for name, value in broker.items() if name in _CONNECTION_OPTIONS or name.startswith("ssl")
-        }
-        options |= {**_tls(conf["broker_use_ssl"]), **inherited}
+        options |= {name: value for name, value in broker.items() if name in _CONNECTION_OPTIONS}
         if (is_rpc or broker.get("cluster")) and "global_keyprefix" in broker:
             # Replies belong to the broker's keys. On a cluster, the prefix's hash tag selects the node of all keys.
             options["global_keyprefix"] = broker["global_keyprefix"]
-    options |= {name: conf[setting] for setting, name in _REDIS_SETTINGS.items() if conf[setting] is not None}
-    return options | _tls(conf["redis_backend_use_ssl"])
+    return options | {name: conf[setting] for setting, name in _REDIS_SETTINGS.items() if conf[setting] is not None}
 
 
 def _sql_backend_options(conf: Settings) -> dict[str, Any]:
@@ -272,10 +297,6 @@ _BACKEND_OPTIONS: Mapping[str, Callable[[Settings], dict[str, Any]]] = {
     "django": _sql_backend_options,
 }
 """By adapter name, options that are computed from the settings. `Adapter.settings` covers those that are copied."""
-
-
-def _tls(wanted: bool | Mapping[str, Any] | None) -> dict[str, Any]:
-    return {"ssl": wanted} if wanted else {}
 
 
 def _options(conf: Settings) -> dict[str, Any]:

@@ -114,7 +114,7 @@ _ROWS: tuple[Setting, ...] = (
     Setting("broker_transport", "any?", None, "BROKER_TRANSPORT", _MOOT, "put it in broker_url"),
     Setting("broker_transport_options", "map", {}, "BROKER_TRANSPORT_OPTIONS", _USED, "options specific to the broker type"),
     Setting("broker_url", "any?", None, "BROKER_URL", _USED, "URL of the broker; None: sqlite:///celeriac.db"),
-    Setting("broker_use_ssl", "any?", False, "BROKER_USE_SSL", _USED, "True, or a dict of TLS options: ssl_cert_reqs, ssl_ca_certs, ssl_certfile, ssl_keyfile"),
+    Setting("broker_use_ssl", "any?", False, "BROKER_USE_SSL", _USED, "True, or a dict of TLS options: ssl_cert_reqs, ssl_ca_certs, ssl_certfile, ssl_keyfile and others; refused where they cannot be applied"),
     Setting("broker_user", "any?", None, "BROKER_USER", _MOOT, "put it in broker_url"),
     Setting("broker_vhost", "any?", None, "BROKER_VHOST", _MOOT, "put it in broker_url"),
     Setting("broker_write_url", "any?", None, "BROKER_WRITE_URL", _USED, "broker URL for publishing; None: broker_url"),

@@ -316,6 +316,13 @@ def test_a_server_of_another_name_is_not_trusted_unless_that_name_is_told(
     assert opened(tls_server.url(), ssl={**certificates(authority), "server_hostname": "localhost"}).epoch == 1
 
 
+def test_ciphers_that_the_server_lacks_are_reported(tls_server: RabbitServer, authority: Authority) -> None:
+    tls = {**certificates(authority), "ssl_max_version": "TLSv1.2"}
+    assert opened(tls_server.url(), ssl={**tls, "ciphers": "ECDHE-RSA-AES128-GCM-SHA256"}).epoch == 1
+    with pytest.raises(StoreMisconfigured, match="ssl_ciphers"):
+        opened(tls_server.url(), ssl={**tls, "ciphers": "ECDHE-ECDSA-AES128-GCM-SHA256"})
+
+
 def test_who_shows_no_certificate_is_not_let_in(tls_server: RabbitServer, authority: Authority) -> None:
     with pytest.raises((StoreUnavailable, StoreMisconfigured)):
         opened(tls_server.url(), ssl={"ca_certs": str(authority.cert)})

@@ -63,7 +63,7 @@ def test_a_backend_that_follows_the_broker_goes_the_same_way():
 
     assert options["master_name"] == "tasks"
     assert options["sentinel_kwargs"] == {"password": "p"}
-    assert options["ssl"] == tls
+    assert options["broker_use_ssl"] == tls
     assert "visibility_timeout" not in options
 
 
@@ -78,7 +78,8 @@ def test_a_backend_with_an_address_of_its_own_takes_nothing_from_the_broker():
         conf(broker_use_ssl={"ssl_ca_certs": "/ca"}, broker_transport_options={"cluster": True}, **own)
     )
 
-    assert options["ssl"] == {"ssl_certfile": "/own"}
+    assert options["redis_backend_use_ssl"] == {"ssl_certfile": "/own"}
+    assert "broker_use_ssl" not in options
     assert options["socket_timeout"] == 7
     assert "cluster" not in options
 

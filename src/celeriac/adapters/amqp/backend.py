@@ -133,6 +133,8 @@ class _Operation:
 class AmqpBackend(AtomicKeyValueBackend):
     """Results in RabbitMQ, readable by every process. A URL without a host means the broker's server."""
 
+    handles_tls_options = True
+
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         super().__init__(url, options)
         layout = ReplyLayout.of(url, options)

@@ -90,6 +90,8 @@ class AmqpBroker:
         StoreMisconfigured: The URL or an option is invalid.
     """
 
+    handles_tls_options = True
+
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         self.address = address = AmqpAddress.parse(url, options)
         self._options = merged = AmqpAddress.merged_options(url, options)

@@ -9,6 +9,7 @@ from typing import Any
 
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.base.options import parse_seconds_option
+from celeriac.adapters.base.tls import tls_error
 from celeriac.model.errors import CeleriacError
 from celeriac.model.urls import mask_url
 from celeriac.runtime.fork import after_fork_each
@@ -86,8 +87,10 @@ class BaseAdapter:
         except (CeleriacError, NotImplementedError):
             raise
         except Exception as exc:
-            text = str(exc).replace(self.url, mask_url(self.url))
-            raise self._translate(exc)(f"{mask_url(self.url)}: {type(exc).__name__}: {text}") from exc
+            kind, text = self._translate(exc), str(exc).replace(self.url, mask_url(self.url))
+            if kind is StoreUnavailable and (error := tls_error(exc, mask_url(self.url))):
+                raise error from exc
+            raise kind(f"{mask_url(self.url)}: {type(exc).__name__}: {text}") from exc
 
     def _after_fork(self) -> None:
         """Forget the parent's connection and locks."""

@@ -6,7 +6,7 @@ import base64
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from celeriac.adapters.base.tls import TlsOptions, parse_tls_options
+from celeriac.adapters.base.tls import CONTEXT_NAMES, TlsOptions, parse_tls_options
 from celeriac.model.urls import Url, netloc
 
 
@@ -19,8 +19,8 @@ class HttpEndpoint(NamedTuple):
 
     @classmethod
     def parse(cls, url: Url, options: Mapping[str, Any], default_port: int) -> HttpEndpoint:
-        """A scheme that ends in ``+https``, or the option ``ssl``, selects HTTPS. Raises StoreMisconfigured."""
-        tls = parse_tls_options({**url.query, **options}, wanted=url.scheme.endswith("+https"))
+        """A scheme that ends in ``+https``, or any TLS option, selects HTTPS. Raises StoreMisconfigured."""
+        tls = parse_tls_options(url.text, options, supported=CONTEXT_NAMES, wanted=url.scheme.endswith("+https"))
         return cls(url.host or "localhost", url.port or default_port, tls)
 
     @property

@@ -30,5 +30,12 @@ class StoreMisconfigured(BrokerMisconfigured, BackendMisconfigured):
     """The configuration or the database file must be changed."""
 
 
+class TlsError(StoreMisconfigured, StoreUnavailable):
+    """A certificate or the TLS settings were not accepted.
+
+    It is also an outage, because a certificate can expire and be renewed while workers run, and no task may fail for that.
+    """
+
+
 STORE_ERRORS = (StoreUnavailable, StoreRejected, StoreMisconfigured)
 """All store errors, for use in `except`."""

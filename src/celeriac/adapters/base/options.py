@@ -1,6 +1,7 @@
-"""Validation of URL and transport options: durations, credential providers and misspelled names.
+"""Validation of URL and transport options: durations, flags, TLS options, credential providers and misspelled names.
 
-An unknown option that is not a likely misspelling usually belongs to another library and is ignored.
+An unknown option that is not a likely misspelling usually belongs to another library and is ignored, unless its
+name is about TLS.
 """
 
 from __future__ import annotations
@@ -12,6 +13,12 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
 from celeriac.adapters.base.errors import StoreMisconfigured
+from celeriac.model.tls import find_tls_options
+
+TLS_SWITCHES = ("ssl", "tls", "use_ssl", "broker_use_ssl", "redis_backend_use_ssl")
+"""The options that turn TLS on. The value is a flag, or a dictionary of further TLS options."""
+_TRUE = frozenset({"1", "true", "yes", "on"})
+_FALSE = frozenset({"0", "false", "no", "off", ""})
 
 
 def reject_misspelled_options(options: Iterable[object], known: Collection[str], transport: str) -> None:
@@ -71,3 +78,18 @@ def load_credential_provider(provider: Any) -> Callable[[], tuple[str, str]] | N
         return str(user or ""), str(password)
 
     return pair
+
+
+def parse_flag(name: str, value: Any) -> bool:
+    """Return the value of an option that is true or false, also as text. None is false. Raises StoreMisconfigured."""
+    text = "" if value is None else str(value).lower()
+    if text not in _TRUE | _FALSE:
+        raise StoreMisconfigured(f"{name}={value!r}: expected true or false")
+    return text in _TRUE
+
+
+def refuse_tls_options(url: str, options: Mapping[str, Any], system: str, fix: str) -> None:
+    """Raise StoreMisconfigured if `url` or `options` has a TLS option, other than a switch that is off."""
+    for name, value in find_tls_options(url, options).items():
+        if name not in TLS_SWITCHES or str(value).lower() not in _FALSE:
+            raise StoreMisconfigured(f"the TLS option {name} cannot be applied to {system}; remove it, or {fix}")

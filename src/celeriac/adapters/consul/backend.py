@@ -32,6 +32,8 @@ class ConsulBackend(AtomicKeyValueBackend):
         folder: Replaces the prefix in the URL.
     """
 
+    handles_tls_options = True
+
     def __init__(self, url: str, options: Mapping[str, Any], folder: str = "") -> None:
         super().__init__(url, options)
         folder = folder or parse_url(url).path.strip("/")

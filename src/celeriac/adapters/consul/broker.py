@@ -41,6 +41,8 @@ class _Handle(NamedTuple):
 class ConsulBroker(DocumentBroker):
     """Queues below the option ``key_prefix``. Without a ``state_backend``, the state is kept beside them."""
 
+    handles_tls_options = True
+
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         root = str(options.get("key_prefix", "")).strip("/") or "kombu"
         self._root = f"{root}/"

@@ -20,6 +20,8 @@ class CouchBackend(AtomicKeyValueBackend):
         default_database: Used if the URL names none.
     """
 
+    handles_tls_options = True
+
     def __init__(self, url: str, options: Mapping[str, Any], default_database: str = "default") -> None:
         super().__init__(url, options)
         self._database = CouchDatabase(url, options, default_database)

@@ -45,6 +45,8 @@ def _queue_key(queue: str) -> str:
 class CouchBroker(DocumentBroker):
     """Queues in one database. Without a ``state_backend``, the state is kept in the same database."""
 
+    handles_tls_options = True
+
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         self._database = CouchDatabase(url, options, _DEFAULT_DATABASE)
         state = options.get("state") or CouchBackend(url, options, _DEFAULT_DATABASE)

@@ -23,6 +23,8 @@ class MemoryBackend:
         options: ``clock``, for tests that control time.
     """
 
+    handles_tls_options = True  # nothing leaves the process, and tests may keep the settings of production
+
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         name = parse_url(url).host or ""
         self._store = get_memory_store(name, options.get("clock"))

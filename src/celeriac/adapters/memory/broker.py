@@ -35,6 +35,8 @@ class MemoryBroker:
         options: ``lease_s``, and ``clock`` for tests that control time.
     """
 
+    handles_tls_options = True  # nothing leaves the process, and tests may keep the settings of production
+
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         name = parse_url(url).host or ""
         self._store = get_memory_store(name, options.get("clock"))

@@ -14,7 +14,15 @@ from bson import ObjectId  # pyright: ignore[reportMissingImports]
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.base.key_value import AtomicKeyValueBackend, Stored
 from celeriac.adapters.base.records import value_of
-from celeriac.adapters.mongodb.client import VALUE_BYTES_MAX, classify, connect, ensure_index, hosts_of, journaled
+from celeriac.adapters.mongodb.client import (
+    VALUE_BYTES_MAX,
+    classify,
+    connect,
+    ensure_index,
+    hosts_of,
+    journaled,
+    tls_arguments,
+)
 from celeriac.adapters.mongodb.documents import expiry, to_document, to_record
 from celeriac.model.errors import CeleriacError
 from celeriac.model.facts import BackendFacts
@@ -29,6 +37,8 @@ _DUPLICATE_KEY = 11000
 class MongoBackend(AtomicKeyValueBackend):
     """Results and groups in Celery's two collections, and chords and other keys in ``celeriac_kv``."""
 
+    handles_tls_options = True
+
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         super().__init__(url, options)
         if not isinstance(options.get("mongodb_backend_settings", {}), Mapping):
@@ -38,7 +48,7 @@ class MongoBackend(AtomicKeyValueBackend):
         tasks = given.pop("taskmeta_collection", "celery_taskmeta")
         self._names = tasks, given.pop("groupmeta_collection", "celery_groupmeta"), "celeriac_kv"
         renamed = {"user": "username", "mongo_host": "host", "max_pool_size": "maxPoolSize"}
-        arguments: dict[str, Any] = given.pop("options", {}) | given
+        arguments: dict[str, Any] = tls_arguments(url, options) | given.pop("options", {}) | given
         self._arguments = {renamed.get(name, name): value for name, value in arguments.items()}
         self._client: Any = None
         self._tasks: Any = None

@@ -18,7 +18,15 @@ from celeriac.adapters.base.documents import document_traits
 from celeriac.adapters.base.queues import QueueItem, Received
 from celeriac.adapters.base.simple_broker import SimpleBroker
 from celeriac.adapters.mongodb.backend import MongoBackend
-from celeriac.adapters.mongodb.client import VALUE_BYTES_MAX, classify, connect, ensure_index, hosts_of, journaled
+from celeriac.adapters.mongodb.client import (
+    VALUE_BYTES_MAX,
+    classify,
+    connect,
+    ensure_index,
+    hosts_of,
+    journaled,
+    tls_arguments,
+)
 from celeriac.model.errors import CeleriacError
 from celeriac.model.message import Depth
 from celeriac.model.urls import parse_url
@@ -30,17 +38,17 @@ _ORDER = [("priority", 1), ("_id", 1)]
 class MongoBroker(SimpleBroker):
     """Queues in one collection. Without a ``state_backend``, the state is kept in the same database."""
 
+    handles_tls_options = True
+
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         self._database = parse_url(url).path or options.get("default_database", "kombu_default")
         self._collection = options.get("messages_collection", "messages")
-        self._arguments = {"tls": True} if options.get("ssl") else {}
-        if isinstance(options.get("ssl"), Mapping):
-            self._arguments |= {name: value for name, value in options["ssl"].items() if name.startswith("tls")}
+        self._arguments = tls_arguments(url, options)
         self._client: Any = None
         self._messages: Any = None
         namespace = ""
         if options.get("state") is None:
-            settings = {"database": self._database, "options": self._arguments}
+            settings = {"database": self._database}
             state = MongoBackend(url, {**options, "mongodb_backend_settings": settings})
             options, namespace = {**options, "state": state}, self._collection
         store_id = f"mongodb://{hosts_of(url)}/{self._database}/{self._collection}"

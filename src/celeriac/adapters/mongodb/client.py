@@ -9,11 +9,14 @@ from typing import Any
 import pymongo  # pyright: ignore[reportMissingImports]
 
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.tls import FILE_NAMES, parse_tls_options
 from celeriac.model.errors import CeleriacError
-from celeriac.model.urls import parse_url
+from celeriac.model.tls import find_tls_options, is_tls_option
+from celeriac.model.urls import mask_url, parse_url
 
 VALUE_BYTES_MAX = 15 * 1024 * 1024
 """A document has at most 16 MiB. The rest is left for the other fields."""
+_OWN_TLS_OPTION = re.compile(r"tls[a-z]", re.IGNORECASE)
 _UNAUTHORIZED = 13
 _AUTHENTICATION_FAILED = 18
 
@@ -23,14 +26,51 @@ def hosts_of(url: str) -> str:
     return re.split(r"[/?#]", url.partition("://")[2])[0].rpartition("@")[2] or "localhost"
 
 
+def tls_arguments(url: str, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the TLS options as arguments of PyMongo, whose own names are accepted too. Raises StoreMisconfigured."""
+    own: dict[str, Any] = {}
+
+    def without_own(given: Mapping[str, Any]) -> dict[str, Any]:
+        own.update({name: value for name, value in given.items() if _OWN_TLS_OPTION.match(name)})
+        rest = {name: value for name, value in given.items() if name not in own}
+        return {
+            name: without_own(value) or True if isinstance(value, Mapping) else value for name, value in rest.items()
+        }
+
+    ours = without_own(find_tls_options(url, options))
+    tls = parse_tls_options(
+        "", {**ours, "base_dir": options.get("base_dir", "")}, wanted=bool(own), supported=FILE_NAMES
+    )
+    if tls is None:
+        return {"tls": False} if ours else {}
+    if tls.keyfile not in {"", tls.certfile}:
+        raise StoreMisconfigured("ssl_keyfile cannot be applied to MongoDB; append the key to the file of ssl_certfile")
+    tls.context()  # reports an unusable file by the name of its option
+    arguments = {
+        "tls": True,
+        "tlsCAFile": tls.ca_certs,
+        "tlsCertificateKeyFile": tls.certfile,
+        "tlsCertificateKeyFilePassword": tls.keyfile_password,
+        "tlsAllowInvalidCertificates": not tls.verifies,
+        "tlsAllowInvalidHostnames": not tls.check_hostname,
+    }
+    return {name: value for name, value in arguments.items() if value} | own
+
+
 def connect(url: str, timeout_s: float, arguments: Mapping[str, Any]) -> Any:
     """Return a client. Options in the URL override our defaults, and `arguments` override both."""
     parsed, timeout_ms = parse_url(url), int(timeout_s * 1000)
     defaults = {"connectTimeoutMS": timeout_ms, "serverSelectionTimeoutMS": timeout_ms, "socketTimeoutMS": 60_000}
     given = {name.lower() for name in (*parsed.query, *arguments)}
     settings: dict[str, Any] = {name: value for name, value in defaults.items() if name.lower() not in given}
-    settings["host"] = re.sub(r"^mongodb(?:://)?(?=/|$)", "mongodb://localhost", url)
-    return pymongo.MongoClient(**{**settings, **arguments})
+    # PyMongo only warns of a bad option in a URL, so those for TLS are passed in `arguments`.
+    address, _, query = url.partition("?")
+    query = "&".join(each for each in query.split("&") if not is_tls_option(each.partition("=")[0]))
+    settings["host"] = re.sub(r"^mongodb(?:://)?(?=/|$)", "mongodb://localhost", address) + (query and f"?{query}")
+    try:
+        return pymongo.MongoClient(**{**settings, **arguments})
+    except (OSError, TypeError, ValueError) as exc:
+        raise StoreMisconfigured(f"{mask_url(url)}: {exc}; correct the URL or the options") from exc
 
 
 def journaled(collection: Any) -> Any:

@@ -89,6 +89,8 @@ class RedisBackend:
         options: Celery's transport options, plus ``connect_timeout_s`` and ``timeout_s``.
     """
 
+    handles_tls_options = True
+
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         layout = RecordLayout.of(url, options)
         self._store = result_store(layout)

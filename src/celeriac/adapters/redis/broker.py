@@ -81,6 +81,8 @@ class RedisBroker:
         BrokerMisconfigured: The URL or an option is invalid.
     """
 
+    handles_tls_options = True
+
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         options = merge_url_options(url, options)
         address = RedisAddress.parse(url, options)

@@ -60,6 +60,8 @@ class SqlBackend:
         options: The ``database_*`` settings, and the options of `Database`, `Results` and `Listener`.
     """
 
+    handles_tls_options = True
+
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         self.database, options = backend_database(url, options)
         self.results = Results(self.database, options)

@@ -81,6 +81,7 @@ class SqlBroker:
             by default they are those of the broker.
     """
 
+    handles_tls_options = True
     expects_no_wakeups = True
     """Tells a worker not to warn if `listen` returns None, because most databases have no notifications."""
 

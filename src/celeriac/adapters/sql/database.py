@@ -20,6 +20,7 @@ from celeriac.adapters.sql import dialects
 from celeriac.adapters.sql.deadlines import Timeout, WatchedCall, current_call, socket_of
 from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL, SQLITE
 from celeriac.adapters.sql.pool import SqlPool, shared_pool
+from celeriac.adapters.sql.tls import DatabaseTls
 from celeriac.model.shield import shielded
 from celeriac.runtime.background import run_within
 from celeriac.runtime.fork import after_fork_each
@@ -78,7 +79,8 @@ class Database:
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         self.family, parsed = dialects.parse_database_url(url, options.get("base_dir", ""))
         self.schema: str | None = options.get("schema") or parsed.normalized_query.get("schema", (None,))[0]
-        self.url = parsed.difference_update_query(["schema"])
+        self._tls = DatabaseTls(parsed.difference_update_query(["schema"]), options)
+        self.url = self._tls.url
         self.store_id = dialects.store_id(self.family, self.url, self.schema)
         self.is_shared = not dialects.is_in_memory(self.family, self.url)
         self._where = f"the database {self.store_id.partition('#')[0]}"
@@ -112,7 +114,7 @@ class Database:
                 given = {name: value for name, value in self._options.items() if name.startswith(_CONNECTION_OPTIONS)}
                 given = {name: value for name, value in given.items() if value is not None} | self._engine_options()
                 url = self.url.render_as_string(hide_password=False) if self.is_shared else id(self)
-                key = (url, self._timeout_s, sorted(given.items()))
+                key = (url, self._timeout_s, hash(self._tls.options), sorted(given.items()))
                 self._pool = shared_pool(key, self, self._create_engine)
                 try:
                     prepare()
@@ -160,6 +162,7 @@ class Database:
             raise StoreMisconfigured(f"{self._where}: {exc}; check the URL and the engine options") from exc
         if engine.dialect.is_async:
             raise StoreMisconfigured(f"{self._where}: {engine.driver} is an asyncio driver; leave it out of the URL")
+        self._tls.install(engine)
         if self.family == MYSQL:
             event.listen(engine, "connect", _prepare_mysql_session)
             event.listen(engine, "before_cursor_execute", _fit_mysql_packet, retval=True)

@@ -17,6 +17,7 @@ from sqlalchemy.sql.functions import FunctionElement
 from sqlalchemy.types import TypeEngine
 
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.sql.tls import connect_error
 from celeriac.model.urls import mask_url
 
 POSTGRESQL, MYSQL, SQLITE, ORACLE = "postgresql", "mysql", "sqlite", "oracle"
@@ -245,6 +246,8 @@ def translate(exc: Exception, where: str) -> Exception:
             return StoreUnavailable(f"{where}: {text}; {fix}")
     if "too many c" in text.lower() or "connection slots" in text:
         return StoreUnavailable(f"{where}: {text}; raise the server's max_connections, or use a pooler")
+    if isinstance(exc, sa_exc.OperationalError) and (refused := connect_error(error, where)):
+        return refused
     for codes, parts, fix in _FIXES:
         if code in codes or (code is None and any(part in text for part in parts)):
             return StoreMisconfigured(f"{where}: {text}; {fix}")

@@ -11,7 +11,7 @@ from msgspec import Struct, field
 
 from celeriac.core.engine.effects import FinalState
 from celeriac.model import states
-from celeriac.model.errors import BackendError, ImproperlyConfigured
+from celeriac.model.errors import BackendError, BackendUnavailable, ImproperlyConfigured
 from celeriac.model.message import Ack, Release
 from celeriac.model.ports import KvAtomic
 from celeriac.model.run import JobResult, Runnable
@@ -71,9 +71,9 @@ class TickGuard:
                 self._held = (kv, mark.overlap_key)
                 threading.Thread(target=self._renew, args=self._held, name="overlap-lease", daemon=True).start()
                 return conclude
-        except ImproperlyConfigured:  # no state store; the scheduler has warned of that
-            return conclude
-        except BackendError as error:
+        except (BackendError, ImproperlyConfigured) as error:
+            if isinstance(error, ImproperlyConfigured) and not isinstance(error, BackendUnavailable):
+                return conclude  # no state store; the scheduler has warned of that
             if conclude is not None or not can_wait:  # better twice than never
                 return conclude
             log_tasks.message_postponed(message.id, message.task, error)

@@ -42,6 +42,7 @@ def test_a_server_is_a_host_a_port_and_a_virtual_host(url, host, port, vhost):
 
 def test_the_port_of_tls_is_another():
     assert places(parse("amqps://box")) == (("box", 5671),)
+    assert places(parse("amqp://box", broker_use_ssl=True)) == (("box", 5671),)  # as in Celery 5.7
     assert places(parse("amqps://box:7000")) == (("box", 7000),)
 
 
@@ -124,10 +125,10 @@ def test_a_function_gives_the_order_and_may_go_round_for_ever():
 
 
 def test_tls_is_asked_for_by_the_scheme_or_by_options():
-    assert parse("amqps://box").tls.verify == ssl.CERT_REQUIRED
+    assert parse("amqps://box").tls.cert_reqs == ssl.CERT_REQUIRED
     assert parse("amqp://box", ssl=True).tls is not None
     told = parse("amqp://box", ssl={"ca_certs": "/ca", "cert_reqs": ssl.CERT_NONE, "server_hostname": "rabbit"})
-    assert (told.tls.ca_certs, told.tls.verify, told.server_hostname) == ("/ca", ssl.CERT_NONE, "rabbit")
+    assert (told.tls.ca_certs, told.tls.cert_reqs, told.tls.server_hostname) == ("/ca", ssl.CERT_NONE, "rabbit")
     assert parse("amqps://box?ssl_ca_certs=/ca").tls.ca_certs == "/ca"
     assert parse("amqp://box", ssl=False).tls is None
 

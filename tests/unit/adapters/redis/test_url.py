@@ -89,22 +89,24 @@ def test_sentinels_are_several_addresses_and_a_name():
 def test_tls_is_asked_for_by_the_scheme_or_an_option_and_checks_by_default():
     for address in (parse("rediss://box"), parse("valkeys://box"), parse("redis://box", ssl=True)):
         assert address.tls is not None
-        assert address.tls.verify == ssl.CERT_REQUIRED
+        assert address.tls.cert_reqs == ssl.CERT_REQUIRED
         assert address.tls.check_hostname
     assert parse("redis://box", ssl=False).tls is None
 
 
 @pytest.mark.parametrize("value", ["none", "CERT_NONE", ssl.CERT_NONE])
 def test_tls_options_have_celerys_names_wherever_they_stand(value):
-    nested = parse("redis://box", ssl={"ssl_cert_reqs": value, "ssl_ca_certs": "/ca", "keyfile": "/key"})
-    flat = parse("rediss://box", ssl_cert_reqs=value, ssl_ca_certs="/ca", ssl_keyfile="/key")
+    nested = parse(
+        "redis://box", ssl={"ssl_cert_reqs": value, "ssl_ca_certs": "/ca", "certfile": "/own", "keyfile": "/key"}
+    )
+    flat = parse("rediss://box", ssl_cert_reqs=value, ssl_ca_certs="/ca", ssl_certfile="/own", ssl_keyfile="/key")
 
     for address in (nested, flat):
         assert address.tls is not None
-        assert (address.tls.verify, address.tls.ca_certs, address.tls.keyfile) == (ssl.CERT_NONE, "/ca", "/key")
+        assert (address.tls.cert_reqs, address.tls.ca_certs, address.tls.keyfile) == (ssl.CERT_NONE, "/ca", "/key")
     in_address = parse("rediss://box?ssl_cert_reqs=optional&ssl_ca_certs=/ca&ssl_check_hostname=false").tls
     assert in_address is not None
-    assert (in_address.verify, in_address.check_hostname) == (ssl.CERT_OPTIONAL, False)
+    assert (in_address.cert_reqs, in_address.check_hostname) == (ssl.CERT_OPTIONAL, False)
 
 
 def test_a_certificate_that_is_not_there_is_named():

@@ -17,7 +17,8 @@ from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.codec.errors import ProtocolError
 from celeriac.adapters.amqp.codec.fields import encode_table
 from celeriac.adapters.amqp.codec.frames import Event, FrameParser, Method
-from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
+from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable, TlsError
+from celeriac.adapters.base.tls import tls_error
 
 FRAME_MAX_BYTES = 131072
 FRAME_MIN_BYTES = 4096
@@ -112,6 +113,9 @@ class _HandshakeIO:
         except TimeoutError as exc:
             raise connection_error(f"{self._sock.peer} did not answer in time", maybe_done=False) from exc
         except (EOFError, OSError) as exc:
+            # With TLS 1.3, the server refuses the client's certificate only after the TLS handshake.
+            if error := tls_error(exc, self._sock.peer):
+                raise error from exc
             # A TLS port responds to a plaintext protocol header only by closing the connection.
             hint = (
                 "; is that its TLS port (amqps://), or not an AMQP port?" if expects == replies.CONNECTION_START else ""
@@ -223,7 +227,6 @@ def connect(address: AmqpAddress, last: Endpoint | None, identity: ClientIdentit
         StoreUnavailable: No server could be reached in time.
         StoreMisconfigured: A server rejected the settings. The others are not tried.
     """
-    tls = address.tls.context() if address.tls is not None else None
     order = address.order(last)
     failed = connection_error(f"{order[0].peer} could not be reached in time", maybe_done=False)
     for index, endpoint in enumerate(order):
@@ -235,14 +238,14 @@ def connect(address: AmqpAddress, last: Endpoint | None, identity: ClientIdentit
         until = time.monotonic() + share_s
         parser = FrameParser()
         try:
-            sock = AmqpSocket((endpoint.host, endpoint.port), share_s, tls, address.server_hostname)
+            sock = AmqpSocket((endpoint.host, endpoint.port), share_s, address.tls)
             try:
                 handshake = perform_handshake(sock, parser, address, endpoint, identity, until)
             except BaseException:
                 sock.close()
                 raise
         except StoreUnavailable as exc:
-            failed = exc
+            failed = failed if isinstance(failed, TlsError) else exc
         else:
             return OpenedConnection(endpoint, sock, parser, handshake)
     raise failed

@@ -440,7 +440,7 @@ def publisher_for(address: AmqpAddress, own: Callable[[], AmqpPublisher]) -> Amq
 
 
 def _registry_key(address: AmqpAddress) -> str:
-    return f"{address.endpoints[0].user}@{address.store_id}"
+    return f"{address.endpoints[0].user}@{address.store_id}#{hash(address.tls)}"
 
 
 def _forget_shared_in_child() -> None:

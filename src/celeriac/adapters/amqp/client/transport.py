@@ -14,7 +14,7 @@ import time
 from contextlib import nullcontext, suppress
 
 from celeriac.adapters.amqp.client.errors import connection_error
-from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
+from celeriac.adapters.base.tls import TlsOptions, handshake_error
 
 CHUNK_BYTES = 1 << 18
 # Detects a vanished peer after about 25 seconds of silence, even on a connection that only receives.
@@ -29,14 +29,13 @@ _WANTS = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 class AmqpSocket:
     """A TCP or TLS socket that is connected from construction until `close`."""
 
-    def __init__(
-        self, target: tuple[str, int], timeout_s: float, tls: ssl.SSLContext | None, hostname: str = ""
-    ) -> None:
+    def __init__(self, target: tuple[str, int], timeout_s: float, tls: TlsOptions | None) -> None:
         """Connect to `target`, a (host, port) pair. Raises StoreUnavailable, StoreMisconfigured."""
         self.peer = f"RabbitMQ at {target[0]}:{target[1]}"
         self._sock: socket.socket | None = None
         self.wrote_bytes = 0
         """How many bytes of the last write were sent."""
+        context = tls and tls.context()
         try:
             sock = socket.create_connection(target, timeout_s)
         except (OSError, UnicodeError) as exc:
@@ -45,13 +44,13 @@ class AmqpSocket:
             ) from exc
         _tune(sock)
         try:
-            if tls is not None:
-                sock = tls.wrap_socket(sock, server_hostname=hostname or target[0])
+            if tls and context:
+                sock = context.wrap_socket(sock, server_hostname=tls.server_hostname or target[0])
             sock.setblocking(False)
         except BaseException as exc:
             sock.close()
             if isinstance(exc, OSError):
-                raise self._tls_error(exc) from exc
+                raise handshake_error(exc, self.peer) from exc
             raise
         self._sock = sock
         self.fd = sock.fileno()
@@ -147,18 +146,6 @@ class AmqpSocket:
                 self._spin_misses = min(self._spin_misses + 1, _SPIN_MISSES_MAX)
                 self._spin_pause = 1 << self._spin_misses
                 return None
-
-    def _tls_error(self, exc: OSError) -> Exception:
-        if isinstance(exc, ssl.SSLCertVerificationError):
-            return StoreMisconfigured(
-                f"{self.peer} has a certificate that is not trusted ({exc.verify_message}); name its authority with "
-                "ca_certs in broker_use_ssl, or, on a private network, disable the check with cert_reqs=none"
-            )
-        if isinstance(exc, ssl.SSLError):
-            return StoreMisconfigured(f"{self.peer} failed the TLS handshake ({exc.reason}); is that its TLS port?")
-        return StoreUnavailable(
-            f"{self.peer} closed the connection during the TLS handshake: {str(exc) or type(exc).__name__}"
-        )
 
 
 class _Poll:

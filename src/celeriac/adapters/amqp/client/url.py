@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.base.options import parse_seconds_option, reject_misspelled_options
-from celeriac.adapters.base.tls import TlsOptions, parse_tls_options
+from celeriac.adapters.base.tls import OPTION_NAMES, TlsOptions, parse_tls_options
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.urls import Url, mask_url, parse_urls
 
@@ -40,14 +40,13 @@ _OPTION_NAMES = """
     heartbeat login_method confirm_publish client_properties connect_timeout read_timeout write_timeout socket_settings
     max_retries interval_start interval_step interval_max errback confirm_timeout failover_strategy
     channel_max frame_max virtual_host hostname host port username userid password insist
-    ssl ssl_cert_reqs ssl_ca_certs ssl_ca_path ssl_ca_data ssl_certfile ssl_keyfile ssl_keyfile_password ssl_password
-    ssl_check_hostname ssl_server_hostname queue_max_priority client_name global_keyprefix
+    queue_max_priority client_name global_keyprefix
     lease_s connect_timeout_s timeout_s durability result_expires_s dead_expires_s result_backend heartbeat_s
     amqp_relay_s amqp_relay_running_s amqp_hold_ttl_s state entities result_persistent result_exchange result_exchange_type
     control_queue_ttl control_queue_expires control_queue_durable control_queue_exclusive
     event_queue_ttl event_queue_expires event_queue_durable event_queue_exclusive event_queue_prefix base_dir
 """
-OPTIONS = frozenset(_OPTION_NAMES.split())
+OPTIONS = frozenset(_OPTION_NAMES.split()) | OPTION_NAMES
 """All known transport options, Celery's and Celeriac's. A misspelling of one of them is an error."""
 
 FailoverStrategy = Callable[[list[Any]], Iterable[Any]]
@@ -76,8 +75,6 @@ class AmqpAddress(Struct, frozen=True, kw_only=True):
     endpoints: tuple[Endpoint, ...]
     vhost: str = DEFAULT_VHOST
     tls: TlsOptions | None = None
-    server_hostname: str = ""
-    """The name that the server's certificate must have, if it differs from the URL's host."""
     login_method: str = ""
     """One of `MECHANISMS`. Empty means PLAIN, falling back to AMQPLAIN."""
     failover: str | FailoverStrategy = "round-robin"
@@ -130,15 +127,11 @@ def _parse(url: str | Sequence[str], options: Mapping[str, Any]) -> AmqpAddress:
     urls = _split_urls(url)
     merged_options = _merge_options(urls, options)
     reject_misspelled_options(merged_options, OPTIONS, "AMQP")
-    with_tls = any(each.scheme in _TLS_SCHEMES for each in urls)
-    ssl = merged_options.get("ssl")
-    tls = parse_tls_options(merged_options, wanted=with_tls)
-    nested: Mapping[str, Any] = ssl if isinstance(ssl, Mapping) else {}
+    tls = parse_tls_options(";".join(each.text for each in urls), options, wanted=urls[0].scheme in _TLS_SCHEMES)
     return AmqpAddress(
         endpoints=tuple(_parse_endpoint(each, merged_options, tls is not None) for each in urls),
         vhost=_parse_vhost(urls, merged_options),
         tls=tls,
-        server_hostname=str(nested.get("server_hostname") or merged_options.get("ssl_server_hostname") or ""),
         login_method=_parse_login_method(merged_options.get("login_method")),
         failover=_parse_failover(merged_options.get("failover_strategy")),
         client_name=str(merged_options.get("client_name") or ""),
@@ -182,11 +175,7 @@ def _split_urls(url: str | Sequence[str]) -> list[Url]:
 
 
 def _parse_endpoint(url: Url, merged_options: Mapping[str, Any], with_tls: bool) -> Endpoint:
-    port = (
-        url.port
-        or merged_options.get("port")
-        or (DEFAULT_TLS_PORT if with_tls and url.scheme in _TLS_SCHEMES else DEFAULT_PORT)
-    )
+    port = url.port or merged_options.get("port") or (DEFAULT_TLS_PORT if with_tls else DEFAULT_PORT)
     if not str(port).isdecimal():
         raise StoreMisconfigured(f"port={port!r} is not a port number")
     user = url.user or str(merged_options.get("username") or merged_options.get("userid") or "")

@@ -23,10 +23,12 @@ from celeriac.adapters.amqp.rpc.listener import RpcResultListener
 from celeriac.adapters.amqp.rpc.replies import encode_reply
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.base.listener import MailboxWatch, ResultMailbox
+from celeriac.adapters.base.tls import parse_tls_options
 from celeriac.model.errors import BackendUnavailable
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
 from celeriac.model.states import READY_STATES, SUCCESS
+from celeriac.model.tls import find_tls_options
 from celeriac.model.urls import mask_url, parse_url
 from celeriac.model.watch import Watch
 from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
@@ -76,6 +78,11 @@ class ReplyLayout(Struct, frozen=True):
                     "carry them; set result_backend to the URL of a result store"
                 )
             address = AmqpAddress.parse(broker_url, broker["options"])
+            if parse_tls_options(url, options, wanted=url.lower().startswith("amqps:")) not in (None, address.tls):
+                raise StoreMisconfigured(
+                    f"result_backend {mask_url(url)} connects as the broker does, so it cannot have other TLS options "
+                    f"({', '.join(find_tls_options(url, options)) or 'amqps'}); set them in broker_use_ssl"
+                )
         expires_s = options.get("result_expires_s")
         kind = options.get("reply_queue_type") or ("quorum" if len(address.endpoints) >= _CLUSTER_MIN else "classic")
         if kind not in ("classic", "quorum"):
@@ -229,6 +236,8 @@ class RpcBackend:
     Raises:
         StoreMisconfigured: The URL or an option is invalid, or the broker is not RabbitMQ.
     """
+
+    handles_tls_options = True
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         layout = ReplyLayout.of(url, options)

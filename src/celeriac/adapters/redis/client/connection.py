@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import ssl
 import time
 from collections.abc import Sequence
 from typing import Any, Literal
 
-from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
+from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable, TlsError
 from celeriac.adapters.redis.client.cluster import find_slot_owner, prefix_slot
 from celeriac.adapters.redis.client.errors import ServerError, connection_error, translate_error
 from celeriac.adapters.redis.client.sentinel import find_master, newest_master
@@ -20,7 +19,6 @@ from celeriac.adapters.redis.client.transport import (
     Target,
     hello_command,
     pack,
-    ssl_context_for,
 )
 from celeriac.adapters.redis.client.url import RedisAddress
 from celeriac.runtime.fork import after_fork_each
@@ -62,7 +60,6 @@ class RedisConnection(RedisTransport):
         """The target of the next connect, set after a cluster redirection."""
         self._master: Target | None = None
         self._elected: Target | None = None
-        self._tls: ssl.SSLContext | None = None
         _connections.add(self)
 
     def connect(self, timeout_s: float | None = None) -> None:
@@ -74,8 +71,6 @@ class RedisConnection(RedisTransport):
         """
         self.close()
         deadline = time.monotonic() + min(timeout_s or self.address.connect_timeout_s, self.address.connect_timeout_s)
-        # Rebuilt on every connect, because certificates on disk may be renewed while the process runs.
-        self._tls = ssl_context_for(self.address.tls)
         try:
             if self.address.master_name:
                 self._connect_master(deadline)
@@ -120,7 +115,7 @@ class RedisConnection(RedisTransport):
         """Run commands on another cluster node over a temporary connection. Raises like `run`."""
         address = self.address
         transport = RedisTransport()
-        transport.open_socket(target, min(timeout_s, address.connect_timeout_s), self._tls)
+        transport.open_socket(target, min(timeout_s, address.connect_timeout_s), address.tls)
         try:
             sent = [self._hello_command(target), *commands]
             self.trips += 1
@@ -174,6 +169,8 @@ class RedisConnection(RedisTransport):
                 if role == "master" and (time.monotonic() - began < _SLOW_HANDSHAKE_S or not self.master_changed(True)):
                     return
                 last: Exception = StoreUnavailable(f"{self.where} is a {role} now, and no new master is known yet")
+            except TlsError:
+                raise
             except StoreUnavailable as exc:
                 last = exc
             if time.monotonic() + _MASTER_RETRY_S >= deadline:
@@ -184,18 +181,20 @@ class RedisConnection(RedisTransport):
         """Connect to the server of a failover list that is in use, or else to the next one that is not a replica."""
         endpoints = self.address.endpoints
         first = endpoints.index(_in_use.get(endpoints, endpoints[0]))
-        errors: list[str] = []
+        errors: list[object] = []
         for target in (*endpoints[first:], *endpoints[:first]):
             try:
                 role = self._handshake(target, deadline).role
             except StoreUnavailable as exc:
-                errors.append(str(exc))
+                errors.append(exc)
                 continue
             if role != "replica":
                 self._master = _in_use[endpoints] = target
                 return
             errors.append(f"{self.where} is a replica")
-        raise connection_error(f"no server of the failover list is available: {'; '.join(errors)}", maybe_done=False)
+        text = f"no server of the failover list is available: {'; '.join(map(str, errors))}"
+        is_tls = any(isinstance(each, TlsError) for each in errors)
+        raise TlsError(text) if is_tls else connection_error(text, maybe_done=False)
 
     def _connect_node(self, deadline: float) -> None:
         """Connect to the standalone server, or to the cluster node that holds the app's keys."""
@@ -214,7 +213,7 @@ class RedisConnection(RedisTransport):
                     self.mode = "standalone"
                 return
             except StoreUnavailable as exc:
-                failed = exc
+                failed = failed if isinstance(failed, TlsError) else exc
         raise failed or StoreUnavailable("the URL names no Redis server")
 
     def _connect_slot_owner(self, target: tuple[str, int], deadline: float) -> None:
@@ -244,7 +243,7 @@ class RedisConnection(RedisTransport):
         address = self.address
         # With several endpoints, one dead host must not use up the whole timeout.
         share_s = _remaining(deadline, str(target))
-        self.open_socket(target, share_s if len(address.endpoints) < 2 else max(share_s / 2, 0.05), self._tls)
+        self.open_socket(target, share_s if len(address.endpoints) < 2 else max(share_s / 2, 0.05), address.tls)
         if address.is_failover_list:
             deadline -= _remaining(deadline, self.where) / 2  # nor must a frozen server
         commands: list[Command] = [self._hello_command(target)]

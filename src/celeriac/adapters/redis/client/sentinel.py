@@ -6,9 +6,9 @@ import random
 import time
 from collections.abc import Mapping
 
-from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
+from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable, TlsError
 from celeriac.adapters.redis.client.errors import ServerError, translate_error
-from celeriac.adapters.redis.client.transport import Command, RedisTransport, hello_command, pack, ssl_context_for
+from celeriac.adapters.redis.client.transport import Command, RedisTransport, hello_command, pack
 from celeriac.adapters.redis.client.url import RedisAddress
 
 _SHORT_S = 0.4
@@ -41,7 +41,8 @@ def find_master(address: RedisAddress, deadline: float) -> tuple[str, int]:
         )
     text = "; ".join(str(exc) for exc in errors) or "timed out before querying any sentinel"
     if errors and all(isinstance(exc, StoreMisconfigured) for exc in errors):
-        raise StoreMisconfigured(f"no sentinel could provide the master {address.master_name!r} (master_name): {text}")
+        kind = TlsError if any(isinstance(exc, TlsError) for exc in errors) else StoreMisconfigured
+        raise kind(f"no sentinel could provide the master {address.master_name!r} (master_name): {text}")
     raise StoreUnavailable(f"no sentinel could provide the master {address.master_name!r}: {text}")
 
 
@@ -68,7 +69,7 @@ def _query_sentinel(
 ) -> tuple[tuple[str, int] | None, int]:
     """Return the master that this sentinel reports and its configuration epoch."""
     transport = RedisTransport()
-    transport.open_socket(sentinel, min(timeout_s, address.connect_timeout_s), ssl_context_for(address.sentinel_tls))
+    transport.open_socket(sentinel, min(timeout_s, address.connect_timeout_s), address.sentinel_tls)
     try:
         commands: list[Command] = [
             hello_command(address.sentinel_user, address.sentinel_password, ""),

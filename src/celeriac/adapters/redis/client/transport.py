@@ -13,7 +13,7 @@ from enum import Enum
 from typing import Any, Final
 
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
-from celeriac.adapters.base.tls import TlsOptions
+from celeriac.adapters.base.tls import TlsOptions, handshake_error, tls_error
 from celeriac.adapters.redis.client import resp
 from celeriac.adapters.redis.client.errors import ServerError, connection_error, translate_error
 from celeriac.runtime.system import wait_readable
@@ -112,7 +112,7 @@ class RedisTransport:
         """
         return self._socket().fileno()
 
-    def open_socket(self, target: tuple[str, int] | str, timeout_s: float, tls: ssl.SSLContext | None) -> None:
+    def open_socket(self, target: tuple[str, int] | str, timeout_s: float, tls: TlsOptions | None) -> None:
         """Connect to a host and port or to a Unix socket path.
 
         Raises:
@@ -121,6 +121,8 @@ class RedisTransport:
         """
         self.disconnect()
         self.where = f"Redis at {target}" if isinstance(target, str) else f"Redis at {target[0]}:{target[1]}"
+        # Built for every connection, because certificates on disk may be renewed while the process runs.
+        context = tls and tls.context()
         try:
             sock = _create_socket(target, timeout_s)
         except PermissionError as exc:
@@ -128,13 +130,13 @@ class RedisTransport:
         except (OSError, UnicodeError) as exc:
             raise StoreUnavailable(f"{self.where} cannot be reached: {str(exc) or type(exc).__name__}") from exc
         try:
-            if tls is not None:
-                host = target[0] if isinstance(target, tuple) else None
-                sock = tls.wrap_socket(sock, server_hostname=host if host or not tls.check_hostname else "localhost")
+            if tls and context:
+                host = target[0] if isinstance(target, tuple) else "localhost"
+                sock = context.wrap_socket(sock, server_hostname=tls.server_hostname or host)
         except BaseException as exc:
             sock.close()
             if isinstance(exc, OSError):
-                raise self._tls_error(exc) from exc
+                raise handshake_error(exc, self.where) from exc
             raise
         # Kernel timeouts save a system call per read. Monkey-patched and TLS sockets need Python's timeouts.
         self._kernel_timeouts = type(sock) is socket.socket and socket.socket.__module__ == "socket"
@@ -324,6 +326,9 @@ class RedisTransport:
             return
         if isinstance(exc, StoreRejected):
             raise exc
+        # With TLS 1.3, the server refuses the client's certificate only after the handshake.
+        if isinstance(exc, ssl.SSLError) and (error := tls_error(exc, self.where)):
+            raise error from exc
         if isinstance(exc, (BlockingIOError, TimeoutError, ssl.SSLWantReadError)):
             text = f"{self.where} did not answer within {timeout_s:.3g} s"
         elif isinstance(exc, _ENDED):
@@ -335,18 +340,6 @@ class RedisTransport:
         else:
             return
         raise connection_error(text, maybe_done=sent) from exc
-
-    def _tls_error(self, exc: OSError) -> Exception:
-        if isinstance(exc, ssl.SSLCertVerificationError):
-            return StoreMisconfigured(
-                f"{self.where} has a certificate that is not trusted ({exc.verify_message}); pass its CA in "
-                "ssl_ca_certs, or, on a private network, disable verification with ssl_cert_reqs=none"
-            )
-        if isinstance(exc, ssl.SSLError):
-            return StoreMisconfigured(f"{self.where} failed the TLS handshake ({exc.reason}); is that its TLS port?")
-        return StoreUnavailable(
-            f"{self.where} closed the connection during the TLS handshake: {str(exc) or type(exc).__name__}"
-        )
 
     def _fresh_reader(self) -> resp.Reader:
         return resp.Reader(replyError=self._error, notEnoughData=NOTHING)
@@ -405,11 +398,6 @@ def hello_command(user: str, password: str, name: str) -> list[Argument]:
         # Connection names must not contain spaces.
         hello += ["SETNAME", "".join(sign if "!" <= sign <= "~" else "-" for sign in name)]
     return hello
-
-
-def ssl_context_for(tls: TlsOptions | None) -> ssl.SSLContext | None:
-    """Return an SSL context for these options, or None if TLS is off."""
-    return None if tls is None else tls.context()
 
 
 def _text(value: Any) -> str:

@@ -14,8 +14,13 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.adapters.base.errors import StoreMisconfigured
-from celeriac.adapters.base.options import load_credential_provider, parse_seconds_option, reject_misspelled_options
-from celeriac.adapters.base.tls import TlsOptions, parse_tls_options
+from celeriac.adapters.base.options import (
+    load_credential_provider,
+    parse_flag,
+    parse_seconds_option,
+    reject_misspelled_options,
+)
+from celeriac.adapters.base.tls import OPTION_NAMES, TlsOptions, parse_tls_options
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.urls import Url, mask_url, parse_urls
 
@@ -37,12 +42,11 @@ _OPTION_NAMES = """
     max_connections health_check_interval retry_on_timeout retry_policy socket_timeout socket_connect_timeout
     socket_keepalive socket_keepalive_options master_name sentinel_kwargs min_other_sentinels
     credential_provider client_name result_chord_ordered sentinel_fanout_compat additional_connection_errors
-    polling_interval ssl ssl_cert_reqs ssl_ca_certs ssl_ca_path ssl_ca_data ssl_certfile ssl_keyfile
-    ssl_keyfile_password ssl_password ssl_check_hostname db virtual_host default_db host port username password protocol
+    polling_interval db virtual_host default_db host port username password protocol
     decode_responses cluster publish_replicas lease_s connect_timeout_s timeout_s durability result_expires_s
     dead_expires_s result_backend result_formats entities base_dir blocking_connections
 """
-OPTIONS = frozenset(_OPTION_NAMES.split())
+OPTIONS = frozenset(_OPTION_NAMES.split()) | OPTION_NAMES
 """All known transport options, Celery's and Celeriac's. A misspelling of one of them is an error."""
 
 _TRUE = frozenset({"1", "true", "yes", "on"})
@@ -152,14 +156,14 @@ def _parse(url: str, options: Mapping[str, Any]) -> RedisAddress:
         user=_first(urls, "user") or str(merged.get("username") or ""),
         password=_first(urls, "password") or str(merged.get("password") or ""),
         credentials=load_credential_provider(merged.get("credential_provider")),
-        tls=parse_tls_options(merged, wanted=first.scheme in _TLS_SCHEMES),
+        tls=parse_tls_options(url, options, wanted=first.scheme in _TLS_SCHEMES),
         client_name=str(merged.get("client_name") or ""),
         connect_timeout_s=parse_seconds_option(
             merged, ("socket_connect_timeout", "connect_timeout_s"), DEFAULT_CONNECT_TIMEOUT_S
         ),
         # `connect_timeout_s` also limits the wait for replies, unless a separate timeout is set.
         timeout_s=parse_seconds_option(merged, ("socket_timeout", "timeout_s", "connect_timeout_s"), DEFAULT_TIMEOUT_S),
-        is_cluster=_flag(merged, "cluster"),
+        is_cluster=parse_flag("cluster", merged.get("cluster")),
         prefix=_prefix(merged),
     )
     if first.scheme in _SOCKET_SCHEMES:
@@ -223,7 +227,7 @@ def _with_sentinel(address: RedisAddress, merged: Mapping[str, Any], url: str) -
         master_name=name,
         sentinel_user=str(kwargs.get("username") or ""),
         sentinel_password=str(kwargs.get("password") or ""),
-        sentinel_tls=parse_tls_options({**kwargs, "base_dir": merged.get("base_dir", "")}, wanted=False),
+        sentinel_tls=parse_tls_options("", {**kwargs, "base_dir": merged.get("base_dir", "")}),
         min_other_sentinels=int(merged.get("min_other_sentinels") or 0),
     )
 
@@ -254,10 +258,10 @@ def _port(merged: Mapping[str, Any]) -> int:
 def _prefix(merged: Mapping[str, Any]) -> str:
     prefix = merged.get("global_keyprefix")
     if not prefix:
-        return CLUSTER_PREFIX if _flag(merged, "cluster") else ""
+        return CLUSTER_PREFIX if parse_flag("cluster", merged.get("cluster")) else ""
     if not isinstance(prefix, str):
         raise StoreMisconfigured("global_keyprefix: expected a string")
-    if _flag(merged, "cluster") and not hash_tag(prefix):
+    if parse_flag("cluster", merged.get("cluster")) and not hash_tag(prefix):
         raise StoreMisconfigured(
             f"global_keyprefix={prefix!r} has no hash tag: a cluster needs one to keep all keys on one node; "
             f"use for example {{{prefix.rstrip(':_-.')}}}:"
@@ -270,13 +274,3 @@ def hash_tag(key: str) -> str:
     _, brace, rest = key.partition("{")
     tag, brace_end, _ = rest.partition("}")
     return tag if brace and brace_end else ""
-
-
-def _flag(merged: Mapping[str, Any], name: str) -> bool:
-    value = merged.get(name, False)
-    if isinstance(value, bool):
-        return value
-    text = str(value if value is not None else "").lower()
-    if text not in _TRUE | _FALSE:
-        raise StoreMisconfigured(f"{name}={value!r}: expected true or false")
-    return text in _TRUE
