@@ -24,6 +24,7 @@ from celeriac.adapters.mongodb.client import (
     hosts_of,
     journaled,
     open_collection,
+    tls_arguments,
 )
 from celeriac.adapters.mongodb.documents import expiry, to_document, to_record
 from celeriac.model.errors import CeleriacError
@@ -40,6 +41,7 @@ class MongoBackend(AtomicKeyValueBackend):
     """Results and groups in Celery's two collections, and chords and other keys in ``celeriac_kv``."""
 
     reads_on_any_thread = True
+    handles_tls_options = True
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         super().__init__(url, options)
@@ -50,7 +52,7 @@ class MongoBackend(AtomicKeyValueBackend):
         tasks = given.pop("taskmeta_collection", "celery_taskmeta")
         self._names = tasks, given.pop("groupmeta_collection", "celery_groupmeta"), "celeriac_kv"
         renamed = {"user": "username", "mongo_host": "host", "max_pool_size": "maxPoolSize"}
-        arguments: dict[str, Any] = given.pop("options", {}) | given
+        arguments: dict[str, Any] = tls_arguments(url, options) | given.pop("options", {}) | given
         self._arguments = {renamed.get(name, name): value for name, value in arguments.items()}
         self._client: Any = None
         self._tasks: Any = None

@@ -29,6 +29,7 @@ from celeriac.adapters.mongodb.client import (
     hosts_of,
     journaled,
     open_collection,
+    tls_arguments,
 )
 from celeriac.model.errors import CeleriacError
 from celeriac.model.message import Depth
@@ -43,17 +44,17 @@ _BATCH = 1000
 class MongoBroker(SimpleBroker):
     """Queues in one collection. Without a ``state_backend``, the state is kept in the same database."""
 
+    handles_tls_options = True
+
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         self._database = parse_url(url).path or options.get("default_database", "kombu_default")
         self._collection = options.get("messages_collection", "messages")
-        self._arguments = {"tls": True} if options.get("ssl") else {}
-        if isinstance(options.get("ssl"), Mapping):
-            self._arguments |= {name: value for name, value in options["ssl"].items() if name.startswith("tls")}
+        self._arguments = tls_arguments(url, options)
         self._client: Any = None
         self._messages: Any = None
         namespace = ""
         if options.get("state") is None:
-            settings = {"database": self._database, "options": self._arguments}
+            settings = {"database": self._database}
             state = MongoBackend(url, {**options, "mongodb_backend_settings": settings})
             options, namespace = {**options, "state": state}, self._collection
         store_id = f"mongodb://{hosts_of(url)}/{self._database}/{self._collection}"

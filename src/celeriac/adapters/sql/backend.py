@@ -62,6 +62,8 @@ class SqlBackend:
             ``has_results`` off, it is only a state store and does without Celery's tables.
     """
 
+    handles_tls_options = True
+
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         self.database, options = backend_database(url, options)
         self.results = Results(self.database, options)
