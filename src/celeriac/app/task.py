@@ -43,7 +43,7 @@ from celeriac.core.retry import Attempt, BackoffPolicy, GiveUp, automatic_delay_
 from celeriac.model.blobs import LargeBodies
 from celeriac.model.canvas import Leaf
 from celeriac.model.chords import Header, Part, Whole
-from celeriac.model.context import Context, Run, context_for, enter_run, get_current_run, leave_run
+from celeriac.model.context import Context, Run, context_for, enter_run, get_current_run, leave_run, peek_run
 from celeriac.model.errors import Retry
 from celeriac.model.ids import as_text
 from celeriac.model.kv import KvAtomic
@@ -107,8 +107,8 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             # An overriding __call__ delegated to this one, so this is still the run that the worker started.
             run.context.update(_entered=True)
             return self.run(*args, **kwargs)
-        context = Context(args=args, kwargs=kwargs)
-        token = enter_run(Run(self, context))
+        run = Run(self, Context(args=args, kwargs=kwargs))
+        token = enter_run(run)
         try:
             app: Celeriac | None = getattr(self, "app", None)  # a task need not be registered to be called
             if app is None or app.integration is None:
@@ -116,6 +116,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             value: C = app.integration.perform(self, partial(self.run, *args, **kwargs))
             return value
         finally:
+            run.is_over = True
             leave_run(token)
 
     # Sending
@@ -219,7 +220,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             app.producer.send(message, retries, on_published)
         elif (task_id := send_unique(self, message, retries, on_published, args, kwargs, options)) != message.id:
             result = Result(task_id, None, message.task, app, None, ignored, sent=True)
-        if get_current_run() is not None:
+        if peek_run() is not None:
             record_child(result, resolved, options)
         return result
 

@@ -238,7 +238,10 @@ class _EagerSession:
         except BaseException:
             signals.postrun(None)
             raise
-        signals.postrun(outcome)
+        else:
+            signals.postrun(outcome)
+        finally:
+            run.is_over = True
         return run, outcome, workflow
 
     def _sealed(self, run: Run, outcome: Outcome) -> Outcome:

@@ -16,7 +16,7 @@ from celeriac.client.unique import send_once, unique_key
 from celeriac.core.limits import LIMIT_KEY_HEADER, argument_key
 from celeriac.core.prepare import prepare
 from celeriac.model.call import Call
-from celeriac.model.context import get_current_run, get_worker_run
+from celeriac.model.context import get_current_run, get_worker_run, peek_run
 from celeriac.model.errors import EncodeError
 from celeriac.model.ids import new_id
 from celeriac.model.message import Message
@@ -44,7 +44,7 @@ def make_call(
         `MessageProducer.send`.
     """
     defaults, serializer, parent, on_published = resolved.send, resolved.serializer, None, None
-    in_task = get_current_run() is not None
+    in_task = peek_run() is not None
     if in_task:
         run = get_worker_run()
         parent = None if run is None else run.context

@@ -18,7 +18,7 @@ from celeriac.client.listener import ResultListener
 from celeriac.client.plans import StoredPlans
 from celeriac.model.chords import BatchJoins, Header, Joins, Part, Whole
 from celeriac.model.clock import SystemClock
-from celeriac.model.context import get_current_run, uncommitted_record
+from celeriac.model.context import peek_run, uncommitted_record
 from celeriac.model.errors import TimeoutError  # noqa: A004 - Celery's public name
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
@@ -279,7 +279,7 @@ class ResultConsumer:
         Raises:
             TimeoutError: The store has not answered within `timeout_s`.
         """
-        if get_current_run() is not None and (own := uncommitted_record(task_id)) is not None:
+        if peek_run() is not None and (own := uncommitted_record(task_id)) is not None:
             return own
         if timeout_s is not None and timeout_s < _WAIT_S_MAX:
             return self._read_within((task_id,), timeout_s)[0]
@@ -290,7 +290,7 @@ class ResultConsumer:
         """Return the current record of each task, as `read` does, with one request."""
         is_short = timeout_s is not None and timeout_s < _WAIT_S_MAX
         records = self._read_within(ids, timeout_s or 0.0) if is_short else self.backend().read(ids)
-        if get_current_run() is None:
+        if peek_run() is None:
             return records
         return [uncommitted_record(task_id) or record for task_id, record in zip(ids, records, strict=True)]
 

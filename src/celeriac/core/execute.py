@@ -16,7 +16,7 @@ from types import CoroutineType, TracebackType
 from typing import Any
 
 from celeriac.model import states
-from celeriac.model.context import Run, get_current_run, leave_run, set_current_run
+from celeriac.model.context import Run, leave_run, peek_run, set_current_run
 from celeriac.model.errors import Ignore, Reject, Retry, SoftTimeLimitExceeded, Terminated, TimeLimitExceeded
 from celeriac.model.ports import Clock
 from celeriac.model.run import ExceptionInfo, Outcome
@@ -59,7 +59,7 @@ def execute(
     task = run.task
     task_id = run.context.id or ""
     hooks = task.own_hooks
-    run.parent = get_current_run()
+    run.parent = peek_run()
     token = set_current_run(run)
     try:
         started = clock.monotonic()

@@ -344,6 +344,8 @@ class Run(Struct, eq=False):
     """Called once, between the hook for the outcome and `after_return`. It sends the signal for the outcome."""
     record: Record | None = None
     """The encoded outcome. Hooks and signal receivers read it from here, because it is committed after them."""
+    is_over: bool = False
+    """True once the run has ended. A thread or coroutine that it started may still have it in a copy of its context."""
 
 
 _current: ContextVar[Run | None] = ContextVar("celeriac_run", default=None)
@@ -355,8 +357,16 @@ A worker resets them after each task: a time limit can interrupt the block befor
 not inherit stale state, such as a batch that will never be sent.
 """
 
-get_current_run: Callable[[], Run | None] = _current.get
-"""Return the innermost run of the calling code, or None."""
+peek_run: Callable[[], Run | None] = _current.get
+"""A faster `get_current_run` for the path of every message. The run that it returns may be over."""
+
+
+def get_current_run() -> Run | None:
+    """Return the innermost run of the calling code that is not over, or None."""
+    run = _current.get()
+    while run is not None and run.is_over:
+        run = run.parent
+    return run
 
 
 set_current_run: Callable[[Run | None], Token[Run | None]] = _current.set
@@ -376,7 +386,7 @@ leave_run: Callable[[Token[Run | None]], None] = _current.reset
 def get_worker_run() -> Run | None:
     """Return the innermost run that came from a message or an eager call, skipping plain function calls."""
     run = _current.get()
-    while run is not None and run.context.called_directly:
+    while run is not None and (run.is_over or run.context.called_directly):
         run = run.parent
     return run
 
@@ -385,7 +395,7 @@ def uncommitted_record(task_id: str) -> Record | None:
     """Return the outcome of `task_id` if the caller is a hook or signal receiver of that task, else None."""
     run = _current.get()
     while run is not None:
-        if run.record is not None and run.record.id == task_id:
+        if run.record is not None and run.record.id == task_id and not run.is_over:
             return run.record
         run = run.parent
     return None
@@ -395,7 +405,7 @@ def context_for(task: object) -> Context:
     """Return the context of the innermost run of `task`, or that of a plain call if the task is not running."""
     run = _current.get()
     while run is not None:
-        if run.task is task:
+        if run.task is task and not run.is_over:
             return run.context
         run = run.parent
     return Context()

@@ -14,7 +14,7 @@ from celeriac.client.producer import current_batch
 from celeriac.client.protocols import AppLike
 from celeriac.core.options import require_text
 from celeriac.model import states
-from celeriac.model.context import get_current_run
+from celeriac.model.context import peek_run
 from celeriac.model.errors import ChordError, IncompleteStream, TimeoutError  # noqa: A004 - Celery's public name
 from celeriac.result.base import ResultBase, rebuild_result
 from celeriac.result.callbacks import ResultCallbacks, call_when_ended
@@ -169,7 +169,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
         """
         if self._ignored:
             return None  # type: ignore[return-value]
-        if disable_sync_subtasks and self._final is None and get_current_run() is not None:
+        if disable_sync_subtasks and self._final is None and peek_run() is not None:
             assert_will_not_block()
         follows = follow_parents and propagate
         header = watch_header(self) if self.parent is not None and follows else None
@@ -303,13 +303,13 @@ class AsyncResult(ResultBase, Generic[R_co]):
         if current_batch() is not None:
             self.check_sent()
         followed = () if self.parent is None or not follows else self.unfinished_before()
-        if self.member_of is not None and not followed and on_message is None and get_current_run() is None:
+        if self.member_of is not None and not followed and on_message is None and peek_run() is None:
             members = self.member_of[0]()
             if members is not None:
                 members.read_ahead(self.member_of[1])
             if self._final is not None:
                 return self._final
-        if self._sent and not followed and on_message is None and get_current_run() is None:
+        if self._sent and not followed and on_message is None and peek_run() is None:
             record = app.result_consumer.wait(self.id, timeout_s, None, on_interval, interval_s)
         else:
             record = None if followed else app.result_consumer.read(self.id, timeout_s)

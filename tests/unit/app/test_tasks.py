@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import contextvars
 import inspect
 import pickle
 import sys
@@ -450,3 +451,18 @@ def test_members_of_enumerations_stand_for_their_values_as_queue_and_priority(ap
     queue, urgency = Enum("Queues", {"MAIL": "mail"}, type=str), IntEnum("Urgency", {"NOW": 7})
     app.send_task("t", queue=queue.MAIL, priority=urgency.NOW)
     assert [(f"{message.queue}", message.priority) for message in peek(app, "mail")] == [("mail", 7)]
+
+
+@pytest.mark.parametrize("how", ["worker", "eager", "call"])
+def test_a_copy_of_the_context_of_a_finished_task_has_no_request(app, drain, how):
+    """On free-threaded Python 3.14, a thread starts with such a copy, and a pool's thread outlives the task."""
+    copies = []
+
+    @app.task(bind=True)
+    def upload(self, customer):
+        copies.append(contextvars.copy_context())
+        assert copies[0].run(lambda: list(self.request.args)) == [customer]
+
+    {"worker": upload.delay, "eager": lambda name: upload.apply((name,), throw=True), "call": upload}[how]("ann")
+    assert [each.state for each in drain(app)] == ["SUCCESS"] * (how == "worker")
+    assert copies[0].run(lambda: (upload.request.args, app.current_task, app.current_worker_task)) == (None, None, None)

@@ -120,6 +120,7 @@ def perform(
         slot.run = None
     if builder.signals is not None:
         builder.send_postrun(outcome)
+    run.is_over = True
     return result
 
 
@@ -166,6 +167,7 @@ async def perform_async(
         slot.run = None
     if builder.signals is not None:  # on the loop, in the context in which `task_prerun` was sent
         builder.send_postrun(outcome)
+    builder.run.is_over = True
     return result
 
 
@@ -360,6 +362,7 @@ def _conclude(builder: OutcomeBuilder, final: FinalState) -> JobResult:
         builder.end_workflow(outcome)
     finally:
         leave_run(token)
+        builder.run.is_over = True
     if builder.requeue_after_s:  # nothing of this outcome is committed yet
         return JobResult(states.REJECTED, Release(builder.requeue_after_s))
     passed = () if builder.workflow is None else builder.workflow.passed
