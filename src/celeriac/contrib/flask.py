@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import gc
+import sys
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
+from weakref import WeakSet
 
 from flask import Flask, has_app_context
 
@@ -12,16 +15,21 @@ from celeriac.app.base import Celeriac
 from celeriac.app.integration import Integration
 from celeriac.model.context import Context
 from celeriac.model.errors import ImproperlyConfigured
+from celeriac.runtime.fork import WORKER_FORK_HOOKS
 from celeriac.settings.sources import read_source
 
 __all__ = ["init_app"]
+
+_pools: WeakSet[Any] = WeakSet()
+"""The pools found so far. The garbage collector stops listing them once the worker has frozen its objects."""
 
 
 def init_app(flask_app: Flask, app: Celeriac | None = None) -> Celeriac:
     """Configure a Celeriac app from a Flask app, and run each of its tasks in a new application context.
 
     Settings are read from the configuration keys that start with ``CELERY_``, and from the mapping under the key
-    ``CELERY``, which takes precedence. The app becomes the current app, so that `shared_task` uses it.
+    ``CELERY``, which takes precedence. The app becomes the current app, so that `shared_task` uses it. A worker
+    closes SQLAlchemy's pooled connections before it forks.
 
     Args:
         flask_app: The Flask app, with its configuration loaded.
@@ -42,7 +50,18 @@ def init_app(flask_app: Flask, app: Celeriac | None = None) -> Celeriac:
     app.integration = FlaskIntegration(flask_app)
     app.set_current()
     flask_app.extensions["celery"] = app
+    if _close_pooled_connections not in WORKER_FORK_HOOKS:
+        WORKER_FORK_HOOKS.append(_close_pooled_connections)
     return app
+
+
+def _close_pooled_connections() -> None:
+    """Close the idle connections of every SQLAlchemy engine, so that no two processes share a socket."""
+    if (module := sys.modules.get("sqlalchemy.pool")) is not None:
+        # SQLAlchemy keeps no list of its engines. Its other pools are empty, asynchronous, or hold an in-memory database.
+        _pools.update(each for each in gc.get_objects() if type(each) is module.QueuePool)
+        for pool in _pools:
+            pool.dispose()
 
 
 class FlaskIntegration(Integration):

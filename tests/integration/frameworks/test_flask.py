@@ -35,6 +35,10 @@ def test_concurrent_coroutine_tasks_do_not_share_a_context(site):
     assert [site.value(result.id) for result in sent.results] == [0, 1, 2, 3, 4]
 
 
+def test_a_child_inherits_no_pooled_connection_but_keeps_a_database_in_memory(site):
+    assert site.call("shop.owns_connection") == [True, ["prices"]]
+
+
 def test_a_retry_has_a_context(site):
     assert site.call("shop.flaky") == "EUR"
 

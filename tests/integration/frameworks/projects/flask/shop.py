@@ -1,7 +1,9 @@
 """A Flask application factory. Its tasks are declared before any app exists."""
 
 import asyncio
+import os
 
+import sqlalchemy as sa
 from flask import Flask, current_app, g, has_request_context
 
 from celeriac import Task, shared_task
@@ -9,6 +11,14 @@ from celeriac.contrib.flask import init_app
 
 torn_down = []
 failures = []
+engine = sa.create_engine("sqlite:///shop.db")
+in_memory = sa.create_engine("sqlite://", poolclass=sa.StaticPool)
+
+
+@shared_task
+def owns_connection():
+    with engine.connect() as connection, in_memory.connect() as memory:
+        return [connection.info.get("pid", os.getpid()) == os.getpid(), sa.inspect(memory).get_table_names()]
 
 
 @shared_task(base=Task)
@@ -49,6 +59,9 @@ def create_app():
     web = Flask("shop")
     web.config.update(CURRENCY="EUR", CELERY={"task_default_queue": "shop"})
     init_app(web)
+    with engine.connect() as connection, in_memory.begin() as memory:
+        connection.info["pid"] = os.getpid()
+        memory.exec_driver_sql("CREATE TABLE prices (cents integer)")
 
     @web.post("/price/<int:cents>")
     def ask(cents):
