@@ -116,7 +116,7 @@ class Topology:
                     except DelaysRefused:
                         if must_delay:
                             raise
-                if message.priority and not queue.max_priority:
+                if message.priority and message.priority != "normal" and not queue.max_priority:
                     self._warn_of_priority(queue)
             found.append(route)
         return found

@@ -67,6 +67,8 @@ def foreign(headers=None, body=b"[[2,3],{},{}]", **properties):
         ("high", 10, 10),
         ("normal", 10, 5),
         ("low", 10, 1),
+        ("normal", 3, 1),
+        ("low", 3, 0),
         ("high", 255, 255),
         ("normal", 1, 1),
         ("high", 0, 10),

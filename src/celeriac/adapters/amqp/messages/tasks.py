@@ -81,7 +81,7 @@ def amqp_priority(priority: Priority, maximum: int) -> int:
     """Return the AMQP priority for a queue whose `x-max-priority` is `maximum` (0 if it has none).
 
     Higher numbers are delivered first. An integer is unchanged, ``high`` is the maximum, ``normal`` is half of it and
-    ``low`` is 1. None becomes 0 and is delivered last.
+    ``low`` is 1, or 0 if ``normal`` is 1. None becomes 0 and is delivered last.
 
     Raises:
         BrokerRejected: The priority is invalid.
@@ -91,7 +91,7 @@ def amqp_priority(priority: Priority, maximum: int) -> int:
     if isinstance(priority, str):
         most = maximum or _DEFAULT_MAX_PRIORITY
         if priority in _PRIORITY_NAMES:
-            return {"high": most, "normal": max(1, most // 2), "low": 1}[priority]
+            return {"high": most, "normal": max(1, most // 2), "low": 1 if most > 3 else 0}[priority]
     elif type(priority) is int and 0 <= priority <= PRIORITY_MAX:
         return priority
     raise BrokerRejected(f"priority is {priority!r}; use a number from 0 to {PRIORITY_MAX}, 'high', 'normal' or 'low'")
