@@ -20,10 +20,22 @@ from django.core import checks
 from django.core.cache import close_caches
 from django.db import Error, connections, reset_queries
 
+from celeriac.runtime import signals
 from celeriac.runtime.fork import WORKER_FORK_HOOKS
-from celeriac.runtime.signals import celeryd_after_setup, task_postrun, task_prerun, worker_process_init
 
 log = logging.getLogger("celeriac.worker")
+
+_TASK_SIGNALS = (
+    *(
+        signals.task_success,
+        signals.task_failure,
+        signals.task_retry,
+        signals.task_internal_error,
+        signals.task_postrun,
+    ),
+    *(signals.task_received, signals.task_revoked, signals.task_unknown, signals.task_rejected),
+)
+"""The signals about tasks, except `task_prerun`, before which connections are always tested."""
 
 
 def install() -> None:
@@ -33,7 +45,8 @@ def install() -> None:
     if close_before_fork not in WORKER_FORK_HOOKS:
         WORKER_FORK_HOOKS.append(close_before_fork)
     # Only worker processes send this signal. A worker inside a test must leave the test's connections open.
-    worker_process_init.connect(_manage_connections)
+    signals.worker_process_init.connect(_manage_connections)
+    signals.celeryd_after_setup.connect(_check_before_receivers)
     # The checks also import the URL configuration, which some projects rely on to register their tasks.
     if apps.ready and not os.environ.get("CELERY_SKIP_CHECKS"):
         messages = checks.run_checks()
@@ -41,7 +54,7 @@ def install() -> None:
         def report(**_: Any) -> None:
             _log_checks(messages)
 
-        celeryd_after_setup.connect(report, weak=False, dispatch_uid="celeriac.django.checks")
+        signals.celeryd_after_setup.connect(report, weak=False, dispatch_uid="celeriac.django.checks")
 
 
 def _log_checks(messages: Sequence[Any]) -> None:
@@ -60,7 +73,7 @@ def close_before_fork() -> None:
     close_caches()
 
 
-def close_broken_connections() -> None:
+def close_broken_connections(**_: Any) -> None:
     """Close this thread's connections that no longer work, except inside a transaction. Costs one query for each."""
     for connection in connections.all(initialized_only=True):
         if connection.connection is not None and not connection.in_atomic_block and not connection.is_usable():
@@ -68,10 +81,17 @@ def close_broken_connections() -> None:
                 connection.close()
 
 
+def _check_before_receivers(**_: Any) -> None:
+    """Drop broken connections before the project's receivers run. A signal without receivers costs no query."""
+    for signal in _TASK_SIGNALS:
+        if signal.receivers:
+            signal.connect_first(close_broken_connections)
+
+
 def _manage_connections(**_: Any) -> None:
-    manager = _TaskConnections()
-    task_prerun.connect(manager.before_task, weak=False, dispatch_uid="celeriac.django.connections")
-    task_postrun.connect(manager.after_task, weak=False, dispatch_uid="celeriac.django.connections")
+    _check_before_receivers()
+    signals.task_prerun.connect_first(_task_connections.before_task)
+    signals.task_postrun.connect(_task_connections.after_task)
 
 
 class _TaskConnections:
@@ -115,3 +135,6 @@ class _TaskConnections:
                     connection.close_if_unusable_or_obsolete()
         reset_queries()  # with DEBUG on, Django keeps the text of every query
         close_caches()
+
+
+_task_connections = _TaskConnections()

@@ -96,6 +96,11 @@ class Signal:
             self.receivers.append(_Subscription(key, sender, _reference(receiver, weak and not retry), retry))
         return receiver
 
+    def connect_first(self, receiver: Callable[..., Any]) -> None:
+        """Connect a function so that it is called before the receivers that are connected now. It is held strongly."""
+        self.disconnect(receiver)
+        self.receivers.insert(0, _Subscription(_key(receiver, None), None, lambda: receiver, retry=False))
+
     def disconnect(
         self, receiver: Any = None, sender: Any = None, weak: bool | None = None, dispatch_uid: Hashable = None
     ) -> bool:
