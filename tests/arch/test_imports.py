@@ -68,6 +68,7 @@ OPTIONAL = {
     ("pymemcache", "celeriac.adapters.tyrant"),
     ("boto3", "celeriac.adapters"),
     ("botocore", "celeriac.adapters"),
+    ("asgiref", "celeriac.adapters.sql.django"),
     ("asgiref", "celeriac.app.django"),
     ("django", "celeriac.adapters"),
     ("django", "celeriac.app"),

@@ -55,7 +55,7 @@ from celeriac.app.task import Task as BaseTask
 from celeriac.canvas.factories import signature
 from celeriac.canvas.signature import Signature
 from celeriac.client.blobs import make_blobs, make_body_offloader
-from celeriac.client.blocking import LoopAwareBatchBlock, blocking_detector, run_in_thread
+from celeriac.client.blocking import LoopAwareBatchBlock, blocking_detector
 from celeriac.client.calls import make_call, record_child, send_unique
 from celeriac.client.options import resolve_options_by_name
 from celeriac.client.producer import MessageProducer
@@ -86,6 +86,7 @@ from celeriac.settings import Settings
 from celeriac.settings.adapters import (
     backend_url,
     broker_url,
+    implicit_transactions,
     make_backend,
     make_broker,
     make_state_store,
@@ -203,7 +204,7 @@ class Celeriac(MissingAttributeHints):
         self.clock = LogicalClock()
         self.times: AppClock = SystemClock()
         """The clock that timestamps and schedules this app's calls."""
-        self.producer = MessageProducer(self._make_open_broker)
+        self.producer = MessageProducer(self._make_open_broker, lambda: self.conf.derived(implicit_transactions))
         self.result_consumer = ResultConsumer(self.make_backend)
         self.state_store = StateConnection(self.make_state_store)
         self._backend = ResultStore(self)
@@ -616,7 +617,7 @@ class Celeriac(MissingAttributeHints):
     ) -> Result[Any]:
         """Send a task by name without blocking the event loop. See `send_task`."""
         if resolve_options_by_name(self, name).policy.unique is not None:
-            return await run_in_thread(lambda: self._send_by_name(name, args, kwargs, options))
+            return await self.producer.run_sync(lambda: self._send_by_name(name, args, kwargs, options))
         return await self.producer.sending(lambda: self._send_by_name(name, args, kwargs, options))
 
     def _send_by_name(
@@ -666,7 +667,8 @@ class Celeriac(MissingAttributeHints):
         """Return a context manager that publishes all tasks sent inside it as one batch when it exits.
 
         Nothing is sent if the block raises. On an event loop, use ``async with app.batch():``, which does not block.
-        `transaction` is as for `Task.apply_async`.
+        `transaction` is as for `Task.apply_async`. With the broker ``django://``, an ``atomic()`` block inside the batch
+        commits or rolls back its own tasks.
         """
         return LoopAwareBatchBlock(self.producer, transaction)
 

@@ -24,8 +24,8 @@ from celeriac.canvas.errbacks import takes_errors
 from celeriac.canvas.signature import Signature
 from celeriac.canvas.workflow_form import make_binder
 from celeriac.client.blobs import make_blobs
-from celeriac.client.blocking import blocking_detector, run_in_thread, warn_if_send_blocks
-from celeriac.client.calls import make_call, make_follow_ups, record_child, send_unique
+from celeriac.client.blocking import blocking_detector, warn_if_send_blocks
+from celeriac.client.calls import can_roll_back, make_call, make_follow_ups, record_child, send_unique
 from celeriac.client.options import (
     FROM_SETTINGS,
     HOOKS,
@@ -239,7 +239,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         """
         resolved = self.resolved()
         if resolved.always_eager or resolved.policy.unique is not None:
-            return await run_in_thread(lambda: self.apply_async(args, kwargs, *more, **options))
+            return await self.app.producer.run_sync(lambda: self.apply_async(args, kwargs, *more, **options))
         return await self.app.producer.sending(lambda: self.apply_async(args, kwargs, *more, **options))
 
     def delay_on_commit(self, *args: P.args, **kwargs: P.kwargs) -> None:
@@ -252,7 +252,8 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
 
         The transaction is that of the app's `integration`, such as Pyramid's, or else of Django's default database.
         Nothing is sent after a rollback. No result is returned; pass ``task_id`` if you need the id. The task is lost if
-        the process dies between the commit and the send, which cannot happen with the broker ``django://``.
+        the process dies between the commit and the send. The broker ``django://`` on the default database prevents that
+        by writing the task at once, as part of the transaction.
         """
         self._on_commit(lambda: self.apply_async(*args, **options))
 
@@ -260,7 +261,11 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         if self.app.integration is None:
             from django.db import transaction  # imported lazily: an optional dependency
 
-            transaction.on_commit(send)
+            transactions = self.app.producer.transactions()
+            if transactions is not None and transactions.is_default and can_roll_back(self, transactions):
+                send()
+            else:
+                transaction.on_commit(send)
         elif self.resolved().always_eager:
             send()  # the task runs in the caller's transaction, because none can begin while that one commits
         else:

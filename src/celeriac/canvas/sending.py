@@ -192,13 +192,13 @@ async def aapply_node(
         return send_node(node, app, args, kwargs, options)
     if isinstance(node, Leaf):
         if resolve_options_by_name(app, node.task).policy.unique is not None:
-            return await run_in_thread(lambda: send_node(node, app, args, kwargs, options))
+            return await app.producer.run_sync(lambda: send_node(node, app, args, kwargs, options))
         return await app.producer.sending(lambda: send_node(node, app, args, kwargs, options))
     ready = _prepare_workflow(node, app, args, kwargs, options)
     if ready is None:
         return None
     if ready.pages or ready.headers:
-        await run_in_thread(lambda: ready.write_metadata(app))
+        await app.producer.run_sync(lambda: ready.write_metadata(app))
     return await app.producer.sending(lambda: ready.send(app, options))
 
 

@@ -87,8 +87,9 @@ class _Outbox:
     def send(self, batches: Iterable[Sequence[StartAction]]) -> None:
         """Send everything. If this raises, what was not yet published is dropped."""
         is_shared = self._app.producer.broker().facts.shared
+        has_flusher = is_shared and not self._app.producer.open_transaction()  # another thread is not part of it
         flusher = threading.Thread(target=self._keep_flushing, name="celeriac-chord-header", daemon=True)
-        if is_shared:
+        if has_flusher:
             flusher.start()
         left = size = _FIRST_BATCH
         try:
@@ -102,7 +103,7 @@ class _Outbox:
                     left = size = min(2 * size, _BATCH_MAX)
         finally:
             self._done.set()
-            if is_shared:
+            if has_flusher:
                 flusher.join()
             self._batch.end()
         self._flush()

@@ -55,9 +55,6 @@ class LoopAwareBatchBlock(BatchBlock):
             blocking_detector.warn("batches in a plain `with` statement", "async with app.batch()")
         super().__enter__()
 
-    async def __aenter__(self) -> None:
-        super().__enter__()
-
 
 def count_internal_frames() -> int:
     """Return the number of consecutive stack frames inside this package, starting with the caller's."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
@@ -17,9 +18,10 @@ from celeriac.core.limits import LIMIT_KEY_HEADER, argument_key
 from celeriac.core.prepare import prepare
 from celeriac.model.call import Call
 from celeriac.model.context import get_current_run, get_worker_run, peek_run
-from celeriac.model.errors import EncodeError
+from celeriac.model.errors import BrokerRejected, EncodeError
 from celeriac.model.ids import new_id
 from celeriac.model.message import Message
+from celeriac.model.server import ImplicitTransactions
 from celeriac.model.shield import shield
 from celeriac.runtime.signals import after_task_publish, before_task_publish, task_sent
 from celeriac.wire.protocol2 import encode_call
@@ -95,13 +97,28 @@ def send_unique(
     if uniqueness is None or key is None:
         app.producer.send(message, retries, on_published)
         return message.id
-    # Not in the caller's batch, because equal calls of other senders wait until this one is published.
-    task_id = send_once(
-        app.state_store, key, uniqueness.for_s, message.id, partial(app.producer.send_now, message, retries)
-    )
+    transactions = app.producer.open_transaction()
+    if transactions is not None and not can_roll_back(task, transactions):
+        raise BrokerRejected(
+            f"{message.task} has unique_for, which a rollback cannot undo because the state store is not in the broker's "
+            "database; send it with delay_on_commit, or set state_backend to broker_url"
+        )
+    with nullcontext() if transactions is None else transactions.joined():
+        # Not in the caller's batch, because equal calls of other senders wait until this one is published.
+        task_id = send_once(
+            app.state_store, key, uniqueness.for_s, message.id, partial(app.producer.send_now, message, retries)
+        )
     if on_published is not None and task_id == message.id:
         on_published()
     return task_id
+
+
+def can_roll_back(task: TaskLike, transactions: ImplicitTransactions) -> bool:
+    """Return whether a rollback undoes everything that sending `task` does."""
+    if task.resolved().always_eager:
+        return False
+    needed_by = f"option unique_for of task {task.name}"
+    return task.policy.unique is None or transactions.includes(task.app.state_store.open(needed_by))
 
 
 def record_child(result: object, resolved: ResolvedOptions, options: Mapping[str, Any]) -> None:

@@ -21,7 +21,7 @@ from celeriac.model.context import TASK_SCOPED
 from celeriac.model.errors import BrokerRejected
 from celeriac.model.message import Message
 from celeriac.model.ports import Broker
-from celeriac.model.server import Transactional
+from celeriac.model.server import ImplicitTransactions, Transactional
 from celeriac.model.shield import shield
 from celeriac.runtime.fork import after_fork, after_fork_each
 from celeriac.runtime.system import retain_heap
@@ -54,9 +54,21 @@ class Batch:
         self._lock = threading.Lock()
         self._messages: list[Message] = []
         self._is_open = True
+        self._implicit: ImplicitTransactions | None = None
+        self._began_in: object = None
+
+    def exclude_inner(self, transactions: ImplicitTransactions, began_in: object) -> None:
+        """Refuse the messages of any transaction or savepoint but `began_in`. It would end before the batch does."""
+        self._implicit, self._began_in = transactions, began_in
+
+    def covers(self, inside: object) -> bool:
+        """Return whether the batch takes the messages of a caller with this `ImplicitTransactions.current`."""
+        return self._implicit is None or inside in (None, self._began_in)
 
     def add(self, message: Message, retries: PublishRetries, on_published: Callable[[], None] | None = None) -> bool:
-        """Add a message. Return False, without adding it, if the batch has ended."""
+        """Add a message. Return False, without adding it, if the batch has ended or does not cover the caller."""
+        if self._implicit is not None and not self.covers(self._implicit.current()):
+            return False
         with self._lock:
             if self._is_open:
                 self._messages.append(message)
@@ -68,7 +80,9 @@ class Batch:
     def add_all(
         self, messages: Sequence[Message], retries: PublishRetries, on_published: Sequence[Callable[[], None]] = ()
     ) -> bool:
-        """Add several messages. Return False, without adding them, if the batch has ended."""
+        """Add several messages. Return False, without adding them, as `add` does."""
+        if self._implicit is not None and not self.covers(self._implicit.current()):
+            return False
         with self._lock:
             if self._is_open:
                 self._messages.extend(messages)
@@ -147,7 +161,7 @@ class BatchBlock:
             self._sender.send_batch(batch)
 
     async def __aenter__(self) -> None:
-        self.__enter__()
+        self._entered.append(await self._sender.abegin_batch(self._transaction))
 
     async def __aexit__(self, kind: object, error: object, trace: object) -> None:
         batch = self._end(error)
@@ -172,10 +186,14 @@ class MessageProducer:
 
     Args:
         make_broker: Returns a new broker that is not yet open.
+        transactions: Returns the transactions that this broker joins by itself, if there are such.
     """
 
-    def __init__(self, make_broker: Callable[[], Broker]) -> None:
+    def __init__(
+        self, make_broker: Callable[[], Broker], transactions: Callable[[], ImplicitTransactions | None] = lambda: None
+    ) -> None:
         self._make_broker = make_broker
+        self.transactions = transactions
         self.generation: int
         """A number, unique among all producers, that changes on fork and on close to invalidate cached options."""
         self.on_sending: Callable[[], None] | None = None
@@ -286,7 +304,7 @@ class MessageProducer:
         Inside a batch, the messages join that batch. If `call` raises, nothing is sent. Publishing raises as `send`
         does.
         """
-        begun = self.begin_batch()
+        begun = await self.abegin_batch()
         if begun is None:
             return call()
         batch, token = begun
@@ -299,6 +317,18 @@ class MessageProducer:
             _batch.reset(token)
         await self.asend_batch(batch)
         return made
+
+    async def run_sync(self, call: Callable[[], T]) -> T:
+        """Run a blocking `call` that sends or prepares a send, on the thread that has the coroutine's transaction."""
+        import asyncio  # loaded already: this runs on a loop
+
+        transactions = self.transactions()
+        return await (asyncio.to_thread if transactions is None else transactions.run_sync)(call)
+
+    def open_transaction(self) -> ImplicitTransactions | None:
+        """Return `transactions()` if the caller is in one of them, else None."""
+        transactions = self.transactions()
+        return None if transactions is None or transactions.current() is None else transactions
 
     def collect_messages(self, call: Callable[[], object]) -> list[Message]:
         """Run `call` and return the messages that it sends, without publishing them. They count as published."""
@@ -325,10 +355,23 @@ class MessageProducer:
 
     def begin_batch(self, transaction: object = None) -> tuple[Batch, Token[Batch | None]] | None:
         """Start collecting the caller's messages. Return the batch and its context token, or None if one is open."""
+        implicit = self.transactions()
+        return self._begin_batch(transaction, implicit, implicit and implicit.current())
+
+    async def abegin_batch(self, transaction: object = None) -> tuple[Batch, Token[Batch | None]] | None:
+        """Like `begin_batch`, for a coroutine, whose implicit transaction is on another thread."""
+        implicit = self.transactions()
+        return self._begin_batch(transaction, implicit, implicit and await implicit.run_sync(implicit.current))
+
+    def _begin_batch(
+        self, transaction: object, implicit: ImplicitTransactions | None, inside: object
+    ) -> tuple[Batch, Token[Batch | None]] | None:
         batch = self._own_batch()
-        if batch is not None and batch.is_open and transaction is None:
+        if batch is not None and batch.is_open and transaction is None and batch.covers(inside):
             return None
         batch = Batch(self, _batch.get(), transaction)
+        if transaction is None and implicit is not None:
+            batch.exclude_inner(implicit, inside)
         return batch, _batch.set(batch)
 
     def send_batch(self, batch: Batch) -> None:
@@ -347,6 +390,8 @@ class MessageProducer:
         messages = batch.end()
         if batch.transaction is not None:
             self.send_batch(batch)  # the caller's connection must stay on the caller's thread
+        elif messages and self.transactions() is not None:
+            await self.run_sync(lambda: self.send_batch(batch))
         elif messages:
             await (self._async_producer or self._make_async_producer()).send(messages, batch.retries)
             _call_all(batch.on_published)

@@ -11,6 +11,7 @@ from celeriac.adapters.table import Adapter, backend_row, broker_row
 from celeriac.model.entities import Entities, Exchange, Queue, queue_of
 from celeriac.model.errors import BackendMisconfigured, BrokerMisconfigured, ImproperlyConfigured
 from celeriac.model.ports import Backend, Broker, KvAtomic
+from celeriac.model.server import ImplicitTransactions
 from celeriac.settings import Settings
 from celeriac.wire.result_formats import ResultFormats
 
@@ -114,6 +115,13 @@ def make_broker(conf: Settings, for_writing: bool = False, url: str | None = Non
     if row.needs_state:
         options["state"] = make_state(conf)
     return open_broker_class(url, options)
+
+
+def implicit_transactions(conf: Settings) -> ImplicitTransactions | None:
+    """Return the transactions that the broker joins by itself, or None. Does not connect."""
+    if broker_row(broker_url(conf, for_writing=True)).name != "django":
+        return None
+    return getattr(make_broker(conf, for_writing=True), "transactions", None)
 
 
 def make_backend(conf: Settings, **overrides: Any) -> Backend | None:

@@ -3,12 +3,18 @@
 import json
 import os
 import sys
+import time
+from contextlib import suppress
+from pathlib import Path
 
-from celeriac import Celeriac, chord
+from celeriac import Celeriac, chord, signals
 
 SECRET_KEY = "test"
 INSTALLED_APPS = ["celeriac.contrib.django"]
 DATABASES = {"default": {"CONN_MAX_AGE": 600, **json.loads(os.environ["SITE_DATABASE"])}}
+DATABASES["other"] = {"ENGINE": "django.db.backends.sqlite3", "NAME": "other.db", "TEST": {"DEPENDENCIES": []}}
+if "SITE_WITHOUT_MIGRATIONS" in os.environ:
+    DATABASES["default"]["TEST"] = {"MIGRATE": False}
 TASKS = {"default": {"BACKEND": "celeriac.contrib.django.backend.CeleriacBackend"}}
 WAIT_S = 120
 
@@ -35,6 +41,11 @@ def note(text):
     return text
 
 
+@app.task(name="once", unique_for=600)
+def once(text):
+    pass
+
+
 @app.task(name="join")
 def join(texts):
     return "".join(texts)
@@ -58,6 +69,30 @@ def is_connected():
     was_connected = connection.connection is not None
     query("SELECT 1")
     return was_connected
+
+
+def cut_connection():
+    """Close this thread's connection on the server's side."""
+    from django.db import Error
+
+    with suppress(Error):
+        query("SELECT pg_terminate_backend(pg_backend_pid())")
+
+
+@app.task(name="cut")
+def cut(fails):
+    cut_connection()
+    assert not fails
+
+
+def audit(signal, **_):
+    query(f"INSERT INTO audit VALUES ('{signal.name}')")
+    cut_connection()
+
+
+if "SITE_AUDIT" in os.environ:
+    for name in ("received", "prerun", "success", "failure", "postrun"):
+        getattr(signals, f"task_{name}").connect(audit)
 
 
 def transactions():
@@ -95,23 +130,45 @@ def reuse_and_task_api():
     assert sent[2].started_at < sent[1].started_at < sent[0].started_at
 
 
-def in_a_test_case():
-    from django.test import TestCase
-    from django.test.utils import setup_databases, setup_test_environment, teardown_databases
+def wait_until(condition):
+    deadline = time.monotonic() + WAIT_S
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.02)
 
-    class Sending(TestCase):
-        def runTest(self):  # noqa: N802 - unittest's name
-            assert note.delay("a").state == "PENDING"
-            assert query("SELECT task FROM celeriac_message") == ["note"]
 
-    setup_test_environment()
-    databases = setup_databases(0, interactive=False)
-    Sending.setUpClass()
-    Sending().debug()
-    Sending.doClassCleanups()
-    Sending.tearDownClass()
-    assert query("SELECT task FROM celeriac_message") == []
-    teardown_databases(databases, 0)
+def promises():
+    migrate()
+    from django_site_tests import check_transactions
+
+    check_transactions()
+
+
+def is_empty():
+    for table in ("celeriac_message", "celeriac_kv", "celeriac_chord", "celery_taskmeta"):
+        assert query(f"SELECT 1 FROM {table}") == [], table
+
+
+def receivers():
+    query("CREATE TABLE audit (signal varchar(20))")
+    for fails in (False, True):
+        cut.delay(fails).get(WAIT_S, propagate=False)
+    expected = sorted(f"task_{name}" for name in (*("received", "prerun", "postrun") * 2, "success", "failure"))
+    wait_until(lambda: sorted(query("SELECT signal FROM audit")) == expected)
+
+
+def rotated_token():
+    from django.db import connection
+
+    assert join.delay("ab").get(WAIT_S) == "ab"
+    query("CREATE TABLE notes (note varchar(20))")
+    old = DATABASES["default"]["USER"]
+    Path("tokens/user").write_text(os.environ["SITE_NEXT_USER"])
+    connection.close()
+    query(f"ALTER ROLE {old} NOLOGIN")
+    query(f"SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE usename = '{old}'")
+    app.producer.broker().peek("celery", 1)  # a read reconnects; a send on a lost connection may have been stored
+    assert note.delay("new token").get(WAIT_S) == "new token"
 
 
 def migrate():
@@ -124,6 +181,7 @@ def migrate():
     except ImproperlyConfigured as exc:
         print(exc)
     call_command("migrate")
+    call_command("migrate", database="other")
     assert app.history.search().runs == []  # its table was created too
 
 

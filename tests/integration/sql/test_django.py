@@ -9,6 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import psycopg
 import pytest
 import sqlalchemy as sa
 
@@ -16,6 +17,7 @@ from integration.sql.conftest import new_url, variants
 from integration.worker.conftest import Worker
 
 pytest.importorskip("django", reason="django:// needs Django")
+pytest.importorskip("django_tasks", reason="the task API needs django-tasks")
 
 API_JOBS = """
 from django_tasks import task
@@ -23,6 +25,14 @@ from django_tasks import task
 @task(takes_context=True)
 def own_id(context):
     return context.task_result.id
+"""
+TOKEN_ENGINE = """
+from pathlib import Path
+from django.db.backends.postgresql import base
+
+class DatabaseWrapper(base.DatabaseWrapper):
+    def get_connection_params(self):
+        return {**super().get_connection_params(), "user": Path(__file__).with_name("user").read_text()}
 """
 
 
@@ -40,47 +50,87 @@ def environment(request, tmp_path):
     if request.param == "postgres-pool":
         pytest.importorskip("psycopg_pool", reason="Django's connection pool needs psycopg-pool")
         database |= {"OPTIONS": {"pool": True}, "CONN_MAX_AGE": 0}
-    shutil.copy(Path(__file__).with_name("django_jobs.py"), tmp_path)
+    for name in ("django_jobs.py", "django_site_tests.py"):
+        shutil.copy(Path(__file__).with_name(name), tmp_path)
+    (tmp_path / "django_api_jobs.py").write_text(API_JOBS)
     return {"DJANGO_SETTINGS_MODULE": "django_jobs", "SITE_DATABASE": json.dumps(database)}
 
 
 def run(folder, environment, scenario):
-    command = [sys.executable, "django_jobs.py", scenario]
+    return python(folder, environment, "django_jobs.py", scenario)
+
+
+def python(folder, environment, *arguments):
+    command = [sys.executable, *arguments]
     done = subprocess.run(
         command, cwd=folder, env=os.environ | environment, capture_output=True, text=True, check=False
     )
-    assert done.returncode == 0, done.stderr
+    assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 
 
-def test_a_task_runs_only_if_the_transaction_that_sent_it_commits(tmp_path, environment):
-    assert "run 'manage.py migrate" in run(tmp_path, environment, "migrate")
-    worker = Worker(tmp_path, "-c", "1", app="django_jobs", environment=environment)
+def run_with_worker(folder, environment, scenario, *options):
+    assert "run 'manage.py migrate" in run(folder, environment, "migrate")
+    worker = Worker(folder, "-c", "1", *options, app="django_jobs", environment=environment)
     try:
         worker.ready()
-        run(tmp_path, environment, "transactions")
+        run(folder, environment, scenario)
     finally:
         worker.kill_all()
 
 
-def test_a_django_test_case_sends_to_the_test_database_which_can_then_be_dropped(tmp_path, environment):
-    run(tmp_path, environment, "in_a_test_case")
+def test_a_task_runs_only_if_the_transaction_that_sent_it_commits(tmp_path, environment):
+    run_with_worker(tmp_path, environment, "transactions")
+
+
+def test_every_way_to_send_is_committed_and_rolled_back_with_its_atomic_block(tmp_path, environment):
+    run(tmp_path, environment, "promises")
+
+
+RUNNERS = {
+    "django": "django test django_site_tests",
+    "simple": "django test django_site_tests.WithoutDatabase",
+    # With serialized_rollback, the processes of Django 5.2 would share its connection pool; see the findings.
+    "parallel": "django test django_site_tests --parallel 2 --exclude-tag serialized",
+    "pytest": "pytest django_site_tests.py --no-migrations",
+}
+
+
+@pytest.mark.parametrize("runner", RUNNERS)
+def test_a_projects_tests_leave_nothing_for_each_other_or_in_the_real_database(tmp_path, environment, runner):
+    run(tmp_path, environment, "migrate")
+    without_migrations = {"SITE_WITHOUT_MIGRATIONS": "1"} if runner == "parallel" else {}
+    python(tmp_path, environment | without_migrations, "-m", *RUNNERS[runner].split())
+    run(tmp_path, environment, "is_empty")
+
+
+@pytest.mark.parametrize("environment", ["postgres"], indirect=True)
+def test_receivers_of_task_signals_get_a_working_connection_after_the_last_one_was_cut(tmp_path, environment):
+    run_with_worker(tmp_path, environment | {"SITE_AUDIT": "1"}, "receivers")
+
+
+@pytest.mark.parametrize("environment", ["postgres"], indirect=True)
+def test_clients_and_workers_reconnect_with_the_credentials_that_djangos_engine_has_now(tmp_path, environment):
+    database = json.loads(environment["SITE_DATABASE"])
+    first, second = (f"{database['NAME']}_{number}" for number in (1, 2))
+    with psycopg.connect(
+        host=database["HOST"], port=database["PORT"], user=database["USER"], dbname="postgres"
+    ) as admin:
+        admin.execute(f"CREATE ROLE {first} LOGIN SUPERUSER; CREATE ROLE {second} LOGIN SUPERUSER")
+    (tmp_path / "tokens").mkdir()
+    (tmp_path / "tokens/base.py").write_text(TOKEN_ENGINE)
+    (tmp_path / "tokens/user").write_text(first)
+    environment |= {
+        "SITE_DATABASE": json.dumps(database | {"ENGINE": "tokens", "USER": first}),
+        "SITE_NEXT_USER": second,
+    }
+    run_with_worker(tmp_path, environment, "rotated_token")
 
 
 @pytest.mark.proof
 @pytest.mark.parametrize("environment", ["sqlite"], indirect=True)
 @pytest.mark.parametrize("pool", ["prefork", "threads", "solo"])
 def test_a_worker_honours_reuse_max_and_the_context_and_priority_of_django_tasks(tmp_path, environment, pool):
-    pytest.importorskip("django_tasks", reason="the task API needs django-tasks")
-    (tmp_path / "django_api_jobs.py").write_text(API_JOBS)
     database = json.loads(environment["SITE_DATABASE"]) | {"CONN_MAX_AGE": 0}
     environment |= {"SITE_DATABASE": json.dumps(database), "SITE_REUSE_MAX": "2"}
-    run(tmp_path, environment, "migrate")
-    worker = Worker(
-        tmp_path, "-c", "1", "-P", pool, "-I", "django_api_jobs", app="django_jobs", environment=environment
-    )
-    try:
-        worker.ready()
-        run(tmp_path, environment, "reuse_and_task_api")
-    finally:
-        worker.kill_all()
+    run_with_worker(tmp_path, environment, "reuse_and_task_api", "-P", pool, "-I", "django_api_jobs")

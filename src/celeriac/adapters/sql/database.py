@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, TypeVar, cast
 
 import sqlalchemy as sa
 from sqlalchemy import event
@@ -32,7 +32,7 @@ BATCH_ROWS = 1000
 """The most rows that one statement looks up or cleans up. Oracle accepts no longer list."""
 ENGINE_OPTIONS = ("connect_args", "echo", "max_overflow", "pool_recycle", "pool_size", "pool_timeout", "poolclass")
 """Arguments of `sqlalchemy.create_engine` that are also accepted outside ``engine_options``, as in Celery."""
-_CONNECTION_OPTIONS = ("engine_callback", "credential_provider", "ssl")
+_CONNECTION_OPTIONS = ("engine_callback", "engine_setup", "credential_provider", "ssl")
 """The beginnings of the names of the other options that affect a connection."""
 _RECYCLE_S = 3600
 """As in the default of ``database_engine_options``, so that a broker and a backend can share their connections."""
@@ -72,7 +72,9 @@ class Database:
         options: ``connect_timeout_s``, ``base_dir``, ``credential_provider``, ``schema`` (also accepted in the URL),
             ``engine_options`` for
             `sqlalchemy.create_engine`, and ``engine_callback``, which is called with each new engine. ``join_caller``
-            is called before each write, and may return a context manager with the connection to use for it.
+            is called with this object and whether the next body only reads. It returns None, or a function that takes
+            the body and its arguments and runs it in a transaction of the caller. ``engine_setup`` is an adapter's own
+            ``engine_callback``, and is called first.
     """
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
@@ -160,6 +162,8 @@ class Database:
             raise StoreMisconfigured(f"{self._where}: {exc}; check the URL and the engine options") from exc
         if engine.dialect.is_async:
             raise StoreMisconfigured(f"{self._where}: {engine.driver} is an asyncio driver; leave it out of the URL")
+        if self._options.get("engine_setup"):
+            self._options["engine_setup"](engine)
         if self.family == MYSQL:
             event.listen(engine, "connect", _prepare_mysql_session)
             event.listen(engine, "before_cursor_execute", _fit_mysql_packet, retval=True)
@@ -190,10 +194,9 @@ class Database:
     @shielded
     def _run(self, body: Callable[..., T], args: Sequence[Any], mode: _Mode, timeout: Timeout) -> T:
         join = self._options.get("join_caller")
-        if join is not None and mode != "read" and (joined := join()) is not None:
+        if join is not None and (run_joined := join(self, mode == "read")) is not None:
             try:
-                with joined as conn:
-                    return body(conn, *args)
+                return cast("T", run_joined(body, args))
             except (sa_exc.SQLAlchemyError, ValueError) as exc:
                 raise self.error(exc) from exc
         pool, kind = self.pool, getattr(body, "__code__", type(body))

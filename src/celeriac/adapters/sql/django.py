@@ -1,90 +1,136 @@
 """The broker and result backend ``django://ALIAS``: the SQL adapter on one of Django's ``DATABASES``.
 
-Both have their own connections. Django's connection is used only to write inside its transactions.
+Both have their own connections. Django's connection is used only inside its transactions; see `_join`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, closing, contextmanager
-from functools import cache, partial
-from typing import Any
+import asyncio
+import sys
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, nullcontext
+from contextvars import ContextVar
+from datetime import datetime
+from functools import partial
+from typing import Any, TypeVar
 from urllib.parse import parse_qsl
 
 import sqlalchemy as sa
-from django.core import mail
+from asgiref.sync import AsyncToSync, sync_to_async
 from django.core.exceptions import ImproperlyConfigured
-from django.db import connections, transaction
+from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from msgspec.structs import replace
+from sqlalchemy import event
+from sqlalchemy import exc as sa_exc
 
-from celeriac.adapters.base.errors import StoreMisconfigured
-from celeriac.adapters.sql import schema
+from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.sql import results, schema
 from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.adapters.sql.broker import SqlBroker
 from celeriac.adapters.sql.database import Database
-from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL, SQLITE
+from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL, SQLITE, STALL_S
+from celeriac.model.context import TASK_SCOPED
 from celeriac.model.message import Message
+
+T = TypeVar("T")
 
 _DJANGO_ONLY = frozenset({"context", "conv", "cursor_factory", "prepare_threshold"})
 """Connection arguments with which Django changes how the driver converts values and runs statements."""
 _atomic: Callable[[str], Any] = transaction.atomic
+_joined_alias: ContextVar[str | None] = ContextVar("celeriac_joined_alias", default=None)
+TASK_SCOPED.append(_joined_alias)
+
+
+class DjangoTransactions:
+    """The `ImplicitTransactions` of one of Django's databases."""
+
+    def __init__(self, alias: str) -> None:
+        self.alias = alias
+        self.is_default: bool = alias == DEFAULT_DB_ALIAS
+
+    def current(self) -> object:
+        """Return None outside a transaction, else a value that is equal only within the same ``atomic()`` block."""
+        return _in_test_thread(_innermost_block, self.alias)
+
+    def includes(self, store: object) -> bool:
+        """Return whether `store` is ``django://`` with the same alias."""
+        return isinstance(store, DjangoBackend) and store.alias == self.alias
+
+    @contextmanager
+    def joined(self) -> Iterator[None]:
+        """Make the backend on this database use the caller's transaction, if there is one."""
+        token = _joined_alias.set(self.alias)
+        try:
+            yield
+        finally:
+            _joined_alias.reset(token)
+
+    def run_sync(self, call: Callable[[], T]) -> Awaitable[T]:
+        """Run `call` where the ORM runs awaited queries."""
+        return sync_to_async(call)()
 
 
 class DjangoBroker(SqlBroker):
     """A `SqlBroker` that publishes in Django's transaction if the calling thread has one."""
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
-        self._alias = _alias_of(url)
+        self.alias = _alias_of(url)
+        self.transactions = DjangoTransactions(self.alias)
         backend = options.get("result_backend")
         if backend:
             backend = dict(zip(("url", "options"), _translate(backend["url"], backend["options"]), strict=True))
         super().__init__(*_translate(url, {**options, "result_backend": backend}))
         # Another id, because results are committed with acknowledgements only if both URLs are django://.
         self._facts = replace(self._facts, store_id=f"django+{self._facts.store_id}")
-        self._listener.is_possible &= not _is_testing()
+        self._listener.is_possible &= not is_testing()
 
     def _prepare(self) -> None:
         if not self._may_create:
-            _check_migrated(self.database, schema.message, self._alias)
+            _check_migrated(self.database, schema.message, self.alias)
         super()._prepare()
 
     def publish(self, messages: Sequence[Message]) -> None:
         """Store all of `messages` or none. Inside Django's transaction, they are committed or rolled back with it."""
-        # On SQLite, every write joins the transaction; see `_join_on_sqlite`.
-        if messages and self.database.family != SQLITE and _in_transaction(self._alias):
-            with _atomic(self._alias):  # a savepoint, so that a failed send leaves the transaction usable
-                self.publish_in(connections[self._alias].connection, messages)
+        # On SQLite, every write joins the transaction; see `_join`.
+        if messages and self.database.family != SQLITE and self.transactions.current():
+            _in_test_thread(self._publish_joined, messages)
         else:
             super().publish(messages)
+
+    def _publish_joined(self, messages: Sequence[Message]) -> None:
+        with _atomic(self.alias):  # a savepoint, so that a failed send leaves the transaction usable
+            self.publish_in(connections[self.alias].connection, messages)
 
 
 class DjangoBackend(SqlBackend):
     """A `SqlBackend` on one of Django's databases."""
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
-        self._alias = _alias_of(url)
-        super().__init__(*_translate(url, options))
+        self.alias = _alias_of(url)
+        super().__init__(*_translate(url, options, is_backend=True))
         self._facts = replace(self._facts, store_id=f"django+{self._facts.store_id}")
-        self._listener.is_possible &= not _is_testing()
+        self._listener.is_possible &= not is_testing()
 
     def _prepare(self) -> None:
         if not self._may_create:
-            _check_migrated(self.database, schema.kv, self._alias)
+            _check_migrated(self.database, schema.kv, self.alias)
         super()._prepare()
+
+    def add_if_absent(self, key: str, value: bytes, ttl_s: float | None) -> bool:
+        """Set `key` unless it exists, and return whether it was set."""
+        if _joined_alias.get() == self.alias and self.get_many([key])[0] is not None:
+            return False  # without locking the key, which would last until the caller commits
+        try:
+            return super().add_if_absent(key, value, ttl_s)
+        except StoreRejected as exc:
+            if isinstance(exc.__cause__, sa_exc.IntegrityError):  # another transaction was first
+                return False
+            raise
 
 
 def _alias_of(url: str) -> str:
     return url.partition("://")[2].strip("/") or "default"
-
-
-def _is_testing() -> bool:
-    """Return whether Django's tests are running. They cannot drop their database while a connection to it is open."""
-    return hasattr(mail, "outbox")
-
-
-def _in_transaction(alias: str) -> bool:
-    connection = connections[alias]
-    return connection.connection is not None and not connection.autocommit
 
 
 def _check_migrated(db: Database, table: sa.Table, alias: str) -> None:
@@ -95,7 +141,10 @@ def _check_migrated(db: Database, table: sa.Table, alias: str) -> None:
         )
 
 
-def _translate(url: str, options: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
+# ---------------------------------------------------------------- our own connections
+
+
+def _translate(url: str, options: Mapping[str, Any], is_backend: bool = False) -> tuple[str, dict[str, Any]]:
     """Return the URL and the options with which the SQL adapter reaches the database of a ``django://`` URL."""
     alias = _alias_of(url)
     try:
@@ -106,84 +155,163 @@ def _translate(url: str, options: Mapping[str, Any]) -> tuple[str, dict[str, Any
             raise StoreMisconfigured(
                 f"django://: DATABASES[{alias!r}] is {connection.vendor}; use PostgreSQL, MySQL, MariaDB or SQLite"
             )
-        address, engine = _sqlite(connection) if connection.vendor == SQLITE else _server(connection)
+        address = _url_of(connection)
     except ImproperlyConfigured as exc:
         raise StoreMisconfigured(f"django://: {exc}") from exc
-    if _is_testing():
-        engine["poolclass"] = sa.NullPool
-    given = options.get("engine_options") or {}
-    arguments = {**engine.get("connect_args", {}), **given.get("connect_args", {}), **options.get("connect_args", {})}
-    translated = {"create_tables": False, **options, "engine_options": {**engine, **given}, "connect_args": arguments}
-    if connection.vendor == SQLITE:
-        translated |= {"base_dir": "", "join_caller": partial(_join_on_sqlite, alias)}
-    return address.render_as_string(), translated
+    engine = dict(options.get("engine_options") or {})
+    if address.query.get("mode") == "memory":
+        engine.setdefault("poolclass", sa.NullPool)
+    # A `partial` of plain values, because the broker and the backend share an engine only if this has the same `repr`.
+    setup = partial(_set_up_engine, alias, {**engine.get("connect_args", {}), **options.get("connect_args", {})})
+    own = {"engine_options": engine, "engine_setup": setup, "join_caller": partial(_join, alias, is_backend)}
+    return address.render_as_string(), {"create_tables": False, **options, **own, "base_dir": ""}
 
 
-def _server(connection: Any) -> tuple[sa.URL, dict[str, Any]]:
-    """Return the URL and the engine options for PostgreSQL or MySQL. The URL only identifies the database."""
+def _url_of(connection: Any) -> sa.URL:
+    """Return a URL that identifies the database. `_set_up_engine` adds what is needed to connect."""
     settings = connection.settings_dict
+    if connection.vendor == SQLITE:
+        name = str(settings["NAME"])
+        if not name.startswith("file:"):
+            return sa.URL.create(SQLITE, database=name)
+        path, _, parameters = name.partition("?")
+        return sa.URL.create(SQLITE, database=path, query={**dict(parse_qsl(parameters)), "uri": "true"})
     host, port = settings["HOST"] or None, str(settings["PORT"])
     query: dict[str, Any] = {}
     if host and host.startswith("/"):
         host, query = None, {"host" if connection.vendor == POSTGRESQL else "unix_socket": host}
     driver = f"{connection.vendor}+{connection.Database.__name__.lower()}"
     number = int(port) if port.isdigit() else None
-    url = sa.URL.create(driver, settings["USER"] or None, None, host, number, settings["NAME"] or None, query)
-    arguments = {name: value for name, value in connection.get_connection_params().items() if name not in _DJANGO_ONLY}
-    engine: dict[str, Any] = {"connect_args": arguments}
-    if role := settings["OPTIONS"].get("assume_role"):
-        engine["pool_events"] = _on_connect(f"SET ROLE {connection.ops.quote_name(role)}")
-    return url, engine
+    return sa.URL.create(driver, settings["USER"] or None, None, host, number, settings["NAME"] or None, query)
 
 
-def _sqlite(connection: Any) -> tuple[sa.URL, dict[str, Any]]:
-    """Return the URL and the engine options for SQLite."""
-    name = str(connection.settings_dict["NAME"])
-    if not name.startswith("file:"):
-        return sa.URL.create(SQLITE, database=name), {}
-    path, _, query = name.partition("?")
-    url = sa.URL.create(SQLITE, database=path, query={**dict(parse_qsl(query)), "uri": "true"})
-    # Django's test database is in a shared cache, where a read would fail on a table that the test has written.
-    return url, {"pool_events": _on_connect("PRAGMA read_uncommitted = 1")} if connection.is_in_memory_db() else {}
+def _set_up_engine(alias: str, given: Mapping[str, Any], engine: sa.Engine) -> None:
+    """Ask Django where and how to connect for each new connection. Tokens expire, and tests rename the database."""
 
+    def before_connect(_dialect: Any, record: Any, positional: list[Any], named: dict[str, Any]) -> None:
+        record.info["in_tests"], django = is_testing(), connections[alias]
+        try:
+            if is_testing():
+                with ThreadPoolExecutor(1) as thread:  # Django refuses the check on an event loop
+                    thread.submit(_check_allowed_in_test, alias).result()
+            if django.vendor == SQLITE:
+                positional[:], named["uri"] = [str(django.settings_dict["NAME"])], True
+            else:
+                named.pop("db", None)  # mysqlclient prefers it to Django's `database`
+                current = django.get_connection_params()
+                named.update({name: current[name] for name in current.keys() - _DJANGO_ONLY}, **given)
+        except ImproperlyConfigured as exc:
+            raise StoreMisconfigured(f"django://: {exc}") from exc
+        except Exception as exc:  # an engine may ask a remote service for a token
+            raise StoreUnavailable(f"django://: Django cannot connect to the database {alias!r}: {exc}") from exc
 
-def _on_connect(statement: str) -> list[tuple[Callable[..., None], str]]:
-    def run(connection: Any, _record: Any) -> None:
+    def after_connect(connection: Any, _record: Any) -> None:
+        django = connections[alias]
         with closing(connection.cursor()) as cursor:
-            cursor.execute(statement)
+            if role := django.settings_dict["OPTIONS"].get("assume_role"):
+                cursor.execute(f"SET ROLE {django.ops.quote_name(role)}")
+            elif django.vendor == SQLITE and django.is_in_memory_db():
+                # Django's test database is in a shared cache, where a read would fail on a table that the test has written.
+                cursor.execute("PRAGMA read_uncommitted = 1")
         connection.commit()
 
-    return [(run, "connect")]
+    def after_checkout(_connection: Any, record: Any, _proxy: Any) -> None:
+        if record.info["in_tests"] != is_testing():
+            raise sa_exc.DisconnectionError("opened before the tests began")  # the pool connects again
+
+    def after_checkin(_connection: Any, record: Any) -> None:
+        if (
+            is_testing()
+        ):  # the next test may be refused access, and an open connection keeps its database from being dropped
+            record.close()
+
+    event.listen(engine, "do_connect", before_connect)
+    event.listen(engine, "connect", after_connect)
+    event.listen(engine, "checkout", after_checkout)
+    event.listen(engine, "checkin", after_checkin)
 
 
-def _join_on_sqlite(alias: str) -> AbstractContextManager[sa.Connection] | None:
-    """Return Django's connection if it is in a transaction. SQLite has one writer, so another one would wait for it."""
-    return _savepoint(alias) if _in_transaction(alias) else None
+# ---------------------------------------------------------------- Django's connection
 
 
-@contextmanager
-def _savepoint(alias: str) -> Iterator[sa.Connection]:
-    with _atomic(alias), _borrowing_engine(alias).connect() as conn:
-        yield conn
+def _innermost_block(alias: str) -> object:
+    connection = connections[alias]
+    if connection.connection is None or connection.autocommit:
+        return None
+    # Without `atomic()`, the caller may commit or roll back at any time.
+    return (connection, len(connection.atomic_blocks)) if connection.in_atomic_block else object()
 
 
-@cache
-def _borrowing_engine(alias: str) -> sa.Engine:
-    return sa.create_engine(
-        "sqlite://",
-        creator=lambda: _BorrowedConnection(connections[alias].connection),
-        poolclass=sa.NullPool,
-        hide_parameters=True,
-    )
+def _join(alias: str, is_backend: bool, db: Database, is_read: bool) -> Callable[..., Any] | None:
+    """Return a function that runs a body in the caller's transaction, or None to run it on our own connection.
+
+    Most writes, such as a task's progress, must not wait for the caller's commit. They do in a test, whose rollback must
+    undo everything, and on SQLite, where a second writer would wait for the caller.
+    """
+    is_wanted = is_testing() or (is_backend and _joined_alias.get() == alias) or (db.family == SQLITE and not is_read)
+    # SQLAlchemy learns about the server from the first connection of its own.
+    if is_wanted and db.check_open().dialect.server_version_info and _in_test_thread(_innermost_block, alias):
+        return partial(_in_test_thread, _run_joined, alias, db, is_read)
+    return None
+
+
+def _run_joined(alias: str, db: Database, is_read: bool, body: Callable[..., T], args: Sequence[Any]) -> T:
+    pool = sa.NullPool(partial(_BorrowedConnection, connections[alias].connection, db.family))
+    with nullcontext() if is_read else _atomic(alias), sa.Connection(db.check_open(), pool.connect()) as conn:
+        if db.family == MYSQL:  # the server would answer a larger row by closing Django's connection
+            conn.info["packet_bytes"] = conn.exec_driver_sql("SELECT @@max_allowed_packet").scalar()
+        return body(conn, *args)
 
 
 class _BorrowedConnection:
-    """Lets SQLAlchemy run statements on Django's SQLite connection without ending its transaction or changing it."""
+    """Lets SQLAlchemy run statements on Django's connection without ending its transaction."""
 
-    def __init__(self, connection: Any) -> None:
-        self.cursor = connection.cursor
+    def __init__(self, connection: Any, family: str) -> None:
+        self._connection, self._family = connection, family
 
-    def _ignore(self, *_args: Any, **_kwargs: Any) -> None:
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._connection, name)
+
+    def cursor(self) -> Any:
+        cursor = self._connection.cursor()
+        if self._family == SQLITE:  # Django's connection parses times, and SQLAlchemy expects their text
+            cursor.row_factory = lambda _, row: tuple(str(each) if isinstance(each, datetime) else each for each in row)
+        return cursor
+
+    def _ignore(self) -> None:
         pass
 
-    commit = rollback = close = create_function = _ignore
+    commit = rollback = close = _ignore
+
+
+# ---------------------------------------------------------------- Django's tests
+
+
+def is_testing() -> bool:
+    """Return whether Django's test environment is set up, by its own runner or by pytest-django."""
+    return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
+
+
+def empty_tables(alias: str) -> None:
+    """Delete the tasks, results and state in a database. A running worker keeps its lease and its subscriptions."""
+    tables = {*schema.METADATA.tables.values(), results.task_table(), results.group_table()}
+    names = {table.name for table in tables - {schema.versions, schema.lease, schema.subscription}}
+    with connections[alias].cursor() as cursor:
+        for name in names.intersection(connections[alias].introspection.table_names(cursor)):
+            cursor.execute(f"DELETE FROM {name}")  # noqa: S608 - our own names
+
+
+def _check_allowed_in_test(alias: str) -> None:
+    """Raise what a query would raise in a test without access to this database, whose settings may be the real ones."""
+    connection = connections.create_connection(alias)
+    connection.connect = lambda: None
+    connection.ensure_connection()
+
+
+def _in_test_thread(call: Callable[..., T], *args: Any) -> T:
+    """Return ``call(*args)``. In a test, a coroutine's call runs on the waiting thread that has the test's transaction."""
+    waiting_thread = getattr(AsyncToSync.executors, "current", None) if is_testing() else None
+    if waiting_thread is None or asyncio._get_running_loop() is None:  # noqa: SLF001 - public despite its name
+        return call(*args)
+    result: T = waiting_thread.submit(call, *args).result(STALL_S)
+    return result

@@ -9,6 +9,7 @@ from __future__ import annotations
 import importlib
 import logging
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime
 from typing import Any
 
@@ -32,7 +33,8 @@ _api, _backends, _signals, _exceptions = (
 )
 _normalize = import_string(f"{'django.utils.json' if django.VERSION[0] >= 6 else 'django_tasks.utils'}.normalize_json")
 _HEADER = "django_task"
-_registered: set[str] = set()
+_registered: dict[str, Any] = {}
+"""Each task as it was defined, by its name."""
 
 
 class CeleriacBackend(_backends.BaseTaskBackend):  # type: ignore[misc,name-defined]
@@ -49,24 +51,21 @@ class CeleriacBackend(_backends.BaseTaskBackend):  # type: ignore[misc,name-defi
         """Check a task and register it with every app. Django calls this when the task is defined."""
         super().validate_task(task)
         if task.module_path not in _registered:
-            _registered.add(task.module_path)
+            _registered[task.module_path] = task
             options = {"typing": False, "ignore_result": False, "store_eager_result": True}
-            shared_task(name=task.module_path, bind=True, **options)(_run)
+            shared_task(name=task.module_path, bind=True, **options, **_routing(task))(_run)
 
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Send a task and return its `TaskResult`. Raises as `Task.apply_async` does."""
         self.validate_task(task)
         task_id, args, kwargs = random_id(), _normalize(args), _normalize(kwargs)
-        run_after = task.run_after.timestamp() if task.run_after else None
-        header = {"path": task.module_path, "backend": self.alias, "queue": task.queue_name, "priority": task.priority}
-        header |= {"run_after": run_after, "enqueued_at": timezone.now().timestamp()}
+        header, options = _header(task, self.alias), _routing(task)
         fields = {**header, "args": args, "kwargs": kwargs, "worker_ids": []}
-        options: dict[str, Any] = {} if task.queue_name == "default" else {"queue": task.queue_name}
-        if task.priority:  # brokers have different numeric scales, but all know these names
-            options["priority"] = "high" if task.priority > 0 else "low"
         if task.run_after:
             options["eta"] = task.run_after.astimezone()
         app = get_current_app()
+        if options["queue"] is None and _registered[task.module_path].queue_name != "default":
+            options["queue"] = app.conf["task_default_queue"]  # None would select the queue of the definition
         _save(app, task_id, fields)  # first, because the worker updates it
         headers = {_HEADER: JSON.dumps(header).decode()}
         app.tasks[task.module_path].apply_async(args, kwargs, task_id=task_id, headers=headers, **options)
@@ -91,12 +90,29 @@ class CeleriacBackend(_backends.BaseTaskBackend):  # type: ignore[misc,name-defi
         return result
 
 
+def _header(task: Any, backend: str) -> dict[str, Any]:
+    """Return the fields of a `TaskResult` that the sender sets, except the arguments."""
+    run_after = task.run_after.timestamp() if task.run_after else None
+    header = {"path": task.module_path, "backend": backend, "queue": task.queue_name, "priority": task.priority}
+    return header | {"run_after": run_after, "enqueued_at": timezone.now().timestamp()}
+
+
+def _routing(task: Any) -> dict[str, Any]:
+    """Return the call options for a task's queue and priority."""
+    # Brokers have different numeric scales, and rank a task without a priority differently. All know these names.
+    priority = "high" if task.priority > 0 else "low" if task.priority < 0 else "normal"
+    return {"queue": None if task.queue_name == "default" else task.queue_name, "priority": priority}
+
+
 def _run(self: Any, /, *args: Any, **kwargs: Any) -> Any:
     """Run a Django task in a worker, and send Django's signals."""
     import traceback
 
     request, now = self.request, timezone.now().timestamp()
-    fields = {**JSON.loads(request.headers[_HEADER].encode()), "args": args, "kwargs": kwargs}
+    defined, header = _registered[self.name], (request.headers or {}).get(_HEADER)
+    # A task that was sent by its name, as the scheduler does, has no header.
+    fields = JSON.loads(header.encode()) if header else _header(defined, defined.backend)
+    fields |= {"args": args, "kwargs": kwargs}
     fields |= {"started_at": now, "last_attempted_at": now, "worker_ids": [request.hostname]}
     try:
         if self.app.result_consumer.keeps_keys() and (old := _load(self.app, request.id)) and old["worker_ids"]:
@@ -124,12 +140,22 @@ def _save(app: Any, task_id: str, fields: Mapping[str, Any]) -> None:
     if app.result_consumer.keeps_keys():
         ttl_s = app.conf.seconds("result_expires")
         delay_s = max((fields["run_after"] or 0) - timezone.now().timestamp(), 0)
-        app.result_consumer.keys().set(f"django-task:{task_id}", JSON.dumps(fields), ttl_s and ttl_s + delay_s)
+        store = app.result_consumer.keys()
+        with _with_messages(app):
+            store.set(f"django-task:{task_id}", JSON.dumps(fields), ttl_s and ttl_s + delay_s)
 
 
 def _load(app: Any, task_id: str) -> Any:
-    (value,) = app.result_consumer.keys().get_many([f"django-task:{task_id}"])
+    store = app.result_consumer.keys()
+    with _with_messages(app):
+        (value,) = store.get_many([f"django-task:{task_id}"])
     return None if value is None else JSON.loads(value)
+
+
+def _with_messages(app: Any) -> AbstractContextManager[None]:
+    """Return a block in which the result backend uses the transaction that messages are published in, if it can."""
+    transactions = app.producer.transactions()
+    return nullcontext() if transactions is None else transactions.joined()
 
 
 def _moment(at: float | None) -> datetime | None:

@@ -1,0 +1,34 @@
+"""A Django project in one module, with tasks of Django's task API."""
+
+from pathlib import Path
+
+import django
+from django.conf import settings
+
+from celeriac import Celeriac, current_task
+
+BACKEND = "celeriac.contrib.django.backend.CeleriacBackend"
+settings.configure(TASKS={"default": {"BACKEND": BACKEND, "QUEUES": ["default", "reports"]}})
+django.setup()
+
+from django_tasks import task  # noqa: E402 - it reads the settings
+
+app = Celeriac("shop")
+app.conf.task_queue_max_priority = 10
+app.conf.beat_schedule = {"report": {"task": "shop.report", "schedule": 0.2}}
+
+
+def note(*values):
+    with Path("runs").open("a") as file:
+        file.write(" ".join(map(str, values)) + "\n")
+
+
+@task(takes_context=True)
+def job(context):
+    note(context.task_result.task.priority)
+
+
+@task(takes_context=True, priority=7, queue_name="reports")
+def report(context):
+    sent, result = current_task.request.delivery_info, report.get_result(context.task_result.id)
+    note(sent["routing_key"], sent["priority"], result.task.priority, result.status)

@@ -1,0 +1,40 @@
+"""Django's task API on brokers other than ``django://``."""
+
+from pathlib import Path
+
+import pytest
+
+from sites import Site
+from waiting import eventually
+
+pytest.importorskip("django_tasks", reason="the task API needs django-tasks")
+
+PROJECT = Path(__file__).parent / "projects/django_tasks"
+
+
+def runs(site, count):
+    file = site.folder / "runs"
+    eventually(lambda: file.exists() and file.read_text().count("\n") >= count, 30)
+    return file.read_text().splitlines()
+
+
+@pytest.mark.parametrize(
+    "broker", ["redis", *(pytest.param(name, marks=pytest.mark.proof) for name in ("rabbit", "postgres"))]
+)
+def test_the_default_priority_is_between_positive_and_negative_ones(request, tmp_path, broker):
+    with Site(PROJECT, tmp_path, environment={"CELERY_BROKER_URL": request.getfixturevalue(f"{broker}_url")}) as site:
+        site.run("-c", "from shop import job; [job.using(priority=each).enqueue() for each in [-50, 0, 50] * 2]")
+        site.start_worker("shop", "--prefetch-multiplier", "1")
+        assert runs(site, 6) == ["50", "50", "0", "0", "-50", "-50"]
+
+
+def test_a_schedule_runs_a_task_in_the_queue_and_with_the_priority_of_its_definition(tmp_path):
+    with Site(PROJECT, tmp_path) as site:
+        site.start_worker("shop", "-B", "-Q", "reports")
+        assert runs(site, 1)[0] == "reports high 7 RUNNING"
+
+
+def test_the_default_queue_replaces_that_of_the_definition(tmp_path):
+    with Site(PROJECT, tmp_path) as site:
+        site.run("-c", "from shop import report; report.using(queue_name='default', priority=0).enqueue()")
+        assert [each.message.priority for each in site.app.producer.broker().peek("celery", 9)] == ["normal"]

@@ -1,0 +1,190 @@
+"""The tests of the project in `django_jobs`, for Django's runner and for pytest-django."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+
+import pytest
+from asgiref.sync import async_to_sync, sync_to_async
+from django.db import connection, transaction
+from django.test import SimpleTestCase, TestCase, TransactionTestCase, tag
+from django_api_jobs import own_id
+from django_jobs import WAIT_S, app, join, note, once, query, wait_until
+from django_tasks.exceptions import TaskResultDoesNotExist
+
+from celeriac import Celeriac, chord, group
+from celeriac.exceptions import BrokerRejected, BrokerUnavailable
+
+# As a module that is imported before the test database exists might do. The connections lead to the real database.
+app.producer.broker()
+app.state_store.open("the tests")
+
+
+def stored():
+    return len(query("SELECT id FROM celeriac_message"))
+
+
+@contextmanager
+def rolled_back(using="default"):
+    with transaction.atomic(using):
+        yield
+        transaction.set_rollback(True, using)
+
+
+def slow_header():
+    yield note.s("a")
+    threading.Event().wait(0.2)  # time for a thread that publishes in the background
+    yield note.s("b")
+
+
+async def in_a_coroutine():
+    note.delay("blocking")
+    async with app.batch():
+        await note.adelay("batch")
+
+
+SENDS = {
+    "delay": (1, lambda: note.delay("a")),
+    "delay_on_commit": (1, lambda: note.delay_on_commit("a")),
+    "unique": (1, lambda: [once.delay("a"), once.delay("a")]),
+    "unique on commit": (1, lambda: [once.delay_on_commit("b"), once.delay_on_commit("b")]),
+    "group": (2, lambda: group(note.s("a"), note.s("b")).delay()),
+    "chord": (2, lambda: chord([note.s("a"), note.s("b")])(join.s())),
+    "chord of a generator": (2, lambda: chord(slow_header(), join.s()).delay()),
+    "adelay": (1, lambda: async_to_sync(note.adelay)("a")),
+    "awaited unique": (1, lambda: async_to_sync(once.adelay)("c")),
+    "awaited chord": (1, async_to_sync(chord([note.s("a")], join.s()).aapply_async)),
+    "coroutine": (2, async_to_sync(in_a_coroutine)),
+    "enqueue": (1, own_id.enqueue),
+    "aenqueue": (1, async_to_sync(own_id.aenqueue)),
+}
+"""Each way to send, and the number of messages that it stores."""
+
+
+class Isolation:
+    """Each test finds nothing that the other one has left."""
+
+    def test_first(self):
+        assert [query(f"SELECT 1 FROM celeriac_{name}") for name in ("message", "kv", "chord")] == [[], [], []]
+        assert app.AsyncResult("known").state == "PENDING"
+        app.backend.store_result("known", 1, "SUCCESS")
+        assert app.AsyncResult("known").state == "SUCCESS"
+        for _, send in SENDS.values():
+            send()
+        assert stored() == sum(count for count, _ in SENDS.values())
+
+    test_second = test_first
+
+
+class InTestCase(Isolation, TestCase):
+    async def test_coroutine(self):
+        await in_a_coroutine()
+        assert await sync_to_async(stored)() == 2
+
+
+class InTransactionTestCase(Isolation, TransactionTestCase):
+    pass
+
+
+@tag("serialized")
+class WithSerializedRollback(Isolation, TransactionTestCase):
+    serialized_rollback = True
+
+
+class WithoutDatabase(SimpleTestCase):
+    def test_sending_is_refused(self):
+        for send in (note.delay, async_to_sync(note.adelay)):
+            with pytest.raises(BrokerUnavailable, match="not allowed"):
+                send("a")
+
+
+def check_transactions():
+    """Check the promises about transactions. This runs outside Django's test environment, which joins more."""
+    for name, (count, send) in SENDS.items():
+        if name == "coroutine":  # only in a test does a blocking call on an event loop join the transaction
+            continue
+        before = stored()
+        with rolled_back():
+            send()
+        with app.batch(), rolled_back():
+            send()
+        with transaction.atomic(), app.batch(), rolled_back():
+            send()
+        assert stored() == before, name
+        with app.batch(), transaction.atomic():
+            send()
+            assert stored() == before + count, name  # so it is committed with the data
+        assert stored() == before + count, name
+    for check in (check_batch, check_task_results, check_databases, check_concurrent_unique_calls):
+        query("DELETE FROM celeriac_message")
+        check()
+
+
+def check_batch():
+    with transaction.atomic(), suppress(KeyError), app.batch():
+        note.delay("dropped")
+        raise KeyError
+    with app.batch(), transaction.atomic(), suppress(KeyError), app.batch():
+        note.delay("dropped")
+        raise KeyError
+    assert stored() == 0
+    with transaction.atomic(), app.batch():
+        note.delay("kept")
+        assert stored() == 0
+    assert stored() == 1
+
+
+def check_task_results():
+    with rolled_back():
+        dropped = own_id.enqueue()
+        assert own_id.get_result(dropped.id).status == "READY"
+    with pytest.raises(TaskResultDoesNotExist):
+        own_id.get_result(dropped.id)
+    with transaction.atomic():
+        kept = own_id.enqueue()
+    assert own_id.get_result(kept.id).status == "READY"
+
+
+def check_databases():
+    with rolled_back("other"):
+        note.delay("not part of it")
+    assert stored() == 1
+    elsewhere = Celeriac(broker="django://other", set_as_current=False)
+    other_state = Celeriac(broker="django://", set_as_current=False)
+    other_state.conf.state_backend = "django://other"
+    for each in (elsewhere, other_state):
+        task = each.task(name="once", unique_for=600)(lambda _text: None)
+        depth = lambda each=each: len(each.producer.broker().peek("celery", 9))  # noqa: E731
+        before = depth()
+        with rolled_back():
+            task.delay_on_commit(id(each))
+        assert depth() == before
+        with transaction.atomic():
+            task.delay_on_commit(id(each))
+        assert depth() == before + 1
+    with transaction.atomic(), pytest.raises(BrokerRejected, match="delay_on_commit"):
+        task.delay("a rollback would leave its key")
+
+
+def check_concurrent_unique_calls():
+    if connection.vendor != "postgresql":
+        return
+
+    def send(text):
+        with transaction.atomic():
+            return once.delay(text).id
+
+    def is_waiting():
+        return query("SELECT 1 FROM pg_locks WHERE locktype = 'transactionid' AND NOT granted")
+
+    with ThreadPoolExecutor(1) as thread:
+        for commits in (True, False):
+            with transaction.atomic():
+                first = once.delay(commits).id
+                second = thread.submit(send, commits)
+                wait_until(is_waiting)
+                transaction.set_rollback(not commits)
+            assert (second.result(WAIT_S) == first) == commits
+        with transaction.atomic():  # calls that find the task do not wait for each other
+            assert once.delay(True).id == thread.submit(send, True).result(WAIT_S)
+    assert stored() == 2
