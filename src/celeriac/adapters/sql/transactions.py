@@ -69,7 +69,8 @@ class CallerTransactions:
 
     def _describe(self, conn: sa.Connection) -> None:
         # With the schema, because the caller's connection may have another search path.
-        table = sa.table(message.name, schema=self._db.schema or conn.dialect.default_schema_name)
+        default = conn.dialect.default_schema_name if self._db.family == POSTGRESQL else None
+        table = sa.table(message.name, schema=self._db.schema or default)
         marks = ", ".join(["?" if self._db.family == SQLITE else "%s"] * len(ROW_COLUMNS))
         name = conn.dialect.identifier_preparer.format_table(table)
         self._insert = f"INSERT INTO {name} ({', '.join(ROW_COLUMNS)}) VALUES ({marks})"  # noqa: S608 - our own names
