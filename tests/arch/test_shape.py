@@ -28,11 +28,12 @@ CELERY_NAMED_PACKAGES = {"public", "app", "beat", "canvas", "result", "client", 
 """Where signatures are Celery's."""
 
 SHARED_CLASS_NAMES = {
+    "Command": {"celeriac.contrib.django.management.commands.flush", "celeriac.control.commands"},
     "Migration": {f"celeriac.contrib.django.migrations.{name}" for name in ("0001_initial", "0002_task_history")},
     "Request": {"celeriac.control.messages", "celeriac.worker.request"},
     "Task": {"celeriac.app.task", "celeriac.events.task_state"},
 }
-"""Class name -> the modules that may define it. Only for Celery's names, or one role in different technologies."""
+"""Class name -> the modules that may define it. Only for Celery's or Django's names, or one role in different technologies."""
 
 Functions = (ast.FunctionDef, ast.AsyncFunctionDef)
 

@@ -24,7 +24,7 @@ from celeriac.canvas.errbacks import takes_errors
 from celeriac.canvas.signature import Signature
 from celeriac.canvas.workflow_form import make_binder
 from celeriac.client.blobs import make_blobs
-from celeriac.client.blocking import blocking_detector, warn_if_send_blocks
+from celeriac.client.blocking import blocking_detector, run_in_thread, warn_if_send_blocks
 from celeriac.client.calls import can_roll_back, make_call, make_follow_ups, record_child, send_unique
 from celeriac.client.options import (
     FROM_SETTINGS,
@@ -238,7 +238,9 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         applies here too. If the coroutine is cancelled, the message is sent at most once.
         """
         resolved = self.resolved()
-        if resolved.always_eager or resolved.policy.unique is not None:
+        if resolved.always_eager:
+            return await run_in_thread(lambda: self.apply_async(args, kwargs, *more, **options))
+        if resolved.policy.unique is not None:
             return await self.app.producer.run_sync(lambda: self.apply_async(args, kwargs, *more, **options))
         return await self.app.producer.sending(lambda: self.apply_async(args, kwargs, *more, **options))
 

@@ -6,6 +6,7 @@ from contextlib import contextmanager, suppress
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
+from django.core.management import call_command
 from django.db import connection, transaction
 from django.test import SimpleTestCase, TestCase, TransactionTestCase, tag
 from django_api_jobs import own_id
@@ -131,6 +132,8 @@ def check_batch():
     with transaction.atomic(), app.batch():
         note.delay("kept")
         assert stored() == 0
+    assert stored() == 1
+    call_command("flush", interactive=False)  # outside tests, it keeps the tasks
     assert stored() == 1
 
 
