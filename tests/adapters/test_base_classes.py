@@ -2,7 +2,6 @@
 
 import socket
 import time
-from contextlib import closing
 from urllib.request import ProxyHandler, build_opener
 
 import pytest

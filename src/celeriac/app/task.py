@@ -25,7 +25,7 @@ from celeriac.canvas.signature import Signature
 from celeriac.canvas.workflow_form import make_binder
 from celeriac.client.blobs import make_blobs
 from celeriac.client.blocking import blocking_detector, run_in_thread, warn_if_send_blocks
-from celeriac.client.calls import make_call, make_follow_ups, record_child, send_unique
+from celeriac.client.calls import can_roll_back, make_call, make_follow_ups, record_child, send_unique
 from celeriac.client.options import (
     FROM_SETTINGS,
     HOOKS,
@@ -43,7 +43,7 @@ from celeriac.core.retry import Attempt, BackoffPolicy, GiveUp, automatic_delay_
 from celeriac.model.blobs import LargeBodies
 from celeriac.model.canvas import Leaf
 from celeriac.model.chords import Header, Part, Whole
-from celeriac.model.context import Context, Run, context_for, enter_run, get_current_run, leave_run
+from celeriac.model.context import Context, Run, context_for, enter_run, get_current_run, leave_run, peek_run
 from celeriac.model.errors import Retry
 from celeriac.model.ids import as_text
 from celeriac.model.kv import KvAtomic
@@ -107,8 +107,8 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             # An overriding __call__ delegated to this one, so this is still the run that the worker started.
             run.context.update(_entered=True)
             return self.run(*args, **kwargs)
-        context = Context(args=args, kwargs=kwargs)
-        token = enter_run(Run(self, context))
+        run = Run(self, Context(args=args, kwargs=kwargs))
+        token = enter_run(run)
         try:
             app: Celeriac | None = getattr(self, "app", None)  # a task need not be registered to be called
             if app is None or app.integration is None:
@@ -116,6 +116,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             value: C = app.integration.perform(self, partial(self.run, *args, **kwargs))
             return value
         finally:
+            run.is_over = True
             leave_run(token)
 
     # Sending
@@ -219,7 +220,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             app.producer.send(message, retries, on_published)
         elif (task_id := send_unique(self, message, retries, on_published, args, kwargs, options)) != message.id:
             result = Result(task_id, None, message.task, app, None, ignored, sent=True)
-        if get_current_run() is not None:
+        if peek_run() is not None:
             record_child(result, resolved, options)
         return result
 
@@ -237,8 +238,10 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         applies here too. If the coroutine is cancelled, the message is sent at most once.
         """
         resolved = self.resolved()
-        if resolved.always_eager or resolved.policy.unique is not None:
+        if resolved.always_eager:
             return await run_in_thread(lambda: self.apply_async(args, kwargs, *more, **options))
+        if resolved.policy.unique is not None:
+            return await self.app.producer.run_sync(lambda: self.apply_async(args, kwargs, *more, **options))
         return await self.app.producer.sending(lambda: self.apply_async(args, kwargs, *more, **options))
 
     def delay_on_commit(self, *args: P.args, **kwargs: P.kwargs) -> None:
@@ -251,7 +254,8 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
 
         The transaction is that of the app's `integration`, such as Pyramid's, or else of Django's default database.
         Nothing is sent after a rollback. No result is returned; pass ``task_id`` if you need the id. The task is lost if
-        the process dies between the commit and the send, which cannot happen with the broker ``django://``.
+        the process dies between the commit and the send. The broker ``django://`` on the default database prevents that
+        by writing the task at once, as part of the transaction.
         """
         self._on_commit(lambda: self.apply_async(*args, **options))
 
@@ -259,7 +263,11 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         if self.app.integration is None:
             from django.db import transaction  # imported lazily: an optional dependency
 
-            transaction.on_commit(send)
+            transactions = self.app.producer.transactions()
+            if transactions is not None and transactions.is_default and can_roll_back(self, transactions):
+                send()
+            else:
+                transaction.on_commit(send)
         elif self.resolved().always_eager:
             send()  # the task runs in the caller's transaction, because none can begin while that one commits
         else:

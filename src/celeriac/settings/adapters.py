@@ -11,6 +11,7 @@ from celeriac.adapters.table import Adapter, backend_row, broker_row
 from celeriac.model.entities import Entities, Exchange, Queue, queue_of
 from celeriac.model.errors import BackendMisconfigured, BrokerMisconfigured, ImproperlyConfigured
 from celeriac.model.ports import Backend, Broker, KvAtomic
+from celeriac.model.server import ImplicitTransactions
 from celeriac.model.tls import find_tls_options
 from celeriac.model.urls import parse_url
 from celeriac.settings import Settings
@@ -118,6 +119,13 @@ def make_broker(conf: Settings, for_writing: bool = False, url: str | None = Non
     return open_broker_class(url, options)
 
 
+def implicit_transactions(conf: Settings) -> ImplicitTransactions | None:
+    """Return the transactions that the broker joins by itself, or None. Does not connect."""
+    if broker_row(broker_url(conf, for_writing=True)).name != "django":
+        return None
+    return getattr(make_broker(conf, for_writing=True), "transactions", None)
+
+
 def make_backend(conf: Settings, **overrides: Any) -> Backend | None:
     """Return a new, unopened result backend, or None if results are disabled. Raises BackendMisconfigured."""
     options = {**_backend_options(conf), **overrides}
@@ -126,7 +134,12 @@ def make_backend(conf: Settings, **overrides: Any) -> Backend | None:
 
 def make_store(conf: Settings, url: Any) -> Backend | None:
     """Return a new, unopened store other than the result backend. Raises BackendMisconfigured."""
-    options = {**_options(conf), **_row_settings(conf, backend_row(url)), **_inherited_tls(conf, url), "bucket_in_url": True}
+    options = {
+        **_options(conf),
+        **_row_settings(conf, backend_row(url)),
+        **_inherited_tls(conf, url),
+        "bucket_in_url": True,
+    }
     return open_backend_class(url, options, conf["override_backends"] or {}, conf.owner)
 
 
