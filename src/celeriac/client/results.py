@@ -18,7 +18,7 @@ from celeriac.client.listener import ResultListener
 from celeriac.client.plans import StoredPlans
 from celeriac.model.chords import BatchJoins, Header, Joins, Part, Whole
 from celeriac.model.clock import SystemClock
-from celeriac.model.context import peek_run, uncommitted_record
+from celeriac.model.context import get_current_run, peek_run, uncommitted_record
 from celeriac.model.errors import TimeoutError  # noqa: A004 - Celery's public name
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
