@@ -58,7 +58,7 @@ from celeriac.worker.log.errors import log_server_error
 from celeriac.worker.log.pools import log_engine_message
 from celeriac.worker.mail import FailureMailer
 from celeriac.worker.node.blocking_consumer import BlockingConsumer
-from celeriac.worker.node.consumer import UNAVAILABLE_ERRORS, Arrived, BrokerConsumer, Committer
+from celeriac.worker.node.consumer import UNAVAILABLE_ERRORS, Arrived, BrokerConsumer, Committed, Committer
 from celeriac.worker.node.gathering import Gathering
 from celeriac.worker.node.permits import LimitKeys, PermitService
 from celeriac.worker.node.start_failures import StartFailures
@@ -282,13 +282,8 @@ class Node:
                     # Secure after the commit, so that finished jobs are not charged a crash if one of these kills the
                     # node.
                     results.append(consumer.secured())
-                for news in results:
-                    if isinstance(news, Arrived):
-                        events.append(self._arrived(news.deliveries))
-                    else:
-                        for receipt in news.stale:
-                            self._held.pop(receipt, None)
-                        events.append(ev.Confirmed(news.done, news.stale))
+                for one in results:
+                    events.append(self._arrived(one.deliveries) if isinstance(one, Arrived) else self._confirmed(one))
                 if not events:
                     break
             if self._control_requests and self._control is not None:
@@ -559,6 +554,11 @@ class Node:
                     confirm.append(receipt)
             settlements.append(Settlement(receipt, item.verdict, records, item.follow_ups, item.passed, item.head))
         self._consumer.settle(settlements, confirm)
+
+    def _confirmed(self, news: Committed) -> ev.Confirmed:
+        for receipt in news.stale:
+            self._held.pop(receipt, None)
+        return ev.Confirmed(news.done, news.stale)
 
     def _conclude_refused(self, settlement: Settlement, final: fx.FinalState) -> bool:
         """Give the job of a refused settlement back to the engine. Return False if no child can conclude it."""
