@@ -32,8 +32,8 @@ class OutageWatch:
         return now >= self._grace_until and now - min(self._pending.copy().values(), default=now) < self._slow_s
 
     @contextmanager
-    def request(self) -> Iterator[None]:
-        """Enclose one or more requests. They show an outage if they fail or are slow."""
+    def request(self, may_be_slow: bool = False) -> Iterator[None]:
+        """Enclose one or more requests. They show an outage if they fail or, unless they `may_be_slow`, are slow."""
         token, began = object(), time.monotonic()
         self._pending[token] = began
         try:
@@ -44,7 +44,7 @@ class OutageWatch:
         else:
             now = time.monotonic()
             # Not during a grace period, or no lease would ever end on a server that is always slow.
-            if now - began >= self._slow_s and began >= self._grace_until:
+            if not may_be_slow and now - began >= self._slow_s and began >= self._grace_until:
                 self._grace_until = now + self._lease_s
         finally:
             del self._pending[token]

@@ -6,14 +6,15 @@ import itertools
 import math
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 import sqlalchemy as sa
 
-from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.options import parse_seconds_option, reject_misspelled_options
+from celeriac.adapters.base.outages import OutageWatch
 from celeriac.adapters.sql import admin, bus, leases, schema
 from celeriac.adapters.sql.backend import backend_database
 from celeriac.adapters.sql.database import BATCH_ROWS, ENGINE_OPTIONS, Database, Row
@@ -103,6 +104,7 @@ class SqlBroker:
         # A silent connection must leave the thread that renews the lease enough time to try another.
         renewal_s = min(db.fixed_timeout.first_s, max(self._lease_s / 3, _RENEWAL_TIMEOUT_MIN_S))
         self._lease_timeout = Timeout(renewal_s, STALL_S)
+        self._outages = OutageWatch(self._lease_s, renewal_s)
         self._dead_expires_s = options.get("dead_expires_s", 30 * _DAY_S)
         self._messages = Messages(db)
         self._bounds = self._messages.bounds
@@ -114,7 +116,7 @@ class SqlBroker:
         self._due_at: dict[tuple[str, ...], float | None] | None = None
         """The answers of `next_due_at` since the last lookup of delayed messages, or None if it found none."""
         self._turn = itertools.count()
-        self._check_due_at = self._clean_at = self._recover_at = self._poll_at = -math.inf
+        self._check_due_at = self._clean_at = self._poll_at = -math.inf
         self.become_new_owner()
         _brokers.add(self)
         self._facts = BrokerFacts(
@@ -147,7 +149,7 @@ class SqlBroker:
 
     def open(self) -> None:
         """Connect, and create or upgrade the tables. Idempotent."""
-        with self._noticing_outages(math.inf):
+        with self._outages.request(may_be_slow=True):
             self.database.open(self._prepare)
 
     def _prepare(self) -> None:
@@ -320,7 +322,7 @@ class SqlBroker:
         """Renew the lease on all of this broker's claims and return the receipts that it no longer holds."""
         self.database.pool.limit_to_worker()
         arguments = (self._owner, lease_s, self._held, self._bounds.is_claimed(each.key for each in receipts))
-        with self._noticing_outages(self._lease_s / 3):
+        with self._outages.request():
             held = self.database.write(leases.renew, *arguments, timeout=self._lease_timeout)
         lost = [receipt for receipt in receipts if receipt not in held]
         self._held.difference_update(lost)
@@ -328,33 +330,19 @@ class SqlBroker:
 
     def note_running(self, keys: Sequence[int]) -> None:
         """Record which messages are running, so that only those count a crash if this process dies."""
-        self.database.write(leases.note_running, self._owner, keys, timeout=self._lease_timeout)
-
-    @contextmanager
-    def _noticing_outages(self, slow_s: float) -> Iterator[None]:
-        """Count it as an outage if the block fails or takes more than `slow_s`.
-
-        No owner can renew its lease during an outage, so they all get time to reconnect before they are taken for dead.
-        """
-        began_at, is_outage = time.monotonic(), False
-        try:
-            yield
-        except STORE_ERRORS:
-            is_outage = True
-            raise
-        finally:
-            if is_outage or time.monotonic() - began_at > slow_s:
-                self._recover_at = time.monotonic() + self._lease_s + _RENEWAL_TIMEOUT_MIN_S
+        with self._outages.request():
+            self.database.write(leases.note_running, self._owner, keys, timeout=self._lease_timeout)
 
     def sweep(self) -> int:
         """Requeue the claims of dead owners and delete expired rows. Return the number of messages requeued."""
         db, now, timeout = self.database, time.monotonic(), self._lease_timeout
-        with self._noticing_outages(self._lease_s / 3):
+        with self._outages.request():
             self.sql_tables.require(schema.BROKER, timeout)
             self._bounds.refresh_if_due(timeout)
             is_claimed = self._bounds.is_claimed()
             has_lost, has_ended = db.read(leases.needs_sweep, is_claimed, timeout=timeout)
-        count = db.write(leases.recover, is_claimed, timeout=timeout) if has_lost and now >= self._recover_at else 0
+        may_recover = has_lost and self._outages.leases_may_end()
+        count = db.write(leases.recover, is_claimed, timeout=timeout) if may_recover else 0
         if has_ended:
             db.write(leases.expire_cancellations, timeout=timeout)
         if now >= self._clean_at:

@@ -71,11 +71,10 @@ class Database:
     Args:
         url: A SQLAlchemy URL, optionally after ``db+``, ``sqla+`` or ``sqlalchemy+``.
         options: ``connect_timeout_s``, ``base_dir``, ``credential_provider``, ``schema`` (also accepted in the URL),
-            ``engine_options`` for
-            `sqlalchemy.create_engine`, and ``engine_callback``, which is called with each new engine. ``join_caller``
-            is called with this object and whether the next body only reads. It returns None, or a function that takes
-            the body and its arguments and runs it in a transaction of the caller. ``engine_setup`` is an adapter's own
-            ``engine_callback``, and is called first.
+            the TLS options, ``engine_options`` for `sqlalchemy.create_engine`, and ``engine_callback``, which is called
+            with each new engine. ``engine_setup`` is an adapter's own callback, and is called first. ``join_caller`` is
+            called with this object and whether the next body only reads. It returns None, or a function that takes the
+            body and its arguments and runs it in a transaction of the caller.
     """
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
