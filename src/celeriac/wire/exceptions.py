@@ -78,6 +78,7 @@ CELERIAC_ONLY = frozenset(
         errors.BackendMisconfigured,
         errors.BackendRejected,
         errors.BackendUnavailable,
+        errors.SchemaTooNew,
         errors.BlockingCallWarning,
         errors.BrokerMisconfigured,
         errors.BrokerRejected,
