@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from concurrent.futures import Future, wait
+from concurrent.futures import Future
 from typing import TypeVar
+
+from celeriac.model.shield import shielded
 
 T = TypeVar("T")
 
@@ -16,16 +18,26 @@ def run_within(timeout_s: float, call: Callable[[], T], name: str) -> Future[T]:
     If no thread can be started, as while the interpreter shuts down, the call is made in the caller's thread.
     """
     future: Future[T] = Future()
+    running = threading.Lock()  # unlike a condition, a plain lock survives a time limit that interrupts the wait
+    running.acquire()
 
     def run() -> None:
         try:
             future.set_result(call())
         except BaseException as exc:  # noqa: BLE001 - raised by the future
             future.set_exception(exc)
+        running.release()
 
-    try:
-        threading.Thread(target=run, name=name, daemon=True).start()
-    except RuntimeError:
+    if not _start(run, name):
         run()
-    wait([future], timeout_s)
+    running.acquire(timeout=max(timeout_s, 0.0))
     return future
+
+
+@shielded
+def _start(target: Callable[[], None], name: str) -> bool:
+    try:
+        threading.Thread(target=target, name=name, daemon=True).start()
+    except RuntimeError:
+        return False
+    return True

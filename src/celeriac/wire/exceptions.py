@@ -78,7 +78,6 @@ CELERIAC_ONLY = frozenset(
         errors.BackendMisconfigured,
         errors.BackendRejected,
         errors.BackendUnavailable,
-        errors.SchemaTooNew,
         errors.BlockingCallWarning,
         errors.BrokerMisconfigured,
         errors.BrokerRejected,
@@ -86,6 +85,7 @@ CELERIAC_ONLY = frozenset(
         errors.Interruption,
         errors.NoEffectWarning,
         errors.Replaced,
+        errors.SchemaTooNew,
         errors.SignatureError,
         errors.UnknownOption,
     }
