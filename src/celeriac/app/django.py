@@ -21,6 +21,7 @@ from django.core.cache import close_caches
 from django.db import Error, connections, reset_queries
 
 from celeriac.runtime import signals
+from celeriac.runtime.django_tests import is_testing
 from celeriac.runtime.fork import WORKER_FORK_HOOKS
 
 log = logging.getLogger("celeriac.worker")
@@ -44,7 +45,7 @@ def install() -> None:
         django.setup()
     if close_before_fork not in WORKER_FORK_HOOKS:
         WORKER_FORK_HOOKS.append(close_before_fork)
-    # Only worker processes send this signal. A worker inside a test must leave the test's connections open.
+    # Worker processes and `start_worker` send this signal. In a test run, the receivers stay for all later tests.
     signals.worker_process_init.connect(_manage_connections)
     signals.celeryd_after_setup.connect(_check_before_receivers)
     # The checks also import the URL configuration, which some projects rely on to register their tasks.
@@ -78,6 +79,14 @@ def close_broken_connections(**_: Any) -> None:
     for connection in connections.all(initialized_only=True):
         if connection.connection is not None and not connection.in_atomic_block and not connection.is_usable():
             with suppress(Error):  # it is dropped anyway
+                connection.close()
+
+
+def _close_outside_transactions() -> None:
+    """Close connections that would keep the test database from being dropped, except those with a test's transaction."""
+    for connection in connections.all(initialized_only=True):
+        if not connection.in_atomic_block:
+            with suppress(Error):  # a broken connection is dropped anyway
                 connection.close()
 
 
@@ -129,7 +138,9 @@ class _TaskConnections:
 
     def _release(self, tasks_max: int) -> None:
         self._thread.tasks = getattr(self._thread, "tasks", 0) + 1
-        if self._thread.tasks % tasks_max == 0:
+        if is_testing():
+            _close_outside_transactions()
+        elif self._thread.tasks % tasks_max == 0:
             for connection in connections.all(initialized_only=True):
                 with suppress(Error):  # a broken connection is dropped anyway
                     connection.close_if_unusable_or_obsolete()

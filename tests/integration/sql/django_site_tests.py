@@ -10,10 +10,12 @@ from django.core.management import call_command
 from django.db import connection, transaction
 from django.test import SimpleTestCase, TestCase, TransactionTestCase, tag
 from django_api_jobs import own_id
-from django_jobs import WAIT_S, app, join, note, once, query, wait_until
+from django_jobs import WAIT_S, app, is_connected, join, note, once, query, wait_until
 from django_tasks.exceptions import TaskResultDoesNotExist
 
 from celeriac import Celeriac, chord, group
+from celeriac.contrib.testing.sandbox import Sandbox
+from celeriac.contrib.testing.worker import start_worker
 from celeriac.exceptions import BrokerRejected, BrokerUnavailable
 
 # As a module that is imported before the test database exists might do. The connections lead to the real database.
@@ -90,6 +92,16 @@ class InTransactionTestCase(Isolation, TransactionTestCase):
 @tag("serialized")
 class WithSerializedRollback(Isolation, TransactionTestCase):
     serialized_rollback = True
+
+
+class WithWorker(TransactionTestCase):
+    def test_tasks_leave_no_connection_open_and_the_connection_of_a_transaction_usable(self):
+        with start_worker(app, perform_ping_check=False):
+            was_connected = [is_connected.delay().get(WAIT_S) for _ in range(2)]
+        assert was_connected == [False, connection.vendor == "sqlite"]  # Django never closes a database in memory
+        with transaction.atomic(), Sandbox(app):
+            assert is_connected.delay().get(WAIT_S)
+            assert query("SELECT 1") == [1]
 
 
 class WithoutDatabase(SimpleTestCase):

@@ -6,7 +6,6 @@ Both have their own connections. Django's connection is used only inside its tra
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, nullcontext
@@ -32,6 +31,7 @@ from celeriac.adapters.sql.database import Database
 from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL, SQLITE, STALL_S
 from celeriac.model.context import TASK_SCOPED
 from celeriac.model.message import Message
+from celeriac.runtime.django_tests import is_testing
 
 T = TypeVar("T")
 
@@ -285,11 +285,6 @@ class _BorrowedConnection:
 
 
 # ---------------------------------------------------------------- Django's tests
-
-
-def is_testing() -> bool:
-    """Return whether Django's test environment is set up, by its own runner or by pytest-django."""
-    return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
 
 
 def empty_tables(alias: str) -> None:
