@@ -53,9 +53,16 @@ def upgraded(component, is_compatible):
     return component._replace(upgrades=(*component.upgrades, step))
 
 
+def add_a_column_to_every_table(conn):
+    for (table,) in conn.execute(
+        "select name from sqlite_master where type='table' and name not like 'sqlite%'"
+    ).fetchall():
+        conn.execute(f"alter table {table} add added int")
+
+
 def upgrade_as_a_newer_release(url, component, is_compatible):
     if url.startswith("sqlite"):
-        step = MigrationStep(lambda conn: conn.execute("alter table kv add added int"), is_compatible)
+        step = MigrationStep(add_a_column_to_every_table, is_compatible)
         with closing(SqliteConnection(url.removeprefix("sqlite:///"), WAIT_S, False, (*MIGRATIONS, step))) as file:
             file.read(lambda _: None)
     else:

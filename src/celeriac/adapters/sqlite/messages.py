@@ -137,12 +137,19 @@ def insert(conn: sqlite3.Connection, queues: QueueIds, packed_messages: Sequence
         name, rank, eta_at, data = packed_messages[0]
         number = known.get(name) or queues.declare(conn, name)
         last = conn.execute(
-            "insert into message values(max(?, (select ifnull(max(key), 0) + 1 from message)), ?, 0)", (now_us, data)
+            "insert into message(key, data, history) "
+            "values(max(?, (select ifnull(max(key), 0) + 1 from message)), ?, 0)",
+            (now_us, data),
         ).lastrowid
         if eta_at is not None and eta_at > now:
-            conn.execute("insert into due values(?,?,?,?,0,0)", (number, eta_at, last, rank))
+            conn.execute(
+                "insert into due(queue, due_at, key, rank, attempt, crashes) values(?,?,?,?,0,0)",
+                (number, eta_at, last, rank),
+            )
         else:
-            conn.execute("insert into ready values(?,?,?,0,0)", (number, rank, last))
+            conn.execute(
+                "insert into ready(queue, rank, key, attempt, crashes) values(?,?,?,0,0)", (number, rank, last)
+            )
         return
     (key,) = conn.execute("select max(?, ifnull(max(key), 0) + 1) from message", (now_us,)).fetchone()
     bodies: list[tuple[int, bytes]] = []
@@ -156,11 +163,11 @@ def insert(conn: sqlite3.Connection, queues: QueueIds, packed_messages: Sequence
         else:
             ready.append((number, rank, key))
         key += 1
-    conn.executemany("insert into message values(?,?,0)", bodies)
+    conn.executemany("insert into message(key, data, history) values(?,?,0)", bodies)
     if ready:
-        conn.executemany("insert into ready values(?,?,?,0,0)", ready)
+        conn.executemany("insert into ready(queue, rank, key, attempt, crashes) values(?,?,?,0,0)", ready)
     if due:
-        conn.executemany("insert into due values(?,?,?,?,0,0)", due)
+        conn.executemany("insert into due(queue, due_at, key, rank, attempt, crashes) values(?,?,?,?,0,0)", due)
 
 
 def queue_status(conn: sqlite3.Connection, node: int, queues: Sequence[str]) -> dict[str, QueueStatus]:
@@ -225,7 +232,8 @@ def claim(
             last = rows[-1]
             owner.starvation_guard.record_claim(number, len(rows), last[1])
             conn.execute(
-                "insert into claimed select key, ?, attempt + 1, crashes, queue, rank from ready "
+                "insert into claimed(key, node, attempt, crashes, queue, rank) "
+                "select key, ?, attempt + 1, crashes, queue, rank from ready "
                 "where queue=? order by rank, key limit ?",
                 (owner.node, number, remaining),
             )
@@ -245,7 +253,8 @@ def _claim_one(conn: sqlite3.Connection, node: int, queue: int, position: tuple[
         where,
     ).fetchone()
     conn.execute(
-        "insert into claimed select key, ?, attempt + 1, crashes, queue, rank from ready where queue=? and rank=? and key=?",
+        "insert into claimed(key, node, attempt, crashes, queue, rank) "
+        "select key, ?, attempt + 1, crashes, queue, rank from ready where queue=? and rank=? and key=?",
         (node, *where),
     )
     conn.execute("delete from ready where queue=? and rank=? and key=?", where)
@@ -273,7 +282,7 @@ def _promote(conn: sqlite3.Connection, queue: int, limit: int) -> None:
     ).fetchone() or (now, 1 << 62)
     args = (queue, *last)
     conn.execute(
-        "insert into ready select queue, rank, key, attempt, crashes from due "
+        "insert into ready(queue, rank, key, attempt, crashes) select queue, rank, key, attempt, crashes from due "
         "where queue=? and (due_at, key) <= (?, ?)",
         args,
     )
@@ -364,7 +373,8 @@ def _apply_verdict(conn: sqlite3.Connection, receipt: Receipt, row: tuple[int, i
         if not verdict.parked:
             conn.execute("update message set history=0 where key=? and history", (key,))
         conn.execute(
-            "insert into dead values(?,?,?,?,?,?,?,?,?,?)",
+            "insert into dead(key, attempt, crashes, queue, rank, parked, reason, buried_at, task_id, task) "
+            "values(?,?,?,?,?,?,?,?,?,?)",
             (
                 key,
                 attempt,
@@ -394,9 +404,15 @@ def release(conn: sqlite3.Connection, key: int | str, row: tuple[int, int, int, 
     """Requeue a message whose state row was deleted. Its key preserves its original position."""
     queue, rank, attempt, crashes = row
     if after_s > 0:
-        conn.execute("insert into due values(?,?,?,?,?,?)", (queue, time.time() + after_s, key, rank, attempt, crashes))
+        conn.execute(
+            "insert into due(queue, due_at, key, rank, attempt, crashes) values(?,?,?,?,?,?)",
+            (queue, time.time() + after_s, key, rank, attempt, crashes),
+        )
     else:
-        conn.execute("insert into ready values(?,?,?,?,?)", (queue, rank, key, attempt, crashes))
+        conn.execute(
+            "insert into ready(queue, rank, key, attempt, crashes) values(?,?,?,?,?)",
+            (queue, rank, key, attempt, crashes),
+        )
 
 
 def start_cancellation_expiry(conn: sqlite3.Connection, keys: Iterable[int | str]) -> None:

@@ -34,7 +34,7 @@ SOONEST = "results_soonest"
 _SCAN_STATE = "results_walk"
 LOWER_SOONEST = "update meta set value=? where name='results_soonest' and value>?"
 """Statement to run in every transaction that writes an expiring result. Both parameters are the expiry time."""
-_SET_META = "insert or replace into meta values(?, ?)"
+_SET_META = "insert or replace into meta(name, value) values(?, ?)"
 
 
 class ExpiryScan(msgspec.Struct, frozen=True):

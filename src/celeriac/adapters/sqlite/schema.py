@@ -78,7 +78,8 @@ class MigrationStep(NamedTuple):
 
     apply: Callable[[sqlite3.Connection], None]
     is_compatible: bool
-    """Whether the releases that use the previous version work correctly with this one."""
+    """Whether the releases that use the previous version work correctly with this one. Every insert names its columns,
+    so a new column that has a default is compatible."""
 
 
 def _run(conn: sqlite3.Connection, statements: str) -> None:
@@ -154,4 +155,4 @@ def migrate(conn: sqlite3.Connection, migrations: Sequence[MigrationStep] = MIGR
     for step in migrations[version_of(conn) :]:
         step.apply(conn)
     numbers = (len(migrations), oldest_version([step.is_compatible for step in migrations]))
-    conn.execute("insert or replace into meta values('schema', ?), ('schema_oldest', ?)", numbers)
+    conn.execute("insert or replace into meta(name, value) values('schema', ?), ('schema_oldest', ?)", numbers)

@@ -9,7 +9,7 @@ from celeriac.model.sorted_store import KeyRange
 
 _ROWS_PER_INSERT = 32
 """Rows are inserted in groups, because a thread must wait for the GIL after each statement."""
-_INSERT = "insert or replace into task_history values(?,?)"
+_INSERT = "insert or replace into task_history(key, value) values(?,?)"
 _INSERT_MANY = _INSERT + ",(?,?)" * (_ROWS_PER_INSERT - 1)
 _SCAN = "select key from task_history where key>=? and key<? order by key {} limit ?"
 

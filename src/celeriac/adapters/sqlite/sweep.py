@@ -204,7 +204,11 @@ def _return_claims(conn: sqlite3.Connection, node: int, running: set[int]) -> in
         if row is not None:
             conn.execute("delete from claimed where key=?", (key,))
             messages_sql.release(conn, key, row, _PAUSE_AFTER_CRASH_S.get(row[3], 0.0))
-    conn.execute("insert into ready select queue, rank, key, attempt, crashes from claimed where node=?", (node,))
+    conn.execute(
+        "insert into ready(queue, rank, key, attempt, crashes) "
+        "select queue, rank, key, attempt, crashes from claimed where node=?",
+        (node,),
+    )
     conn.execute("delete from claimed where node=?", (node,))
     return len(keys)
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 import sqlite3
 import threading
 from pathlib import Path
 
 import pytest
 
+from celeriac.adapters import sqlite
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.sqlite.connection import SqliteConnection
 from celeriac.adapters.sqlite.schema import MIGRATIONS, MigrationStep
@@ -61,6 +63,13 @@ def test_a_file_can_be_used_back_to_its_last_incompatible_migration(tmp_path: Pa
     assert versions(path, (*MIGRATIONS, add_colour)) == newest
     with pytest.raises(StoreMisconfigured, match="newer release"):
         versions(path, MIGRATIONS)
+
+
+def test_every_insert_names_its_columns_so_that_a_newer_release_can_add_one() -> None:
+    own_tables = {"schema.py", "audit.py"}  # these insert into tables that they have just created
+    for module in Path(sqlite.__file__).parent.glob("*.py"):
+        if module.name not in own_tables:
+            assert not re.findall(r"into \w+ (?:values|select)", module.read_text()), module.name
 
 
 def test_a_migration_that_fails_leaves_the_file_as_it_was(tmp_path: Path) -> None:
