@@ -68,9 +68,9 @@ class CommandError(Exception):
 
 
 _HINTS: tuple[tuple[type[CeleriacError], int, str], ...] = (
+    (SchemaTooNew, EXIT_UNAVAILABLE, "Install the release that the other processes use."),
     (BrokerUnavailable, EXIT_UNAVAILABLE, "Check that the broker is running and reachable, then try again."),
     (BackendUnavailable, EXIT_UNAVAILABLE, "Check that the result backend is running and reachable, then try again."),
-    (SchemaTooNew, EXIT_UNAVAILABLE, "Install the release that the other processes use."),
     (BrokerMisconfigured, EXIT_CONFIG, "Correct the broker URL: -b, broker_url, or CELERY_BROKER_URL."),
     (
         BackendMisconfigured,

@@ -177,6 +177,7 @@ def test_an_old_worker_and_scheduler_exit_after_an_incompatible_upgrade(request,
         for output in (worker.output(), scheduler.stderr.read().decode()):
             assert "a newer release has upgraded" in output
             assert "Traceback" not in output
+            assert "running and reachable" not in output
     assert Worker(tmp_path, app="sql_jobs", environment={"CELERY_BROKER_URL": url}).process.wait(WAIT_S) == 69
 
 
