@@ -7,6 +7,7 @@ from celeriac.adapters.redis.backend import RedisBackend
 from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.testing.broker_suite import BrokerSuite
 from conformance.probes import RedisBrokerProbe
+from servers.redis import KVROCKS
 
 
 class TestRedisBroker(BrokerSuite):
@@ -26,3 +27,8 @@ class TestRedisBroker(BrokerSuite):
 
     def cost_probe(self, adapter):
         return RedisBrokerProbe(adapter)
+
+    def test_a_listener_hears_a_publish_and_is_quiet_after_looking(self):
+        if KVROCKS:
+            pytest.skip("without CLIENT UNBLOCK a listener subscribes, and the confirmation counts as one more wakeup")
+        super().test_a_listener_hears_a_publish_and_is_quiet_after_looking()

@@ -12,7 +12,7 @@ import pytest
 from celeriac import chord
 from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.adapters.sql.deadlines import Timeout
-from celeriac.exceptions import BrokerMisconfigured, BrokerUnavailable, TimeoutError  # noqa: A004
+from celeriac.exceptions import BackendUnavailable, BrokerMisconfigured, BrokerUnavailable, TimeoutError  # noqa: A004
 from celeriac.model.message import Record
 from integration.sql.conftest import WAIT_S, new_url, variants, working
 from integration.sql.test_faults import end_connections, message
@@ -49,6 +49,14 @@ def test_get_keeps_its_timeout_while_the_results_are_locked_and_a_longer_wait_ou
                 assert isinstance(waiting.exception(WAIT_S), TimeoutError)
         app.backend.store_result(impatient.id, 3, "SUCCESS")
         assert longer.result(WAIT_S) == 3
+
+
+@pytest.mark.proof
+def test_a_wait_without_a_timeout_ends_after_a_long_outage(postgres_server, make_app):
+    url = postgres_server.new_database()
+    result = make_app(url).send_task("add")
+    with locked(url, "celery_taskmeta") as call, pytest.raises(BackendUnavailable, match="lock"):
+        call(result.get)
 
 
 def test_sends_to_a_locked_table_do_not_pile_up_on_the_server(postgres_server, opened):
