@@ -16,6 +16,7 @@ from celeriac.model.errors import (
     CeleriacError,
     EncodeError,
     ImproperlyConfigured,
+    LoginRefused,
     NotRegistered,
     OperationalError,
     SchemaTooNew,
@@ -69,6 +70,7 @@ class CommandError(Exception):
 
 _HINTS: tuple[tuple[type[CeleriacError], int, str], ...] = (
     (SchemaTooNew, EXIT_UNAVAILABLE, "Install the release that the other processes use."),
+    (LoginRefused, EXIT_CONFIG, "Correct the broker URL: -b, broker_url, or CELERY_BROKER_URL."),
     (BrokerUnavailable, EXIT_UNAVAILABLE, "Check that the broker is running and reachable, then try again."),
     (BackendUnavailable, EXIT_UNAVAILABLE, "Check that the result backend is running and reachable, then try again."),
     (BrokerMisconfigured, EXIT_CONFIG, "Correct the broker URL: -b, broker_url, or CELERY_BROKER_URL."),

@@ -17,7 +17,7 @@ import msgspec
 from msgspec import Struct
 
 from celeriac.cli.failure import EXIT_UNAVAILABLE, CommandError, to_command_error
-from celeriac.model.errors import BackendUnavailable, BrokerUnavailable, CeleriacError
+from celeriac.model.errors import BackendUnavailable, BrokerUnavailable, CeleriacError, LoginRefused
 from celeriac.model.facts import Durability
 from celeriac.model.ports import BrokerAdmin
 
@@ -143,6 +143,8 @@ def _probe_in_process(app: Celeriac, purge: Sequence[str] | None) -> ProbeResult
         if purge is not None:
             purged = _purge(broker, purge)
         _check_backend(app)
+    except LoginRefused:
+        raise
     except (BrokerUnavailable, BackendUnavailable):
         # The worker waits for unavailable servers, but a purge cannot.
         if purge is not None and purged is None:

@@ -117,6 +117,13 @@ class BackendMisconfigured(BackendError, ImproperlyConfigured):
     """The backend cannot work as configured."""
 
 
+class LoginRefused(BackendUnavailable, ImproperlyConfigured):
+    """The user or password was not accepted.
+
+    A worker that has started takes it for an outage, because passwords are rotated, and no task may fail for that.
+    """
+
+
 class SchemaTooNew(BackendUnavailable, ImproperlyConfigured):
     """A newer release has upgraded a store beyond what this one can use.
 

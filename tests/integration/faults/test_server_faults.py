@@ -149,6 +149,45 @@ class Outages(Fleet):
                 BackgroundCall(lambda: sender.send_task("fault_jobs.mark")).result(1.5 * TIMEOUT_S)
 
 
+class StoreOutages(Fleet):
+    """Only the store of results or blobs fails. The broker is a SQLite file."""
+
+    def settings(self, url):
+        return {"broker_url": f"sqlite:///{self.folder}/tasks.db", "result_backend": url}
+
+    def test_a_chord_waits_while_the_password_is_refused(self):
+        worker = self.worker().ready()
+        result = chord([self.task("hold")], self.task("mark", "body")).delay()
+        eventually(lambda: self.runs("hold"))
+        with self.password_changed():
+            self.proxy.reset()
+            (self.folder / "go").touch()
+            eventually(lambda: "a workflow waits" in worker.output())
+        assert result.get(WAIT_S) == "body"
+        assert (self.runs("hold"), self.runs("body")) == (1, 1)
+
+    def test_a_worker_does_not_start_with_a_wrong_password(self):
+        with self.password_changed():
+            assert self.worker().process.wait(WAIT_S) == os.EX_CONFIG
+
+
+@pytest.mark.proof
+class TestResultsOnPostgres(faults.OnPostgres, StoreOutages):
+    pass
+
+
+@pytest.mark.proof
+class TestResultsOnRedis(faults.OnRedis, StoreOutages):
+    def test_a_task_waits_while_the_blob_store_refuses_the_password(self):
+        blobs = {"task_blob_bytes_min": 1000, "result_backend": f"sqlite:///{self.folder}/tasks.db"}
+        sender = self.make_app(self.url, task_blob_store=self.url, **blobs)
+        result = sender.send_task("fault_jobs.mark", ("x" * 2000,))
+        with self.password_changed():
+            worker = self.worker(task_blob_store=self.faulty_url, **blobs)
+            eventually(lambda: "cannot be loaded now" in worker.output(), WAIT_S)
+        assert result.get(WAIT_S) == "x" * 2000
+
+
 class FullServer(Fleet):
     drains = False
     """Whether workers go on while the server is full."""

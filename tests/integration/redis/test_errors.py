@@ -10,7 +10,7 @@ from contextlib import contextmanager
 import pytest
 
 from celeriac import Celeriac
-from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.errors import StoreLoginRefused, StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.redis.client.connection import RedisConnection
 from celeriac.adapters.redis.client.errors import ServerError, translate_error
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
@@ -253,7 +253,7 @@ def test_a_cluster_with_a_hole_is_unavailable(make_redis):
         ("TRYAGAIN Multiple keys request during rehashing of slot", StoreUnavailable),
         ("UNBLOCKED force unblock from blocking operation", StoreUnavailable),
         ("DENIED Redis is running in protected mode", StoreMisconfigured),
-        ("WRONGPASS invalid username-password pair or user is disabled.", StoreMisconfigured),
+        ("WRONGPASS invalid username-password pair or user is disabled.", StoreLoginRefused),
         ("NOPERM this user has no permissions to run the 'get' command", StoreMisconfigured),
         ("ERR AUTH <password> called without any password configured for the default user", StoreMisconfigured),
         ("ERR SELECT is not allowed in cluster mode", StoreMisconfigured),

@@ -12,6 +12,7 @@ from celeriac.model.errors import (
     BrokerMisconfigured,
     BrokerRejected,
     BrokerUnavailable,
+    LoginRefused,
 )
 
 
@@ -28,6 +29,10 @@ class StoreRejected(BrokerRejected, BackendRejected):
 
 class StoreMisconfigured(BrokerMisconfigured, BackendMisconfigured):
     """The configuration or the database file must be changed."""
+
+
+class StoreLoginRefused(StoreMisconfigured, LoginRefused):
+    """The store did not accept the user or password."""
 
 
 class TlsError(StoreMisconfigured, StoreUnavailable):

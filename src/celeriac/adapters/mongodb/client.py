@@ -9,7 +9,7 @@ from typing import Any
 import pymongo  # pyright: ignore[reportMissingImports]
 from pymongo.read_concern import ReadConcern  # pyright: ignore[reportMissingImports]
 
-from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.errors import StoreLoginRefused, StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.tls import FILE_NAMES, parse_tls_options
 from celeriac.model.errors import CeleriacError
 from celeriac.model.tls import find_tls_options, is_tls_option
@@ -114,7 +114,9 @@ def ensure_index(collection: Any, keys: list[tuple[str, int]], **options: Any) -
 
 def classify(exc: Exception) -> type[CeleriacError]:
     """Return the error class for an exception of PyMongo."""
-    is_refused = getattr(exc, "code", None) in {_UNAUTHORIZED, _AUTHENTICATION_FAILED}
-    if is_refused or isinstance(exc, (pymongo.errors.ConfigurationError, pymongo.errors.InvalidName)):
+    code = getattr(exc, "code", None)
+    if code == _AUTHENTICATION_FAILED:
+        return StoreLoginRefused
+    if code == _UNAUTHORIZED or isinstance(exc, (pymongo.errors.ConfigurationError, pymongo.errors.InvalidName)):
         return StoreMisconfigured
     return StoreRejected if isinstance(exc, (pymongo.errors.InvalidDocument, UnicodeError)) else StoreUnavailable

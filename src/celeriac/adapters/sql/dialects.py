@@ -16,7 +16,7 @@ from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.sql.functions import FunctionElement
 from sqlalchemy.types import TypeEngine
 
-from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.errors import StoreLoginRefused, StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.sql.tls import connect_error
 from celeriac.model.urls import mask_url
 
@@ -168,6 +168,7 @@ _CONFLICTS = {"40001", "40P01", 1213}
 _TOO_LARGE = {"54000", 1118, 1153, 1301, 1366, 1406, 3819, 4025}  # the last two: a CHECK constraint
 _LOCK_TIMEOUTS = {"55P03", 1205}
 _READ_ONLY = {"25006", 1290, 1792, 1836}
+_LOGIN_REFUSED: set[object] = {"28000", "28P01", 1045, 1698}
 _PASSING_FIXES: tuple[tuple[set[object], str], ...] = (
     (set(_CONFLICTS), "other transactions use the same rows, try again"),
     (set(_LOCK_TIMEOUTS), "another session holds a lock on the table, try again"),
@@ -192,7 +193,7 @@ _FIXES: tuple[tuple[set[object], tuple[str, ...], str], ...] = (
         "create the database, schema and user that the URL names, or correct the URL",
     ),
     (
-        {"28000", "28P01", 1045, 1698},
+        _LOGIN_REFUSED,
         ("authentication failed", "no password supplied", "pg_hba.conf", "ORA-01017"),
         "check the user name and password in the URL",
     ),
@@ -250,7 +251,7 @@ def translate(exc: Exception, where: str) -> Exception:
         return refused
     for codes, parts, fix in _FIXES:
         if code in codes or (code is None and any(part in text for part in parts)):
-            return StoreMisconfigured(f"{where}: {text}; {fix}")
+            return (StoreLoginRefused if codes is _LOGIN_REFUSED else StoreMisconfigured)(f"{where}: {text}; {fix}")
     if isinstance(exc, (sa_exc.ProgrammingError, sa_exc.NotSupportedError)):
         return StoreMisconfigured(f"{where}: {text}; check the URL's options and the server's version")
     return StoreUnavailable(f"{where} is unavailable: {text}; check that the server is running and reachable")

@@ -334,7 +334,7 @@ def _with_body(tasks: Mapping[str, Runnable], message: Message) -> Message:
     task = next(iter(tasks.values()), None)
     try:
         return message if task is None else task.large_bodies().back(message)
-    except BackendUnavailable:  # also a bad certificate, which may be renewed
+    except BackendUnavailable:  # also a bad certificate or password, which may be renewed
         raise
     except (ImproperlyConfigured, BackendRejected) as error:
         raise DecodeError(f"its arguments cannot be read from the blob store: {error}") from error

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Collection
 from typing import Any, TypeVar
 
-from celeriac.model.errors import BrokerRejected, OperationalError, SchemaTooNew
+from celeriac.model.errors import BrokerRejected, LoginRefused, OperationalError, SchemaTooNew
 from celeriac.model.ports import Backend, Broker, BrokerAdmin, Naming, Nodes, Noticed
 from celeriac.model.server import Parks
 from celeriac.runtime.backoff import Backoff
@@ -31,7 +31,8 @@ def retry_until_available(timeout_s: float | None, act: Callable[[], T]) -> T:
         try:
             return act()
         except OperationalError as exc:
-            if isinstance(exc, SchemaTooNew) or (timeout_s is not None and time.monotonic() - started_at >= timeout_s):
+            is_over = timeout_s is not None and time.monotonic() - started_at >= timeout_s
+            if is_over or isinstance(exc, (SchemaTooNew, LoginRefused)):
                 raise
             if str(exc) != logged:
                 logged = str(exc)

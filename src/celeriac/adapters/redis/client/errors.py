@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.errors import StoreLoginRefused, StoreMisconfigured, StoreRejected, StoreUnavailable
 
 
 class ServerError(Exception):
@@ -65,7 +65,7 @@ _BY_TEXT: tuple[tuple[str, type[Exception], str], ...] = (
     ("unknown subcommand", StoreMisconfigured, "it lacks a command that celeriac needs: Redis 6.2 or newer, or Valkey"),
     ("the user executing the script", StoreMisconfigured, _MISCONFIGURED["NOPERM"]),
     ("without any password configured", StoreMisconfigured, "it has no password; remove the password from the URL"),
-    ("invalid password", StoreMisconfigured, _MISCONFIGURED["WRONGPASS"]),  # Kvrocks
+    ("invalid password", StoreLoginRefused, _MISCONFIGURED["WRONGPASS"]),  # Kvrocks
     ("operation not permitted", StoreMisconfigured, "it requires a password; correct the URL"),
     ("string exceeds maximum", StoreRejected, "the value is too large for it (proto-max-bulk-len)"),
     ("invalid bulk length", StoreRejected, "the value is too large for it (proto-max-bulk-len)"),
@@ -80,7 +80,8 @@ def translate_error(
     if error.code in _UNAVAILABLE:
         return StoreUnavailable(_format_error(where, _UNAVAILABLE[error.code], error))
     if error.code in _MISCONFIGURED:
-        return StoreMisconfigured(_format_error(where, _MISCONFIGURED[error.code], error))
+        refusal = StoreLoginRefused if error.code in {"NOAUTH", "WRONGPASS"} else StoreMisconfigured
+        return refusal(_format_error(where, _MISCONFIGURED[error.code], error))
     if error.code in _REJECTED:
         return StoreRejected(_format_error(where, _REJECTED[error.code], error))
     text = error.text.lower()
