@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Sequence
 from contextvars import ContextVar, Token
 from typing import TYPE_CHECKING, TypeVar
 
+from celeriac.client.opening import OpenAttempts
 from celeriac.client.retry_policy import NO_RETRIES, RETRY_CUTOFF_FRACTION, PublishRetries, publish_retries
 from celeriac.model.blobs import Outlet
 from celeriac.model.context import TASK_SCOPED
@@ -208,6 +209,7 @@ class MessageProducer:
 
     def _reset(self) -> None:
         self._lock = threading.Lock()
+        self._attempts = OpenAttempts()
         self._broker: Broker | None = None
         self.origin = f"gen{os.getpid()}@{platform.node()}"
         self.generation = next(_generations)
@@ -222,11 +224,12 @@ class MessageProducer:
         """
         broker = self._broker
         if broker is None:
+            called_at = time.monotonic()
             with self._lock:
                 broker = self._broker
                 if broker is None:
                     broker = self._make_broker()
-                    broker.open()
+                    self._attempts.run(broker.open, called_at)
                     self._broker = broker
         return broker
 

@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any, cast
 
 from celeriac.client.listener import ResultListener
+from celeriac.client.opening import OpenAttempts
 from celeriac.client.plans import StoredPlans
 from celeriac.model.chords import BatchJoins, Header, Joins, Part, Whole
 from celeriac.model.clock import SystemClock
@@ -130,6 +131,7 @@ class ResultConsumer:
 
     def _reset(self) -> None:
         self._lock = threading.Lock()
+        self._attempts = OpenAttempts()
         self._backend: Backend | None = None
         self._is_waiter = self._is_reachable = self._is_chord_store = self._is_kv = False
         """Whether the backend is a `Waiter`, `Reachable`, `Joins` and `Kv`. Cached: the checks take longer than a read.
@@ -150,10 +152,11 @@ class ResultConsumer:
         """
         backend = self._backend
         if backend is None or not self._is_open:
+            called_at = time.monotonic()
             with self._lock:
                 backend = self._ensure_backend()
                 if not self._is_open:
-                    backend.open()
+                    self._attempts.run(backend.open, called_at)
                     self._is_open = True
         return backend
 

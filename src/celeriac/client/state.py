@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable
 from typing import Any
 
+from celeriac.client.opening import OpenAttempts
 from celeriac.model.ports import KvAtomic
 from celeriac.runtime.fork import after_fork_each
 
@@ -24,6 +26,7 @@ class StateConnection:
 
     def _reset(self) -> None:
         self._lock = threading.Lock()
+        self._attempts = OpenAttempts()
         self._store: Any = None
 
     def open(self, needed_by: str) -> KvAtomic:
@@ -36,10 +39,11 @@ class StateConnection:
             ImproperlyConfigured: There is no state store.
             BackendUnavailable: The store cannot be reached.
         """
+        called_at = time.monotonic()
         with self._lock:
             if self._store is None:
                 store = self._make_store(needed_by)
-                store.open()
+                self._attempts.run(store.open, called_at)
                 self._store = store
             opened: KvAtomic = self._store
             return opened

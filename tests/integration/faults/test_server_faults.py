@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from celeriac import Celeriac, chord, group
-from celeriac.exceptions import BrokerUnavailable, TimeoutError  # noqa: A004 - Celery's name
+from celeriac.exceptions import BrokerUnavailable, OperationalError, TimeoutError  # noqa: A004 - Celery's name
 from celeriac.testing.clients import BackgroundCall
 from celeriac.testing.fault_suite import FaultTestBase
 from integration.worker.conftest import Worker, lines
@@ -186,6 +186,36 @@ class TestResultsOnRedis(faults.OnRedis, StoreOutages):
             worker = self.worker(task_blob_store=self.faulty_url, **blobs)
             eventually(lambda: "cannot be loaded now" in worker.output(), WAIT_S)
         assert result.get(WAIT_S) == "x" * 2000
+
+
+class FirstCalls(Fleet):
+    @pytest.mark.parametrize("call", ["send", "read", "unique"])
+    def test_threads_that_make_their_first_call_to_a_silent_server_do_not_wait_in_turn(self, call):
+        app = self.make_app(
+            self.faulty_url, broker_connection_timeout=TIMEOUT_S, redis_socket_connect_timeout=TIMEOUT_S
+        )
+        unique = app.task(name="unique", unique_for=60)(lambda: None)
+        calls = {
+            "send": lambda: app.send_task("mark"),
+            "read": lambda: app.AsyncResult("x").state,
+            "unique": unique.delay,
+        }
+        with self.silence():
+            ends_at = time.monotonic() + 6 * TIMEOUT_S
+            for thread in [BackgroundCall(calls[call]) for _ in range(12)]:
+                with pytest.raises(OperationalError):
+                    thread.result(WAIT_S)
+            assert time.monotonic() < ends_at
+
+
+@pytest.mark.proof
+class TestFirstCallsOnPostgres(faults.OnPostgres, FirstCalls):
+    pass
+
+
+@pytest.mark.proof
+class TestFirstCallsOnRedis(faults.OnRedis, FirstCalls):
+    pass
 
 
 class FullServer(Fleet):
