@@ -57,6 +57,17 @@ def test_a_node_whose_lease_has_lapsed_registers_its_permits_again(nodes, clock)
     assert granted(nodes[2], 1) == 0
 
 
+def test_after_an_outage_every_node_has_one_more_lease_to_keep_its_permits(nodes, clock):
+    dead, live, other = nodes[:3]
+    assert (granted(dead, 2), granted(live, 1)) == (2, 1)
+    clock.move_to(clock.monotonic() + 2 * LEASE_S)
+    other.note_outage(clock.monotonic())
+    for expected in (0, 0, 0, 2):
+        assert granted(other, 3) == expected
+        clock.move_to(clock.monotonic() + 2.1)
+        live.flush()
+
+
 def test_ten_nodes_together_reserve_starts_at_the_global_rate(nodes, clock):
     starts = []
     for _ in range(100):

@@ -264,6 +264,8 @@ class Node:
                 events += self._stop(str(consumer.too_new), "misconfigured")
             elif consumer.lost_at is not None:
                 events += self._stop_after_outage(now - consumer.lost_at)
+                if self._permits is not None:
+                    self._permits.outage_at = now
             if self._records:
                 # Write these before the next commit, so that STARTED cannot overwrite a task's final state.
                 self._write_records()

@@ -82,11 +82,18 @@ class PermitStore:
         self._unwritten: set[str] = set()
         """The limits for which the store may have another count than `_held`."""
         self._renew_at = -inf
+        self._grace_until = self._asked_at = -inf
+        self._was_slow = False
+
+    def note_outage(self, at: float) -> None:
+        """Record the monotonic time of a failed request. Nobody could renew then, so all nodes get one more lease."""
+        self._grace_until = max(self._grace_until, at + self._lease_s)
 
     def request(self, request: RequestPermits) -> PermitsAnswered:
         """Grant as many of the requested permits as the limits allow."""
         name, count = request.name, request.count
         if request.concurrency_max:
+            self._asked_at = self._clock.monotonic()
             self._renew()
             count = self._write_count(name, count, request.concurrency_max)
             if not count:
@@ -146,7 +153,8 @@ class PermitStore:
             counts.pop(self._node, None)
             if wanted and counts and sum(counts.values()) + held + wanted > limit:
                 leases = self._kv.get_many([_lease_key(node) for node in counts])
-                counts = {node: counts[node] for node, lease in zip(counts, leases, strict=True) if lease is not None}
+                if self._leases_may_end():
+                    counts = {node: counts[node] for node, lease in zip(counts, leases, strict=True) if lease}
             granted = max(0, min(wanted, limit - held - sum(counts.values())))
             if held + granted:
                 counts[self._node] = held + granted
@@ -158,6 +166,15 @@ class PermitStore:
                     del self._held[name]
                 return granted
         return 0
+
+    def _leases_may_end(self) -> bool:
+        """Return whether a missing lease means that its node is gone. A slow request counts as an outage."""
+        now = self._clock.monotonic()
+        is_slow = now - self._asked_at >= self._lease_s / 2
+        if is_slow and not self._was_slow:  # only once, or no lease would ever end on a store that is always slow
+            self.note_outage(now)
+        self._was_slow = is_slow
+        return now >= self._grace_until
 
     def _reserve(self, name: str, count: int, interval_s: float) -> PermitsAnswered:
         key = f"limit:rate:{name}"
@@ -195,6 +212,8 @@ class PermitService:
         self._thread: threading.Thread | None = None
         self._kv: Any = None
         self._permits: PermitStore | None = None
+        self.outage_at = -inf
+        """The monotonic time at which the store or the broker, which is usually the same server, last failed."""
 
     def submit(self, effect: RequestPermits | ReleasePermits) -> None:
         """Queue an effect. Every request is answered with `PermitsAnswered`."""
@@ -222,7 +241,7 @@ class PermitService:
                 try:
                     wait_s = self._permits.flush()
                 except Exception as exc:  # noqa: BLE001 - without this thread, limited tasks would wait forever
-                    self._log_failure(exc)
+                    self._note_failure(exc)
                     wait_s = _RETRY_S
             elif wait_s is not None:
                 wait_s = 0.0
@@ -242,14 +261,16 @@ class PermitService:
                 self._kv = self._kv or self._make_store("a cluster-wide limit")
                 self._kv.open()
                 self._permits = PermitStore(self._kv, self._lease_s, self._clock)
+            self._permits.note_outage(self.outage_at)
             answer = self._permits.request(effect)
             self._report.clear("limits_unavailable")
         except Exception as exc:  # noqa: BLE001 - without this thread, limited tasks would wait forever
-            self._log_failure(exc)
+            self._note_failure(exc)
             answer = PermitsAnswered(effect.name, (), self._clock.wall() + _RETRY_S)
         self._post(answer)
 
-    def _log_failure(self, exc: Exception) -> None:
+    def _note_failure(self, exc: Exception) -> None:
+        self.outage_at = self._clock.monotonic()
         self._report("limits_unavailable", f"tasks with cluster-wide limits wait, because the state store fails: {exc}")
 
 
