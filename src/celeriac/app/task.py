@@ -8,6 +8,7 @@ See `celeriac.worker.child.execute` for how each outcome of a run settles the ta
 
 from __future__ import annotations
 
+import logging
 import sys
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextvars import Token
@@ -44,13 +45,14 @@ from celeriac.model.blobs import LargeBodies
 from celeriac.model.canvas import Leaf
 from celeriac.model.chords import Header, Part, Whole
 from celeriac.model.context import Context, Run, context_for, enter_run, get_current_run, leave_run, peek_run
-from celeriac.model.errors import Retry
+from celeriac.model.errors import BackendUnavailable, Retry
 from celeriac.model.ids import as_text
 from celeriac.model.kv import KvAtomic
 from celeriac.model.message import Message, Record
 from celeriac.model.plans import PlanBuilder, Plans
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.progress import Progress, is_amount
+from celeriac.model.states import READY_STATES
 from celeriac.result import AsyncResult as Result
 from celeriac.result import EagerResult
 from celeriac.wire.arguments import TaskModels, may_name_models
@@ -451,7 +453,8 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
     ) -> None:
         """Store a custom state, such as progress, for clients that watch the result.
 
-        The state is overwritten when the task ends. Nothing is stored if results are disabled.
+        The state is overwritten when the task ends. Nothing is stored if results are disabled. During an outage, a
+        worker logs that its running task's state is lost, and the task goes on.
 
         Args:
             task_id: The task to update. Defaults to the running task.
@@ -460,7 +463,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             **kwargs: ``traceback`` is stored with the state; other names are ignored.
 
         Raises:
-            BackendUnavailable: The result backend cannot be reached.
+            BackendUnavailable: The result backend cannot be reached, and the state is final or that of another task.
             EncodeError: `meta` cannot be serialized.
             RuntimeError: No `task_id` was given outside a running task.
         """
@@ -468,14 +471,19 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         target = task_id or request.id
         if target is None:
             raise RuntimeError(f"{self.name}: update_state() needs a task_id outside of a run")
-        self.app.backend.store_result(
-            target, meta, state or "PROGRESS", kwargs.get("traceback"), request if target == request.id else None
-        )
+        own = request if target == request.id else None
+        try:
+            self.app.backend.store_result(target, meta, state or "PROGRESS", kwargs.get("traceback"), own)
+        except BackendUnavailable as exc:
+            if own is None or own.is_eager or state in READY_STATES:
+                raise
+            text = "Task %s[%s] goes on without storing its state: %s"
+            logging.getLogger("celeriac.worker").warning(text, self.name, target, exc, extra={"action": "state_lost"})
 
     def progress(self, done: float, total: float | None = None, message: str = "") -> None:
         """Store the state ``PROGRESS``, which the status views and ``celeriac result --follow`` show.
 
-        Each call writes to the result store. Nothing is stored if the task was called as a plain function.
+        Each call writes to the result store, as `update_state` does. Nothing is stored if the task was called as a plain function.
 
         Args:
             done: The finished amount of work, in any unit.
@@ -484,7 +492,6 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
 
         Raises:
             ValueError: `done` or `total` is not an int or float, or is negative.
-            BackendUnavailable: The result backend cannot be reached.
         """
         if not is_amount(done) or not (total is None or is_amount(total)):
             raise ValueError(f"{self.name}: progress() needs numbers from 0 up, not done={done!r}, total={total!r}")

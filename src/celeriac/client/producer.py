@@ -462,13 +462,14 @@ class MessageProducer:
     def _retry_publish(
         self, messages: list[Message], retries: PublishRetries, error: BaseException, began_at: float
     ) -> None:
-        retry = 0
+        retry, attempted_at = 0, began_at
         while retries.allows(error, retry):
-            pause_s = retries.pause_s(retry)
-            if time.monotonic() + pause_s - began_at > retries.timeout_s * RETRY_CUTOFF_FRACTION:
+            now, pause_s = time.monotonic(), retries.pause_s(retry)
+            # A retry will probably take as long as the last attempt did.
+            if now + pause_s + (now - attempted_at) - began_at > retries.timeout_s * RETRY_CUTOFF_FRACTION:
                 break
             time.sleep(pause_s)
-            retry += 1
+            retry, attempted_at = retry + 1, time.monotonic()
             try:
                 self._attempt(messages)
             except retries.errors as exc:

@@ -83,6 +83,7 @@ CELERIAC_ONLY = frozenset(
         errors.BrokerRejected,
         errors.BrokerUnavailable,
         errors.Interruption,
+        errors.LoginRefused,
         errors.NoEffectWarning,
         errors.Replaced,
         errors.SchemaTooNew,

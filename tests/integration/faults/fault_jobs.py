@@ -27,11 +27,12 @@ def mark_once(name):
     note(name)
 
 
-@app.task
-def hold():
+@app.task(bind=True)
+def hold(self):
     note("hold")
     while not Path("go").exists():
-        time.sleep(0.02)
+        self.progress(0)
+        time.sleep(0.1)
     return "held"
 
 
