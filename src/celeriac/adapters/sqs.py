@@ -19,7 +19,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from http import HTTPStatus
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from botocore import exceptions  # pyright: ignore[reportMissingImports]
 from botocore.config import Config  # pyright: ignore[reportMissingImports]
@@ -111,7 +111,8 @@ class SqsBroker(SimpleBroker):
 
     def _was_not_sent(self, exc: BaseException) -> bool:
         if isinstance(exc, exceptions.ClientError):  # such as throttling, or a queue that was deleted
-            return bool(exc.response["ResponseMetadata"]["HTTPStatusCode"] < HTTPStatus.INTERNAL_SERVER_ERROR)
+            response = cast("Any", exc).response
+            return bool(response["ResponseMetadata"]["HTTPStatusCode"] < HTTPStatus.INTERNAL_SERVER_ERROR)
         return isinstance(exc, (exceptions.EndpointConnectionError, exceptions.ConnectTimeoutError))
 
     def notices(self) -> Sequence[str]:

@@ -299,14 +299,18 @@ def _working(broker: Broker, lease_s: float, taken: list[Delivery]) -> Iterator[
         call.result(LONG_WAIT_S * scale())
 
 
+def _reach(backend: object) -> None:
+    if isinstance(backend, Reachable):
+        _retried(backend.reach)
+
+
 class BackendFaultSuite(FaultTestBase, BackendTestBase):
     """The fault tests for result backends. `backend` is connected directly."""
 
     def _connected(self, timeout_s: float = _TIMEOUT_S) -> tuple[Any, Callable[[str], list[Record]]]:
         """Return a faulty backend that has its connections, and a function that builds a record which it can read."""
         backend = self.open_faulty(timeout_s)
-        if isinstance(backend, Reachable):
-            _retried(backend.reach)
+        _reach(backend)
 
         def records(name: str) -> list[Record]:
             return [Record(name, "SUCCESS", b"1" * 50_000, reply_to=backend.address if self.facts.addressed else "")]
@@ -335,8 +339,7 @@ class BackendFaultSuite(FaultTestBase, BackendTestBase):
 
             for _ in range(2):
                 wait_until(refusal, LONG_WAIT_S * scale(), f"a write raises {error.__name__}")
-        if isinstance(backend, Reachable):
-            _retried(backend.reach)
+        _reach(backend)
         _retried(lambda: backend.write(records("after")))
         self._assert_arrives(backend, "after")
 

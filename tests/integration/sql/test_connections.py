@@ -8,12 +8,13 @@ from contextlib import contextmanager, suppress
 
 import psycopg
 import pytest
+import sqlalchemy as sa
 
 from celeriac import chord
 from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.adapters.sql.deadlines import Timeout
 from celeriac.exceptions import BackendUnavailable, BrokerMisconfigured, BrokerUnavailable, TimeoutError  # noqa: A004
-from celeriac.model.message import Record
+from celeriac.model.message import Ack, Claim, Record, Settlement
 from integration.sql.conftest import WAIT_S, new_url, variants, working
 from integration.sql.test_faults import end_connections, message
 from servers.sql import Pgpool, sql
@@ -155,6 +156,23 @@ def test_an_idle_worker_holds_three_connections_and_a_child_that_sends_and_repor
         eventually(lambda: has_at_most(3))
         run("send_and_report")
         eventually(lambda: has_at_most(3 + 2))
+
+
+def test_the_statements_of_a_task_are_compiled_once(postgres_server, opened):
+    broker, compiled = opened(postgres_server.new_schema()), []
+
+    def note(_conn, _cursor, statement, _parameters, context, _is_many):
+        if context.cache_hit is context.dialect.NO_CACHE_KEY and "celeriac_message" in statement:
+            compiled.append(statement)
+
+    sa.event.listen(broker.database.check_open(), "before_cursor_execute", note)
+    broker.publish([message("a"), message("b"), message("c")])
+    (first,) = broker.take(["q", "other"], 1, 0)
+    rest = broker.settle([Settlement(first.receipt, Ack())], Claim(("q",), 2)).deliveries
+    broker.settle([Settlement(each.receipt, Ack()) for each in rest], Claim(("q",), 2))
+    broker.extend([], 60)
+    broker.sweep()
+    assert compiled == []
 
 
 def test_a_query_at_import_leaves_no_thread_that_keeps_a_worker_from_forking(postgres_server):

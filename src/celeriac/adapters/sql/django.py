@@ -256,7 +256,8 @@ def _join(alias: str, is_backend: bool, db: Database, is_read: bool) -> Callable
 
 
 def _run_joined(alias: str, db: Database, is_read: bool, body: Callable[..., T], args: Sequence[Any]) -> T:
-    pool = sa.NullPool(partial(_BorrowedConnection, connections[alias].connection, db.family))
+    borrow: Any = partial(_BorrowedConnection, connections[alias].connection, db.family)
+    pool = sa.NullPool(borrow)
     with nullcontext() if is_read else _atomic(alias), sa.Connection(db.check_open(), pool.connect()) as conn:
         if db.family == MYSQL:  # the server would answer a larger row by closing Django's connection
             conn.info["packet_bytes"] = conn.exec_driver_sql("SELECT @@max_allowed_packet").scalar()

@@ -79,6 +79,8 @@ READY, DELAYED, CLAIMED, DEAD, PARKED = range(5)
 class _Position(sa.ColumnElement[int]):
     type = SERIAL
     inherit_cache = True
+    # Without this list, no statement with the element is cached, and each claim compiles its own.
+    _traverse_internals = []  # noqa: RUF012 - SQLAlchemy declares a list
 
 
 compiles(_Position)(lambda _element, compiler, **_: "(id + 0)" if compiler.dialect.name == POSTGRESQL else "id")
