@@ -135,8 +135,8 @@ def test_a_task_is_called_run_and_answered(celeriac: Program, worker: Any, folde
 def test_the_worker_loads_neither_rich_nor_a_driver_in_its_main_process(folder: Path):
     program = (
         "import sys\n"
-        "from celeriac.worker import supervisor\n"
-        "supervisor.run_worker = lambda *_: 40 + len({'rich', 'sqlite3'} & set(sys.modules))\n"
+        "from celeriac.worker import start\n"
+        "start.run_worker = lambda *_: 40 + len({'rich', 'sqlite3'} & set(sys.modules))\n"
         "from celeriac.cli import main\n"
         "sys.exit(main(['-A', 'proj', 'worker']))\n"
     )

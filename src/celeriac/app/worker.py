@@ -50,7 +50,6 @@ class AppWorker(WorkController):
         super().__init__(app, hostname, {**dict.fromkeys(_USUAL_OPTIONS), **options})
         self.exitcode: int | None = None
         """The worker's exit code, or None until it has stopped."""
-        self._main_pid = 0
         self._embedded: EmbeddedWorker | None = None
         self._stop_signal: signal.Signals | None = None
         """The last request to stop, which a worker that is still starting on another thread must not miss."""
@@ -101,12 +100,12 @@ class AppWorker(WorkController):
         Args:
             banner: Returns the text to print once the worker is ready, given its final configuration.
         """
-        from celeriac.worker.supervisor import run_worker  # imported lazily: producers do not need it
+        from celeriac.worker.start import run_worker  # imported lazily: producers do not need it
 
         self.on_start()
         if threading.current_thread() is threading.main_thread():
             beat = None if self.beat is None else self.beat.running(self.config)
-            self._main_pid = os.getpid()
+            self.main_pid = os.getpid()
             self.exitcode = (
                 0 if self._stop_signal else run_worker(self, partial(self._after_logging_setup, banner), beat)
             )
@@ -155,7 +154,7 @@ class AppWorker(WorkController):
             return
         if self._embedded is not None:
             self._embedded.signal(signum.name)
-        elif self._main_pid and signum == signal.SIGTERM:
-            request_warm_stop(self._main_pid)
-        elif self._main_pid:
-            os.kill(self._main_pid, signum)
+        elif self.main_pid and signum == signal.SIGTERM:
+            request_warm_stop(self.main_pid)
+        elif self.main_pid:
+            os.kill(self.main_pid, signum)

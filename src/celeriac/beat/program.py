@@ -24,7 +24,7 @@ from celeriac.worker.config import WorkerConfig
 from celeriac.worker.ipc import exit_status
 from celeriac.worker.log.configure import setup_logging
 from celeriac.worker.main_signals import has_terminal
-from celeriac.worker.process import fork, run_and_exit, try_reap
+from celeriac.worker.process import fork, ignore_signal, run_and_exit, try_reap
 
 _INTERRUPT_AFTER_S = 3
 """Seconds after a stop signal at which a scheduler that is still blocked, for example on a lock, is interrupted."""
@@ -157,7 +157,7 @@ def _supervise(service: Service, config: WorkerConfig, worker_pid: int) -> int:
     setup_logging(config, "Beat")
     # A terminal sends these to the whole group. The worker decides when the scheduler stops.
     for signum in (signal.SIGINT, signal.SIGQUIT, signal.SIGHUP):
-        signal.signal(signum, signal.SIG_IGN)
+        signal.signal(signum, ignore_signal)
     signal.signal(signal.SIGTERM, _exit)
     backoff, own_pid = Backoff(_RESTART_FIRST_S, _RESTART_MAX_S), os.getpid()
     while True:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -39,6 +40,11 @@ def load_app(invocation: Invocation) -> Celeriac:
     app = import_app(invocation)
     apply_user_options(app)
     return app
+
+
+def is_app_imported(invocation: Invocation) -> bool:
+    """Return whether the calling program has imported the app, or parsing has, for the options that the app adds."""
+    return invocation.app is not None or invocation.app_path.partition(":")[0] in sys.modules
 
 
 def import_app(invocation: Invocation) -> Celeriac:

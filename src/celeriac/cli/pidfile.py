@@ -13,11 +13,12 @@ import click
 from celeriac.cli.failure import EXIT_CANNOT_CREATE, CommandError
 from celeriac.runtime.restart import is_restarting
 from celeriac.runtime.system import is_running
+from celeriac.worker.launcher import public_pid
 
 _PID_DIGITS_MAX = 9
 
-_created: dict[Path, int] = {}
-"""The pid files that this process, or one that it was forked from, has created."""
+_created: dict[Path, tuple[int, int]] = {}
+"""The pid files that this process or an ancestor has created, with the creator and the id in the file."""
 
 
 def _pid_in(text: str) -> int:
@@ -41,12 +42,12 @@ def running_pid(path: str) -> int:
 
 
 def create_pidfile(name: str) -> None:
-    """Write this process's id to a file that is removed at exit. A file whose process has ended is replaced.
+    """Write this program's process id to a file that is removed at exit. A file whose process has ended is replaced.
 
     Raises:
         CommandError: Another process holds the file, or it cannot be written.
     """
-    path = Path(name).absolute()
+    path, own_pid = Path(name).absolute(), public_pid()
     try:
         with os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o644), "r+", errors="replace") as file:
             fcntl.flock(file, fcntl.LOCK_EX)  # of two programs that start at once, the second sees the first one's id
@@ -56,24 +57,24 @@ def create_pidfile(name: str) -> None:
                 message = f"--pidfile {name}: the file exists and holds no process id."
                 raise CommandError(message, "Remove the file, or choose another path.", EXIT_CANNOT_CREATE)
             # The file holds this process's own id after SIGHUP, and in a container that was restarted.
-            if pid not in (0, os.getpid()):
+            if pid not in (0, own_pid):
                 if is_running(pid):
                     message = f"--pidfile {name}: process {pid} is already running."
                     raise CommandError(message, "Stop that process, or choose another path.", EXIT_CANNOT_CREATE)
                 click.echo(f"Replacing the stale pid file {name}.", err=True)
             file.seek(0)
-            file.write(f"{os.getpid()}\n")
+            file.write(f"{own_pid}\n")
             file.truncate()
     except OSError as exc:
         hint = "Choose a file in a directory that exists and that this user may write to."
         raise CommandError(f"--pidfile {name}: {exc.strerror}.", hint, EXIT_CANNOT_CREATE) from exc
-    _created[path] = os.getpid()
+    _created[path] = (os.getpid(), own_pid)
     atexit.register(remove_pidfiles)
 
 
 def remove_pidfiles() -> None:
     """Remove the pid files of this process, unless it is restarting. Call it before `os._exit`."""
-    for path, pid in _created.items():
+    for path, (creator, pid) in _created.items():
         with suppress(OSError):  # already removed
-            if pid == os.getpid() == _pid_in(path.read_text(errors="replace")) and not is_restarting():
+            if creator == os.getpid() and pid == _pid_in(path.read_text(errors="replace")) and not is_restarting():
                 path.unlink()

@@ -9,6 +9,7 @@ import socket
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Any
@@ -25,16 +26,19 @@ from celeriac.cli.daemon import daemon_options, daemonize, release_terminal
 from celeriac.cli.extra_settings import read_settings
 from celeriac.cli.failure import EXIT_CONFIG, CommandError
 from celeriac.cli.find_app import cwd_in_path
-from celeriac.cli.invocation import Invocation, load_tasks, notice
+from celeriac.cli.invocation import Invocation, is_app_imported, load_app, load_tasks, notice
 from celeriac.cli.node_name import node_name
 from celeriac.cli.pidfile import remove_pidfiles
 from celeriac.cli.probe import Probe
 from celeriac.cli.user_options import user_values
 from celeriac.cli.worker_child import apply_extras
+from celeriac.model.policy import GREEN_POOLS, MAIN_POOLS
 from celeriac.pools.patching import maybe_patch_concurrency, patch_suspended
 from celeriac.runtime.restart import remember_launch, was_restarted
 from celeriac.settings.adapters import backend_url, broker_url
+from celeriac.settings.pools import parse_pool_names
 from celeriac.worker.config import RUNS_CODE, UNREACHABLE, UNREACHABLE_HINT, WorkerConfig, with_pools_of
+from celeriac.worker.launcher import fork_launcher
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
@@ -168,10 +172,18 @@ def worker(invocation: Invocation, /, **params: Any) -> DeferredRun:
     if params["autoreload"]:
         importlib.import_module("celeriac.worker.autoreload").require_watchfiles()
     with surviving_bad_code(invocation, params):
-        app = daemonize("worker", invocation, params, keeps_terminal=True)
+        pool = params["pool"] or extra.get("worker_pool")
+        app = daemonize("worker", invocation, params, load=partial(_load_app, pool), keeps_terminal=True)
     apply_extras(app, extra, params["include"] or ())
     params["user_values"] = user_values()
     return DeferredRun(lambda: _run(invocation, app, params))
+
+
+def _load_app(pool: object, invocation: Invocation) -> Celeriac:
+    """Load the app. If this process is going to run the tasks, first leave a launcher behind as its parent."""
+    if pool and not is_app_imported(invocation) and (names := parse_pool_names(str(pool)))[0] in MAIN_POOLS:
+        fork_launcher(next((name for name in names if name in GREEN_POOLS), None))
+    return load_app(invocation)
 
 
 def _exit_during_startup(_signum: int, _frame: FrameType | None) -> None:
@@ -247,12 +259,12 @@ def _banner(
     probe = Probe(app, purge)
     try:
         # Do the slow imports while the probe runs.
-        importlib.import_module("celeriac.worker.supervisor")
+        importlib.import_module("celeriac.worker.start")
         tasks = load_tasks(app)
         answer = probe.answer()
     finally:
         probe.end()
-    if not answer.shared and config.is_solo:
+    if not answer.shared and config.runs_in_main and not config.green_pool:
         notice(
             invocation, "The broker works only inside one process, so no other program can send tasks to this worker."
         )

@@ -32,6 +32,8 @@ class RunEnvironment(Struct, frozen=True):
     time_limit_s: float | None = None
     """The worker's hard time limit, used for tasks that set none. The same holds for the soft limit."""
     soft_time_limit_s: float | None = None
+    is_stopping: Callable[[], bool] = bool
+    """Returns whether the worker's shutdown has begun."""
 
 
 class Context:
@@ -103,6 +105,18 @@ class Context:
     def taskset(self) -> str | None:
         """An old alias of `group`."""
         return self.group
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether the worker that runs this task has begun to shut down. False outside a worker.
+
+        A long task can check it to save its progress and retry before the grace period ends.
+        """
+        run = get_worker_run()
+        source: _Source | None = vars(self).get("_source")
+        if source is None and run is not None:  # a task that another one calls as a function
+            source = vars(run.context).get("_source")
+        return source is not None and source.place.is_stopping()
 
     def get(self, key: str, default: Any = None) -> Any:
         """Return the attribute `key`, or `default` if there is none."""

@@ -8,6 +8,8 @@ from msgspec import Struct
 
 GREEN_POOLS = ("gevent", "eventlet")
 """The pools that run tasks in greenlets, with the standard library patched."""
+MAIN_POOLS = ("solo", "threads", *GREEN_POOLS)
+"""The pools that run tasks in the main process, if they are the default pool."""
 _GROWTH_MIN = 64
 
 
@@ -92,6 +94,8 @@ class PoolPolicy(Struct, frozen=True, gc=False):
     """For an autoscaled pool, the size that it starts with. `size` is then its maximum."""
     class_path: str = ""
     """The import path of a custom pool class that every job passes through, if any."""
+    in_main: bool = False
+    """Whether the worker's main process, which has imported the app, is the pool's only child."""
 
     @property
     def size(self) -> int:

@@ -335,6 +335,10 @@ class HostedPool(Pool):
             child_slots.seen = running
         return started
 
+    def announce_shutdown(self) -> None:
+        """Make ``request.is_stopping`` true in all children."""
+        self._slot_table.set_stopping(True)
+
     def keys_running(self) -> list[int]:
         """Return the message keys of the jobs that have run for at least `_MOMENT_NS`. Thread-safe."""
         return self._slot_table.keys_running(time.monotonic_ns() - _MOMENT_NS)

@@ -10,6 +10,8 @@ word  meaning
 2     the start time, in nanoseconds on the monotonic clock
 3     the number of the job that is asked to stop, 0 for none
 4     the number of the job that started last, kept when idle
+5     in record 0 only: 1 once the worker is stopping
+6     for a solo pool, the signal that its interrupt stands for
 ====  ==========================================================================
 
 The slots of one child have consecutive records. A child writes the record before running the body, so after a crash the
@@ -60,7 +62,10 @@ class SlotTable:
 
     def wipe(self, first: int, count: int) -> None:
         """Reset a range of records, including their last job."""
-        self._words[first * _WORDS : (first + count) * _WORDS] = memoryview(bytes(count * RECORD_BYTES)).cast("Q")
+        blank = memoryview(bytearray(count * RECORD_BYTES)).cast("Q")
+        if not first:
+            blank[5] = self._words[5]
+        self._words[first * _WORDS : (first + count) * _WORDS] = blank
 
     def running(self, record: int) -> tuple[int, float]:
         """Return (job number, monotonic start time in seconds), or (0, 0.0) if the slot is idle."""
@@ -97,6 +102,24 @@ class SlotTable:
             return False
         self._words[at] = 0
         return True
+
+    def name_signal(self, record: int, signum: int) -> None:
+        """Set the signal that the next interrupt of a slot stands for."""
+        self._words[record * _WORDS + 6] = signum
+
+    def take_signal(self, record: int) -> int:
+        """Return and clear the signal that `name_signal` has set, or 0."""
+        at = record * _WORDS + 6
+        signum, self._words[at] = self._words[at], 0
+        return signum
+
+    def set_stopping(self, is_stopping: bool) -> None:
+        """Publish whether the worker's shutdown has begun."""
+        self._words[5] = is_stopping
+
+    def is_stopping(self) -> bool:
+        """Return whether the worker's shutdown has begun."""
+        return bool(self._words[5])
 
     def close(self) -> None:
         """Unmap the shared memory."""

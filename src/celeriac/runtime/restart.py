@@ -7,9 +7,10 @@ import logging
 import os
 import signal
 import sys
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import NoReturn
+from typing import ClassVar, NoReturn
 
 log = logging.getLogger("celeriac.worker")
 
@@ -22,6 +23,7 @@ class _Launch:
     """How this program was started."""
 
     environment: dict[str, str] | None = None
+    descriptors: ClassVar[dict[str, Sequence[int]]] = {}
     directory = ""
     was_restarted = False
     is_restarting = False
@@ -40,9 +42,12 @@ def remember_launch(directory: str = "") -> None:
             _Launch.directory = directory or str(Path.cwd())
 
 
-def export_to_restart(name: str, value: str) -> None:
-    """Set an environment variable for the program that `restart_process` starts."""
+def export_to_restart(name: str, value: str, descriptors: Sequence[int] = ()) -> None:
+    """Set an environment variable for the program that `restart_process` starts, and keep the descriptors it names."""
     remember_launch()
+    _Launch.descriptors[name] = descriptors
+    for fd in descriptors:
+        os.set_inheritable(fd, False)  # until the restart
     _Launch.environment = {**(_Launch.environment or {}), name: value}
 
 
@@ -54,6 +59,11 @@ def was_restarted() -> bool:
 def is_restarting() -> bool:
     """Return whether the exit handlers are running because of a restart, so that this process id stays in use."""
     return _Launch.is_restarting
+
+
+def begin_restart() -> None:
+    """Make `is_restarting` true."""
+    _Launch.is_restarting = True
 
 
 def request_restart(main_pid: int) -> None:
@@ -78,7 +88,7 @@ def restart_process(*, runs_exit_handlers: bool = False) -> NoReturn:
         runs_exit_handlers: Call the `atexit` handlers first, as a normal exit does.
     """
     remember_launch()
-    _Launch.is_restarting = True
+    begin_restart()
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])
     if runs_exit_handlers:
         atexit._run_exitfuncs()  # noqa: SLF001 - there is no public equivalent
@@ -90,6 +100,9 @@ def restart_process(*, runs_exit_handlers: bool = False) -> NoReturn:
         os.chdir(_Launch.directory)
     environment = {**(_Launch.environment or {}), _RESTARTED: "1"}
     try:
+        for descriptors in _Launch.descriptors.values():
+            for fd in descriptors:
+                os.set_inheritable(fd, True)
         os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], environment)  # noqa: S606 - our own command
     except OSError:
         log.critical("this process cannot restart and is exiting", exc_info=True, extra={"action": "restart_failed"})

@@ -31,6 +31,7 @@ _IS_LINUX = os.uname().sysname == "Linux"
 # Values from the kernel's ABI. Python lacks some of the names when it was built against old C headers.
 _PR_SET_PDEATHSIG = 1
 _PR_SET_NAME = 15
+_PR_SET_CHILD_SUBREAPER = 36
 _PR_GET_CHILD_SUBREAPER = 37
 _F_SETSIG = 10
 _F_OFD_GETLK = 36
@@ -119,6 +120,12 @@ def kill_group_with_writer(pipe_fd: int) -> None:
             fcntl.fcntl(own, fcntl.F_SETOWN, -os.getpid())
             fcntl.fcntl(own, _F_SETSIG, signal.SIGKILL)
             fcntl.fcntl(own, fcntl.F_SETFL, os.O_NONBLOCK | os.O_ASYNC)
+
+
+def adopt_orphans() -> None:
+    """Make orphaned descendants children of this process, which must reap them. Does nothing on other systems."""
+    if _IS_LINUX:
+        _libc().prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
 def adopts_orphans() -> bool:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from celeriac.core.options import nearest
 from celeriac.model.errors import ImproperlyConfigured
-from celeriac.model.policy import GREEN_POOLS, PoolPolicy
+from celeriac.model.policy import GREEN_POOLS, MAIN_POOLS, PoolPolicy
 from celeriac.model.tolerance import refuse_or_warn
 
 if TYPE_CHECKING:
@@ -159,7 +159,8 @@ class PoolSelection:
                 raise ImproperlyConfigured(
                     f"{option} {slots}: must be from 1 to {_SLOTS_MAX}; for more, start more workers"
                 )
-        default = replace(self._pool(names[0], most), size_min=least)
+        default = self._pool(names[0], most)
+        default = replace(default, size_min=least, in_main=default.name in MAIN_POOLS)
         if autoscale and default.name == "solo":
             raise ImproperlyConfigured("--autoscale: the solo pool runs one task at a time; choose another with -P")
         self.pools = (default, *(self._pool(name) for name in names[1:]))

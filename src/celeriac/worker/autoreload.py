@@ -16,7 +16,7 @@ from itertools import islice
 from pathlib import Path
 
 from celeriac.model.errors import ImproperlyConfigured
-from celeriac.runtime.restart import export_to_restart, request_restart
+from celeriac.runtime.restart import request_restart
 from celeriac.runtime.system import anonymous_file
 
 log = logging.getLogger("celeriac.worker")
@@ -48,7 +48,7 @@ class Reloader:
     def __init__(self, folder: str, loaded_at: float) -> None:
         self._folder = folder
         self._loaded_at = loaded_at
-        self._main_pid = os.getpid()
+        self.main_pid = os.getpid()
         self._modules_fd = -1
         """A file in which the node lists modules for the main process."""
 
@@ -70,19 +70,19 @@ class Reloader:
             raise ValueError(f"not restarted, because of a syntax error: {error}")
         _remove_bytecode(changed)
         os.write(self._modules_fd, "".join(f"{name}\n" for name in modules).encode())
-        request_restart(self._main_pid)
+        request_restart(self.main_pid)
 
-    def before_restart(self) -> None:
-        """Pass the requested modules to the next run of the program. Call it in the main process."""
-        if self._modules_fd >= 0:
-            names = os.pread(self._modules_fd, os.fstat(self._modules_fd).st_size, 0)
-            export_to_restart(_MODULES_VARIABLE, names.decode())
+    def restart_environment(self) -> dict[str, str]:
+        """Return the variables that pass the requested modules to the next run of the program."""
+        if self._modules_fd < 0:
+            return {}
+        return {_MODULES_VARIABLE: os.pread(self._modules_fd, os.fstat(self._modules_fd).st_size, 0).decode()}
 
     def watch(self, stopping: threading.Event) -> None:
         """Restart the worker after the next change of its source. Blocks until then, or until `stopping` is set."""
         try:
             if wait_for_change(self._folder, self._loaded_at, stopping):
-                request_restart(self._main_pid)
+                request_restart(self.main_pid)
         except Exception:
             log.exception("--autoreload has stopped watching for changes", extra={"action": "autoreload_failed"})
 

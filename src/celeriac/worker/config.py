@@ -17,7 +17,9 @@ RUNS_CODE = frozenset({"pickle", "application/x-python-serialize"})
 """The entries of `accept_content` with which decoding a message runs the sender's code."""
 
 UNREACHABLE = "the broker exists only inside one process, so a worker with several processes would never see a task"
-UNREACHABLE_HINT = "Use a broker URL that processes can share, such as sqlite:///celeriac.db, or use -P solo."
+UNREACHABLE_HINT = (
+    "Use a broker URL that processes can share, such as sqlite:///celeriac.db, or use -P solo or -P threads."
+)
 
 
 class EventOptions(Struct, frozen=True):
@@ -122,8 +124,13 @@ class WorkerConfig(Struct, frozen=True):
         return next((pool.name for pool in self.policy.pools if pool.name in GREEN_POOLS), None)
 
     @property
+    def runs_in_main(self) -> bool:
+        """True if the main process runs the tasks of the default pool."""
+        return self.policy.pools[0].in_main
+
+    @property
     def is_solo(self) -> bool:
-        """True if tasks run in the main process."""
+        """True if tasks run one at a time in the main process, or on the threads of an embedded worker."""
         return self.policy.pools[0].name == "solo"
 
 

@@ -10,7 +10,6 @@ import logging
 import mmap
 import os
 import selectors
-import signal
 import socket
 import threading
 from collections.abc import Iterator, Mapping, Sequence
@@ -19,18 +18,17 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from celeriac.model.errors import SoftTimeLimitExceeded, Terminated, TimeLimitExceeded
 from celeriac.model.facts import PoolFacts
 from celeriac.model.policy import PoolPolicy, TaskPolicy
 from celeriac.model.run import Runnable
 from celeriac.model.shield import shield
 from celeriac.pools.pool import HostedPool
-from celeriac.pools.prefork import SOFT_SIGNAL, ChildLimits, PreforkHost, SlotRef, Sockets
+from celeriac.pools.prefork import ChildLimits, PreforkHost, SlotRef, Sockets
 from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
 from celeriac.pools.spawner import ABANDON, Exited, Signalled, Spawned, SpawnerEvent
 from celeriac.pools.thread_interrupts import ThreadGuard
 from celeriac.worker.child.execute import JobSlot
-from celeriac.worker.child.main import make_env
+from celeriac.worker.child.main import error_of_signal, make_env
 from celeriac.worker.config import WorkerApp, WorkerConfig
 from celeriac.worker.node.build import NodeHost, build_node
 from celeriac.worker.node.threads import Mailbox
@@ -114,10 +112,7 @@ class _ThreadSpawner:
         if signum == ABANDON:
             self._abandon(child)
         elif thread is not None:
-            if signum == SOFT_SIGNAL:
-                thread.strike(SoftTimeLimitExceeded())
-            else:
-                thread.strike(TimeLimitExceeded() if signum == signal.SIGKILL else Terminated(signum))
+            thread.strike(error_of_signal(signum))
 
     def _abandon(self, child: int) -> None:
         """Report a child as exited without waiting for its thread."""
@@ -140,7 +135,7 @@ class _ThreadSpawner:
     def _run_child(self, child: int, thread: _Thread, sockets: Sockets, record: int) -> None:
         status = "left"
         thread.guard = shield.mine = ThreadGuard()
-        env = make_env(self._config, self._tasks)
+        env = make_env(self._config, self._tasks, self._slot_table.is_stopping)
         thread.job_slot = job_slot = JobSlot(self._tasks, env, thread.guard)
         config = self._config
         allowance = ChildLimits(config.tasks_per_child_max, config.memory_per_child_max_kib)

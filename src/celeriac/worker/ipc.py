@@ -1,17 +1,19 @@
-"""Messages between a worker's main process and its node.
+"""Messages between the processes of a worker that are not about single tasks.
 
-They share one stream socket. Each message is a length and a msgpack value, with descriptors as ancillary data. The main
-process forks, signals and reaps processes, and the node schedules the work.
+Each message is a length and a msgpack value on a stream socket, with descriptors as ancillary data. The supervisor
+forks, signals and reaps processes, and the node schedules the work.
 """
 
 from __future__ import annotations
 
+import _socket
 import contextlib
 import os
 import signal
 import socket
-from collections.abc import Sequence
-from typing import Union
+from array import array
+from collections.abc import Callable, Sequence
+from typing import Any, Generic, TypeVar, Union
 
 import msgspec
 from msgspec import Struct
@@ -19,10 +21,18 @@ from msgspec import Struct
 from celeriac.pools.spawner import Exited, Signalled, Spawned, SpawnerEvent
 
 _LENGTH_BYTES = 4
-_DESCRIPTORS_MAX = 2
+_DESCRIPTORS_MAX = 3
+_Incoming = TypeVar("_Incoming")
 
 
-class SpawnRequest(Struct, frozen=True, array_like=True, tag="spawn"):
+class _Message(Struct, frozen=True, array_like=True, tag=True):
+    pass
+
+
+# Between the node and the supervisor.
+
+
+class SpawnRequest(_Message, frozen=True):
     """A request from the node to start a child of `pool`, whose slot table records begin at `record`."""
 
     child: int
@@ -30,80 +40,132 @@ class SpawnRequest(Struct, frozen=True, array_like=True, tag="spawn"):
     record: int
 
 
-class SignalChild(Struct, frozen=True, array_like=True, tag="signal"):
+class SignalChild(_Message, frozen=True):
     """A request from the node to send a signal to a child."""
 
     child: int
     signum: int
 
 
-class ShareSlotTable(Struct, frozen=True, array_like=True, tag="marks"):
+class ShareSlotTable(_Message, frozen=True):
     """The location of the slot table in a file. The node sends it with the file's descriptor."""
 
     offset: int
     size: int
 
 
-class Ready(Struct, frozen=True, array_like=True, tag="ready"):
+class Ready(_Message, frozen=True):
     """A notice from the node that it is connected and consuming."""
 
 
-class ChildSpawned(Struct, frozen=True, array_like=True, tag="spawned"):
-    """A notice from the main process that a child has started, sent with its data and control descriptors."""
+class ShuttingDown(_Message, frozen=True):
+    """A notice from the node, with the arguments of `worker_shutting_down`. It is passed on to the main process."""
+
+    sig: str
+    how: str
+    exitcode: int
+
+
+class ChildSpawned(_Message, frozen=True):
+    """A notice to the node that a child has started, sent with its data and control descriptors."""
 
     child: int
     pid: int
 
 
-class ChildExited(Struct, frozen=True, array_like=True, tag="exited"):
-    """A notice from the main process that a child has been reaped."""
+class ChildExited(_Message, frozen=True):
+    """A notice to the node that a child has been reaped."""
 
     child: int
     pid: int
     status: str
 
 
-class GotSignal(Struct, frozen=True, array_like=True, tag="got"):
-    """A notice from the main process that a shutdown signal arrived."""
+class GotSignal(_Message, frozen=True):
+    """A notice to the node that a shutdown signal arrived."""
 
     name: str
 
 
-FromNode = Union[SpawnRequest, SignalChild, ShareSlotTable, Ready]
-FromMain = Union[ChildSpawned, ChildExited, GotSignal]
+# Only for a worker whose main process runs tasks.
+
+
+class NodeCall(_Message, frozen=True):
+    """A request from user code in the main process to the node, sent with a socket for the call and its result."""
+
+
+class AttachMain(_Message, frozen=True):
+    """A notice from a main process that it has imported the app, sent with the socket for further messages."""
+
+    pid: int
+
+
+class ForwardedSignal(_Message, frozen=True):
+    """A notice from the launcher or the main process that it has received a signal."""
+
+    signum: int
+    exit_code: int | None = None
+    """The code with which user code has asked the worker to exit."""
+
+
+class MainExited(_Message, frozen=True):
+    """A notice from the launcher that it has reaped the main process."""
+
+    status: str
+
+
+class ServePool(_Message, frozen=True):
+    """A request to the main process to act as a child, sent with the data, control and slot table descriptors."""
+
+    request: SpawnRequest
+    slot_table: ShareSlotTable
+
+
+class PoolEnded(_Message, frozen=True):
+    """A notice from the main process that it has stopped acting as a child, and runs no task."""
+
+
+class QuitMain(_Message, frozen=True):
+    """A request to the main process to end without waiting for its tasks."""
+
+
+class Supervising(_Message, frozen=True):
+    """A notice to the launcher that the supervisor has started, sent with its standard streams."""
+
+    pid: int
+    uid: int
+    gid: int
+    groups: list[int]
+
+
+class ReplaceMain(_Message, frozen=True):
+    """A request to the launcher to start another main process."""
+
+
+class WorkerEnded(_Message, frozen=True):
+    """The supervisor's last message to the main process and to the launcher."""
+
+    pid: int
+    exit_code: int
+    restart_environment: dict[str, str] | None
+    """If the worker starts again, the variables to add to its environment."""
+
+
+FromNode = Union[SpawnRequest, SignalChild, ShareSlotTable, Ready, ShuttingDown]
+ToNode = Union[ChildSpawned, ChildExited, GotSignal, NodeCall]
+FromMain = Union[ForwardedSignal, PoolEnded, NodeCall]
+ToMain = Union[ServePool, ShuttingDown, QuitMain, WorkerEnded]
+FromRendezvous = Union[AttachMain, ForwardedSignal, MainExited]
+ToLauncher = Union[Supervising, ReplaceMain, WorkerEnded]
 
 _encode = msgspec.msgpack.Encoder().encode
-_from_node = msgspec.msgpack.Decoder(FromNode)
-_from_main = msgspec.msgpack.Decoder(FromMain)
+_decode = msgspec.msgpack.Decoder(Union[FromNode, ToNode, FromMain, ToMain, FromRendezvous, ToLauncher]).decode
 
 
-def supervisor_socketpair() -> tuple[socket.socket, socket.socket]:
-    """Return a connected socket pair: the main process's end, then the node's."""
-    return socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
-
-
-def _send_message(sock: socket.socket, message: FromNode | FromMain, descriptors: Sequence[int]) -> None:
-    """Send one message. It is small and is written with one call, so the receiver never waits for its second part."""
-    body = _encode(message)
-    sock.setblocking(True)
-    try:
-        socket.send_fds(sock, [len(body).to_bytes(_LENGTH_BYTES, "big") + body], list(descriptors))
-    finally:
-        sock.setblocking(False)
-
-
-def _receive_message(sock: socket.socket) -> tuple[bytes, list[int]] | None:
-    """Return the next message and its descriptors, or None if none is waiting. Raise EOFError if the peer is gone."""
-    try:
-        length, descriptors, _, _ = socket.recv_fds(sock, _LENGTH_BYTES, _DESCRIPTORS_MAX)
-        body = sock.recv(int.from_bytes(length, "big")) if length else b""
-    except BlockingIOError:
-        return None
-    except OSError as exc:
-        raise EOFError from exc
-    if not body:
-        raise EOFError
-    return body, descriptors
+def descriptor_pair() -> tuple[int, int]:
+    """Return the descriptors of two connected stream sockets."""
+    first, second = _socket.socketpair()
+    return first.detach(), second.detach()
 
 
 def exit_status(wait_status: int) -> str:
@@ -116,60 +178,87 @@ def exit_status(wait_status: int) -> str:
     return f"exit code {os.waitstatus_to_exitcode(wait_status)}"
 
 
-class SupervisorChannel:
-    """The main process's end of the connection to its node."""
+class ProcessChannel(Generic[_Incoming]):
+    """One end of a connection between two processes. It owns the descriptor `fd`.
 
-    def __init__(self, sock: socket.socket) -> None:
-        self._sock = sock
-        sock.setblocking(False)
+    A message is small and is written with one call, so threads, signal handlers and several processes may all send. The
+    socket is not one of gevent or eventlet, which could switch greenlets within that call.
+    """
+
+    def __init__(self, fd: int) -> None:
+        self._sock = _socket.socket(fileno=fd)
+        self._sock.setblocking(True)
 
     def fileno(self) -> int:
-        """Return a descriptor that is readable when the node has sent a message."""
+        """Return a descriptor that is readable when a message is waiting."""
         return self._sock.fileno()
 
-    def receive(self) -> tuple[FromNode, list[int]] | None:
-        """Return the node's next message and its descriptors, or None if none is waiting.
+    def receive(self) -> tuple[_Incoming, list[int]] | None:
+        """Return the next message and its descriptors, or None if none is waiting.
 
         Raises:
-            EOFError: The node closed its end.
+            EOFError: The other end is closed.
         """
-        received = _receive_message(self._sock)
-        return None if received is None else (_from_node.decode(received[0]), received[1])
+        descriptors = array("i")
+        try:
+            space = socket.CMSG_LEN(_DESCRIPTORS_MAX * descriptors.itemsize)
+            length, ancillary, _, _ = self._sock.recvmsg(_LENGTH_BYTES, space, socket.MSG_DONTWAIT)
+            body = self._sock.recv(int.from_bytes(length, "big"), socket.MSG_WAITALL) if length else b""
+        except BlockingIOError:
+            return None
+        except OSError as exc:
+            raise EOFError from exc
+        if not body:
+            raise EOFError
+        for _, _, data in ancillary:
+            descriptors.frombytes(data)
+        for fd in descriptors:
+            os.set_inheritable(fd, False)
+        message: Any = _decode(body)
+        return message, list(descriptors)
 
-    def send(self, message: FromMain, descriptors: Sequence[int] = ()) -> None:
-        """Send a message to the node. Errors are ignored, because a dead node is detected when it is reaped."""
-        with contextlib.suppress(OSError):
-            _send_message(self._sock, message, descriptors)
+    def send(self, message: _Message, descriptors: Sequence[int] = ()) -> bool:
+        """Send a message. Return False if the other end is closed."""
+        body = _encode(message)
+        ancillary = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array("i", descriptors))] if descriptors else []
+        try:
+            self._sock.sendmsg([len(body).to_bytes(_LENGTH_BYTES, "big") + body], ancillary)
+        except OSError:
+            return False
+        return True
 
     def close(self) -> None:
-        """Close the socket."""
+        """Close the socket. Idempotent."""
         self._sock.close()
 
 
 class SupervisorSpawner:
-    """The node's end of the connection: a `celeriac.pools.spawner.Spawner` that delegates to the main process."""
+    """The node's end of its connection: a `celeriac.pools.spawner.Spawner` that delegates to the supervisor.
 
-    def __init__(self, sock: socket.socket) -> None:
-        self._sock = sock
-        sock.setblocking(False)
+    Args:
+        on_call: Called with the descriptor of each `NodeCall`. It must not block.
+    """
+
+    def __init__(self, fd: int, on_call: Callable[[int], object]) -> None:
+        self._channel = ProcessChannel[ToNode](fd)
+        self._on_call = on_call
 
     def fileno(self) -> int:
-        """Return a descriptor that is readable when the main process has sent a message."""
-        return self._sock.fileno()
+        """Return a descriptor that is readable when the supervisor has sent a message."""
+        return self._channel.fileno()
 
     def receive(self) -> Sequence[SpawnerEvent]:
-        """Return all pending events from the main process. Raise EOFError if it has exited."""
+        """Return all pending events from the supervisor. Raise EOFError if it has exited."""
         news: list[SpawnerEvent] = []
-        while (received := _receive_message(self._sock)) is not None:
-            data, descriptors = received
-            message = _from_main.decode(data)
+        while (received := self._channel.receive()) is not None:
+            message, descriptors = received
             if isinstance(message, ChildSpawned):
-                data_fd, control_fd = descriptors
-                news.append(
-                    Spawned(message.child, message.pid, socket.socket(fileno=data_fd), socket.socket(fileno=control_fd))
-                )
+                data, control = (socket.socket(fileno=fd) for fd in descriptors)
+                news.append(Spawned(message.child, message.pid, data, control))
             elif isinstance(message, ChildExited):
                 news.append(Exited(message.child, message.pid, message.status))
+            elif isinstance(message, NodeCall):
+                self._on_call(*descriptors)
             else:
                 news.append(Signalled(message.name))
         return news
@@ -190,8 +279,10 @@ class SupervisorSpawner:
         """Report that this node is ready to consume."""
         self._send(Ready())
 
+    def shutting_down(self, sig: str, how: str, exitcode: int) -> None:
+        """Have the main process send `worker_shutting_down`."""
+        self._send(ShuttingDown(sig, how, exitcode))
+
     def _send(self, message: FromNode, descriptors: Sequence[int] = ()) -> None:
-        try:
-            _send_message(self._sock, message, descriptors)
-        except OSError as exc:
-            raise EOFError from exc
+        if not self._channel.send(message, descriptors):
+            raise EOFError

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import signal
+from collections import Counter, defaultdict
 from contextlib import suppress
 
 from celeriac.model.errors import ImproperlyConfigured
@@ -20,9 +21,14 @@ def _is_term_remapped() -> bool:
     return os.environ.get("REMAP_SIGTERM") == "SIGQUIT"
 
 
+def warm_stop_signal() -> int:
+    """Return the signal that starts a warm shutdown."""
+    return _WARM_STOP if _is_term_remapped() else signal.SIGTERM
+
+
 def request_warm_stop(main_pid: int) -> None:
     """Ask the worker with this main process to finish its running tasks and exit with code 0."""
-    os.kill(main_pid, _WARM_STOP if _is_term_remapped() else signal.SIGTERM)
+    os.kill(main_pid, warm_stop_signal())
 
 
 def has_terminal() -> bool:
@@ -53,6 +59,7 @@ class MainSignals:
         self.handled = (*STOP_SIGNALS, signal.SIGHUP, *([_WARM_STOP] if self._is_remapped else []))
         """The signals to pass to `translate`."""
         self._had_terminal = has_terminal()
+        self._counts: defaultdict[int, Counter[str]] = defaultdict(Counter)
         self._is_stopping = False
         self._wants_restart = False
 
@@ -61,8 +68,16 @@ class MainSignals:
         """Whether the worker starts again after its shutdown. A closed terminal also sends SIGHUP; that ends it."""
         return self._wants_restart and (not self._had_terminal or has_terminal())
 
-    def translate(self, signum: int) -> str | None:
-        """Return the name of the shutdown signal to report to the node, or None if there is nothing to report."""
+    def translate(self, signum: int, source: str = "") -> str | None:
+        """Return the name of the shutdown signal to report to the node, or None if there is nothing to report.
+
+        A terminal or a service manager sends one signal to several processes of the worker, and each reports it under
+        its own `source`. So a signal is a second one only if the same source has reported it before.
+        """
+        counts = self._counts[signum]
+        counts[source] += 1
+        if any(count >= counts[source] for other, count in counts.items() if other != source):
+            return None
         if signum == signal.SIGHUP:
             if self._is_stopping:
                 return None

@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import cache
+from types import FrameType
 from typing import Any, NoReturn
 
 from celeriac.model.errors import ImproperlyConfigured
@@ -44,7 +45,7 @@ def run_and_exit(body: Callable[[], int]) -> NoReturn:
     try:
         code = body()
     except SystemExit as exc:
-        code = exc.code if isinstance(exc.code, int) else 1
+        code = exit_code_of(exc)
     except BaseException as exc:
         log.critical(
             "the process is exiting because of an error: %s",
@@ -54,6 +55,15 @@ def run_and_exit(body: Callable[[], int]) -> NoReturn:
         )
     finally:
         exit_now(code)
+
+
+def exit_code_of(request: SystemExit) -> int:
+    """Return the code with which the interpreter would exit."""
+    return request.code if isinstance(request.code, int) else int(request.code is not None)
+
+
+def ignore_signal(_signum: int, _frame: FrameType | None) -> None:
+    """Do nothing. Unlike SIG_IGN, a handler is not inherited by the programs that user code starts."""
 
 
 def exit_now(code: int) -> NoReturn:
@@ -69,7 +79,7 @@ def exit_forked_task(raised: BaseException | None) -> NoReturn:
     """Exit a process that a task forked, with the exit code that corresponds to `raised`."""
     code = 0
     if isinstance(raised, SystemExit):
-        code = raised.code if isinstance(raised.code, int) else int(raised.code is not None)
+        code = exit_code_of(raised)
     elif isinstance(raised, (MemoryError, KeyboardInterrupt)):
         code = 1
     exit_now(code)

@@ -91,13 +91,18 @@ class Worker:
     """One worker: main process, node, children."""
 
     def __init__(
-        self, folder: Path, *options: str, environment: dict[str, str] | None = None, app: str = "jobs"
+        self,
+        folder: Path,
+        *options: str,
+        environment: dict[str, str] | None = None,
+        app: str = "jobs",
+        program: Sequence[str] | None = None,
     ) -> None:
         self.folder = folder
         self.log = folder / f"worker-{time.monotonic_ns()}.log"
         with self.log.open("wb") as log:
             self.process = subprocess.Popen(
-                [sys.executable, "-m", "celeriac", "-A", app, "worker", "-l", "info", *options],
+                [sys.executable, *(program or ("-m", "celeriac", "-A", app)), "worker", "-l", "info", *options],
                 cwd=folder,
                 stdout=log,
                 stderr=subprocess.STDOUT,
@@ -118,17 +123,25 @@ class Worker:
     @property
     def node(self) -> int:
         """Process id of the node."""
-        return next((pid for pid in children_of(self.process.pid) if name_of(pid) == "celeriac-node"), 0)
+        return next((pid for pid in self.tree() if name_of(pid) == "celeriac-node"), 0)
+
+    @property
+    def main(self) -> int:
+        """Id of the process that has imported the app."""
+        return next((pid for pid in self.tree() if name_of(pid) == "celeriac-main"), 0)
 
     @property
     def children(self) -> list[int]:
-        """Process ids of the children."""
-        node = self.node
-        return [pid for pid in children_of(self.process.pid) if pid != node]
+        """Ids of the processes that run tasks, apart from the one that was started."""
+        return [pid for pid in self.tree()[1:] if name_of(pid) not in ("celeriac-node", "celeriac-super")]
 
     def tree(self) -> list[int]:
-        """All its processes."""
-        return [self.process.pid, *children_of(self.process.pid)]
+        """All its processes, without those that tasks have started."""
+        pids = [self.process.pid]
+        for pid in pids:
+            is_parent = pid == self.process.pid or name_of(pid) == "celeriac-super"
+            pids += [child for child in children_of(pid) if is_parent or name_of(child) == "celeriac-super"]
+        return pids
 
     def stop(self, signum: int = signal.SIGTERM, within_s: float = 15.0) -> int:
         """Ask it to end; its exit code."""
@@ -241,14 +254,20 @@ def broker_url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 
 @contextmanager
 def running(
-    folder: Path, *options: str, url: str = "", environment: dict[str, str] | None = None
+    folder: Path,
+    *options: str,
+    url: str = "",
+    environment: dict[str, str] | None = None,
+    program: Sequence[str] | None = None,
 ) -> Iterator[tuple[Celeriac, Worker]]:
     """Start a worker for the tasks of `process_jobs`, on SQLite unless `url` is given; yield a client and the worker."""
     shutil.copy(HERE / "process_jobs.py", folder)
     url = url or f"sqlite:///{folder}/celeriac.db"
     backend = "rpc://" if url.startswith("amqp") else url
     addresses = {"CELERY_BROKER_URL": url, "CELERY_RESULT_BACKEND": backend}
-    worker = Worker(folder, *options, app="process_jobs", environment={**addresses, **(environment or {})})
+    worker = Worker(
+        folder, *options, app="process_jobs", environment={**addresses, **(environment or {})}, program=program
+    )
     app = Celeriac("client", broker=url, backend=backend, set_as_current=False)
     try:
         yield app, worker.ready()

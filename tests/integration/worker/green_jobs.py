@@ -42,7 +42,7 @@ for _name in ("started", "apply", "preshutdown", "postshutdown"):
     getattr(signals, f"eventlet_pool_{_name}").connect(_on_pool_signal)
 
 
-@signals.worker_ready.connect
+@signals.task_received.connect
 def _in_the_node(**_):
     with ssl.create_default_context(ssl.Purpose.SERVER_AUTH).wrap_socket(
         socket.socket(), server_hostname="localhost"

@@ -214,7 +214,7 @@ def test_a_solo_worker_answers_while_its_task_runs_and_ends_when_told(
     jobs.hold.delay("trace")
     eventually(lambda: lines(Path("trace")))
     (task,) = control.inspect(destination="w1@h", timeout=LONG_S).active()
-    assert task["worker_pid"] == worker.process.pid
+    assert task["worker_pid"] == worker.main
     assert control.shutdown(destination="w1@h", reply=True, timeout=LONG_S)
     jobs.let_go("trace")
     assert worker.process.wait(15 * SCALE) == 0

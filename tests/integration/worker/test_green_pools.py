@@ -72,7 +72,8 @@ def test_the_node_has_real_threads_and_tls_sockets(shared):
     _, app, worker = shared
     assert app.control.ping(timeout=WAIT_S, limit=1)
     assert len(os.listdir(f"/proc/{worker.node}/task")) >= 4
-    assert eventually(lambda: lines(worker.folder / "node-socket")) == ["ssl socket _socket builtins"]
+    send(app, "pid").get(WAIT_S)
+    assert set(eventually(lambda: lines(worker.folder / "node-socket"))) == {"ssl socket _socket builtins"}
 
 
 @pytest.mark.parametrize("how", ["waits", "computes"])

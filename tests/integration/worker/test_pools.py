@@ -134,9 +134,9 @@ def test_a_coroutine_retries_reports_and_sends(stage: Stage, options: tuple[str,
     assert stage.app.AsyncResult(sent).get(timeout=WAIT_S) == 5
 
 
-@pytest.mark.parametrize("options", [("-P", "threads", "-c", "3"), ("-P", "asyncio"), ("-c", "1")])
+@pytest.mark.parametrize("options", [("-P", "asyncio", "-c", "3"), ("-P", "asyncio"), ("-c", "1")])
 def test_a_child_of_many_slots_is_replaced_after_its_number_of_tasks(stage: Stage, options: tuple[str, ...]) -> None:
-    kind = "sync" if "threads" in options else "async"
+    kind = "sync" if "3" in options else "async"
     stage.start(*options, "--max-tasks-per-child", "10")
     pids: set[int] = set()
     for wave in range(6):

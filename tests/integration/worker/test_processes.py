@@ -98,8 +98,11 @@ def test_orphans_are_reaped_and_usr1_logs_the_stack_of_a_running_task(prefork: R
     check_orphans_and_stacks(*prefork)
 
 
-def test_the_same_holds_for_the_solo_pool(tmp_path: Path) -> None:
-    with running(tmp_path, "-P", "solo", environment={"ADOPT_ORPHANS": "1"}) as pair:
+@pytest.mark.parametrize("has_launcher", [True, False])
+def test_the_same_holds_for_the_solo_pool(tmp_path: Path, has_launcher: bool) -> None:
+    program = None if has_launcher else ("-c", "import process_jobs; process_jobs.app.worker_main()")
+    environment = {} if has_launcher else {"ADOPT_ORPHANS": "1"}
+    with running(tmp_path, "-P", "solo", environment=environment, program=program) as pair:
         check_orphans_and_stacks(*pair)
 
 

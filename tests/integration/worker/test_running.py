@@ -172,8 +172,8 @@ def test_rejected_tasks_are_dead_letters_and_ignored_ones_leave_no_state(jobs: M
 
 def test_solo_runs_tasks_one_at_a_time_in_one_process(jobs: ModuleType, start: Start) -> None:
     worker = start("-P", "solo")
-    assert worker.tree() == [worker.process.pid, worker.node]
-    assert jobs.pid.delay().get(timeout=10) == worker.process.pid
+    assert worker.children == [worker.main]
+    assert jobs.pid.delay().get(timeout=10) == worker.main
     assert [jobs.add.delay(n, 1).get(timeout=10) for n in range(20)] == [n + 1 for n in range(20)]
     assert jobs.soft_limited.delay(30).get(timeout=10) == "cleaned up"
     assert worker.stop() == 0
@@ -196,20 +196,21 @@ def test_solo_starts_itself_anew_when_its_node_gives_up_and_purges_nothing_then(
     first = jobs.sleep.delay(1.0, "trace")
     waiting = [jobs.add.delay(n, 1) for n in range(5)]
     eventually(lambda: lines(folder / "trace"))
+    main = worker.main
     (folder / "celeriac.db-nodes").unlink()
-    eventually(lambda: worker.output().count("ready for tasks") == 2)
+    eventually(lambda: worker.main not in (0, main))
     assert [result.get(timeout=15) for result in (first, *waiting)] == [1.0, 1, 2, 3, 4, 5]
     assert worker.process.poll() is None
     assert worker.stop() == 0
 
 
-def test_a_task_that_kills_a_solo_worker_is_a_dead_letter_after_three_workers(
+def test_a_task_that_kills_a_solo_worker_without_a_launcher_is_a_dead_letter_after_three_workers(
     jobs: ModuleType, start: Start, folder: Path
 ) -> None:
     result = jobs.kill_self.delay("trace")
     for run in (1, 2, 3):
         # It may be over before anybody has seen that it was ready.
-        worker = start("-P", "solo", is_awaited=False)
+        worker = Worker(folder, "-P", "solo", program=("-c", "import jobs; jobs.app.worker_main()"))
         assert worker.process.wait(30 * SCALE) == -signal.SIGKILL
         assert len(lines(folder / "trace")) == run
     start("-P", "solo")
@@ -220,11 +221,11 @@ def test_a_task_that_kills_a_solo_worker_is_a_dead_letter_after_three_workers(
 
 def test_solo_ends_task_after_task_at_their_hard_limits(jobs: ModuleType, start: Start) -> None:
     worker = start("-P", "solo")
+    main = worker.main
     for _ in range(2):
         with pytest.raises(TimeLimitExceeded):
             jobs.hard_limited.delay(60).get(timeout=10)
-    assert jobs.pid.delay().get(timeout=10) == worker.process.pid
-    assert worker.output().count("ready for tasks") == 1
+    assert jobs.pid.delay().get(timeout=10) == main
     assert worker.stop() == 0
 
 

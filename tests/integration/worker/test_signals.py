@@ -159,6 +159,7 @@ STARTUP = [
 @pytest.mark.parametrize("pool", ["prefork", "threads", "solo"])
 def test_the_life_of_a_worker_with_a_hard_time_limit(tmp_path: Path, pool: str):
     with recording(tmp_path, "-P", pool, "-c", "1") as recorded:
+        main = recorded.worker.main
         result = recorded.app.send_task("end", ["hang"], time_limit=0.2 * SCALE)
         result.get(WAIT_S, propagate=False)
         recorded.app.send_task("traced").get(WAIT_S)
@@ -167,18 +168,20 @@ def test_the_life_of_a_worker_with_a_hard_time_limit(tmp_path: Path, pool: str):
     (failure,) = recorded.notes(name="task_failure")
     assert failure["named"]["exception"] == "TimeLimitExceeded"
     assert all(note["named"]["state"] is None for note in recorded.notes(name="task_postrun", task_id=result.id))
-    in_main = [note["name"] for note in recorded.notes(pid=recorded.worker.process.pid)]
-    after = "worker_process_init" if pool == "solo" else "worker_before_create_process"
+    in_main = [note["name"] for note in recorded.notes(pid=main)]
+    after = "worker_before_create_process" if pool == "prefork" else "worker_process_init"
     assert in_main[: len(STARTUP) + 1] == [*STARTUP, after]
-    assert len(recorded.notes(name="after_setup_logger")) == 1
+    # A thread that sleeps cannot be interrupted, so its process is replaced.
+    starts = 2 if pool == "threads" else 1
+    assert len(recorded.notes(name="after_setup_logger")) == starts
     assert recorded.notes(name="celeryd_init")[0]["named"]["options"]["concurrency"] == 1
     assert recorded.notes(name="worker_process_init", pid=child, sender="w@h")
     life = [name for note in recorded.notes() if (name := note["name"]) in {"worker_init", *LATER}]
-    assert life == ["worker_init", *LATER]
+    assert life == ["worker_init", "worker_ready"] * starts + LATER[1:]
     assert recorded.notes(name="worker_shutting_down")[0]["named"] == {"sig": "SIGTERM", "how": "Warm", "exitcode": 0}
     assert recorded.notes()[-1]["name"] == "worker_shutdown"
-    if pool != "solo":
-        in_child = recorded.notes(pid=child)
+    in_child = [note for note in recorded.notes(pid=child) if note["name"] not in LATER]
+    assert [note["name"] for note in in_child[-2:]] == ["worker_process_shutdown", "flushed"]
+    assert in_child[-2]["named"] == {"pid": child, "exitcode": 0}
+    if pool == "prefork":
         assert [note["name"] for note in in_child[:2]] == ["app.on_after_fork", "worker_process_init"]
-        assert [note["name"] for note in in_child[-2:]] == ["worker_process_shutdown", "flushed"]
-        assert in_child[-2]["named"] == {"pid": child, "exitcode": 0}

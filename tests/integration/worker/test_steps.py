@@ -203,12 +203,18 @@ def test_steps_start_in_order_and_stop_in_reverse_around_the_last_task(tmp_path,
         (tmp_path / "go").touch()
         assert site.worker.process.wait(WAIT_S) == 0
         assert result.successful()
-        life = [note for note in site.notes(thread="user-code") if note["what"] != "received"]
-    assert [note.get("step") or note["what"] for note in life] == [
+        life = [
+            note for note in site.notes() if note["what"] in ("start", "ready", "shutting_down", "stop", "shutdown")
+        ]
+    names = [note.get("step") or note["what"] for note in life]
+    if pool != "prefork":  # the main process sends the signal while the node stops the consumer's steps
+        names[5:7] = sorted(names[5:7], reverse=True)
+    assert names == [
         *("Base", "Alive", "AtLast", "ExtraQueue", "ready"),
         *("shutting_down", "ExtraQueue", "AtLast", "Alive", "Base", "shutdown"),
     ]
-    assert life[5]["given"] == ["w@box", "SIGTERM", "Warm", 0]
+    assert {note["thread"] for note in life if pool == "prefork" or "step" in note} == {"user-code"}
+    assert site.notes("shutting_down")[0]["given"] == ["w@box", "SIGTERM", "Warm", 0]
     assert "stop() of the step step_jobs.Alive raised" in site.worker.output()
 
 

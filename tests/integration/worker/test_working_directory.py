@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -86,8 +87,9 @@ def test_a_solo_worker_restarts_in_the_directory_it_was_started_in(client, scrat
     worker = start_worker("-P", "solo")
     follow_up = client.send_task("send_from", [str(scratch)]).get(timeout=WAIT_S)
     assert client.AsyncResult(follow_up).get(timeout=WAIT_S) == 2000
-    (scratch.parent / "celeriac.db-nodes").unlink()  # makes the worker restart
+    worker.process.send_signal(signal.SIGHUP)
     eventually(lambda: worker.output().count("ready for tasks") == 2, WAIT_S)
+    os.kill(worker.main, signal.SIGKILL)
     assert client.send_task("size", ["abc"]).get(timeout=WAIT_S) == 3
 
 

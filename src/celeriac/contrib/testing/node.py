@@ -282,7 +282,7 @@ class SandboxNode:
         def waiting() -> AbstractContextManager[None]:
             return self._waiting(child)
 
-        env = make_env(self._config, self._tasks, self._clock)
+        env = make_env(self._config, self._tasks, lambda: False, self._clock)
         env.on_started = lambda record: self._backend.write((record,))
         env.propagates = (SandboxKill, KeyboardInterrupt)  # Ctrl-C must stop the test
         child = self._children[number] = _Child(number, JobSlot(self._tasks, env, waiting=waiting))

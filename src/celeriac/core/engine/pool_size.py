@@ -140,9 +140,24 @@ def start_dormant_pool(state: EngineState, pool: PoolState, now: Now, out: StepO
         spawn(state, out, pool)
 
 
+def _dispatch_suspect_to_main(state: EngineState, pool: PoolState, now: Now, out: StepOutput) -> None:
+    """Run suspect jobs one at a time in the main process, because their code may not work in a fork.
+
+    Other jobs continue. Those that a suspect takes with it have an attempt left, or they would be suspects too.
+    """
+    for child in pool.hosts:
+        others = (job for job in child.in_flight.values() if not (job.concluding or job.waiting))
+        if child.up and not child.leaving and not any(state.is_suspect(job, pool) for job in others):
+            dispatch_to_idle(state, child, pool.suspects.popleft(), now, out)
+            return
+
+
 def dispatch_suspects(state: EngineState, pool: PoolState, now: Now, out: StepOutput) -> None:
     """Give each suspect job its own child, starting up to `ALONE_MAX` of them."""
     suspects = pool.suspects
+    if pool.policy.in_main:
+        _dispatch_suspect_to_main(state, pool, now, out)
+        return
     for child in pool.alone:
         if suspects and child.up and not child.leaving and not child.in_flight:
             dispatch_to_idle(state, child, suspects.popleft(), now, out)

@@ -7,7 +7,7 @@ from math import inf
 
 from celeriac.core.engine.effects import FinalState, SettleItem
 from celeriac.core.engine.events import Arrival, Now
-from celeriac.core.engine.state import CONCLUDE_WAIT_S, EngineState, InFlightJob, StepOutput
+from celeriac.core.engine.state import CONCLUDE_WAIT_S, MAIN_START_WAIT_S, EngineState, InFlightJob, StepOutput
 from celeriac.model.history import Cause
 from celeriac.model.message import Ack, Bury, Head, Receipt, Release, Verdict
 from celeriac.model.policy import TaskPolicy
@@ -86,13 +86,14 @@ def conclude(
     tasks depend on that path. It waits for a child, and returns to the broker at shutdown or, if its next delivery
     would end the same way (`again`), after a timeout.
     """
+    wait_s = MAIN_START_WAIT_S if state.pool_of(job.task).policy.in_main else CONCLUDE_WAIT_S
     concluding = InFlightJob(
         state.take_seq(),
         job.arrival,
         job.head,
         job.task,
         acked=job.acked,
-        release_at=inf if needs_failure_path(job) and not again else now.monotonic + CONCLUDE_WAIT_S,
+        release_at=inf if needs_failure_path(job) and not again else now.monotonic + wait_s,
         final=final,
         verdict=verdict,
         tries=job.tries,

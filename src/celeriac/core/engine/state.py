@@ -30,6 +30,8 @@ RETIRE_WAIT_S = 5.0
 """How long an empty child may take to exit before it is killed."""
 CONCLUDE_WAIT_S = 5.0
 """How long a failure path may wait for a child before the job is settled without it."""
+MAIN_START_WAIT_S = 120.0
+"""The same in a pool of the main process, whose replacement has to import the app."""
 CONCLUDE_TRIES_MAX = 3
 """How many children may die in the failure path of a linked task before only its final state is recorded."""
 ALONE_MAX = 4

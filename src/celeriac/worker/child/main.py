@@ -14,7 +14,7 @@ import pkgutil
 import signal
 import socket
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from types import FrameType
@@ -24,7 +24,7 @@ import msgspec
 from msgspec import Struct
 
 from celeriac.model.context import RunEnvironment
-from celeriac.model.errors import ImproperlyConfigured
+from celeriac.model.errors import ImproperlyConfigured, SoftTimeLimitExceeded, Terminated, TimeLimitExceeded
 from celeriac.model.policy import GREEN_POOLS, PoolPolicy
 from celeriac.model.ports import Clock
 from celeriac.model.run import Runnable
@@ -43,13 +43,15 @@ from celeriac.worker.child.execute import JobSlot
 from celeriac.worker.child.signals import process_signals
 from celeriac.worker.config import WorkerApp, WorkerConfig
 from celeriac.worker.log.configure import name_in_log, setup_logging
-from celeriac.worker.process import adopt_multiprocessing, reset_signals_in_forks
+from celeriac.worker.process import adopt_multiprocessing, ignore_signal, reset_signals_in_forks
 from celeriac.worker.stacks import CHILD_STACKS_SIGNAL, log_stacks
 
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP)
 
 
-def make_env(config: WorkerConfig, tasks: Mapping[str, Runnable], clock: Clock | None = None) -> ProcessEnv:
+def make_env(
+    config: WorkerConfig, tasks: Mapping[str, Runnable], is_stopping: Callable[[], bool], clock: Clock | None = None
+) -> ProcessEnv:
     """Create the state shared by all runs of this process."""
     run_environment = RunEnvironment(
         hostname=config.hostname,
@@ -57,6 +59,7 @@ def make_env(config: WorkerConfig, tasks: Mapping[str, Runnable], clock: Clock |
         logfile=config.logfile,
         time_limit_s=config.policy.time_limit_s,
         soft_time_limit_s=config.policy.soft_time_limit_s,
+        is_stopping=is_stopping,
     )
     return ProcessEnv(run_environment, config.results, tasks=tasks, clock=clock)
 
@@ -93,35 +96,93 @@ def run_child(
     reset_signals_in_forks()
     adopt_multiprocessing(name_in_log(post.pool, post.place), post.place)
     limits = ChildLimits(config.tasks_per_child_max, config.memory_per_child_max_kib)
-    env = make_env(config, tasks)
+    env = make_env(config, tasks, slot_table.is_stopping)
     policy = next(pool for pool in config.policy.pools if pool.name == post.pool)
-    facts = facts_of(policy)
-    if facts.by_signal:
+    if facts_of(policy).by_signal:
         with _custom_pool(policy, tasks) as custom:
             _serve_prefork(sockets, SlotRef(slot_table, post.record), tasks, env, limits, custom)
         return
     # Time limits and terminations arrive as control frames. Signals that a service manager sends to all
     # processes are handled by the main process.
     for signum in (*_STOP_SIGNALS, SOFT_SIGNAL):
-        signal.signal(signum, _ignore_signal)
-    slot_range = SlotRange(slot_table, post.record, records_of(facts), facts.slots_per_child)
+        signal.signal(signum, ignore_signal)
+    _serve_slots(sockets, SlotRef(slot_table, post.record), tasks, env, limits, policy)
+
+
+def serve_in_main(
+    sockets: Sockets,
+    slot_ref: SlotRef,
+    tasks: Mapping[str, Runnable],
+    config: WorkerConfig,
+    on_start: Callable[[], None],
+) -> None:
+    """Run the default pool in the main process until the node retires it. Call `on_start` before the first job."""
+    env, policy = make_env(config, tasks, slot_ref.slot_table.is_stopping), config.policy.pools[0]
+    if not config.is_solo:
+        _serve_slots(sockets, slot_ref, tasks, env, ChildLimits(), policy, on_start)
+        return
+    slot = JobSlot(tasks, env, waiting=_no_waiting)
+    host = PreforkHost(sockets, slot_ref, slot.perform, slot.break_in, ChildLimits())
+    env.on_started = host.keep
+
+    def on_signal(_signum: int, _frame: FrameType | None) -> None:
+        signum = slot_ref.slot_table.take_signal(slot_ref.record)
+        if not signum:
+            log_stacks()  # the signal came from outside
+        elif host.is_asked_to_stop():
+            slot.break_in(error_of_signal(signum))
+
+    signal.signal(SOFT_SIGNAL, on_signal)
+    with process_signals(config.hostname):
+        on_start()
+        host.serve(soft_signal=False)
+
+
+def error_of_signal(signum: int) -> BaseException:
+    """Return the exception that stands for a signal from the node, in a child that has no process of its own."""
+    if signum == SOFT_SIGNAL:
+        return SoftTimeLimitExceeded()
+    return TimeLimitExceeded() if signum == signal.SIGKILL else Terminated(signum)
+
+
+def _no_waiting() -> NoReturn:
+    """Reject a wait for another task, which the solo pool could never run."""
+    raise RuntimeError(
+        "a task cannot wait for the result of another one in the solo pool, which runs one at a time: start the worker "
+        "with -P threads or -P prefork, or let the other task follow as a callback"
+    )
+
+
+def _serve_slots(
+    sockets: Sockets,
+    first: SlotRef,
+    tasks: Mapping[str, Runnable],
+    env: ProcessEnv,
+    limits: ChildLimits,
+    policy: PoolPolicy,
+    on_start: Callable[[], None] = lambda: None,
+) -> None:
+    """Run many jobs at once, in threads, greenlets or coroutines."""
+    facts = facts_of(policy)
+    slot_range = SlotRange(*first, records_of(facts), facts.slots_per_child)
     with _custom_pool(policy, tasks) as custom:
         make_runner: MakeRunner = partial(JobSlot, tasks, env)
         if custom is not None:
             make_runner = partial(PoolRunner, custom, make_runner)
-        if post.pool == "asyncio":
+        if policy.name == "asyncio":
             from celeriac.pools.asyncio import AsyncioHost, RunnerFactory
 
             factory = RunnerFactory(partial(JobSlot, tasks, env), partial(_is_coroutine, _coroutines_of(tasks)))
             host: AsyncioHost | ThreadsHost = AsyncioHost(sockets, slot_range, factory, limits)
-        elif post.pool in GREEN_POOLS:
+        elif policy.name in GREEN_POOLS:
             from celeriac.pools.green import GreenHost
 
-            host = GreenHost(sockets, slot_range, make_runner, limits, post.pool)
+            host = GreenHost(sockets, slot_range, make_runner, limits, policy.name)
         else:
             host = ThreadsHost(sockets, slot_range, make_runner, limits)
         env.on_started = host.keep
-        with process_signals(config.hostname):
+        with process_signals(env.run_environment.hostname):
+            on_start()
             host.serve()
 
 
@@ -181,10 +242,6 @@ def _serve_prefork(
         # The node concludes the task when it learns of this death, and the main process kills the task's subprocesses.
         signal.signal(terminating.signum, signal.SIG_DFL)
         signal.raise_signal(terminating.signum)
-
-
-def _ignore_signal(_signum: int, _frame: FrameType | None) -> None:
-    """Do nothing. Unlike SIG_IGN, a handler is not inherited by programs that a task starts."""
 
 
 def _coroutines_of(tasks: Mapping[str, Runnable]) -> frozenset[str]:

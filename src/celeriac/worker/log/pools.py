@@ -9,6 +9,7 @@ from typing import Any
 from celeriac.core.engine.effects import LogMessage
 from celeriac.model.policy import EnginePolicy, TaskPolicy
 from celeriac.pools.pool import HostedPool
+from celeriac.worker.config import WorkerConfig
 from celeriac.worker.log.configure import name_in_log
 from celeriac.worker.log.format import on_one_line
 
@@ -18,9 +19,17 @@ _NAMES_MAX = 5
 _LEVELS = {"debug": 10, "info": 20, "warning": 30, "error": 40, "critical": 50}
 
 
-def log_pool_warnings(policy: EnginePolicy, tasks: Sequence[TaskPolicy]) -> None:
+def log_pool_warnings(config: WorkerConfig, tasks: Sequence[TaskPolicy]) -> None:
     """Log the limits that some pools cannot enforce, and the tasks whose requested pool is missing."""
+    policy = config.policy
     default = policy.pools[0].name
+    if config.runs_in_main and (config.tasks_per_child_max or config.memory_per_child_max_kib):
+        log.warning(
+            "worker_max_tasks_per_child and worker_max_memory_per_child do not apply to the %s pool, which runs tasks "
+            "in the main process; use -P prefork to have processes replaced",
+            default,
+            extra={"action": "child_limits_ignored"},
+        )
     names = {pool.name for pool in policy.pools}
     if "threads" in names or default == "asyncio":
         _log_thread_limits(policy, tasks, default)

@@ -1,4 +1,4 @@
-"""Assembly of a node. Every kind of worker (supervised, solo and embedded) gets its node from `build_node`."""
+"""Assembly of a node. Every kind of worker (supervised and embedded) gets its node from `build_node`."""
 
 from __future__ import annotations
 
@@ -43,6 +43,8 @@ class NodeHost(Struct, frozen=True):
     """Starts a warm shutdown of the whole worker."""
     give_up: Callable[[], object] | None = None
     """Ends a node that cannot continue. By default, its process exits."""
+    tell_main: Callable[[str, str, int], object] | None = None
+    """If the main process sends the signals about the worker's life, passes it those of `worker_shutting_down`."""
 
 
 @contextmanager
@@ -90,7 +92,7 @@ def build_node(worker: WorkController, tasks: Mapping[str, Runnable], host: Node
             stores.callback(node.history.close)
         if host.give_up is not None:
             node.set_give_up(host.give_up)
-        components = UserComponents(worker, node, commands, emitter, host.end_worker)
+        components = UserComponents(worker, node, commands, emitter, host.end_worker, host.tell_main)
         if control is not None:
             control.set_user_code(components)
         if probes is not None:

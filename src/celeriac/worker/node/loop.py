@@ -311,6 +311,7 @@ class Node:
             return []
         log.critical("%s", reason, extra={"action": action})
         request = StopRequested(self._config.grace_s, os.EX_UNAVAILABLE)
+        self._pool.announce_shutdown()
         self.hooks.on_stop("SIGTERM", request, False)
         return [request]
 
@@ -437,6 +438,7 @@ class Node:
                 events += self._start_failures.on_died(self._state.children.get(gone.child), gone.status)
             else:
                 request = self._stops.on_signal(item)
+                self._pool.announce_shutdown()
                 self.hooks.on_stop(item.name, request, self._stops.is_cold)
                 events.append(request)
 

@@ -7,8 +7,7 @@ import logging
 import os
 import selectors
 import signal
-import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import ExitStack
 from functools import partial
 from typing import Any
@@ -28,9 +27,10 @@ from celeriac.worker.node.build import NodeHost, build_node
 from celeriac.worker.node.startup import (
     slot_table_descriptor,
 )
-from celeriac.worker.process import adopt_multiprocessing, raise_descriptor_limit
+from celeriac.worker.process import adopt_multiprocessing, raise_descriptor_limit, reset_signals_in_forks
 from celeriac.worker.stacks import log_stacks
 from celeriac.worker.steps.controller import WorkController
+from celeriac.worker.steps.remote import answer_call
 
 log = logging.getLogger("celeriac.worker")
 
@@ -48,33 +48,24 @@ _GC_THRESHOLD = 20_000
 """In-flight messages are numerous and form no cycles, so collecting every 700 allocations would waste time."""
 
 
-def node_main(worker: WorkController, tasks: Mapping[str, Runnable], sock: socket.socket, parent_pid: int) -> int:
-    """Set up the forked process as the node, run it, and return its exit code."""
+def node_main(worker: WorkController, tasks: Mapping[str, Runnable], fd: int, parent_pid: int) -> int:
+    """Set up the forked process as the node, whose requests the supervisor answers on `fd`. Return its exit code."""
     die_with_parent(parent_pid)
     name_process("celeriac-node")
     raise_descriptor_limit()
-    setup_logging(worker.config, "Node")
-    # The main process forwards shutdown signals as messages.
-    for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGHUP):
-        signal.signal(signum, signal.SIG_IGN)
+    config = worker.config
+    setup_logging(config, "Node")
     signal.signal(signal.SIGUSR1, log_stacks)
+    reset_signals_in_forks()
     adopt_multiprocessing("Node")
     gc.set_threshold(_GC_THRESHOLD)
-    return run_node(worker, tasks, sock, parent_pid)
-
-
-def run_node(
-    worker: WorkController,
-    tasks: Mapping[str, Runnable],
-    sock: socket.socket,
-    main_pid: int,
-    give_up: Callable[[], object] | None = None,
-) -> int:
-    """Connect, then run a node whose requests the main process answers on `sock`; return its exit code."""
-    spawner = SupervisorSpawner(sock)
-    policies = {name: task.policy for name, task in tasks.items()}
-    config = worker.config
-    host = NodeHost(partial(_make_pool, config, spawner), policies, partial(_end_worker, main_pid), give_up)
+    spawner = SupervisorSpawner(fd, lambda call_fd: worker.hub.call_soon(answer_call, worker.node, call_fd))
+    host = NodeHost(
+        partial(_make_pool, config, spawner),
+        {name: task.policy for name, task in tasks.items()},
+        partial(_end_worker, parent_pid),
+        tell_main=spawner.shutting_down if config.runs_in_main else None,
+    )
     with ExitStack() as stack:
         try:
             node = stack.enter_context(build_node(worker, tasks, host))
@@ -86,7 +77,8 @@ def run_node(
             log.critical(text, exc, extra={"action": "broker_away"})
             return os.EX_UNAVAILABLE
         spawner.ready()
-        return node.run()
+        code = node.run()
+    return code if worker.hub.exit_code is None else worker.hub.exit_code
 
 
 def _make_pool(config: WorkerConfig, spawner: SupervisorSpawner, broker: Any) -> HostedPool:
@@ -95,10 +87,10 @@ def _make_pool(config: WorkerConfig, spawner: SupervisorSpawner, broker: Any) ->
     return HostedPool(spawner, slot_table, selectors.DefaultSelector(), kinds)
 
 
-def _end_worker(main_pid: int) -> None:
-    """Begin a warm shutdown by signalling the main process, so that it does not start another node."""
-    if main_pid in (os.getppid(), os.getpid()):
-        request_warm_stop(main_pid)
+def _end_worker(supervisor_pid: int) -> None:
+    """Begin a warm shutdown by signalling the supervisor, so that it does not start another node."""
+    if supervisor_pid == os.getppid():
+        request_warm_stop(supervisor_pid)
 
 
 def records_needed(policy: EnginePolicy) -> int:
@@ -122,6 +114,7 @@ def _share_slot_table(broker: Any, spawner: SupervisorSpawner, records: int) -> 
         fd, offset = kept
     spawner.share_slot_table(fd, offset, size)
     slot_table = map_slot_table(fd, offset, size)
+    slot_table.set_stopping(False)  # the broker's file may have served an earlier node
     if kept is None:
         os.close(fd)
     assert slot_table.records >= records

@@ -243,7 +243,7 @@ class Blueprint:
             self.starting = step.name
             try:
                 step.start(parent)
-            except (Exception, SystemExit) as exc:
+            except Exception as exc:
                 raise _failure(step, "start", exc) from exc
             self._started.append(step)
         self.starting = ""
@@ -254,7 +254,9 @@ class Blueprint:
             try:
                 if hasattr(step, method):
                     getattr(step, method)(parent, *args)
-            except (Exception, SystemExit):
+            except SystemExit as exc:
+                parent.hub.on_exit(exc)
+            except Exception:
                 log.exception("%s() of the step %s raised", method, step.name, extra={"action": "step_failed"})
 
     def close(self, parent: Any) -> None:

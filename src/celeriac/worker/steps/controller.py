@@ -76,7 +76,9 @@ class WorkController(MissingAttributeHints):
         self.reloader: Reloader | None = None
         """Restarts the worker. None for a worker that is embedded in another program."""
         self.node: NodeAccess | None = None
-        """The node, in the process that runs it."""
+        """The node, in its own process and in a main process that runs tasks."""
+        self.main_pid = 0
+        """The process to which signals for the whole worker are sent, or 0 for an embedded worker."""
 
     def create_steps(self, config: WorkerConfig, tasks: Mapping[str, Runnable]) -> None:
         """Create the app's steps, once its tasks are imported and `config` is final.
@@ -137,7 +139,7 @@ class WorkController(MissingAttributeHints):
         return usage()
 
     def on_consumer_ready(self, consumer: WorkerConsumer) -> None:
-        """Hook for subclasses: called in the node when it begins to take tasks, before `worker_ready` is sent."""
+        """Hook for subclasses: called just before `worker_ready` is sent."""
 
     def stop(self) -> None:
         """Start a warm shutdown of the worker, as SIGTERM does."""

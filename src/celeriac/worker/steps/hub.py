@@ -23,6 +23,7 @@ from typing import Any
 
 from celeriac.runtime.throttle import LogThrottle
 from celeriac.runtime.wakeup import Wakeup
+from celeriac.worker.process import exit_code_of
 
 log = logging.getLogger("celeriac.worker")
 
@@ -114,6 +115,11 @@ class WorkerTimer:
         """Withdraw a scheduled call."""
         tref.cancel()
 
+    def clear(self) -> None:
+        """Withdraw all scheduled calls."""
+        self._added.clear()
+        self._heap = []
+
     def _add(self, due_at: float, entry: TimerEntry) -> TimerEntry:
         self._added.append((due_at, next(self._numbers), entry))
         self._wake()
@@ -145,6 +151,8 @@ class Hub:
         self.timer = WorkerTimer(self._wake)
         self.running = ""
         """The name of the function that is running, or an empty string."""
+        self.exit_code: int | None = None
+        """The code of the first `SystemExit` that user code has raised."""
         self._calls: deque[Callable[[], object]] = deque()
         self._watched: dict[tuple[int, int], Callable[[], object]] = {}
         """Callbacks by descriptor and selector event."""
@@ -217,6 +225,12 @@ class Hub:
         self.call_soon(call)
         return future
 
+    def clear(self) -> None:
+        """Discard the calls, timers and descriptors. Call it before `start`."""
+        self._calls.clear()
+        self._watched.clear()
+        self.timer.clear()
+
     def start(self, on_exit: Callable[[], object]) -> None:
         """Start the thread. `on_exit` is called when user code raises `SystemExit`."""
         self._on_exit = on_exit
@@ -240,8 +254,8 @@ class Hub:
         while not self._is_stopping:
             # Only the calls that wait now, so that timers run however fast new calls arrive.
             for _ in range(len(calls)):
-                self._call(calls.popleft())
-            wait_s = self.timer.run_due(self._call)
+                self.call(calls.popleft())
+            wait_s = self.timer.run_due(self.call)
             self._poll(wakeup, 0.0 if calls else wait_s)
         wakeup.close()
 
@@ -261,27 +275,35 @@ class Hub:
         for key, mask in ready:
             for event in (selectors.EVENT_READ, selectors.EVENT_WRITE):
                 callback = self._watched.get((key.fd, event)) if mask & event else None
-                if callback is not None and not self._call(callback):
+                if callback is not None and not self.call(callback):
                     # It would be called again at once, and fail for ever.
                     self._watched.pop((key.fd, event), None)
 
-    def _call(self, call: Callable[[], object]) -> bool:
+    def call(self, call: Callable[[], object]) -> bool:
         """Run user code, log what it raises, and return whether it succeeded."""
         if self._is_stopping:
             return True
         self.running = name_of(call)
         try:
             call()
-        except SystemExit:
-            log.warning("%s asked the worker to stop", self.running, extra={"action": "user_code_exit"})
-            with suppress(OSError):  # the main process is gone already
-                self._on_exit()
+        except SystemExit as exc:
+            self.on_exit(exc)
         except BaseException as exc:
             log.exception("%s raised %r", self.running, exc, extra={"action": "user_code_failed"})  # noqa: TRY401
             return False
         finally:
             self.running = ""
         return True
+
+    def on_exit(self, request: SystemExit) -> None:
+        """Begin a warm shutdown, after which the worker exits with the code that user code has asked for."""
+        if self.exit_code is None:
+            reason = f": {request.code}" if request.code else ""
+            text = "%s asked the worker to stop%s"
+            log.warning(text, self.running or "a receiver", reason, extra={"action": "user_code_exit"})
+            self.exit_code = exit_code_of(request)
+            with suppress(OSError):  # the supervisor is gone already
+                self._on_exit()
 
 
 def _descriptor(file: Any) -> int:

@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from concurrent import futures
+from functools import partial
 from typing import Any
 
 from celeriac.control.commands import COMMANDS, checked_arguments
@@ -39,6 +40,7 @@ class UserComponents:
 
     Args:
         end_worker: Starts a warm shutdown of the whole worker.
+        tell_main: See `NodeHost.tell_main`.
     """
 
     def __init__(
@@ -48,7 +50,9 @@ class UserComponents:
         commands: CommandHandlers,
         emitter: EventEmitter | None,
         end_worker: Callable[[], object],
+        tell_main: Callable[[str, str, int], object] | None,
     ) -> None:
+        self._tell_main = tell_main
         self._worker, self._consumer, self._hub = worker, worker.consumer, worker.hub
         self._commands = commands
         self._emitter = emitter
@@ -139,6 +143,8 @@ class UserComponents:
     # On the node's other threads.
 
     def _on_ready(self) -> None:
+        if self._tell_main is not None:
+            return
         self._hub.call_soon(self._worker.on_consumer_ready, self._consumer)
         self._hub.call_soon(worker_ready.send, self._consumer)
 
@@ -146,7 +152,12 @@ class UserComponents:
         self._ending.acquire(blocking=False)
         self._is_cold = is_cold
         self._deadline_at = time.monotonic() + (float("inf") if request.grace_s is None else request.grace_s)
-        self._hub.call_soon(self._begin_shutdown, signal_name, request.code, is_cold)
+        how = "Cold" if is_cold else "Warm"
+        if self._tell_main is None:
+            self._hub.call_soon(self._send_shutting_down, signal_name, how, request.code)
+        else:
+            self._tell_main(signal_name, how, request.code)
+        self._hub.call_soon(partial(self._consumer.blueprint.stop, self._consumer, terminate=is_cold))
 
     def _on_heartbeat(self) -> None:
         if heartbeat_sent.receivers:
@@ -167,13 +178,12 @@ class UserComponents:
     def _step_info(self) -> dict[str, Any]:
         return {**self._worker.blueprint.info(self._worker), **self._consumer.blueprint.info(self._consumer)}
 
-    def _begin_shutdown(self, signal_name: str, exitcode: int, is_cold: bool) -> None:
-        how = "Cold" if is_cold else "Warm"
-        worker_shutting_down.send(self._worker.hostname, sig=signal_name, how=how, exitcode=exitcode)
-        self._consumer.blueprint.stop(self._consumer, terminate=is_cold)
+    def _send_shutting_down(self, sig: str, how: str, exitcode: int) -> None:
+        worker_shutting_down.send(self._worker.hostname, sig=sig, how=how, exitcode=exitcode)
 
     def _stop_steps(self) -> None:
         for parent in (self._consumer, self._worker):
             parent.blueprint.stop(parent, terminate=self._is_cold)
-        if self._deadline_at is not None:  # otherwise only this node ends, or the worker never started
-            worker_shutdown.send(self._worker)
+        # Without a deadline, only this node ends, or the worker never started.
+        if self._deadline_at is not None and self._tell_main is None:
+            self._hub.call(partial(worker_shutdown.send, self._worker))

@@ -466,8 +466,8 @@ class RpcResultListener:
         """Delete the queue and close the connection. Idempotent; never raises."""
         channel = self._channel
         if self.is_reached and channel is not None and channel.is_open and not self.connection.is_blocked:
-            # If the delete fails, the queue expires later.
-            with suppress(*STORE_ERRORS):
+            # If the delete fails, the queue expires later. eventlet refuses to wait for the reply beside another waiter.
+            with suppress(*STORE_ERRORS, RuntimeError):
                 channel.call(methods.queue_delete(channel.number, self.queue), replies.QUEUE_DELETE_OK, _CLOSE_S)
         self._consumes = False
         self._unacked = 0

@@ -1,0 +1,208 @@
+"""The launcher: the parent of a main process that runs tasks, which starts it again after a crash.
+
+The launcher is the process that the user started, so a service manager sees one process id throughout. It never imports
+the app, and decides nothing: it passes signals and exits to the supervisor, and starts a process when that asks it to.
+"""
+
+from __future__ import annotations
+
+import os
+import posix
+import signal
+from contextlib import suppress
+from typing import NoReturn
+
+import msgspec
+from msgspec import Struct
+
+from celeriac.pools.patching import patch_suspended
+from celeriac.runtime.restart import export_to_restart, restart_process
+from celeriac.runtime.system import adopt_orphans, die_with_parent, is_running, name_process, wait_readable
+from celeriac.runtime.wakeup import Wakeup
+from celeriac.worker.ipc import (
+    ForwardedSignal,
+    MainExited,
+    ProcessChannel,
+    ReplaceMain,
+    Supervising,
+    ToLauncher,
+    WorkerEnded,
+    descriptor_pair,
+    exit_status,
+)
+from celeriac.worker.main_signals import has_terminal
+from celeriac.worker.process import STOP_SIGNALS, exit_now, kill_group
+
+_VARIABLE = "CELERIAC_RENDEZVOUS"
+_POLL_S = 1.0
+_FORWARDED = (*STOP_SIGNALS, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+
+
+class Rendezvous(Struct, frozen=True):
+    """The descriptors through which each main process of a worker finds the supervisor, which outlives them."""
+
+    pid: int
+    """The main process that this is meant for. Programs that it starts inherit the variable too."""
+    client_fd: int
+    """The end that the launcher and the main process share."""
+    server_fd: int
+    """The supervisor's end, or -1 if a supervisor has taken it."""
+    launcher_pid: int = 0
+    """0 if there is no launcher."""
+    lifeline_fd: int = -1
+    """A pipe whose writing end only the launcher holds."""
+
+
+def find_rendezvous() -> Rendezvous | None:
+    """Return what the launcher, or this process before it replaced itself, has left for this process."""
+    text = os.environ.get(_VARIABLE)
+    found = msgspec.json.decode(text, type=Rendezvous) if text else None
+    return found if found is not None and found.pid == os.getpid() else None
+
+
+def keep_rendezvous(rendezvous: Rendezvous | None) -> None:
+    """Set what `find_rendezvous` returns, now and after `restart_process`."""
+    text = os.environ[_VARIABLE] = "" if rendezvous is None else msgspec.json.encode(rendezvous).decode()
+    fds = () if rendezvous is None else (rendezvous.client_fd, rendezvous.server_fd, rendezvous.lifeline_fd)
+    export_to_restart(_VARIABLE, text, [fd for fd in fds if fd >= 0])
+
+
+def public_pid() -> int:
+    """Return the id under which others know this program: that of its launcher, if it has one."""
+    rendezvous = find_rendezvous()
+    return (rendezvous is not None and rendezvous.launcher_pid) or os.getpid()
+
+
+def fork_launcher(green_pool: str | None) -> None:
+    """Turn this process into a launcher, and return in its child. Do nothing in a process that a launcher has started.
+
+    Call it before the app is imported. `green_pool` names the library that has patched the standard library, if any.
+    """
+    rendezvous = find_rendezvous()
+    if rendezvous is None:
+        client_fd, server_fd = descriptor_pair()
+        lifeline_fd, writer_fd = os.pipe()
+        rendezvous = Rendezvous(0, client_fd, server_fd, os.getpid(), lifeline_fd)
+        # Blocked until the launcher has its handlers.
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, _FORWARDED)
+        if pid := posix.fork():  # gevent's own would reap the child
+            with patch_suspended(green_pool):
+                os.close(server_fd)
+                _Launcher(msgspec.structs.replace(rendezvous, server_fd=-1), pid).run()
+        os.close(writer_fd)
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        rendezvous = msgspec.structs.replace(rendezvous, pid=os.getpid())
+    if rendezvous.launcher_pid:
+        die_with_parent(rendezvous.launcher_pid)
+    keep_rendezvous(rendezvous)
+
+
+class _Launcher:
+    def __init__(self, rendezvous: Rendezvous, main_pid: int) -> None:
+        self._rendezvous = rendezvous
+        self._channel = ProcessChannel[ToLauncher](rendezvous.client_fd)
+        self._wakeup = Wakeup()
+        self._watched = [self._wakeup.fileno(), rendezvous.client_fd]
+        self._main_pid = main_pid
+        self._main_status = 0
+        self._supervisor_pid = 0
+        self._ended: WorkerEnded | None = None
+
+    def run(self) -> NoReturn:
+        name_process("celeriac-launch")
+        adopt_orphans()  # the supervisor outlives the process that forked it
+        signal.signal(signal.SIGCHLD, lambda *_: self._wakeup.notify())
+        for signum in _FORWARDED:
+            signal.signal(signum, lambda signum, _frame: self._on_signal(signum))
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, _FORWARDED)
+        while True:
+            self._wakeup.drain()
+            is_supervised = bool(self._supervisor_pid) and is_running(self._supervisor_pid)
+            self._read()  # after that check, so that a supervisor's last message is not missed
+            self._reap()
+            if not self._main_pid and (self._ended is not None or not self._supervisor_pid):
+                self._exit()
+            if self._supervisor_pid and self._ended is None and not (is_supervised or is_running(self._supervisor_pid)):
+                self._signal_main(signal.SIGKILL)
+                exit_now(1)
+            wait_readable(self._watched, _POLL_S)
+
+    def _on_signal(self, signum: int) -> None:
+        if self._ended is not None:
+            if signum in STOP_SIGNALS:  # only exit handlers or threads of the app can be holding it up
+                self._ended = msgspec.structs.replace(self._ended, restart_environment=None)
+                self._signal_main(signal.SIGKILL)
+            return
+        if signum != signal.SIGUSR2:
+            self._channel.send(ForwardedSignal(signum))
+        # The main process may still be importing the app, or have a handler of the app's own. A terminal has sent it
+        # Ctrl-C already, and a second KeyboardInterrupt would end the import with a traceback.
+        is_duplicate = signum == signal.SIGINT and not self._supervisor_pid and has_terminal()
+        if signum != signal.SIGUSR1 and not is_duplicate:
+            self._signal_main(signum)
+
+    def _signal_main(self, signum: int) -> None:
+        if self._main_pid:
+            with suppress(ProcessLookupError):
+                os.kill(self._main_pid, signum)
+
+    def _read(self) -> None:
+        try:
+            while (received := self._channel.receive()) is not None:
+                message, descriptors = received
+                if isinstance(message, Supervising):
+                    self._follow(message, descriptors)
+                elif isinstance(message, ReplaceMain):
+                    self._start_main()
+                else:
+                    self._ended = message
+        except EOFError:
+            del self._watched[1:]
+
+    def _follow(self, supervisor: Supervising, streams: list[int]) -> None:
+        """Take on the user and the standard streams that the main process has chosen for the worker."""
+        self._supervisor_pid = supervisor.pid
+        for target, source in enumerate(streams):
+            os.dup2(source, target)
+            os.close(source)
+        if (supervisor.uid, supervisor.gid) != (os.geteuid(), os.getegid()):
+            if os.geteuid() == 0:
+                os.setgroups(supervisor.groups)
+            os.setgid(supervisor.gid)
+            os.setuid(supervisor.uid)
+
+    def _start_main(self) -> None:
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, _FORWARDED)
+        try:
+            self._main_pid = os.fork()
+        except OSError as exc:
+            self._channel.send(MainExited(f"could not be started: {exc}"))
+        else:
+            if self._main_pid == 0:
+                for signum in _FORWARDED:
+                    signal.signal(signum, signal.SIG_DFL)
+                signal.pthread_sigmask(signal.SIG_SETMASK, {*mask, signal.SIGHUP})
+                keep_rendezvous(msgspec.structs.replace(self._rendezvous, pid=os.getpid()))
+                restart_process()
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+    def _reap(self) -> None:
+        with suppress(ChildProcessError):
+            while (reaped := os.waitpid(-1, os.WNOHANG))[0]:
+                if reaped[0] != self._main_pid:
+                    continue
+                self._read()  # whatever was sent before it ended
+                if reaped[1]:
+                    kill_group(self._main_pid)
+                self._main_pid, self._main_status = 0, reaped[1] if self._ended or not self._supervisor_pid else 0
+                self._channel.send(MainExited(exit_status(reaped[1])))
+
+    def _exit(self) -> NoReturn:
+        code, ended = os.waitstatus_to_exitcode(self._main_status), self._ended
+        if ended is None:
+            exit_now(code if code >= 0 else 128 - code)
+        if ended.restart_environment is None:
+            exit_now(code if code > 0 else ended.exit_code)
+        for name, value in ended.restart_environment.items():
+            export_to_restart(name, value)
+        restart_process()

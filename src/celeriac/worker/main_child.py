@@ -1,0 +1,274 @@
+"""The supervisor's side of a main process that runs tasks. To the node, that process is a child like any other."""
+
+from __future__ import annotations
+
+import logging
+import os
+import selectors
+import signal
+import time
+from collections import deque
+from collections.abc import Sequence
+from contextlib import suppress
+from math import inf
+from typing import Protocol
+
+from celeriac.pools.prefork import SOFT_SIGNAL
+from celeriac.pools.slot_table import SlotTable
+from celeriac.pools.spawner import ABANDON
+from celeriac.runtime.system import is_running, wait_readable
+from celeriac.worker.ipc import (
+    AttachMain,
+    ChildExited,
+    ChildSpawned,
+    ForwardedSignal,
+    FromMain,
+    FromRendezvous,
+    NodeCall,
+    ProcessChannel,
+    QuitMain,
+    ReplaceMain,
+    ServePool,
+    ShareSlotTable,
+    ShuttingDown,
+    SpawnRequest,
+    Supervising,
+    ToNode,
+    WorkerEnded,
+    descriptor_pair,
+)
+from celeriac.worker.launcher import Rendezvous
+
+log = logging.getLogger("celeriac.worker")
+
+_POLL_S = 1.0
+_QUIT_S = 2.0
+"""Seconds that a main process has for `worker_shutdown` and its exit handlers while a task of it is still running."""
+
+
+class MainChildOwner(Protocol):
+    """What `MainChild` needs from the supervisor."""
+
+    slot_table: SlotTable | None
+    slot_table_at: tuple[int, int, int]
+    """The descriptor, offset and size of the slot table."""
+    selector: selectors.BaseSelector
+
+    def tell_node(self, message: ToNode, descriptors: Sequence[int] = ()) -> None:
+        """Send a message to the node, if there is one."""
+        ...
+
+    def on_signal(self, signum: int, source: str) -> None:
+        """Handle a signal that the process named `source` has received."""
+        ...
+
+
+class MainChild:
+    """Passes the node's requests for the default pool to the main process, and has that process replaced.
+
+    A launcher kills and starts main processes. Without one, the main process is the one that the user started, and
+    must keep its id: it is asked to execute its command line again, and the worker ends if it dies.
+    """
+
+    def __init__(self, owner: MainChildOwner, rendezvous: Rendezvous, pool: str) -> None:
+        self._owner = owner
+        self._pool = pool
+        self._has_launcher = bool(rendezvous.launcher_pid)
+        self._public_pid = rendezvous.launcher_pid or rendezvous.pid
+        self._rendezvous = ProcessChannel[FromRendezvous](rendezvous.server_fd)
+        self._channel: ProcessChannel[FromMain] | None = None
+        self.pid = 0
+        """The main process, or 0 until one has attached."""
+        self._is_expected = True
+        """Whether a main process is importing the app."""
+        self._is_ending = False
+        self._kill_at = inf
+        self._serving: SpawnRequest | None = None
+        self._requests: deque[SpawnRequest] = deque()
+        self._is_stopping = False
+        self._is_abandoned = False
+        self._seen_signals: set[int] = set()
+        self.exit_code: int | None = None
+        """The code with which user code in the main process has asked the worker to exit."""
+        owner.selector.register(self._rendezvous, selectors.EVENT_READ, self._read_rendezvous)
+        if self._has_launcher:
+            self._rendezvous.send(Supervising(os.getpid(), os.geteuid(), os.getegid(), os.getgroups()), [0, 1, 2])
+
+    # Requests of the node.
+
+    def start(self, request: SpawnRequest) -> bool:
+        """Have the main process act as this child. Return False if a child must be forked instead."""
+        # During a shutdown, a child is only needed for failure handling, and there is no time to import the app.
+        if request.pool != self._pool or (self._is_stopping and (self._is_ending or not self.pid)):
+            return False
+        self._requests.append(request)
+        self._serve_next()
+        return True
+
+    def signal(self, child: int, signum: int) -> None:
+        """Interrupt or kill a child, if the main process stands for it."""
+        kills = signum == (ABANDON if self._pool == "solo" else signal.SIGKILL)
+        for request in [request for request in self._requests if request.child == child and kills]:
+            self._requests.remove(request)
+            self._owner.tell_node(ChildExited(child, 0, "was not needed"))
+        if self._serving is None or self._serving.child != child:
+            return
+        if kills:
+            self._end_process()
+            return
+        if self._pool == "solo" and self._owner.slot_table is not None:
+            # The signal itself would end the process, or be taken for a shutdown.
+            self._owner.slot_table.name_signal(self._serving.record, signum)
+        self._send_signal(SOFT_SIGNAL)
+
+    def on_shutting_down(self, message: ShuttingDown) -> None:
+        """Pass the beginning of a shutdown on."""
+        self._is_stopping = True
+        if self._channel is not None:
+            self._channel.send(message)
+
+    def on_node_ended(self) -> None:
+        """End the tasks that have lost their leases."""
+        self._requests.clear()
+        if self._serving is not None:
+            self._end_process()
+            self._serving = None
+
+    # The life of the supervisor.
+
+    def await_attachment(self) -> None:
+        """Wait until a main process that is importing the app has attached or ended."""
+        while self._is_expected and self.check():
+            wait_readable([self._rendezvous.fileno()], _POLL_S)
+            self._read_rendezvous()
+
+    def check(self) -> bool:
+        """Kill a main process that has not ended in time. Return False if the process that the user started is gone."""
+        if time.monotonic() > self._kill_at:
+            self._kill_at = inf
+            log.error("the main process did not end in time; killing it", extra={"action": "main_overdue"})
+            self._send_signal(signal.SIGKILL)
+        # A process that the app has forked can keep the socket open.
+        return not self._is_abandoned and is_running(self._public_pid)
+
+    def end(self, message: WorkerEnded) -> None:
+        """Let the main process and the launcher exit or restart."""
+        self.await_attachment()
+        if self._has_launcher:
+            self._rendezvous.send(message)
+        if self._channel is not None and self._channel.send(message) and self._is_ending:
+            until = time.monotonic() + _QUIT_S
+            with suppress(EOFError):
+                while wait_readable([self._channel.fileno()], max(0.0, until - time.monotonic())):
+                    self._channel.receive()
+                self._send_signal(signal.SIGKILL)  # a task holds the GIL
+
+    def close(self) -> None:
+        """Close the sockets, in a process that the supervisor has forked."""
+        self._rendezvous.close()
+        if self._channel is not None:
+            self._channel.close()
+
+    # The main process.
+
+    def _serve_next(self) -> None:
+        if not self._requests or self._serving is not None or self._is_ending:
+            return
+        if self._channel is None:
+            if not (self._is_expected or self.pid):
+                self._is_expected = True
+                self._rendezvous.send(ReplaceMain())
+            return
+        request = self._serving = self._requests.popleft()
+        fd, offset, size = self._owner.slot_table_at
+        data, control = descriptor_pair(), descriptor_pair()
+        self._owner.tell_node(ChildSpawned(request.child, self.pid), [data[0], control[0]])
+        self._channel.send(ServePool(request, ShareSlotTable(offset, size)), [data[1], control[1], fd])
+        for descriptor in (*data, *control):
+            os.close(descriptor)
+
+    def _end_process(self) -> None:
+        if self._is_ending:
+            return
+        self._is_ending = True
+        if self._has_launcher and not self._is_stopping:
+            self._send_signal(signal.SIGKILL)
+            return
+        if self._channel is not None:
+            self._channel.send(QuitMain())
+        if self._is_stopping and not self._has_launcher:
+            # The worker counts as ended when this process has, so the node must hand its tasks back first.
+            self._report_exit("left behind")
+        else:
+            self._kill_at = time.monotonic() + _QUIT_S
+
+    def _send_signal(self, signum: int) -> None:
+        if self.pid:
+            with suppress(ProcessLookupError):
+                os.kill(self.pid, signum)
+
+    def _report_exit(self, status: str) -> None:
+        if self._serving is not None:
+            self._owner.tell_node(ChildExited(self._serving.child, self.pid, status))
+            self._serving = None
+
+    def _on_process_ended(self, status: str) -> None:
+        self._disconnect()
+        if self._is_expected and self._requests:  # it could not import the app
+            self._owner.tell_node(ChildExited(self._requests.popleft().child, 0, status))
+        self._report_exit(status)
+        self.pid, self._kill_at, self._is_ending, self._is_expected = 0, inf, False, not self._has_launcher
+        self._serve_next()
+
+    def _disconnect(self) -> None:
+        if self._channel is not None:
+            self._owner.selector.unregister(self._channel)
+            self._channel.close()
+            self._channel = None
+
+    def _read_rendezvous(self) -> None:
+        try:
+            while (received := self._rendezvous.receive()) is not None:
+                message, descriptors = received
+                if isinstance(message, AttachMain):
+                    self._attach(message.pid, *descriptors)
+                elif isinstance(message, ForwardedSignal):
+                    self._owner.on_signal(message.signum, "launcher")
+                else:
+                    self._read_main()
+                    self._on_process_ended(message.status)
+        except EOFError:
+            self._is_abandoned = True
+
+    def _attach(self, pid: int, fd: int) -> None:
+        if self.pid:
+            self._on_process_ended("replaced")
+        self.pid, self._is_expected, self._channel = pid, False, ProcessChannel(fd)
+        self._owner.selector.register(self._channel, selectors.EVENT_READ, self._read_main)
+        self._serve_next()
+
+    def _read_main(self) -> None:
+        try:
+            while self._channel is not None and (received := self._channel.receive()) is not None:
+                self._on_message(*received)
+        except EOFError:
+            self._disconnect()
+            if not self._has_launcher:
+                self._read_rendezvous()
+                if self._channel is None and not self._is_abandoned:
+                    self._on_process_ended("replaced")
+
+    def _on_message(self, message: FromMain, descriptors: list[int]) -> None:
+        if isinstance(message, ForwardedSignal):
+            if message.exit_code is not None:
+                self.exit_code = message.exit_code
+            # The launcher passes signals on, so the main process gets one twice that was sent to all processes.
+            if not (self._has_launcher and message.signum in self._seen_signals):
+                self._seen_signals.add(message.signum)
+                self._owner.on_signal(message.signum, "main")
+        elif isinstance(message, NodeCall):
+            self._owner.tell_node(message, descriptors)
+            os.close(*descriptors)
+        else:
+            self._report_exit("exit code 0")
+            self._serve_next()

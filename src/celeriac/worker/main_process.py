@@ -1,0 +1,275 @@
+"""The main process of a worker whose default pool is solo, threads, gevent or eventlet: it runs the tasks itself.
+
+It forks the ordinary supervisor before the first task, and then acts as a child of that supervisor's node. So threads
+and connections from the import stay where the tasks are, while leases, time limits and crash counts are kept outside.
+"""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import os
+import queue
+import signal
+import socket
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from types import FrameType
+from typing import NoReturn, cast
+
+from msgspec.structs import replace
+
+from celeriac.model.run import Runnable
+from celeriac.pools.patching import patch_suspended
+from celeriac.pools.pool import facts_of, records_of
+from celeriac.pools.prefork import SlotRef, Sockets
+from celeriac.runtime.restart import begin_restart, export_to_restart, restart_process
+from celeriac.runtime.signals import worker_ready, worker_shutdown, worker_shutting_down
+from celeriac.runtime.system import adopts_orphans, die_with_parent, kill_group_with_writer, prefer_for_oom
+from celeriac.worker.child.main import map_slot_table, serve_in_main
+from celeriac.worker.ipc import (
+    AttachMain,
+    ForwardedSignal,
+    NodeCall,
+    PoolEnded,
+    ProcessChannel,
+    QuitMain,
+    ServePool,
+    ShuttingDown,
+    ToMain,
+    WorkerEnded,
+    descriptor_pair,
+)
+from celeriac.worker.launcher import Rendezvous, find_rendezvous, keep_rendezvous
+from celeriac.worker.main_signals import MainSignals, warm_stop_signal
+from celeriac.worker.process import (
+    describe_error,
+    exit_now,
+    fork,
+    raise_descriptor_limit,
+    reap_orphans,
+    reset_signals_in_forks,
+    run_and_exit,
+)
+from celeriac.worker.stacks import CHILD_STACKS_SIGNAL, log_stacks
+from celeriac.worker.steps.controller import NodeAccess, WorkController
+from celeriac.worker.steps.remote import RemoteNode
+
+log = logging.getLogger("celeriac.worker")
+
+_POLL_S = 0.5
+_EXIT_REPLACE = 70
+
+
+def run_in_main(
+    worker: WorkController, tasks: Mapping[str, Runnable], signals: MainSignals, supervise: Callable[[Rendezvous], int]
+) -> int:
+    """Run tasks in this process until the worker ends, and return the exit code. After SIGHUP this does not return.
+
+    `supervise` is called in a forked process, unless an earlier main process of this worker has done so.
+    """
+    rendezvous = find_rendezvous() or Rendezvous(os.getpid(), *descriptor_pair())
+    if rendezvous.server_fd >= 0:
+        with patch_suspended(worker.config.green_pool):
+            if fork() == 0:
+                os.close(rendezvous.client_fd)
+                run_and_exit(lambda: supervise(rendezvous))
+        os.close(rendezvous.server_fd)
+    keep_rendezvous(replace(rendezvous, server_fd=-1))
+    return _MainProcess(worker, tasks, signals, rendezvous).run()
+
+
+class _MainProcess:
+    """Serves the pool on the main thread, and reads the supervisor's messages on the thread for user code."""
+
+    def __init__(
+        self, worker: WorkController, tasks: Mapping[str, Runnable], signals: MainSignals, rendezvous: Rendezvous
+    ) -> None:
+        self._worker, self._hub = worker, worker.hub
+        self._tasks = tasks
+        self._signals = signals
+        self._rendezvous = rendezvous
+        ours, self._theirs = descriptor_pair()
+        self._channel = ProcessChannel[ToMain](ours)
+        self._to_main: queue.Queue[tuple[ServePool | WorkerEnded, list[int]]] = queue.Queue()
+        self._sockets: Sockets | None = None
+        self._is_serving = False
+        self._is_busy: Callable[[], bool] = lambda: False
+        self._is_ready = False
+        self._is_stopping = False
+        self._was_asked_to_stop = False
+        self._is_quitting = False
+        self._has_ended = False
+        self._is_restart_cancelled = False
+
+    # On the main thread.
+
+    def run(self) -> int:
+        """Serve the pool whenever the node asks for a child, until the worker has ended."""
+        self._set_up_process()
+        self._hub.clear()  # what steps have scheduled so far runs in the node
+        self._hub.add_reader(self._channel, self._read)
+        self._hub.start(self._request_stop)
+        if adopts_orphans():
+            self._hub.call_repeatedly(_POLL_S, self._reap_orphans)
+        node = RemoteNode(lambda fd: self._channel.send(NodeCall(), [fd]), self._request_stop)
+        self._worker.node = cast("NodeAccess", node)
+        rendezvous = ProcessChannel[None](os.dup(self._rendezvous.client_fd))
+        rendezvous.send(AttachMain(os.getpid()), [self._theirs])
+        rendezvous.close()
+        os.close(self._theirs)
+        while True:
+            try:
+                # With a timeout, so that a signal that the kernel gave to another thread is handled too.
+                message, descriptors = self._to_main.get(timeout=_POLL_S)
+            except queue.Empty:
+                continue
+            if isinstance(message, WorkerEnded):
+                return self._finish(message)
+            self._serve(message, descriptors)
+
+    def _set_up_process(self) -> None:
+        raise_descriptor_limit()
+        prefer_for_oom()
+        for signum in self._signals.handled:
+            signal.signal(signum, self._forward)
+        signal.signal(signal.SIGUSR1, log_stacks)
+        self._signals.unblock()
+        reset_signals_in_forks()
+        if self._rendezvous.launcher_pid:
+            die_with_parent(self._rendezvous.launcher_pid)  # changing the user has cancelled this
+            # As for any child, the programs that tasks start end with this process.
+            with suppress(PermissionError):  # the app has made it a group leader
+                os.setsid()
+            kill_group_with_writer(self._rendezvous.lifeline_fd)
+            signal.signal(CHILD_STACKS_SIGNAL, log_stacks)  # only now, because a terminal sends it too
+
+    def _forward(self, signum: int, _frame: FrameType | None) -> None:
+        self._is_restart_cancelled |= signum != signal.SIGHUP  # the supervisor may have ended already
+        self._channel.send(ForwardedSignal(signum))
+
+    def _serve(self, message: ServePool, descriptors: list[int]) -> None:
+        config, record = self._worker.config, message.request.record
+        for sock in self._sockets or ():  # only now is it certain that no thread of the last host uses them
+            sock.close()
+        data_fd, control_fd, table_fd = descriptors
+        self._sockets = sockets = Sockets(socket.socket(fileno=data_fd), socket.socket(fileno=control_fd))
+        for sock in sockets:
+            sock.setblocking(True)  # the app may have set a default timeout
+        slot_table = map_slot_table(table_fd, message.slot_table.offset, message.slot_table.size)
+        os.close(table_fd)
+        records = records_of(facts_of(config.policy.pools[0]))
+        self._is_busy = lambda: any(slot_table.all_running(record, records))
+        self._is_serving = True
+        try:
+            serve_in_main(sockets, SlotRef(slot_table, record), self._tasks, config, self._on_serving)
+        except BaseException as exc:
+            if isinstance(exc, SystemExit) and not self._is_ready:
+                self._hub.on_exit(exc)
+                return  # without a report, at which the node would ask for another child
+            if not isinstance(exc, ConnectionError):  # else the node is gone
+                text = "the process is exiting because of an error: %s"
+                log.critical(text, describe_error(exc), exc_info=True, extra={"action": "process_failed"})
+                self._quit()
+        if self._is_busy():  # the node is gone, and with it the leases of these tasks
+            self._quit()
+        else:
+            self._is_serving = False
+            self._channel.send(PoolEnded())
+
+    def _on_serving(self) -> None:
+        if not self._is_ready:
+            self._hub.call(self._send_ready)
+            if self._hub.exit_code is not None:
+                raise SystemExit(self._hub.exit_code)  # before it takes a task
+            self._is_ready = True
+
+    def _send_ready(self) -> None:
+        self._worker.on_consumer_ready(self._worker.consumer)
+        worker_ready.send(self._worker.consumer)
+
+    def _finish(self, ended: WorkerEnded) -> int:
+        """Restart, or return the exit code and leave the process to the program that started the worker."""
+        code = self._end(ended)
+        self._signals.release()
+        self._hub.stop()
+        self._channel.close()
+        keep_rendezvous(None)
+        os.close(self._rendezvous.client_fd)
+        return code
+
+    # On any thread.
+
+    def _end(self, ended: WorkerEnded) -> int:
+        self._send_shutdown()
+        if not self._is_quitting:
+            with suppress(ChildProcessError):  # an earlier main process has forked it
+                os.waitpid(ended.pid, 0)
+        if ended.restart_environment is not None and self._rendezvous.launcher_pid:
+            begin_restart()
+        elif ended.restart_environment is not None and not self._is_restart_cancelled:
+            keep_rendezvous(None)
+            for name, value in ended.restart_environment.items():
+                export_to_restart(name, value)
+            restart_process(runs_exit_handlers=True)
+        return ended.exit_code if self._hub.exit_code is None else self._hub.exit_code
+
+    def _request_stop(self) -> None:
+        # A second signal would make the shutdown cold.
+        signum = 0 if self._is_stopping or self._was_asked_to_stop else warm_stop_signal()
+        self._was_asked_to_stop = True
+        self._channel.send(ForwardedSignal(signum, self._hub.exit_code))
+
+    def _send_shutdown(self) -> None:
+        if self._is_stopping:  # otherwise the worker never started
+            self._hub.call(lambda: worker_shutdown.send(self._worker))
+
+    def _quit(self) -> None:
+        """End the tasks that are still running, by ending this process or replacing it."""
+        if self._is_quitting:
+            return
+        self._is_quitting = True
+        if self._rendezvous.launcher_pid and self._is_stopping:
+            self._send_shutdown()
+            _exit_with_handlers(0)
+        elif self._rendezvous.launcher_pid:
+            exit_now(_EXIT_REPLACE)
+        elif not self._is_stopping:
+            log.warning("the main process restarts", extra={"action": "main_restarts"})
+            restart_process()
+
+    # On the thread for user code.
+
+    def _read(self) -> None:
+        try:
+            while not self._has_ended and (received := self._channel.receive()) is not None:
+                self._on_message(*received)
+        except EOFError:
+            log.critical("the supervisor is gone; the worker is exiting", extra={"action": "supervisor_gone"})
+            exit_now(1)
+
+    def _on_message(self, message: ToMain, descriptors: list[int]) -> None:
+        if isinstance(message, ShuttingDown):
+            self._is_stopping = True
+            arguments = {"sig": message.sig, "how": message.how, "exitcode": message.exitcode}
+            self._hub.call(lambda: worker_shutting_down.send(self._worker.hostname, **arguments))
+        elif isinstance(message, QuitMain):
+            self._quit()
+        elif isinstance(message, ServePool):
+            self._to_main.put((message, descriptors))
+        elif self._is_serving:
+            _exit_with_handlers(self._end(message))
+        else:
+            self._has_ended = True
+            self._hub.remove(self._channel)
+            self._to_main.put((message, descriptors))
+
+    def _reap_orphans(self) -> None:
+        # While a task runs, this would take the exit codes of its subprocesses.
+        if not self._is_busy():
+            reap_orphans(())
+
+
+def _exit_with_handlers(code: int) -> NoReturn:
+    atexit._run_exitfuncs()  # noqa: SLF001 - there is no public equivalent
+    exit_now(code)

@@ -1,0 +1,132 @@
+"""The start of a worker in its main process, and the choice of the processes that it consists of."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+
+from celeriac.model.run import Runnable
+from celeriac.pools.patching import patch_late, patch_suspended
+from celeriac.runtime.restart import export_to_restart, remember_launch, restart_process
+from celeriac.runtime.signals import worker_process_init
+from celeriac.runtime.system import name_process
+from celeriac.worker.autoreload import Reloader
+from celeriac.worker.config import WorkerConfig, with_pools_of
+from celeriac.worker.ipc import WorkerEnded
+from celeriac.worker.launcher import Rendezvous
+from celeriac.worker.log.configure import announce_ready, setup_logging
+from celeriac.worker.log.pools import log_pool_warnings
+from celeriac.worker.main_process import run_in_main
+from celeriac.worker.main_signals import MainSignals
+from celeriac.worker.process import require_descriptors, reset_signals_in_forks
+from celeriac.worker.steps.controller import WorkController
+from celeriac.worker.supervisor import Supervisor, starts_by_exec
+
+
+def run_worker(
+    worker: WorkController,
+    after_logging: Callable[[], WorkerConfig] | None = None,
+    beside: AbstractContextManager[None] | None = None,
+) -> int:
+    """Run a worker until it is told to stop, and return its exit code. Call this on the main thread.
+
+    After SIGHUP this does not return: the process runs its command line again. `after_logging` is called once logging
+    is set up, and returns the final configuration. `beside` is entered for as long as the worker runs, without a green
+    pool's patch, and may fork. Exceptions raised while importing the app's tasks propagate.
+
+    Raises:
+        ImproperlyConfigured: The limit on open files is too low, or a bootstep is invalid.
+    """
+    config, beside = worker.config, beside or nullcontext()
+    remember_launch(config.workdir)
+    signals = MainSignals(prints_stages=not (config.quiet or config.log_json))
+    if os.environ.get("CELERY_RDBSIG"):
+        from celeriac.worker.debugger import set_trace
+
+        signal.signal(signal.SIGUSR2, lambda _signum, frame: set_trace(frame))  # forked processes inherit it
+    require_descriptors(sum(pool.children for pool in config.policy.pools))
+    setup_logging(config, "MainProcess")
+    if after_logging is not None:
+        config = after_logging()
+    name_process("celeriac-main")
+    patch_late(config.green_pool)
+    worker.main_pid = os.getpid()
+    worker.reloader = reloader = Reloader(config.workdir, config.loaded_at or time.time())
+    if config.pool_restarts:
+        reloader.allow_requests()
+    tasks = worker.app.load_tasks()
+    policies = [task.policy for task in tasks.values()]
+    config = with_pools_of(config, policies)
+    log_pool_warnings(config, policies)
+    if _has_store_in_memory(worker, config):
+        with beside:
+            code = _run_embedded(worker, config, signals)
+    else:
+        worker.create_steps(config, tasks)
+        with patch_suspended(config.green_pool):
+            execs = starts_by_exec(config)
+        if config.runs_in_main:
+            return run_in_main(worker, tasks, signals, partial(_supervise, worker, tasks, signals, beside, execs))
+        with patch_suspended(config.green_pool), beside:
+            code = Supervisor(worker, tasks, signals, execs=execs).run()
+    if signals.restarts:
+        for name, value in reloader.restart_environment().items():
+            export_to_restart(name, value)
+        restart_process(runs_exit_handlers=True)
+    return code
+
+
+def _supervise(
+    worker: WorkController,
+    tasks: Mapping[str, Runnable],
+    signals: MainSignals,
+    beside: AbstractContextManager[None],
+    execs: bool,
+    rendezvous: Rendezvous,
+) -> int:
+    """Be the supervisor for a main process that runs tasks."""
+    name_process("celeriac-super")
+    setup_logging(worker.config, "Supervisor")
+    assert worker.reloader is not None
+    worker.main_pid = worker.reloader.main_pid = os.getpid()  # the main process may be replaced
+    with beside:
+        supervisor = Supervisor(worker, tasks, signals, execs=execs, rendezvous=rendezvous)
+        code = supervisor.run()
+    assert supervisor.main is not None
+    code = code if supervisor.main.exit_code is None else supervisor.main.exit_code
+    environment = worker.reloader.restart_environment() if signals.restarts else None
+    supervisor.main.end(WorkerEnded(os.getpid(), code, environment))
+    return 0
+
+
+def _has_store_in_memory(worker: WorkController, config: WorkerConfig) -> bool:
+    """Return whether the tasks and the node must share this process, because a store exists only in its memory."""
+    if not config.runs_in_main or config.green_pool:
+        return False
+    backend = worker.app.make_backend() if config.is_solo else None
+    return not (worker.app.make_broker().facts.shared and (backend is None or backend.facts.shared))
+
+
+def _run_embedded(worker: WorkController, config: WorkerConfig, signals: MainSignals) -> int:
+    from celeriac.worker.embedded import EmbeddedWorker
+
+    worker_process_init.send(config.hostname)
+    embedded = EmbeddedWorker(worker, config, config.policy.pools[0].size)
+
+    def on_signal(signum: int, _frame: object) -> None:
+        if name := signals.translate(signum):
+            embedded.signal(name)
+
+    for signum in signals.handled:
+        signal.signal(signum, on_signal)
+    signals.unblock()
+    reset_signals_in_forks()
+    announce_ready(config)
+    try:
+        return embedded.run()
+    finally:
+        signals.release()

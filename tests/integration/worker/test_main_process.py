@@ -1,0 +1,225 @@
+"""The solo, threads, gevent and eventlet pools run tasks in the process that imported the app.
+
+The order of the signals, and that all arrive in that process, is as observed with Celery 5.7.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from celeriac import Celeriac
+from celeriac.exceptions import TimeLimitExceeded, WorkerLostError
+
+from .conftest import HERE, SCALE, Worker, eventually, is_alive, lines, name_of
+
+WAIT_S = 30 * SCALE
+START = ["import", "worker_init", "worker_process_init", "worker_ready"]
+LIFE = [*START, "worker_shutting_down", "worker_shutdown"]
+
+
+def pools(*sample: str) -> pytest.MarkDecorator:
+    """All four pools, of which only `sample` are not left to `make proof`."""
+    names = ("solo", "threads", "gevent", "eventlet")
+    cases = [pytest.param(name, marks=() if name in sample else pytest.mark.proof) for name in names]
+    return pytest.mark.parametrize("pool", cases)
+
+
+both_starts = pytest.mark.parametrize("is_program", [False, True], ids=["command", "program"])
+
+
+@pytest.fixture
+def app(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Celeriac]:
+    monkeypatch.chdir(tmp_path)
+    shutil.copy(HERE / "main_jobs.py", tmp_path)
+    with Celeriac("client", broker=f"sqlite:///{tmp_path}/celeriac.db", set_as_current=False) as client:
+        yield client
+
+
+@pytest.fixture
+def start(app: Celeriac, tmp_path: Path) -> Iterator[Callable[..., Worker]]:
+    """Starts a worker from the command line, or from the app's own program, which has no launcher."""
+    workers: list[Worker] = []
+
+    def start_worker(pool: str, *options: str, is_program: bool = False, **environment: str) -> Worker:
+        patch = f"import celeriac; celeriac.maybe_patch_concurrency(['-P', '{pool}']); "
+        program = ["-c", patch + "import sys, main_jobs; sys.exit(main_jobs.app.worker_main())"] if is_program else None
+        workers.append(
+            Worker(tmp_path, "-P", pool, *options, app="main_jobs", environment=environment, program=program)
+        )
+        return workers[-1]
+
+    yield start_worker
+    for worker in workers:
+        worker.kill_all()
+
+
+def send(app: Celeriac, task: str, *args: object, **options: object):
+    return app.send_task(f"main_jobs.{task}", args, **options)
+
+
+def life_of(pid: object) -> list[str]:
+    return [line.split()[0] for line in lines(Path("life")) if line.endswith(f" {pid}")]
+
+
+@both_starts
+@pools("solo", "threads", "gevent", "eventlet")
+def test_one_process_imports_receives_the_signals_and_runs_the_tasks(app, start, pool, is_program):
+    worker = start(pool, is_program=is_program, USES_CONSUMER="1").ready()
+    pid = send(app, "publish", "order", queue="added").get(WAIT_S)
+    assert eventually(lambda: lines(Path("sent"))) == ["order"]
+    assert eventually(lambda: lines(Path("timer"))) == [str(1 if pool == "solo" else os.cpu_count())]
+    assert (pid == worker.process.pid) == is_program
+    waiting, tree = send(app, "until_stopping"), worker.tree()
+    assert eventually(lambda: lines(Path("started"))) == ["False"]
+    for member in tree:  # as systemd does, which must count as one request
+        os.kill(member, signal.SIGTERM)
+    assert waiting.get(WAIT_S) is True
+    assert worker.process.wait(WAIT_S) == 0
+    assert lines(Path("life")) == [f"{step} {pid}" for step in LIFE]
+    assert "cold" not in worker.output().lower()
+    assert "Traceback" not in worker.output()
+    eventually(lambda: not any(map(is_alive, tree)))
+
+
+@pytest.mark.parametrize("pool", ["prefork", "asyncio"])
+def test_a_task_in_a_child_can_ask_whether_its_worker_is_stopping(app, start, pool):
+    worker = start(pool, "-c", "1").ready()
+    waiting = send(app, "until_stopping", False)
+    assert eventually(lambda: lines(Path("started"))) == ["False"]
+    assert worker.stop() == 0
+    assert waiting.get(WAIT_S) is True
+
+
+@pools("threads")
+def test_a_segmentation_fault_is_survived_and_counted(app, start, pool):
+    worker = start(pool, "--pidfile", "pid").ready()
+    node = worker.node
+    assert send(app, "crash", 2).get(WAIT_S) == 3
+    assert eventually(lambda: lines(Path("sent"))) == ["survived"]  # also the last attempt is not in a fork
+    with pytest.raises(WorkerLostError, match="SIGSEGV"):
+        send(app, "crash", 3, link_error=app.signature("main_jobs.on_error")).get(WAIT_S)
+    last = send(app, "publish", "next").get(WAIT_S)
+    assert lines(Path("errors")) == [f"WorkerLostError {last}"]
+    assert [life_of(pid) for pid in lines(Path("crashes"))] == [START] * 6
+    assert (worker.node, lines(Path("pid"))) == (node, [str(worker.process.pid)])
+    assert worker.stop() == 0
+    assert not Path("pid").exists()
+
+
+@both_starts
+@pools("solo")
+def test_a_task_that_ignores_its_hard_limit_ends_with_its_process(app, start, pool, is_program):
+    worker = start(pool, is_program=is_program).ready()
+    with pytest.raises(TimeLimitExceeded):
+        send(app, "stuck", not is_program, time_limit=0.2, link_error=app.signature("main_jobs.on_error")).get(WAIT_S)
+    pid = send(app, "publish", "next").get(WAIT_S)
+    assert lines(Path("errors")) == [f"TimeLimitExceeded {pid}"]
+    assert [line.split()[0] for line in lines(Path("life"))] == START * 2
+    (other,) = map(int, lines(Path("stuck")))
+    assert other == pid == worker.process.pid if is_program else eventually(lambda: not is_alive(other))
+    assert worker.stop() == 0
+
+
+@both_starts
+@pools("threads")
+def test_a_task_that_ignores_a_cold_shutdown_returns_to_the_queue(app, start, pool, is_program):
+    worker = start(pool, is_program=is_program).ready()
+    send(app, "stuck")
+    (pid,) = eventually(lambda: lines(Path("stuck")))
+    assert worker.stop(signal.SIGQUIT) == 1
+    assert life_of(pid) == LIFE
+    (waiting,) = app.producer.broker().peek("celery", 5, "ready")
+    assert waiting.crashes == 0
+
+
+@both_starts
+@pools("threads")
+def test_sighup_restarts_the_worker_under_its_process_id(app, start, pool, is_program):
+    worker = start(pool, "--pidfile", "pid", is_program=is_program).ready()
+    for count in (2, 3):
+        send(app, "publish", "before").get(WAIT_S)
+        worker.process.send_signal(signal.SIGHUP)
+        eventually(lambda count=count: worker.output().count("ready for tasks") == count, 20)
+    send(app, "publish", "after").get(WAIT_S)
+    assert (len(worker.tree()), lines(Path("pid"))) == (3 if is_program else 4, [str(worker.process.pid)])
+    assert worker.stop() == 0
+    assert [line.split()[0] for line in lines(Path("life"))] == LIFE * 3
+
+
+def test_a_replacement_that_cannot_import_the_app_is_tried_again(app, start):
+    worker = start("threads").ready()
+    pid = send(app, "publish", "before").get(WAIT_S)
+    Path("broken").touch()
+    os.kill(pid, signal.SIGKILL)
+    result = send(app, "publish", "after")
+    eventually(lambda: "died during startup" in worker.output(), 20)
+    Path("broken").unlink()
+    assert result.get(WAIT_S) != pid
+    assert worker.stop() == 0
+
+
+@pytest.mark.parametrize(
+    ("victim", "is_program"), [("celeriac-launch", False), ("celeriac-super", False), ("celeriac-main", True)]
+)
+def test_no_process_outlives_a_worker_that_is_killed(app, start, victim, is_program):
+    worker = start("threads", is_program=is_program).ready()
+    send(app, "stuck")
+    eventually(lambda: lines(Path("stuck")))
+    tree = worker.tree()
+    os.kill(next(pid for pid in tree if name_of(pid) == victim), signal.SIGKILL)
+    assert worker.process.wait(WAIT_S) != 0
+    eventually(lambda: not any(map(is_alive, tree)))
+
+
+@both_starts
+@pools("threads")
+def test_tasks_do_not_outlive_the_node_that_held_their_leases(app, start, pool, is_program):
+    worker = start(pool, is_program=is_program).ready()
+    send(app, "stuck")
+    eventually(lambda: lines(Path("stuck")))
+    os.kill(worker.node, signal.SIGKILL)
+    eventually(lambda: len(lines(Path("stuck"))) == 2, 20)
+    assert [line.split()[0] for line in lines(Path("life"))] == START * 2
+
+
+def test_per_child_limits_are_ignored_with_a_warning(app, start):
+    worker = start("threads", "--max-tasks-per-child", "1").ready()
+    assert len({send(app, "publish", number).get(WAIT_S) for number in range(3)}) == 1
+    assert "do not apply to the threads pool" in worker.output()
+
+
+def test_a_detached_worker_has_a_launcher_too(app, tmp_path):
+    options = ("-P", "threads", "--detach", "--pidfile", "pid", "--logfile", "log")
+    command = [sys.executable, "-m", "celeriac", "-A", "main_jobs", "worker", *options]
+    subprocess.run(command, check=True, capture_output=True, timeout=WAIT_S)  # which waits until its pipes are closed
+    (pid,) = map(int, lines(tmp_path / "pid"))
+    try:
+        assert send(app, "crash", 1).get(WAIT_S) == 2
+        assert lines(tmp_path / "pid") == [str(pid)]
+    finally:
+        os.kill(pid, signal.SIGTERM)
+    eventually(lambda: not is_alive(pid), 20)
+    assert not (tmp_path / "pid").exists()
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+@pytest.mark.parametrize("where", ["start", "worker_ready", "worker_shutting_down", "stop", "worker_shutdown"])
+def test_the_worker_exits_with_the_code_that_user_code_asks_for(start, pool, where):
+    worker = start(pool, "-c", "1", EXIT_IN=where)
+    if where not in ("start", "worker_ready"):
+        eventually(lambda: "worker_ready" in " ".join(lines(Path("life"))), 20)
+        worker.process.terminate()
+    assert worker.process.wait(WAIT_S) == 3
+
+
+def test_programs_that_a_step_runs_have_their_exit_codes_and_default_signals(start):
+    start("prefork", "-c", "1", RUNS_PROGRAMS="1").ready()
+    assert lines(Path("programs")) == ["3", "-15", "-2", "-1"]
