@@ -200,6 +200,7 @@ class SettlesWhatWaits(Broker):
 @caught_by(
     "test_a_message_that_came_back_is_delivered_before_those_published_after_it",
     "test_what_came_back_together_is_delivered_in_the_order_in_which_it_was_taken",
+    "test_messages_that_two_owners_release_in_any_order_keep_their_places",
 )
 class PublishesWhatIsReleasedAnew(Broker):
     def settle(self, settlements, then_take=None):

@@ -6,7 +6,8 @@ parsing the rest::
 
     {"celeriac": [1, <eta in POSIX seconds or null>, <deliveries>, <crashes>, <run history>], "body": ...
 
-A message without a marker gets one when it is requeued. Headers and custom properties are preserved byte for byte.
+A message without a marker gets one when it is requeued. On Redis it then also ends with ``"celeriac_place": <number>``,
+which only the scripts read. Headers and custom properties are preserved byte for byte.
 `Message` fields that the format cannot express (a task name that is in no header, a named priority) are stored as
 properties with the prefix ``celeriac_``.
 """

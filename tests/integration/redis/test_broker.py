@@ -125,6 +125,18 @@ def test_a_claim_of_large_messages_ends_early_and_says_that_more_are_due(broker)
     assert ids(broker.take(["q"], 100, 0.0)) == ["4", "5"]
 
 
+def test_a_message_that_became_due_stays_ahead_of_the_backlog_when_it_is_released_with_it(broker):
+    broker.publish([message(name) for name in "abcd"])
+    a, b, c = take(broker, 3)
+    broker.settle([Settlement(a.receipt, Release()), Settlement(c.receipt, Release(0.001))])
+    wait_until(lambda: not broker.depth(["q"])[0].delayed, SOON_S, "c is due")
+    held = [b, *take(broker, 2)]
+    assert ids(held) == ["b", "c", "a"]
+    for one in held:
+        broker.settle([Settlement(one.receipt, Release())])
+    assert ids(take(broker, 4)) == ["c", "a", "b", "d"]
+
+
 class TestClaims:
     def test_a_claim_stands_in_the_registry_of_celery_and_can_be_put_back_by_its_workers(self, broker, outside):
         broker.publish([message("a")])
@@ -151,6 +163,7 @@ class TestClaims:
         (back,) = outside.lrange("q", 0, -1)
         told = json.loads(back)
         assert told.pop("celeriac") == [1, None, 1, 1, history.after(0, history.Cause.PROCESS_DIED)]
+        assert told.pop("celeriac_place") > 0
         assert told == json.loads(raw)
         (again,) = take(broker, 1)
         assert (again.receipt.attempt, again.crashes, again.redelivered) == (2, 1, True)

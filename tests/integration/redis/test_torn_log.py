@@ -61,7 +61,13 @@ def _takes_what_is_due(broker: RedisBroker) -> None:
     eventually(lambda: broker.take(_QUEUE, 2, 0.0), 20)
 
 
-@pytest.mark.parametrize("step", [_takes, _waits, _takes_what_is_due])
+def _releases_behind_others(broker: RedisBroker) -> None:
+    taken = broker.take(_QUEUE, 3, 0.0)
+    broker.settle([Settlement(one.receipt, Release()) for one in taken[:2]], None)
+    broker.settle([Settlement(taken[2].receipt, Release())], None)
+
+
+@pytest.mark.parametrize("step", [_takes, _waits, _takes_what_is_due, _releases_behind_others])
 def test_a_claim_whose_beginning_is_carried_out_at_a_later_start_loses_no_message(
     server: RedisServer, step: Callable[[RedisBroker], None]
 ):
@@ -75,7 +81,7 @@ def test_a_claim_whose_beginning_is_carried_out_at_a_later_start_loses_no_messag
         step(broker)
         server.kill()
     whole = _log(server).read_bytes()
-    claim_at = whole.rindex(b"\r\nHSET\r\n$7\r\nunacked\r\n")
+    claim_at = whole.rindex(b"\r\nLSET\r\n" if step is _releases_behind_others else b"\r\nHSET\r\n$7\r\nunacked\r\n")
     commands = list(_COMMAND.finditer(whole, whole.rindex(b"MULTI\r\n", 0, claim_at)))
     names = [found[1].upper() for found in commands]
     lost: dict[str, set[str]] = {}

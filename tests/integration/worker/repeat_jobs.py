@@ -98,3 +98,10 @@ def retry(self, name):
 def fail(self, name):
     started(self, name)
     raise ValueError(name)
+
+
+if os.environ.get("REPEAT_COROUTINE"):  # the worker then has two pools
+
+    @app.task(name="coroutine")
+    async def coroutine():
+        return "found"

@@ -138,7 +138,6 @@ class RedisBroker:
             counts_crashes=True,
             cancels=True,
             store_id=address.store_id if layout is None else layout.store_id,
-            returns="front",
         )
 
     @property

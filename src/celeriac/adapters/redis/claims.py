@@ -319,17 +319,16 @@ class RedisClaims:
                 self._add_follow_ups(batch, position, settlement.follow_ups)
         for claim in self._unwanted.values():
             tags.append(claim.tag)
-            batch.others.append(
-                (len(tags), "R", claim.step, claim.queue, 0, claim.attempt - 1, claim.crashes, claim.history)
-            )
+            counts = claim.attempt - 1, claim.crashes, claim.history
+            batch.others.append((len(tags), "R", claim.step, claim.queue, 0, *counts, claim.place))
         parking = dict(self._parking)  # others may add to it
         batch.unwanted, batch.parked = tuple(self._unwanted), tuple(parking)
         for claim, due_at in parking.values():
             tags.append(claim.tag)
             batch.others.append((len(tags), "P", claim.step, claim.queue, due_at))
         if others:
-            # Each message is pushed to the front, so reverse order restores the original order.
-            others.sort(key=_newest_first)
+            # Messages with the same delay become due in the order in which they were taken.
+            others.sort(key=lambda one: one[2].place)
             batch.others += [self._verdict(*one) for one in others]
         return receipts
 
@@ -340,7 +339,7 @@ class RedisClaims:
                 self._publisher.note_due(claim.queue, time.time() + verdict.after_s)
             crashes = claim.crashes + verdict.crashed
             history = after(claim.history, verdict.interruption)
-            return position, "R", claim.step, claim.queue, verdict.after_s, claim.attempt, crashes, history
+            return position, "R", claim.step, claim.queue, verdict.after_s, claim.attempt, crashes, history, claim.place
         assert isinstance(verdict, Bury)
         crashes = claim.crashes + verdict.crashed
         parked = 1 if verdict.parked else 0
@@ -370,7 +369,7 @@ class RedisClaims:
             return []
         held, name, key = owner.held, owner.name, answer.first_key
         runs, envelopes, at = answer.runs, answer.envelopes, 0
-        scored_at = time.monotonic()
+        scored_at, now_us = time.monotonic(), round(answer.now * 1e6)
         deliveries: list[Delivery] = []
         for run in range(0, len(runs), 3):
             step, queue = runs[run], queues[runs[run + 1] - 1]
@@ -387,6 +386,7 @@ class RedisClaims:
                     message.task,
                     crashes,
                     history,
+                    now_us + at,
                     scored_at,
                 )
                 if message.eta_at is not None and message.eta_at > answer.now:
@@ -422,16 +422,9 @@ class RedisClaims:
             return
         with self._lock:
             held = self.owner.held
-            # Each message is pushed to the front, so reverse order restores the original order.
-            for one in sorted(deliveries, key=lambda one: -int(one.receipt.key)):
+            for one in deliveries:
                 claim = held.get(one.receipt.key)
                 if claim is not None and claim.attempt == one.receipt.attempt:
                     self._unwanted[one.receipt.key] = claim
             with suppress(*STORE_ERRORS):
                 self.step((), NO_DEMAND)
-
-
-def _newest_first(one: tuple[int, Settlement, HeldClaim]) -> int:
-    receipt = one[1].receipt
-    assert receipt is not None
-    return -int(receipt.key)

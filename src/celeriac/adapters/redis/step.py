@@ -38,6 +38,8 @@ class HeldClaim(msgspec.Struct, frozen=True, gc=False):
     task: str
     crashes: int
     history: int
+    place: int
+    """The server's time of the claim in microseconds, plus the message's position in it. Orders released messages."""
     scored_at: float
     """The monotonic time at which the claim's score in Celery's index was last set."""
 

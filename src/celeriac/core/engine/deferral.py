@@ -80,10 +80,15 @@ def release_overdue(state: EngineState, pool: PoolState, out: StepOutput, now: N
     for queue in (pool.backlog, pool.suspects):
         if not any(job.release_at <= t for job in queue):
             continue
-        kept = [job for job in queue if job.release_at > t]
-        overdue = [job for job in queue if job.release_at <= t]
-        for job in overdue:
-            _release(state, job, now, out, alone=queue is pool.suspects)
+        kept: list[InFlightJob] = []
+        is_behind = False
+        for job in queue:
+            # A job that stayed would overtake the one that went back from in front of it.
+            if job.release_at <= t or (is_behind and job.release_at < inf and not job.concluding):
+                _release(state, job, now, out, alone=queue is pool.suspects)
+                is_behind = is_behind or (state.mixed and queue is pool.backlog and not job.concluding)
+            else:
+                kept.append(job)
         queue.clear()
         queue.extend(kept)
 

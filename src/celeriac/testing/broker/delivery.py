@@ -130,6 +130,22 @@ class BrokerDeliveryTests(BrokerTestBase):
         self.broker.settle([Settlement(delivery.receipt, Release()) for delivery in reversed(held)])
         assert self.order(4) == (["d", "a", "b", "c"] if self.facts.returns == "last" else ["a", "b", "c", "d"])
 
+    def test_messages_that_two_owners_release_in_any_order_keep_their_places(self) -> None:
+        self.needs(self.facts.ordered and self.facts.returns == "place", "does not return messages to their places")
+        self.needs(self.facts.lease != "connection", "sends messages to an owner before it takes them")
+        self.publish(*"abcdefg")
+        other = self.open_broker()
+        for releases in (("a", "df", "c", "e", "b"), ("e", "b", "df", "ac")):
+            held = {
+                delivery.message.id: (owner, delivery.receipt)
+                for owner in (self.broker, other, self.broker, other, self.broker, other)
+                for delivery in owner.take(("q",), 1, prompt_s())
+            }
+            assert list(held) == list("abcdef")
+            for names in releases:
+                held[names[0]][0].settle([Settlement(held[name][1], Release()) for name in names])
+        assert self.order(7) == list("abcdefg")
+
     def test_no_queue_starves_while_another_is_never_empty(self) -> None:
         for queues in (("busy", "rare"), ("rare2", "busy2")):
             rare, busy = sorted(queues, key=lambda name: name.startswith("busy"))

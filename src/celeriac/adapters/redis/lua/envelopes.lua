@@ -163,9 +163,32 @@ local function put_due(own, queue, step, raw, at)
   surely('SADD', own .. 'queues', queue)
 end
 
--- Push a message to the front of its list. Return false if that fails, for example because the key is not a list.
+-- Return the place of an envelope, or nil, and the index of the last byte before it. A message that was put into its
+-- list from the front has a place, and a list's front is sorted by them (see docs/adr/0035).
+local function place_of(raw)
+  local field, place = string.match(string.sub(raw, -40), '(, "celeriac_place": (%-?%d+)})$')
+  return tonumber(place), #raw - (field and #field or 1)
+end
+
+-- Return the envelope with this place. A value that is not a JSON object is returned unchanged.
+local function with_place(raw, place)
+  if string.sub(raw, -1) ~= '}' or not string.find(raw, '^{%s*"') then
+    return raw
+  end
+  return string.sub(raw, 1, select(2, place_of(raw))) .. string.format(', "celeriac_place": %.0f}', place)
+end
+
+local first_place = nil
+
+-- Push a message to the front of its list, with a place before all others: the negative time in microseconds. Return
+-- false if that fails, for example because the key is not a list.
 local function to_front(list, raw)
-  return not is_strange(redis.pcall('RPUSH', list, raw), list)
+  if not first_place then
+    local clock = redis.call('TIME')
+    first_place = -(clock[1] * 1000000 + clock[2])
+  end
+  first_place = first_place - 1
+  return not is_strange(redis.pcall('RPUSH', list, with_place(raw, first_place)), list)
 end
 
 -- Return the step if it is configured, otherwise 0, so that the message goes to a list that is consumed.

@@ -6,7 +6,7 @@
 --   joins       0: the owner holds claims, 1: it holds none, 2: it is not registered yet
 --   tags        the tags of all receipts to settle
 --   others      for each verdict other than an ack: {position in tags, verdict, step, queue, ...}, with
---               'R', after, deliveries, crashes, history; 'P', due time;
+--               'R', after, deliveries, crashes, history, place; 'P', due time;
 --               'B', id, task, reason, parked 0 or 1, deliveries, crashes
 --   records     how many of the other arguments are records, each as: position in tags or 0, key, value, milliseconds;
 --               the follow-ups come after them, each as: position in tags or 0, list, envelope
@@ -35,6 +35,8 @@ local LOOKED_MAX = 2000
 -- A step claims no more once its messages have this many bytes. Each is copied several times, which is much slower when
 -- the copies do not fit in the CPU's cache or in memory that the server already has.
 local BYTES_MAX = 1500000
+-- A released message goes behind at most this many others, and this many bytes, because each of them is written again.
+local AHEAD_MAX, AHEAD_BYTES_MAX = 4096, 16000000
 
 local request = cmsgpack.unpack(ARGV[1])
 local holder, joins, lease, slot, number = request[1], request[2], request[3], request[4], request[5]
@@ -170,6 +172,30 @@ if #unsure > 0 then
   return {0, {}, {}, {}, {}, unsure, {}, clock, strange}
 end
 
+-- Merge released messages into the front of their list, by place. The list grows first and is then overwritten from the
+-- front, so that no prefix of these commands loses a message (see the note on append-only files below).
+local function to_places(list, released)
+  table.sort(released, function(one, other) return one.place < other.place end)
+  local merged, ahead, bytes = {}, 0, 0
+  local raw = redis.pcall('LINDEX', list, -1)
+  local is_open = not is_strange(raw, list)
+  for _, one in ipairs(released) do
+    while is_open and raw and ahead < AHEAD_MAX and bytes < AHEAD_BYTES_MAX and (place_of(raw) or 1 / 0) < one.place do
+      merged[#merged + 1] = raw
+      ahead, bytes = ahead + 1, bytes + #raw
+      raw = redis.call('LINDEX', list, -ahead - 1)
+    end
+    merged[#merged + 1] = one.raw
+  end
+  for at = #released, 1, -1 do
+    is_open = is_open and not is_strange(redis.pcall('RPUSH', list, merged[at]), list)
+  end
+  for at = #released + 1, #merged do
+    is_open = is_open and not is_strange(redis.pcall('LSET', list, -at, merged[at]), list)
+  end
+  return is_open
+end
+
 local back = {}
 for _, one in ipairs(others) do
   local at, verdict, step, queue = one[1], one[2], one[3], one[4]
@@ -184,7 +210,8 @@ for _, one in ipairs(others) do
       else
         local list = list_key(PREFIX, SEP, queue, step)
         back[list] = back[list] or {}
-        table.insert(back[list], {raw, queue, step})
+        local place = place_of(raw) or one[9]
+        table.insert(back[list], {raw = with_place(raw, place), place = place, queue = queue, step = step})
       end
     elseif verdict == 'P' then
       put_due(OWN, queue, step, raw, one[5])
@@ -194,9 +221,9 @@ for _, one in ipairs(others) do
   end
 end
 for list, those in pairs(back) do
-  for _, one in ipairs(those) do
-    if not to_front(list, one[1]) then
-      put_due(OWN, one[2], one[3], one[1], now + LATER)
+  if not to_places(list, those) then
+    for _, one in ipairs(those) do
+      put_due(OWN, one.queue, one.step, one.raw, now + LATER)
     end
   end
   ring(OWN, list)

@@ -1,0 +1,25 @@
+"""The order in which a worker with several pools starts a backlog."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from integration.worker.conftest import eventually, lines
+from integration.worker.test_repeats import WAIT_S, open_site, result_of
+
+
+@pytest.mark.parametrize("kind", ["redis", "sqlite", pytest.param("classic", marks=pytest.mark.proof)])
+def test_a_backlog_keeps_its_order_while_a_coroutine_behind_it_is_found(
+    request: pytest.FixtureRequest, tmp_path: Path, kind: str
+):
+    with open_site(request, tmp_path, kind) as site:
+        with site.app.batch():
+            sent = [site.send("hold"), *(site.send("step") for _ in range(300))]
+            coroutine = site.app.send_task("coroutine")
+        site.start("-c", "1", REPEAT_COROUTINE="1")
+        assert result_of(coroutine) == "found"
+        (tmp_path / f"{sent[0].id}.end").touch()
+        eventually(lambda: len(lines(tmp_path / "runs")) == len(sent), WAIT_S)
+        assert [line.split()[0] for line in lines(tmp_path / "runs")] == [each.id for each in sent]
