@@ -17,6 +17,7 @@ _VARIANTS = {
     "test_unstarted_tasks_of_a_dead_worker_start_elsewhere": "tree-sqlite|node-redis|main",
     "test_any_death_at_any_moment_is_survived": "idle|all",
     "test_a_shutdown_counts_the_running_task_and_not_the_reserved_one": "redis|quorum|classic",
+    "test_a_task_that_waited_for_a_limit_is_not_marked_as_redelivered": "sqlite|quorum",
     "test_a_lost_lease_is_logged_by_both_workers": "sqlite|quorum",
     "test_a_first_run_is_attempt_one_and_no_warning": "redis|quorum",
     "test_the_lease_is_renewed_while_a_task_holds_the_gil": "sqlite|rabbit",

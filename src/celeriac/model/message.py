@@ -90,7 +90,7 @@ class Delivery(Struct, frozen=True, gc=False):
     crashes: int = 0
     """The number of runs of this message that ended with the death of their process."""
     redelivered: bool = False
-    """Whether the message was delivered before."""
+    """Whether the message was delivered before, even if only to be put aside. Tasks see `history_of` instead."""
     cancelled: bool = False
     """Whether the task was cancelled and must not run."""
     unsecured: bool = False

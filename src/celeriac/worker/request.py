@@ -10,7 +10,7 @@ from typing import Any
 from celeriac.model.call import RequestFields
 from celeriac.model.context import Context, RunEnvironment, context_of
 from celeriac.model.errors import CeleriacError
-from celeriac.model.message import Delivery, Head
+from celeriac.model.message import Delivery, Head, history_of
 from celeriac.model.run import ExceptionInfo
 from celeriac.wire.protocol2 import decode_request
 from celeriac.worker.config import RUNS_CODE, WorkerConfig
@@ -94,7 +94,8 @@ class Request:
         """The message in the form that a running task sees as ``self.request``."""
         if self._fields is None:
             return Context(self.request_dict, called_directly=False)
-        return context_of(self._fields, self.task.policy, RunEnvironment(self.hostname), self._delivery.redelivered)
+        is_repeat = history_of(self._delivery) > 0
+        return context_of(self._fields, self.task.policy, RunEnvironment(self.hostname), is_repeat)
 
     def info(self, safe: bool = False) -> dict[str, Any]:
         """Return the request as ``inspect active`` shows it. With `safe`, the arguments are given as text."""

@@ -19,6 +19,7 @@ app.conf.update(
 
 
 def started(task, name):
+    assert task.request.delivery_info["redelivered"] == (task.request.attempt > 1)
     with Path("runs").open("a") as file:
         file.write(f"{name} {task.request.attempt} {task.request.retries}\n")
     # No run ends before this many have started.
@@ -42,6 +43,12 @@ hold_once = app.task(bind=True, name="hold_once", acks_late=False)(hold_first_ru
 def step(self, name):
     started(self, name)
     return self.request.attempt
+
+
+@app.task(bind=True, name="limited", rate_limit="10/s")
+def limited(self, name):
+    started(self, name)
+    return self.request.delivery_info["redelivered"]
 
 
 @app.task(bind=True, name="die")

@@ -144,6 +144,12 @@ def test_a_first_run_is_attempt_one_and_no_warning(site: Site):
     assert site.warnings(result.id) == []
 
 
+def test_a_task_that_waited_for_a_limit_is_not_marked_as_redelivered(site: Site):
+    site.worker()
+    results = [site.send("limited") for _ in range(30)]  # the worker holds only those of the next two seconds
+    assert [result_of(result) for result in results] == [False] * 30
+
+
 def test_a_killed_child_is_logged_and_a_retry_counts_from_one_again(site: Site):
     site.worker()
     result = site.send("die_then_retry")

@@ -194,7 +194,7 @@ class SandboxNode:
             message,
             delivery.receipt.attempt,
             delivery.history or 0,
-            delivery.redelivered,
+            bool(delivery.history),
             None if final is None else astuple(final),
         )
         child.running, child.start_reported, child.began_at = job.seq, False, self._clock.monotonic()

@@ -17,7 +17,7 @@ from msgspec import Struct
 from celeriac.core.engine.events import Now
 from celeriac.core.engine.state import EngineState, InFlightJob
 from celeriac.model.entities import Exchange, Queue
-from celeriac.model.message import Delivery, Head, Message, Waiting
+from celeriac.model.message import Delivery, Head, Message, Waiting, history_of
 from celeriac.model.policy import EnginePolicy
 from celeriac.model.urls import parse_url
 
@@ -101,7 +101,7 @@ def task_info(held: HeldTask, node: str, now: Now) -> dict[str, Any]:
         **_described(held.head, held.delivery.message, node),
         "time_start": started_at,
         "acknowledged": held.acked,
-        "delivery_info": _delivery_info(held.delivery.message, held.delivery.redelivered),
+        "delivery_info": _delivery_info(held.delivery.message, history_of(held.delivery) > 0),
         "worker_pid": held.pid,
     }
 

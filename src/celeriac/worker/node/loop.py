@@ -479,14 +479,15 @@ class Node:
                     delivery, final = job.arrival.delivery, job.conclude
                     key, attempt = delivery.receipt
                     head, is_first = job.arrival.head, not (delivery.redelivered or delivery.history)
+                    history = 0 if is_first else history_of(delivery)
                     frames.append(
                         JobFrame(
                             job.seq,
                             key if isinstance(key, int) and final is None else 0,
                             delivery.message,
                             attempt,
-                            delivery.history or (history_of(delivery) if delivery.redelivered else 0),
-                            delivery.redelivered,
+                            history,
+                            history > 0,
                             None if final is None else astuple(final),
                             is_watched,
                             head.group if head and head.linked and is_first and self._consumer.chords else None,
