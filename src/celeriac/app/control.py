@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from celeriac.client.control import make_control_channel
 from celeriac.client.results import ResultConsumer
+from celeriac.client.unique import purge_queue
 from celeriac.control.client import NO_REPLY_TTL_S, ControlChannel, ControlReplies, request_replies, send_request
 from celeriac.control.messages import Reply, Request
 from celeriac.model import states
@@ -397,7 +398,7 @@ class Control:
         broker: object = self.app.producer.broker()
         if not isinstance(broker, BrokerAdmin):
             raise NotImplementedError("this broker does not support purging")
-        return sum(broker.purge(queue) for queue in self.app.worker_config().queues)
+        return sum(purge_queue(self.app, broker, queue) for queue in self.app.worker_config().queues)
 
     discard_all = purge
 

@@ -10,13 +10,14 @@ import select
 import signal
 import threading
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec import Struct
 
 from celeriac.cli.failure import EXIT_UNAVAILABLE, CommandError, to_command_error
+from celeriac.client.unique import purge_queue
 from celeriac.model.errors import BackendUnavailable, BrokerUnavailable, CeleriacError, LoginRefused
 from celeriac.model.facts import Durability
 from celeriac.model.ports import BrokerAdmin
@@ -141,7 +142,7 @@ def _probe_in_process(app: Celeriac, purge: Sequence[str] | None) -> ProbeResult
     try:
         broker.open()
         if purge is not None:
-            purged = _purge(broker, purge)
+            purged = _purge(app, broker, purge)
         _check_backend(app)
     except LoginRefused:
         raise
@@ -154,10 +155,11 @@ def _probe_in_process(app: Celeriac, purge: Sequence[str] | None) -> ProbeResult
     return ProbeResult(facts.durability, facts.shared, purged)
 
 
-def _purge(broker: object, queues: Sequence[str]) -> int:
+def _purge(app: Celeriac, broker: object, queues: Sequence[str]) -> int:
     if not isinstance(broker, BrokerAdmin):
         raise CommandError("This broker does not support purging.", "Start the worker without --purge.")
-    return sum(broker.purge(queue) for queue in queues)
+    with closing(app.state_store):
+        return sum(purge_queue(app, broker, queue) for queue in queues)
 
 
 def _check_backend(app: Celeriac) -> None:

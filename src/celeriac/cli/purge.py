@@ -11,6 +11,7 @@ from celeriac.cli.admin import configured_queues, open_admin
 from celeriac.cli.command import CliCommand
 from celeriac.cli.confirm import confirm
 from celeriac.cli.invocation import Invocation, load_app
+from celeriac.client.unique import purge_queue
 
 _EPILOG = """
 \b
@@ -40,7 +41,7 @@ def purge(invocation: Invocation, /, **params: Any) -> int:
         total = sum(waiting.get(name, 0) for name in names)
         if not params["force"]:
             confirm(f"Permanently delete {_messages(total)} from {', '.join(names)}?", "-f")
-        count = sum(broker.purge(name) for name in names)
+        count = sum(purge_queue(app, broker, name) for name in names)
     click.echo(f"Deleted {_messages(count)} from {', '.join(names)}.")
     _report_skipped({name: number for name, number in waiting.items() if number and name not in names}, params)
     return 0

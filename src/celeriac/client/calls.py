@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any
 
@@ -56,8 +56,9 @@ def make_call(
         chosen = options if defaults.router.is_static else defaults.routed(args, kwargs, options, task)
         limits = resolved.policy.limits
         if limits is not None and limits.by:
-            key = argument_key(limits.by, args, kwargs)
-            chosen = {**chosen, "headers": {**(chosen.get("headers") or {}), LIMIT_KEY_HEADER: key}}
+            with suppress(Exception):  # the worker then reads the arguments, or warns that it cannot
+                key = argument_key(limits.by, args, kwargs)
+                chosen = {**chosen, "headers": {**(chosen.get("headers") or {}), LIMIT_KEY_HEADER: key}}
         times = app.times
         now = times.wall() if chosen or defaults.is_timed else 0.0
         call = prepare(defaults, args, kwargs, chosen and times.placed(chosen), parent, now, new_id)
@@ -105,9 +106,7 @@ def send_unique(
         )
     with nullcontext() if transactions is None else transactions.joined():
         # Not in the caller's batch, because equal calls of other senders wait until this one is published.
-        task_id = send_once(
-            app.state_store, key, uniqueness.for_s, message.id, partial(app.producer.send_now, message, retries)
-        )
+        task_id = send_once(app, key, uniqueness.for_s, message, partial(app.producer.send_now, message, retries))
     if on_published is not None and task_id == message.id:
         on_published()
     return task_id

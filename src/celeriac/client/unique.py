@@ -2,23 +2,33 @@
 
 The first sender claims a key in the state store, publishes, and then marks the key as sent. Other senders wait for that
 mark, so none of them gets the id of a message that was never published. The claim of a sender that dies expires.
+
+Two more keys tell when the first call no longer counts. ``unique-call:<id>`` has its queue and that queue's last purge,
+and `forget_calls` deletes it. ``unique-purge:<queue>`` has a random name of the last purge, and the ids that survived it.
 """
 
 from __future__ import annotations
 
+import json
+import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-from celeriac.client.state import StateConnection
+from celeriac.client.protocols import AppLike
 from celeriac.core.limits import argument_key, digest_of
-from celeriac.model.errors import BackendError, BackendUnavailable
+from celeriac.model.errors import BackendError, BackendUnavailable, ImproperlyConfigured, OperationalError
+from celeriac.model.ids import random_id
 from celeriac.model.introspection import signature_of
+from celeriac.model.message import Message
 from celeriac.model.policy import Uniqueness
-from celeriac.model.ports import KvAtomic
+from celeriac.model.ports import BrokerAdmin, KvAtomic
 from celeriac.model.shield import shield
+from celeriac.model.states import PENDING, RETRY
 from celeriac.runtime.backoff import Backoff
+
+log = logging.getLogger("celeriac.client")
 
 _CLAIM_S = 10.0
 """The lifetime of a claim, which exceeds the time that a publish takes with the default retries."""
@@ -27,6 +37,11 @@ _POLL_FIRST_S = 0.002
 _POLL_MAX_S = 0.1
 _CLAIMED = b"claimed:"
 _SENT = b"sent:"
+_CALL_KEY = "unique-call:"
+_PURGE_KEY = "unique-purge:"
+_PURGE_KEEP_S = 366 * 86400.0
+"""Longer than the periods of tasks, which the process that purges may not know."""
+_SURVIVORS_MAX = 1000
 _OWN_IDENTITY = ("task_id", "link", "link_error", "chain", "chord", "group_id")
 """Options of a call that others depend on. Such a call is always sent."""
 
@@ -37,61 +52,123 @@ def unique_key(
     """Return the key that equal calls of `task` share, or None if this call must be sent in any case."""
     if any(options.get(name) for name in _OWN_IDENTITY):
         return None
-    if uniqueness.by is not None:
-        return f"unique:{task.name}:{argument_key(uniqueness.by, args, kwargs)}"
-    arguments: object = (args, kwargs)
-    # Arguments that do not fit the signature are compared as they were passed.
-    with suppress(TypeError):
-        bound = signature_of(task.run).bind(*args, **kwargs)
-        bound.apply_defaults()
-        arguments = bound.arguments
-    return f"unique:{task.name}:{digest_of(arguments)}"
+    try:
+        if uniqueness.by is not None:
+            return f"unique:{task.name}:{argument_key(uniqueness.by, args, kwargs)}"
+        arguments: object = (args, kwargs)
+        # Arguments that do not fit the signature are compared as they were passed.
+        with suppress(TypeError):
+            bound = signature_of(task.run).bind(*args, **kwargs)
+            bound.apply_defaults()
+            arguments = bound.arguments
+        return f"unique:{task.name}:{digest_of(arguments)}"
+    except Exception as exc:  # noqa: BLE001 - reading an object's state runs its code
+        text = "Task %s is sent despite unique_for: its arguments cannot be compared (%r); name others in unique_by"
+        log.warning(text, task.name, exc, extra={"action": "unique_not_compared"})
+        return None
 
 
-def send_once(state: StateConnection, key: str, for_s: float, task_id: str, publish: Callable[[], object]) -> str:
-    """Call `publish` unless a task with this key was sent in the last `for_s` seconds.
+def send_once(app: AppLike, key: str, for_s: float, message: Message, publish: Callable[[], object]) -> str:
+    """Call `publish` unless a task with this key was sent in the last `for_s` seconds, and neither purged nor forgotten.
 
     Args:
-        state: The app's state store.
+        app: The app.
         key: The result of `unique_key`.
         for_s: Seconds in which equal calls give one task.
-        task_id: The id of the message that `publish` sends.
+        message: The message that `publish` sends.
         publish: Publishes the message. Its errors propagate.
 
     Returns:
-        The id of the one task: `task_id`, or that of the earlier call.
+        The id of the one task: that of `message`, or that of the earlier call.
 
     Raises:
         ImproperlyConfigured: There is no state store.
         BackendUnavailable: The state store cannot be reached. Nothing was sent.
     """
-    claim = _CLAIMED + task_id.encode()
+    claim = _CLAIMED + message.id.encode()
     backoff, deadline = Backoff(_POLL_FIRST_S, _POLL_MAX_S), time.monotonic() + _WAIT_MAX_S
     while time.monotonic() < deadline:
         # A time limit must not interrupt the store's connection, or leave the claim behind.
         shield.mine.enter()
         try:
-            store = state.open(f"option unique_for of task {key.partition(':')[2].rpartition(':')[0]}")
+            store = app.state_store.open(f"option unique_for of task {key.partition(':')[2].rpartition(':')[0]}")
             if store.add_if_absent(key, claim, _CLAIM_S):
-                _publish_claimed(store, key, for_s, task_id, publish)
-                return task_id
+                _publish_claimed(store, key, for_s, message, publish)
+                return message.id
             (value,) = store.get_many([key])
+            if value is not None and value.startswith(_SENT):
+                if _still_counts(app, store, first_id := value[len(_SENT) :].decode()):
+                    return first_id
+                store.compare_and_set(key, value, None, None)
         finally:
             shield.mine.leave()
-        if value is not None and value.startswith(_SENT):
-            return value[len(_SENT) :].decode()
         time.sleep(backoff.next_delay())
     raise BackendUnavailable(f"other senders of the same call ({key}) have not finished in {_WAIT_MAX_S:.0f} s")
 
 
-def _publish_claimed(store: KvAtomic, key: str, for_s: float, task_id: str, publish: Callable[[], object]) -> None:
-    claim = _CLAIMED + task_id.encode()
+def _publish_claimed(store: KvAtomic, key: str, for_s: float, message: Message, publish: Callable[[], object]) -> None:
+    task_id = message.id
     # If the store fails from here on, the claim expires, and an equal call is sent once more.
     try:
+        purge = _last_purge(store, message.queue)
         publish()
     except BaseException:
         with suppress(BackendError):
-            store.compare_and_set(key, claim, None, None)
+            store.compare_and_set(key, _CLAIMED + task_id.encode(), None, None)
         raise
     with suppress(BackendError):
+        store.set(_CALL_KEY + task_id, json.dumps([message.queue, purge[0]]).encode(), for_s + _CLAIM_S)
         store.set(key, _SENT + task_id.encode(), for_s)
+
+
+def _last_purge(store: KvAtomic, queue: str) -> list[str]:
+    """Return the name of a queue's last purge, or "", followed by the ids that workers held then."""
+    (value,) = store.get_many([_PURGE_KEY + queue])
+    purge: list[str] = json.loads(value or b'[""]')
+    return purge
+
+
+def _still_counts(app: AppLike, store: KvAtomic, task_id: str) -> bool:
+    """Return False if a call that was sent has since been forgotten, or may have been purged."""
+    (call,) = store.get_many([_CALL_KEY + task_id])
+    if call is None:
+        return False
+    queue, purge_before = json.loads(call)
+    purge, *survivors = _last_purge(store, queue)
+    if purge in {"", purge_before} or task_id in survivors:
+        return True
+    if app.result_consumer.facts() is None:
+        return False
+    (record,) = app.result_consumer.backend().read([task_id])
+    return record is not None and record.state not in {PENDING, RETRY}
+
+
+def purge_queue(app: AppLike, broker: BrokerAdmin, queue: str) -> int:
+    """Delete the waiting messages of a queue and return their number. Calls that equal theirs are sent again."""
+
+    def record(store: KvAtomic) -> None:
+        survivors = [one.message.id for one in broker.peek(queue, _SURVIVORS_MAX, "claimed")]
+        store.set(_PURGE_KEY + queue, json.dumps([random_id(), *survivors]).encode(), _PURGE_KEEP_S)
+
+    count = broker.purge(queue)
+    _update(app, record)
+    return count
+
+
+def forget_calls(app: AppLike, task_ids: Sequence[str]) -> None:
+    """Let calls that equal these tasks be sent again."""
+    _update(app, lambda store: store.delete_many([_CALL_KEY + task_id for task_id in task_ids]))
+
+
+def _update(app: AppLike, change: Callable[[KvAtomic], object]) -> None:
+    """Change the state store, if there is one. A failure is only logged, because the app may have no unique task."""
+    shield.mine.enter()
+    try:
+        change(app.state_store.open("unique tasks"))
+    except (OperationalError, BackendError) as exc:
+        text = "The state store was not updated, so unique_for may still refer to the deleted tasks: %s"
+        log.warning(text, exc, extra={"action": "unique_not_freed"})
+    except ImproperlyConfigured:
+        pass  # without a state store no call was unique
+    finally:
+        shield.mine.leave()

@@ -6,6 +6,7 @@ from typing import Any
 
 from celeriac.app.control import revoke_tasks
 from celeriac.app.dead_letters import DeadLetterFilter, apply_in_batches, select_dead_letters
+from celeriac.client import unique
 from celeriac.console.cluster import Cluster
 from celeriac.console.params import DeadLetterSelection, QueueParams, RevokeParams, ScheduleParams
 from celeriac.web.security import RequestError
@@ -33,7 +34,7 @@ def resume_queue(cluster: Cluster, params: QueueParams) -> dict[str, Any]:
 
 def purge_queue(cluster: Cluster, params: QueueParams) -> dict[str, Any]:
     """Delete the ready and delayed messages of a queue, and return their number."""
-    return {"count": cluster.admin().purge(_known_queue(cluster, params))}
+    return {"count": unique.purge_queue(cluster.app, cluster.admin(), _known_queue(cluster, params))}
 
 
 def pause_schedule(cluster: Cluster, params: ScheduleParams) -> dict[str, Any]:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections import OrderedDict
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from math import inf
+from types import FunctionType
 from typing import Any
 
 from celeriac.model.introspection import signature_of
@@ -18,6 +20,7 @@ RESERVE_AHEAD_S = 1.0
 
 _UNITS_S = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 _KEY_CHARS = 32
+_PICKLE_PROTOCOL = 4
 
 
 def rate_interval_s(rate: object) -> float:
@@ -83,26 +86,46 @@ def argument_key(arguments: Sequence[KeyArgument], args: Sequence[Any], kwargs: 
 
 
 def digest_of(value: object) -> str:
-    """Return a hash of a value that does not depend on the order of mappings and sets."""
+    """Return a hash of a value that is the same in every process and does not depend on the order of mappings and sets.
+
+    Raises:
+        Exception: The value contains itself, or an object whose state cannot be read.
+    """
     from hashlib import sha256  # few programs need it
 
     return sha256(_canonical(value).encode("utf-8", "surrogatepass")).hexdigest()[:_KEY_CHARS]
 
 
-def _canonical(value: object) -> str:
+def _canonical(value: Any) -> str:
+    if value is None or isinstance(value, (str, int, float)):
+        return json.dumps(value)
+    if isinstance(value, bytes):
+        return f"b'{value.hex()}'"
     if isinstance(value, Mapping):
-        return "{" + ",".join(sorted(f"{_canonical(key)}:{_canonical(item)}" for key, item in value.items())) + "}"
+        items = [f"{_canonical(key)}:{_canonical(item)}" for key, item in value.items()]
+        return "{" + ",".join(items if isinstance(value, OrderedDict) else sorted(items)) + "}"
     if isinstance(value, (list, tuple)):
         return "[" + ",".join(map(_canonical, value)) + "]"
     if isinstance(value, (set, frozenset)):
-        return "[" + ",".join(sorted(map(_canonical, value))) + "]"
-    if value is None or isinstance(value, (str, int, float)):
-        return json.dumps(value)
-    # The repr of an object may hide its fields, or show its address.
-    fields = getattr(value, "__dict__", None)
-    if fields and not hasattr(type(value), "__members__") and not callable(value):
-        return type(value).__qualname__ + _canonical(fields)
-    return repr(value)
+        return "<" + ",".join(sorted(map(_canonical, value))) + ">"
+    state = value.__qualname__ if isinstance(value, (type, FunctionType)) else _state_of(value)
+    if not isinstance(state, str):
+        return f"({_canonical(state)})"
+    if isinstance(value, FunctionType) and "<" in state:
+        raise TypeError(f"the name of {value!r} does not identify it")
+    return f"@{getattr(value, '__module__', '')}.{state}"
+
+
+def _state_of(value: Any) -> object:
+    """Return all that makes up an object, or its global name. Its repr may hide fields, or show its address."""
+    kind = type(value)
+    if hasattr(kind, "__pydantic_fields_set__"):  # without the record of which fields were passed
+        fields = {name: getattr(value, name) for name in kind.model_fields}
+        return [kind, fields, value.__pydantic_extra__, value.__pydantic_private__]
+    reduced = value.__reduce_ex__(_PICKLE_PROTOCOL)
+    if isinstance(reduced, str):
+        return reduced
+    return [list(part) if isinstance(part, Iterator) else part for part in reduced]
 
 
 def reserve_starts(last_at: float | None, now: float, interval_s: float, count: int) -> tuple[list[float], float]:

@@ -12,6 +12,7 @@ from weakref import ref
 from celeriac._state import get_current_app
 from celeriac.client.producer import current_batch
 from celeriac.client.protocols import AppLike
+from celeriac.client.unique import forget_calls
 from celeriac.core.options import require_text
 from celeriac.model import states
 from celeriac.model.context import peek_run
@@ -448,7 +449,9 @@ class AsyncResult(ResultBase, Generic[R_co]):
         lineage, before = self._lineage()
         for result in lineage:
             result._final = None  # noqa: SLF001 - same class
-        self.app.result_consumer.backend().forget([result.id for result in lineage])
+        ids = [result.id for result in lineage]
+        self.app.result_consumer.backend().forget(ids)
+        forget_calls(self.app, ids)
         if before is not None:
             before.forget()
 

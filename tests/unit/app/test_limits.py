@@ -3,16 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import subprocess
+import sys
 import threading
+from collections import OrderedDict, deque
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
-from datetime import timedelta
+from dataclasses import dataclass, field
+from datetime import date, timedelta
+from pathlib import Path
 
+import msgspec
+import pydantic
 import pytest
 
 from celeriac import Celeriac, group
 from celeriac.contrib.testing.sandbox import Sandbox
+from celeriac.core.limits import digest_of
 from celeriac.exceptions import ImproperlyConfigured, OperationalError
+from celeriac.model.message import Ack, Settlement
 
 
 @pytest.fixture
@@ -101,6 +110,82 @@ def test_unique_by_compares_only_the_named_arguments(app):
     def ship(order: Order, note=""): ...
 
     assert ship.delay(Order(1), "a").id == ship.delay(Order(1), "b").id != ship.delay(Order(2), "a").id
+
+
+@dataclass(slots=True)
+class Mail:
+    body: object = field(repr=False, compare=False)
+
+
+class Note(msgspec.Struct):
+    body: object
+
+    def __repr__(self):
+        return "a note"
+
+
+class Login(pydantic.BaseModel, extra="allow"):
+    password: pydantic.SecretStr
+    tries: int = 3
+
+
+class Slotted:
+    __slots__ = ("body",)
+
+    def __init__(self, body):
+        self.body = body
+
+
+def groups_of_equal_values():
+    return [
+        *([kind(body), kind(body)] for kind in (Mail, Note, Slotted) for body in ("a", "b")),
+        *([value] for value in (1, True, 1.0, "1", b"1", None, {1}, {1: 1}, {"1": 1}, int, add, Login)),
+        [[1], (1,)],
+        [{"a": 1, "b": 2}, {"b": 2, "a": 1}],
+        [OrderedDict(b=2, a=1)],
+        [Mail({0, 8, "a", "b"}), Mail({"b", "a", 8, 0})],
+        [Login(password="a"), Login(password="a", tries=3)],
+        [Login(password="b")],
+        [Login(password="a", extra=1)],
+        *([deque([day]), deque([day])] for day in (date(2027, 1, 1), date(2027, 1, 2))),
+    ]
+
+
+def test_calls_are_equal_if_and_only_if_their_arguments_have_the_same_values(app):
+    task = app.task(unique_for=60, serializer="pickle")(add)
+    ids = [{task.delay(value).id for value in values} for values in groups_of_equal_values()]
+    assert [len(each) for each in ids] == [1] * len(ids)
+    assert len(set().union(*ids)) == len(ids)
+
+
+def test_another_process_computes_the_same_keys():
+    code = f"import {__name__} as tests; print(tests.digest_of(tests.groups_of_equal_values()))"
+    root = str(Path(__file__).parents[__name__.count(".")])
+    env = {**os.environ, "PYTHONHASHSEED": "7", "PYTHONPATH": root}
+    printed = subprocess.run([sys.executable, "-c", code], env=env, capture_output=True, text=True, check=True).stdout
+    assert printed.strip() == digest_of(groups_of_equal_values())
+
+
+def test_a_call_whose_arguments_cannot_be_compared_is_sent_with_a_warning(app, caplog):
+    task, circle = app.task(unique_for=60, serializer="pickle")(add), Slotted(None)
+    circle.body = circle
+    assert task.delay(circle).id != task.delay(circle).id
+    assert "cannot be compared" in caplog.text
+
+
+def test_an_equal_call_is_sent_only_if_the_first_was_purged_or_forgotten(app):
+    task, broker = app.task(unique_for=60)(add), app.producer.broker()
+    first = {name: task.delay(name) for name in ("finished", "forgotten", "running", "purged")}
+    first["elsewhere"] = task.apply_async(["elsewhere"], queue="other")
+    for delivery in broker.take(["celery"], 3, 0)[:2]:
+        app.backend.mark_as_done(delivery.message.id, None)
+        broker.settle([Settlement(delivery.receipt, Ack())])
+    first["forgotten"].forget()
+    assert task.delay("forgotten").id != first.pop("forgotten").id
+    assert app.control.purge() == 2
+    second = {name: task.delay(name).id for name in first}
+    assert [name for name in first if second[name] != first[name].id] == ["purged"]
+    assert task.delay("purged").id == second["purged"]
 
 
 def test_retries_and_the_tasks_of_a_workflow_are_always_sent(app):
