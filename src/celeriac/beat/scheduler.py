@@ -20,6 +20,8 @@ DEFAULT_MAX_INTERVAL = 300
 """The longest time in seconds between two ticks."""
 CHECK_MIN_S = 0.01
 """The shortest time between two checks of an entry that is not due."""
+CLOCK_SKEW_MAX_S = 60.0
+"""A last run that is further in the future was recorded under a wrong clock."""
 _EDITABLE = ("task", "schedule", "args", "kwargs", "options")
 
 
@@ -150,6 +152,13 @@ def default_entries(app: Any) -> dict[str, dict[str, Any]]:
     return {task: {"task": task, "schedule": crontab(0, 4), "options": {"expires": 12 * 3600}}}
 
 
+def warn_of_future_run(name: str, ahead_s: float, *, resumes: bool) -> None:
+    """Log that an entry's last run lies in the future, and whether its schedule `resumes` now."""
+    text = "Periodic task %r: its last run is recorded %.0f s in the future, so a clock was or is wrong; %s"
+    effect = "its schedule continues from now" if resumes else "no run is sent until then"
+    logger.warning(text, name, ahead_s, effect, extra={"action": "beat.clock"})
+
+
 class Scheduler:
     """A scheduler that keeps its entries in memory. Subclasses keep them elsewhere.
 
@@ -172,6 +181,9 @@ class Scheduler:
 
     _last_sync: float | None = None
     _tasks_since_sync = 0
+    _ticked_at = 0.0
+    _future_runs: frozenset[str] = frozenset()
+    """The entries whose last run was reported to lie in the future."""
 
     def __init__(
         self,
@@ -253,8 +265,9 @@ class Scheduler:
 
     def tick(self, **kwargs: Any) -> float:
         """Send at most one due entry, and return the seconds until the next tick."""
-        entries = self.schedule
-        if self._heap is None or not self.schedules_equal(self.old_schedulers, entries):
+        entries, now = self.schedule, time.time()
+        was_set_back, self._ticked_at = now < self._ticked_at - CLOCK_SKEW_MAX_S, now
+        if self._heap is None or was_set_back or not self.schedules_equal(self.old_schedulers, entries):
             self.old_schedulers = dict(entries)
             self.populate_heap()
         heap: list[event_t] = self._heap or []
@@ -288,10 +301,27 @@ class Scheduler:
     def is_due(self, entry: ScheduleEntry) -> tuple[bool, float | None]:
         """Return the entry's `is_due`. An entry that raises an error is logged and is not due."""
         try:
+            self._check_last_run(entry)
             return entry.is_due()
         except Exception:
             logger.exception("Scheduler: cannot tell whether %s is due", entry.name, extra={"action": "beat.broken"})
             return False, self.max_interval
+
+    def _check_last_run(self, entry: ScheduleEntry) -> None:
+        """Warn of a last run that lies in the future."""
+        try:
+            now = entry.schedule.now()
+            ahead_s = (entry.last_run_at - now).total_seconds()
+        except (AttributeError, TypeError):  # another scheduler's entry may have no such times, or naive ones
+            return
+        if ahead_s > CLOCK_SKEW_MAX_S:
+            # Users put off a first run in this way, and other classes keep the time elsewhere.
+            resumes = type(entry) is ScheduleEntry and entry.total_run_count > 0
+            if resumes:
+                entry.last_run_at = now
+            if resumes or entry.name not in self._future_runs:
+                self._future_runs |= {entry.name}
+                warn_of_future_run(entry.name, ahead_s, resumes=resumes)
 
     def adjust(self, n: float | None, drift: float = -0.010) -> float | None:
         """Return a positive delay in seconds plus `drift`, and any other value unchanged."""

@@ -140,7 +140,7 @@ class ScheduleStore:
         self.namespace: str = app.conf["beat_namespace"] or app.conf["task_default_queue"]
         self.local_file: str | None = None
         """The path of the local file, or None if the state store is used."""
-        self._app = app
+        self.app = app
         self._local: StateConnection | None = None
         try:
             self.name: str = app.make_state_store("beat").facts.name
@@ -155,7 +155,7 @@ class ScheduleStore:
 
     def kv(self) -> KvAtomic:
         """Return the open store. Raises BackendUnavailable."""
-        connection: StateConnection = self._local or self._app.state_store
+        connection: StateConnection = self._local or self.app.state_store
         return connection.open("beat")
 
     def key(self, name: str) -> str:
@@ -185,7 +185,7 @@ class ScheduleStore:
 
     def _signer(self) -> SignedSerializer | None:
         signer = current_signer()
-        if signer is None and self._app.conf["task_serializer"] == SignedSerializer.name:
+        if signer is None and self.app.conf["task_serializer"] == SignedSerializer.name:
             raise ImproperlyConfigured("stored periodic tasks need the signing key; call app.setup_security() first")
         return signer
 

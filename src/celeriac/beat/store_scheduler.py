@@ -10,6 +10,7 @@ from __future__ import annotations
 import gc
 import heapq
 import itertools
+import logging
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, MutableMapping, Sequence
 from contextlib import contextmanager, suppress
@@ -20,7 +21,16 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.beat.scheduler import CHECK_MIN_S, ScheduleEntry, Scheduler, SchedulingError, default_entries, logger
+from celeriac.beat.scheduler import (
+    CHECK_MIN_S,
+    CLOCK_SKEW_MAX_S,
+    ScheduleEntry,
+    Scheduler,
+    SchedulingError,
+    default_entries,
+    logger,
+    warn_of_future_run,
+)
 from celeriac.beat.store import (
     RunRecord,
     ScheduleStore,
@@ -45,7 +55,7 @@ from celeriac.model.errors import (
 from celeriac.model.ids import random_id
 from celeriac.runtime.backoff import Backoff
 from celeriac.runtime.throttle import LogOnce
-from celeriac.schedules import BaseSchedule, crontab
+from celeriac.schedules import BaseSchedule, clocked, crontab
 from celeriac.schedules.entries import InvalidEntry, PeriodicEntry, make_entry
 
 _POLL_S = 0.5
@@ -69,6 +79,9 @@ class _Active(Struct, eq=False):
     declared_by: str | None
     since: float
     cursor: float = 0.0
+    has_warned_of_clock: bool = False
+    blocked_by: bytes = b""
+    """The unfinished run for which a run was last left out."""
 
     def next_after(self, after: float) -> float | None:
         at: float | None = self.entry.schedule.next_run_at(self.cursor, after, self.zone)
@@ -124,7 +137,7 @@ class StoreScheduler(Scheduler):
         """A heap by time, and then by bucket, so that a batch touches few keys."""
         self._numbers = itertools.count()
         self._running_since = 0.0
-        self._announced_at = -inf
+        self._announced_at = self._ticked_at = -inf
         self._send_error: BaseException | None = None
         self._is_failing = False
         self._backoff = Backoff(0.1, min(2.0, self._lease_s / 3))
@@ -218,7 +231,8 @@ class StoreScheduler(Scheduler):
         for active in loaded.values():
             self._active[active.entry.name] = active
             try:
-                self._check_at(active, active.next_after(active.cursor) if active.entry.is_predictable else now)
+                is_known = active.entry.is_predictable and active.cursor <= now + CLOCK_SKEW_MAX_S
+                self._check_at(active, active.next_after(active.cursor) if is_known else now)
             except Exception:  # noqa: BLE001 - a schedule may be user code; the check reports the error
                 self._check_at(active, now)
         if len(self._checks) > 2 * len(self._active) + _BATCH_MAX:
@@ -264,6 +278,9 @@ class StoreScheduler(Scheduler):
         """Send a batch of due entries, and return the seconds until the next tick. Outages are logged, not raised."""
         try:
             now = self.app.times.wall()
+            if now < self._ticked_at - CLOCK_SKEW_MAX_S:  # the clock was set back, so the planned checks are too late
+                self._changed.update(self._active)
+            self._ticked_at = now
             self._announce(now)
             self._refresh(now)
             if self._checks and self._checks[0][0] <= now and not self._send_due(now):
@@ -322,8 +339,8 @@ class StoreScheduler(Scheduler):
         records = self.store.runs.read(active.key for active in due)
         steps = []
         for active in due:
-            if active.key in records:
-                active.cursor = max(active.cursor, records[active.key].cursor)
+            recorded = max(active.cursor, records[active.key].cursor) if active.key in records else active.cursor
+            active.cursor = recorded if recorded <= now + CLOCK_SKEW_MAX_S else self._rewind(active, recorded, now)
             try:
                 steps.append(self._plan_times(active, now) if active.entry.is_predictable else self._ask(active, now))
             except Exception:  # noqa: BLE001 - a schedule may be user code
@@ -334,10 +351,26 @@ class StoreScheduler(Scheduler):
         keys = [overlap_key(self.store, step.active.entry) for step in exclusive]
         for step, running in zip(exclusive, self.store.kv().get_many(keys) if keys else (), strict=True):
             if running is not None:
+                run_id = running.partition(b" ")[0]
+                level = logging.INFO if run_id == step.active.blocked_by else logging.WARNING
                 text = "Periodic task %r is skipped: its run %s has not finished"
-                logger.info(text, step.active.entry.name, running.decode(), extra={"action": "beat.overlap"})
-                step.ids = []
+                logger.log(level, text, step.active.entry.name, run_id.decode(), extra={"action": "beat.overlap"})
+                step.ids, step.active.blocked_by = [], run_id
         return steps
+
+    def _rewind(self, active: _Active, recorded: float, now: float) -> float:
+        """Return the cursor of an entry whose progress lies in the future, and record it."""
+        entry = active.entry
+        # These runs were all sent, though early. And if this clock is the wrong one, all since its time would follow.
+        stays = entry.missed == "all" or isinstance(entry.schedule, clocked)
+        if not active.has_warned_of_clock:
+            active.has_warned_of_clock = True
+            warn_of_future_run(entry.name, recorded - now, resumes=not stays)
+        if stays:
+            return recorded
+        cursor = min(active.cursor, now)
+        self.store.runs.update([active.key], lambda _key, record: record and replace(record, cursor=cursor))
+        return cursor
 
     def _plan_times(self, active: _Active, now: float) -> _Step:
         entry, deadline_s = active.entry, active.entry.deadline_s
@@ -346,7 +379,7 @@ class StoreScheduler(Scheduler):
         plan = plan_ticks(active.next_after, active.cursor, now, self._running_since, entry.missed, deadline_s)
         if plan.dropped and not self._is_failing:
             text = "Periodic task %r has missed runs, which are left out according to its policy (missed=%r)"
-            logger.info(text, entry.name, entry.missed, extra={"action": "beat.missed"})
+            logger.warning(text, entry.name, entry.missed, extra={"action": "beat.missed"})
         check_at = active.next_after(plan.cursor)
         # A run can be sent again until the next one replaces it, or for as long as all missed runs are sent.
         keep_s = inf if check_at is None else 2 * (check_at - plan.cursor) + (_DAY_S if entry.missed == "all" else 0)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from hashlib import blake2b
 from typing import Any
 
 from celeriac.beat.store import ScheduleStore, run_key
+from celeriac.client.options import resolve_options_by_name
 from celeriac.model.ids import new_id
 from celeriac.model.ticks import TICK_HEADER
 from celeriac.schedules.entries import PeriodicEntry
@@ -49,7 +51,11 @@ def tick_options(
     options["headers"] = {**(options.get("headers") or {}), "periodic_task_name": entry.name, TICK_HEADER: mark}
     if jitter_s and options.get("eta") is None:
         delay_s = jitter_s * int(task_id[-6:], 16) / 16**6
+        task_options = resolve_options_by_name(store.app, entry.task).send.options
         options["countdown"] = (options.get("countdown") or 0) + delay_s
-        if isinstance(options.get("expires"), (int, float)):
-            options["expires"] += delay_s
+        expires = options.get("expires", task_options.get("expires"))
+        if isinstance(expires, timedelta):
+            expires = expires.total_seconds()
+        if isinstance(expires, (int, float)):  # a point in time stays
+            options["expires"] = expires + delay_s
     return options

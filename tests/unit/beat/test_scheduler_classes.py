@@ -49,6 +49,23 @@ def test_the_file_keeps_runs_until_the_entry_is_removed_the_zone_changes_or_it_i
     assert runs("a") == {"a": 1}
 
 
+def test_a_last_run_in_the_future_is_reported_and_holds_up_only_an_entry_that_never_ran(world, tmp_path, caplog):
+    tomorrow = world.app.now() + timedelta(days=1)
+    often = {"task": "note", "schedule": 10}
+    world.app.conf.beat_schedule = {"ran": often, "put off": {**often, "last_run_at": tomorrow}}
+    for jump_s in (0, 3600, -3600):
+        world.clock.jump(jump_s)
+        scheduler = PersistentScheduler(world.app, schedule_filename=tmp_path / "schedule")
+        scheduler.tick()
+        world.clock.advance(10)
+        scheduler.populate_heap()
+        scheduler.tick()
+        scheduler.close()
+    assert [sent["at"] for sent in world.sent] == [10, 3610, 3620, 30]
+    assert "'ran': its last run is recorded 3600 s in the future" in caplog.text
+    assert caplog.text.count("no run is sent until then") == 3
+
+
 def test_a_service_signals_ticks_syncs_and_closes(world):
     calls = []
 

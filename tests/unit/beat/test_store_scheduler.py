@@ -95,12 +95,13 @@ def test_missed_runs_follow_the_policy_of_each_entry(world, outage, caplog):
     assert {name: world.due(name) for name in POLICIES} == {name: [*due, 4200] for name, (_, due) in POLICIES.items()}
 
 
-def test_a_year_of_missed_seconds_gives_one_run_and_the_starting_deadline_applies_to_crontabs(world):
+def test_a_year_of_missed_seconds_gives_one_run_and_the_starting_deadline_applies_to_crontabs(world, caplog):
     world.app.conf.beat_cron_starting_deadline = 3600
     world.start(often={"schedule": 1}, daily={"schedule": crontab(0, 8)}).close()
     world.clock.advance(365 * 86400 + 0.5)
     world.start()
     assert world.due() == [365 * 86400]
+    assert {record.args[0] for record in caplog.records if record.levelno == logging.WARNING} == {"often", "daily"}
 
 
 def test_an_entry_that_was_removed_disabled_or_rescheduled_in_the_code_has_no_missed_runs(world):
@@ -114,8 +115,12 @@ def test_an_entry_that_was_removed_disabled_or_rescheduled_in_the_code_has_no_mi
     assert [sent["periodic_task_name"] for sent in world.sent] == ["kept"]
 
 
-def test_options_jitter_and_lazy_arguments_reach_the_message(world):
-    options = {"queue": "reports", "expires": 30, "headers": {"team": "a"}}
+@pytest.mark.parametrize(
+    ("of_entry", "of_task"), [({"expires": 30}, None), ({"expires": timedelta(seconds=30)}, 1), ({}, 30)]
+)
+def test_options_jitter_and_lazy_arguments_reach_the_message(world, of_entry, of_task):
+    world.task.expires = of_task
+    options = {"queue": "reports", **of_entry, "headers": {"team": "a"}}
     fields = {"schedule": 1, "args": [BeatLazyFunc(next, itertools.count())], "jitter_s": 10, "options": options}
     world.run(20, world.start(report=fields))
     assert [sent["argsrepr"] for sent in world.sent[:2]] == ["[0]", "[1]"]
@@ -128,6 +133,21 @@ def test_options_jitter_and_lazy_arguments_reach_the_message(world):
     assert 0 <= min(delays) < 3
     assert 7 < max(delays) <= 10
     assert {round(expires - eta) for eta, expires in times} == {30}
+
+
+@pytest.mark.parametrize("who", ["the same", "a new one", "one that ran beside it"])
+def test_after_a_clock_that_was_ahead_a_scheduler_warns_and_continues(world, caplog, who):
+    scheduler = world.start(often={"schedule": 10}, every={"schedule": 3600, "missed": "all"})
+    world.clock.jump(86400)
+    wrong = scheduler if who == "the same" else world.start()
+    world.run(1, wrong)
+    world.clock.jump(-86401)
+    world.sent.clear()
+    caplog.clear()
+    world.run(3600, world.start() if who == "a new one" else scheduler)
+    assert (world.due("often"), world.due("every")) == (list(range(10, 3601, 10)), [])
+    warned = {record.args[0]: record.args[2] for record in caplog.records if record.levelno == logging.WARNING}
+    assert warned == {"often": "its schedule continues from now", "every": "no run is sent until then"}
 
 
 def test_a_schedule_with_its_own_is_due_is_sent_once_by_several_schedulers(world):
