@@ -26,6 +26,7 @@ def tick(self, file):
 
 @app.task(bind=True, name="hold")
 def hold(self, file):
+    note("pids", os.getpid())
     note(file, self.request.id)
     while not Path(f"{file}.go").exists():
         time.sleep(0.02)

@@ -16,7 +16,10 @@ from pathlib import Path
 import pytest
 
 from celeriac import Celeriac
+from celeriac.beat.store import ScheduleStore
+from celeriac.beat.ticks import overlap_key
 from celeriac.exceptions import TaskRevokedError
+from celeriac.worker.child.ticks import OVERLAP_LEASE_S
 from integration.worker.conftest import Worker, is_alive, lines
 from waiting import SCALE, eventually
 
@@ -132,6 +135,42 @@ def test_runs_of_an_entry_do_not_overlap_if_its_policy_is_skip(site):
         following = schedules.trigger(task)
         following.get(timeout=30 * SCALE)
         assert list(dict.fromkeys(here.lines(task))) == [running.id, following.id]
+
+
+@pytest.mark.filterwarnings("ignore:.*not registered")
+@pytest.mark.parametrize("ending", ["child killed", "grace period ended", "cold shutdown"])
+def test_a_killed_run_frees_its_overlap_key_although_its_message_is_never_run_again(site, ending):
+    here = site()
+    schedules, store = here.app.schedules, here.app.state_store.open("test")
+    worker = here.worker("-c", "1", "--grace", "0")
+    entry = schedules.add("hold", "hold", 60, args=["hold"], overlap="skip", enabled=False)
+    key = overlap_key(ScheduleStore(here.app), entry.entry)
+    schedules.trigger("hold")
+    eventually(lambda: here.lines("hold"))
+    here.app.producer.broker().pause("celery", True)
+    # Without an expiry, so that only the worker can end it.
+    store.set(key, *store.get_many([key]), None)
+    if ending == "child killed":
+        os.kill(int(here.lines("pids")[0]), signal.SIGKILL)
+    else:
+        worker.process.send_signal(signal.SIGQUIT if ending == "cold shutdown" else signal.SIGTERM)
+        worker.process.wait(30 * SCALE)
+    eventually(lambda: store.get_many([key]) == [None])
+
+
+@pytest.mark.proof
+@pytest.mark.filterwarnings("ignore:.*not registered")
+def test_the_overlap_key_of_a_run_whose_process_is_blocked_is_renewed(site):
+    here = site()
+    store = here.app.state_store.open("test")
+    worker = here.worker("-c", "1")
+    entry = here.app.schedules.add("hold", "hold", 60, args=["hold"], overlap="skip", enabled=False)
+    here.app.schedules.trigger("hold")
+    eventually(lambda: here.lines("hold"))
+    os.kill(int(here.lines("pids")[0]), signal.SIGSTOP)
+    time.sleep(OVERLAP_LEASE_S + 1)
+    assert store.get_many([overlap_key(ScheduleStore(here.app), entry.entry)]) != [None]
+    worker.kill_all()
 
 
 def test_on_rabbitmq_alone_the_state_is_a_local_file_and_the_start_says_so(site, rabbit_url):

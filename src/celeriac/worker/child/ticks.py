@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Mapping
 from contextlib import suppress
 
@@ -22,8 +21,8 @@ from celeriac.worker.log import tasks as log_tasks
 TICK_BYTES = TICK_HEADER.encode("ascii")
 """Message headers without these bytes do not belong to a periodic task."""
 
-_OVERLAP_LEASE_S = 60.0
-"""Long, because a task that holds the GIL delays the renewal. A run that is repeated after a crash takes its key back."""
+OVERLAP_LEASE_S = 10.0
+"""For how long an overlap key outlives its worker. The node renews it; see `celeriac.worker.node.overlaps`."""
 _WAIT_S = 5.0
 _OVERLAPPED = FinalState(states.REVOKED, "TaskRevokedError", ("skipped: the previous run has not finished",))
 
@@ -36,6 +35,22 @@ class _Headers(Struct):
 _decode_headers = msgspec.json.Decoder(_Headers).decode
 
 
+def _headers_of(job: JobFrame) -> _Headers:
+    try:
+        return _decode_headers(job.message.headers)
+    except msgspec.MsgspecError:  # the run reports headers that are unreadable
+        return _Headers()
+
+
+def overlap_lock(job: JobFrame) -> tuple[str, bytes] | None:
+    """Return the key that a job holds while it runs, if any, and its value: the task id and which run of it this is."""
+    headers = _headers_of(job)
+    mark = headers.mark
+    if mark is None or mark.id != job.message.id or not mark.overlap_key:
+        return None
+    return mark.overlap_key, f"{mark.id} {headers.retries} {job.attempt}".encode()
+
+
 class TickGuard:
     """The checks around one run of a periodic task. Call `admit` before the run, and `release` after it in any case."""
 
@@ -43,12 +58,9 @@ class TickGuard:
         self._message = message = job.message
         self._was_started = bool(job.history)
         self._task = tasks.get(message.task)
-        try:
-            self._headers = _decode_headers(message.headers)
-        except msgspec.MsgspecError:  # the run reports headers that are unreadable
-            self._headers = _Headers()
-        self._held: tuple[KvAtomic, str] | None = None
-        self._released = threading.Event()
+        self._headers = _headers_of(job)
+        self._lock = overlap_lock(job)
+        self._held_in: KvAtomic | None = None
 
     def admit(self, conclude: FinalState | None) -> JobResult | FinalState | None:
         """Return None to run the task, a final state to record instead, or the result of a job that is already over.
@@ -65,11 +77,10 @@ class TickGuard:
             if not _claim(kv, f"beat:started:{mark.id}", mark.copy.encode(), mark.keep_s):
                 log_tasks.tick_left_out(message, "a scheduler has sent this run twice")
                 return JobResult(states.IGNORED, Ack())
-            if not mark.overlap_key:
+            if self._lock is None:
                 return conclude
-            if _claim(kv, mark.overlap_key, mark.id.encode(), _OVERLAP_LEASE_S):
-                self._held = (kv, mark.overlap_key)
-                threading.Thread(target=self._renew, args=self._held, name="overlap-lease", daemon=True).start()
+            if _claim(kv, *self._lock, OVERLAP_LEASE_S):
+                self._held_in = kv
                 return conclude
         except (BackendError, ImproperlyConfigured) as error:
             if isinstance(error, ImproperlyConfigured) and not isinstance(error, BackendUnavailable):
@@ -85,24 +96,19 @@ class TickGuard:
         log_tasks.tick_left_out(message, "its previous run has not finished")
         return _OVERLAPPED
 
-    def _renew(self, kv: KvAtomic, key: str) -> None:
-        while not self._released.wait(_OVERLAP_LEASE_S / 4):
-            with suppress(BackendError):  # there are three more attempts before the lease ends
-                kv.compare_and_set(key, self._message.id.encode(), self._message.id.encode(), _OVERLAP_LEASE_S)
-
     def release(self) -> None:
         """Let the next run start."""
-        self._released.set()
-        if self._held is not None:
-            kv, key = self._held
-            with suppress(BackendError):  # the lease ends by itself
-                kv.compare_and_set(key, self._message.id.encode(), None, None)
+        if self._held_in is not None and self._lock is not None:
+            with suppress(BackendError):  # the node tries again
+                self._held_in.compare_and_set(*self._lock, None, None)
 
 
 def _claim(kv: KvAtomic, key: str, value: bytes, ttl_s: float) -> bool:
-    """Set a key unless it has another value, and return whether it has this value now."""
-    return (
-        kv.add_if_absent(key, value, ttl_s)
-        or kv.compare_and_set(key, value, value, ttl_s)
-        or kv.add_if_absent(key, value, ttl_s)  # it may have been released in between
-    )
+    """Set a key unless its value begins with another word, and return whether it has this value now."""
+    if kv.add_if_absent(key, value, ttl_s):
+        return True
+    (held,) = kv.get_many([key])
+    if held is not None and held.partition(b" ")[0] != value.partition(b" ")[0]:
+        return False
+    # It may have been released in between.
+    return (held is not None and kv.compare_and_set(key, held, value, ttl_s)) or kv.add_if_absent(key, value, ttl_s)

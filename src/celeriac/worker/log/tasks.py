@@ -189,7 +189,9 @@ def message_postponed(message_id: str, task: str, error: BaseException) -> None:
 
 def tick_left_out(message: Message, reason: str) -> None:
     """Log that a run of a periodic task is dropped."""
-    _write(logging.INFO, "task.left_out", LOG_TICK_LEFT_OUT, {"id": message.id, "name": message.task, "reason": reason})
+    _write(
+        logging.WARNING, "task.left_out", LOG_TICK_LEFT_OUT, {"id": message.id, "name": message.task, "reason": reason}
+    )
 
 
 def blob_offload_failed(fields: RequestFields, error: BaseException) -> None:

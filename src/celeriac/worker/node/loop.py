@@ -44,6 +44,7 @@ from celeriac.wire.protocol2 import decode_head
 from celeriac.worker.autoscale import PoolScaling
 from celeriac.worker.child.failures import final_record
 from celeriac.worker.child.signals import get_receivers
+from celeriac.worker.child.ticks import TICK_BYTES
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.control.responder import ControlRequest
 from celeriac.worker.control.revoked import RevokedTasks, SetQueues, StampsRevoked
@@ -60,6 +61,7 @@ from celeriac.worker.mail import FailureMailer
 from celeriac.worker.node.blocking_consumer import BlockingConsumer
 from celeriac.worker.node.consumer import UNAVAILABLE_ERRORS, Arrived, BrokerConsumer, Committed, Committer
 from celeriac.worker.node.gathering import Gathering
+from celeriac.worker.node.overlaps import OverlapKeeper
 from celeriac.worker.node.permits import LimitKeys, PermitService
 from celeriac.worker.node.start_failures import StartFailures
 from celeriac.worker.node.startup import revive_known
@@ -94,6 +96,8 @@ class Node:
         pool: The children. The node shares the pool's selector and spawner.
         control: The service that answers remote control, or None if that is disabled.
     """
+
+    _overlaps: OverlapKeeper | None = None
 
     def __init__(
         self,
@@ -179,6 +183,7 @@ class Node:
 
     def set_state_store(self, make_store: Callable[[str], Backend]) -> None:
         """Set the factory of the store for cluster-wide limits. Call this before `run`."""
+        self._overlaps = OverlapKeeper(self._state, make_store)
         self._permits = PermitService(make_store, self._config.lease_s, self._clock, self._mailbox.post)
         self._state.limits.defers_cheaply = self._broker.facts.atomic_commit or self._broker.facts.atomic_follow_ups
         self._state.limits.key_of = LimitKeys(self._config.results.accept)
@@ -229,6 +234,8 @@ class Node:
             self._permits.close()
         self._consumer.close()
         self._pool.close()
+        if self._overlaps is not None:
+            self._overlaps.close()
         self._selector.unregister(self._mailbox.fileno())
         self._selector.unregister(self._spawner.fileno())
         self._mailbox.close()
@@ -493,6 +500,8 @@ class Node:
                             head.group if head and head.linked and is_first and self._consumer.chords else None,
                         )
                     )
+                    if TICK_BYTES in delivery.message.headers and self._overlaps is not None:
+                        self._overlaps.add(effect.child, frames[-1])
                 self._pool.submit(effect.child, frames)
             elif isinstance(effect, fx.Settle):
                 self._settle(effect)

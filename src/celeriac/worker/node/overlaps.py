@@ -1,0 +1,97 @@
+"""Renewal and removal of the keys that keep the runs of a periodic task from overlapping.
+
+A child takes such a key and gives it back (`celeriac.worker.child.ticks`), but it may be blocked or killed in between.
+So the node renews the key while the job is in the child, and removes it when the job has left, in whatever way.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from queue import Empty, SimpleQueue
+from typing import Any
+
+from msgspec import Struct
+
+from celeriac.core.engine.state import EngineState
+from celeriac.model.errors import BackendError, ImproperlyConfigured
+from celeriac.model.ports import Backend, KvAtomic
+from celeriac.wire.ipc import JobFrame
+from celeriac.worker.child.ticks import OVERLAP_LEASE_S, overlap_lock
+
+_POLL_S = 0.1
+_RENEW_S = OVERLAP_LEASE_S / 5
+_JOIN_S = 5.0
+
+
+class _Hold(Struct):
+    child: int
+    seq: int
+    due_at: float
+    """The monotonic time of the next request."""
+    is_owner: bool = False
+    may_have_lapsed: bool = False
+
+
+class OverlapKeeper:
+    """A thread that renews and removes overlap keys. It starts with the first run that has one."""
+
+    def __init__(self, state: EngineState, make_store: Callable[[str], Backend]) -> None:
+        self._make_store = make_store
+        self._state = state
+        self._store: Any = None
+        self._holds: dict[tuple[str, bytes], _Hold] = {}
+        self._news: SimpleQueue[tuple[tuple[str, bytes], _Hold] | None] = SimpleQueue()
+        self._thread = threading.Thread(target=self._run, name="overlap-keys", daemon=True)
+
+    def add(self, child: int, job: JobFrame) -> None:
+        """Keep the key of a job that is sent to a child, if it has one."""
+        if (lock := overlap_lock(job)) is not None:
+            self._news.put((lock, _Hold(child, job.seq, time.monotonic() + _RENEW_S)))
+            if self._thread.ident is None:
+                self._thread.start()
+
+    def close(self) -> None:
+        """Remove all keys and end the thread. Call this when no child runs tasks any more."""
+        if self._thread.ident is not None:
+            self._news.put(None)
+            self._thread.join(_JOIN_S)
+
+    def _run(self) -> None:
+        is_closing = False
+        while not is_closing:
+            with suppress(Empty):
+                news = self._news.get(timeout=_POLL_S if self._holds else None)
+                is_closing = news is None
+                self._holds.update([news] if news else ())
+            for lock, hold in list(self._holds.items()) if self._news.empty() or is_closing else ():
+                child = self._state.children.get(hold.child)
+                has_left = is_closing or child is None or hold.seq not in child.in_flight
+                try:
+                    if has_left:
+                        del self._holds[lock]  # if the store fails now, the lease ends by itself
+                        self._kv().compare_and_set(*lock, None, None)
+                    elif time.monotonic() >= hold.due_at:
+                        hold.due_at = time.monotonic() + _RENEW_S
+                        self._renew(*lock, hold)
+                except (BackendError, ImproperlyConfigured):  # the child and the scheduler report these
+                    hold.may_have_lapsed = hold.is_owner
+        if self._store is not None:
+            self._store.close()
+
+    def _renew(self, key: str, value: bytes, hold: _Hold) -> None:
+        kv = self._kv()
+        hold.is_owner = kv.compare_and_set(key, value, value, OVERLAP_LEASE_S) or (
+            hold.may_have_lapsed and kv.add_if_absent(key, value, OVERLAP_LEASE_S)
+        )
+        hold.may_have_lapsed = False
+
+    def _kv(self) -> KvAtomic:
+        if self._store is None:
+            store = self._make_store("periodic tasks")
+            store.open()
+            self._store = store
+        kv: KvAtomic = self._store
+        return kv
