@@ -7,6 +7,8 @@ import logging
 import pytest
 
 from celeriac.model.policy import EnginePolicy, PoolPolicy, TaskPolicy
+from celeriac.model.run import ResultPolicy
+from celeriac.worker.config import WorkerConfig
 from celeriac.worker.log.pools import log_pool_warnings
 
 
@@ -16,7 +18,8 @@ def told(
     caplog.clear()
     made = tuple(PoolPolicy(name) for name in pools.split(","))
     with caplog.at_level(logging.INFO, "celeriac.worker"):
-        log_pool_warnings(EnginePolicy(pools=made, soft_time_limit_s=soft_time_limit_s), tasks)
+        policy = EnginePolicy(pools=made, soft_time_limit_s=soft_time_limit_s)
+        log_pool_warnings(WorkerConfig("w@h", (), policy, ResultPolicy()), tasks)
     return [(record.levelno, record.getMessage()) for record in caplog.records]
 
 
