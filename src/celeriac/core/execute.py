@@ -171,6 +171,9 @@ def call_hooks(
     hook_failed: HookFailed | None = None,
 ) -> None:
     """Call the hooks that follow a run, in order. Their exceptions go to `hook_failed` and change nothing."""
+    if run.ended_by is not None and outcome.state != states.SUCCESS:
+        run.on_outcome = None
+        return  # the node decides the final state, and another run calls the hooks for it
     task, state, error = run.task, outcome.state, outcome.error
     task_id = run.context.id or ""
     own = task.own_hooks

@@ -73,8 +73,6 @@ class RunSignals:
         if state == states.SUCCESS:
             if task_success.receivers:
                 self._send(task_success, {"result": outcome.value, "runtime": outcome.runtime_s})
-        elif self._run.ended_by is not None:
-            pass  # the node decides the final state, which is signalled when another run records it
         elif state == states.FAILURE and outcome.error is not None:
             self.failure(outcome.error, outcome.einfo)
         elif state == states.RETRY:
