@@ -525,7 +525,7 @@ class Pool(Protocol):
             child: The id of the child.
             seq: The sequence number of the job.
             how: `soft` raises SoftTimeLimitExceeded in the task. `hard` and `terminate` end the job.
-            signal_name: The signal to use for `terminate`, such as "SIGTERM".
+            signal_name: The signal for `terminate`, or for `hard` if the job has its own process, such as "SIGTERM".
         """
         ...
 

@@ -239,7 +239,7 @@ class HostedPool(Pool):
         child_slots = self._child_slots.get(child)
         if child_slots is None:
             return
-        signum = _signal_of(signal_name) if how == "terminate" else signal.SIGKILL
+        signum = signal.SIGKILL if how == "hard" and not child_slots.facts.kills else _signal_of(signal_name)
         if not child_slots.facts.by_signal:
             self._send_control(child, InterruptFrame(seq, how, signum))
             if child_slots.facts.name in GREEN_POOLS:

@@ -146,8 +146,9 @@ def test_one_of_many_slots_is_broken_into_by_an_order_and_a_process_by_a_signal(
     pool.interrupt(2, 9, "hard", "")  # it does not run that
     pool.interrupt(2, 9, "soft", "")
     marks.begin(first, 1, 9, 1)
-    pool.interrupt(2, 9, "hard", "")
-    assert spawner.killed == [(place, SOFT_SIGNAL), (place, signal.SIGKILL)]
+    pool.interrupt(2, 9, "hard", "SIGTERM")
+    pool.interrupt(2, 9, "hard", "SIGKILL")
+    assert spawner.killed == [(place, SOFT_SIGNAL), (place, signal.SIGTERM), (place, signal.SIGKILL)]
 
 
 def test_orders_wait_for_a_child_that_does_not_hear_and_keep_their_order(made):

@@ -51,7 +51,8 @@ def interrupt_job(state: EngineState, child: ChildState, job: InFlightJob, now: 
         return
     job.broken = True
     child.broken_at = now.monotonic
-    out.effects.append(InterruptJob(child.id, job.seq, "hard"))
+    # A job whose lease is lost may already run elsewhere, so a process of its own gets no time to unwind.
+    out.effects.append(InterruptJob(child.id, job.seq, "hard", "SIGKILL" if job.lost else "SIGTERM"))
     state.alarm(now.monotonic + state.policy.interrupt_wait_s, KILL, child.id, job.seq)
 
 

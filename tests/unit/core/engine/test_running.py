@@ -270,7 +270,7 @@ def test_what_runs_and_is_no_longer_ours_is_ended_and_its_outcome_dropped(node):
     (job,) = node.deliver("late")
     node.started(job)
     node.step(LeaseLost((Receipt(1, 1),)))
-    assert interrupts(node) == [(job.seq, "hard")]
+    assert node.of(InterruptJob) == [InterruptJob(1, job.seq, "hard", "SIGKILL")], "it may already run elsewhere"
     node.finished(job)
     assert not node.items()
 
