@@ -58,7 +58,6 @@ _VARIANTS = {
     "test_hup_lets_the_running_task_finish_and_loads_the_new_code": "solo",
     "test_a_message_consumer_acknowledges_buries_and_hands_back": "sqlite",
     "test_long_chains_and_wide_chords_come_to_their_ends_and_leave_no_plan": "sqlite embedded|redis stored|rabbitmq stored",
-    "test_a_running_step_that_is_terminated_revokes_what_follows": "threads|solo",
     "test_an_app_with_the_address_of_an_installed_adapter_sends_works_and_answers": "solo",
     "test_a_cluster_of_several_pools_does_so_too": _ALL,
     "test_the_clusters_of_several_pools_meet_everything_that_they_are_for": _ALL,

@@ -97,12 +97,13 @@ class Worker:
         environment: dict[str, str] | None = None,
         app: str = "jobs",
         program: Sequence[str] | None = None,
+        python: str = sys.executable,
     ) -> None:
         self.folder = folder
         self.log = folder / f"worker-{time.monotonic_ns()}.log"
         with self.log.open("wb") as log:
             self.process = subprocess.Popen(
-                [sys.executable, *(program or ("-m", "celeriac", "-A", app)), "worker", "-l", "info", *options],
+                [python, *(program or ("-m", "celeriac", "-A", app)), "worker", "-l", "info", *options],
                 cwd=folder,
                 stdout=log,
                 stderr=subprocess.STDOUT,

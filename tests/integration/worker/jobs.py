@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from celeriac import Celeriac, Task
-from celeriac.exceptions import Ignore, Reject, SoftTimeLimitExceeded
+from celeriac.exceptions import Ignore, SoftTimeLimitExceeded
 
 app = Celeriac("jobs")
 
@@ -218,11 +218,6 @@ def autoretry(self: Task[..., int], wins_at: int) -> int:
     if self.request.retries < wins_at:
         raise KeyError(wins_at)
     return int(self.request.retries)
-
-
-@app.task
-def reject(requeue: bool) -> None:
-    raise Reject("not mine", requeue=requeue)
 
 
 @app.task

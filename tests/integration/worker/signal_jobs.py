@@ -11,7 +11,6 @@ from contextvars import ContextVar
 from pathlib import Path
 
 from celeriac import Celeriac, Task, current_task, signals
-from celeriac.exceptions import Ignore, Reject
 from celeriac.utils.log import get_task_logger
 
 app = Celeriac("signal_jobs", task_crash_limit=1, task_unknown="fail")
@@ -117,9 +116,8 @@ def end(self, how, exits=False):
         self.request.children = Unreadable([None])
     if how == "hang":
         time.sleep(600)
-    error = {"fail": KeyError("k"), "ignore": Ignore(), "reject": Reject("no", requeue=False)}.get(how)
-    if error is not None:
-        raise error
+    if how == "fail":
+        raise KeyError("k")
     logger.info("ending")
     return object() if how == "unencodable" else trace.get()
 

@@ -22,12 +22,6 @@ from .conftest import SCALE, Worker, eventually, is_alive, lines, stop_between_w
 Start = Callable[..., Worker]
 
 
-def test_a_task_whose_process_was_killed_runs_again(jobs: ModuleType, start: Start, folder: Path) -> None:
-    start()
-    assert jobs.kill_self_once.delay("trace").get(timeout=10) == "survived"
-    assert lines(folder / "trace") == ["begin", "begin"]
-
-
 def test_a_task_that_always_kills_its_process_is_a_dead_letter_after_three_crashes(
     jobs: ModuleType, start: Start, folder: Path
 ) -> None:

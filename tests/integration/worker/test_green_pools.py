@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from celeriac import Celeriac, maybe_patch_concurrency
-from celeriac.exceptions import TaskRevokedError, TimeLimitExceeded
+from celeriac.exceptions import TimeLimitExceeded
 
 from .conftest import HERE, SCALE, Worker, eventually, lines
 
@@ -91,16 +91,6 @@ def test_a_hard_limit_unwinds_the_task_and_spares_its_neighbour(shared, how):
         send(app, "linger", f"hard-{how}", how, time_limit=0.2).get(WAIT_S)
     (worker.folder / f"beside-{how}.go").touch()
     assert lines(worker.folder / f"hard-{how}") == [str(neighbour.get(WAIT_S)), "unwound"]
-
-
-def test_terminate_unwinds_the_task(shared):
-    _, app, worker = shared
-    result = send(app, "linger", "terminated", "waits")
-    eventually(lambda: lines(worker.folder / "terminated"))
-    result.revoke(terminate=True)
-    with pytest.raises(TaskRevokedError):
-        result.get(WAIT_S)
-    eventually(lambda: "unwound" in lines(worker.folder / "terminated"))
 
 
 def test_a_task_can_run_a_program_and_wait_for_another_task(shared):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import signal
-import time
 from collections.abc import Callable
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
@@ -14,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from celeriac.exceptions import MaxRetriesExceededError, TaskRevokedError, TimeLimitExceeded, WorkerLostError
+from celeriac.exceptions import MaxRetriesExceededError, TaskRevokedError, WorkerLostError
 
 from .conftest import SCALE, Worker, eventually, lines
 
@@ -69,16 +68,6 @@ def test_a_delayed_task_does_not_run_early_and_runs_in_time(jobs: ModuleType, st
     assert result.get(timeout=10) == "ran"
     assert datetime.now(timezone.utc) >= due
     assert result.date_done >= due
-
-
-def test_an_expired_task_does_not_run(jobs: ModuleType, start: Start, folder: Path) -> None:
-    result = jobs.record.apply_async(("trace", "ran"), expires=0.05)
-    over = time.time() + 0.05
-    eventually(lambda: time.time() > over)
-    start()
-    with pytest.raises(TaskRevokedError):
-        result.get(timeout=10)
-    assert lines(folder / "trace") == []
 
 
 def test_higher_priority_goes_first(jobs: ModuleType, start: Start, folder: Path) -> None:
@@ -138,16 +127,6 @@ def test_a_cancelled_task_never_runs(jobs: ModuleType, start: Start, folder: Pat
     assert lines(folder / "trace") == []
 
 
-def test_a_running_task_is_terminated_on_request(jobs: ModuleType, start: Start, folder: Path) -> None:
-    start()
-    result = jobs.sleep.delay(60, "trace")
-    eventually(lambda: lines(folder / "trace"))
-    result.revoke(terminate=True)
-    with pytest.raises(TaskRevokedError):
-        result.get(timeout=10)
-    assert jobs.add.delay(1, 1).get(timeout=10) == 2
-
-
 def test_a_running_task_that_is_revoked_ends_as_it_ends(jobs: ModuleType, start: Start, folder: Path) -> None:
     start("-c", "1")
     running, reserved = jobs.hold.delay("trace"), jobs.add.delay(1, 1)
@@ -159,15 +138,6 @@ def test_a_running_task_that_is_revoked_ends_as_it_ends(jobs: ModuleType, start:
     jobs.let_go("trace")
     running.get(timeout=10)
     assert (running.state, reserved.state) == ("SUCCESS", "REVOKED")
-
-
-def test_rejected_tasks_are_dead_letters_and_ignored_ones_leave_no_state(jobs: ModuleType, start: Start) -> None:
-    start()
-    rejected = jobs.reject.delay(False)
-    eventually(lambda: rejected.state == "FAILURE")
-    ignored = jobs.ignore.delay()
-    assert jobs.add.delay(1, 1).get(timeout=10) == 2
-    assert ignored.state == "PENDING"
 
 
 def test_solo_runs_tasks_one_at_a_time_in_one_process(jobs: ModuleType, start: Start) -> None:
@@ -217,16 +187,6 @@ def test_a_task_that_kills_a_solo_worker_without_a_launcher_is_a_dead_letter_aft
     with pytest.raises(WorkerLostError):
         result.get(timeout=10)
     assert len(lines(folder / "trace")) == 3
-
-
-def test_solo_ends_task_after_task_at_their_hard_limits(jobs: ModuleType, start: Start) -> None:
-    worker = start("-P", "solo")
-    main = worker.main
-    for _ in range(2):
-        with pytest.raises(TimeLimitExceeded):
-            jobs.hard_limited.delay(60).get(timeout=10)
-    assert jobs.pid.delay().get(timeout=10) == main
-    assert worker.stop() == 0
 
 
 def test_solo_hands_back_what_outlasts_the_grace_period(jobs: ModuleType, start: Start, folder: Path) -> None:

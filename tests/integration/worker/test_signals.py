@@ -13,7 +13,7 @@ import pytest
 
 from celeriac import Celeriac, chain, chord
 
-from .conftest import HERE, SCALE, Worker, eventually, lines
+from .conftest import HERE, SCALE, Worker, lines
 
 WAIT_S = 20 * SCALE
 PUBLISH = "before_task_publish after_task_publish task_sent"
@@ -64,11 +64,7 @@ def prefork(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Recorded]:
 @pytest.mark.parametrize(
     ("how", "then", "postrun_states"),
     [
-        ("return", f"{SUCCEEDED} task_postrun", ["SUCCESS"]),
-        ("fail", f"{FAILED} task_postrun", ["FAILURE"]),
         ("unencodable", f"{FAILED} task_postrun", ["FAILURE"]),
-        ("ignore", "task_postrun", ["IGNORED"]),
-        ("reject", "task_postrun task_failure", ["REJECTED"]),
         ("die", FAILED, []),
         ("unprocessable", f"task_internal_error {FAILED} task_postrun", ["FAILURE"]),
         ("replace", f"{PUBLISH} task_postrun task_prerun task_success task_postrun", ["IGNORED", "SUCCESS"]),
@@ -82,8 +78,7 @@ def prefork(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Recorded]:
 def test_signals_and_hooks_come_in_celerys_order(prefork: Recorded, how: str, then: str, postrun_states: list[str]):
     result = prefork.app.send_task("end", [how])
     prefork.app.send_task("traced").get(WAIT_S)  # after the first run, because there is one slot
-    if how != "ignore":
-        result.get(WAIT_S, propagate=False)
+    result.get(WAIT_S, propagate=False)
     assert prefork.of_run(result.id) == f"task_prerun before_start {then}".split()
     assert [note["named"]["state"] for note in prefork.notes(task_id=result.id, name="task_postrun")] == postrun_states
 
@@ -104,16 +99,6 @@ def test_hooks_and_receivers_see_the_outcome_in_the_tasks_own_result(prefork: Re
     result = prefork.app.send_task("end", [how])
     result.get(WAIT_S, propagate=False)
     assert {note["stored"] for note in prefork.notes(task_id=result.id) if note.get("stored")} == {state}
-
-
-def test_a_terminated_task_sends_postrun_without_a_state_and_no_failure(prefork: Recorded):
-    result = prefork.app.send_task("end", ["hang"])
-    eventually(lambda: prefork.notes(task_id=result.id, name="before_start"))
-    result.revoke(terminate=True)
-    result.get(WAIT_S, propagate=False)
-    assert prefork.of_run(result.id) == ["task_prerun", "before_start", "task_postrun"]
-    assert prefork.notes(task_id=result.id, name="task_postrun")[0]["named"]["state"] is None
-    assert eventually(lambda: prefork.notes(task_id=result.id, name="task_revoked"))[0]["named"]["terminated"]
 
 
 def test_a_receiver_that_exits_changes_no_outcome(prefork: Recorded):

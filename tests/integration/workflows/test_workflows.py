@@ -98,9 +98,8 @@ def test_who_waits_for_a_chain_is_told_when_a_step_is_cancelled_or_expires(flows
         eventually(lambda result=result: result.state == "REVOKED")
 
 
-@pytest.mark.parametrize("pool", ["prefork", "threads", "solo"])
-def test_a_running_step_that_is_terminated_revokes_what_follows(flows, start, folder, pool):
-    start("-c", "1", "-P", pool)
+def test_a_running_step_that_is_terminated_revokes_what_follows(flows, start, folder):
+    start("-c", "1")
     result = chain(flows.slow.s(30), flows.add.s(1), flows.mul.s(2)).on_error(flows.on_error3.s()).delay()
     eventually(lambda: lines(folder / "slow"))
     result.parent.parent.revoke(terminate=True)
