@@ -12,14 +12,17 @@ from __future__ import annotations
 import builtins
 import traceback
 from collections.abc import Callable, Coroutine, Mapping, Sequence
+from functools import partial
 from types import CoroutineType, TracebackType
-from typing import Any
+from typing import Any, TypeVar
 
 from celeriac.model import states
 from celeriac.model.context import Run, leave_run, peek_run, set_current_run
 from celeriac.model.errors import Ignore, Reject, Retry, SoftTimeLimitExceeded, Terminated, TimeLimitExceeded
 from celeriac.model.ports import Clock
 from celeriac.model.run import ExceptionInfo, Outcome
+
+T = TypeVar("T")
 
 TRACEBACK_CHARS_MAX = 65_536
 """Longer tracebacks are cut in the middle, because an exception's text can be of any size."""
@@ -171,6 +174,33 @@ def call_hooks(
     hook_failed: HookFailed | None = None,
 ) -> None:
     """Call the hooks that follow a run, in order. Their exceptions go to `hook_failed` and change nothing."""
+    task, state = run.task, outcome.state
+    if state == states.SUCCESS or outcome.raised is None:
+        _report_outcome(run, outcome, args, kwargs, hook_failed)
+    else:
+        call_while_handling(outcome.raised, partial(_report_outcome, run, outcome, args, kwargs, hook_failed))
+    if "after_return" in task.own_hooks and state in (states.SUCCESS, states.FAILURE):
+        value = outcome.value if state == states.SUCCESS else outcome.error
+        # As in Celery, no einfo is passed here and no exception is being handled, even for failures.
+        _call(run, "after_return", hook_failed, task.after_return, state, value, run.context.id or "", args, kwargs, None)
+
+
+def call_while_handling(error: BaseException, call: Callable[[], T]) -> T:
+    """Return ``call()``, during which `sys.exc_info` gives `error`, as ``logger.exception`` requires."""
+    frames, context = error.__traceback__, error.__context__
+    try:
+        raise error
+    except BaseException:  # noqa: BLE001 - raised on the line above
+        # Undo what raising has changed. A class may forbid plain assignment, as a frozen dataclass does.
+        BaseException.with_traceback(error, frames)
+        BaseException.__setattr__(error, "__context__", context)
+        return call()
+
+
+def _report_outcome(
+    run: Run, outcome: Outcome, args: Sequence[Any], kwargs: Mapping[str, Any], hook_failed: HookFailed | None
+) -> None:
+    """Call the hook for the outcome, then send its signal."""
     task, state, error = run.task, outcome.state, outcome.error
     task_id = run.context.id or ""
     own = task.own_hooks
@@ -184,10 +214,6 @@ def call_hooks(
     on_outcome, run.on_outcome = run.on_outcome, None
     if on_outcome is not None:
         on_outcome(outcome)
-    if "after_return" in own and state in (states.SUCCESS, states.FAILURE):
-        value = outcome.value if state == states.SUCCESS else error
-        # As in Celery, no einfo is passed here, even for failures.
-        _call(run, "after_return", hook_failed, task.after_return, state, value, task_id, args, kwargs, None)
 
 
 def _call(run: Run, name: str, hook_failed: HookFailed | None, hook: Callable[..., None], *values: Any) -> None:

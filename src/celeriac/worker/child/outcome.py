@@ -13,7 +13,7 @@ from functools import partial
 
 from msgspec import Struct
 
-from celeriac.core.execute import raised_outcome, release
+from celeriac.core.execute import call_while_handling, raised_outcome, release
 from celeriac.model import states
 from celeriac.model.call import RequestFields
 from celeriac.model.context import (
@@ -317,7 +317,7 @@ class OutcomeBuilder(Struct, eq=False):
         assert self.signals is not None
         self.signals.postrun(outcome)
         if outcome.state == states.REJECTED and outcome.error is not None and self._is_final_reject(outcome):
-            self.signals.failure(outcome.error)
+            call_while_handling(outcome.error, partial(self.signals.failure, outcome.error))
         if outcome.raised is not None:
             release(outcome.raised)
 

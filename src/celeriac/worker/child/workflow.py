@@ -14,6 +14,7 @@ from typing import Any
 
 from msgspec import Struct
 
+from celeriac.core.execute import call_while_handling
 from celeriac.core.workflow.advance import Links, after_success, errback_starts
 from celeriac.core.workflow.chords import first_tasks
 from celeriac.core.workflow.start import BeginChord, Handle, SendCall, StartAction, options_of
@@ -343,19 +344,20 @@ class Workflow(Struct, eq=False):
     ) -> None:
         given = () if errback.immutable else (context, error, traceback)
         try:
-            value = task(*given, *errback.args, **errback.kwargs)
-            if type(value) is CoroutineType:
-                _run(value)
+            call_while_handling(error, partial(_call_to_end, task, (*given, *errback.args), errback.kwargs))
         except self.run.propagates:
             raise
         except BaseException as exc:  # noqa: BLE001 - user code; the task has failed already
             log_tasks.errback_failed(self.fields, errback.task, exc)
 
 
-def _run(coroutine: CoroutineType[Any, Any, Any]) -> None:
+def _call_to_end(task: Runnable, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+    value = task(*args, **kwargs)
+    if type(value) is not CoroutineType:
+        return
     runner = CoroutineRunner()
     try:
-        runner(coroutine)
+        runner(value)
     finally:
         runner.close()
 
