@@ -23,6 +23,7 @@ from django.db import Error, connections, reset_queries
 from celeriac.runtime import signals
 from celeriac.runtime.django_tests import is_testing
 from celeriac.runtime.fork import WORKER_FORK_HOOKS
+from celeriac.runtime.system import has_green_threads
 
 log = logging.getLogger("celeriac.worker")
 
@@ -83,7 +84,7 @@ def close_broken_connections(**_: Any) -> None:
 
 
 def _close_outside_transactions() -> None:
-    """Close connections that would keep the test database from being dropped, except those with a test's transaction."""
+    """Close this thread's connections whatever their age, except those in a transaction, such as that of a test."""
     for connection in connections.all(initialized_only=True):
         if not connection.in_atomic_block:
             with suppress(Error):  # a broken connection is dropped anyway
@@ -138,7 +139,7 @@ class _TaskConnections:
 
     def _release(self, tasks_max: int) -> None:
         self._thread.tasks = getattr(self._thread, "tasks", 0) + 1
-        if is_testing():
+        if is_testing() or has_green_threads():  # a greenlet's connections cannot serve another task
             _close_outside_transactions()
         elif self._thread.tasks % tasks_max == 0:
             for connection in connections.all(initialized_only=True):

@@ -7,17 +7,16 @@ claiming, time limits and crash recovery work as in the built-in pools.
 from __future__ import annotations
 
 import os
-import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
 from contextvars import copy_context
+from functools import partial
 from typing import Any, ClassVar
 
 from celeriac.model.run import JobResult
-from celeriac.model.shield import Guard, shield
-from celeriac.pools.executor import JobRunner, MakeRunner
-from celeriac.pools.thread_interrupts import ThreadGuard
+from celeriac.model.shield import Guard
+from celeriac.pools.executor import JobRunner, MakeRunner, perform_elsewhere
 from celeriac.runtime import signals
 from celeriac.wire.ipc import JobFrame
 
@@ -153,29 +152,11 @@ class EventletPool(BasePool):
 
 def perform_in(pool: BasePool, perform: Callable[[JobFrame], JobResult], job: JobFrame) -> JobResult:
     """Run one job through `pool` and wait for its result."""
-    context, guard = copy_context(), shield.mine
-    ended = threading.Lock()
-    ended.acquire()
-    results: list[JobResult | BaseException] = []
 
-    def target(*_args: object) -> None:
-        # The pool may have chosen another thread, and time limits must reach the task there.
-        own, shield.mine = shield.mine, guard
-        if isinstance(guard, ThreadGuard):
-            guard.adopt()
-        try:
-            results.append(context.run(perform, job))
-        except BaseException as error:  # noqa: BLE001 - raised again in the slot
-            results.append(error)
-        finally:
-            shield.mine = own
-            ended.release()
+    def start(target: Callable[..., None]) -> None:
+        pool.apply_async(target, (job.message.task, job.message.id), callback=_ignore, accept_callback=_ignore)
 
-    pool.apply_async(target, (job.message.task, job.message.id), callback=_ignore, accept_callback=_ignore)
-    ended.acquire()  # no timeout: a task may take any time, and the node enforces the hard time limit
-    if isinstance(results[0], BaseException):
-        raise results[0]
-    return results[0]
+    return perform_elsewhere(start, partial(copy_context().run, perform, job))
 
 
 def _ignore(*_args: object) -> None:

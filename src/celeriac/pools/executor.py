@@ -103,8 +103,8 @@ class ThreadExecutor:
     def __init__(self, channel: NodeChannel, registry: SlotRegistry, make_runner: MakeRunner, threads_max: int) -> None:
         self.make_guard: Callable[[], ThreadGuard] = ThreadGuard
         """Creates the guard of a slot, on the slot's thread."""
-        self.between_jobs: Callable[[], None] | None = None
-        """Called on a slot's thread after it has sent an outcome."""
+        self.isolate: Callable[[Callable[[JobFrame], JobResult], JobFrame], JobResult] = _in_new_context
+        """Performs a job so that it does not see the local state of an earlier one. Called on a slot's thread."""
         self.waiting: deque[JobFrame] = deque()
         """Jobs that have not started. Guarded by the registry lock."""
         self._channel = channel
@@ -234,8 +234,6 @@ class ThreadExecutor:
             job = self._next(slot, 0, is_woken=True)
             while job is not None:
                 self._run(slot, job)
-                if self.between_jobs is not None:
-                    self.between_jobs()
                 job = self._next(slot, job.seq, is_woken=False)
             slot.runner.close()
         except BaseException as exc:  # noqa: BLE001 - the main thread raises it again
@@ -276,8 +274,7 @@ class ThreadExecutor:
         registry = self._registry
         registry.slot_table.begin(slot.record, job.key, job.seq, time.monotonic_ns())
         try:
-            # Use a fresh context, as a new thread would, so that no run inherits the variables of another.
-            performed = Context().run(slot.runner.perform, job)
+            performed = self.isolate(slot.runner.perform, job)
         except INTERRUPT_ERRORS as error:
             # A second, late interrupt escaped all handlers.
             slot.guard.close()
@@ -287,6 +284,37 @@ class ThreadExecutor:
             os._exit(0)
         registry.waits.forget(job.seq)
         self._channel.send(pack_done(job, performed, registry.is_last(), slot.runner.perform))
+
+
+def _in_new_context(perform: Callable[[JobFrame], JobResult], job: JobFrame) -> JobResult:
+    return Context().run(perform, job)
+
+
+def perform_elsewhere(start: Callable[[Callable[..., None]], None], perform: Callable[[], JobResult]) -> JobResult:
+    """Call `perform` on the thread or greenlet that `start` chooses, and wait for its result."""
+    guard = shield.mine
+    ended = threading.Lock()
+    ended.acquire()
+    results: list[JobResult | BaseException] = []
+
+    def target(*_args: object) -> None:
+        # Time limits must reach the task there.
+        own, shield.mine = shield.mine, guard
+        if isinstance(guard, ThreadGuard):
+            guard.adopt()
+        try:
+            results.append(perform())
+        except BaseException as error:  # noqa: BLE001 - raised again in the slot
+            results.append(error)
+        finally:
+            shield.mine = own
+            ended.release()
+
+    start(target)
+    ended.acquire()  # no timeout: a task may take any time, and the node enforces the hard time limit
+    if isinstance(results[0], BaseException):
+        raise results[0]
+    return results[0]
 
 
 def pack_done(job: JobFrame, performed: JobResult, retiring: bool, perform: Callable[[JobFrame], JobResult]) -> bytes:

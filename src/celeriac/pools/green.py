@@ -1,7 +1,7 @@
 """The host of the gevent and eventlet pools.
 
 With the standard library patched, the threads and locks of the threads pool are greenlets and green locks. This module
-adds what differs: waiting for the node, and interrupting a task.
+adds what differs: waiting for the node, a new greenlet for each task, and interrupting a task.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ import importlib
 import select
 import signal
 import socket
+import sys
 import threading
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -22,17 +22,16 @@ from typing import Any
 from greenlet import getcurrent  # type: ignore[import-untyped,unused-ignore]
 
 from celeriac.model.errors import DecodeError
+from celeriac.model.run import JobResult
 from celeriac.model.shield import Guard, Shield, shield
 from celeriac.pools.channel import NodeChannel
-from celeriac.pools.executor import MakeRunner, error_of
+from celeriac.pools.executor import MakeRunner, error_of, perform_elsewhere
 from celeriac.pools.prefork import SOFT_SIGNAL, ChildLimits, Sockets
 from celeriac.pools.slots import SlotRange
 from celeriac.pools.thread_interrupts import ThreadGuard
 from celeriac.pools.threads import ThreadsHost
-from celeriac.wire.ipc import FrameReader, InterruptFrame
+from celeriac.wire.ipc import FrameReader, InterruptFrame, JobFrame
 
-_YIELD_S = 0.005
-"""How long jobs that never wait may follow each other before the other greenlets get a turn."""
 _PEEK_BYTES = 65536
 
 CallSoon = Callable[[Callable[[], None]], object]
@@ -127,8 +126,7 @@ class GreenHost(ThreadsHost):
         self._green_channel = _GreenChannel(sockets)
         super().__init__(sockets, slot_range, make_runner, limits)
         self._executor.make_guard = partial(GreenGuard, _call_soon_of(pool))
-        self._executor.between_jobs = self._yield_if_due
-        self._yield_at = 0.0
+        self._executor.isolate = partial(_in_new_greenlet, importlib.import_module(pool).spawn)
         self._raised: set[InterruptFrame] = set()
         """Interrupts that the signal handler has delivered and the control greenlet has not read yet."""
         signal.signal(SOFT_SIGNAL, self._on_signal)
@@ -156,10 +154,23 @@ class GreenHost(ThreadsHost):
                     raise error
                 guard.threat = error
 
-    def _yield_if_due(self) -> None:
-        if time.monotonic() >= self._yield_at:
-            self._yield_at = time.monotonic() + _YIELD_S
-            time.sleep(0)
+
+def _in_new_greenlet(
+    spawn: Callable[[Callable[[], None]], Any], perform: Callable[[JobFrame], JobResult], job: JobFrame
+) -> JobResult:
+    """Perform a job in a greenlet of its own, because thread-local data and context variables last as long as that."""
+
+    def start(target: Callable[[], None]) -> None:
+        spawn(target).spawn_tree_locals = {}  # gevent would share them with the slot's greenlet
+
+    def perform_and_flush() -> JobResult:
+        result = perform(job)
+        for stream in (sys.stdout, sys.stderr):
+            with suppress(Exception):  # a task may have closed or replaced it
+                stream.flush()  # an unfinished line of redirected output is local to the greenlet
+        return result
+
+    return perform_elsewhere(start, perform_and_flush)
 
 
 def _call_soon_of(pool: str) -> CallSoon:

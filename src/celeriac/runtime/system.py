@@ -22,6 +22,7 @@ import threading
 import time
 from contextlib import suppress
 from functools import cache
+from types import BuiltinFunctionType
 from typing import Any, Protocol
 
 from celeriac.runtime.wakeup import Wakeup
@@ -359,3 +360,8 @@ class _ThreadPoller:
                 time.sleep(pause_s)
                 pause_s = min(2 * pause_s, self._RECHECK_MAX_S)
             self._ready.drain()
+
+
+def has_green_threads() -> bool:
+    """Return whether the threads of this process are greenlets, because gevent's or eventlet's patch is in effect."""
+    return not isinstance(threading.get_ident, BuiltinFunctionType)
