@@ -6,7 +6,7 @@ coroutines therefore each see their own run, and a task that another task calls 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import AbstractContextManager
 from contextvars import ContextVar, Token
 from datetime import datetime
@@ -341,6 +341,14 @@ class Run(Struct, eq=False):
     """True in a process that the body forked. Only the original process reports the outcome."""
     ended_by: BaseException | None = None
     """The hard limit or termination that interrupted the run. It overrides every outcome except success."""
+    interrupted_by: BaseException | None = None
+    """The latest interruption of the body, which may also be a soft limit."""
+    thread_calls: set[Any] | None = None
+    """The calls that its coroutines are making on other threads. See `celeriac.pools.thread_calls`."""
+    run_coroutine: Callable[[Coroutine[Any, Any, Any]], Any] | None = None
+    """Runs a coroutine to its end, within the time limits. None for a run on an event loop."""
+    custom_call: tuple[object, object] | None = None
+    """The coroutine task whose plain `__call__` is in progress, and the caller's event loop, if any."""
     guard: Guard | None = None
     """The thread's guard, if another thread may interrupt the run."""
     waiting: Callable[[], AbstractContextManager[None]] | None = None

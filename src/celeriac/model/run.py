@@ -120,6 +120,8 @@ class JobResult(Struct, frozen=True, gc=False):
     """The summary for task events. Set only if the job's frame requests it."""
     passed: tuple[str, ...] = ()
     """See `Settlement.passed`."""
+    retires: bool = False
+    """Whether the process must be replaced, because the job has left a blocked thread in it."""
 
 
 class ChordCounter(Protocol):
@@ -200,6 +202,11 @@ class Runnable(WorkflowTask, Protocol):
     @property
     def own_hooks(self) -> frozenset[str]:
         """The names of the hooks that the task defines. Only these are called."""
+        ...
+
+    @property
+    def runs_on_loop(self) -> bool:
+        """Whether the task is called on an event loop."""
         ...
 
     @property

@@ -28,6 +28,8 @@ from celeriac.pools.coroutine_interrupts import InterruptibleCoroutine
 from celeriac.pools.executor import WAKE_INTERVAL_S, JobRunner, ThreadExecutor, error_of, pack_done, remove_jobs
 from celeriac.pools.prefork import SOFT_SIGNAL, ChildLimits, Sockets
 from celeriac.pools.slots import SlotRange, SlotRegistry
+from celeriac.pools.thread_calls import renew_asgiref_executor, track_thread_calls
+from celeriac.runtime.event_loop import process_loop
 from celeriac.runtime.fork import after_fork
 from celeriac.wire.ipc import HelloFrame, InterruptFrame, JobFrame, RecordFrame, ReturnedFrame
 
@@ -84,8 +86,6 @@ _BLOCKED_S = 0.02
 """A loop that does not respond within this time is blocked by a coroutine, which is then interrupted by a signal."""
 _POLL_S = 0.05
 """How often an exiting child checks whether its threads have finished."""
-_CLEANUP_S = 1.0
-"""How long leftover asyncio tasks get to finish after cancellation."""
 _SWITCH_S = 0.001
 """The interpreter's thread switch interval."""
 
@@ -93,7 +93,10 @@ _SWITCH_S = 0.001
 class AsyncioHost:
     """A host that runs jobs on an event loop until it is told to exit."""
 
+    _loop: asyncio.AbstractEventLoop
+
     def __init__(self, sockets: Sockets, slot_range: SlotRange, factory: RunnerFactory, limits: ChildLimits) -> None:
+        renew_asgiref_executor()
         self._channel = NodeChannel(sockets)
         self._registry = SlotRegistry(self._channel, slot_range, limits, self._waits)
         self._registry.on_capacity_locked = self._on_capacity_locked
@@ -110,7 +113,6 @@ class AsyncioHost:
         """Slots whose outcomes have not been sent yet."""
         self._interrupts: list[LoopInterrupt] = []
         """Replaced only by the control thread."""
-        self._loop = asyncio.new_event_loop()
         self._context = contextvars.copy_context()
         """The context of the host's own callbacks, so that no run inherits the variables of another."""
         self._thread = threading.get_ident()
@@ -125,7 +127,9 @@ class AsyncioHost:
         Call it on the main thread. A fatal exception of a job is re-raised after the other jobs have had time to
         finish.
         """
-        channel, loop = self._channel, self._loop
+        channel = self._channel
+        loop = self._loop = process_loop.take()
+        track_thread_calls(loop)
         sys.setswitchinterval(_SWITCH_S)
         loop.set_exception_handler(_log_loop_error)
         signal.signal(SOFT_SIGNAL, self._on_signal)
@@ -134,10 +138,11 @@ class AsyncioHost:
         channel.send_frame(HelloFrame(os.getpid()))
         loop.add_reader(channel.data.fileno(), self._readable)
         self._run_loop()
+        if self._registry.failure is not None or not self._registry.is_leaving:
+            loop.close()  # so that shutdown code cannot resume the unfinished jobs, which will run elsewhere
         if self._registry.is_leaving:
             self._registry.finish()
             self._executor.end()
-            self._clean_up()
 
     def keep(self, record: Record) -> None:
         """Ask the node to write this record immediately."""
@@ -305,7 +310,8 @@ class AsyncioHost:
                 # The task forked and this is the forked process. Only the original reports the outcome.
                 os._exit(0)
             self._registry.waits.forget(job.seq)
-            self._channel.buffer(pack_done(job, performed, self._registry.is_last(), loop_slot.runner.perform))
+            retiring = self._registry.is_last(performed.retires)
+            self._channel.buffer(pack_done(job, performed, retiring, loop_slot.runner.perform))
         if not self._ended:
             # Send after this loop iteration, so that all its outcomes go in one write.
             self._loop.call_soon(self._send_outcomes, context=self._context)
@@ -391,17 +397,6 @@ class AsyncioHost:
     def _poll_exit(self) -> None:
         self._ends_soon = False
         self._end()
-
-    def _clean_up(self) -> None:
-        """Cancel leftover asyncio tasks and close the loop."""
-        loop = self._loop
-        loop.set_task_factory(None)  # a factory set by user code might raise
-        left = asyncio.all_tasks(loop)
-        for task in left:
-            task.cancel()
-        closing = loop.create_task(loop.shutdown_asyncgens())
-        loop.run_until_complete(asyncio.wait([*left, closing], timeout=_CLEANUP_S))
-        loop.close()
 
     def _call(self, function: Callable[..., None], *args: object) -> None:
         try:

@@ -104,13 +104,6 @@ class GuardedCoroutine(InterruptibleCoroutine):
         """Throw into the coroutine, replacing our own cancellation with the interrupt that caused it."""
         return self._step(self._coroutine.throw, self._reason_for(error))
 
-    def wake_coroutine(self) -> None:
-        """Deliver the guard's deferred interrupt. Call it on the loop's thread while the coroutine is suspended."""
-        threat = self._guard.threat
-        if isinstance(threat, BaseException):
-            self._guard.threat = None
-            self.break_in(threat)
-
     def _send(self, value: Any) -> Any:
         return self._step(self._coroutine.send, value)
 

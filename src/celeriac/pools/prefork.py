@@ -181,7 +181,7 @@ class PreforkHost:
             # The task forked and this is the forked process. Only the original reports the outcome.
             os._exit(0)
         self._count += 1
-        retiring = self._is_limited and self._is_used_up()
+        retiring = performed.retires or (self._is_limited and self._is_used_up())
         try:
             frame = pack(
                 DoneFrame(

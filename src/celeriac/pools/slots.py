@@ -120,14 +120,14 @@ class SlotRegistry:
         if self.failure is not None:
             raise self.failure
 
-    def is_last(self) -> bool:
+    def is_last(self, retires: bool) -> bool:
         """Count a finished job against the child's limits. Return whether the child exits after its running jobs."""
-        if not self._is_limited:
+        if not self._is_limited and not retires:
             return False
         limits = self._limits
         with self.lock:
             self._count += 1
-            is_last = self.is_leaving or (limits.tasks_max is not None and self._count >= limits.tasks_max)
+            is_last = retires or self.is_leaving or (limits.tasks_max is not None and self._count >= limits.tasks_max)
         if not is_last and limits.memory_max_kib is not None:
             is_last = resident_bytes() // 1024 > limits.memory_max_kib
         if is_last:

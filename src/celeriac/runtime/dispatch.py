@@ -8,11 +8,13 @@ import logging
 import time
 import weakref
 from collections.abc import Callable, Hashable, Iterable
+from functools import partial, wraps
 from typing import Any, TypeVar, overload
 
 from msgspec import Struct
 
 from celeriac.runtime.backoff import Backoff
+from celeriac.runtime.event_loop import process_loop
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 
@@ -40,6 +42,7 @@ class Signal:
         providing_args: The names of the keyword arguments that receivers get. For documentation only.
         use_caching: Ignored.
         name: The name used in log lines.
+        awaits: Allow coroutine functions as receivers. They run on the event loop of the process's tasks.
 
     Attributes:
         receivers: One opaque entry per connected receiver. Code that sends often tests this list first, so that
@@ -47,9 +50,15 @@ class Signal:
     """
 
     def __init__(
-        self, providing_args: Iterable[str] | None = None, use_caching: bool = False, name: str | None = None
+        self,
+        providing_args: Iterable[str] | None = None,
+        use_caching: bool = False,
+        name: str | None = None,
+        *,
+        awaits: bool = False,
     ) -> None:
         self.name = name
+        self.awaits = awaits
         self.providing_args = set(providing_args or ())
         self.use_caching = use_caching
         self.receivers: list[_Subscription] = []
@@ -84,7 +93,8 @@ class Signal:
             The receiver, or a decorator if none was given.
 
         Raises:
-            ValueError: The receiver does not accept ``**kwargs``, or is a coroutine function.
+            ValueError: The receiver does not accept ``**kwargs``, or is a coroutine function that this signal
+                does not await.
         """
         if not callable(receiver):
             only = sender if receiver is None else receiver  # connect("shop.pay") names a sender
@@ -141,7 +151,8 @@ class Signal:
             try:
                 if each.sender is not None and each.sender != named["sender"]:
                     continue
-                response = self._call_until_it_returns(receiver, named) if each.retry else receiver(**named)
+                call = wraps(receiver)(partial(process_loop.call, receiver)) if self.awaits else receiver
+                response = self._call_until_it_returns(call, named) if each.retry else call(**named)
             except Exception as exc:
                 logger.exception("Receiver %s of signal %s raised %r", _name_of(receiver), self.name, exc)  # noqa: TRY401
                 response = exc
@@ -203,7 +214,7 @@ def _reference(receiver: Callable[..., Any], weak: bool) -> Callable[[], Callabl
 
 
 def _check_receiver(receiver: Callable[..., Any], signal: Signal) -> None:
-    if inspect.iscoroutinefunction(receiver):
+    if inspect.iscoroutinefunction(receiver) and not signal.awaits:
         raise ValueError(f"receiver {_name_of(receiver)} of signal {signal.name} would never be awaited; use def")
     try:
         parameters = inspect.signature(receiver, follow_wrapped=False).parameters.values()

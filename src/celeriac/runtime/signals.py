@@ -5,8 +5,8 @@ from __future__ import annotations
 from celeriac.runtime.dispatch import Signal
 
 
-def _signal(name: str, keywords: str = "") -> Signal:
-    return Signal(name=name, providing_args=keywords.split())
+def _signal(name: str, keywords: str = "", *, awaits: bool = False) -> Signal:
+    return Signal(name=name, providing_args=keywords.split(), awaits=awaits)
 
 
 # Sending a task. The sender is the task's name.
@@ -73,7 +73,7 @@ celeryd_after_setup = _signal("celeryd_after_setup", "instance conf")
 worker_before_create_process = _signal("worker_before_create_process")
 """The main process is about to start a child."""
 
-worker_process_init = _signal("worker_process_init")
+worker_process_init = _signal("worker_process_init", awaits=True)
 """A process that runs tasks has started. The sender is the node name."""
 
 worker_ready = _signal("worker_ready")
@@ -85,7 +85,7 @@ heartbeat_sent = _signal("heartbeat_sent")
 worker_shutting_down = _signal("worker_shutting_down", "sig how exitcode")
 """The worker was told to stop. The sender is the node name."""
 
-worker_process_shutdown = _signal("worker_process_shutdown", "pid exitcode")
+worker_process_shutdown = _signal("worker_process_shutdown", "pid exitcode", awaits=True)
 """A child is about to exit. The sender is the node name."""
 
 worker_shutdown = _signal("worker_shutdown")

@@ -348,7 +348,7 @@ def test_what_coroutines_leave_on_the_loop_is_ended_with_the_host(host, looped, 
     assert board[CLEANED] == 0
     hosting.pool.retire(CHILD)
     assert hosting.left().status == "exit code 0"
-    assert board[CLEANED] == (0 if looped.pool == "prefork" else 1)
+    assert board[CLEANED] == 1
 
 
 def test_whoever_cancels_all_tasks_of_the_loop_costs_no_place_and_no_job_that_has_not_begun(host):

@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from celeriac.model.context import get_current_run
+from celeriac.model.context import get_current_run, get_worker_run
 from celeriac.model.shield import Guard
 from celeriac.pools.coroutine_interrupts import (
     INTERRUPT_ERRORS,
@@ -20,7 +20,9 @@ from celeriac.pools.coroutine_interrupts import (
     InterruptibleCoroutine,
     unwrap_interrupt,
 )
+from celeriac.runtime.event_loop import CLEANUP_S, close_loop, process_loop, running_loop
 from celeriac.runtime.fork import after_fork
+from celeriac.runtime.system import has_green_threads
 from celeriac.worker.process import exit_forked_task
 
 if TYPE_CHECKING:
@@ -29,9 +31,6 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 R = TypeVar("R")
 
-_CLEANUP_S = 1.0
-"""How long an interrupted coroutine may take to finish before it is abandoned."""
-
 _loops: weakref.WeakSet[asyncio.AbstractEventLoop] = weakref.WeakSet()
 """The persistent loops of all runners."""
 
@@ -39,10 +38,11 @@ _loops: weakref.WeakSet[asyncio.AbstractEventLoop] = weakref.WeakSet()
 class CoroutineRunner:
     """A callable that runs a coroutine to completion.
 
-    The thread that created the runner gets a loop on first use and keeps it, so that resources opened by one task (such
-    as connection pools) serve the next. A forked process creates its own loop. Other threads use a new loop per
-    coroutine. A thread whose loop is already running (an eager call in async code) blocks while another thread runs the
-    coroutine.
+    The thread that started the process uses the loop of the process, and so do all threads if start-up code has kept that
+    loop. Otherwise the thread that created the runner gets a loop on first use and keeps it, so that resources opened by
+    one task (such as connection pools) serve the next, and other threads use a new loop per coroutine. A forked process
+    creates its own loop. A thread whose loop is already running (an eager call in async code) blocks while another
+    thread runs the coroutine.
 
     Args:
         guard: The guard of the creating thread, if other threads may interrupt it.
@@ -59,20 +59,27 @@ class CoroutineRunner:
         """Run the coroutine and return its result, or raise its exception."""
         import asyncio
 
-        if _is_in_loop():
+        if running_loop() is not None:
             return _run_on_new_loop(coroutine)
-        if threading.get_ident() != self._thread:
+        run = get_worker_run()
+        # A loop in a greenlet would count as running in all greenlets.
+        is_movable = (run is None or run.custom_call is None) and not has_green_threads()
+        if process_loop.is_shared and is_movable and not process_loop.is_idle_here():
+            run_to_end = self._run_on_shared_loop
+        elif threading.get_ident() == self._thread:
+            run_to_end = self._run
+        else:
             return asyncio.run(coroutine)
         guard = self._guard
         if guard is None:
-            return self._run(coroutine, InterruptibleCoroutine(_unwrap_interrupts(coroutine)))
+            return run_to_end(coroutine)
         try:
             guard.enter()
         except BaseException:
             coroutine.close()
             raise
         try:
-            return self._run(coroutine, GuardedCoroutine(_unwrap_interrupts(coroutine), guard))
+            return run_to_end(coroutine)
         finally:
             guard.leave()
 
@@ -84,39 +91,64 @@ class CoroutineRunner:
         """
         import asyncio
 
-        interruptible, loop = self._interruptible, self._loop
+        interruptible = self._interruptible
         task = None if interruptible is None else interruptible.task
-        if interruptible is None or task is None or loop is None or task.done() or asyncio.current_task(loop) is task:
+        if interruptible is None or task is None or task.done() or (running_loop() and asyncio.current_task() is task):
             return False
-        loop.call_soon_threadsafe(interruptible.break_in, error)
+        task.get_loop().call_soon_threadsafe(interruptible.break_in, error)
         return True
 
     def wake_coroutine(self) -> None:
         """Wake the suspended coroutine, if any, to deliver the guard's deferred interrupt. Called by another thread."""
-        interruptible, loop = self._interruptible, self._loop
-        if isinstance(interruptible, GuardedCoroutine) and loop is not None:
-            try:
-                loop.call_soon_threadsafe(interruptible.wake_coroutine)
-            except RuntimeError:  # closed: the thread is ending
-                return
+        interruptible = self._interruptible
+        if interruptible is not None and (task := interruptible.task) is not None:
+            with suppress(RuntimeError):  # closed: the thread is ending
+                task.get_loop().call_soon_threadsafe(self._deliver, interruptible)
 
     def close(self) -> None:
-        """Cancel the remaining tasks and close the loop. Idempotent."""
-        import asyncio
-
+        """Cancel the remaining tasks of the runner's own loop and close it. Idempotent."""
         loop, self._loop = self._loop, None
-        if loop is None or loop.is_closed() or self._pid != os.getpid():
-            return
-        loop.set_task_factory(None)
-        for task in asyncio.all_tasks(loop):
-            self._end(loop, task)
-        loop.run_until_complete(asyncio.wait([loop.create_task(loop.shutdown_asyncgens())], timeout=_CLEANUP_S))
-        loop.close()
+        if loop is not None and not loop.is_closed() and self._pid == os.getpid():
+            close_loop(loop)
 
-    def _run(self, coroutine: Coroutine[Any, Any, Any], interruptible: InterruptibleCoroutine) -> Any:
+    def _deliver(self, interruptible: InterruptibleCoroutine) -> None:
+        """Raise the guard's deferred interrupt in the suspended coroutine. Called on the loop's thread."""
+        guard = self._guard
+        if guard is not None and interruptible is self._interruptible and isinstance(guard.threat, BaseException):
+            error, guard.threat = guard.threat, None
+            interruptible.break_in(error)
+
+    def _run_on_shared_loop(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        """Wait while the thread that runs the loop of the process runs the coroutine."""
+        import asyncio
+        from concurrent.futures import Future
+
+        loop = _prepared(process_loop.running())
+        outcome: Future[Any] = Future()
+
+        async def report() -> None:
+            self._interruptible = interruptible
+            loop.call_soon(self._deliver, interruptible)  # an interrupt that arrived before this step
+            try:
+                try:
+                    value = await _unwrap_interrupts(coroutine)
+                finally:
+                    self._interruptible = None
+            except BaseException as error:  # noqa: BLE001 - raised again in the caller
+                outcome.set_exception(error)
+            else:
+                outcome.set_result(value)
+
+        interruptible: Any = InterruptibleCoroutine(report())
+        loop.call_soon_threadsafe(lambda: setattr(interruptible, "task", asyncio.Task(interruptible, loop=loop)))
+        return outcome.result()  # no timeout: the task body may take any time
+
+    def _run(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         import asyncio
 
-        loop = self._loop_of_this_process()
+        loop = _prepared(process_loop.get() if process_loop.is_idle_here() else self._own_loop())
+        unwrapped, guard = _unwrap_interrupts(coroutine), self._guard
+        interruptible = InterruptibleCoroutine(unwrapped) if guard is None else GuardedCoroutine(unwrapped, guard)
         # The type stubs require a real coroutine; asyncio only requires its methods.
         body: Any = interruptible
         # Bypass any task factory set by user code, which is meant for the user's own asyncio tasks.
@@ -135,14 +167,13 @@ class CoroutineRunner:
             if task.done():
                 interruptible.release_references()
 
-    def _loop_of_this_process(self) -> asyncio.AbstractEventLoop:
+    def _own_loop(self) -> asyncio.AbstractEventLoop:
         pid = os.getpid()
         if self._loop is None or self._pid != pid or self._loop.is_closed():
             import asyncio
 
             self._loop = asyncio.new_event_loop()
             self._pid = pid
-            _loops.add(self._loop)
         return self._loop
 
     @staticmethod
@@ -150,10 +181,20 @@ class CoroutineRunner:
         import asyncio
 
         task.cancel()
-        waiting = asyncio.wait([task], timeout=_CLEANUP_S)
+        waiting = asyncio.wait([task], timeout=CLEANUP_S)
         loop.run_until_complete(asyncio.Task(waiting, loop=loop))
         if task.done() and not task.cancelled():
             task.exception()  # mark as retrieved, so that asyncio does not warn
+
+
+def _prepared(loop: asyncio.AbstractEventLoop) -> asyncio.AbstractEventLoop:
+    """Set a persistent loop up for tasks when it is first used, and return it."""
+    if loop not in _loops:
+        from celeriac.pools.thread_calls import track_thread_calls  # imported lazily: it loads asyncio
+
+        track_thread_calls(loop)
+        _loops.add(loop)
+    return loop
 
 
 async def _unwrap_interrupts(coroutine: Coroutine[Any, Any, Any]) -> Any:
@@ -180,17 +221,6 @@ def _end_copy() -> None:
 
 if sys.version_info >= (3, 12):
     after_fork(_end_copy)
-
-
-def _is_in_loop() -> bool:
-    """True if the calling thread is running an event loop now."""
-    import asyncio  # see CoroutineRunner.__call__
-
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True
 
 
 async def run_in_thread(call: Callable[[T], R], given: T) -> R:

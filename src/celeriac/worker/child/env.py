@@ -92,8 +92,7 @@ class ExecutionSlot:
         elif not run.in_body:
             run.broken_by = error
         else:
-            if not isinstance(error, SoftTimeLimitExceeded):
-                run.ended_by = _with_limit(error, run)
+            _record_interrupt(error, run)
             if shield.mine.inside:
                 shield.mine.threat = error
             elif not self.run_coroutine.break_in(error):
@@ -112,8 +111,7 @@ class ExecutionSlot:
         run = self.run
         if run is None or not run.in_body:
             return False
-        if not isinstance(error, SoftTimeLimitExceeded):
-            run.ended_by = _with_limit(error, run)
+        _record_interrupt(error, run)
         return True
 
     def wake_coroutine(self) -> None:
@@ -125,10 +123,9 @@ class ExecutionSlot:
         self.run_coroutine.close()
 
 
-def _with_limit(error: BaseException, run: Run) -> BaseException:
-    """Add the limit in seconds to a `TimeLimitExceeded`, because interrupt frames do not carry it."""
-    if isinstance(error, TimeLimitExceeded) and not error.args:
-        limit_s = run.context.time_limit
-        if limit_s is not None:
-            error.args = (limit_s,)
-    return error
+def _record_interrupt(error: BaseException, run: Run) -> None:
+    run.interrupted_by = error
+    if isinstance(error, TimeLimitExceeded) and not error.args and run.context.time_limit is not None:
+        error.args = (run.context.time_limit,)  # interrupt frames do not carry the limit
+    if not isinstance(error, SoftTimeLimitExceeded):
+        run.ended_by = error

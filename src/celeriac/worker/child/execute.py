@@ -31,6 +31,8 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any
 
+from msgspec.structs import replace
+
 from celeriac.core.engine.effects import FinalState
 from celeriac.core.execute import call_hooks, execute, execute_async, raised_outcome
 from celeriac.model import states
@@ -123,7 +125,7 @@ def perform(
     if builder.signals is not None:
         builder.send_postrun(outcome)
     run.is_over = True
-    return result
+    return _after_thread_calls(run, result) if run.thread_calls and run.interrupted_by else result
 
 
 async def perform_async(
@@ -170,7 +172,24 @@ async def perform_async(
     if builder.signals is not None:  # on the loop, in the context in which `task_prerun` was sent
         builder.send_postrun(outcome)
     builder.run.is_over = True
+    if builder.run.thread_calls and builder.run.interrupted_by:
+        return await run_in_thread(partial(_after_thread_calls, builder.run), result)
     return result
+
+
+def _after_thread_calls(run: Run, result: JobResult) -> JobResult:
+    """Stop what an interrupted coroutine has left on other threads. If a call stays, have the process replaced."""
+    from celeriac.pools.thread_calls import stop_thread_calls  # imported lazily: it loads asyncio
+
+    if stop_thread_calls(run):
+        return result
+    log_tasks.logger.warning(
+        "Task %s[%s] met its soft time limit in a call on another thread, which is still blocked; replacing its process",
+        run.task.name,
+        run.context.id,
+        extra={"action": "thread_left_behind"},
+    )
+    return replace(result, retires=True)
 
 
 class JobSlot(ExecutionSlot):

@@ -18,6 +18,7 @@ from celeriac.model.call import RequestFields
 from celeriac.model.context import Run, get_current_run, leave_run, set_current_run
 from celeriac.model.run import ExceptionInfo, Outcome
 from celeriac.runtime.dispatch import Signal
+from celeriac.runtime.event_loop import process_loop
 from celeriac.runtime.signals import (
     task_failure,
     task_internal_error,
@@ -39,13 +40,16 @@ get_receivers = attrgetter("receivers")
 @contextmanager
 def process_signals(hostname: str) -> Iterator[None]:
     """Send `worker_process_init` before the block, in which a child serves jobs, and `worker_process_shutdown` after."""
-    worker_process_init.send(hostname)
+    with process_loop.starting():
+        worker_process_init.send(hostname)
     exitcode = 1
     try:
         yield
         exitcode = 0
     finally:
         worker_process_shutdown.send(hostname, pid=os.getpid(), exitcode=exitcode)
+        if not exitcode:
+            process_loop.close()
         flush_agents()
 
 

@@ -1,0 +1,120 @@
+"""The calls that a coroutine task makes on other threads, such as with `asyncio.to_thread` or ``sync_to_async``.
+
+Cancelling the await does not stop such a call. Left alone, the calls of interrupted tasks would go on working, and would
+occupy the executor's threads until no other task gets one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+from collections.abc import Callable
+from concurrent.futures import Executor, ThreadPoolExecutor
+from contextlib import suppress
+from typing import Any
+
+from celeriac.model.context import Run, get_worker_run
+from celeriac.model.shield import shield
+from celeriac.pools.coroutine_interrupts import as_cancelled
+from celeriac.pools.thread_interrupts import ThreadGuard
+
+_UNWIND_S = 0.5
+"""How long an interrupted call gets to end before it counts as blocked."""
+
+
+class _ThreadCall(asyncio.Future[Any]):
+    """The future of one call, which is in `Run.thread_calls` while the call runs."""
+
+    _guard: ThreadGuard
+    submitted: asyncio.Future[Any]
+    """The executor's own future."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, run: Run) -> None:
+        super().__init__(loop=loop)
+        if run.thread_calls is None:
+            run.thread_calls = set()
+        self._run, self._calls, self._earlier_interrupt = run, run.thread_calls, run.interrupted_by
+        self._is_open = False
+        self.is_abandoned = False
+        self.ended = threading.Event()
+
+    def cancel(self, msg: Any = None) -> bool:
+        """Abandon the call. If an interrupt is the cause, awaiting this future raises that."""
+        if self.done():
+            return False
+        self.is_abandoned = True
+        self.submitted.cancel()
+        interrupt = self._run.interrupted_by
+        if interrupt is None or interrupt is self._earlier_interrupt:
+            return super().cancel(msg)
+        # `sync_to_async` catches the interrupt, cancels this future and raises what the future raises.
+        self.set_exception(as_cancelled(interrupt))
+        self.exception()  # mark as retrieved, so that asyncio does not warn
+        return True
+
+    def settle(self, submitted: asyncio.Future[Any]) -> None:
+        """Take over the outcome of the executor's future."""
+        if submitted.cancelled():
+            self.cancel()
+        elif (error := submitted.exception()) is not None and not self.done():
+            self.set_exception(error)
+        elif not self.done():
+            self.set_result(submitted.result())
+
+    def perform(self, function: Callable[..., Any], *args: Any) -> Any:
+        """Make the call, on the executor's thread."""
+        own = shield.mine
+        self._guard = shield.mine = ThreadGuard()
+        try:
+            try:
+                self._is_open = True
+                self._calls.add(self)
+                return None if self.is_abandoned else function(*args)
+            finally:
+                self._is_open = False
+                self._guard.close()
+        finally:  # reached also if the interrupt arrives in the block above
+            self._is_open, shield.mine = False, own
+            self._calls.discard(self)
+            self.ended.set()
+
+    def interrupt(self, error: BaseException) -> None:
+        """Raise `error` in the call, unless it has ended."""
+        self._guard.strike(error, lambda: self._is_open)
+
+
+def track_thread_calls(loop: asyncio.AbstractEventLoop) -> None:
+    """Record in each run the calls that it passes to the loop's `run_in_executor`. Idempotent."""
+    submit = type(loop).run_in_executor
+
+    def run_in_executor(executor: Executor | None, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
+        run = get_worker_run()
+        if run is None or not (executor is None or type(executor).submit is ThreadPoolExecutor.submit):
+            return submit(loop, executor, func, *args)
+        call = _ThreadCall(loop, run)
+        call.submitted = submit(loop, executor, call.perform, func, *args)
+        call.submitted.add_done_callback(call.settle)
+        return call
+
+    with suppress(TypeError):  # a loop whose class is written in C
+        vars(loop)["run_in_executor"] = run_in_executor
+
+
+def renew_asgiref_executor() -> None:
+    """Replace the executor of ``sync_to_async``. One that was created under gevent's patch hangs on real threads."""
+    if (asgiref := sys.modules.get("asgiref.sync")) is not None:
+        asgiref.SyncToAsync.single_thread_executor = ThreadPoolExecutor(max_workers=1)
+
+
+def stop_thread_calls(run: Run) -> bool:
+    """Raise a run's interrupt in the calls that it has abandoned, and return whether they have ended.
+
+    After a hard limit or a termination this waits without limit, so that the node ends the process, as it does for any
+    task that is blocked in C code.
+    """
+    assert run.interrupted_by is not None
+    calls: list[_ThreadCall] = [call for call in tuple(run.thread_calls or ()) if call.is_abandoned]
+    for call in calls:
+        call.interrupt(run.ended_by or run.interrupted_by)
+    return all(call.ended.wait(_UNWIND_S if run.ended_by is None else None) for call in calls)

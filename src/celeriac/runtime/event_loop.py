@@ -1,0 +1,155 @@
+"""The event loop that a process's start-up code shares with its coroutine tasks.
+
+asyncio is imported on demand, so that a worker without coroutines does not load it.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+import warnings
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Any
+
+from celeriac.runtime.fork import after_fork
+
+if TYPE_CHECKING:
+    import asyncio
+
+CLEANUP_S = 1.0
+"""How long asyncio tasks get to finish after cancellation."""
+
+
+class ProcessLoop:
+    """The event loop of this process. The thread that starts the process runs it, unless another thread needs it first."""
+
+    def __init__(self) -> None:
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._owner = 0
+        """The thread that ran the start-up code."""
+        self.is_shared = False
+        """Whether start-up code has kept the loop, for example in a connection. All threads must then use it."""
+        self._is_inherited = False
+        """Whether asyncio's current loop may be that of the parent process."""
+        self._inherited: list[object] = []
+        self._lock = threading.Lock()
+        self._thread: threading.Thread | None = None
+
+    def get(self) -> asyncio.AbstractEventLoop:
+        """Return the loop, which is created if there is no open one."""
+        if self._loop is None or self._loop.is_closed():
+            import asyncio
+
+            self._loop, self._thread = asyncio.new_event_loop(), None
+        return self._loop
+
+    def take(self) -> asyncio.AbstractEventLoop:
+        """Return a loop for the caller to run. It is a new one if start-up code runs the first on its own thread."""
+        if self._loop is not None and self._loop.is_running():
+            self._loop = None
+        return self.get()
+
+    def is_idle_here(self) -> bool:
+        """Return whether the calling thread may run the loop itself."""
+        is_own = self._owner == threading.get_ident() and self._thread is None
+        return is_own and (self._loop is None or not self._loop.is_running())
+
+    @contextmanager
+    def starting(self) -> Iterator[None]:
+        """Make the loop asyncio's current one. If the block sets another, that becomes the loop of the process."""
+        self._owner = threading.get_ident()
+        if "asyncio" in sys.modules:
+            self._adopt_current()
+            sys.modules["asyncio"].set_event_loop(self.get())
+        loop = self._loop
+        references = sys.getrefcount(loop)
+        yield
+        if "asyncio" in sys.modules:
+            self._adopt_current()
+            # Connections, futures and asyncio tasks all refer to their loop.
+            self.is_shared |= self._loop is not loop or sys.getrefcount(loop) > references
+
+    def call(self, function: Callable[..., Any], /, **named: Any) -> Any:
+        """Return ``function(**named)``. If that is a coroutine, run it on the loop and return its result."""
+        value = function(**named)
+        if not isinstance(value, Coroutine):
+            return value
+        import asyncio
+
+        self.is_shared = True
+        loop = self.get()
+        if self.is_idle_here() and running_loop() is None:
+            return loop.run_until_complete(value)
+        return asyncio.run_coroutine_threadsafe(value, self.running()).result()
+
+    def running(self) -> asyncio.AbstractEventLoop:
+        """Return the loop, after giving it a thread of its own if nothing runs it."""
+        with self._lock:
+            loop = self.get()
+            if self._thread is None and not loop.is_running():
+                self._thread = threading.Thread(target=_run_until_stopped, args=(loop,), name="event-loop", daemon=True)
+                self._thread.start()
+        return loop
+
+    def close(self) -> None:
+        """Cancel what is left on the loop and close it, unless user code is running it. Idempotent."""
+        loop, thread, self._loop = self._loop, self._thread, None
+        if loop is None or loop.is_closed():
+            return
+        if thread is not None:
+            loop.call_soon_threadsafe(loop.stop)
+            thread.join(CLEANUP_S)
+        if not loop.is_running():
+            close_loop(loop)
+
+    def _adopt_current(self) -> None:
+        import asyncio
+
+        if self._is_inherited:
+            self._is_inherited = False
+            return
+        with warnings.catch_warnings(), suppress(RuntimeError):  # there is none, for example after `asyncio.run`
+            warnings.simplefilter("ignore", DeprecationWarning)  # about creating one
+            current = asyncio.get_event_loop()
+            if not current.is_closed():
+                self._loop = current
+
+    def forget(self) -> None:
+        """Drop the parent's loop in a forked process. It is never finalized, because they share its selector."""
+        self._inherited.append(self._loop)
+        self._loop, self._thread, self._lock, self.is_shared = None, None, threading.Lock(), False
+        self._owner, self._is_inherited = 0, "asyncio" in sys.modules
+
+
+process_loop = ProcessLoop()
+after_fork(process_loop.forget)
+
+
+def _run_until_stopped(loop: asyncio.AbstractEventLoop) -> None:
+    while True:
+        with suppress(SystemExit, KeyboardInterrupt):  # from code that a task left behind; other tasks need the loop
+            loop.run_forever()
+            return
+
+
+def close_loop(loop: asyncio.AbstractEventLoop) -> None:
+    """Cancel the tasks of a loop that is not running, wait at most `CLEANUP_S` seconds for them, and close it."""
+    import asyncio
+
+    loop.set_task_factory(None)  # a factory set by user code might raise
+    left = asyncio.all_tasks(loop)
+    for task in left:
+        task.cancel()
+    loop.run_until_complete(asyncio.wait([*left, loop.create_task(loop.shutdown_asyncgens())], timeout=CLEANUP_S))
+    loop.close()
+
+
+def running_loop() -> asyncio.AbstractEventLoop | None:
+    """Return the event loop that the calling thread is running, or None."""
+    import asyncio
+
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
