@@ -9,12 +9,12 @@ import inspect
 import logging
 import os
 import threading
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from contextlib import suppress
 from typing import Any
 
 import django
-from asgiref.sync import SyncToAsync
+from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
 from django.apps import apps
 from django.core import checks
 from django.core.cache import close_caches
@@ -91,6 +91,24 @@ def _close_outside_transactions() -> None:
                 connection.close()
 
 
+async def with_connections(own: Sequence[Any], body: Awaitable[Any]) -> Any:
+    """Await `body`, whose queries use the connections of the calling thread, with their transactions and schemas."""
+
+    def use_own() -> None:
+        for connection in own:
+            connections[connection.alias] = connection
+
+    for connection in own:
+        connection.inc_thread_sharing()
+    try:
+        async with ThreadSensitiveContext():  # a thread for this body's queries alone
+            await sync_to_async(use_own)()
+            return await body
+    finally:
+        for connection in own:
+            connection.dec_thread_sharing()
+
+
 def _check_before_receivers(**_: Any) -> None:
     """Drop broken connections before the project's receivers run. A signal without receivers costs no query."""
     for signal in _TASK_SIGNALS:
@@ -121,7 +139,7 @@ class _TaskConnections:
         if inspect.iscoroutinefunction(task.run):
             self._coroutines.add(task_id)
             SyncToAsync.single_thread_executor.submit(close_broken_connections)
-        else:
+        if not task.runs_on_loop:
             close_broken_connections()
 
     def after_task(self, task: Any, task_id: str, **_: Any) -> None:
@@ -134,7 +152,7 @@ class _TaskConnections:
             self._coroutines.discard(task_id)
             if not self._coroutines:  # another one may be reading from a cursor
                 SyncToAsync.single_thread_executor.submit(self._release, tasks_max)
-        else:
+        if not task.runs_on_loop:
             self._release(tasks_max)
 
     def _release(self, tasks_max: int) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Awaitable, Callable
 from types import CoroutineType
 from typing import Any
@@ -47,7 +46,7 @@ class Integration:
 
     def perform(self, task: Any, body: Callable[[], Any]) -> Any:
         """Run a task's body through `run`, or return the coroutine that runs it through `arun`."""
-        if inspect.iscoroutinefunction(task.run):
+        if task.runs_on_loop:
             return self.arun(task.request, body)
         value = self.run(task.request, body)
         # For example, `map` over a coroutine task is a plain function that returns a coroutine.

@@ -8,6 +8,7 @@ See `celeriac.worker.child.execute` for how each outcome of a run settles the ta
 
 from __future__ import annotations
 
+import inspect
 import logging
 import sys
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
@@ -20,6 +21,7 @@ from uuid import UUID
 
 from celeriac._state import task_named
 from celeriac.app.call_options import aapply_async_signature, apply_async_signature, typed_as
+from celeriac.app.custom_call import CustomCall
 from celeriac.app.retry import collect_retry, raise_original
 from celeriac.canvas.errbacks import takes_errors
 from celeriac.canvas.signature import Signature
@@ -81,6 +83,8 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
     They are detected when the task is bound and when a hook is set on the instance. A hook added to the class later is
     not called, unless it replaces another override.
     """
+    custom_call: CustomCall | None = None
+    """Runs a coroutine task whose class has a plain `__call__`. None for all other tasks."""
     _resolved: ResolvedOptions | None
     _policy: tuple[int, TaskPolicy] | None
     _annotations: Any = None
@@ -598,6 +602,12 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             object.__setattr__(self, "_policy", known)
         return known[1]
 
+    @property
+    def runs_on_loop(self) -> bool:
+        """Whether the task is called on an event loop. A `__call__` of its class decides that, or else its body."""
+        call = type(self).__call__
+        return inspect.iscoroutinefunction(self.run if call is TaskBase.__call__ else call)
+
     def write_record(self, record: Record) -> None:
         """Write a record to the app's result backend."""
         self.app.result_consumer.backend().write([record])
@@ -723,6 +733,8 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         self.app = app
         self._calls_itself = call is not None
         self._body = call or body
+        if call is not None and inspect.iscoroutinefunction(body) and not self.runs_on_loop:
+            self._body = self.custom_call = CustomCall(self)
         function = getattr(body, "__func__", body)
         # A method's first parameter is the task, not an argument of the call.
         self._check_arguments = ArgumentCheck(function, self.name, skip_first=function is not body)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
@@ -42,19 +41,17 @@ def _each(app: AppLike, mapping: Mapping[str, Any], it: Iterable[Iterable[Any]])
     """Call a task with each item in turn and return the results. For an async task, return a coroutine that does so."""
     sig = signature(mapping, app=app)
     task = sig.type
-    if inspect.iscoroutinefunction(task.run):
+    if task.runs_on_loop:
         return _each_awaited(sig, it)
     return [_call(sig, items) for items in it]
 
 
 def _call(sig: Any, items: Iterable[Any]) -> Any:
     """Call a signature with `items` before its own arguments, building the models that the task's annotations name."""
-    models = sig.type.models()
-    if models is None:
-        return sig(*items)
-    merged = sig.clone(tuple(items))
-    args, kwargs = models.load_arguments(merged.args, merged.kwargs)
-    return sig.type(*args, **kwargs)
+    task, merged = sig.type, sig.clone(tuple(items))
+    models = task.models()
+    args, kwargs = (merged.args, merged.kwargs) if models is None else models.load_arguments(merged.args, merged.kwargs)
+    return (task.custom_call or task)(*args, **kwargs)
 
 
 async def _each_awaited(sig: Any, it: Iterable[Iterable[Any]]) -> list[Any]:

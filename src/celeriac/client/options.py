@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import inspect
 import warnings
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
@@ -21,7 +20,7 @@ from celeriac.client.resolved import ResolvedOptions
 from celeriac.core.options import check_options, drop_conflicting
 from celeriac.core.prepare import SendDefaults
 from celeriac.model.errors import MaxRetriesExceededError, NoEffectWarning, OperationalError
-from celeriac.model.policy import TaskPolicy
+from celeriac.model.policy import GREEN_POOLS, TaskPolicy
 from celeriac.settings.pools import check_task_pool
 from celeriac.wire.serialization.serializers import serializer_named
 
@@ -322,6 +321,16 @@ def _resolve_options(app: AppLike, name: str, task: TaskLike | None) -> Resolved
     )
 
 
+def _default_pool(task: Any) -> str | None:
+    """Return the pool of a task that requests none, or None for the worker's first."""
+    if task.custom_call is None:
+        return "asyncio" if task.runs_on_loop else None
+    from celeriac.pools.patching import is_patched  # imported lazily: rarely needed
+
+    # It runs an event loop on its thread, which greenlets cannot do side by side.
+    return "asyncio" if any(map(is_patched, GREEN_POOLS)) else None
+
+
 def _is_overridden(owner: object, method: str) -> bool:
     return sum(method in vars(cls) for cls in type(owner).__mro__) > 1
 
@@ -400,7 +409,7 @@ def make_task_policy(task: TaskLike, app: AppLike) -> TaskPolicy:
         track_started=choose("track_started", "task_track_started"),
         store_errors_even_if_ignored=bool(choose("store_errors_even_if_ignored", "task_store_errors_even_if_ignored")),
         expires_s=float(expires) if isinstance(expires, (int, float)) else None,
-        pool=task.pool or ("asyncio" if inspect.iscoroutinefunction(task.run) else None),
+        pool=task.pool or _default_pool(task),
         send_events=bool(task.send_events),
         limits=make_limits(partial(explicit_option, task), task.run, conf),
         unique=make_uniqueness(partial(explicit_option, task), task.run),

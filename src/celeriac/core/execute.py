@@ -62,7 +62,7 @@ def execute(
     task = run.task
     task_id = run.context.id or ""
     hooks = task.own_hooks
-    run.parent = peek_run()
+    run.parent, run.run_coroutine = peek_run(), run_coroutine
     token = set_current_run(run)
     try:
         started = clock.monotonic()
@@ -182,7 +182,9 @@ def call_hooks(
     if "after_return" in task.own_hooks and state in (states.SUCCESS, states.FAILURE):
         value = outcome.value if state == states.SUCCESS else outcome.error
         # As in Celery, no einfo is passed here and no exception is being handled, even for failures.
-        _call(run, "after_return", hook_failed, task.after_return, state, value, run.context.id or "", args, kwargs, None)
+        _call(
+            run, "after_return", hook_failed, task.after_return, state, value, run.context.id or "", args, kwargs, None
+        )
 
 
 def call_while_handling(error: BaseException, call: Callable[[], T]) -> T:

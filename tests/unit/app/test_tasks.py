@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import asyncio
 import contextvars
 import inspect
 import pickle
@@ -466,3 +467,19 @@ def test_a_copy_of_the_context_of_a_finished_task_has_no_request(app, drain, how
     {"worker": upload.delay, "eager": lambda name: upload.apply((name,), throw=True), "call": upload}[how]("ann")
     assert [each.state for each in drain(app)] == ["SUCCESS"] * (how == "worker")
     assert copies[0].run(lambda: (upload.request.args, app.current_task, app.current_worker_task)) == (None, None, None)
+
+
+def test_an_eager_coroutine_runs_inside_a_plain_call_also_on_an_event_loop(app):
+    class Loud(app.Task):
+        def __call__(self, depth):
+            return super().__call__(depth).upper()
+
+    @app.task(base=Loud, bind=True)
+    async def echo(self, depth):
+        return "a" + await self.run(depth - 1) if depth else "b"
+
+    async def on_a_loop():
+        return echo.apply((1,)).get()
+
+    assert [echo.apply((1,)).get(), asyncio.run(on_a_loop())] == ["AB", "AB"]
+    assert inspect.iscoroutinefunction(echo.run)

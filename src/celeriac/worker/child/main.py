@@ -6,7 +6,6 @@ descriptors and one environment variable the state that a forked child inherits 
 
 from __future__ import annotations
 
-import inspect
 import logging
 import mmap
 import os
@@ -246,11 +245,7 @@ def _serve_prefork(
 
 def _coroutines_of(tasks: Mapping[str, Runnable]) -> frozenset[str]:
     """Return the names of the tasks that run as coroutines."""
-    return frozenset(
-        name
-        for name, task in tasks.items()
-        if inspect.iscoroutinefunction(getattr(task, "run", None)) or task.policy.is_batched
-    )
+    return frozenset(name for name, task in tasks.items() if task.runs_on_loop or task.policy.is_batched)
 
 
 def _is_coroutine(names: frozenset[str], job: JobFrame) -> bool:

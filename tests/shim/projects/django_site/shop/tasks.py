@@ -2,7 +2,7 @@ import os
 
 from celery import shared_task, signals
 from celery.contrib.django.task import DjangoTask
-from django.db import connection
+from django.db import connection, transaction
 from django_celery_results.models import TaskResult
 
 
@@ -36,3 +36,17 @@ def fail():
 @shared_task
 async def count_rows():
     return await TaskResult.objects.acount() >= 0
+
+
+class RolledBack(DjangoTask):
+    def __call__(self):
+        with transaction.atomic():
+            written = super().__call__()
+            transaction.set_rollback(True)
+        return [written, TaskResult.objects.filter(task_id="draft").count()]
+
+
+@shared_task(base=RolledBack)
+async def write_row():
+    await TaskResult.objects.acreate(task_id="draft")
+    return await TaskResult.objects.filter(task_id="draft").acount()

@@ -1,0 +1,122 @@
+"""Coroutine tasks whose class overrides `__call__` with a plain function.
+
+Such a `__call__` is one of two kinds. A *bridge* runs the coroutine itself, for example with `asyncio.run`, and needs
+`run` to return it. A *wrapper* is written for plain functions, for example a ``with`` block around `run`, and needs `run`
+to return only when the body has ended. Both call `run` in the same way, so they are told apart by their code. See
+``docs/adr/0036-coroutines-and-custom-call.md``.
+"""
+
+from __future__ import annotations
+
+import inspect
+import re
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial, update_wrapper
+from types import CodeType, CoroutineType, FunctionType, MethodType
+from typing import Any
+
+from celeriac.model.context import get_worker_run
+from celeriac.model.errors import ImproperlyConfigured
+from celeriac.runtime.event_loop import running_loop
+
+_BRIDGE_NAMES = re.compile(
+    r"run_until_complete|run_coro|run_a?sync|async_?to_?sync|iscoroutine$|isawaitable|anyio", re.IGNORECASE
+)
+_DEPTH_MAX = 2
+"""How many levels of helper functions below `__call__` are searched."""
+
+
+class CustomCall:
+    """A callable that runs a coroutine task through the `__call__` of its class."""
+
+    def __init__(self, task: Any) -> None:
+        self._task = task
+        self._is_bridge: bool | None = None
+        """Decided on first use, when the modules that `__call__` refers to are complete."""
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Return the result of `__call__`. Raises ImproperlyConfigured if the body would run after it has returned."""
+        task, run = self._task, get_worker_run()
+        if run is None:  # `map` was called as a plain function
+            return task(*args, **kwargs)
+        if self._is_bridge is None:
+            calls = [vars(cls)["__call__"] for cls in type(task).__mro__ if "__call__" in vars(cls)]
+            self._is_bridge = any(_runs_coroutines(call, task, _DEPTH_MAX) for call in calls)
+        if not self._is_bridge and not isinstance(task.run, _BlockingRun):
+            vars(task)["run"] = _BlockingRun.of(task)
+        run.custom_call = (task, running_loop())
+        try:
+            value = task(*args, **kwargs)
+        finally:
+            run.custom_call = None
+        if type(value) is CoroutineType and value.cr_code is getattr(inspect.unwrap(task.run), "__code__", None):
+            value.close()
+            raise ImproperlyConfigured(
+                f"task {task.name} is a coroutine, but the __call__ of its class returned before the body had started. "
+                "Define it as `async def __call__`, and await self.run(...) in it"
+            )
+        return value
+
+
+class _BlockingRun(partial):  # type: ignore[type-arg]
+    """A task's `run`, which runs the coroutine to its end when a wrapper calls it.
+
+    It is a `partial` so that `inspect.iscoroutinefunction` still recognizes it.
+    """
+
+    task: Any
+
+    @classmethod
+    def of(cls, task: Any) -> _BlockingRun:
+        """Return the replacement for the task's `run`."""
+        body = task.run
+        made = cls(body.__func__, body.__self__) if inspect.ismethod(body) else cls(body)
+        update_wrapper(made, body)
+        made.task = task
+        return made
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        value, run = super().__call__(*args, **kwargs), get_worker_run()
+        if run is None or run.run_coroutine is None or run.custom_call != (self.task, running_loop()):
+            return value
+        if (django := sys.modules.get("celeriac.app.django")) is not None:
+            value = django.with_connections(django.connections.all(), value)
+        return run.run_coroutine(value)
+
+
+def _runs_coroutines(function: Any, task: Any, depth: int) -> bool:
+    """Return whether a function, or one that it refers to, contains code that runs a coroutine."""
+    # Not `isinstance`, which would evaluate a lazy proxy such as Flask's `current_app`.
+    function = function.__func__ if type(function) in (staticmethod, classmethod, MethodType) else function
+    if type(function) is not FunctionType or _is_ours(function, task):
+        return False
+    if function.__module__ == "asyncio.runners":
+        return True
+    codes = list(_with_nested(function.__code__))
+    names = {name for code in codes for name in code.co_names}
+    if any(code.co_flags & inspect.CO_COROUTINE for code in codes) or any(map(_BRIDGE_NAMES.search, names)):
+        return True
+    if not depth:
+        return False
+    found = [task, *(function.__globals__.get(name, sys.modules.get(name)) for name in names)]
+    for cell in function.__closure__ or ():
+        with suppress(ValueError):  # not assigned yet
+            found.append(cell.cell_contents)
+    for _ in range(2):  # for `self.runner.run`
+        found += [inspect.getattr_static(each, name, None) for each in found if each is not None for name in names]
+    return any(_runs_coroutines(each, task, depth - 1) for each in {id(each): each for each in found}.values())
+
+
+def _is_ours(function: Any, task: Any) -> bool:
+    """Return whether this is the task's body or a function of Celeriac, neither of which is a bridge."""
+    is_body = any(function is getattr(run := vars(cls).get("run"), "__func__", run) for cls in type(task).__mro__)
+    return is_body or str(function.__module__).partition(".")[0] in ("celeriac", "celery")
+
+
+def _with_nested(code: CodeType) -> Iterator[CodeType]:
+    yield code
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _with_nested(constant)
