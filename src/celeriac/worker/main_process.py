@@ -162,7 +162,8 @@ class _MainProcess:
         self._is_busy = lambda: any(slot_table.all_running(record, records))
         self._is_serving = True
         try:
-            serve_in_main(sockets, SlotRef(slot_table, record), self._tasks, config, self._on_serving)
+            if not serve_in_main(sockets, SlotRef(slot_table, record), self._tasks, config, self._on_serving):
+                self._quit()
         except BaseException as exc:
             if isinstance(exc, SystemExit) and not self._is_ready:
                 self._hub.on_exit(exc)

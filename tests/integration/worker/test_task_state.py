@@ -179,4 +179,11 @@ def test_start_up_and_shutdown_code_shares_the_loop_of_tasks(tmp_path: Path, poo
         assert [result.get(WAIT_S) for result in results] == [True] * 4
         assert project.call("is_on_loop_of_start_up", WAIT_S, soft_time_limit=LIMIT_S) == "soft limit"
         assert project.worker.stop() == 0
-        assert pool == "solo" or set(project.notes("shutdown")) == {"True"}
+        assert set(project.notes("shutdown")) == {"True"}
+
+
+@pytest.mark.proof
+def test_a_solo_worker_replaces_its_process_when_a_soft_limit_leaves_a_blocked_thread(tmp_path: Path) -> None:
+    with started(tmp_path, "solo") as project:
+        assert project.call("on_thread", "blocked", "sync_to_async", "blocks", soft_time_limit=LIMIT_S) == "soft limit"
+        assert project.call("pid") != int(project.notes("blocked")[0])

@@ -49,6 +49,8 @@ class ProcessEnv:
         self.header_values: dict[str, object] | None = None
         self.propagates: tuple[type[BaseException], ...] = ()
         """`Run.propagates` of every run."""
+        self.has_blocked_thread = False
+        """Whether an interrupted task has left a blocked thread, so that the process must be replaced."""
 
 
 class ExecutionSlot:

@@ -125,7 +125,7 @@ def perform(
     if builder.signals is not None:
         builder.send_postrun(outcome)
     run.is_over = True
-    return _after_thread_calls(run, result) if run.thread_calls and run.interrupted_by else result
+    return _after_thread_calls(slot.env, run, result) if run.thread_calls and run.interrupted_by else result
 
 
 async def perform_async(
@@ -173,11 +173,11 @@ async def perform_async(
         builder.send_postrun(outcome)
     builder.run.is_over = True
     if builder.run.thread_calls and builder.run.interrupted_by:
-        return await run_in_thread(partial(_after_thread_calls, builder.run), result)
+        return await run_in_thread(partial(_after_thread_calls, slot.env, builder.run), result)
     return result
 
 
-def _after_thread_calls(run: Run, result: JobResult) -> JobResult:
+def _after_thread_calls(env: ProcessEnv, run: Run, result: JobResult) -> JobResult:
     """Stop what an interrupted coroutine has left on other threads. If a call stays, have the process replaced."""
     from celeriac.pools.thread_calls import stop_thread_calls  # imported lazily: it loads asyncio
 
@@ -189,6 +189,7 @@ def _after_thread_calls(run: Run, result: JobResult) -> JobResult:
         run.context.id,
         extra={"action": "thread_left_behind"},
     )
+    env.has_blocked_thread = True
     return replace(result, retires=True)
 
 

@@ -114,12 +114,15 @@ def serve_in_main(
     tasks: Mapping[str, Runnable],
     config: WorkerConfig,
     on_start: Callable[[], None],
-) -> None:
-    """Run the default pool in the main process until the node retires it. Call `on_start` before the first job."""
+) -> bool:
+    """Run the default pool in the main process until the node retires it, and return whether the process is still usable.
+
+    `on_start` is called before the first job.
+    """
     env, policy = make_env(config, tasks, slot_ref.slot_table.is_stopping), config.policy.pools[0]
     if not config.is_solo:
         _serve_slots(sockets, slot_ref, tasks, env, ChildLimits(), policy, on_start)
-        return
+        return not env.has_blocked_thread
     slot = JobSlot(tasks, env, waiting=_no_waiting)
     host = PreforkHost(sockets, slot_ref, slot.perform, slot.break_in, ChildLimits())
     env.on_started = host.keep
@@ -135,6 +138,7 @@ def serve_in_main(
     with process_signals(config.hostname):
         on_start()
         host.serve(soft_signal=False)
+    return not env.has_blocked_thread
 
 
 def error_of_signal(signum: int) -> BaseException:
