@@ -9,12 +9,12 @@ import inspect
 import logging
 import os
 import threading
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from contextlib import suppress
 from typing import Any
 
 import django
-from asgiref.sync import SyncToAsync
+from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
 from django.apps import apps
 from django.core import checks
 from django.core.cache import close_caches
@@ -23,6 +23,7 @@ from django.db import Error, connections, reset_queries
 from celeriac.runtime import signals
 from celeriac.runtime.django_tests import is_testing
 from celeriac.runtime.fork import WORKER_FORK_HOOKS
+from celeriac.runtime.system import has_green_threads
 
 log = logging.getLogger("celeriac.worker")
 
@@ -83,11 +84,29 @@ def close_broken_connections(**_: Any) -> None:
 
 
 def _close_outside_transactions() -> None:
-    """Close connections that would keep the test database from being dropped, except those with a test's transaction."""
+    """Close this thread's connections whatever their age, except those in a transaction, such as that of a test."""
     for connection in connections.all(initialized_only=True):
         if not connection.in_atomic_block:
             with suppress(Error):  # a broken connection is dropped anyway
                 connection.close()
+
+
+async def with_connections(own: Sequence[Any], body: Awaitable[Any]) -> Any:
+    """Await `body`, whose queries use the connections of the calling thread, with their transactions and schemas."""
+
+    def use_own() -> None:
+        for connection in own:
+            connections[connection.alias] = connection
+
+    for connection in own:
+        connection.inc_thread_sharing()
+    try:
+        async with ThreadSensitiveContext():  # a thread for this body's queries alone
+            await sync_to_async(use_own)()
+            return await body
+    finally:
+        for connection in own:
+            connection.dec_thread_sharing()
 
 
 def _check_before_receivers(**_: Any) -> None:
@@ -120,7 +139,7 @@ class _TaskConnections:
         if inspect.iscoroutinefunction(task.run):
             self._coroutines.add(task_id)
             SyncToAsync.single_thread_executor.submit(close_broken_connections)
-        else:
+        if not task.runs_on_loop:
             close_broken_connections()
 
     def after_task(self, task: Any, task_id: str, **_: Any) -> None:
@@ -133,12 +152,12 @@ class _TaskConnections:
             self._coroutines.discard(task_id)
             if not self._coroutines:  # another one may be reading from a cursor
                 SyncToAsync.single_thread_executor.submit(self._release, tasks_max)
-        else:
+        if not task.runs_on_loop:
             self._release(tasks_max)
 
     def _release(self, tasks_max: int) -> None:
         self._thread.tasks = getattr(self._thread, "tasks", 0) + 1
-        if is_testing():
+        if is_testing() or has_green_threads():  # a greenlet's connections cannot serve another task
             _close_outside_transactions()
         elif self._thread.tasks % tasks_max == 0:
             for connection in connections.all(initialized_only=True):

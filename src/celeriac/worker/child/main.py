@@ -6,7 +6,6 @@ descriptors and one environment variable the state that a forked child inherits 
 
 from __future__ import annotations
 
-import inspect
 import logging
 import mmap
 import os
@@ -115,12 +114,15 @@ def serve_in_main(
     tasks: Mapping[str, Runnable],
     config: WorkerConfig,
     on_start: Callable[[], None],
-) -> None:
-    """Run the default pool in the main process until the node retires it. Call `on_start` before the first job."""
+) -> bool:
+    """Run the default pool in the main process until the node retires it, and return whether the process is still usable.
+
+    `on_start` is called before the first job.
+    """
     env, policy = make_env(config, tasks, slot_ref.slot_table.is_stopping), config.policy.pools[0]
     if not config.is_solo:
         _serve_slots(sockets, slot_ref, tasks, env, ChildLimits(), policy, on_start)
-        return
+        return not env.has_blocked_thread
     slot = JobSlot(tasks, env, waiting=_no_waiting)
     host = PreforkHost(sockets, slot_ref, slot.perform, slot.break_in, ChildLimits())
     env.on_started = host.keep
@@ -136,6 +138,7 @@ def serve_in_main(
     with process_signals(config.hostname):
         on_start()
         host.serve(soft_signal=False)
+    return not env.has_blocked_thread
 
 
 def error_of_signal(signum: int) -> BaseException:
@@ -246,11 +249,7 @@ def _serve_prefork(
 
 def _coroutines_of(tasks: Mapping[str, Runnable]) -> frozenset[str]:
     """Return the names of the tasks that run as coroutines."""
-    return frozenset(
-        name
-        for name, task in tasks.items()
-        if inspect.iscoroutinefunction(getattr(task, "run", None)) or task.policy.is_batched
-    )
+    return frozenset(name for name, task in tasks.items() if task.runs_on_loop or task.policy.is_batched)
 
 
 def _is_coroutine(names: frozenset[str], job: JobFrame) -> bool:
