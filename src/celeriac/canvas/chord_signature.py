@@ -82,6 +82,11 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
         return self.header.parts()
 
     @property
+    def id(self) -> str | None:
+        """The id of the body, or None if the chord has neither been frozen nor given an id."""
+        return self.node.options.get("task_id") or Signature.of(self._chord().body).id
+
+    @property
     def header(self) -> group[Any]:
         """The header, as a group."""
         header, _ = self.parts()

@@ -25,7 +25,8 @@ def signature(varies: Any, *args: Any, **kwargs: Any) -> Signature[Any]:
     """
     app: AppLike | None = kwargs.pop("app", None)
     if isinstance(varies, Signature):
-        return Signature.of(varies.clone(*args, **kwargs).node, app if app is not None else varies._app)  # noqa: SLF001
+        copy = varies.clone(*args, **kwargs)
+        return copy if app is None else copy.wrap_node(copy.node, app)
     if isinstance(varies, Mapping):
         made: Signature[Any] = Signature.from_dict(varies, app)
         return made.clone(*args, **kwargs) if args or kwargs else made

@@ -72,6 +72,12 @@ class chain(Signature[R], node=Chain):  # noqa: N801 - Celery's public name
         """The steps, in running order. Changing a step in place changes the chain."""
         return self.parts()
 
+    @property
+    def id(self) -> str | None:
+        """The id of the last step, or None if the chain has neither been frozen nor given an id."""
+        steps = self._steps()
+        return self.node.options.get("task_id") or (Signature.of(steps[-1]).id if steps else None)
+
     def unchain_tasks(self) -> list[Signature[Any]]:
         """Return the steps as independent signatures."""
         return [Signature.of(step, self._app) for step in self._steps()]

@@ -77,7 +77,7 @@ class Signature(NodeMapping, Generic[R_co]):
         **more: More call options, which override `options`.
     """
 
-    __slots__ = ("__weakref__", "_app")
+    __slots__ = ("__dict__", "__weakref__", "_app")
 
     _class_of: ClassVar[dict[type[Any] | str, type[Signature[Any]]]] = {}
     """Signature classes by node type, or by the name of the built-in task that they call."""

@@ -20,7 +20,7 @@ class ResultBase(ResultHandle):
 
     TimeoutError = TimeoutError
 
-    __slots__ = ()
+    __slots__ = ("__dict__",)  # for attributes of a program's own, and for `mock.patch.object`
 
     parent: ResultBase | None
     """The result of the previous step of the workflow, or None."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar, Protocol
 
@@ -67,6 +68,7 @@ class WorkController(MissingAttributeHints):
         self.app = app
         self.options: dict[str, Any] = {**(options or {}), "hostname": hostname}
         self.hostname = hostname
+        self.created_at = time.time()
         self.hub = Hub()
         self.timer = self.hub.timer
         self.steps: list[Any] = []
