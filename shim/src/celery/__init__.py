@@ -29,7 +29,7 @@ from celeriac import (
 )
 from celeriac._state import set_default_app_factory
 from celeriac.model.tolerance import tolerate_mistakes
-from celery import _agents, _codecs, _kin, _signatures, _state, _tasks, _waiting  # noqa: F401 - some connect receivers
+from celery import _agents, _canvas, _codecs, _kin, _results, _signatures, _state, _tasks, _waiting  # noqa: F401 - imported for their effect
 from celery._submodules import submodule
 from celery.app.base import Celery, default_app
 
@@ -76,7 +76,6 @@ __all__ = [
     "xstarmap",
 ]
 
-_tasks.install()
 _signatures.install()
 _kin.install()
 _codecs.install()

@@ -34,7 +34,7 @@ KIN: dict[str, tuple[type, ...]] = {
 }
 """By module: the Celeriac exceptions that have a namesake in it."""
 
-_COMPANIONS = {"sentry_sdk.integrations.celery": "celery._sentry"}
+_COMPANIONS = {"sentry_sdk.integrations.celery": "celery._sentry", "celeriac.worker.steps.controller": "celery._worker"}
 """By module: the module of this package that is imported with it."""
 _WATCHED = (*KIN, *_COMPANIONS)
 

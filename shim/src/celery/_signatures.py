@@ -39,12 +39,19 @@ def install() -> None:
 
 
 def _initialize_any(self: Signature[Any], task: Any = None, *args: Any, **options: Any) -> None:
+    if self.kind and options.get("subtask_type") == self.kind:
+        options["subtask_type"] = self.base_kind()
+    elif self.kind and isinstance(task, Mapping) and task.get("subtask_type") == self.kind:
+        task = {**task, "subtask_type": self.base_kind()}
     _initialize(self, "" if task is None else task, *args, **options)
     if isinstance(task, Mapping):
         dict.update(self, _extra_items(task))
 
 
 def _from_any_dict(cls: Any, d: Mapping[str, Any], app: Any = None) -> Any:
+    registered = Signature._by_kind.get(str(d.get("subtask_type")), cls)  # noqa: SLF001 - this replaces a method
+    if registered is not cls and registered.from_dict.__func__ is not _from_any_dict:
+        return registered.from_dict(d, app=app)
     signature = _from_dict(cls, d, app)
     dict.update(signature, _extra_items(d))
     return signature
@@ -84,6 +91,8 @@ def _set_any_item(self: NodeMapping, key: str, value: Any) -> None:
         self.node = replace(self.node, options={k: v for k, v in self.node.options.items() if k != _INVALID})
     elif key == "options" and getattr(self.node, "task", None) == _NO_TASK:
         value = {**(value or {}), _INVALID: self.node.options[_INVALID]}
+    elif key == "subtask_type" and value == self.kind:
+        return
     (_set_item if key in KEYS else dict.__setitem__)(self, key, value)
 
 

@@ -1,37 +1,129 @@
-"""The methods of Celery's `Task` that exist only for programs and packages that extend it."""
+"""The attributes of Celery's `Task` and `Context` that exist only for programs and packages that extend them."""
 
 from __future__ import annotations
 
+import functools
+from collections.abc import Callable
 from typing import Any
 
 from celeriac import Task
+from celeriac._state import get_current_app
+from celeriac.client.options import FROM_SETTINGS
+from celeriac.model.context import Context
 from celeriac.model.message import strip_broker_headers
+from celery._extend import derived, extends
 from celery._state import RequestStack
 
 _SAME_NAME = (
     "root_id", "parent_id", "group_index", "shadow", "chord", "chain", "expires", "reply_to", "retries",
-    "replaced_task_nesting", "stamped_headers",
+    "replaced_task_nesting", "origin",
 )  # fmt: skip
+_CALL_OPTIONS = (
+    "queue", "routing_key", "exchange", "priority", "expires", "serializer", "delivery_mode", "compression",
+    "time_limit", "soft_time_limit", "immediate", "mandatory",
+)  # fmt: skip
+_SET_BY_BINDING = frozenset({"_resolved", "_policy", "_checks_arguments", "_read_models", "_autoretry_for"})
+_bind, _from_settings = Task.bind, Task._from_settings  # noqa: SLF001 - extended below
 
 
-def install() -> None:
-    """Add the methods to `Task`. Idempotent."""
-    Task._get_app = lambda self: self.app  # noqa: SLF001 - Celery's name
-    Task.request_stack = property(RequestStack)
-    Task.signature_from_request = Task.subtask_from_request = signature_from_request
+@extends(Context)
+class _Context:
+    def as_execution_options(self: Any) -> dict[str, Any]:
+        """Return the call options that repeat this request, with its id and its place in its workflow."""
+        options = {name: getattr(self, name) for name in _SAME_NAME}
+        options["time_limit"], options["soft_time_limit"] = self.timelimit or (None, None)
+        options.update(task_id=self.id, group_id=self.group, link=self.callbacks, link_error=self.errbacks)
+        options["headers"] = strip_broker_headers(self.headers or {})
+        if self.stamps:
+            options.update(self.stamps, stamped_headers=self.stamped_headers)
+        return options
 
 
-def signature_from_request(
-    self: Any, request: Any = None, args: Any = None, kwargs: Any = None, queue: Any = None, **extra: Any
-) -> Any:
-    """Return a signature that repeats a request, by default the current one, with its id and place in its workflow."""
-    request = self.request if request is None else request
-    delivery = request.delivery_info or {}
-    options = {name: request.get(name) for name in _SAME_NAME} | (request.stamps or {})
-    options["time_limit"], options["soft_time_limit"] = request.timelimit or (None, None)
-    options.update(task_id=request.id, group_id=request.group, link=request.callbacks, link_error=request.errbacks)
-    options.update(queue=queue or delivery.get("routing_key"), priority=delivery.get("priority"))
-    options["headers"] = strip_broker_headers(request.headers or {})
-    given = {name: value for name, value in options.items() if value is not None}
-    args, kwargs = request.args if args is None else args, request.kwargs if kwargs is None else kwargs
-    return self.signature(args, kwargs, {**given, **extra})
+class _App:
+    """``app`` of a class, and of a task that is not bound. A bound task has its own attribute."""
+
+    def __get__(self, task: Any, cls: Any) -> Any:
+        return cls._app or get_current_app()
+
+
+class _Setting:
+    """An option of a class that defaults to a setting. It is None until the class has an app."""
+
+    def __init__(self, setting: str) -> None:
+        self._setting = setting
+
+    def __get__(self, task: Any, cls: Any) -> Any:
+        if task is not None:
+            raise AttributeError(self._setting)  # the task has not set the option, so its `__getattr__` answers
+        return cls._app and cls._app.conf[self._setting]
+
+
+class _Bind:
+    """``bind``, which Celery's programs call on the class."""
+
+    def __get__(self, task: Any, cls: Any) -> Callable[[Any], Any]:
+        return functools.partial(_bind_class, cls) if task is None else functools.partial(_bind, task)
+
+
+def _bind_class(cls: Any, app: Any) -> Any:
+    if vars(cls).get("_app") is not app:
+        cls._app = app
+        cls.on_bound(app)
+    return app
+
+
+@extends(Task)
+class _Task:
+    name = _app = None
+    app, bind = _App(), _Bind()
+    from_config = tuple(FROM_SETTINGS.items())
+    request_stack = property(RequestStack)
+
+    @classmethod
+    def _get_app(cls: Any) -> Any:
+        return cls.app
+
+    def _get_request(self: Any) -> Context:
+        return self.request
+
+    def _get_exec_options(self: Any) -> dict[str, Any]:
+        return {name: getattr(self, name, None) for name in _CALL_OPTIONS}
+
+    @derived
+    def __header__(self: Any) -> Callable[..., None]:
+        """A function that raises TypeError for arguments that the task does not take."""
+        return lambda *args, **kwargs: self._check_arguments(args, kwargs)
+
+    def _from_settings(self: Any, name: str) -> Any:
+        # As in Celery, a task with a name can be used without having been registered.
+        if name in _SET_BY_BINDING and self.name and "_body" not in vars(self):
+            _bind(self, self.app)
+            return getattr(self, name)
+        return _from_settings(self, name)
+
+    @classmethod
+    def add_around(cls, attr: str, around: Callable[..., Any]) -> None:
+        """Replace the method `attr` with ``around(method)``, where `method` is without any earlier wrapper."""
+        method = getattr(cls, attr)
+        method = getattr(method, "__wrapped__", None) or method
+        wrapper: Any = around(method)
+        wrapper.__wrapped__ = method
+        setattr(cls, attr, wrapper)
+
+    def signature_from_request(
+        self: Any, request: Any = None, args: Any = None, kwargs: Any = None, queue: Any = None, **extra: Any
+    ) -> Any:
+        """Return a signature that repeats a request, by default the current one."""
+        request = self.request if request is None else request
+        delivery = request.delivery_info or {}
+        options = request.as_execution_options()
+        options.update(queue=queue or delivery.get("routing_key"), priority=delivery.get("priority"), origin=None)
+        given = {name: value for name, value in options.items() if value is not None}
+        args, kwargs = request.args if args is None else args, request.kwargs if kwargs is None else kwargs
+        return self.signature(args, kwargs, {**given, **extra})
+
+    subtask_from_request = signature_from_request
+
+
+for _option, _setting in FROM_SETTINGS.items():
+    setattr(Task, _option, _Setting(_setting))

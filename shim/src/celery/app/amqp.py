@@ -5,12 +5,13 @@ from __future__ import annotations
 import textwrap
 import warnings
 from collections.abc import Iterable, Mapping
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, NamedTuple
 
 import kombu
 
 from celeriac import Celeriac, uuid
+from celeriac.app.queue_selection import QueueSelection
 from celeriac.client.options import resolve_options_by_name
 from celeriac.core.prepare import prepare
 from celeriac.model.context import get_worker_run
@@ -19,6 +20,8 @@ from celeriac.model.errors import NoEffectWarning
 from celeriac.settings.adapters import make_entities
 from celeriac.wire.headers import STANDARD_HEADERS
 from celeriac.wire.protocol2 import headers_of, links_of
+from celeriac.wire.saferepr import CHARS_MAX, saferepr
+from celery._extend import derived, positional
 from celery._state import get_current_app, workers
 from celery.app.base import Celery
 
@@ -33,6 +36,9 @@ _IN_MESSAGE = frozenset(
     {*_SAME_NAME, "countdown", "group_id", "time_limit", "soft_time_limit", "reply_to", "chain", "chord"}
 )
 """The call options that `AMQP.create_task_message` takes under the same name."""
+_AS_TASK_V2 = """task_id name args kwargs countdown eta group_id group_index expires retries chord callbacks errbacks
+reply_to time_limit soft_time_limit create_sent_event root_id parent_id shadow chain now timezone origin ignore_result
+argsrepr kwargsrepr stamped_headers replaced_task_nesting"""
 
 
 class task_message(NamedTuple):  # noqa: N801 - Celery's name
@@ -45,55 +51,88 @@ class task_message(NamedTuple):  # noqa: N801 - Celery's name
 
 
 class Queues(dict[str, kombu.Queue]):
-    """The app's queues by name. A missing one is created if `task_create_missing_queues` is on."""
+    """Queues by name or alias. One without an exchange or a routing key gets the default.
 
-    def __init__(self, app: Any) -> None:
-        self._app = app
-        super().__init__({name: self._describe(name) for name in app.router().queues})
+    With `create_missing`, looking up an unknown name adds a queue with an exchange and a key of that name.
+    """
 
-    def _describe(self, name: str) -> kombu.Queue:
-        queue = self._app.conf.derived(make_entities).queue(name)
-        main = queue.main_exchange
-        exchange = kombu.Exchange(main.name, main.type, durable=main.durable, auto_delete=main.auto_delete)
-        flags = {"durable": queue.durable, "auto_delete": queue.auto_delete, "exclusive": queue.exclusive}
-        return kombu.Queue(queue.name, exchange, queue.routing_key, queue_arguments=queue.arguments or None, **flags)
+    def __init__(
+        self,
+        queues: Any = None,
+        default_exchange: kombu.Exchange | None = None,
+        create_missing: bool = True,
+        create_missing_queue_type: str | None = None,
+        create_missing_queue_exchange_type: str | None = None,
+        autoexchange: Any = None,
+        max_priority: int | None = None,
+        default_routing_key: str | None = None,
+    ) -> None:
+        self.default_exchange, self.default_routing_key = default_exchange, default_routing_key
+        self.create_missing, self.create_missing_queue_type = create_missing, create_missing_queue_type or "classic"
+        self.create_missing_queue_exchange_type = create_missing_queue_exchange_type
+        self.autoexchange, self.max_priority = autoexchange or kombu.Exchange, max_priority
+        self._selection = QueueSelection()
+        for name, queue in queues.items() if isinstance(queues, Mapping) else ((q.name, q) for q in queues or ()):
+            self.add(name, **queue) if isinstance(queue, Mapping) else self.add(queue)
+
+    @property
+    def aliases(self) -> dict[str, kombu.Queue]:
+        """The queues that have an alias, by that."""
+        return {queue.alias: queue for queue in self.values() if queue.alias}
 
     def __missing__(self, name: str) -> kombu.Queue:
-        if not self._app.conf["task_create_missing_queues"]:
-            raise KeyError(name)
-        return self.setdefault(name, self._describe(name))
+        if name in self.aliases or not self.create_missing:
+            return self.aliases[name]
+        return self.setdefault(name, self.new_missing(name))
+
+    def new_missing(self, name: str) -> kombu.Queue:
+        """Return the queue that would be created for an unknown name."""
+        exchange = self.autoexchange(name)
+        exchange.type = self.create_missing_queue_exchange_type or exchange.type
+        arguments = {"x-queue-type": "quorum"} if self.create_missing_queue_type == "quorum" else None
+        return self._completed(kombu.Queue(name, exchange, name, queue_arguments=arguments))
+
+    def _completed(self, queue: kombu.Queue) -> kombu.Queue:
+        if self.default_exchange is not None and not (queue.exchange and queue.exchange.name):
+            queue.exchange = self.default_exchange
+        queue.routing_key = queue.routing_key or self.default_routing_key
+        if self.max_priority is not None:
+            queue.queue_arguments = {"x-max-priority": self.max_priority, **(queue.queue_arguments or {})}
+        return queue
 
     def add(self, queue: Any, **options: Any) -> kombu.Queue:
-        """Add a queue, given as a `Queue` or as a name with options, to `task_queues`. Return it."""
-        new = queue_of(options, queue) if isinstance(queue, str) and options else queue_of(queue)
-        conf = self._app.conf
-        known = conf.derived(make_entities)
-        others = [known.queue(name) for name in self._app.router().queues if name != new.name]
-        # A name alone gets its own exchange and key, as a queue that is created on demand does.
-        conf["task_queues"] = [*others, known.queue(queue) if isinstance(queue, str) and not options else new]
-        self[new.name] = self._describe(new.name)
-        return self[new.name]
+        """Add a queue, given as a `Queue` or as a name with options, and return it."""
+        if isinstance(queue, str):
+            key = options.get("routing_key") or options.get("binding_key") or queue
+            queue = kombu.Queue.from_dict(queue, **{**options, "routing_key": key})
+        self[queue.name] = self._completed(queue)
+        return queue
+
+    def add_compat(self, name: str, **options: Any) -> kombu.Queue:
+        """Add a queue that is given as a name with options, and return it."""
+        return self.add(name, **options)
 
     def select_add(self, queue: Any, **options: Any) -> kombu.Queue:
-        """Add a queue and make this app's worker consume from it too. Call it in or before `celeryd_after_setup`."""
+        """Add a queue to these and to `consume_from`. For a worker, call it in or before `celeryd_after_setup`."""
         added = self.add(queue, **options)
-        self._app.queue_selection.select_add(added.name)
+        self._selection.select_add(added.name)
         return added
 
     def select(self, include: str | Iterable[str] | None) -> None:
-        """Make this app's worker consume only from these queues."""
-        self._app.queue_selection.select(include)
+        """Limit `consume_from` to these queues."""
+        self._selection.select(include)
 
     def deselect(self, exclude: str | Iterable[str] | None) -> None:
-        """Keep this app's worker from consuming from these queues."""
-        self._app.queue_selection.deselect(exclude)
+        """Remove these queues from `consume_from`."""
+        self._selection.deselect(exclude)
 
     @property
     def consume_from(self) -> dict[str, kombu.Queue]:
-        """The queues that the worker starts with, by name."""
-        worker = workers.get(self._app)
-        names = self._app.queue_selection.apply(self._app.router().queues if worker is None else worker.config.queues)
-        return {name: self.get(name) or self._describe(name) for name in names}
+        """The queues that a worker starts with, by name."""
+        return {name: self.get(name) or self.new_missing(name) for name in self._selection.apply(self._unselected())}
+
+    def _unselected(self) -> Iterable[str]:
+        return self
 
     def format(self, indent: int = 0, indent_first: bool = True) -> str:
         """Return one line for each queue in `consume_from`."""
@@ -103,6 +142,51 @@ class Queues(dict[str, kombu.Queue]):
         ]
         text = textwrap.indent("\n".join(lines), " " * indent)
         return text if indent_first else text.lstrip()
+
+
+class _AppQueues(Queues):
+    """``app.amqp.queues``, which reads and changes `task_queues` and the app's `queue_selection`."""
+
+    def __init__(self, app: Any) -> None:
+        super().__init__(**_queue_defaults(app))
+        self._app, self._selection = app, app.queue_selection
+        self.update({name: self.new_missing(name) for name in app.router().queues})
+
+    def new_missing(self, name: str) -> kombu.Queue:
+        """Return a queue as the settings describe it."""
+        queue = self._app.conf.derived(make_entities).queue(name)
+        main = queue.main_exchange
+        exchange = kombu.Exchange(main.name, main.type, durable=main.durable, auto_delete=main.auto_delete)
+        same = {key: getattr(queue, key) for key in ("durable", "auto_delete", "exclusive", "alias")}
+        return kombu.Queue(queue.name, exchange, queue.routing_key, queue_arguments=queue.arguments or None, **same)
+
+    def add(self, queue: Any, **options: Any) -> kombu.Queue:
+        """Add a queue, given as a `Queue` or as a name with options, to `task_queues`. Return it."""
+        new = queue_of(options, queue) if isinstance(queue, str) and options else queue_of(queue)
+        conf = self._app.conf
+        known = conf.derived(make_entities)
+        others = [known.queue(name) for name in self._app.router().queues if name != new.name]
+        # A name alone gets its own exchange and key, as a queue that is created on demand does.
+        conf["task_queues"] = [*others, known.queue(queue) if isinstance(queue, str) and not options else new]
+        self[new.name] = self.new_missing(new.name)
+        return self[new.name]
+
+    def _unselected(self) -> Iterable[str]:
+        worker = workers.get(self._app)
+        return self._app.router().queues if worker is None else worker.config.queues
+
+
+def _queue_defaults(app: Any) -> dict[str, Any]:
+    """Return the arguments of `Queues` that the settings give."""
+    conf = app.conf
+    return {
+        "default_exchange": app.amqp.default_exchange,
+        "default_routing_key": conf["task_default_routing_key"] or conf["task_default_queue"],
+        "create_missing": conf["task_create_missing_queues"],
+        "create_missing_queue_type": conf["task_create_missing_queue_type"],
+        "create_missing_queue_exchange_type": conf["task_create_missing_queue_exchange_type"],
+        "max_priority": conf["task_queue_max_priority"],
+    }
 
 
 class Router:
@@ -121,6 +205,19 @@ class Router:
         routed = {**router.route(name, args, kwargs, given, task_type), **given}
         return {**routed, "queue": self.app.amqp.queues[router.queue_of(routed)]}
 
+    def lookup_route(
+        self, name: str, args: Any = None, kwargs: Any = None, options: Any = None, task_type: Any = None
+    ) -> dict[str, Any] | None:
+        """Return the options of the first route that matches the task `name`, or None."""
+        return dict(self.app.router().route(name, args or (), kwargs, options, task_type)) or None
+
+    def expand_destination(self, route: str | Mapping[str, Any]) -> dict[str, Any]:
+        """Return a route, given as options or as the name of a queue, with ``queue`` as a `kombu.Queue`."""
+        options = {"queue": route} if isinstance(route, str) else dict(route)
+        if isinstance(options.get("queue"), str):
+            options["queue"] = self.app.amqp.queues[self.app.router().queue_of({"queue": options["queue"]})]
+        return options
+
 
 class AMQP:
     """The class of ``app.amqp``.
@@ -132,6 +229,10 @@ class AMQP:
     Connection = BrokerConnection = kombu.Connection
     Consumer = kombu.Consumer
     Producer = kombu.Producer
+    queues_cls = Queues
+    autoexchange = None
+    argsrepr_maxsize = kwargsrepr_maxsize = CHARS_MAX
+    utc = derived(lambda self: self.app.conf["enable_utc"])
 
     def __init__(self, app: Any) -> None:
         self.app = app
@@ -139,10 +240,31 @@ class AMQP:
             text = f"{type(self).__name__}.{name} has no effect; declare queues and their exchanges in task_queues"
             warnings.warn(text, NoEffectWarning, stacklevel=2)
 
+    def __setattr__(self, name: str, value: Any) -> None:
+        super().__setattr__(name, value)
+        if name in {"argsrepr_maxsize", "kwargsrepr_maxsize"}:  # only `as_task_v2` applies them
+            send_through_amqp(self.app)
+
     @property
     def queues(self) -> Queues:
-        """The app's queues."""
+        """The app's queues. Assigning them changes `task_queues`."""
         return self.app.conf.derived(_queues_of)
+
+    @queues.setter
+    def queues(self, queues: Any) -> None:
+        self.app.conf["task_queues"] = list(self.Queues(queues).values())
+
+    @partial(positional, names="queues create_missing create_missing_queue_type create_missing_queue_exchange_type")
+    def Queues(self, queues: Any, **options: Any) -> Any:  # noqa: N802 - Celery's name
+        """Return new `Queues` with the app's defaults. Without `queues`, they hold the default queue."""
+        given = {name: value for name, value in options.items() if value is not None}
+        queues = queues or [kombu.Queue(self.app.conf["task_default_queue"])]
+        return self.queues_cls(queues, **{**_queue_defaults(self.app), **given})
+
+    def TaskConsumer(self, channel: Any, queues: Any = None, accept: Any = None, **options: Any) -> Any:  # noqa: N802
+        """Return a `kombu.Consumer`, by default of the queues that a worker starts with."""
+        queues = queues or list(self.queues.consume_from.values())
+        return self.Consumer(channel, queues, accept=accept or self.app.conf["accept_content"], **options)
 
     @cached_property
     def router(self) -> Router:
@@ -177,10 +299,13 @@ class AMQP:
         """The same as ``app.producer_pool``."""
         return self.app.producer_pool
 
+    publisher_pool = producer_pool
+
     def create_task_message(self, *args: Any, **options: Any) -> task_message:
         """Return the result of `as_task_v2`."""
         return self.as_task_v2(*args, **options)
 
+    @partial(positional, names=_AS_TASK_V2, ignored="now timezone origin")
     def as_task_v2(
         self,
         task_id: str,
@@ -197,6 +322,8 @@ class AMQP:
         options.update(task_id=task_id, link=callbacks, link_error=errbacks)
         defaults, run = resolve_options_by_name(self.app, name).send, get_worker_run()
         args, kwargs = args or (), kwargs or {}
+        options["argsrepr"] = options.get("argsrepr") or saferepr(args, self.argsrepr_maxsize)
+        options["kwargsrepr"] = options.get("kwargsrepr") or saferepr(kwargs, self.kwargsrepr_maxsize)
         call = prepare(defaults, args, kwargs, options, run and run.context, self.app.times.wall(), uuid)
         headers, event = headers_of(call), None
         if create_sent_event:
@@ -218,7 +345,7 @@ class AMQP:
 
 
 def _queues_of(conf: Any) -> Queues:
-    return Queues(conf.owner)
+    return _AppQueues(conf.owner)
 
 
 class _SendingThroughAmqp(Celery):
@@ -243,5 +370,7 @@ def _overridden(cls: Any, *names: str) -> list[str]:
 def send_through_amqp(app: Celery) -> None:
     """Make an app send through ``app.amqp``. Apps without a subclass of `AMQP` keep the faster direct path."""
     cls = type(app)
-    bases = (_SendingThroughAmqp,) if cls is Celery else (cls, _SendingThroughAmqp)
-    app.__class__ = type(cls.__name__, bases, {"__module__": cls.__module__})
+    if not issubclass(cls, _SendingThroughAmqp):
+        bases = (_SendingThroughAmqp,) if cls is Celery else (cls, _SendingThroughAmqp)
+        app.__class__ = type(cls.__name__, bases, {"__module__": cls.__module__})
+        app.add_defaults({})  # a change of the settings, after which tasks look up `send_task` again

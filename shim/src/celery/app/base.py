@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import importlib
+import inspect
 import os
 import sys
 import threading
@@ -13,9 +15,12 @@ from uuid import NAMESPACE_OID, uuid3
 import celeriac
 from celeriac.adapters.table import backend_row
 from celeriac.app.decorators import check_task_options
+from celeriac.app.task import TaskBase
+from celeriac.settings import Settings
 from celeriac.settings.adapters import backend_url
 from celeriac.settings.sources import read_source, resolve
 from celery._bound import bound_class
+from celery._extend import derived, extends, positional
 from celery.local import PromiseProxy
 
 __all__ = ["Celery"]
@@ -35,6 +40,38 @@ _DEFAULT_LOG = "celery.app.log:Logging"
 _shared: dict[tuple[int, Any], tuple[Callable[..., Any], dict[str, Any]]] = {}
 """The functions and options given to ``@app.task``. As in Celery, an app that is finalized later gets these tasks too."""
 
+_SEND_TASK = """name args kwargs countdown eta task_id producer connection router result_cls expires publisher link
+link_error add_to_parent group_id group_index retries chord reply_to time_limit soft_time_limit root_id parent_id
+route_name shadow chain task_type replaced_task_nesting"""
+_CONNECTION = """hostname userid password virtual_host port ssl connect_timeout transport transport_options heartbeat
+login_method failover_strategy"""
+
+
+@extends(celeriac.Celeriac)
+class _Celeriac:
+    # Not a method of `Celery`, because an app that overrides `send_task` sends every task through it.
+    @partial(positional, names=_SEND_TASK, ignored="task_type")
+    def send_task(self: Any, name: str, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
+        """Send a task by name, with the options of `Task.apply_async`. `result_cls` is the class of the result."""
+        result_cls = options.pop("result_cls", None)
+        result = self._send_by_name(name, args, kwargs, options)
+        return result if result_cls is None else result_cls(result.id)
+
+
+@extends(Settings)
+class _Settings:
+    maps = property(lambda self: [self.changes, self._configured(), self.defaults])
+
+    def value_set_for(self: Any, key: str) -> bool:
+        """Return whether a setting was configured or changed."""
+        return key in self.without_defaults()
+
+    def copy(self: Any) -> Settings:
+        """Return settings with the same values, which belong to no app."""
+        copy = Settings(self.changes, self._configured)
+        copy.add_defaults(self.defaults)
+        return copy
+
 
 class Celery(celeriac.Celeriac):
     """An application. It takes the arguments of `celeriac.Celeriac`, and Celery's for replacing components.
@@ -45,13 +82,15 @@ class Celery(celeriac.Celeriac):
 
     instead: ClassVar[Mapping[str, str]] = {}
     IS_WINDOWS, IS_macOS = False, sys.platform == "darwin"
+    SYSTEM = os.uname().sysname
 
     amqp_cls: Any = _DEFAULT_AMQP
+    backend_cls: Any = None
     control_cls: Any = "celery.app.control:Control"
     events_cls: Any = "celery.app.events:Events"
     loader_cls: Any = None
     log_cls: Any = _DEFAULT_LOG
-    registry_cls: Any = "celeriac.app.registry:TaskRegistry"
+    registry_cls: Any = "celery.app.registry:TaskRegistry"
     task_cls: Any = None
 
     def __init__(
@@ -79,7 +118,8 @@ class Celery(celeriac.Celeriac):
         self._pending: dict[tuple[Any, Any], PromiseProxy] = {}
         self._creating = threading.RLock()
         self._is_creating_all = False
-        super().__init__(main, backend=backend, set_as_current=set_as_current, **options)
+        self.set_as_current = set_as_current
+        super().__init__(main, backend=backend or self.backend_cls, set_as_current=set_as_current, **options)
         self.add_defaults(DEFAULTS)
         registry = tasks if hasattr(tasks, "register") else resolve(self.registry_cls)(tasks or {})
         registry.update(self._tasks)
@@ -97,18 +137,18 @@ class Celery(celeriac.Celeriac):
 
     # Tasks
 
-    @property
+    @cached_property
     def Task(self) -> Any:  # noqa: N802 - Celery's public name
         """The base class of the tasks that have not been created yet."""
-        return resolve(self.task_cls or celeriac.Task)
-
-    @Task.setter
-    def Task(self, cls: Any) -> None:  # noqa: N802 - Celery's public name
-        self.task_cls = cls
+        return self.create_task_cls()
 
     def create_task_cls(self) -> Any:
-        """Return a new subclass of `Task`."""
-        return self.subclass_with_self(self.Task)
+        """Return a new subclass of `task_cls` that belongs to this app."""
+        return self.subclass_with_self(self.task_cls or celeriac.Task, "Task", "_app", abstract=True)
+
+    def type_checker(self, fun: Callable[..., Any], bound: bool = False) -> Any:
+        """Return a static method that raises TypeError for arguments that `fun` does not take."""
+        return staticmethod(resolve("celery.utils.functional:head_from_fun")(fun, bound=bound))
 
     def task(self, *args: Any, shared: bool = True, lazy: bool = True, **options: Any) -> Any:
         """Turn a function into a task, as `Celeriac.task` does. Before `finalize`, return a proxy for the task."""
@@ -132,9 +172,15 @@ class Celery(celeriac.Celeriac):
 
     def _create_task(self, function: Callable[..., Any], options: Mapping[str, Any]) -> Any:
         with self._creating:
-            return self._task_from_function(function, **options)
+            return self._task_from_fun(function, **options)
+
+    def _task_from_fun(self, fun: Any, name: Any = None, base: Any = None, bind: bool = False, **options: Any) -> Any:
+        return self._task_from_function(fun, name, base, bind, **options)
 
     def _register(self, task: Any, schedule: Any) -> Any:
+        task.__class__._app = self  # noqa: SLF001 - what `cls.app` reads
+        if isinstance(inspect.getattr_static(task.__class__, "bind"), classmethod):  # an override in Celery's form
+            TaskBase.bind(task, self)
         if isinstance(task, getattr(sys.modules.get("celery_batches"), "Batches", ())):
             resolve("celery._batches:adapt")(task)
         return super()._register(task, schedule)
@@ -159,6 +205,9 @@ class Celery(celeriac.Celeriac):
             if name not in self._tasks:
                 self._create_task(function, options)
         self._create_pending_tasks()
+        for task in tuple(self._tasks.values()):
+            if "app" not in vars(task):  # added to the registry directly
+                task.__class__._app = task.app = self  # noqa: SLF001 - as in `_register`
 
     def _create_pending_tasks(self) -> None:
         while self._pending:  # importing a base class may declare more
@@ -208,8 +257,18 @@ class Celery(celeriac.Celeriac):
     def _load_configuration(self, silent: bool = False) -> Mapping[str, Any]:
         settings = super()._load_configuration(silent)
         if self._config_source is None and self.loader_cls != _DEFAULT_LOADER:
-            return read_source(self.loader.read_configuration() or {}, self.namespace)
-        return settings
+            settings = read_source(self.loader.read_configuration() or {}, self.namespace)
+        return self.prepare_config(settings)
+
+    def prepare_config(self, c: Any) -> Any:
+        """Return the settings to use, given those that were read. Returns them unchanged unless overridden."""
+        return c
+
+    def config_from_cmdline(self, argv: Sequence[str], namespace: str = "celery") -> None:
+        """Change settings that are given as ``name=value`` or ``namespace.name=value``."""
+        self.conf.update(self.loader.cmdline_config_parser(argv, namespace))
+
+    _conf = derived(lambda self: self.conf)
 
     # Results
 
@@ -231,9 +290,13 @@ class Celery(celeriac.Celeriac):
     @property
     def backend(self) -> Any:
         """The result store. On Redis, it is a `celery.backends.redis.RedisBackend`."""
-        if "celery.backends.redis" not in sys.modules and backend_row(backend_url(self.conf)).name == "redis":
-            resolve("celery.backends.redis")
+        if "celery.backends.redis" not in sys.modules:
+            is_redis = backend_row(backend_url(self.conf)).name == "redis"
+            importlib.import_module("celery.backends.redis" if is_redis else "celery.backends.base")
         return super().backend
+
+    def _get_backend(self) -> Any:
+        return self.backend
 
     # Broker connections
 
@@ -245,6 +308,7 @@ class Celery(celeriac.Celeriac):
         """Return an unopened connection. On Redis and RabbitMQ it is kombu's, which takes the `options`."""
         return resolve("celery._connection:connect")(self, url, True, options)
 
+    @partial(positional, names=_CONNECTION)
     def connection(self, hostname: str | None = None, **options: Any) -> Any:
         """Return `connection_for_write` for the URL `hostname`, or for the configured broker."""
         return self.connection_for_write(hostname, **options)
@@ -284,10 +348,12 @@ class Celery(celeriac.Celeriac):
         """Return the first of `values` that is not None, else the setting `default_key`."""
         return next((value for value in values if value is not None), self.conf.get(default_key))
 
-    def subclass_with_self(self, Class: Any, name: str | None = None, attribute: str = "app", **_: Any) -> Any:  # noqa: N803
-        """Return a subclass of `Class`, a class or its dotted name, that has this app as `attribute`."""
+    @partial(positional, names="Class name attribute reverse keep_reduce", ignored="reverse keep_reduce")
+    def subclass_with_self(self, Class: Any, name: str | None = None, attribute: str = "app", **own: Any) -> Any:  # noqa: N803
+        """Return a subclass of `Class`, a class or its dotted name, with this app as `attribute`, and with `own`."""
         base = resolve(Class)
-        return type(name or base.__name__, (base,), {attribute: self, "__module__": base.__module__})
+        inherited = {"__module__": base.__module__, "__doc__": base.__doc__}
+        return type(name or base.__name__, (base,), {attribute: self, **inherited, **own})
 
 
 def default_app() -> Celery:

@@ -8,6 +8,7 @@ from typing import Any
 from celeriac import signals
 from celeriac.app import log
 from celeriac.utils.log import ColorFormatter, TaskFormatter
+from celery._extend import derived
 
 __all__ = ["ColorFormatter", "Logging", "TaskFormatter"]
 
@@ -18,15 +19,47 @@ class Logging(log.Logging):
     def __init__(self, app: Any) -> None:
         super().__init__(app.conf)
         self.app = app
+        self.loglevel = logging.WARNING
 
-    format = property(lambda self: self.app.conf["worker_log_format"])
-    task_format = property(lambda self: self.app.conf["worker_task_log_format"])
-    colorize = property(lambda self: self.app.conf["worker_log_color"])
+    format = derived(lambda self: self.app.conf["worker_log_format"])
+    task_format = derived(lambda self: self.app.conf["worker_task_log_format"])
+    datefmt = derived(lambda self: self.app.conf["worker_log_datefmt"])
+    task_datefmt = derived(lambda self: self.app.conf["worker_task_log_datefmt"])
+    colorize = derived(lambda self: self.app.conf["worker_log_color"])
 
     def setup(self, loglevel: Any = None, logfile: str | None = None, *args: Any, **options: Any) -> None:
         """Set up logging unless that was done already, then call `setup_logging_subsystem`."""
         super().setup(loglevel, logfile, *args, **options)
         self.setup_logging_subsystem(loglevel, logfile)
+
+    def setup_logging_subsystem(self, *args: Any, datefmt: str | None = None, **options: Any) -> None:
+        """Set up the root logger, with `datefmt` as the format of times."""
+        self.datefmt = datefmt or self.datefmt
+        super().setup_logging_subsystem(*args, **_known(options, "hostname"))
+
+    def setup_task_loggers(self, *args: Any, datefmt: str | None = None, **options: Any) -> logging.Logger:
+        """Set up and return the parent of all task loggers, with `datefmt` as the format of times."""
+        self.task_datefmt = datefmt or self.task_datefmt
+        return super().setup_task_loggers(*args, **_known(options, "propagate"))
+
+    def setup_handlers(self, logger: logging.Logger, *args: Any, datefmt: str | None = None, **options: Any) -> Any:
+        """Give `logger` a handler unless it has one, with `datefmt` as the format of times. Return the logger."""
+        if not logger.handlers:
+            super().setup_handlers(logger, *args, **_known(options, "formatter"))
+            logger.handlers[0].formatter.datefmt = datefmt
+        return logger
+
+    def get_default_logger(self, name: str = "celery", **_: Any) -> logging.Logger:
+        """Return the logger with that name."""
+        return logging.getLogger(name)
+
+    def _options(self, *args: Any, **given: Any) -> Any:
+        return super()._options(*args, date_format=self.datefmt, task_date_format=self.task_datefmt, **given)
+
+
+def _known(options: dict[str, Any], other: str) -> dict[str, Any]:
+    """Leave out the keyword arguments that Celery's methods accept and ignore."""
+    return {name: options[name] for name in ("loglevel", "logfile", "format", "colorize", other) if name in options}
 
 
 def call_overrides(app: Any) -> None:

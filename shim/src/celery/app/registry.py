@@ -1,5 +1,22 @@
 """The task registry."""
 
-from celeriac.app.registry import TaskRegistry
+from typing import Any
+
+from celeriac.app import registry
+from celeriac.model.errors import InvalidTaskError
 
 __all__ = ["TaskRegistry"]
+
+
+class TaskRegistry(registry.TaskRegistry):
+    """The tasks of an app by name. A task that is added directly is bound when it is first used."""
+
+    def register(self, task: Any) -> None:
+        """Add a task, or an instance of a task class, under its name."""
+        if task.name is None:
+            raise InvalidTaskError(f"{task!r} cannot be registered without a name; set its attribute `name`")
+        super().register(task() if isinstance(task, type) else task)
+
+    def filter_types(self, type: str) -> dict[str, Any]:  # noqa: A002 - Celery's name
+        """Return the tasks whose attribute ``type`` has this value. It defaults to ``"regular"``."""
+        return {name: task for name, task in self.items() if getattr(task, "type", "regular") == type}

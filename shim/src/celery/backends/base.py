@@ -6,22 +6,27 @@ methods for those, such as ``apply_chord``.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping
 from datetime import datetime, timedelta, timezone
+from traceback import format_exc
 from typing import Any, ClassVar
 
-from celeriac import states
+from celeriac import exceptions, states
 from celeriac._state import get_current_task
 from celeriac.model.result_handle import tuple_if_handle
+from celeriac.model.run import ExceptionInfo
 from celeriac.model.urls import mask_url
 from celeriac.result import result_from_tuple
-from celeriac.result.backend import DisabledBackend, ResultStore
+from celeriac.result.backend import DisabledBackend, ResultStore, write_state
 from celeriac.settings.adapters import result_formats
 from celeriac.wire.exceptions import ensure_picklable, exception_from, exception_record
 from celeriac.wire.serialization.serializers import load_body, serializer_named
+from celery._extend import derived, extends
 from celery.backends._adapter import CeleryBackendAdapter
 
 __all__ = [
+    "Backend",
     "BaseBackend",
     "BaseDictBackend",
     "BaseKeyValueStoreBackend",
@@ -31,34 +36,21 @@ __all__ = [
 ]
 
 
-class BaseBackend(ResultStore):
-    """A result backend. Implement `_store_result`, `_get_task_meta_for` and `_forget`, and the same for groups."""
+@extends(ResultStore)
+class _EveryBackend:
+    """What does not depend on the store, so that ``app.backend`` has it for every URL."""
 
-    instead: ClassVar[Mapping[str, str]] = {}
     READY_STATES, UNREADY_STATES = states.READY_STATES, states.UNREADY_STATES
     EXCEPTION_STATES = states.EXCEPTION_STATES
-    supports_autoexpire = False
-    persistent = True
-
-    def __init__(
-        self, app: Any, serializer: str | None = None, accept: Any = None, expires: Any = None, **options: Any
-    ) -> None:
-        super().__init__(app)
-        self.url = options.get("url")
-        self.serializer = serializer or app.conf["result_serializer"]
-        codec = serializer_named(self.serializer)
-        self.content_type, self.content_encoding = codec.content_type, codec.content_encoding
-        self.accept = accept or result_formats(app.conf).accepted
-        self.expires = self.prepare_expires(expires, options.get("expires_type"))
-
-    @classmethod
-    def as_adapter(cls, url: str, options: Mapping[str, Any]) -> CeleryBackendAdapter:
-        """Return the adapter through which Celeriac uses this class."""
-        return CeleryBackendAdapter(cls, url, options)
-
-    def as_uri(self, include_password: bool = False) -> str:
-        """Return the backend's URL, with the password masked unless `include_password` is true."""
-        return (self.url or "") if include_password else mask_url(self.url or "")
+    TimeoutError = exceptions.TimeoutError
+    persistent = supports_native_join = True
+    url = derived(lambda self: self.as_uri(include_password=True))
+    serializer = derived(lambda self: self.app.conf["result_serializer"])
+    compression = derived(lambda self: self.app.conf["result_compression"])
+    content_type = derived(lambda self: serializer_named(self.serializer).content_type)
+    content_encoding = derived(lambda self: serializer_named(self.serializer).content_encoding)
+    accept = derived(lambda self: result_formats(self.app.conf).accepted)
+    expires = derived(lambda self: self.prepare_expires(None))
 
     def prepare_expires(self, value: Any, type: Any = None) -> Any:  # noqa: A002 - Celery's name
         """Return a lifetime in seconds, by default `result_expires`, converted with `type`."""
@@ -89,7 +81,7 @@ class BaseBackend(ResultStore):
 
     def meta_from_decoded(self, meta: Any) -> Any:
         """Rebuild the exception in the record of a task."""
-        if meta["status"] in self.EXCEPTION_STATES:
+        if meta["status"] in self.EXCEPTION_STATES and not isinstance(meta["result"], bytes):  # as in a row of SQL
             meta["result"] = self.exception_to_python(meta["result"])
         return meta
 
@@ -124,6 +116,101 @@ class BaseBackend(ResultStore):
             meta["queue"] = (request.delivery_info or {}).get("routing_key")
         return meta
 
+    def prepare_value(self, result: Any) -> Any:
+        """Return a value in the form in which it is stored."""
+        return tuple_if_handle(result)
+
+    def prepare_persistent(self, enabled: bool | None = None) -> bool:
+        """Return `enabled`, or else the setting `result_persistent`, or else `persistent`."""
+        return next(one for one in (enabled, self.app.conf["result_persistent"], self.persistent) if one is not None)
+
+    def store_result(
+        self, task_id: str, result: Any, state: str, traceback: str | None = None, request: Any = None, **_: Any
+    ) -> Any:
+        """Store the state of a task, and return `result`."""
+        write_state(self.app, task_id, state, result, request, traceback)
+        return result
+
+    def mark_as_retry(
+        self,
+        task_id: str,
+        exc: BaseException,
+        traceback: str | None = None,
+        request: Any = None,
+        store_result: bool = True,
+        state: str = states.RETRY,
+    ) -> None:
+        """Store the state RETRY, with `exc` as its cause. This does not send the task again."""
+        if store_result:
+            self.store_result(task_id, exc, state, traceback, request)
+
+    def fail_from_current_stack(self, task_id: str, exc: BaseException | None = None) -> ExceptionInfo:
+        """Store `exc`, by default the exception that is being handled, with the traceback of the latter."""
+        info = ExceptionInfo(exc or sys.exc_info()[1], format_exc())
+        self.mark_as_failure(task_id, info.exception, info.traceback)
+        return info
+
+    def _get_task_meta_for(self, task_id: str) -> Any:
+        return ResultStore.get_task_meta(self, task_id)
+
+    def task_result_exists(self, task_id: str) -> bool:
+        """Return whether a state of the task is stored."""
+        return self.app.AsyncResult(task_id).exists()
+
+    def is_cached(self, task_id: str) -> bool:
+        """Return False, because a backend keeps no results in memory."""
+        return False
+
+    def get_group_meta(self, group_id: str, cache: bool = True) -> dict[str, Any] | None:
+        """Return the record of a saved group, or None."""
+        group = self.restore_group(group_id)
+        return None if group is None else {"result": group}
+
+    def wait_for_pending(self, result: Any, timeout: float | None = None, **options: Any) -> Any:
+        """Return ``result.get(timeout, **options)``."""
+        return result.get(timeout, **options)
+
+    def iter_native(self, result: Any, timeout: float | None = None, **options: Any) -> Any:
+        """Return ``result.iter_native(timeout, **options)``."""
+        return result.iter_native(timeout, **options)
+
+    def exception_safe_to_retry(self, exc: Exception) -> bool:
+        """Return whether an operation that raised `exc` may succeed if it is repeated."""
+        return isinstance(exc, exceptions.BackendUnavailable)
+
+
+class BaseBackend(ResultStore):
+    """A result backend. Implement `_store_result`, `_get_task_meta_for` and `_forget`, and the same for groups."""
+
+    instead: ClassVar[Mapping[str, str]] = {}
+    supports_autoexpire = supports_native_join = False
+
+    def __init__(
+        self,
+        app: Any,
+        serializer: str | None = None,
+        max_cached_results: int | None = None,
+        accept: Any = None,
+        expires: Any = None,
+        expires_type: Any = None,
+        url: str | None = None,
+        **_: Any,
+    ) -> None:
+        super().__init__(app)
+        self.url = url
+        self.serializer = serializer or self.serializer
+        self.accept = accept or self.accept
+        self.expires = self.prepare_expires(expires, expires_type)
+
+    @classmethod
+    def as_adapter(cls, url: str, options: Mapping[str, Any]) -> CeleryBackendAdapter:
+        """Return the adapter through which Celeriac uses this class."""
+        return CeleryBackendAdapter(cls, url, options)
+
+    def as_uri(self, include_password: bool = False) -> str:
+        """Return the backend's URL, with the password masked unless `include_password` is true."""
+        return (self.url or "") if include_password else mask_url(self.url or "")
+
     def store_result(
         self, task_id: str, result: Any, state: str, traceback: str | None = None, request: Any = None, **options: Any
     ) -> Any:
@@ -135,6 +222,9 @@ class BaseBackend(ResultStore):
     def get_task_meta(self, task_id: str, cache: bool = True) -> Any:
         """Return the record of a task."""
         return self._get_task_meta_for(task_id)
+
+    def _get_task_meta_for(self, task_id: str) -> Any:
+        raise NotImplementedError(f"{type(self).__name__} must implement _get_task_meta_for()")
 
     def forget(self, task_id: str) -> None:
         """Delete the record of a task."""
@@ -155,12 +245,8 @@ class BaseBackend(ResultStore):
     def cleanup(self) -> None:
         """Delete expired results. Schedulers request this daily, unless `supports_autoexpire` is set."""
 
-    def exception_safe_to_retry(self, exc: Exception) -> bool:
-        """Return whether an operation that raised `exc` may succeed if it is repeated."""
-        return False
 
-
-BaseDictBackend = BaseBackend
+Backend = BaseDictBackend = BaseBackend
 
 
 class BaseKeyValueStoreBackend(BaseBackend):
@@ -168,22 +254,32 @@ class BaseKeyValueStoreBackend(BaseBackend):
 
     task_keyprefix = "celery-task-meta-"
     group_keyprefix = "celery-taskset-meta-"
+    chord_keyprefix = "chord-unlock-"
 
     def key_t(self, key: str) -> Any:
         """Convert a key to the type that the store needs."""
         return key.encode()
 
-    def _key(self, name: str) -> Any:
+    def _key(self, *parts: Any) -> Any:
+        name = "".join(map(_text, parts))
         prefix = self.app.conf["result_backend_transport_options"].get("global_keyprefix") or ""
         return self.key_t(f"{prefix}{'_' if prefix and prefix[-1] not in ':_-.' else ''}{name}")
 
     def get_key_for_task(self, task_id: str, key: str = "") -> Any:
         """Return the key of a task's record."""
-        return self._key(f"{self.task_keyprefix}{task_id}{key}")
+        return self._key(self.task_keyprefix, task_id, key)
 
     def get_key_for_group(self, group_id: str, key: str = "") -> Any:
         """Return the key of a saved group."""
-        return self._key(f"{self.group_keyprefix}{group_id}{key}")
+        return self._key(self.group_keyprefix, group_id, key)
+
+    def get_key_for_chord(self, group_id: str, key: str = "") -> Any:
+        """Return the key under which Celery counts a chord."""
+        return self._key(self.chord_keyprefix, group_id, key)
+
+    def _strip_prefix(self, key: str | bytes) -> str:
+        text = _text(key)
+        return text.removeprefix(_text(self.get_key_for_task(""))).removeprefix(_text(self.get_key_for_group("")))
 
     def _set_with_state(self, key: Any, value: Any, state: str) -> None:
         self.set(key, value)
@@ -216,3 +312,7 @@ class BaseKeyValueStoreBackend(BaseBackend):
 
 class KeyValueStoreBackend(BaseKeyValueStoreBackend):
     """The class that key-value backends usually extend."""
+
+
+def _text(value: Any) -> str:
+    return value.decode() if isinstance(value, bytes) else str(value)

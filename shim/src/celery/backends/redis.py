@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cached_property
 from typing import Any
 
@@ -14,11 +14,13 @@ from celery.backends.base import KeyValueStoreBackend
 
 __all__ = ["RedisBackend"]
 
+_RETRY_POLICY = {"max_retries": 20, "interval_start": 0, "interval_step": 1, "interval_max": 1}
+
 
 class RedisBackend(KeyValueStoreBackend):
     """A result backend on redis-py. Clients poll a subclass for results, so the built-in ``redis://`` is faster."""
 
-    supports_autoexpire = True
+    supports_autoexpire = supports_native_join = True
 
     def __init__(self, app: Any, url: str | None = None, **options: Any) -> None:
         super().__init__(app, url=url, expires_type=int, **options)
@@ -65,9 +67,28 @@ class RedisBackend(KeyValueStoreBackend):
         """Return the values of several keys, with None for missing ones."""
         return self.client.mget(keys)
 
-    def set(self, key: Any, value: Any) -> None:
-        """Store a value for `result_expires`, and notify the clients that wait for it."""
-        self.client.pipeline().set(key, value, ex=self.expires or None).publish(key, value).execute()
+    @cached_property
+    def retry_policy(self) -> dict[str, Any]:
+        """How `ensure` retries: the ``retry_policy`` in `result_backend_transport_options`, with defaults."""
+        return {**_RETRY_POLICY, **self.app.conf["result_backend_transport_options"].get("retry_policy", {})}
+
+    @cached_property
+    def connection_errors(self) -> tuple[type[Exception], ...]:
+        """The exceptions after which an operation is retried."""
+        return (self.redis.ConnectionError, self.redis.TimeoutError, OSError)
+
+    def ensure(self, fun: Callable[..., Any], args: Sequence[Any], **policy: Any) -> Any:
+        """Return ``fun(*args)``, retried after connection errors as `retry_policy` and `policy` say."""
+        from kombu.utils.functional import retry_over_time
+
+        return retry_over_time(fun, self.connection_errors, args, {}, **{**self.retry_policy, **policy})
+
+    def set(self, key: Any, value: Any, expires: int | None = None, **retry_policy: Any) -> None:
+        """Store a value for `expires` seconds, by default `result_expires`, and notify the clients that wait for it."""
+        self.ensure(self._set, (key, value) if expires is None else (key, value, expires), **retry_policy)
+
+    def _set(self, key: Any, value: Any, expires: int | None = None) -> None:
+        self.client.pipeline().set(key, value, ex=expires or self.expires or None).publish(key, value).execute()
 
     def delete(self, key: Any) -> None:
         """Delete a key."""

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
 import sqlalchemy as sa
 from sqlalchemy import orm
 
-from celeriac import states
 from celeriac.result.backend import STORE_CLASSES, ResultStore
-from celeriac.wire.exceptions import exception_from
+from celery.backends import base  # noqa: F401 - it extends `ResultStore`
 from celery.backends.database.models import Row, Task, TaskSet
 
 __all__ = ["DatabaseBackend", "Task", "TaskSet", "retry", "session_cleanup"]
@@ -43,6 +42,8 @@ def retry(function: Callable[..., T]) -> Callable[..., T]:
 class DatabaseBackend(ResultStore):
     """The class of `app.backend` if results are in a SQL database."""
 
+    taskset_cls = TaskSet
+
     def ResultSession(self) -> orm.Session:  # noqa: N802 - Celery's public name
         """Return a new session on the result database, whose tables then exist."""
         engine = self.app.result_consumer.backend().database.check_open()
@@ -58,12 +59,6 @@ class DatabaseBackend(ResultStore):
         model = type("Task", (), {"to_dict": Row.to_dict})
         orm.registry().map_imperatively(model, Task.__table__.to_metadata(sa.MetaData(), table.schema, name=table.name))
         return model
-
-    def meta_from_decoded(self, meta: dict[str, Any]) -> dict[str, Any]:
-        """Return `meta`, in which the description of an exception is replaced by the exception."""
-        if meta["status"] in states.EXCEPTION_STATES and isinstance(meta.get("result"), Mapping):
-            meta["result"] = exception_from(meta["result"])
-        return meta
 
 
 STORE_CLASSES["sql"] = DatabaseBackend

@@ -1,0 +1,156 @@
+"""The attributes of Celery's signatures that Celeriac's lack."""
+
+from __future__ import annotations
+
+from collections import ChainMap
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+from msgspec.structs import replace
+
+from celeriac import Signature, chain, chord, chunks, group, xmap, xstarmap
+from celeriac.canvas.chord_signature import build_header_group
+from celeriac.canvas.mapping import as_node
+from celeriac.model.canvas import Chain, Leaf, as_signatures
+from celery._extend import extends
+
+_apply = Signature.apply
+
+
+def _key(name: str, attribute: Any) -> property:
+    """Return a read-only attribute of `Signature` with a setter for the key `name`."""
+    return attribute.setter(lambda self, value: self.__setitem__(name, value))
+
+
+def _option(name: str, attribute: Any) -> property:
+    """Return a read-only attribute of `Signature` with a setter for the option `name`."""
+    return attribute.setter(lambda self, value: self.options.__setitem__(name, value))
+
+
+class _Parts(list[Any]):
+    """``workflow.tasks``: a list whose changes are written to the workflow."""
+
+    def __init__(self, workflow: Any, parts: Iterable[Any]) -> None:
+        super().__init__(parts)
+        self.workflow = workflow
+
+    def __eq__(self, other: object) -> bool:
+        # Celery's is a tuple or a list, depending on how the workflow was built.
+        return super().__eq__(list(other) if isinstance(other, tuple) else other)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    __hash__ = None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return (list, (list(self),))
+
+
+def _writing_back(name: str) -> Callable[..., Any]:
+    def change(self: _Parts, *args: Any, **options: Any) -> Any:
+        value = getattr(list, name)(self, *args, **options)
+        self.workflow.tasks = self
+        return value
+
+    return change
+
+
+for _name in "append extend insert remove pop clear reverse sort __setitem__ __delitem__ __iadd__".split():  # noqa: SIM905
+    setattr(_Parts, _name, _writing_back(_name))
+
+
+def _tasks(attribute: Any, field: str, build: Callable[[Any], Any]) -> property:
+    """Return `tasks` as a list that can be changed or assigned. `build` makes the value of the node's `field`."""
+
+    def assign(self: Any, tasks: Iterable[Any]) -> None:
+        node = replace(self.node, **{field: build(tuple(map(as_node, tasks)))})
+        for part in self.linked_parts:  # they may have moved
+            part.container = None
+        self.linked_parts = ()
+        self.set_node(node)
+
+    return property(lambda self: _Parts(self, attribute.fget(self)), assign, doc=attribute.__doc__)
+
+
+@extends(Signature)
+class _Signature:
+    TYPES = ChainMap(Signature._by_kind, {cls.__name__: cls for cls in (chain, chord, chunks, group, xmap, xstarmap)})  # noqa: RUF012, SLF001
+    task, subtask_type = _key("task", Signature.task), _key("subtask_type", Signature.subtask_type)
+    id = _option("task_id", Signature.id)
+    parent_id, root_id = _option("parent_id", Signature.parent_id), _option("root_id", Signature.root_id)
+
+    def AsyncResult(self: Any, task_id: str, **options: Any) -> Any:  # noqa: N802 - Celery's name
+        """Return the result for a task id, bound to the signature's app."""
+        return self.app.AsyncResult(task_id, **options)
+
+    def _merge(self: Any, args: Any = None, kwargs: Any = None, options: Any = None, force: bool = False) -> Any:
+        if self.immutable and not force:
+            args = kwargs = None
+        return (*(args or ()), *self.args), {**self.kwargs, **(kwargs or {})}, {**self.options, **(options or {})}
+
+    def reprcall(self: Any, *args: Any, **kwargs: Any) -> str:
+        """Return the call as text, with further arguments."""
+        args, kwargs, _ = self._merge(args, kwargs, force=True)
+        return repr(Signature.wrap_node(Leaf(self.task, args, kwargs), None))
+
+    def append_to_list_option(self: Any, key: str, value: Any) -> Any:
+        """Add a value to the list in an option, unless it is there, and return the value."""
+        if value not in as_signatures(self.options.get(key)):
+            self.extend_list_option(key, [value])
+        return value
+
+    def extend_list_option(self: Any, key: str, value: Any) -> None:
+        """Add a value, or a list of them, to the list in an option."""
+        self.options[key] = [*as_signatures(self.options.get(key)), *as_signatures(value)]
+
+    def stamp_links(self: Any, visitor: Any, append_stamps: bool = False, **headers: Any) -> None:
+        """Stamp the callbacks and error callbacks of a task, but not the task."""
+        if isinstance(self.node, Leaf):
+            stamped = self.clone().stamp(visitor, append_stamps, **headers).node
+            self.set_node(replace(self.node, links=stamped.links, errlinks=stamped.errlinks))
+
+
+@extends(chain)
+class _Chain:
+    tasks = _tasks(chain.tasks, "steps", tuple)
+    id = _option("task_id", chain.id)
+
+
+@extends(group)
+class _Group:
+    tasks = _tasks(group.tasks, "members", tuple)
+
+    def link(self: Any, sig: Any) -> Any:
+        """Add a callback, as `Signature.link` does."""
+        return Signature.link(self, sig)
+
+    def link_error(self: Any, sig: Any) -> Any:
+        """Add an error callback, as `Signature.link_error` does."""
+        return Signature.link_error(self, sig)
+
+
+@extends(chord)
+class _Chord:
+    tasks = _tasks(chord.tasks, "header", build_header_group)
+    id = _option("task_id", chord.id)
+
+    @chord.body.setter
+    def body(self: Any, body: Mapping[str, Any] | None) -> None:
+        self.set_node(replace(self.node, body=Chain() if body is None else as_node(body)))
+        self.linked_parts = ()  # the new body may be of another class
+
+    def apply(
+        self: Any, args: Any = None, kwargs: Any = None, propagate: bool = True, body: Any = None, **options: Any
+    ) -> Any:
+        """Run the chord in this process, with `body` if it is given."""
+        chosen = self.clone()
+        if body is not None:
+            chosen.body = body
+        return _apply(chosen, args, kwargs, **(options if propagate else {"throw": False, **options}))
+
+    def run(self: Any, header: Any, body: Any, partial_args: Any, app: Any = None, **options: Any) -> Any:
+        """Send a chord of `header` and `body`, with this chord's options."""
+        for name in ("interval", "countdown", "max_retries", "eager", "header_delay"):  # those of Celery's polling
+            options.pop(name, None)
+        return chord(header, body, app=app or self.app, **self.options).apply_async(partial_args, **options)

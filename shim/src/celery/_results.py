@@ -1,0 +1,57 @@
+"""The attributes of Celery's results that Celeriac's lack."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from celeriac.result import AsyncResult, EagerResult, ResultSet
+from celeriac.result.outcomes import as_dict
+from celery._extend import extends, positional
+
+_JOIN = "timeout propagate interval callback no_ack on_message"
+
+
+def _bind(result: Any, app: Any) -> None:
+    result._app = app  # noqa: SLF001 - a setter of that class
+
+
+@extends(AsyncResult)
+class _AsyncResult:
+    app = AsyncResult.app.setter(_bind)
+    task_id = AsyncResult.task_id.setter(lambda self, task_id: setattr(self, "id", task_id))
+    supports_native_join = True
+    _parents = AsyncResult.parents
+
+    @property
+    def _cache(self: Any) -> dict[str, Any] | None:
+        """The record, if this object has it. Assign None to read it again."""
+        meta = self._meta() if isinstance(self, EagerResult) else self._final
+        return None if meta is None else as_dict(meta)
+
+    @_cache.setter
+    def _cache(self: Any, meta: None) -> None:
+        if meta is not None:
+            raise ValueError("only None can be assigned to _cache; create an EagerResult for a known outcome")
+        self._final = None
+
+
+@extends(EagerResult)
+class _EagerResult:
+    _result, _state, _traceback = EagerResult.result, EagerResult.state, EagerResult.traceback
+
+    def get(
+        self: Any, timeout: Any = None, propagate: bool = True, disable_sync_subtasks: bool = True, **options: Any
+    ) -> Any:
+        """Return the task's value. The options of `AsyncResult.get` that concern waiting are ignored."""
+        callback = options.get("callback")
+        return AsyncResult.get(self, timeout, propagate, callback=callback, disable_sync_subtasks=disable_sync_subtasks)
+
+    wait = get
+
+
+@extends(ResultSet)
+class _ResultSet:
+    app = ResultSet.app.setter(_bind)
+    join_native = positional(ResultSet.get, f"{_JOIN} on_interval disable_sync_subtasks")
+    get = join = positional(ResultSet.get, f"{_JOIN} disable_sync_subtasks on_interval")
+    maybe_throw = maybe_reraise = positional(ResultSet.maybe_throw, "callback propagate")

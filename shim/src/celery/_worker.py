@@ -1,0 +1,161 @@
+"""The attributes of Celery's worker, consumer and request that Celeriac's lack. It is imported with the worker."""
+
+from __future__ import annotations
+
+import importlib
+import os
+from datetime import datetime, timezone
+from functools import cached_property
+from operator import attrgetter
+from typing import Any
+
+from celeriac.app.events import send_from_task
+from celeriac.worker.autoscale import PoolSize
+from celeriac.worker.log.setup import level_of
+from celeriac.worker.request import Request
+from celeriac.worker.steps.controller import WorkController, WorkerConsumer
+from celery._extend import derived, extends
+
+_CELERY_PREFETCH_MULTIPLIER = 4
+"""What a worker reports whose prefetching adapts. Programs calculate with the value, so it cannot be None."""
+
+
+def _path(path: str) -> derived:
+    """Return an attribute that is read from other attributes, such as ``config.logfile``."""
+    return derived(attrgetter(path))
+
+
+def _option(name: str, setting: str = "") -> derived:
+    """Return an attribute that is an option of the worker, or else a setting."""
+    return derived(lambda self: self.options.get(name) or (self.app.conf[setting] if setting else None))
+
+
+@extends(WorkController)
+class _WorkController:
+    logfile, pool_restarts = _path("config.logfile"), _path("config.pool_restarts")
+    task_events = _path("config.events.task_events")
+    time_limit, soft_time_limit = _path("config.policy.time_limit_s"), _path("config.policy.soft_time_limit_s")
+    max_tasks_per_child = _path("config.tasks_per_child_max")
+    max_memory_per_child = _path("config.memory_per_child_max_kib")
+    disable_rate_limits = _path("app.conf.worker_disable_rate_limits")
+    pidfile, optimization, statedb = _option("pidfile"), _option("optimization"), _option("statedb", "worker_state_db")
+    scheduler = _option("scheduler", "beat_scheduler")
+    schedule_filename = _option("schedule_filename", "beat_schedule_filename")
+    autoscaler_cls = _option("autoscaler_cls", "worker_autoscaler")
+    loglevel = derived(lambda self: level_of(self.config.loglevel))
+    prefetch_multiplier = derived(lambda self: self.config.policy.prefetch_multiplier or _CELERY_PREFETCH_MULTIPLIER)
+    startup_time = derived(lambda self: datetime.fromtimestamp(self.created_at, timezone.utc))
+    state = derived(lambda _: importlib.import_module("celery.worker.state"))
+    max_concurrency = derived(lambda self: self.autoscale and self.autoscale[0])
+    min_concurrency = derived(lambda self: self.autoscale[1] if self.autoscale else self.concurrency)
+
+    @derived
+    def autoscale(self: Any) -> list[int] | None:
+        """The largest and the smallest size of the pool, or None without ``--autoscale``."""
+        pool = self.config.policy.pools[0]
+        return None if pool.size_min is None else [pool.size, pool.size_min]
+
+    @derived
+    def pool_cls(self: Any) -> Any:
+        """The class of the default pool. The asyncio pool, which Celery lacks, counts as the threads pool."""
+        from celery.concurrency import get_implementation
+
+        pool = self.config.policy.pools[0]
+        return get_implementation(pool.class_path or ("threads" if pool.name == "asyncio" else pool.name))
+
+
+class TaskConsumer:
+    """``consumer.task_consumer``: the queues that the worker takes tasks from."""
+
+    def __init__(self, consumer: WorkerConsumer) -> None:
+        self._consumer = consumer
+
+    @property
+    def queues(self) -> list[Any]:
+        """The queues, as kombu's objects. Outside the node, they are those that the worker started with."""
+        worker = self._consumer.controller
+        names = worker.config.queues if worker.node is None else worker.stats()["queues"]
+        return [worker.app.amqp.queues.get(name) or worker.app.amqp.queues.new_missing(name) for name in names]
+
+    def consuming_from(self, queue: Any) -> bool:
+        """Return whether the worker takes tasks from a queue, given as an object or by name."""
+        return getattr(queue, "name", queue) in [one.name for one in self.queues]
+
+    def add_queue(self, queue: Any) -> Any:
+        """Start taking tasks from a `kombu.Queue`, and return it."""
+        exchange = queue.exchange
+        self._consumer.add_task_queue(queue.name, exchange.name or None, exchange.type, queue.routing_key or None)
+        return queue
+
+    def cancel_by_queue(self, queue: str) -> None:
+        """Stop taking tasks from a queue."""
+        self._consumer.cancel_task_queue(queue)
+
+
+@extends(WorkerConsumer)
+class _WorkerConsumer:
+    prefetch_multiplier = _path("controller.prefetch_multiplier")
+    disable_rate_limits = _path("controller.disable_rate_limits")
+    connection_errors, channel_errors = _path("conninfo.connection_errors"), _path("conninfo.channel_errors")
+    initial_prefetch_count = derived(lambda self: self.controller.concurrency * self.prefetch_multiplier)
+    pid = derived(lambda _: os.getpid())
+    restart_count = 0  # the node reconnects without restarting the consumer
+    task_consumer = cached_property(TaskConsumer)
+
+    @cached_property
+    def connection(self: Any) -> Any:
+        """A connection for user code, which opens on first use. The worker takes its tasks through another."""
+        return self.connection_for_read()
+
+    conninfo = _path("connection")
+
+    def connection_for_read(self: Any, heartbeat: float | None = None) -> Any:
+        """Return a new connection to the broker that the worker consumes from."""
+        return self.app.connection_for_read(heartbeat=heartbeat)
+
+    def connection_for_write(self: Any, url: str | None = None, heartbeat: float | None = None) -> Any:
+        """Return a new connection to the broker that tasks are published to."""
+        return self.app.connection_for_write(url, heartbeat=heartbeat)
+
+    def ensure_connected(self: Any, conn: Any) -> Any:
+        """Open a connection, with as many attempts as `broker_connection_max_retries` allows, and return it."""
+        return conn.ensure_connection(None, self.app.conf["broker_connection_max_retries"])
+
+    def connect(self: Any) -> Any:
+        """Return a new, open connection."""
+        return self.ensure_connected(self.connection_for_read())
+
+
+PoolSize.limit = PoolSize.num_processes
+
+
+@extends(Request)
+class _Request:
+    body, content_type = _path("message.body"), _path("message.content_type")
+    content_encoding = _path("message.content_encoding")
+    chord, errbacks, group_index = _path("context.chord"), _path("context.errbacks"), _path("context.group_index")
+    replaced_task_nesting, utc = _path("context.replaced_task_nesting"), _path("context.utc")
+    stamps = derived(lambda self: dict(self.context.stamps or {}))
+    stamped_headers = derived(lambda self: list(self.context.stamped_headers or ()))
+    store_errors = derived(lambda self: not self.ignore_result or self.task.store_errors_even_if_ignored)
+    tzlocal = _path("app.conf.timezone")
+    _app, _task, _message, _context = _path("app"), _path("task"), _path("message"), _path("context")
+    _args, _kwargs, _delivery_info = _path("args"), _path("kwargs"), _path("delivery_info")
+
+    @derived
+    def ignore_result(self: Any) -> bool:
+        """Whether the result is not stored, as the call or else the task decides."""
+        return self.task.ignore_result if self.context.ignore_result is None else self.context.ignore_result
+
+    @derived
+    def _payload(self: Any) -> list[Any]:
+        links = {name: self.context.get(name) for name in ("callbacks", "errbacks", "chain", "chord")}
+        return [self.args, self.kwargs, links]
+
+    def send_event(self: Any, type: str, **fields: Any) -> None:  # noqa: A002 - Celery's name
+        """Publish an event about this task."""
+        send_from_task(self.app, type, self.hostname, {"uuid": self.id, **fields})
+
+    def terminate(self: Any, pool: Any, signal: str | int | None = None) -> None:
+        """Revoke the task, and terminate it if it is running."""
+        self.app.control.terminate(self.id, [self.hostname], signal or "SIGTERM")
