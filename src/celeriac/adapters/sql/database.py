@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import random
 import threading
 import time
@@ -13,6 +14,7 @@ import sqlalchemy as sa
 from sqlalchemy import event
 from sqlalchemy import exc as sa_exc
 from sqlalchemy.dialects import postgresql
+from sqlalchemy.engine.default import DefaultDialect
 
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.options import load_credential_provider, parse_seconds_option
@@ -45,6 +47,8 @@ _DISCARD_PLANS = "DO $$ BEGIN DISCARD PLANS; END $$"
 """At the plain statement, Pgpool-II forgets the session's prepared statements and then ends the session."""
 _PREPARE_AFTER_RUNS = 5
 _LARGE_BYTES = 1 << 18
+_SKIPS_ROLLBACK = "skip_autocommit_rollback" in inspect.signature(DefaultDialect.__init__).parameters
+"""Whether SQLAlchemy is 2.0.43 or later. Earlier releases roll back each connection that returns to the pool."""
 
 
 _Mode = Literal["read", "execute", "write"]
@@ -140,11 +144,14 @@ class Database:
         given |= {"pool_pre_ping": False, "isolation_level": "READ COMMITTED"}
         if self.family in dialects.BEGIN:
             # A single statement then takes one round trip, not three.
-            given |= {"isolation_level": "AUTOCOMMIT", "skip_autocommit_rollback": True}
+            given["isolation_level"] = "AUTOCOMMIT"
+            if _SKIPS_ROLLBACK:
+                given["skip_autocommit_rollback"] = True
         if not self.is_shared:
-            given |= {"poolclass": sa.QueuePool, "pool_size": 1, "max_overflow": 0, "pool_recycle": -1}
+            given |= {"poolclass": sa.pool.QueuePool, "pool_size": 1, "max_overflow": 0, "pool_recycle": -1}
         if "poolclass" not in given:
-            given.setdefault("pool_timeout", self._timeout_s)
+            # SQLAlchemy 1.4 has no pool for SQLite by default.
+            given = {"poolclass": sa.pool.QueuePool, "pool_timeout": self._timeout_s, **given}
         if self.schema:
             given["execution_options"] = {"schema_translate_map": {None: self.schema}}
         return given
@@ -156,7 +163,7 @@ class Database:
             given["connect_args"] = dialects.connect_arguments(self.url, self._timeout_s) | given.get(
                 "connect_args", {}
             )
-            engine = sa.create_engine(self.url, **{"hide_parameters": True, **given})
+            engine = sa.create_engine(self.url, **{"hide_parameters": True, **given, "future": True})
         except ImportError as exc:
             raise StoreMisconfigured(f"{self._where} needs a driver ({exc}); {dialects.INSTALL[self.family]}") from exc
         except (TypeError, ValueError, sa_exc.ArgumentError) as exc:

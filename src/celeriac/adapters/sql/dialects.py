@@ -7,7 +7,7 @@ import math
 import re
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import sqlalchemy as sa
 from sqlalchemy import exc as sa_exc
@@ -19,6 +19,8 @@ from sqlalchemy.types import TypeEngine
 from celeriac.adapters.base.errors import StoreLoginRefused, StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.sql.tls import connect_error
 from celeriac.model.urls import mask_url
+
+T = TypeVar("T")
 
 POSTGRESQL, MYSQL, SQLITE, ORACLE = "postgresql", "mysql", "sqlite", "oracle"
 _FAMILIES = {POSTGRESQL: POSTGRESQL, MYSQL: MYSQL, "mariadb": MYSQL, SQLITE: SQLITE, ORACLE: ORACLE}
@@ -63,7 +65,7 @@ def parse_database_url(text: str, base_dir: str = "") -> tuple[str, sa.URL]:
     text = re.sub(r"^[^/]*//[^/?#]*(?=@)", lambda start: start[0].replace("@", "%40"), text)
     prefix, _, rest = text.partition("+")
     try:
-        url = sa.make_url(rest if prefix.lower() in {"db", "database", "sqla", "sqlalchemy"} else text)
+        url = sa.engine.make_url(rest if prefix.lower() in {"db", "database", "sqla", "sqlalchemy"} else text)
     except (sa_exc.ArgumentError, ValueError):
         raise StoreMisconfigured(
             f"{mask_url(text)} is not a database URL; write it as db+postgresql://user:password@host/database"
@@ -94,7 +96,9 @@ def is_in_memory(family: str, url: sa.URL) -> bool:
 def store_id(family: str, url: sa.URL, schema: str | None) -> str:
     """Return a text that is equal for URLs that reach the same tables with the same rights. It has no password."""
     where = {name: url.query[name] for name in ("host", "port", "options", "unix_socket") if name in url.query}
-    same = sa.URL.create(family, url.username, None, url.host, url.port or _PORTS.get(family), url.database, where)
+    same = sa.engine.URL.create(
+        family, url.username, None, url.host, url.port or _PORTS.get(family), url.database, where
+    )
     return f"{same}#{schema}" if schema else str(same)
 
 
@@ -116,12 +120,19 @@ def connect_arguments(url: sa.URL, timeout_s: float) -> dict[str, Any]:
 
 # ---------------------------------------------------------------- types and the clock
 
-BYTES = sa.LargeBinary().with_variant(mysql.LONGBLOB(), "mysql", "mariadb")
-TEXT = sa.Text().with_variant(mysql.LONGTEXT(charset="utf8mb4"), "mysql", "mariadb")
-KEY = sa.LargeBinary().with_variant(sa.VARBINARY(1000), "mysql", "mariadb").with_variant(oracle.RAW(1000), "oracle")
+
+def _on_mysql(usual: TypeEngine[T], there: TypeEngine[Any]) -> TypeEngine[T]:
+    # SQLAlchemy 1.4 takes one dialect for each variant.
+    return usual.with_variant(there, "mysql").with_variant(there, "mariadb")
+
+
+BYTES = _on_mysql(sa.LargeBinary(), mysql.LONGBLOB())
+TEXT = _on_mysql(sa.Text(), mysql.LONGTEXT(charset="utf8mb4"))
+KEY = _on_mysql(sa.LargeBinary(), sa.VARBINARY(1000)).with_variant(oracle.RAW(1000), "oracle")
 SERIAL = sa.BigInteger().with_variant(sa.Integer(), "sqlite")
-SECONDS: sa.Double[float] = sa.Double(asdecimal=False)
-MOMENT = sa.DateTime().with_variant(mysql.DATETIME(fsp=6), "mysql", "mariadb")
+# Without a precision, FLOAT has 8 bytes everywhere but on MySQL. It stands in for the type that 1.4 lacks.
+SECONDS: TypeEngine[float] = _on_mysql(getattr(sa, "Double", sa.Float)(asdecimal=False), mysql.DOUBLE(asdecimal=False))
+MOMENT = _on_mysql(sa.DateTime(), mysql.DATETIME(fsp=6))
 
 NEVER = 1e18
 """The expiry time of a row that does not expire."""
@@ -130,7 +141,7 @@ NEVER = 1e18
 def name_type(length: int = 255) -> TypeEngine[str]:
     """Return the type of a name or id. It is case-sensitive also on MySQL."""
     exact = mysql.VARCHAR(length, charset="utf8mb4", collation="utf8mb4_bin")
-    return sa.String(length).with_variant(exact, "mysql", "mariadb")
+    return _on_mysql(sa.String(length), exact)
 
 
 class _Now(FunctionElement[float]):

@@ -160,7 +160,7 @@ def _translate(url: str, options: Mapping[str, Any], is_backend: bool = False) -
         raise StoreMisconfigured(f"django://: {exc}") from exc
     engine = dict(options.get("engine_options") or {})
     if address.query.get("mode") == "memory":
-        engine.setdefault("poolclass", sa.NullPool)
+        engine.setdefault("poolclass", sa.pool.NullPool)
     # A `partial` of plain values, because the broker and the backend share an engine only if this has the same `repr`.
     setup = partial(_set_up_engine, alias, {**engine.get("connect_args", {}), **options.get("connect_args", {})})
     own = {"engine_options": engine, "engine_setup": setup, "join_caller": partial(_join, alias, is_backend)}
@@ -173,16 +173,16 @@ def _url_of(connection: Any) -> sa.URL:
     if connection.vendor == SQLITE:
         name = str(settings["NAME"])
         if not name.startswith("file:"):
-            return sa.URL.create(SQLITE, database=name)
+            return sa.engine.URL.create(SQLITE, database=name)
         path, _, parameters = name.partition("?")
-        return sa.URL.create(SQLITE, database=path, query={**dict(parse_qsl(parameters)), "uri": "true"})
+        return sa.engine.URL.create(SQLITE, database=path, query={**dict(parse_qsl(parameters)), "uri": "true"})
     host, port = settings["HOST"] or None, str(settings["PORT"])
     query: dict[str, Any] = {}
     if host and host.startswith("/"):
         host, query = None, {"host" if connection.vendor == POSTGRESQL else "unix_socket": host}
     driver = f"{connection.vendor}+{connection.Database.__name__.lower()}"
     number = int(port) if port.isdigit() else None
-    return sa.URL.create(driver, settings["USER"] or None, None, host, number, settings["NAME"] or None, query)
+    return sa.engine.URL.create(driver, settings["USER"] or None, None, host, number, settings["NAME"] or None, query)
 
 
 def _set_up_engine(alias: str, given: Mapping[str, Any], engine: sa.Engine) -> None:
@@ -257,8 +257,8 @@ def _join(alias: str, is_backend: bool, db: Database, is_read: bool) -> Callable
 
 def _run_joined(alias: str, db: Database, is_read: bool, body: Callable[..., T], args: Sequence[Any]) -> T:
     borrow: Any = partial(_BorrowedConnection, connections[alias].connection, db.family)
-    pool = sa.NullPool(borrow)
-    with nullcontext() if is_read else _atomic(alias), sa.Connection(db.check_open(), pool.connect()) as conn:
+    pool = sa.pool.NullPool(borrow)
+    with nullcontext() if is_read else _atomic(alias), sa.engine.Connection(db.check_open(), pool.connect()) as conn:
         if db.family == MYSQL:  # the server would answer a larger row by closing Django's connection
             conn.info["packet_bytes"] = conn.exec_driver_sql("SELECT @@max_allowed_packet").scalar()
         return body(conn, *args)

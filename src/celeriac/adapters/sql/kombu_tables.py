@@ -93,7 +93,7 @@ class KombuTables:
         for ids in batches(
             [each.receipt.key for each in settlements if each.receipt and isinstance(each.verdict, Ack)]
         ):
-            self._db.write(sa.Connection.execute, self._message.delete().where(self._message.c.id.in_(ids)))
+            self._db.write(sa.engine.Connection.execute, self._message.delete().where(self._message.c.id.in_(ids)))
         return Settled()
 
     def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Sequence
+from typing import TypeAlias
 
 import sqlalchemy as sa
 
@@ -25,7 +26,7 @@ _IS_LOST = (m.due_at < NOW, ~sa.exists().where(lease.c.owner == m.owner, lease.c
 _CLAIMS = sa.select(m.id, m.attempt, m.due_at < NOW).where(m.owner == sa.bindparam("me"))
 _CANCELLATION_ENDED = cancellation.c.expires_at < NOW
 
-IsClaimed = sa.ColumnElement[bool]
+IsClaimed: TypeAlias = "sa.ColumnElement[bool]"
 """The condition from `ScanBounds.is_claimed`."""
 
 

@@ -78,7 +78,7 @@ class SqlPool:
             current_call.reset(token)
             if slots is not None:
                 pool = self.engine.pool
-                if isinstance(pool, sa.QueuePool) and pool.checkedin() > _WORKER_CONNECTIONS:
+                if isinstance(pool, sa.pool.QueuePool) and pool.checkedin() > _WORKER_CONNECTIONS:
                     pool.dispose()
                 if has_slot:
                     slots.release()

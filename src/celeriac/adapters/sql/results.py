@@ -11,7 +11,7 @@ import math
 import re
 import time
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from datetime import datetime, timezone
 from typing import Any
 
@@ -274,7 +274,7 @@ def _by_table(ids: Sequence[str]) -> tuple[list[str], list[str]]:
 
 
 def _column_names(conn: sa.Connection, table: sa.Table) -> set[str]:
-    with conn.execute(sa.select(sa.text("*")).select_from(table).where(sa.false())) as result:
+    with closing(conn.execute(sa.select(sa.text("*")).select_from(table).where(sa.false()))) as result:
         return {name.lower() for name in result.keys()}  # noqa: SIM118 - a result iterates over its rows
 
 

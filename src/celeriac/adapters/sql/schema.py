@@ -76,7 +76,7 @@ READY, DELAYED, CLAIMED, DEAD, PARKED = range(5)
 """The values of ``celeriac_message.state``."""
 
 
-class _Position(sa.ColumnElement[int]):
+class _Position(sa.sql.ColumnElement):  # type: ignore[type-arg] # not generic in SQLAlchemy 1.4
     type = SERIAL
     inherit_cache = True
     # Without this list, no statement with the element is cached, and each claim compiles its own.

@@ -60,7 +60,7 @@ class CallerTransactions:
         db = self._db
         try:
             connection = _connection_of(transaction, db.family)
-            if isinstance(connection, sa.Connection):
+            if isinstance(connection, sa.engine.Connection):
                 self._check_identity(connection.exec_driver_sql(_IDENTITY[db.family]).scalar())
                 connection.execute(self._table.insert(), self._fitted(rows))
                 return
@@ -109,7 +109,7 @@ def _connection_of(transaction: Any, family: str) -> Any:
         )
     if hasattr(transaction, "get_bind"):  # a Session or scoped_session
         transaction = transaction.connection()
-    if isinstance(transaction, sa.Connection):
+    if isinstance(transaction, sa.engine.Connection):
         found = family_of(transaction.dialect.name)
     elif (driver := _driver_of(transaction)) and hasattr(transaction, "cursor"):
         found = _DRIVERS[driver]

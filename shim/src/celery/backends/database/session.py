@@ -1,7 +1,6 @@
 """The declarative base of the result models, whose metadata migration tools import."""
 
-from sqlalchemy.orm import DeclarativeBase
+from sqlalchemy.orm import declarative_base
 
-
-class ResultModelBase(DeclarativeBase):
-    """The base of `Task` and `TaskSet`."""
+ResultModelBase = declarative_base(name="ResultModelBase")
+"""The base of `Task` and `TaskSet`."""
