@@ -9,6 +9,7 @@ import os
 import select
 import signal
 import threading
+import traceback
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
@@ -16,7 +17,7 @@ from typing import TYPE_CHECKING
 import msgspec
 from msgspec import Struct
 
-from celeriac.cli.failure import EXIT_UNAVAILABLE, CommandError, to_command_error
+from celeriac.cli.failure import EXIT_SOFTWARE, EXIT_UNAVAILABLE, CommandError, to_command_error
 from celeriac.model.errors import BackendUnavailable, BrokerUnavailable, CeleriacError, LoginRefused
 from celeriac.model.facts import Durability
 from celeriac.model.ports import BrokerAdmin
@@ -41,6 +42,7 @@ class _ProbeError(Struct, frozen=True):
     message: str
     hint: str
     exit_code: int
+    details: str = ""
 
 
 class _Reply(Struct, frozen=True):
@@ -103,7 +105,7 @@ class Probe:
         if reply.answer is None:
             error = reply.error
             assert error is not None
-            raise CommandError(error.message, error.hint, error.exit_code)
+            raise CommandError(error.message, error.hint, error.exit_code, error.details)
         return reply.answer
 
     def _reply(self) -> _Reply | None:
@@ -177,6 +179,10 @@ def _reply_and_exit(app: Celeriac, purge: Sequence[str] | None, writer: int) -> 
         except CeleriacError as exc:
             failure = to_command_error(exc)
             reply = _Reply(error=_ProbeError(failure.message, failure.hint, failure.exit_code))
+        except Exception as exc:  # noqa: BLE001 - a driver may raise anything, and only the parent can show it
+            message = f"The broker or the result backend could not be opened: {type(exc).__name__}: {exc}"
+            hint = "Check the version of the driver, and the options that it gets."
+            reply = _Reply(error=_ProbeError(message, hint, EXIT_SOFTWARE, traceback.format_exc()))
         with open(writer, "wb") as pipe:
             pipe.write(msgspec.json.encode(reply))
     finally:

@@ -56,3 +56,18 @@ def test_when_the_process_that_asks_is_killed_another_one_asks_once(tmp_path: Pa
         check=False,
     )
     assert done.stdout.splitlines() == [said, "no process left"], done.stderr
+
+
+def test_an_unexpected_error_of_a_driver_is_shown_as_it_is(tmp_path: Path) -> None:
+    (tmp_path / "sqlalchemy.py").write_text("raise TypeError('this release is too old')")
+    done = subprocess.run(
+        [sys.executable, "-m", "celeriac", "--result-backend", "db+sqlite:///results.db", "worker"],
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
+    assert done.returncode == 70
+    assert "could not be opened: TypeError: this release is too old" in done.stderr
+    assert 'sqlalchemy.py", line 1' in done.stderr
