@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -93,7 +92,8 @@ def _default_app(invocation: Invocation) -> Celeriac:
     app: Celeriac = get_current_app()
     app.conf.pin_directory()
     _read_settings(app)
-    if not invocation.quiet and not os.environ.get("CELERY_BROKER_URL"):
+    # A program may have made its own app current before it runs the command line.
+    if not invocation.quiet and app.main == "default" and app.conf["broker_url"] == app.conf.defaults["broker_url"]:
         where = Path.cwd()
         click.echo(f"No -A given: using the default app, with the database celeriac.db in {where}.", err=True)
     return app

@@ -13,7 +13,7 @@ from typing import Any, TextIO
 
 import click
 
-from celeriac import __version__
+from celeriac import __version__, cli
 from celeriac.cli.command import DeferredRun, GlobalOptionHint, check_command
 from celeriac.cli.extensions import extension_context, installed_commands, load_command
 from celeriac.cli.failure import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, CommandError, to_command_error
@@ -78,6 +78,23 @@ Global options go before the command. For a command's own options, see celeriac 
 
 class _LazyGroup(GlobalOptionHint, click.Group):
     """A command group that imports a command only when it is invoked."""
+
+    def main(  # type: ignore[override] # click's overloads
+        self, args: Sequence[str] | None = None, prog_name: str | None = None, standalone_mode: bool = True, **_: Any
+    ) -> int:
+        """Run the command line for a program that calls this group itself. Click alone would not start a worker."""
+        code = cli.main(sys.argv[1:] if args is None else args, prog_name=prog_name or Path(sys.argv[0]).name)
+        if standalone_mode:
+            sys.exit(code)
+        return code
+
+    def make_context(
+        self, info_name: str | None, args: list[str], parent: click.Context | None = None, **extra: Any
+    ) -> click.Context:
+        """Parse the arguments. As a command of another program's group, run `main` instead."""
+        if parent is not None and not parent.resilient_parsing:
+            parent.exit(self.main(args, f"{parent.command_path} {info_name}", standalone_mode=False))
+        return super().make_context(info_name, args, parent, **extra)
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return [*COMMANDS, *self._extensions()]
@@ -248,8 +265,8 @@ def run(argv: Sequence[str] | None, *, prog_name: str, app: Any = None) -> int:
     """Run the CLI and return its exit code. A `DeferredRun` returned by a command runs after click has finished."""
     try:
         with _notices():
-            answer = program.main(
-                args=None if argv is None else list(argv), prog_name=prog_name, standalone_mode=False, obj=app
+            answer = click.Group.main(
+                program, args=None if argv is None else list(argv), prog_name=prog_name, standalone_mode=False, obj=app
             )
             if isinstance(answer, DeferredRun):
                 answer = answer.run()
