@@ -351,7 +351,9 @@ class Scheduler:
         def report(error: BaseException, delay_s: float) -> None:
             logger.error("beat: Connection error: %s. Trying again in %s seconds", error, delay_s)
 
-        return self.connection.ensure_connection(report, self.app.conf["broker_connection_max_retries"])
+        # Not `connection`, which is kombu's in the ``celery`` package, and would need its transport.
+        connection = self.app._connection(None, for_writing=True)  # noqa: SLF001
+        return connection.ensure_connection(report, self.app.conf["broker_connection_max_retries"])
 
     # Saving
 
