@@ -26,7 +26,7 @@ CELERY_BACKEND_GROUP = "celery.result_backends"
 BACKEND_ALIASES: dict[str, Any] = {}
 """Result backend classes, or their dotted paths, by scheme. The setting ``override_backends`` takes precedence."""
 
-_DISABLED = frozenset({"disabled", "disabled://"})
+DISABLED = frozenset({"disabled", "disabled://"})
 
 
 def open_broker_class(url: str, options: Mapping[str, Any]) -> Broker:
@@ -54,7 +54,7 @@ def open_backend_class(
     Raises:
         BackendMisconfigured: No adapter supports the scheme, or its driver is missing.
     """
-    if url in _DISABLED:
+    if url in DISABLED:
         return None
     if not isinstance(url, str):
         return _new_backend(url, f"{url.__module__}.{url.__qualname__}", options, app)

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Iterable
 from typing import Any
 
+from celeriac.adapters.registry import DISABLED
 from celeriac.client.blobs import blob_bytes_min
 from celeriac.control.messages import CONTROL_NAME
 from celeriac.core.route import Router
@@ -15,7 +16,7 @@ from celeriac.model.errors import EncodeError, ImproperlyConfigured
 from celeriac.model.policy import EnginePolicy
 from celeriac.model.run import ResultPolicy
 from celeriac.settings import Settings
-from celeriac.settings.adapters import worker_lease_s
+from celeriac.settings.adapters import backend_url, worker_lease_s
 from celeriac.settings.pools import PoolSelection, autoscaler_path
 from celeriac.wire.serialization.compression import get_compression
 from celeriac.worker.config import EventOptions, HistoryOptions, ProbeOptions, WorkerConfig
@@ -185,6 +186,7 @@ def result_policy(conf: Settings) -> ResultPolicy:
         body_bytes_max=conf["task_body_bytes_max"],
         compression=_compression(conf["result_compression"]),
         blob_bytes_min=blob_bytes_min(conf),
+        is_disabled=backend_url(conf) in DISABLED,
     )
 
 

@@ -32,6 +32,8 @@ class ResultPolicy(Struct, frozen=True):
     """The largest result or message body in bytes (`task_body_bytes_max`), or None for no limit."""
     blob_bytes_min: int | None = None
     """The size in bytes from which bodies and results go to the blob store, or None to disable that."""
+    is_disabled: bool = False
+    """Whether there is no result store. Results are then not encoded, so they may be of any type."""
     written_by_task: bool = False
     """Whether a task's process writes its records. Backends that are written for Celery need the task's request."""
 

@@ -276,7 +276,7 @@ def _begin(
     )
     run.propagates = env.propagates
     ignored = policy.ignore_result if fields.ignore_result is None else fields.ignore_result
-    builder = OutcomeBuilder(env, run, policy, fields, ignored, slot.tells)
+    builder = OutcomeBuilder(env, run, policy, fields, ignored or env.results.is_disabled, slot.tells)
     if any(map(get_receivers, RUN_SIGNALS)) and not policy.is_batched:
         builder.signals = RunSignals(run, fields)
     if fields.is_linked:
