@@ -29,6 +29,7 @@ from celeriac import (
 )
 from celeriac._state import set_default_app_factory
 from celeriac.model.tolerance import tolerate_mistakes
+from celeriac.runtime import logger_names
 from celery import _agents, _canvas, _codecs, _kin, _results, _signatures, _state, _tasks, _waiting  # noqa: F401 - imported for their effect
 from celery._submodules import submodule
 from celery.app.base import Celery, default_app
@@ -86,6 +87,7 @@ set_default_app_factory(default_app)
 logging.getLogger("celeriac").parent = logging.getLogger("celery")
 logging.getLogger("celeriac.beat").parent = logging.getLogger("celery.beat")
 logging.getLogger("celeriac.task").parent = logging.getLogger("celery.task")
+logger_names.TASK, logger_names.REDIRECTED = "celery.task", "celery.redirected"
 
 
 class _CeleryLevels(logging.Filter):

@@ -7,12 +7,11 @@ import os
 import sys
 from typing import Any
 
+from celeriac.runtime import logger_names
 from celeriac.settings import Settings
 from celeriac.worker.log.format import FORMAT, ColorFormatter
 from celeriac.worker.log.setup import (
     PACKAGE_LOGGER,
-    REDIRECT_LOGGER,
-    TASK_LOGGER,
     LogOptions,
     is_set_up,
     level_of,
@@ -75,7 +74,7 @@ class Logging:
     ) -> logging.Logger:
         """Set up and return the parent of all task loggers."""
         setup_task_logger(self._options(loglevel, logfile, colorize, task_format=format))
-        logger = logging.getLogger(TASK_LOGGER)
+        logger = logging.getLogger(logger_names.TASK)
         logger.propagate = propagate
         return logger
 
@@ -94,9 +93,9 @@ class Logging:
             logger.addHandler(handler)
         return logger
 
-    def redirect_stdouts(self, loglevel: str | int | None = None, name: str = REDIRECT_LOGGER) -> None:
-        """Send standard output and standard error to the logger with that name."""
-        self.redirect_stdouts_to_logger(logging.getLogger(name), loglevel)
+    def redirect_stdouts(self, loglevel: str | int | None = None, name: str | None = None) -> None:
+        """Send standard output and standard error to the logger with that name, by default ``celeriac.redirected``."""
+        self.redirect_stdouts_to_logger(logging.getLogger(name or logger_names.REDIRECTED), loglevel)
 
     def redirect_stdouts_to_logger(
         self, logger: logging.Logger, loglevel: str | int | None = None, stdout: bool = True, stderr: bool = True

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import logging
 
+from celeriac.runtime import logger_names
 from celeriac.worker.log.format import ColorFormatter, TaskFormatter
-from celeriac.worker.log.setup import PACKAGE_LOGGER, TASK_LOGGER, level_of
+from celeriac.worker.log.setup import PACKAGE_LOGGER, level_of
 
 __all__ = ["ColorFormatter", "TaskFormatter", "get_logger", "get_task_logger", "mlevel"]
 
-RESERVED = frozenset({PACKAGE_LOGGER, TASK_LOGGER, "celery", "celery.task"})
+RESERVED = frozenset({PACKAGE_LOGGER, "celeriac.task", "celery", "celery.task"})
 """Logger names reserved by Celeriac and Celery. A task logger with such a name would be its own parent."""
 
 
@@ -33,7 +34,7 @@ def get_task_logger(name: str) -> logging.Logger:
     if name in RESERVED:
         raise RuntimeError(f"the logger name {name!r} is reserved; use get_task_logger(__name__)")
     logger = logging.getLogger(name)
-    task_logger = logging.getLogger(TASK_LOGGER)
+    task_logger = logging.getLogger(logger_names.TASK)
     ancestor: logging.Logger | None = logger
     while ancestor is not None and ancestor is not task_logger:
         ancestor = ancestor.parent

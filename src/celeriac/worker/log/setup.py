@@ -21,14 +21,12 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.model.errors import ImproperlyConfigured
+from celeriac.runtime import logger_names
 from celeriac.runtime.signals import after_setup_logger, after_setup_task_logger, setup_logging
 from celeriac.worker.log.format import FORMAT, TASK_FORMAT, ColorFormatter, JsonFormatter, TaskFormatter
 from celeriac.worker.log.redirect import RedirectedStream, original_stream
 
 PACKAGE_LOGGER = "celeriac"
-TASK_LOGGER = "celeriac.task"
-"""The parent of all task loggers. Its log lines include the task's name and id."""
-REDIRECT_LOGGER = "celeriac.redirected"
 LEVELS: Mapping[str, int] = {
     "DEBUG": logging.DEBUG,
     "INFO": logging.INFO,
@@ -295,7 +293,7 @@ def setup_logs(options: LogOptions) -> Callable[[], None]:
             _setup_root_logger(options, level)
             setup_task_logger(options)
             if options.redirect_stdouts:
-                redirect_streams(logging.getLogger(REDIRECT_LOGGER), redirect_level)
+                redirect_streams(logging.getLogger(logger_names.REDIRECTED), redirect_level)
     except BaseException:
         _installed.undo()
         raise
@@ -329,7 +327,7 @@ def _setup_root_logger(options: LogOptions, level: int) -> None:
 
 def setup_task_logger(options: LogOptions) -> None:
     """Give the parent of the task loggers its handler and level, and send `after_setup_task_logger`."""
-    logger, level = logging.getLogger(TASK_LOGGER), level_of(options.level)
+    logger, level = logging.getLogger(logger_names.TASK), level_of(options.level)
     if options.hijack_root or not any(map(_has_handler, _lineage(logger))):
         _replace_handlers(logger, [make_handler(options, is_task=True)], level)
         _set(logger, "propagate", False)
