@@ -1,5 +1,6 @@
 """The current app, the current task and the workers of this process."""
 
+import os
 from typing import Any
 
 from celeriac._state import (
@@ -13,7 +14,7 @@ from celeriac._state import register_app_callback as connect_on_app_finalize
 from celeriac._state import set_current as _set_current_app  # noqa: F401 - the name that programs use
 from celeriac._state import set_default as set_default_app
 from celeriac.model.context import Context, Run, enter_run, get_current_run, set_current_run
-from celeriac.runtime.signals import worker_init
+from celeriac.runtime.signals import worker_init, worker_process_init
 
 __all__ = [
     "connect_on_app_finalize",
@@ -27,12 +28,22 @@ __all__ = [
 
 workers: dict[Any, Any] = {}
 """The latest worker that this process has created, as its app's only entry."""
+parent_node: list[str] = []
+"""The name of the worker, as the only entry, if this process is one of its children."""
+_main_pid = [0]
 
 
 @worker_init.connect
 def _remember_worker(sender: Any, **_: Any) -> None:
     workers.clear()
     workers[getattr(sender, "app", None)] = sender
+    _main_pid[0] = os.getpid()
+
+
+@worker_process_init.connect
+def _remember_node(sender: str, **_: Any) -> None:
+    if os.getpid() != _main_pid[0]:
+        parent_node[:] = [sender]
 
 
 class RequestStack:

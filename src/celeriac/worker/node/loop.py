@@ -46,7 +46,7 @@ from celeriac.worker.child.failures import final_record
 from celeriac.worker.child.signals import get_receivers
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.control.responder import ControlRequest
-from celeriac.worker.control.revoked import RevokedTasks, SetQueues, StampsRevoked
+from celeriac.worker.control.revoked import RevokedTasks, SetQueues, StampsRevoked, StartConsuming
 from celeriac.worker.control.service import ControlService
 from celeriac.worker.control.snapshot import NodeSnapshot, take_snapshot
 from celeriac.worker.events.emitter import EventEmitter
@@ -82,7 +82,8 @@ class NodeHooks(Struct, frozen=True):
     """What the node reports to user code. All are called on the node's thread and must not block."""
 
     notifier: TaskNotifier | None = None
-    on_ready: Callable[[], object] = lambda: None
+    on_ready: Callable[[], bool] = lambda: False
+    """Returns whether the node must take no task until it gets `StartConsuming`."""
     on_stop: Callable[[str, StopRequested, bool], object] = lambda _signal, _request, _is_cold: None
     """Called for each shutdown signal with its name, the stop request, and whether the shutdown is cold."""
 
@@ -152,7 +153,7 @@ class Node:
         self._publisher: TaskEventPublisher | None = None
         self._task_events: TaskEventPublisher | None = None  # the publisher, while task events are enabled
         self._notifies: TaskNotifier | None = None  # the notifier, while user code listens
-        self._is_running = False
+        self._is_running = self._waits_for_ready = False
         self.metrics: WorkerMetrics | None = None
         self.hooks = NodeHooks()
 
@@ -199,7 +200,9 @@ class Node:
         self._selector.register(self._spawner.fileno(), selectors.EVENT_READ, ("spawner", 0))
         self._selector.register(self._mailbox.fileno(), selectors.EVENT_READ, ("mail", 0))
         self._moved_at, self._is_running = self._clock.monotonic(), True  # bootsteps may have taken long to start
-        self.hooks.on_ready()
+        self._waits_for_ready = self.hooks.on_ready()
+        if self._waits_for_ready:
+            self._consumer.take_from(())
         self._renewer.start()
         if self._control is not None:
             self._control.start(self._mailbox, log_server_error)
@@ -357,9 +360,12 @@ class Node:
             elif isinstance(event, SchemaTooNew):
                 self._consumer.too_new = event
                 continue
-            elif isinstance(event, SetQueues):
-                self._consumer.take_from(event.queues)
-                self.scaling.pool.queues = event.queues
+            elif isinstance(event, (SetQueues, StartConsuming)):
+                if isinstance(event, SetQueues):
+                    self.scaling.pool.queues = event.queues
+                else:
+                    self._waits_for_ready = False
+                self._consumer.take_from(() if self._waits_for_ready else tuple(self.scaling.pool.queues))
                 continue
             if isinstance(event, (ev.TasksCancelled, StampsRevoked)):
                 event = self._revoked.note(event, self._state)  # noqa: PLW2901 - resolved to this node's tasks

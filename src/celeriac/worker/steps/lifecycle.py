@@ -1,6 +1,6 @@
 """Starting and stopping of a node's user components, and the signals about its life.
 
-Worker steps start first, then consumer steps; only then does the node take tasks. When a shutdown begins, the consumer
+Worker steps start first, then consumer steps; the node takes tasks after `worker_ready`. When a shutdown begins, the consumer
 steps stop. The worker steps stop after the last task, and `worker_shutdown` is sent last.
 """
 
@@ -14,14 +14,17 @@ from concurrent import futures
 from typing import Any
 
 from celeriac.control.commands import COMMANDS, checked_arguments
+from celeriac.control.messages import Request
 from celeriac.core.engine.events import StopRequested
 from celeriac.runtime.signals import heartbeat_sent, worker_ready, worker_shutdown, worker_shutting_down
 from celeriac.worker.control.custom import CommandState, CustomCommand
 from celeriac.worker.control.handlers import CommandHandlers
+from celeriac.worker.control.revoked import StartConsuming
 from celeriac.worker.control.snapshot import NodeSnapshot
 from celeriac.worker.events.emitter import EventEmitter
 from celeriac.worker.events.gossip import Gossip
 from celeriac.worker.node.loop import Node, NodeHooks
+from celeriac.worker.node.threads import cancelled_by
 from celeriac.worker.steps.controller import WorkController
 
 log = logging.getLogger("celeriac.worker")
@@ -99,7 +102,10 @@ class UserComponents:
 
     def command(self, name: str, **arguments: Any) -> Any:
         """Run a built-in remote command on this node and return its reply."""
-        return self._commands.answer(name, checked_arguments(COMMANDS[name], arguments), self.snapshot())
+        checked = checked_arguments(COMMANDS[name], arguments)
+        if (cancelled := cancelled_by(Request(name, arguments))) is not None:
+            self._commands.post(cancelled)  # as the listener does for a request from outside
+        return self._commands.answer(name, checked, self.snapshot())
 
     def send_event(self, kind: str, fields: Mapping[str, Any]) -> None:
         """Publish an event, if the broker can broadcast."""
@@ -138,9 +144,13 @@ class UserComponents:
 
     # On the node's other threads.
 
-    def _on_ready(self) -> None:
+    def _on_ready(self) -> bool:
         self._hub.call_soon(self._worker.on_consumer_ready, self._consumer)
+        if not worker_ready.receivers:
+            return False
         self._hub.call_soon(worker_ready.send, self._consumer)
+        self._hub.call_soon(self._commands.post, StartConsuming())
+        return True
 
     def _on_stop(self, signal_name: str, request: StopRequested, is_cold: bool) -> None:
         self._ending.acquire(blocking=False)
