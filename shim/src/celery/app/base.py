@@ -18,6 +18,7 @@ from celeriac.app.decorators import check_task_options
 from celeriac.app.task import TaskBase
 from celeriac.settings import Settings
 from celeriac.settings.adapters import backend_url
+from celeriac.settings.defaults import OLD_NAMES
 from celeriac.settings.sources import read_source, resolve
 from celery._bound import bound_class
 from celery._extend import derived, extends, positional
@@ -58,9 +59,19 @@ class _Celeriac:
         return result if result_cls is None else result_cls(result.id)
 
 
+_set_setting = Settings.__setitem__
+
+
 @extends(Settings)
 class _Settings:
     maps = property(lambda self: [self.changes, self._configured(), self.defaults])
+
+    def __setitem__(self: Any, key: str, value: Any) -> None:
+        # A name with the app's namespace means the same as in a configuration module.
+        prefix = f"{(getattr(self.owner, 'namespace', None) or '').rstrip('_')}_"
+        if prefix != "_" and key.startswith(prefix) and key not in OLD_NAMES:
+            _set_setting(self, key.removeprefix(prefix).lower(), value)
+        _set_setting(self, key, value)
 
     def value_set_for(self: Any, key: str) -> bool:
         """Return whether a setting was configured or changed."""
@@ -259,6 +270,12 @@ class Celery(celeriac.Celeriac):
         if self._config_source is None and self.loader_cls != _DEFAULT_LOADER:
             settings = read_source(self.loader.read_configuration() or {}, self.namespace)
         return self.prepare_config(settings)
+
+    def config_from_object(self, obj: Any, *args: Any, **options: Any) -> Any:
+        """Replace the configuration, as `Celeriac.config_from_object` does. Return `conf` if it had been read."""
+        was_read = self.configured
+        super().config_from_object(obj.without_defaults() if obj is self.conf else obj, *args, **options)
+        return self.conf if was_read or self.configured else None
 
     def prepare_config(self, c: Any) -> Any:
         """Return the settings to use, given those that were read. Returns them unchanged unless overridden."""
