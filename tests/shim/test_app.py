@@ -407,3 +407,46 @@ def test_the_loader_option_selects_the_loader_of_the_app(run, tmp_path):
     )
     done = run("from celery.__main__ import main; main()", "-A", "shop", "--loader", "own:Loader", "report")
     assert "from-the-loader" in done.stdout
+
+
+def test_beat_needs_no_transport_of_kombu(run, redis_url):
+    run(
+        """
+        import sys
+        sys.modules["kombu.transport.redis"] = None  # as with a release of redis-py that kombu cannot use
+        from celery import Celery
+        from celery.beat import Scheduler
+
+        app = Celery(broker=sys.argv[1], task_default_queue="from-beat")
+        app.conf.beat_schedule = {"tick": {"task": "tick", "schedule": 0.001}}
+        scheduler = Scheduler(app)
+        while not scheduler.schedule["tick"].total_run_count:
+            scheduler.tick()
+        assert app.control.purge() >= 1
+        """,
+        redis_url,
+    )
+
+
+def test_without_a_result_store_a_task_may_return_any_object(run):
+    run("""
+        import queue, threading
+        from celery import Celery, signals
+        from celery.contrib.testing.worker import TestWorkController
+
+        app, states = Celery(broker="memory://"), queue.Queue()
+        signals.task_postrun.connect(lambda state, **_: states.put(state), weak=False)
+
+        @app.task
+        def make():
+            return object()
+
+        worker = TestWorkController(app=app, concurrency=1, pool="solo")
+        thread = threading.Thread(target=worker.start, daemon=True)
+        thread.start()
+        worker.ensure_started()
+        make.delay()
+        assert states.get(timeout=30) == "SUCCESS"
+        worker.stop()
+        thread.join()
+    """)

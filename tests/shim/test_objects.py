@@ -2,12 +2,13 @@
 
 import json
 import shutil
+import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from interop.stage import celery_python
-from shim.conftest import PROJECTS, PYTHON, Project
+from shim.conftest import PROJECTS, PYTHON, SCALE, Project
 
 
 def test_each_expression_has_the_value_that_it_has_in_celery(tmp_path, redis_url):
@@ -27,3 +28,38 @@ def test_each_expression_has_the_value_that_it_has_in_celery(tmp_path, redis_url
     assert [value.split()[1] for value in theirs.values() if value.startswith("raises ")] == [
         "InvalidTaskError", "TypeError", "TypeError", "ConnectionError", "KeyError",
     ]  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    "pool", ["prefork", *(pytest.param(pool, marks=pytest.mark.proof) for pool in ("threads", "solo"))]
+)
+def test_a_worker_applies_restored_revocations_and_feeds_celerys_loggers(project, pool):
+    """As observed in Celery 5.7, except that a prefork child of Celery changes only its own copy of the state."""
+    copy = project("started")
+    copy.run("python", "client.py", "send")
+    assert copy.run_with_worker("jobs", "python", "client.py", options=("-P", pool)).splitlines() == [
+        "REVOKED REVOKED REVOKED SUCCESS",
+        "[True, False]",
+        "REVOKED REVOKED",
+        "[['jobs', 'logged'], ['celery.redirected', 'printed']]",
+        "[True, True, True]",
+    ]
+
+
+@pytest.mark.parametrize("words", [("worker", "-c", "1"), ("queue", "beat")], ids=["called", "nested"])
+def test_the_command_group_runs_the_current_app_when_a_program_uses_it(project, words):
+    copy = project("started")
+    stop = "signals.%s.connect(lambda **_: os._exit(42), weak=False)\n"
+    with (copy.folder / "jobs.py").open("a") as jobs:
+        jobs.write("app.conf.broker_url = os.environ.pop('CELERY_BROKER_URL')\n")
+        jobs.write(stop % "beat_init" + stop % "celeryd_after_setup")
+    done = subprocess.run(
+        [PYTHON, "manage.py", *words],
+        cwd=copy.folder,
+        env=copy.environment,
+        capture_output=True,
+        timeout=50 * SCALE,
+        check=False,
+    )
+    assert done.returncode == 42, done.stderr
+    assert b"default app" not in done.stderr

@@ -6,9 +6,12 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
+from msgspec.structs import replace
+
 from celeriac import Task
 from celeriac._state import get_current_app
 from celeriac.client.options import FROM_SETTINGS
+from celeriac.model.canvas import as_signatures
 from celeriac.model.context import Context
 from celeriac.model.message import strip_broker_headers
 from celery._extend import derived, extends
@@ -23,11 +26,19 @@ _CALL_OPTIONS = (
     "time_limit", "soft_time_limit", "immediate", "mandatory",
 )  # fmt: skip
 _SET_BY_BINDING = frozenset({"_resolved", "_policy", "_checks_arguments", "_read_models", "_autoretry_for"})
-_bind, _from_settings = Task.bind, Task._from_settings  # noqa: SLF001 - extended below
+_bind, _on_replace, _from_settings = Task.bind, Task.on_replace, Task._from_settings  # noqa: SLF001 - extended below
 
 
 @extends(Context)
 class _Context:
+    @derived
+    def stamps(self: Any) -> dict[str, Any] | None:
+        """The stamps by name. In an eager run, as in Celery's, each value is a list, and no stamps are None."""
+        stamps = self.__getattr__("stamps")
+        if self.is_eager:
+            self.stamps = {name: list(as_signatures(value)) for name, value in (stamps or {}).items()} or None
+        return self.stamps
+
     def as_execution_options(self: Any) -> dict[str, Any]:
         """Return the call options that repeat this request, with its id and its place in its workflow."""
         options = {name: getattr(self, name) for name in _SAME_NAME}
@@ -100,6 +111,16 @@ class _Task:
             _bind(self, self.app)
             return getattr(self, name)
         return _from_settings(self, name)
+
+    def on_replace(self: Any, sig: Any) -> Any:
+        """Perform the replacement for `replace`. As in Celery, it has only its own stamps, not those of this task."""
+        request = self.request
+        fields = request.fields
+        request.fields = fields and replace(fields, stamps={})
+        try:
+            return _on_replace(self, sig)
+        finally:
+            request.fields = fields
 
     @classmethod
     def add_around(cls, attr: str, around: Callable[..., Any]) -> None:

@@ -20,7 +20,6 @@ INSIDE: dict[str, tuple[str, str]] = {
         "use app.worker_main(), or celery.bin.celery.main()",
     ),
     "celery.concurrency": ("asynpool", "select a pool with -P, or subclass celery.concurrency.base.BasePool"),
-    "celery.contrib.testing": ("mocks", "use start_worker and the fixtures"),
     "celery.events": ("cursesmon dumper", "use app.events, or the command `celery events`"),
     "celery.security": ("certificate key serialization utils", "use app.setup_security()"),
     "celery.worker": (

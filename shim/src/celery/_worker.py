@@ -11,6 +11,7 @@ from typing import Any
 
 from celeriac.app.events import send_from_task
 from celeriac.worker.autoscale import PoolSize
+from celeriac.worker.control.handlers import CommandHandlers
 from celeriac.worker.log.setup import level_of
 from celeriac.worker.request import Request
 from celeriac.worker.steps.controller import WorkController, WorkerConsumer
@@ -126,6 +127,24 @@ class _WorkerConsumer:
         return self.ensure_connected(self.connection_for_read())
 
 
+_answer = CommandHandlers.answer
+
+
+@extends(CommandHandlers)
+class _CommandHandlers:
+    def answer(self: Any, command: str, arguments: Any, snapshot: Any) -> Any:
+        """Return the reply to a command, with the entries that Celery's has."""
+        reply = _answer(self, command, arguments, snapshot)
+        if command == "conf":
+            reply.setdefault("deprecated_settings", None)
+        elif command in {"active", "query_task"}:
+            for info in reply if command == "active" else [info for _, info in reply.values()]:
+                # Without `acks_late`, programs take this for "has started". The message is kept all the same.
+                task = self._tasks.get(info["type"])
+                info["acknowledged"] |= info["time_start"] is not None and not getattr(task, "acks_late", True)
+        return reply
+
+
 PoolSize.limit = PoolSize.num_processes
 
 
@@ -151,6 +170,8 @@ class _Request:
     def _payload(self: Any) -> list[Any]:
         links = {name: self.context.get(name) for name in ("callbacks", "errbacks", "chain", "chord")}
         return [self.args, self.kwargs, links]
+
+    _Request__payload = _payload
 
     def send_event(self: Any, type: str, **fields: Any) -> None:  # noqa: A002 - Celery's name
         """Publish an event about this task."""

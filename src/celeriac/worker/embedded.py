@@ -14,8 +14,10 @@ import signal
 import socket
 import threading
 from collections.abc import Iterator, Mapping, Sequence
+from concurrent import futures
 from contextlib import ExitStack, suppress
 from functools import partial
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -29,15 +31,19 @@ from celeriac.pools.prefork import SOFT_SIGNAL, ChildLimits, PreforkHost, SlotRe
 from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
 from celeriac.pools.spawner import ABANDON, Exited, Signalled, Spawned, SpawnerEvent
 from celeriac.pools.thread_interrupts import ThreadGuard
+from celeriac.runtime.signals import task_received
 from celeriac.worker.child.execute import JobSlot
 from celeriac.worker.child.main import make_env
 from celeriac.worker.config import WorkerApp, WorkerConfig
 from celeriac.worker.node.build import NodeHost, build_node
 from celeriac.worker.node.threads import Mailbox
 from celeriac.worker.steps.controller import WorkController
+from celeriac.worker.steps.hub import Hub
 
 log = logging.getLogger("celeriac.worker")
 
+_RECEIVERS_WAIT_S = 10.0
+"""How long a task waits for the receivers of `task_received`."""
 _ENTRIES_PER_CHILD = 8
 """Slot table entries per child. The extra ones are for abandoned children and for stand-ins of waiting tasks."""
 
@@ -79,7 +85,8 @@ class _Thread:
 class _ThreadSpawner:
     """A spawner that starts threads instead of processes."""
 
-    def __init__(self, config: WorkerConfig, tasks: Mapping[str, Runnable], slot_table: SlotTable) -> None:
+    def __init__(self, config: WorkerConfig, tasks: Mapping[str, Runnable], slot_table: SlotTable, hub: Hub) -> None:
+        self._hub = hub
         self._config = config
         self._tasks = tasks
         self._slot_table = slot_table
@@ -144,7 +151,13 @@ class _ThreadSpawner:
         thread.job_slot = job_slot = JobSlot(self._tasks, env, thread.guard)
         config = self._config
         allowance = ChildLimits(config.tasks_per_child_max, config.memory_per_child_max_kib)
-        host = PreforkHost(sockets, SlotRef(self._slot_table, record), job_slot.perform, job_slot.break_in, allowance)
+
+        def perform(*job: Any) -> Any:
+            if task_received.receivers:  # a test looks at what they did as soon as it has the task's result
+                futures.wait([self._hub.submit(lambda: None)], _RECEIVERS_WAIT_S)
+            return job_slot.perform(*job)
+
+        host = PreforkHost(sockets, SlotRef(self._slot_table, record), perform, job_slot.break_in, allowance)
         env.on_started, job_slot.waiting = host.keep, host.waiting
         try:
             host.serve(soft_signal=False)
@@ -170,6 +183,7 @@ class EmbeddedWorker:
     """
 
     def __init__(self, worker: WorkController, config: WorkerConfig, concurrency: int) -> None:
+        self.controller = worker
         self.app: WorkerApp = worker.app
         self.hostname = config.hostname
         pool, tasks = PoolPolicy("solo", children=concurrency, kills=False), self.app.load_tasks()
@@ -177,7 +191,7 @@ class EmbeddedWorker:
         worker.create_steps(config, tasks)
         records = pool.children * _ENTRIES_PER_CHILD + config.policy.extra_max
         slot_table = SlotTable(mmap.mmap(-1, records * RECORD_BYTES), records)
-        self._spawner = _ThreadSpawner(config, tasks, slot_table)
+        self._spawner = _ThreadSpawner(config, tasks, slot_table, worker.hub)
         kinds = {pool.name: PoolFacts(pool.name, 1, kills=False)}
         host = NodeHost(
             make_pool=lambda _broker: HostedPool(self._spawner, slot_table, selectors.DefaultSelector(), kinds),
@@ -192,6 +206,10 @@ class EmbeddedWorker:
         self._thread = threading.Thread(target=self._run, name="node", daemon=True)
         self.error: BaseException | None = None
         """The exception that ended the node, if any."""
+
+    def __getattr__(self, name: str) -> Any:
+        """Return an attribute of the worker that bootsteps get, such as ``consumer`` or ``stats``."""
+        return getattr(self.controller, name)
 
     def start(self) -> None:
         """Start the worker in the background."""

@@ -3,7 +3,7 @@
 import json
 import logging
 import sys
-import threading
+import time
 from pathlib import Path
 from unittest import mock
 
@@ -12,12 +12,14 @@ from celery.app.amqp import Queues
 from celery.app.task import Context
 from celery.canvas import StampingVisitor
 from celery.contrib.testing.worker import start_worker
+from celery.contrib.testing import app as testing, mocks
+from celery.worker import control
 from kombu import Exchange, Queue
 
 app = Celery("shop", broker="memory://", backend="cache+memory://", task_routes={"r.*": {"queue": "rq"}})
 on_redis = Celery("other", broker="memory://", backend=sys.argv[1], set_as_current=False, task_serializer="yaml")
 backend, redis = app.backend, on_redis.backend
-seen, was_received = {}, threading.Event()
+seen = {}
 
 
 @app.task
@@ -27,6 +29,16 @@ def add(a=1, b=1):
 
 def plain(text):
     pass
+
+
+@app.task(bind=True)
+def stamps(self):
+    return self.request.stamps, self.request.stamped_headers
+
+
+@app.task(bind=True)
+def replaced(self, **own):
+    return self.replace(stamps.s().stamp(**own) if own else stamps.s())
 
 
 class Base(Task):
@@ -67,8 +79,8 @@ class Visitor(StampingVisitor):
 @signals.task_received.connect
 def keep(sender, request, **_):
     if request.id == "first":
+        time.sleep(0.2)  # the task waits for a slow receiver too
         seen.update(consumer=sender, worker=sender.controller, request=request)
-        was_received.set()
 
 
 def new_app(**attributes):
@@ -108,6 +120,6 @@ def evaluate(line):
 lines = [line for line in Path("expressions.txt").read_text().splitlines() if line and not line.startswith("#")]
 with start_worker(app, perform_ping_check=False, time_limit=30) as started:
     add.s(2).set(task_id="first").stamp(tenant="a").delay().get(timeout=30)
-    assert was_received.wait(30)
+    assert seen
     values = {line: evaluate(line) for line in lines}
 print(json.dumps(values))

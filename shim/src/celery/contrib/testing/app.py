@@ -5,11 +5,24 @@ from typing import Any
 from celeriac.contrib.testing import app as _native
 from celeriac.contrib.testing.app import *  # noqa: F403
 from celery.app.base import Celery
+from celery.app.log import Logging
+
+_SOURCE = {"accept_content": ["json"], "broker_heartbeat": 0, "worker_hijack_root_logger": False}
+"""The further settings of Celery's test app. `config_from_object` replaces them."""
+
+
+class UnitLogging(Logging):
+    """A class for ``app.log`` that leaves the logging of a test run as it is."""
+
+    already_setup = True
+
+    def setup(self, *args: Any, **options: Any) -> None:
+        """Keep the handlers that the test runner has installed."""
 
 
 class TestApp(_native.TestApp, Celery):
     """An app for tests, with a private in-memory broker that also stores results, unless others are configured."""
 
     def __init__(self, *args: Any, **options: Any) -> None:
-        super().__init__(*args, **options)
+        super().__init__(*args, **{"config_source": _SOURCE, **options})
         self.add_defaults({"result_in_broker": True})

@@ -50,6 +50,14 @@ class ManagerMixin:
             time.sleep(interval_s)
             retries += 1
 
+    def retry_over_time(self, fun: Callable[..., Any], catch: Any, *args: Any, **policy: Any) -> Any:
+        """Return what `wait_for` does, which this is without a description."""
+        return self.wait_for(fun, catch, "thing", *args, **policy)
+
+    def remark(self, s: str, sep: str = "-") -> None:
+        """Print a line to ``stdout``, if the manager has one, else to standard output."""
+        print(f"{sep}{s}", file=getattr(self, "stdout", None))
+
     def ensure_not_for_a_while(self, fun: Callable[..., Any], catch: Any, desc: str = "thing", **policy: Any) -> None:
         """Raise AssertionError unless `fun` raises `catch` in every attempt."""
         try:
