@@ -13,7 +13,7 @@ from typing import Any, TextIO
 
 import click
 
-from celeriac import __version__, cli
+from celeriac import __version__
 from celeriac.cli.command import DeferredRun, GlobalOptionHint, check_command
 from celeriac.cli.extensions import extension_context, installed_commands, load_command
 from celeriac.cli.failure import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, CommandError, to_command_error
@@ -83,7 +83,7 @@ class _LazyGroup(GlobalOptionHint, click.Group):
         self, args: Sequence[str] | None = None, prog_name: str | None = None, standalone_mode: bool = True, **_: Any
     ) -> int:
         """Run the command line for a program that calls this group itself. Click alone would not start a worker."""
-        code = cli.main(sys.argv[1:] if args is None else args, prog_name=prog_name or Path(sys.argv[0]).name)
+        code = run(args, prog_name=prog_name or Path(sys.argv[0]).name)
         if standalone_mode:
             sys.exit(code)
         return code

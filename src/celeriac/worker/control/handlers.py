@@ -102,6 +102,8 @@ class CommandHandlers:
         self._memory = MemoryUse()
         self.queues = config.queues
         """The queues that the node was last asked to consume from."""
+        self.defers_queues = False
+        """Whether the node must take no task yet, because the receivers of `worker_ready` are running."""
         self.emitter: EventControl | None = None
         self.reloader: Reloader | None = None
         self.scaling: PoolScaling | None = None
@@ -349,7 +351,13 @@ class CommandHandlers:
 
     def _take_from(self, queues: tuple[str, ...]) -> None:
         self.queues = queues
-        self.post(SetQueues(queues))
+        if not self.defers_queues:
+            self.post(SetQueues(queues))
+
+    def start_consuming(self) -> None:
+        """Give the node its queues, and every later change of them."""
+        self.defers_queues = False
+        self.post(SetQueues(self.queues))
 
     def _events(self, enable: bool) -> dict[str, str]:
         emitter = self.emitter

@@ -33,10 +33,6 @@ class SetQueues(Struct, frozen=True):
     queues: tuple[str, ...]
 
 
-class StartConsuming(Struct, frozen=True):
-    """A mailbox event: the receivers of `worker_ready` have returned."""
-
-
 class StampsRevoked(Struct, frozen=True):
     """A mailbox event: tasks with one of these stamps are revoked. With `terminate`, running ones are terminated."""
 

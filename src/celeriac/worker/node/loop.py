@@ -47,7 +47,7 @@ from celeriac.worker.child.signals import get_receivers
 from celeriac.worker.child.ticks import TICK_BYTES
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.control.responder import ControlRequest
-from celeriac.worker.control.revoked import RevokedTasks, SetQueues, StampsRevoked, StartConsuming
+from celeriac.worker.control.revoked import RevokedTasks, SetQueues, StampsRevoked
 from celeriac.worker.control.service import ControlService
 from celeriac.worker.control.snapshot import NodeSnapshot, take_snapshot
 from celeriac.worker.events.emitter import EventEmitter
@@ -85,7 +85,7 @@ class NodeHooks(Struct, frozen=True):
 
     notifier: TaskNotifier | None = None
     on_ready: Callable[[], bool] = lambda: False
-    """Returns whether the node must take no task until it gets `StartConsuming`."""
+    """Returns whether the node must take no task until it gets `SetQueues`."""
     on_stop: Callable[[str, StopRequested, bool], object] = lambda _signal, _request, _is_cold: None
     """Called for each shutdown signal with its name, the stop request, and whether the shutdown is cold."""
 
@@ -157,7 +157,7 @@ class Node:
         self._publisher: TaskEventPublisher | None = None
         self._task_events: TaskEventPublisher | None = None  # the publisher, while task events are enabled
         self._notifies: TaskNotifier | None = None  # the notifier, while user code listens
-        self._is_running = self._waits_for_ready = False
+        self._is_running = False
         self.metrics: WorkerMetrics | None = None
         self.hooks = NodeHooks()
 
@@ -205,8 +205,7 @@ class Node:
         self._selector.register(self._spawner.fileno(), selectors.EVENT_READ, ("spawner", 0))
         self._selector.register(self._mailbox.fileno(), selectors.EVENT_READ, ("mail", 0))
         self._moved_at, self._is_running = self._clock.monotonic(), True  # bootsteps may have taken long to start
-        self._waits_for_ready = self.hooks.on_ready()
-        if self._waits_for_ready:
+        if self.hooks.on_ready():
             self._consumer.take_from(())
         self._renewer.start()
         if self._control is not None:
@@ -368,12 +367,9 @@ class Node:
             elif isinstance(event, SchemaTooNew):
                 self._consumer.too_new = event
                 continue
-            elif isinstance(event, (SetQueues, StartConsuming)):
-                if isinstance(event, SetQueues):
-                    self.scaling.pool.queues = event.queues
-                else:
-                    self._waits_for_ready = False
-                self._consumer.take_from(() if self._waits_for_ready else tuple(self.scaling.pool.queues))
+            elif isinstance(event, SetQueues):
+                self._consumer.take_from(event.queues)
+                self.scaling.pool.queues = event.queues
                 continue
             if isinstance(event, (ev.TasksCancelled, StampsRevoked)):
                 event = self._revoked.note(event, self._state)  # noqa: PLW2901 - resolved to this node's tasks

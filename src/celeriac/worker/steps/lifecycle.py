@@ -20,7 +20,6 @@ from celeriac.core.engine.events import StopRequested
 from celeriac.runtime.signals import heartbeat_sent, worker_ready, worker_shutdown, worker_shutting_down
 from celeriac.worker.control.custom import CommandState, CustomCommand
 from celeriac.worker.control.handlers import CommandHandlers
-from celeriac.worker.control.revoked import StartConsuming
 from celeriac.worker.control.snapshot import NodeSnapshot
 from celeriac.worker.events.emitter import EventEmitter
 from celeriac.worker.events.gossip import Gossip
@@ -154,8 +153,9 @@ class UserComponents:
         self._hub.call_soon(self._worker.on_consumer_ready, self._consumer)
         if not worker_ready.receivers:
             return False
+        self._commands.defers_queues = True
         self._hub.call_soon(worker_ready.send, self._consumer)
-        self._hub.call_soon(self._commands.post, StartConsuming())
+        self._hub.call_soon(self._commands.start_consuming)
         return True
 
     def _on_stop(self, signal_name: str, request: StopRequested, is_cold: bool) -> None:
