@@ -60,15 +60,19 @@ for _name in "append extend insert remove pop clear reverse sort __setitem__ __d
     setattr(_Parts, _name, _writing_back(_name))
 
 
+def _rebuild(workflow: Any, **fields: Any) -> None:
+    """Replace parts of a workflow. Those that were handed out no longer change it, because they may have moved."""
+    for part in workflow.linked_parts:
+        part.container = None
+    workflow.linked_parts = ()
+    workflow.set_node(replace(workflow.node, **fields))
+
+
 def _tasks(attribute: Any, field: str, build: Callable[[Any], Any]) -> property:
     """Return `tasks` as a list that can be changed or assigned. `build` makes the value of the node's `field`."""
 
     def assign(self: Any, tasks: Iterable[Any]) -> None:
-        node = replace(self.node, **{field: build(tuple(map(as_node, tasks)))})
-        for part in self.linked_parts:  # they may have moved
-            part.container = None
-        self.linked_parts = ()
-        self.set_node(node)
+        _rebuild(self, **{field: build(tuple(map(as_node, tasks)))})
 
     return property(lambda self: _Parts(self, attribute.fget(self)), assign, doc=attribute.__doc__)
 
@@ -137,8 +141,7 @@ class _Chord:
 
     @chord.body.setter
     def body(self: Any, body: Mapping[str, Any] | None) -> None:
-        self.set_node(replace(self.node, body=Chain() if body is None else as_node(body)))
-        self.linked_parts = ()  # the new body may be of another class
+        _rebuild(self, body=Chain() if body is None else as_node(body))
 
     def apply(
         self: Any, args: Any = None, kwargs: Any = None, propagate: bool = True, body: Any = None, **options: Any

@@ -70,6 +70,7 @@ class TaskConsumer:
 
     def __init__(self, consumer: WorkerConsumer) -> None:
         self._consumer = consumer
+        self._added: list[Any] = []
 
     @property
     def queues(self) -> list[Any]:
@@ -83,10 +84,16 @@ class TaskConsumer:
         return getattr(queue, "name", queue) in [one.name for one in self.queues]
 
     def add_queue(self, queue: Any) -> Any:
-        """Start taking tasks from a `kombu.Queue`, and return it."""
-        exchange = queue.exchange
-        self._consumer.add_task_queue(queue.name, exchange.name or None, exchange.type, queue.routing_key or None)
+        """Add a `kombu.Queue` for the next call of `consume`, and return it."""
+        self._added.append(queue)
         return queue
+
+    def consume(self) -> None:
+        """Start taking tasks from the added queues."""
+        while self._added:
+            queue = self._added.pop(0)
+            exchange = queue.exchange
+            self._consumer.add_task_queue(queue.name, exchange.name or None, exchange.type, queue.routing_key or None)
 
     def cancel_by_queue(self, queue: str) -> None:
         """Stop taking tasks from a queue."""

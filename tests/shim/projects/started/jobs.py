@@ -21,7 +21,8 @@ class Keep(logging.Handler):
 def set_up(**_):
     for name in "celery.task", "celery.redirected":
         logging.getLogger(name).addHandler(Keep())
-    state.revoked.add("before-start")
+    state.revoked.update(["before-start", "wanted"])
+    state.revoked.discard("wanted")
 
 
 @signals.worker_ready.connect
