@@ -29,7 +29,8 @@ from celeriac import (
 )
 from celeriac._state import set_default_app_factory
 from celeriac.model.tolerance import tolerate_mistakes
-from celery import _agents, _codecs, _kin, _signatures, _state, _tasks, _waiting  # noqa: F401 - some connect receivers
+from celeriac.runtime import logger_names
+from celery import _agents, _canvas, _codecs, _kin, _results, _signatures, _state, _tasks, _waiting  # noqa: F401 - imported for their effect
 from celery._submodules import submodule
 from celery.app.base import Celery, default_app
 
@@ -76,7 +77,6 @@ __all__ = [
     "xstarmap",
 ]
 
-_tasks.install()
 _signatures.install()
 _kin.install()
 _codecs.install()
@@ -87,6 +87,7 @@ set_default_app_factory(default_app)
 logging.getLogger("celeriac").parent = logging.getLogger("celery")
 logging.getLogger("celeriac.beat").parent = logging.getLogger("celery.beat")
 logging.getLogger("celeriac.task").parent = logging.getLogger("celery.task")
+logger_names.TASK, logger_names.REDIRECTED = "celery.task", "celery.redirected"
 
 
 class _CeleryLevels(logging.Filter):

@@ -84,7 +84,8 @@ class NodeHooks(Struct, frozen=True):
     """What the node reports to user code. All are called on the node's thread and must not block."""
 
     notifier: TaskNotifier | None = None
-    on_ready: Callable[[], object] = lambda: None
+    on_ready: Callable[[], bool] = lambda: False
+    """Returns whether the node must take no task until it gets `SetQueues`."""
     on_stop: Callable[[str, StopRequested, bool], object] = lambda _signal, _request, _is_cold: None
     """Called for each shutdown signal with its name, the stop request, and whether the shutdown is cold."""
 
@@ -204,7 +205,8 @@ class Node:
         self._selector.register(self._spawner.fileno(), selectors.EVENT_READ, ("spawner", 0))
         self._selector.register(self._mailbox.fileno(), selectors.EVENT_READ, ("mail", 0))
         self._moved_at, self._is_running = self._clock.monotonic(), True  # bootsteps may have taken long to start
-        self.hooks.on_ready()
+        if self.hooks.on_ready():
+            self._consumer.take_from(())
         self._renewer.start()
         if self._control is not None:
             self._control.start(self._mailbox, log_server_error)
