@@ -148,6 +148,7 @@ class MainChild:
             self._kill_at = inf
             log.error("the main process did not end in time; killing it", extra={"action": "main_overdue"})
             self._send_signal(signal.SIGKILL)
+            self._is_abandoned = not self._has_launcher
         # A process that the app has forked can keep the socket open.
         return not self._is_abandoned and is_running(self._public_pid)
 
@@ -253,10 +254,9 @@ class MainChild:
                 self._on_message(*received)
         except EOFError:
             self._disconnect()
-            if not self._has_launcher:
-                self._read_rendezvous()
-                if self._channel is None and not self._is_abandoned:
-                    self._on_process_ended("replaced")
+            # If it has died instead, the node must die uninformed, so that the next worker finds the crash to count.
+            if self._is_ending and not self._has_launcher:
+                self._on_process_ended("replaced")
 
     def _on_message(self, message: FromMain, descriptors: list[int]) -> None:
         if isinstance(message, ForwardedSignal):
