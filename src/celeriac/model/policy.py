@@ -9,6 +9,10 @@ from msgspec import Struct
 GREEN_POOLS = ("gevent", "eventlet")
 """The pools that run tasks in greenlets, with the standard library patched."""
 _GROWTH_MIN = 64
+_CHILDREN_PER_SLOT = 4
+"""A child that exits slowly coexists with its replacement, which may do the same. So does one whose task waits."""
+_CHILDREN_PER_SHARED_CHILD = 12
+"""Half of them may be finishing their jobs after recycling. The others replace stuck children and isolate suspects."""
 
 
 class KeyArgument(Struct, frozen=True):
@@ -102,6 +106,16 @@ class PoolPolicy(Struct, frozen=True, gc=False):
     def size_max(self) -> int:
         """The size to which a running pool can grow. The slot table is allocated for it at startup."""
         return self.size + max(_GROWTH_MIN, self.size)
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether several jobs may be in one child. That of a solo pool is the main process, and runs one at a time."""
+        return not self.kills and self.name != "solo"
+
+    @property
+    def children_max(self) -> int:
+        """How many children may exist at once, including those that are leaving. The slot table has room for these."""
+        return self.children * _CHILDREN_PER_SHARED_CHILD if self.is_shared else self.size_max * _CHILDREN_PER_SLOT
 
 
 class EnginePolicy(Struct, frozen=True, gc=False):

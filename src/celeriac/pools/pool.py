@@ -12,7 +12,7 @@ import signal
 import socket
 import time
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Literal
 
@@ -52,6 +52,11 @@ def records_of(facts: PoolFacts) -> int:
     """Return the number of slot table records that one child of this kind needs."""
     slots = facts.slots_per_child
     return slots if facts.by_signal else slots + max(_EXTRA_MIN, slots)
+
+
+def records_needed(pools: Sequence[PoolPolicy]) -> int:
+    """Return how many slot table records the children of these pools may need at once."""
+    return sum(pool.children_max * records_of(facts_of(pool)) for pool in pools)
 
 
 _SOCKET_BUFFER_BYTES = 1 << 20
@@ -119,14 +124,20 @@ class HostedPool(Pool):
     """A pool of children of several kinds, started through a `Spawner`.
 
     Args:
+        slot_table: A table of at least `records_needed` records.
         selector: The node's selector. Child sockets are registered with ``data=("child", number)``.
-        kinds: The facts of each pool, by pool name.
     """
 
     def __init__(
-        self, spawner: Spawner, slot_table: SlotTable, selector: selectors.BaseSelector, kinds: Mapping[str, PoolFacts]
+        self, spawner: Spawner, slot_table: SlotTable, selector: selectors.BaseSelector, pools: Sequence[PoolPolicy]
     ) -> None:
-        self.kinds = kinds
+        self._pools = {pool.name: pool for pool in pools}
+        self._free: dict[str, list[int]] = {}
+        """For each pool, the first records of the ranges that no child has."""
+        end = 0
+        for pool in pools:
+            first, end = end, end + records_needed([pool])
+            self._free[pool.name] = list(reversed(range(first, end, records_of(facts_of(pool)))))
         self.spawner = spawner
         self._slot_table = slot_table
         self.selector = selector
@@ -143,40 +154,33 @@ class HostedPool(Pool):
     def start(self, child: int, pool: str) -> None:
         """Request a child for `pool`. It sends a `HelloFrame` when it is ready.
 
-        The spawner and the logs identify the child by the lowest free index.
+        The spawner and the logs identify the child by the lowest free index. The pool must have fewer children than
+        `PoolPolicy.children_max`.
         """
-        facts = self.kinds[pool]
         index = next(index for index in itertools.count() if index not in self._children)
-        child_slots = _ChildSlots(facts, index, self._free_records(facts))
+        child_slots = _ChildSlots(facts_of(self._pools[pool]), index, self._free[pool].pop())
         self._child_slots[child] = child_slots
         self._children[index] = child
         self._slot_table.wipe(child_slots.first, child_slots.count)
+        self._limit_recycling(pool)
         self.spawner.spawn(index, pool, child_slots.first)
 
     def slots(self, child: int) -> int:
         """Return how many jobs the child runs at once."""
         return self._child_slots[child].facts.slots_per_child
 
-    def _free_records(self, facts: PoolFacts) -> int:
-        """Return the first record of a free range.
+    def _limit_recycling(self, pool: str) -> None:
+        """Ask the multi-slot children of a pool to stay beyond their limits while half of the pool's room is in use.
 
-        Single-slot children take the lowest range and multi-slot children the highest, to avoid fragmentation.
+        A recycled child lives as long as its longest job, so without this the pool could fill up with children that
+        take no jobs.
         """
-        count = records_of(facts)
-        taken = sorted(
-            (child_slots.first, child_slots.first + child_slots.count) for child_slots in self._child_slots.values()
-        )
-        free: list[int] = []
-        start = 0
-        for first, end in [*taken, (self._slot_table.records, self._slot_table.records)]:
-            if first - start >= count:
-                free.append(start if facts.by_signal else first - count)
-            start = end
-        if not free:
-            raise RuntimeError(
-                f"the slot table has no space for {count} more slots of {facts.name}: {len(taken)} children are running"
-            )
-        return free[0] if facts.by_signal else free[-1]
+        policy = self._pools[pool]
+        if policy.is_shared:
+            is_crowded = 2 * len(self._free[pool]) <= policy.children_max
+            for child_slots in self._child_slots.values():
+                if child_slots.facts.name == pool:
+                    self._slot_table.ask_to_stay(child_slots.first, stays=is_crowded)
 
     def adopt(self, spawned: Spawned) -> None:
         """Take over the sockets of a new child."""
@@ -309,6 +313,8 @@ class HostedPool(Pool):
                 # Its outcomes are unreadable, and one of the latest jobs most likely corrupted the stream.
                 running = self._slot_table.all_last(child_slots.first, child_slots.count)
         self._slot_table.wipe(child_slots.first, child_slots.count)
+        self._free[child_slots.facts.name].append(child_slots.first)
+        self._limit_recycling(child_slots.facts.name)
         self._exited.append(child)
         if len(self._exited) > _EXITED_MAX:
             self._child_info.pop(self._exited.popleft(), None)

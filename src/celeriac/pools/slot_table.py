@@ -10,6 +10,7 @@ word  meaning
 2     the start time, in nanoseconds on the monotonic clock
 3     the number of the job that is asked to stop, 0 for none
 4     the number of the job that started last, kept when idle
+5     in a child's first record: 1 while it is asked to stay beyond its limits
 ====  ==========================================================================
 
 The slots of one child have consecutive records. A child writes the record before running the body, so after a crash the
@@ -97,6 +98,14 @@ class SlotTable:
             return False
         self._words[at] = 0
         return True
+
+    def ask_to_stay(self, first: int, *, stays: bool) -> None:
+        """Set whether the child whose records begin at `first` postpones its recycling."""
+        self._words[first * _WORDS + 5] = stays
+
+    def is_asked_to_stay(self, first: int) -> bool:
+        """Return whether the child whose records begin at `first` postpones its recycling."""
+        return bool(self._words[first * _WORDS + 5])
 
     def close(self) -> None:
         """Unmap the shared memory."""

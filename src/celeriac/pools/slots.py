@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import threading
 import time
@@ -16,6 +17,8 @@ from celeriac.pools.slot_table import SlotTable
 from celeriac.runtime.system import resident_bytes
 from celeriac.wire.ipc import ResumedFrame
 from celeriac.wire.ipc import WaitingFrame as Waiting
+
+log = logging.getLogger("celeriac.worker")
 
 _POLL_S = 0.5
 _NEIGHBOURS_S = 5.0
@@ -76,6 +79,8 @@ class SlotRegistry:
         self._limits = limits
         self._is_limited = limits != ChildLimits()
         self._count = 0
+        self._first = slot_range.first
+        self._has_stayed = False
 
     def begins_locked(self, seq: int, slot: object) -> None:
         """Record that `slot` has started a job."""
@@ -130,11 +135,25 @@ class SlotRegistry:
             is_last = self.is_leaving or (limits.tasks_max is not None and self._count >= limits.tasks_max)
         if not is_last and limits.memory_max_kib is not None:
             is_last = resident_bytes() // 1024 > limits.memory_max_kib
-        if is_last:
-            with self.lock:
-                self.leave_locked()
-            self._channel.wake()
-        return is_last
+        if not is_last or self._stays():
+            return False
+        with self.lock:
+            self.leave_locked()
+        self._channel.wake()
+        return True
+
+    def _stays(self) -> bool:
+        """Return whether the child goes on beyond its limits, because it could not exit now and too many others cannot."""
+        if self.is_leaving or len(self.running) <= 1 or not self.slot_table.is_asked_to_stay(self._first):
+            return False
+        if not self._has_stayed:
+            self._has_stayed = True
+            log.warning(
+                "This child has reached its task or memory limit, but several earlier children are still finishing "
+                "long tasks; it is replaced when one of them has exited",
+                extra={"action": "recycling_postponed"},
+            )
+        return True
 
     def _end_if_empty(self) -> None:
         if len(self.running) == len(self._lost):

@@ -20,11 +20,10 @@ from functools import partial
 from msgspec.structs import replace
 
 from celeriac.model.errors import SoftTimeLimitExceeded, Terminated, TimeLimitExceeded
-from celeriac.model.facts import PoolFacts
 from celeriac.model.policy import PoolPolicy, TaskPolicy
 from celeriac.model.run import Runnable
 from celeriac.model.shield import shield
-from celeriac.pools.pool import HostedPool
+from celeriac.pools.pool import HostedPool, records_needed
 from celeriac.pools.prefork import SOFT_SIGNAL, ChildLimits, PreforkHost, SlotRef, Sockets
 from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
 from celeriac.pools.spawner import ABANDON, Exited, Signalled, Spawned, SpawnerEvent
@@ -37,9 +36,6 @@ from celeriac.worker.node.threads import Mailbox
 from celeriac.worker.steps.controller import WorkController
 
 log = logging.getLogger("celeriac.worker")
-
-_ENTRIES_PER_CHILD = 8
-"""Slot table entries per child. The extra ones are for abandoned children and for stand-ins of waiting tasks."""
 
 
 class LivePolicies(Mapping[str, TaskPolicy]):
@@ -175,12 +171,11 @@ class EmbeddedWorker:
         pool, tasks = PoolPolicy("solo", children=concurrency, kills=False), self.app.load_tasks()
         self.config = config = replace(config, policy=replace(config.policy, pools=(pool,)))
         worker.create_steps(config, tasks)
-        records = pool.children * _ENTRIES_PER_CHILD + config.policy.extra_max
+        records = records_needed([pool])
         slot_table = SlotTable(mmap.mmap(-1, records * RECORD_BYTES), records)
         self._spawner = _ThreadSpawner(config, tasks, slot_table)
-        kinds = {pool.name: PoolFacts(pool.name, 1, kills=False)}
         host = NodeHost(
-            make_pool=lambda _broker: HostedPool(self._spawner, slot_table, selectors.DefaultSelector(), kinds),
+            make_pool=lambda _broker: HostedPool(self._spawner, slot_table, selectors.DefaultSelector(), [pool]),
             policies=LivePolicies(tasks),
             end_worker=partial(self._spawner.signalled, "SIGTERM"),
             give_up=lambda: log.critical("the embedded worker has given up"),

@@ -150,6 +150,23 @@ def test_a_child_of_many_slots_is_replaced_after_its_number_of_tasks(stage: Stag
     assert sorted(line for line in noted if line.endswith("begin")) == sorted(f"{n} begin" for n in range(60))
 
 
+@pytest.mark.parametrize("kind", ["async", pytest.param("sync", marks=pytest.mark.proof)])
+def test_recycling_goes_on_beside_long_tasks_and_ends_none_of_them(stage: Stage, kind: str) -> None:
+    pools = "prefork,asyncio" if kind == "async" else "threads,asyncio"
+    worker = stage.start("-P", pools, "-c", "1" if kind == "async" else "20", "--max-tasks-per-child", "1")
+    held = []
+    for number in range(16):
+        held.append(stage.send(f"held_{kind}", number, "held"))
+        eventually(lambda: len(lines(stage.folder / "held")) == len(held))
+        stage.send(f"where_{kind}").get(timeout=30 * SCALE)
+    (stage.folder / "go").touch()
+    pids = {result.get(timeout=30 * SCALE)[2] for result in held}
+    assert len(pids) == 6
+    assert len(lines(stage.folder / "held")) == 2 * len(held)
+    assert worker.output().count("still finishing long tasks") == 1
+    eventually(lambda: not pids & {stage.send(f"where_{kind}").get(timeout=30 * SCALE)["pid"], *worker.children})
+
+
 def test_a_crowd_of_coroutines_does_not_keep_functions_waiting(stage: Stage) -> None:
     stage.start("-c", "1", "--async-slots", "10")
     with stage.app.batch():

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from celeriac.model.call import Call
 from celeriac.model.policy import PoolPolicy
-from celeriac.pools.pool import ChildExit, HostedPool, facts_of
+from celeriac.pools.pool import ChildExit, HostedPool
 from celeriac.pools.prefork import Sockets
 from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
 from celeriac.pools.spawner import Exited, Spawned
@@ -133,7 +133,7 @@ class Hosting:
             self.marks, lambda post, sockets: be(post, parent, sockets, self.marks, tasks, config)
         )
         self.selector = selectors.DefaultSelector()
-        self.pool = HostedPool(self.spawner, self.marks, self.selector, {policy.name: facts_of(policy)})
+        self.pool = HostedPool(self.spawner, self.marks, self.selector, [policy])
         self.frames: list[Any] = []
         self.gone: ChildExit | None = None
         self._seqs = itertools.count(1)

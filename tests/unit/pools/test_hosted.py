@@ -9,20 +9,21 @@ import socket
 
 import pytest
 
-from celeriac.model.facts import PoolFacts
 from celeriac.model.message import Message
-from celeriac.pools.pool import ChildInfo, HostedPool, records_of
+from celeriac.model.policy import PoolPolicy
+from celeriac.pools.pool import ChildInfo, HostedPool, facts_of, records_needed, records_of
 from celeriac.pools.prefork import SOFT_SIGNAL
 from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
 from celeriac.pools.spawner import Exited, Spawned
 from celeriac.wire import ipc
 from celeriac.wire.ipc import FrameReader, InterruptFrame, JobFrame, RecallFrame
 
-KINDS = {
-    "prefork": PoolFacts("prefork", 1, kills=True),
-    "threads": PoolFacts("threads", 8, kills=False, by_signal=False),
-    "asyncio": PoolFacts("asyncio", 1000, kills=False, by_signal=False),
-}
+POOLS = (
+    PoolPolicy("prefork"),
+    PoolPolicy("threads", slots=8, kills=False),
+    PoolPolicy("asyncio", slots=1000, kills=False),
+)
+KINDS = {pool.name: facts_of(pool) for pool in POOLS}
 
 
 class Paper:
@@ -50,10 +51,10 @@ class Paper:
 @pytest.fixture
 def made():
     """(pool, spawner, marks, up): `up` lets a child that was started come up, and returns its end of the orders."""
-    records = 10_000
+    records = records_needed(POOLS)
     marks = SlotTable(mmap.mmap(-1, records * RECORD_BYTES), records)
     spawner, selector = Paper(), selectors.DefaultSelector()
-    pool = HostedPool(spawner, marks, selector, KINDS)
+    pool = HostedPool(spawner, marks, selector, POOLS)
     sockets = []
 
     def up():
@@ -74,30 +75,23 @@ def made():
 
 def test_children_of_several_kinds_have_records_of_their_own(made):
     pool, spawner, marks, _ = made
-    pools = ["prefork", "asyncio", "threads", "prefork", "threads", "prefork", "asyncio"]
+    pools = [policy.name for policy in POOLS for _ in range(policy.children_max)]
     for child, name in enumerate(pools):
         pool.start(child, name)
-    assert [place for place, _, _ in spawner.spawned] == list(range(7))
+    assert [place for place, _, _ in spawner.spawned] == list(range(len(pools)))
     taken = [set(range(first, first + records_of(KINDS[name]))) for _, name, first in spawner.spawned]
     assert sum(map(len, taken)) == len(set().union(*taken))
     assert max(set().union(*taken)) < marks.records
 
 
-def test_small_children_do_not_cut_up_the_room_of_large_ones(made):
-    pool, spawner, _, _ = made
-    for turn in range(50):
-        pool.start(1000 + turn, "prefork")
-        pool.start(turn, "asyncio")
-        if turn:
-            previous = spawner.spawned[-3][0]
-            assert pool.gone(Exited(previous, 0, "exit code 0")).child == turn - 1
-
-
-def test_without_room_it_says_what_it_lacks(made):
-    pool, _, _, _ = made
-    with pytest.raises(RuntimeError, match="2000 more slots of asyncio: 5 children"):
-        for child in range(10):
-            pool.start(child, "asyncio")
+def test_children_are_asked_to_stay_while_half_of_their_pools_room_is_in_use(made):
+    pool, spawner, marks, _ = made
+    for child, name in enumerate(["threads", *["asyncio"] * 6]):
+        assert not any(marks.is_asked_to_stay(first) for _, _, first in spawner.spawned)
+        pool.start(child, name)
+    assert [marks.is_asked_to_stay(first) for _, _, first in spawner.spawned] == [False, *[True] * 6]
+    pool.gone(Exited(1, 0, "exit code 0"))
+    assert not any(marks.is_asked_to_stay(first) for _, _, first in spawner.spawned)
 
 
 def test_the_records_of_a_new_child_are_clean(made):

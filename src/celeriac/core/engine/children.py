@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from math import inf
+
 from celeriac.core.engine.dispatch import recall, unstarted_jobs
 from celeriac.core.engine.effects import KillChild, ResizeChild, RetireChild, SpawnChild
 from celeriac.core.engine.events import ChildUp, Now
@@ -14,6 +16,7 @@ from celeriac.core.engine.state import (
     SPARE,
     ChildState,
     EngineState,
+    PendingSpawn,
     PoolState,
     StepOutput,
 )
@@ -32,7 +35,10 @@ def respawn_delay_s(failures: int, most_s: float) -> float:
 
 
 def spawn(state: EngineState, out: StepOutput, pool: PoolState, failures: int = 0, *, alone: bool = False) -> None:
-    """Start one child."""
+    """Start one child, now or, if the pool has as many as it has room for, when one of them has exited."""
+    if len(pool.hosts) + len(pool.spares) + len(pool.alone) >= pool.policy.children_max:
+        state.spawns.append(PendingSpawn(inf, pool, failures, alone))
+        return
     child = ChildState(state.next_child, pool, failures, alone=alone)
     state.next_child += 1
     state.children[child.id] = child

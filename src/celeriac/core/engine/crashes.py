@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from math import inf
 
 from celeriac.core.engine.children import respawn_delay_s
 from celeriac.core.engine.effects import Dropped, FinalState, LogMessage, SettleItem
@@ -43,6 +44,7 @@ def on_died(state: EngineState, event: ChildDied, now: Now, out: StepOutput) -> 
     for children in (pool.hosts, pool.spares, pool.alone):
         if child in children:
             children.remove(child)
+    state.spawns = [start._replace(at=now.monotonic) if start.at == inf else start for start in state.spawns]
     crashed, unbegun = _sort_out(child, event, out)
     innocent = child.killed or _died_of_interrupt(child, now)
     fates = [_crash(state, job, event.reason, now, out, innocent=innocent) for job in crashed]

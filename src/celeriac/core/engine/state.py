@@ -229,8 +229,7 @@ class PoolState:
     def __init__(self, policy: PoolPolicy, *, on_demand: bool) -> None:
         self.policy = policy
         self.name = policy.name
-        self.shared = not policy.kills and policy.name != "solo"
-        """Several jobs may be in one process: that of a solo pool is the main process, and runs one at a time."""
+        self.shared = policy.is_shared
         self.target = policy.children
         self.dormant = on_demand
         """True until the first task needs this on-demand pool."""
@@ -266,6 +265,7 @@ class PendingSpawn(NamedTuple):
     """A scheduled start of a child."""
 
     at: float
+    """Infinite if the start waits for another child of the pool to exit."""
     pool: PoolState
     failures: int
     """The number of consecutive failed starts so far."""

@@ -14,9 +14,8 @@ from functools import partial
 from typing import Any
 
 from celeriac.model.errors import ImproperlyConfigured, OperationalError, SchemaTooNew
-from celeriac.model.policy import EnginePolicy, PoolPolicy
 from celeriac.model.run import Runnable
-from celeriac.pools.pool import HostedPool, facts_of, records_of
+from celeriac.pools.pool import HostedPool, records_needed
 from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
 from celeriac.runtime.system import anonymous_file, die_with_parent, name_process
 from celeriac.worker.child.main import map_slot_table
@@ -38,12 +37,6 @@ EXIT_FATAL = 78
 """The node's exit code for an error that needs an operator. If the first node exits with it, so does the worker."""
 _TABLE_UNIT_BYTES = 65536
 """The slot table's allocation unit: 1024 slots, and a multiple of every page size."""
-_ENTRIES_PER_CHILD = 4
-"""Slot table entries per child. A child that exits slowly coexists with its replacement, which may do the same."""
-_ENTRIES_PER_LARGE_CHILD = 12
-"""Entries per multi-slot child. Such a child may wait six seconds for its other jobs and be replaced every second
-meanwhile. Four more children may run jobs in isolation that have crashed such a child before.
-"""
 _GC_THRESHOLD = 20_000
 """In-flight messages are numerous and form no cycles, so collecting every 700 allocations would waste time."""
 
@@ -90,26 +83,14 @@ def run_node(
 
 
 def _make_pool(config: WorkerConfig, spawner: SupervisorSpawner, broker: Any) -> HostedPool:
-    kinds = {pool.name: facts_of(pool) for pool in config.policy.pools}
-    slot_table = _share_slot_table(broker, spawner, records_needed(config.policy))
-    return HostedPool(spawner, slot_table, selectors.DefaultSelector(), kinds)
+    slot_table = _share_slot_table(broker, spawner, records_needed(config.policy.pools))
+    return HostedPool(spawner, slot_table, selectors.DefaultSelector(), config.policy.pools)
 
 
 def _end_worker(main_pid: int) -> None:
     """Begin a warm shutdown by signalling the main process, so that it does not start another node."""
     if main_pid in (os.getppid(), os.getpid()):
         request_warm_stop(main_pid)
-
-
-def records_needed(policy: EnginePolicy) -> int:
-    """Return how many slot table records the children of all pools may need at once."""
-    return sum(_table_entries(pool, policy) * records_of(facts_of(pool)) for pool in policy.pools)
-
-
-def _table_entries(pool: PoolPolicy, policy: EnginePolicy) -> int:
-    if not facts_of(pool).by_signal:
-        return pool.children * _ENTRIES_PER_LARGE_CHILD
-    return pool.size_max * _ENTRIES_PER_CHILD + policy.extra_max
 
 
 def _share_slot_table(broker: Any, spawner: SupervisorSpawner, records: int) -> SlotTable:

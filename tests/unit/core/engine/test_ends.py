@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from celeriac.core.engine.effects import KillChild, SpawnChild
 from celeriac.core.engine.events import (
     ChildDied,
     Confirmed,
@@ -89,6 +90,27 @@ def test_a_run_whose_lease_was_lost_is_settled_by_nobody(node):
     node.finished(job, state=FAILURE)
     assert not node.items()
     assert not node.jobs()
+
+
+@pytest.mark.parametrize("cause", ["recycled", "stuck"])
+def test_a_child_for_which_the_slot_table_has_no_room_starts_when_another_has_exited(desk, cause):
+    node = desk(slots=2, interrupt_wait_s=0.001)
+    most = node.policy.pools[0].children_max
+    for child in range(1, most + 1):
+        assert node.of(SpawnChild) == [SpawnChild(child, "threads")]
+        node.up(child, slots=2)
+        long, other = node.deliver("late", "late")
+        node.started(long, child)
+        node.started(other, child)
+        if cause == "recycled":
+            node.finished(other, child, retiring=True)
+        else:
+            node.step(TasksCancelled((other.arrival.head.id,), terminate=True))
+            node.tick(0.002)
+    assert not node.of(SpawnChild)
+    assert not node.of(KillChild)
+    node.step(ChildDied(1, (), KILLED))
+    assert node.of(SpawnChild) == [SpawnChild(most + 1, "threads")]
 
 
 # ---------------------------------------------------------------- linked
