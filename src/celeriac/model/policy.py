@@ -62,7 +62,7 @@ class TaskPolicy(Struct, frozen=True, gc=False):
     acks_on_failure: bool | None = None
     """False makes the message of a failed run a dead letter."""
     acks_on_timeout: bool | None = None
-    """False requeues the message of a run that exceeds its hard time limit."""
+    """False requeues the message of a run that exceeds its hard time limit, which counts as a crash."""
     reject_on_worker_lost: bool | None = None
     """False together with ``acks_late=True`` makes the first crash final. Otherwise crashes are retried."""
     ignore_result: bool = False

@@ -38,7 +38,7 @@ _ROWS: tuple[Setting, ...] = (
     # this package
     Setting("worker_lease_s", "secs?", None, "", _USED, "seconds before the tasks of an unresponsive worker are given to other workers; by default 6, or 30 on SQS"),
     Setting("worker_shutdown_grace_s", "secs?", 25.0, "", _USED, "seconds that a warm shutdown waits for running tasks; None: no limit"),
-    Setting("task_crash_limit", "positive", 3, "", _USED, "number of times a task's process may die before the task becomes a dead letter"),
+    Setting("task_crash_limit", "positive", 3, "", _USED, "number of times a task's process may die (or the task time out, with acks_on_timeout=False) before the task becomes a dead letter"),
     Setting("task_unknown", ("park", "fail"), "park", "", _USED, "what to do with an unregistered task: park it until a worker registers it, or fail it"),
     Setting("task_body_bytes_max", "positive?", None, "", _USED, "maximum size in bytes of an encoded task or result; None: no limit"),
     Setting("task_blob_bytes_min", "positive?", None, "", _USED, "size in bytes from which message and result bodies are stored in task_blob_store; None: never"),

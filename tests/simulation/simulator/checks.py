@@ -121,6 +121,8 @@ class JustVerdicts:
         what, task = fact.what, fact.task
         if what == "crashed" and not fact.flag:
             self._crashes[task] += 1
+        elif what == "interrupt" and fact.state == "hard" and task and world.tasks[task].kind == "back":
+            self._crashes[task] += 1  # a timeout that is not acknowledged
         elif what == "cut":
             self._cut.add(task)
         elif what == "ended" and not fact.flag:

@@ -12,6 +12,7 @@ from celeriac.core.engine.pool_size import adjust_children, count_missing
 from celeriac.core.engine.settle import (
     ACK,
     conclude,
+    count_crash,
     finish_interrupted,
     needs_failure_path,
     requeue_jobs,
@@ -99,7 +100,6 @@ def _died_of_interrupt(child: ChildState, now: Now) -> bool:
 
 def _crash(state: EngineState, job: InFlightJob, reason: str, now: Now, out: StepOutput, *, innocent: bool) -> str:
     """Retry, fail or bury a job that was running when its child died. Return what was done, for the log."""
-    policy = state.policy
     task = job.task
     if job.verdict is not None and job.final is not None:
         _crash_concluding(state, job, job.verdict, job.final, now, out, innocent=innocent)
@@ -118,14 +118,7 @@ def _crash(state: EngineState, job: InFlightJob, reason: str, now: Now, out: Ste
     if task.acks_late is True and task.reject_on_worker_lost is False:
         conclude(state, out, now, job, ACK, lost)
         return "it fails, because reject_on_worker_lost is off"
-    before = job.arrival.delivery.crashes
-    if before + 1 >= policy.crash_limit:
-        conclude(state, out, now, job, Bury(str(lost.args[0]), crashed=True), lost)
-        return f"it fails and becomes a dead letter after attempt {before + 1} of {policy.crash_limit}"
-    delays = policy.crash_delays_s
-    after_s = delays[min(before, len(delays) - 1)] if delays else 0.0
-    out.items.append(SettleItem(job.receipt, Release(after_s, crashed=True)))
-    return f"retrying, attempt {before + 2} of {policy.crash_limit}"
+    return count_crash(state, out, now, job, Bury(str(lost.args[0]), crashed=True), lost)
 
 
 def _crash_concluding(

@@ -128,11 +128,30 @@ def settle_without_child(out: StepOutput, job: InFlightJob, after_s: float = 0.0
 
 def finish_interrupted(state: EngineState, out: StepOutput, now: Now, job: InFlightJob, final: FinalState) -> None:
     """Finish a run that this node interrupted, because of a time limit or a request."""
-    again = final.error == "TimeLimitExceeded" and job.task.acks_on_timeout is False
-    if again and not job.acked:
-        out.items.append(SettleItem(job.receipt, Release(cause=Cause.TIME_LIMIT)))
+    if final.error == "TimeLimitExceeded" and job.task.acks_on_timeout is False and not job.acked:
+        bury = Bury(f"it exceeded its hard time limit ({final.args[0]} s)", crashed=True, by_task=True)
+        count_crash(state, out, now, job, bury, final, Cause.TIME_LIMIT)
     else:
         conclude(state, out, now, job, ACK, final)
+
+
+def count_crash(
+    state: EngineState,
+    out: StepOutput,
+    now: Now,
+    job: InFlightJob,
+    bury: Bury,
+    final: FinalState,
+    cause: Cause = Cause.NONE,
+) -> str:
+    """Requeue a job with one more crash, or fail and bury it at the crash limit. Return what was done, for the log."""
+    before, limit, delays = job.arrival.delivery.crashes, state.policy.crash_limit, state.policy.crash_delays_s
+    if before + 1 >= limit:
+        conclude(state, out, now, job, bury, final)
+        return f"it fails and becomes a dead letter after attempt {before + 1} of {limit}"
+    after_s = delays[min(before, len(delays) - 1)] if delays else 0.0
+    out.items.append(SettleItem(job.receipt, Release(after_s, crashed=True, cause=cause)))
+    return f"retrying, attempt {before + 2} of {limit}"
 
 
 def requeue_jobs(state: EngineState, out: StepOutput, now: Now, in_flight: Sequence[InFlightJob]) -> None:

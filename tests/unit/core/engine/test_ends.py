@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac.core.engine.effects import KillChild, SpawnChild
+from celeriac.core.engine.effects import KillChild, RunJobs, SpawnChild
 from celeriac.core.engine.events import (
     ChildDied,
     Confirmed,
@@ -67,12 +67,29 @@ def test_a_run_that_is_through_when_it_is_told_to_end_is_a_success(node):
     assert node.item().records[0].state == SUCCESS
 
 
-def test_a_task_whose_timeouts_are_not_acknowledged_goes_back_from_a_shared_child_too(node):
-    (job,) = node.deliver("back")
-    node.started(job)
+@pytest.mark.parametrize("slots", [1, 2])
+@pytest.mark.parametrize(
+    ("crashes", "verdict"),
+    [
+        (0, Release(0.0, crashed=True, cause=Cause.TIME_LIMIT)),
+        (1, Release(1.0, crashed=True, cause=Cause.TIME_LIMIT)),
+        (2, Bury("it exceeded its hard time limit (1.0 s)", crashed=True, by_task=True)),
+    ],
+)
+def test_a_timeout_that_is_not_acknowledged_counts_as_a_crash(desk, slots, crashes, verdict):
+    node = desk(children=2, slots=slots)
+    node.up(1, 2, slots=slots)
+    node.deliver("back", crashes=crashes)
+    if not node.jobs():  # the last attempt has a process of its own
+        node.up(3, slots=slots)
+    ((child, (job,)),) = [(run.child, run.jobs) for run in node.of(RunJobs)]
+    node.started(job, child)
     node.tick(1.0)
-    node.finished(job, state=FAILURE)
-    assert node.item().verdict == Release(cause=Cause.TIME_LIMIT)
+    node.step(ChildDied(child, (job.seq,), KILLED) if slots == 1 else JobFinished(child, job.seq, FAILURE, Ack(), 1.0))
+    for run in node.of(RunJobs):
+        assert run.jobs[0].conclude.error == "TimeLimitExceeded"
+        node.finished(run.jobs[0], run.child, FAILURE)
+    assert node.item().verdict == verdict
 
 
 def test_a_run_that_only_heard_of_its_soft_limit_ends_as_it_says(node):

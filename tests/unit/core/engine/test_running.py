@@ -131,7 +131,7 @@ def test_a_task_whose_timeouts_are_not_acknowledged_goes_back(node):
     node.started(job)
     node.tick(1.0)
     node.step(ChildDied(1, (job.seq,), "signal 9 (SIGKILL)"))
-    assert node.item().verdict == Release(cause=Cause.TIME_LIMIT)
+    assert node.item().verdict == Release(crashed=True, cause=Cause.TIME_LIMIT)
     assert node.item().final is None
 
 
