@@ -18,5 +18,6 @@ FAILED = {
     1000594: "a child of one shared slot retired while a task waited in it, and none took its place",
     1004307: "a node whose pool was full put a message off for seconds, again and again, while another node was idle",
     1005209: "children for suspects that were no longer needed when they were up stayed for ever",
-    3783: "a task cut off at the end of the grace period gets its bare final state",
+    3783: "a task cut off at the end of the grace period gets its final state",
+    1000336: "recycled children with long tasks used up the room of their pool",
 }

@@ -173,7 +173,8 @@ def call_hooks(
     """Call the hooks that follow a run, in order. Their exceptions go to `hook_failed` and change nothing."""
     task, state, error = run.task, outcome.state, outcome.error
     task_id = run.context.id or ""
-    own = task.own_hooks
+    # The node decides how an interrupted run ends. If the task fails, another run calls the hooks.
+    own = task.own_hooks if run.ended_by is None or state == states.SUCCESS else ()
     if state == states.SUCCESS and "on_success" in own:
         _call(run, "on_success", hook_failed, task.on_success, outcome.value, task_id, args, kwargs)
     elif state == states.FAILURE and "on_failure" in own:

@@ -319,7 +319,7 @@ class WorkerShutdown(SystemExit):
 
 
 class WorkerTerminate(SystemExit):
-    """Raised to stop the worker immediately. `code` is the exit code."""
+    """Raised to stop the worker immediately, and in the tasks that a shutdown interrupts. `code` is the exit code."""
 
 
 # Make tracebacks and pickles show the public import path.

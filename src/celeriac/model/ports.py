@@ -518,13 +518,15 @@ class Pool(Protocol):
         """Ask a child to exit after its current jobs."""
         ...
 
-    def interrupt(self, child: int, seq: int, how: Literal["soft", "hard", "terminate"], signal_name: str) -> None:
+    def interrupt(
+        self, child: int, seq: int, how: Literal["soft", "hard", "terminate", "shutdown"], signal_name: str
+    ) -> None:
         """Interrupt one running job. If the job has already finished, neither it nor the next job is affected.
 
         Args:
             child: The id of the child.
             seq: The sequence number of the job.
-            how: `soft` raises SoftTimeLimitExceeded in the task. `hard` and `terminate` end the job.
+            how: `soft` raises SoftTimeLimitExceeded in the task. The others end the job.
             signal_name: The signal to use for `terminate`, such as "SIGTERM".
         """
         ...

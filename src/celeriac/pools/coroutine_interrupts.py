@@ -11,13 +11,13 @@ import inspect
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
-from celeriac.model.errors import SoftTimeLimitExceeded, TaskError, Terminated, TimeLimitExceeded
+from celeriac.model.errors import SoftTimeLimitExceeded, TaskError, Terminated, TimeLimitExceeded, WorkerTerminate
 from celeriac.model.shield import Guard
 
 if TYPE_CHECKING:
     import asyncio
 
-INTERRUPT_ERRORS = (SoftTimeLimitExceeded, TimeLimitExceeded, Terminated)
+INTERRUPT_ERRORS = (SoftTimeLimitExceeded, TimeLimitExceeded, Terminated, WorkerTerminate)
 """The exceptions that may be raised in a task body from outside."""
 
 

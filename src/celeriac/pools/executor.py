@@ -14,7 +14,7 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from celeriac.model.errors import SoftTimeLimitExceeded, Terminated, TimeLimitExceeded
+from celeriac.model.errors import SoftTimeLimitExceeded, Terminated, TimeLimitExceeded, WorkerTerminate
 from celeriac.model.run import JobResult
 from celeriac.model.shield import Guard, shield
 from celeriac.pools.channel import NodeChannel
@@ -313,6 +313,8 @@ def error_of(order: InterruptFrame) -> BaseException:
     """Return the exception that an interrupt frame raises."""
     if order.how == "soft":
         return SoftTimeLimitExceeded()
+    if order.how == "shutdown":
+        return WorkerTerminate()
     return TimeLimitExceeded() if order.how == "hard" else Terminated(order.signum)
 
 

@@ -25,7 +25,7 @@ from celeriac.model.ports import Pool
 from celeriac.model.process_signals import signal_number
 from celeriac.pools.prefork import SOFT_SIGNAL
 from celeriac.pools.slot_table import SlotTable
-from celeriac.pools.spawner import ABANDON, Exited, Spawned, Spawner
+from celeriac.pools.spawner import ABANDON, SHUTDOWN_SIGNAL, Exited, Spawned, Spawner
 from celeriac.wire.ipc import (
     ExitFrame,
     FrameReader,
@@ -236,14 +236,18 @@ class HostedPool(Pool):
         """Tell a child with several slots how many jobs to run at once."""
         self._send_control(child, ResizeFrame(slots))
 
-    def interrupt(self, child: int, seq: int, how: Literal["soft", "hard", "terminate"], signal_name: str) -> None:
+    def interrupt(
+        self, child: int, seq: int, how: Literal["soft", "hard", "terminate", "shutdown"], signal_name: str
+    ) -> None:
         """Interrupt job `seq` with an exception or, if it has its own process and `how` is not soft, with a fatal
         signal.
         """
         child_slots = self._child_slots.get(child)
         if child_slots is None:
             return
-        signum = _signal_of(signal_name) if how == "terminate" else signal.SIGKILL
+        signum = signal.SIGKILL if how == "hard" else _signal_of(signal_name)
+        if how == "shutdown" and not child_slots.facts.kills:
+            signum = SHUTDOWN_SIGNAL
         if not child_slots.facts.by_signal:
             self._send_control(child, InterruptFrame(seq, how, signum))
             if child_slots.facts.name in GREEN_POOLS:

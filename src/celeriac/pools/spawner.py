@@ -2,14 +2,29 @@
 
 from __future__ import annotations
 
+import signal
 import socket
 from collections.abc import Sequence
 from typing import Protocol, Union
 
 from msgspec import Struct
 
+from celeriac.model.errors import Terminated, TimeLimitExceeded, WorkerTerminate
+
 ABANDON = -1
 """A pseudo-signal for `Spawner.kill`: report a child that has no process of its own as exited, and abandon it."""
+SHUTDOWN_SIGNAL = signal.SIGQUIT
+"""Stands for a shutdown where an interrupt is given as a signal number but the task's process does not get it."""
+
+
+def error_of_signal(signum: int) -> BaseException:
+    """Return the exception that ends a task in place of a fatal signal.
+
+    That of a shutdown is no `Exception`: a task that handles all its errors and returns would count as done.
+    """
+    if signum == SHUTDOWN_SIGNAL:
+        return WorkerTerminate()
+    return TimeLimitExceeded() if signum == signal.SIGKILL else Terminated(signum)
 
 
 class Spawned(Struct, frozen=True):

@@ -67,7 +67,7 @@ class InterruptFrame(Struct, frozen=True, gc=False, array_like=True, tag="break"
     """
 
     seq: int
-    how: Literal["soft", "hard", "terminate"]
+    how: Literal["soft", "hard", "terminate", "shutdown"]
     signum: int = 15
     """The signal requested with `terminate`, which the exception reports."""
 

@@ -10,7 +10,6 @@ import logging
 import mmap
 import os
 import selectors
-import signal
 import socket
 import threading
 from collections.abc import Iterator, Mapping, Sequence
@@ -19,14 +18,14 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from celeriac.model.errors import SoftTimeLimitExceeded, Terminated, TimeLimitExceeded
+from celeriac.model.errors import SoftTimeLimitExceeded
 from celeriac.model.policy import PoolPolicy, TaskPolicy
 from celeriac.model.run import Runnable
 from celeriac.model.shield import shield
 from celeriac.pools.pool import HostedPool, records_needed
 from celeriac.pools.prefork import SOFT_SIGNAL, ChildLimits, PreforkHost, SlotRef, Sockets
 from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
-from celeriac.pools.spawner import ABANDON, Exited, Signalled, Spawned, SpawnerEvent
+from celeriac.pools.spawner import ABANDON, Exited, Signalled, Spawned, SpawnerEvent, error_of_signal
 from celeriac.pools.thread_interrupts import ThreadGuard
 from celeriac.worker.child.execute import JobSlot
 from celeriac.worker.child.main import make_env
@@ -113,7 +112,7 @@ class _ThreadSpawner:
             if signum == SOFT_SIGNAL:
                 thread.strike(SoftTimeLimitExceeded())
             else:
-                thread.strike(TimeLimitExceeded() if signum == signal.SIGKILL else Terminated(signum))
+                thread.strike(error_of_signal(signum))
 
     def _abandon(self, child: int) -> None:
         """Report a child as exited without waiting for its thread."""

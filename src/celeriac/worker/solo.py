@@ -23,11 +23,11 @@ from queue import Empty, SimpleQueue
 from types import FrameType
 from typing import NoReturn
 
-from celeriac.model.errors import SoftTimeLimitExceeded, Terminated, TimeLimitExceeded
+from celeriac.model.errors import SoftTimeLimitExceeded
 from celeriac.model.run import JobResult, Runnable
 from celeriac.pools.prefork import SOFT_SIGNAL, ChildLimits, PreforkHost, SlotRef, Sockets
 from celeriac.pools.slot_table import SlotTable
-from celeriac.pools.spawner import ABANDON
+from celeriac.pools.spawner import ABANDON, error_of_signal
 from celeriac.runtime.restart import restart_process
 from celeriac.runtime.signals import worker_process_init
 from celeriac.runtime.system import adopts_orphans
@@ -337,7 +337,7 @@ class _Solo:
         elif signum == SOFT_SIGNAL:
             child.error = SoftTimeLimitExceeded()
         else:
-            child.error = TimeLimitExceeded() if signum == signal.SIGKILL else Terminated(signum)
+            child.error = error_of_signal(signum)
 
     def _signal_main_thread(self) -> bool:
         """Signal the main thread if an interrupt is pending; return whether one is.

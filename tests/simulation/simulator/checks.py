@@ -123,7 +123,7 @@ class JustVerdicts:
             self._crashes[task] += 1
         elif what == "interrupt" and fact.state == "hard" and task and world.tasks[task].kind == "back":
             self._crashes[task] += 1  # a timeout that is not acknowledged
-        elif what == "cut":
+        elif what == "cut" or (what == "interrupt" and fact.state == "shutdown"):
             self._cut.add(task)
         elif what == "ended" and not fact.flag:
             self._ended.add(task)
@@ -199,10 +199,14 @@ class HandsOff:
         self._stopping: set[int] = set()
         self._gone: set[int] = set()
         self._acked: set[Receipt] = set()
+        self._owed: dict[str, int] = {}
+        """The acknowledged tasks without an outcome, and their nodes, which may need a child for a failure path."""
 
     def see(self, world: World, fact: Fact) -> None:
         """Take in one fact."""
         what, node = fact.what, fact.node
+        if what == "outcome":
+            self._owed.pop(fact.task, None)
         if what == "stopping":
             self._stopping.add(node)
         elif what in {"node_exited", "node_killed", "exit"}:
@@ -211,6 +215,7 @@ class HandsOff:
             world.violation(f"node {node} ended and left claim {fact.receipt} to its lease")
         elif what == "acked" and fact.flag and fact.receipt is not None:
             self._acked.add(fact.receipt)
+            self._owed[fact.task] = node
         elif node in self._gone and what in {"began", "run", "take", "spawn", "concluding"}:
             world.violation(f"node {node} is gone, but: {what} {fact.task}")
         elif node in self._stopping:
@@ -218,7 +223,7 @@ class HandsOff:
                 world.violation(f"node {node} stops, but asks for {fact.number:g} more")
             elif what == "run" and not fact.flag and fact.receipt not in self._acked:
                 world.violation(f"node {node} stops, but hands {fact.task} to a child")
-            elif what == "spawn":
+            elif what == "spawn" and node not in self._owed.values():
                 world.violation(f"node {node} stops, but starts a child")
 
     def end(self, world: World) -> None:

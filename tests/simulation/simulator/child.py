@@ -34,6 +34,7 @@ class Parent(Protocol):
 
     id: int
     alive: bool
+    children: dict[int, SimChild]
 
     def hear(self, event: Event) -> None:
         """Something came from a child."""
@@ -128,7 +129,7 @@ class SimChild:
             if body is not None and not body.plan.stubborn and body.job.conclude is None:
                 self.world.after(_CLEAN_UP_S, self._end, seq, body, FAILURE, _ACK)
         elif self.pool.kills:
-            if how == "terminate" and body is not None and body.plan.stubborn:
+            if how != "hard" and body is not None and body.plan.stubborn:
                 return  # it has a handler for the signal
             if body is not None or (slipped and self.running):
                 self.die("signal 9 (SIGKILL)", True)
@@ -256,7 +257,7 @@ class SimChild:
         records = () if body.plan.kind == "quiet" else (Record(message.id, state, b""),)
         if self.tasks_left is not None and body.job.conclude is None:
             self.tasks_left -= 1
-        retiring = self.tasks_left is not None and self.tasks_left <= 0 and not self.leaving
+        retiring = self.tasks_left is not None and self.tasks_left <= 0 and not self.leaving and not self._stays()
         self._say(
             JobFinished(self.id, seq, state, verdict, self.world.now - body.at, records, follow_ups, retiring=retiring)
         )
@@ -268,6 +269,11 @@ class SimChild:
             self._advance()
             if not self.running:
                 self.idle_since = self.world.now
+
+    def _stays(self) -> bool:
+        """Whether it postpones its recycling, as `HostedPool` asks while half of the pool's room is in use."""
+        alive = sum(1 for child in self.parent.children.values() if child.alive and child.pool is self.pool)
+        return bool(self.running) and 2 * alive >= self.pool.children_max
 
     def _leave_if_empty(self) -> None:
         if self.alive and not self.running:

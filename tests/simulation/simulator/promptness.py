@@ -29,7 +29,8 @@ ASIDE_WAIT_S = 2.0
 _BUDGET_S = 0.5
 """A node that waits for its budget looks again after this, at the latest."""
 _COMPLAINTS_MAX = 3
-_STOP_MORE_S = 2.0
+_STOP_MORE_S = 4.5
+"""The main process kills a node five seconds after the grace period."""
 _REPLACED_WITHIN_S = 4.5
 """Four deaths at the start, one after the other, cost 3.5 s."""
 _SURPLUS_GOES_S = 8.0

@@ -32,6 +32,19 @@ def test_a_soft_break_in_ends_the_body_with_its_exception(host, mode, body):
     assert hosting.ended(hosting.job("note"))
 
 
+def test_a_shutdown_ends_the_body_and_no_neighbour(host, many, body):
+    hosting = host(many)
+    neighbour = hosting.job("hold")
+    hosting.begun(neighbour)
+    seq = hosting.job(body)
+    hosting.begun(seq)
+    hosting.break_in(seq, "shutdown")
+    (error,) = hosting.ended(seq)
+    assert "WorkerTerminate" in str(error)
+    hosting.go()
+    assert hosting.ended(neighbour) == [neighbour]
+
+
 @pytest.mark.parametrize("how", ["hard", "terminate"])
 def test_a_hard_break_in_ends_the_body_with_its_exception_and_no_neighbour(host, many, body, how):
     hosting = host(many)

@@ -11,12 +11,12 @@ from celeriac.core.engine.events import ChildDied, Now
 from celeriac.core.engine.pool_size import adjust_children, count_missing
 from celeriac.core.engine.settle import (
     ACK,
+    SHUTDOWN_FINAL,
     conclude,
     count_crash,
     finish_interrupted,
-    needs_failure_path,
+    give_up_failure_path,
     requeue_jobs,
-    settle_final,
 )
 from celeriac.core.engine.state import (
     CONCLUDE_TRIES_MAX,
@@ -106,14 +106,14 @@ def _crash(state: EngineState, job: InFlightJob, reason: str, now: Now, out: Ste
         return "its failure handling was interrupted"
     if job.final is not None:
         finish_interrupted(state, out, now, job, job.final)
-        return f"it was being stopped ({job.final.error or job.final.state})"
+        return f"it was being stopped ({'shutdown' if job.final is SHUTDOWN_FINAL else job.final.error})"
     lost = FinalState(FAILURE, "WorkerLostError", (f"the process that ran the task ended: {reason}",))
     if job.acked:
         conclude(state, out, now, job, ACK, lost)
         return "it fails, because it was already acknowledged"
     if innocent:
         cause = Cause.SHUTDOWN if state.over else Cause.NEIGHBOUR
-        out.items.append(SettleItem(job.receipt, Release(cause=cause)))
+        out.items.append(SettleItem(job.receipt, Release(cause=cause), head=job.head))
         return "requeued without counting an attempt"
     if task.acks_late is True and task.reject_on_worker_lost is False:
         conclude(state, out, now, job, ACK, lost)
@@ -134,17 +134,10 @@ def _crash_concluding(
     """Handle a crash in a failure path. Retry it a few times if other tasks depend on it, else just settle."""
     # An interrupted job caused its child's death, so it always counts a try. Otherwise it would be retried forever.
     job.tries += job.broken or not innocent
-    if needs_failure_path(job) and job.tries < CONCLUDE_TRIES_MAX:
+    if job.head.linked and job.tries < CONCLUDE_TRIES_MAX:
         conclude(state, out, now, job, verdict, final)
-        return
-    if needs_failure_path(job):
-        text = (
-            f"The failure handling of task {job.head.task}[{job.head.id}] killed its process on every attempt; "
-            "giving up. Error callbacks may not have run."
-        )
-        fields = {"id": job.head.id, "task": job.head.task, "tries": job.tries, "state": final.state}
-        out.effects.append(LogMessage("error", "failure_path_given_up", text, fields))
-    settle_final(out, job, verdict, final)
+    else:
+        give_up_failure_path(out, job, verdict, final, "killed its process on every attempt")
 
 
 def _note_death(

@@ -71,8 +71,8 @@ def expected_capacity(pool: PoolState, now: Now) -> int:
 
 def release_overdue(state: EngineState, pool: PoolState, out: StepOutput, now: Now) -> None:
     """Hand back jobs that found no slot in time, and settle failure paths that found no child."""
-    # A pool with no current or pending child will never run them.
-    served = pool.hosts or pool.dormant or any(start.pool is pool for start in state.spawns)
+    # A pool with no current or pending child will never run them. During a shutdown, `drain` decides that.
+    served = pool.hosts or pool.dormant or state.stopping or any(start.pool is pool for start in state.spawns)
     t = now.monotonic if served else inf
     if pool.started_at > -inf and not any(child.up for child in pool.hosts):
         for job in pool.backlog:

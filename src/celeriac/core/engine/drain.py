@@ -1,16 +1,30 @@
-"""Shutdown: take no new messages, hand back unstarted jobs, and let running jobs finish in the grace period."""
+"""Shutdown: take no new messages, hand back unstarted jobs, and let running jobs finish in the grace period.
+
+After the grace period, running jobs are interrupted and have `UNWIND_WAIT_S` before their children are killed. Failure
+paths may run until `EXIT_WAIT_S` after the grace period.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from math import inf
 
-from celeriac.core.engine.children import kill, leave_if_empty
+from celeriac.core.engine.children import kill, leave_if_empty, spawn
 from celeriac.core.engine.dispatch import recall, unstarted_jobs
 from celeriac.core.engine.effects import ExitNode, LogMessage
 from celeriac.core.engine.events import Now, StopRequested
+from celeriac.core.engine.interrupts import interrupt_for_shutdown
 from celeriac.core.engine.settle import hand_back, settle_without_child
-from celeriac.core.engine.state import CONFIRM_WAIT_S, EngineState, InFlightJob, StepOutput
+from celeriac.core.engine.state import (
+    CONCLUDE_TRIES_MAX,
+    CONFIRM_WAIT_S,
+    EXIT_WAIT_S,
+    KILL,
+    UNWIND_WAIT_S,
+    ChildState,
+    EngineState,
+    PoolState,
+    StepOutput,
+)
 
 _WAITS_NOTE_S = 2.0
 """The delay before the warning, because a job that waits for a task on another worker may resume by then."""
@@ -25,7 +39,6 @@ def on_stop(state: EngineState, event: StopRequested, now: Now, out: StepOutput)
         return
     state.stopping = True
     state.spawns.clear()
-    _empty_backlogs(state, out, all_of_it=False)
     for child in state.children.values():
         if not child.up:
             kill(child, out)
@@ -34,18 +47,24 @@ def on_stop(state: EngineState, event: StopRequested, now: Now, out: StepOutput)
         in_flight = [f for f in unstarted_jobs(child) if not f.acked and not f.concluding]
         if in_flight:
             recall(child, in_flight, out)
+    _empty_backlogs(state, out)
 
 
 def drain(state: EngineState, now: Now, out: StepOutput) -> None:
     """Advance the shutdown as far as is possible now."""
     t = now.monotonic
-    if t >= state.ends_at and not state.over:
-        state.over = True
+    if t >= state.ends_at:
+        is_first, state.over = not state.over, True
+        state.is_overdue = t >= state.ends_at + EXIT_WAIT_S
         for child in state.children.values():
-            if child.in_flight:
+            if state.is_overdue:
                 kill(child, out)
-    _empty_backlogs(state, out, all_of_it=state.over)
+            elif not child.killed:
+                _stop_jobs(state, child, now, out, is_first=is_first)
+    _empty_backlogs(state, out)
     _warn_of_waits(state, t, out)
+    deadlines = (state.waits_note_at, state.ends_at, state.ends_at + CONFIRM_WAIT_S, state.ends_at + EXIT_WAIT_S)
+    state.drain_at = min((at for at in deadlines if at > t), default=inf)
     if state.confirming and t < state.ends_at + CONFIRM_WAIT_S:
         return
     if any(state.backlogs) or any(f for c in state.children.values() for f in c.in_flight.values() if not f.confirming):
@@ -54,6 +73,8 @@ def drain(state: EngineState, now: Now, out: StepOutput) -> None:
         if child.in_flight:
             child.in_flight.clear()
         child.leaving = True
+        if not child.up:
+            kill(child, out)
         leave_if_empty(state, child, now, out)
     state.confirming.clear()
     if not state.children:
@@ -61,27 +82,45 @@ def drain(state: EngineState, now: Now, out: StepOutput) -> None:
         out.exit = ExitNode(state.code)
 
 
-def _empty_backlogs(state: EngineState, out: StepOutput, *, all_of_it: bool) -> None:
+def _spawn_for_failure_paths(state: EngineState, pool: PoolState, out: StepOutput) -> None:
+    """Start a child during the shutdown if none is left for the failure paths that only this node can run."""
+    if state.is_overdue or any(not child.leaving for child in pool.hosts):
+        return
+    jobs = [job for job in pool.backlog if job.concludes_here and job.tries < CONCLUDE_TRIES_MAX]
+    for job in jobs:
+        job.tries += 1
+    if jobs:
+        spawn(state, out, pool)
+
+
+def _stop_jobs(state: EngineState, child: ChildState, now: Now, out: StepOutput, *, is_first: bool) -> None:
+    """Interrupt a child's jobs after the grace period, each as soon as it is seen to run."""
+    for job in child.in_flight.values():
+        if job.concluding or job.confirming:
+            continue
+        if is_first:
+            state.alarm(state.ends_at + UNWIND_WAIT_S, KILL, child.id, job.seq)
+        if job.started_at is not None and not job.broken:
+            interrupt_for_shutdown(child, job, now, out)
+    if is_first and (unstarted := [job for job in unstarted_jobs(child) if not job.concluding]):
+        recall(child, unstarted, out)
+
+
+def _empty_backlogs(state: EngineState, out: StepOutput) -> None:
+    """Hand back the jobs that are in no child, except those that must finish on this node and still can."""
     for pool in state.pools.values():
+        _spawn_for_failure_paths(state, pool, out)
         for queue, children in ((pool.backlog, pool.hosts), (pool.suspects, pool.alone)):
-            if queue:
-                no_child_up = not any(child.up and not child.killed for child in children)
-                kept = _hand_back_unstarted(queue, out, all_of_it=all_of_it or no_child_up)
-                queue.clear()
-                queue.extend(kept)
-
-
-def _hand_back_unstarted(queue: Iterable[InFlightJob], out: StepOutput, *, all_of_it: bool) -> list[InFlightJob]:
-    """Hand back unstarted jobs. Return those that must finish on this node, or none if `all_of_it` is set."""
-    kept: list[InFlightJob] = []
-    for job in queue:
-        if not all_of_it and (job.concluding or job.acked):
-            kept.append(job)
-        elif job.concluding:
-            settle_without_child(out, job)
-        else:
-            hand_back(out, job)
-    return kept
+            can_run = not state.over and any(child.up and not child.killed for child in children)
+            can_conclude = any(not child.leaving for child in children)
+            for _ in range(len(queue)):
+                job = queue.popleft()
+                if (can_run and (job.concluding or job.acked)) or (can_conclude and job.concludes_here):
+                    queue.append(job)
+                elif job.concluding:
+                    settle_without_child(out, job)
+                else:
+                    hand_back(out, job)
 
 
 def _warn_of_waits(state: EngineState, t: float, out: StepOutput) -> None:

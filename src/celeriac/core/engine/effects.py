@@ -112,13 +112,13 @@ class RecallJobs(Struct, frozen=True, gc=False):
 class InterruptJob(Struct, frozen=True, gc=False):
     """Interrupt one running job.
 
-    `soft` raises SoftTimeLimitExceeded in it. `hard` (time limit or lost lease) and `terminate` end it, and a pool with
-    one slot per child may do so by killing the child.
+    `soft` raises SoftTimeLimitExceeded in it. `hard` (time limit or lost lease), `terminate` and `shutdown` end it,
+    and a pool with one slot per child may do so by ending the child. `shutdown` raises a SystemExit in every pool.
     """
 
     child: int
     seq: int
-    how: Literal["soft", "hard", "terminate"]
+    how: Literal["soft", "hard", "terminate", "shutdown"]
     signal: str = "SIGTERM"
 
 

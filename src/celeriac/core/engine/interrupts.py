@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from celeriac.core.engine.effects import FinalState, InterruptJob, LogMessage
 from celeriac.core.engine.events import Now
+from celeriac.core.engine.settle import SHUTDOWN_FINAL
 from celeriac.core.engine.state import HARD, KILL, SOFT, ChildState, EngineState, InFlightJob, StepOutput
 from celeriac.model.states import FAILURE, REVOKED
 
@@ -53,6 +54,18 @@ def interrupt_job(state: EngineState, child: ChildState, job: InFlightJob, now: 
     child.broken_at = now.monotonic
     out.effects.append(InterruptJob(child.id, job.seq, "hard"))
     state.alarm(now.monotonic + state.policy.interrupt_wait_s, KILL, child.id, job.seq)
+
+
+def interrupt_for_shutdown(child: ChildState, job: InFlightJob, now: Now, out: StepOutput) -> None:
+    """Interrupt a job that is still running after the grace period, and log it."""
+    job.final = SHUTDOWN_FINAL
+    job.broken = True
+    child.broken_at = now.monotonic
+    fate = "it fails, because it was already acknowledged" if job.acked else "it returns to its queue"
+    text = f"Task {job.head.task}[{job.head.id}] is being stopped by the shutdown; {fate}."
+    fields = {"id": job.head.id, "task": job.head.task, "child": child.id}
+    out.effects.append(LogMessage("error" if job.acked else "info", "stopped_by_shutdown", text, fields))
+    out.effects.append(InterruptJob(child.id, job.seq, "shutdown"))
 
 
 def terminate(state: EngineState, child: ChildState, job: InFlightJob, signal: str, now: Now, out: StepOutput) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import inf
 
-from celeriac.core.engine.effects import FinalState, SettleItem
+from celeriac.core.engine.effects import FinalState, LogMessage, SettleItem
 from celeriac.core.engine.events import Arrival, Now
 from celeriac.core.engine.state import CONCLUDE_WAIT_S, EngineState, InFlightJob, StepOutput
 from celeriac.model.history import Cause
@@ -17,6 +17,8 @@ ACK = Ack()
 BACK = Release()
 """The verdict that requeues a message immediately, without counting a crash."""
 REVOKED_FINAL = FinalState(REVOKED, "TaskRevokedError", ("revoked",))
+SHUTDOWN_FINAL = FinalState(FAILURE, "WorkerLostError", ("the worker was shut down while the task was running",))
+"""The final state of a job that a shutdown interrupts. It is recorded only if the job cannot return to the broker."""
 
 
 def should_store(final: FinalState, head: Head, task: TaskPolicy | None) -> bool:
@@ -86,19 +88,20 @@ def conclude(
     tasks depend on that path. It waits for a child, and returns to the broker at shutdown or, if its next delivery
     would end the same way (`again`), after a timeout.
     """
+    waits = job.head.linked and (job.acked or not again)
     concluding = InFlightJob(
         state.take_seq(),
         job.arrival,
         job.head,
         job.task,
         acked=job.acked,
-        release_at=inf if needs_failure_path(job) and not again else now.monotonic + CONCLUDE_WAIT_S,
+        release_at=inf if waits else now.monotonic + CONCLUDE_WAIT_S,
         final=final,
         verdict=verdict,
         tries=job.tries,
         ran=job.ran if job.concluding else not again,
     )
-    if state.over:
+    if state.is_overdue:
         settle_without_child(out, concluding)
     else:
         state.pool_of(job.task).backlog.appendleft(concluding)
@@ -123,12 +126,26 @@ def settle_without_child(out: StepOutput, job: InFlightJob, after_s: float = 0.0
         cause = Cause.NOT_STORED if job.ran and not crashed else Cause.NONE
         out.items.append(SettleItem(job.receipt, Release(after_s, crashed, cause)))
     else:
-        settle_final(out, job, verdict, final)
+        give_up_failure_path(out, job, verdict, final, "found no process to run in")
+
+
+def give_up_failure_path(out: StepOutput, job: InFlightJob, verdict: Verdict, final: FinalState, why: str) -> None:
+    """Record only the final state of a concluding job, and log an error if other tasks depend on it."""
+    if job.head.linked:
+        text = (
+            f"The failure handling of task {job.head.task}[{job.head.id}] {why}; giving up. "
+            "Error callbacks may not have run."
+        )
+        fields = {"id": job.head.id, "task": job.head.task, "tries": job.tries, "state": final.state}
+        out.effects.append(LogMessage("error", "failure_path_given_up", text, fields))
+    settle_final(out, job, verdict, final)
 
 
 def finish_interrupted(state: EngineState, out: StepOutput, now: Now, job: InFlightJob, final: FinalState) -> None:
-    """Finish a run that this node interrupted, because of a time limit or a request."""
-    if final.error == "TimeLimitExceeded" and job.task.acks_on_timeout is False and not job.acked:
+    """Finish a run that this node interrupted, because of a time limit, a request or the shutdown."""
+    if final is SHUTDOWN_FINAL and not job.acked:
+        out.items.append(SettleItem(job.receipt, Release(cause=Cause.SHUTDOWN), head=job.head))
+    elif final.error == "TimeLimitExceeded" and job.task.acks_on_timeout is False and not job.acked:
         bury = Bury(f"it exceeded its hard time limit ({final.args[0]} s)", crashed=True, by_task=True)
         count_crash(state, out, now, job, bury, final, Cause.TIME_LIMIT)
     else:
@@ -163,7 +180,7 @@ def requeue_jobs(state: EngineState, out: StepOutput, now: Now, in_flight: Seque
             continue
         if job.cancel is not None and not job.concluding:
             revoke(state, out, now, job)
-        elif state.stopping and not job.acked and not job.concluding:
+        elif (state.over if job.acked else state.stopping) and not job.concluding:
             hand_back(out, job)
         else:
             if job.concluding:

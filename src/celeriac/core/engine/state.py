@@ -42,6 +42,10 @@ LINGER_S = 5.0
 """How long an unneeded child is kept for reuse, which is cheaper than starting one for every wait."""
 CONFIRM_WAIT_S = 1.0
 """How long a stopping node waits for pending acknowledgements after its grace period."""
+UNWIND_WAIT_S = 2.0
+"""How long after the grace period the interrupted jobs may run their ``finally`` blocks before they are killed."""
+EXIT_WAIT_S = 4.0
+"""How long after the grace period failure paths may run. The main process kills the node one second later."""
 UNKNOWN_NOTE_S = 60.0
 """The interval between log messages about the same unknown task name."""
 UNKNOWN_NAMES_MAX = 1000
@@ -92,7 +96,7 @@ class InFlightJob(Struct, gc=False):
     waiting: bool = False
     """Whether the job is waiting for another task's result, which frees its slot."""
     tries: int = 0
-    """For a concluding job: the number of children that died while handling it."""
+    """For a concluding job: the number of children that died while handling it, or were started for it at shutdown."""
     ran: bool = False
     """For a concluding job: whether the body was started in this delivery."""
     limiter: Limiter | None = None
@@ -107,6 +111,11 @@ class InFlightJob(Struct, gc=False):
     def concluding(self) -> bool:
         """Whether this job is the failure path of a task whose own child is gone."""
         return self.verdict is not None
+
+    @property
+    def concludes_here(self) -> bool:
+        """Whether this job is a failure path that no other node can run, because its message is acknowledged."""
+        return self.acked and self.verdict is not None
 
     @property
     def receipt(self) -> Receipt | None:
@@ -286,8 +295,10 @@ class EngineState:
         "code",
         "confirming",
         "default_pool",
+        "drain_at",
         "ends_at",
         "exited",
+        "is_overdue",
         "learning",
         "limited",
         "limits",
@@ -354,6 +365,10 @@ class EngineState:
         self.over = False
         """Whether the grace period has expired."""
         self.ends_at = inf
+        self.is_overdue = False
+        """Whether `EXIT_WAIT_S` has passed too, so that no child may run any more."""
+        self.drain_at = inf
+        """The next deadline of the shutdown."""
         self.waits_note_at = inf
         """When to warn that all running jobs are waiting for results, if that is still true then."""
         self.waits_noted = False

@@ -55,7 +55,7 @@ from celeriac.core.engine.running import (
     on_started,
 )
 from celeriac.core.engine.settle import BACK
-from celeriac.core.engine.state import CONFIRM_WAIT_S, EPSILON_S, EngineState, StepOutput
+from celeriac.core.engine.state import EPSILON_S, EngineState, StepOutput
 from celeriac.core.engine.waits import on_resumes, on_waits
 from celeriac.model.policy import EnginePolicy, TaskPolicy
 
@@ -184,7 +184,5 @@ def _next_wake(state: EngineState) -> float | None:
             at = min(at, job.release_at)
     for due in state.spawns:
         at = min(at, due.at)
-    at = min(at, state.refill_at, state.limits.wake_at)
-    if state.stopping:
-        at = min(at, state.waits_note_at, state.ends_at + CONFIRM_WAIT_S if state.over else state.ends_at)
+    at = min(at, state.refill_at, state.limits.wake_at, state.drain_at)
     return None if at == inf else at

@@ -15,6 +15,7 @@ The message is settled as follows (the options are Celery's):
 | the broker refuses a follow-up (the node decides) | the follow-up fails, dead letter | the follow-up fails |
 | hard time limit (the node decides) | FAILURE, ack; `acks_on_timeout=False`: as if the process died | FAILURE |
 | the process dies (the node decides) | rerun up to the crash limit, then FAILURE and dead letter | FAILURE |
+| interrupted by a shutdown (the node decides) | requeued, not counted | FAILURE |
 
 With `acks_late=True` and `reject_on_worker_lost=False`, the first crash gives FAILURE and an ack.
 

@@ -34,6 +34,8 @@ from celeriac.model.errors import (
     ImproperlyConfigured,
     Reject,
     Replaced,
+    SoftTimeLimitExceeded,
+    WorkerTerminate,
 )
 from celeriac.model.history import Cause
 from celeriac.model.message import Ack, Bury, Message, Record, Release, Verdict
@@ -88,6 +90,8 @@ class OutcomeBuilder(Struct, eq=False):
         """
         if self.run.is_copy:
             exit_forked_task(outcome.raised)  # before its hooks run twice, and its end is logged twice
+        if outcome.raised is not None and outcome.raised is self.run.broken_by:  # interrupted before its first line
+            self.run.ended_by = None if isinstance(outcome.raised, SoftTimeLimitExceeded) else outcome.raised
         if self.run.ended_by is not None and outcome.state != states.SUCCESS:
             # The body was terminated, so discard any retry it requested while unwinding.
             self.run.retry_calls.clear()
@@ -291,7 +295,7 @@ class OutcomeBuilder(Struct, eq=False):
         try:
             if self.tells and state == states.SUCCESS:
                 summary = self._summarize(outcome)
-            if state != states.SUCCESS or log_tasks.logger.isEnabledFor(logging.INFO):
+            if log_tasks.logger.isEnabledFor(logging.INFO) if state == states.SUCCESS else not self._is_shut_down():
                 shown = None if summary is None else summary.text
                 log_tasks.task_ended(self.run.task, self.fields, outcome, bool(self.follow_ups), shown)
             if self.tells and summary is None:
@@ -311,6 +315,10 @@ class OutcomeBuilder(Struct, eq=False):
         # A retry starts from the same plan pages, so keep them.
         passed = () if self.workflow is None or self.run.retry_calls else self.workflow.passed
         return JobResult(state, verdict, outcome.runtime_s, records, messages, summary, passed)
+
+    def _is_shut_down(self) -> bool:
+        """Return whether a shutdown has interrupted the body. That is no error of the task, and the node logs it."""
+        return isinstance(self.run.ended_by, WorkerTerminate)
 
     def send_postrun(self, outcome: Outcome) -> None:
         """Send the last signals of the run, then release the frames held by its exception."""

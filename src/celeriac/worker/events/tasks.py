@@ -11,6 +11,7 @@ from typing import Any
 
 from celeriac.core.engine.effects import FinalState, SettleItem
 from celeriac.core.engine.state import EngineState, InFlightJob
+from celeriac.model.history import Cause
 from celeriac.model.iso import utc_iso
 from celeriac.model.message import Bury, Delivery, Head, Release
 from celeriac.model.ports import Clock
@@ -121,11 +122,16 @@ class TaskEventPublisher:
             self._note("task-rejected", now, {"uuid": task_id, "requeue": True})
 
     def on_settled(self, items: Sequence[SettleItem]) -> None:
-        """Report the final states that the engine has decided, some of them without an outcome from a child."""
+        """Report the final states that the engine has decided, and the runs that a shutdown has requeued."""
         for item in items:
             final, head = item.ended, item.head
-            if final is not None and head is not None and self._sends_events(head.task):
+            if head is None:
+                continue
+            is_cancelled = isinstance(item.verdict, Release) and item.verdict.cause is Cause.SHUTDOWN
+            if final is not None and self._sends_events(head.task):
                 self._note_final(head, final, self._clock.wall())
+            elif is_cancelled and self._sends_events(head.task):
+                self._note("task-cancelled", self._clock.wall(), {"uuid": head.id})
 
     def _note_final(self, head: Head, final: FinalState, now: float) -> None:
         fields: dict[str, Any] = {"uuid": head.id}
@@ -158,18 +164,11 @@ class TaskEventPublisher:
         """Forget jobs that a child has returned without starting them."""
         self._started.difference_update(seqs)
 
-    def on_child_died(self, child_id: int, running: Collection[int]) -> None:
-        """Handle the death of a child that was running the jobs in `running`."""
+    def on_child_died(self, child_id: int) -> None:
+        """Forget the jobs of a child that has died."""
         child = self._state.children.get(child_id)
-        if child is None:
-            return
-        now = self._clock.wall()
-        for seq, job in child.in_flight.items():
-            self._started.discard(seq)
-            # The node is shutting down and kills its running jobs; other nodes will run them again.
-            is_handed_on = seq in running and job.final is None and not job.acked and not job.lost
-            if self._state.over and is_handed_on and job.task.send_events:
-                self._note("task-cancelled", now, {"uuid": job.head.id})
+        if child is not None:
+            self._started.difference_update(child.in_flight)
 
 
 def _iso(at: float | None) -> str | None:

@@ -430,7 +430,7 @@ class Node:
                     events,
                 )
                 if self._task_events is not None:
-                    self._task_events.on_child_died(gone.child, gone.running)
+                    self._task_events.on_child_died(gone.child)
                 if self._consumer.chords is not None:
                     self._consumer.chords.try_count()  # before its other jobs can be counted by another child
                 events.append(ev.ChildDied(gone.child, gone.running, gone.status, gone.garbled))

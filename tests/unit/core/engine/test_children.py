@@ -31,7 +31,6 @@ from celeriac.core.engine.events import (
 )
 from celeriac.core.engine.state import CONCLUDE_TRIES_MAX
 from celeriac.core.engine.step import wake_at
-from celeriac.model.history import Cause
 from celeriac.model.message import Ack, Bury, Receipt, Release
 from celeriac.model.states import FAILURE
 
@@ -317,50 +316,21 @@ def test_what_runs_may_finish_within_the_grace(node):
     assert len(node.of(RetireChild)) == 2
 
 
-def test_what_runs_when_the_grace_is_over_goes_back_un_penalised(node):
-    (job,) = node.deliver("late")
-    node.started(job)
-    node.step(StopRequested(10.0))
-    node.tick_when_due()
-    while node.t < 1010.0:
-        node.tick_when_due()
-    assert [kill.child for kill in node.of(KillChild)] == [1]
-    node.step(ChildDied(1, (job.seq,), KILLED))
-    assert node.item().verdict == Release(cause=Cause.SHUTDOWN)
-    node.step(ChildDied(2, (), "exit code 0"))
-    assert node.of(ExitNode)
-
-
 def test_a_second_stop_shortens_the_grace_and_never_lengthens_it(node):
     (job,) = node.deliver("late")
     node.started(job)
     node.step(StopRequested(10.0))
     node.step(StopRequested(20.0))
     node.tick(10.0)
-    assert node.of(KillChild)
+    assert node.of(InterruptJob)
 
 
-def test_a_second_stop_without_grace_kills_at_once(node):
+def test_a_second_stop_without_grace_interrupts_at_once(node):
     (job,) = node.deliver("late")
     node.started(job)
     node.step(StopRequested(None))
     node.step(StopRequested(0.0))
-    assert node.of(KillChild)
-
-
-@pytest.mark.parametrize(
-    ("task", "level", "action"), [("late", "info", "child_ended"), ("once", "error", "child_died")]
-)
-def test_a_child_that_is_killed_at_the_end_is_no_trouble_unless_its_job_fails_by_that(node, task, level, action):
-    node.deliver(task)
-    if task == "once":
-        node.step(Confirmed((Receipt(1, 1),), ()))
-    (job,) = node.jobs()
-    node.started(job)
-    node.step(StopRequested(0.0))
-    node.step(ChildDied(1, (job.seq,), KILLED))
-    assert [(note.level, note.action) for note in node.of(LogMessage)] == [(level, action)]
-    assert node.of(LogMessage)[0].fields["running"] == ["id1"]
+    assert node.of(InterruptJob)
 
 
 def test_a_child_that_dies_of_the_end_of_its_job_is_no_trouble_of_its_own(node):
@@ -392,17 +362,6 @@ def test_no_child_is_replaced_while_it_stops(node):
     node.step(ChildDied(1, (job.seq,), KILLED))
     assert not node.of(SpawnChild)
     assert node.item().verdict == Release(0.0, crashed=True)
-
-
-def test_an_at_most_once_task_that_is_cut_off_by_the_end_fails(node):
-    node.deliver("once")
-    node.step(Confirmed((Receipt(1, 1),), ()))
-    (job,) = node.jobs()
-    node.started(job)
-    node.step(StopRequested(0.0))
-    node.step(ChildDied(1, (job.seq,), KILLED))
-    assert node.item().receipt is None
-    assert node.item().final.error == "WorkerLostError"
 
 
 def test_an_at_most_once_task_that_was_acknowledged_but_never_began_is_published_anew(node):

@@ -7,7 +7,6 @@ import pytest
 from celeriac.core.engine.effects import KillChild, RunJobs, SpawnChild
 from celeriac.core.engine.events import (
     ChildDied,
-    Confirmed,
     Delivered,
     JobFinished,
     JobsReturned,
@@ -208,18 +207,6 @@ def test_at_the_end_a_linked_end_goes_back_with_its_crash(desk):
     node.step(ChildDied(1, (job.seq,), KILLED))
     assert node.item().verdict == Release(crashed=True)
     assert node.item().final is None
-
-
-def test_at_the_end_a_linked_end_of_what_is_acknowledged_is_bare(desk):
-    node = desk()
-    node.up()
-    node.deliver("once", linked=True)
-    node.step(Confirmed((Receipt(1, 1),), ()))
-    (job,) = node.jobs()
-    node.started(job)
-    node.step(StopRequested(0.0))
-    node.step(ChildDied(1, (job.seq,), KILLED))
-    assert node.item().final.error == "WorkerLostError"
 
 
 def test_without_any_child_to_come_a_linked_end_goes_back(desk):
