@@ -19,5 +19,5 @@ FAILED = {
     1004307: "a node whose pool was full put a message off for seconds, again and again, while another node was idle",
     1005209: "children for suspects that were no longer needed when they were up stayed for ever",
     3783: "a task cut off at the end of the grace period gets its final state",
-    1000336: "recycled children with long tasks used up the room of their pool",
+    1000336: "children for suspects that waited used up the room of their pool, which then had no other child",
 }

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Literal
 
 from msgspec import Struct
 
 GREEN_POOLS = ("gevent", "eventlet")
 """The pools that run tasks in greenlets, with the standard library patched."""
+InterruptKind = Literal["soft", "hard", "terminate", "shutdown"]
+"""The reasons to interrupt a running job."""
 _GROWTH_MIN = 64
 _CHILDREN_PER_SLOT = 4
 """A child that exits slowly coexists with its replacement, which may do the same. So does one whose task waits."""
 _CHILDREN_PER_SHARED_CHILD = 12
-"""Half of them may be finishing their jobs after recycling. The others replace stuck children and isolate suspects."""
+"""Half of them may be finishing their jobs after recycling. The others replace children that are stuck."""
+ISOLATED_CHILDREN_MAX = 80
+"""How many children of a pool may run suspect jobs at once: a few, and one more for each whose job waits for results."""
 
 
 class KeyArgument(Struct, frozen=True):
@@ -114,7 +118,7 @@ class PoolPolicy(Struct, frozen=True, gc=False):
 
     @property
     def children_max(self) -> int:
-        """How many children may exist at once, including those that are leaving. The slot table has room for these."""
+        """How many children for ordinary jobs the slot table has room for, including those that are leaving."""
         return self.children * _CHILDREN_PER_SHARED_CHILD if self.is_shared else self.size_max * _CHILDREN_PER_SLOT
 
 

@@ -11,7 +11,7 @@ corresponding ``Backend...`` errors.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Literal, Protocol, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 from celeriac.model.chords import Joins
 from celeriac.model.facts import BackendFacts, BrokerFacts, PoolFacts
@@ -29,6 +29,7 @@ from celeriac.model.message import (
     Waiting,
     WaitingState,
 )
+from celeriac.model.policy import InterruptKind
 from celeriac.model.server import CountsConsumers, Naming, Noticed
 from celeriac.model.watch import Watch
 
@@ -498,7 +499,7 @@ class Pool(Protocol):
     kinds: Mapping[str, PoolFacts]
     """The facts of each pool, by pool name."""
 
-    def start(self, child: int, pool: str) -> None:
+    def start(self, child: int, pool: str, *, alone: bool = False) -> None:
         """Start a child of the named pool. The child reports when its imports are done, however long they take."""
         ...
 
@@ -518,16 +519,11 @@ class Pool(Protocol):
         """Ask a child to exit after its current jobs."""
         ...
 
-    def interrupt(
-        self, child: int, seq: int, how: Literal["soft", "hard", "terminate", "shutdown"], signal_name: str
-    ) -> None:
+    def interrupt(self, child: int, seq: int, how: InterruptKind, signal_name: str) -> None:
         """Interrupt one running job. If the job has already finished, neither it nor the next job is affected.
 
-        Args:
-            child: The id of the child.
-            seq: The sequence number of the job.
-            how: `soft` raises SoftTimeLimitExceeded in the task. The others end the job.
-            signal_name: The signal to use for `terminate`, such as "SIGTERM".
+        `soft` raises SoftTimeLimitExceeded in the task, and the other kinds end it. `signal_name`, such as "SIGTERM", is
+        the signal that ends a job with a process of its own, unless the kind is `hard`.
         """
         ...
 

@@ -14,13 +14,12 @@ import time
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Literal
 
 from msgspec import Struct
 
 from celeriac.model.errors import DecodeError
 from celeriac.model.facts import PoolFacts
-from celeriac.model.policy import GREEN_POOLS, PoolPolicy
+from celeriac.model.policy import GREEN_POOLS, ISOLATED_CHILDREN_MAX, InterruptKind, PoolPolicy
 from celeriac.model.ports import Pool
 from celeriac.model.process_signals import signal_number
 from celeriac.pools.prefork import SOFT_SIGNAL
@@ -40,6 +39,8 @@ from celeriac.wire.ipc import (
 
 _EXTRA_MIN = 64
 """The minimum number of extra records of a multi-slot child, for jobs that run while others wait for results."""
+_ISOLATED_RECORDS = 8
+"""The records of a multi-slot child that gets one job at a time. A slot is freed only after its outcome is sent."""
 
 
 def facts_of(pool: PoolPolicy) -> PoolFacts:
@@ -56,7 +57,21 @@ def records_of(facts: PoolFacts) -> int:
 
 def records_needed(pools: Sequence[PoolPolicy]) -> int:
     """Return how many slot table records the children of these pools may need at once."""
-    return sum(pool.children_max * records_of(facts_of(pool)) for pool in pools)
+    return sum(len(each) for ranges in _divide_table(pools).values() for each in ranges)
+
+
+def _divide_table(pools: Sequence[PoolPolicy]) -> dict[tuple[str, bool], list[range]]:
+    """Return the records of all children that may exist at once, by their pool and whether they isolate jobs."""
+    shares: dict[tuple[str, bool], list[range]] = {}
+    end = 0
+    for pool in pools:
+        for alone, children, size in (
+            (False, pool.children_max, records_of(facts_of(pool))),
+            (True, ISOLATED_CHILDREN_MAX if pool.is_shared else 0, _ISOLATED_RECORDS),
+        ):
+            start, end = end, end + children * size
+            shares[pool.name, alone] = [range(first, first + size) for first in reversed(range(start, end, size))]
+    return shares
 
 
 _SOCKET_BUFFER_BYTES = 1 << 20
@@ -90,13 +105,14 @@ class ChildInfo(Struct, frozen=True, gc=False):
 class _ChildSlots:
     """The kind of a child, its index in the spawner, and its records in the slot table."""
 
-    __slots__ = ("count", "facts", "first", "index", "seen")
+    __slots__ = ("alone", "count", "facts", "first", "index", "seen")
 
-    def __init__(self, facts: PoolFacts, index: int, first: int) -> None:
+    def __init__(self, facts: PoolFacts, index: int, records: range, *, alone: bool) -> None:
         self.facts = facts
         self.index = index
-        self.first = first
-        self.count = records_of(facts)
+        self.alone = alone
+        self.first = records.start
+        self.count = len(records)
         self.seen = [0] * self.count
         """The job of each slot that was last reported as started."""
 
@@ -132,12 +148,8 @@ class HostedPool(Pool):
         self, spawner: Spawner, slot_table: SlotTable, selector: selectors.BaseSelector, pools: Sequence[PoolPolicy]
     ) -> None:
         self._pools = {pool.name: pool for pool in pools}
-        self._free: dict[str, list[int]] = {}
-        """For each pool, the first records of the ranges that no child has."""
-        end = 0
-        for pool in pools:
-            first, end = end, end + records_needed([pool])
-            self._free[pool.name] = list(reversed(range(first, end, records_of(facts_of(pool)))))
+        self._free = _divide_table(pools)
+        """The ranges of records that no child has."""
         self.spawner = spawner
         self._slot_table = slot_table
         self.selector = selector
@@ -151,17 +163,17 @@ class HostedPool(Pool):
         self.is_congested = False
         """Set when much data waits in a child's socket, in either direction. The node resets it."""
 
-    def start(self, child: int, pool: str) -> None:
+    def start(self, child: int, pool: str, *, alone: bool = False) -> None:
         """Request a child for `pool`. It sends a `HelloFrame` when it is ready.
 
-        The spawner and the logs identify the child by the lowest free index. The pool must have fewer children than
-        `PoolPolicy.children_max`.
+        The spawner and the logs identify the child by the lowest free index. The caller keeps within
+        `PoolPolicy.children_max` and `ISOLATED_CHILDREN_MAX`.
         """
         index = next(index for index in itertools.count() if index not in self._children)
-        child_slots = _ChildSlots(facts_of(self._pools[pool]), index, self._free[pool].pop())
+        child_slots = _ChildSlots(facts_of(self._pools[pool]), index, self._free[pool, alone].pop(), alone=alone)
         self._child_slots[child] = child_slots
         self._children[index] = child
-        self._slot_table.wipe(child_slots.first, child_slots.count)
+        self._slot_table.assign(child_slots.first, child_slots.count)
         self._limit_recycling(pool)
         self.spawner.spawn(index, pool, child_slots.first)
 
@@ -177,7 +189,7 @@ class HostedPool(Pool):
         """
         policy = self._pools[pool]
         if policy.is_shared:
-            is_crowded = 2 * len(self._free[pool]) <= policy.children_max
+            is_crowded = 2 * len(self._free[pool, False]) <= policy.children_max
             for child_slots in self._child_slots.values():
                 if child_slots.facts.name == pool:
                     self._slot_table.ask_to_stay(child_slots.first, stays=is_crowded)
@@ -236,9 +248,7 @@ class HostedPool(Pool):
         """Tell a child with several slots how many jobs to run at once."""
         self._send_control(child, ResizeFrame(slots))
 
-    def interrupt(
-        self, child: int, seq: int, how: Literal["soft", "hard", "terminate", "shutdown"], signal_name: str
-    ) -> None:
+    def interrupt(self, child: int, seq: int, how: InterruptKind, signal_name: str) -> None:
         """Interrupt job `seq` with an exception or, if it has its own process and `how` is not soft, with a fatal
         signal.
         """
@@ -317,7 +327,8 @@ class HostedPool(Pool):
                 # Its outcomes are unreadable, and one of the latest jobs most likely corrupted the stream.
                 running = self._slot_table.all_last(child_slots.first, child_slots.count)
         self._slot_table.wipe(child_slots.first, child_slots.count)
-        self._free[child_slots.facts.name].append(child_slots.first)
+        records = range(child_slots.first, child_slots.first + child_slots.count)
+        self._free[child_slots.facts.name, child_slots.alone].append(records)
         self._limit_recycling(child_slots.facts.name)
         self._exited.append(child)
         if len(self._exited) > _EXITED_MAX:

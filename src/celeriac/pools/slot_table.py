@@ -11,6 +11,7 @@ word  meaning
 3     the number of the job that is asked to stop, 0 for none
 4     the number of the job that started last, kept when idle
 5     in a child's first record: 1 while it is asked to stay beyond its limits
+6     in a child's first record: the number of its records
 ====  ==========================================================================
 
 The slots of one child have consecutive records. A child writes the record before running the body, so after a crash the
@@ -62,6 +63,15 @@ class SlotTable:
     def wipe(self, first: int, count: int) -> None:
         """Reset a range of records, including their last job."""
         self._words[first * _WORDS : (first + count) * _WORDS] = memoryview(bytes(count * RECORD_BYTES)).cast("Q")
+
+    def assign(self, first: int, count: int) -> None:
+        """Prepare a range of records for a new child."""
+        self.wipe(first, count)
+        self._words[first * _WORDS + 6] = count
+
+    def assigned(self, first: int) -> range:
+        """Return the records of the child whose records begin at `first`."""
+        return range(first, first + self._words[first * _WORDS + 6])
 
     def running(self, record: int) -> tuple[int, float]:
         """Return (job number, monotonic start time in seconds), or (0, 0.0) if the slot is idle."""

@@ -36,7 +36,6 @@ class SlotRange(NamedTuple):
     slot_table: SlotTable
     first: int
     """The index of its first record."""
-    records: int
     slots: int
     """The number of jobs that run at once, not counting blocked ones."""
 
@@ -55,7 +54,7 @@ class SlotRegistry:
         self.lock = threading.Lock()
         self.slot_table = slot_range.slot_table
         self.slots = slot_range.slots
-        self.free = list(range(slot_range.first + slot_range.records - 1, slot_range.first - 1, -1))
+        self.free = list(reversed(self.slot_table.assigned(slot_range.first)))
         """The unassigned slot table records, lowest last."""
         self.running: dict[int, Any] = {}
         """The slot of each running job, by job number."""

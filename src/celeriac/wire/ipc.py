@@ -9,7 +9,7 @@ Both ends run the same release, so the layout can change freely. Message bodies 
 from __future__ import annotations
 
 import struct
-from typing import Any, Literal, Union
+from typing import Any, Union
 
 import msgspec
 from msgspec import Struct
@@ -17,6 +17,7 @@ from msgspec import Struct
 from celeriac.model.chords import Part
 from celeriac.model.errors import DecodeError
 from celeriac.model.message import Message, Record, Verdict
+from celeriac.model.policy import InterruptKind
 from celeriac.model.run import OutcomeSummary
 
 _HEAD = struct.Struct("<II")
@@ -67,7 +68,7 @@ class InterruptFrame(Struct, frozen=True, gc=False, array_like=True, tag="break"
     """
 
     seq: int
-    how: Literal["soft", "hard", "terminate", "shutdown"]
+    how: InterruptKind
     signum: int = 15
     """The signal requested with `terminate`, which the exception reports."""
 

@@ -16,6 +16,7 @@ from celeriac.core.engine.events import (
     JobStarted,
     JobWaiting,
 )
+from celeriac.core.engine.state import EngineState
 from celeriac.model.message import Ack, Bury, Message, Receipt, Record, Verdict
 from celeriac.model.policy import PoolPolicy
 from celeriac.model.states import FAILURE, RETRY, SUCCESS
@@ -34,7 +35,7 @@ class Parent(Protocol):
 
     id: int
     alive: bool
-    children: dict[int, SimChild]
+    state: EngineState
 
     def hear(self, event: Event) -> None:
         """Something came from a child."""
@@ -272,8 +273,8 @@ class SimChild:
 
     def _stays(self) -> bool:
         """Whether it postpones its recycling, as `HostedPool` asks while half of the pool's room is in use."""
-        alive = sum(1 for child in self.parent.children.values() if child.alive and child.pool is self.pool)
-        return bool(self.running) and 2 * alive >= self.pool.children_max
+        pool = self.parent.state.pools[self.pool.name]
+        return bool(self.running) and 2 * len(pool.hosts) >= self.pool.children_max
 
     def _leave_if_empty(self) -> None:
         if self.alive and not self.running:

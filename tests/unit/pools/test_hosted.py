@@ -10,7 +10,7 @@ import socket
 import pytest
 
 from celeriac.model.message import Message
-from celeriac.model.policy import PoolPolicy
+from celeriac.model.policy import ISOLATED_CHILDREN_MAX, PoolPolicy
 from celeriac.pools.pool import ChildInfo, HostedPool, facts_of, records_needed, records_of
 from celeriac.pools.prefork import SOFT_SIGNAL
 from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
@@ -75,11 +75,13 @@ def made():
 
 def test_children_of_several_kinds_have_records_of_their_own(made):
     pool, spawner, marks, _ = made
-    pools = [policy.name for policy in POOLS for _ in range(policy.children_max)]
-    for child, name in enumerate(pools):
-        pool.start(child, name)
-    assert [place for place, _, _ in spawner.spawned] == list(range(len(pools)))
-    taken = [set(range(first, first + records_of(KINDS[name]))) for _, name, first in spawner.spawned]
+    kinds = [(policy.name, False) for policy in POOLS for _ in range(policy.children_max)]
+    kinds += [(name, True) for name in ("threads", "asyncio") for _ in range(ISOLATED_CHILDREN_MAX)]
+    for child, (name, alone) in enumerate(kinds):
+        pool.start(child, name, alone=alone)
+    assert [place for place, _, _ in spawner.spawned] == list(range(len(kinds)))
+    taken = [set(marks.assigned(first)) for _, _, first in spawner.spawned]
+    assert all(alone or len(own) == records_of(KINDS[name]) for own, (name, alone) in zip(taken, kinds, strict=True))
     assert sum(map(len, taken)) == len(set().union(*taken))
     assert max(set().union(*taken)) < marks.records
 

@@ -20,6 +20,7 @@ from celeriac.core.engine.state import (
     PoolState,
     StepOutput,
 )
+from celeriac.model.policy import ISOLATED_CHILDREN_MAX
 
 _RESPAWN_FIRST_S = 0.5
 """The delay before the second restart of a child that dies during startup. It doubles after that."""
@@ -36,14 +37,17 @@ def respawn_delay_s(failures: int, most_s: float) -> float:
 
 def spawn(state: EngineState, out: StepOutput, pool: PoolState, failures: int = 0, *, alone: bool = False) -> None:
     """Start one child, now or, if the pool has as many as it has room for, when one of them has exited."""
-    if len(pool.hosts) + len(pool.spares) + len(pool.alone) >= pool.policy.children_max:
+    room = (
+        ISOLATED_CHILDREN_MAX - len(pool.alone) if alone else pool.policy.children_max - len(pool.hosts + pool.spares)
+    )
+    if room <= 0:
         state.spawns.append(PendingSpawn(inf, pool, failures, alone))
         return
     child = ChildState(state.next_child, pool, failures, alone=alone)
     state.next_child += 1
     state.children[child.id] = child
     (pool.alone if alone else pool.hosts).append(child)
-    out.effects.append(SpawnChild(child.id, pool.name))
+    out.effects.append(SpawnChild(child.id, pool.name, alone))
 
 
 def spawn_due(state: EngineState, now: Now, out: StepOutput) -> None:

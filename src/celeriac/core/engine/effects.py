@@ -8,6 +8,7 @@ from msgspec import Struct
 
 from celeriac.core.engine.events import Arrival
 from celeriac.model.message import Head, Message, Receipt, Record, Verdict
+from celeriac.model.policy import InterruptKind
 
 
 class FinalState(Struct, frozen=True, gc=False):
@@ -93,6 +94,8 @@ class SpawnChild(Struct, frozen=True, gc=False):
 
     child: int
     pool: str
+    alone: bool = False
+    """Whether the child will get only one job at a time, however many slots it has."""
 
 
 class RunJobs(Struct, frozen=True, gc=False):
@@ -118,7 +121,7 @@ class InterruptJob(Struct, frozen=True, gc=False):
 
     child: int
     seq: int
-    how: Literal["soft", "hard", "terminate", "shutdown"]
+    how: InterruptKind
     signal: str = "SIGTERM"
 
 

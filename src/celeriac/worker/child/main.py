@@ -30,7 +30,7 @@ from celeriac.model.ports import Clock
 from celeriac.model.run import Runnable
 from celeriac.pools.custom import BasePool, PoolRunner, perform_in
 from celeriac.pools.executor import MakeRunner
-from celeriac.pools.pool import facts_of, records_of
+from celeriac.pools.pool import facts_of
 from celeriac.pools.prefork import SOFT_SIGNAL, ChildLimits, PreforkHost, SlotRef, Sockets
 from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
 from celeriac.pools.slots import SlotRange
@@ -104,7 +104,7 @@ def run_child(
     # processes are handled by the main process.
     for signum in (*_STOP_SIGNALS, SOFT_SIGNAL):
         signal.signal(signum, _ignore_signal)
-    slot_range = SlotRange(slot_table, post.record, records_of(facts), facts.slots_per_child)
+    slot_range = SlotRange(slot_table, post.record, facts.slots_per_child)
     with _custom_pool(policy, tasks) as custom:
         make_runner: MakeRunner = partial(JobSlot, tasks, env)
         if custom is not None:

@@ -515,7 +515,7 @@ class Node:
             assert self._permits is not None, "a node that runs limited tasks needs set_state_store"
             self._permits.submit(effect)
         elif isinstance(effect, fx.SpawnChild):
-            self._pool.start(effect.child, effect.pool)
+            self._pool.start(effect.child, effect.pool, alone=effect.alone)
         elif isinstance(effect, fx.KillChild):
             self._pool.kill(effect.child)
         elif isinstance(effect, fx.RetireChild):
