@@ -350,7 +350,7 @@ def lets_tasks_that_wait_keep_their_child(patch):
 
 
 def lets_tasks_that_wait_keep_their_slot(patch):
-    patch.setattr(waits, "_widen", nothing)
+    patch.setattr(waits, "update_slots", nothing)
 
 
 def never_hears_that_they_go_on(patch):
@@ -401,8 +401,8 @@ def lets_a_run_that_was_ended_say_how_it_ended(patch):
 
 
 def tells_nobody_of_the_end_of_what_is_linked(patch):
-    for module in (settle, crashes):
-        patch.setattr(module, "needs_failure_path", lambda flight: False)
+    patch.setattr(settle, "needs_failure_path", lambda flight: False)
+    patch.setattr(crashes, "CONCLUDE_TRIES_MAX", 0)
 
 
 def concludes_no_linked_message_that_never_ran(patch):
@@ -480,8 +480,8 @@ MUTANTS = [
 FIRST_SEED = {
     never_recalls: 46,
     runs_what_was_confirmed_as_stale: 308,
-    blames_the_neighbours_of_what_it_broke_off: 1000092,
-    ignores_the_grace: 264,
+    blames_the_neighbours_of_what_it_broke_off: 1000596,
+    ignores_the_grace: 1000137,
     does_not_hear_of_cancellations: 65,
     drops_deliveries_that_come_while_it_stops: 70,
     runs_what_was_cancelled_while_it_waited: 34,
