@@ -10,8 +10,10 @@ word  meaning
 2     the start time, in nanoseconds on the monotonic clock
 3     the number of the job that is asked to stop, 0 for none
 4     the number of the job that started last, kept when idle
-5     in a child's first record: 1 while it is asked to stay beyond its limits
-6     in a child's first record: the number of its records
+5     in record 0 only: 1 once the worker is stopping
+6     for a solo pool, the signal that its interrupt stands for; in the first
+      record of a multi-slot child, 1 while it is asked to stay beyond its limits
+7     in a child's first record: the number of its records
 ====  ==========================================================================
 
 The slots of one child have consecutive records. A child writes the record before running the body, so after a crash the
@@ -62,16 +64,19 @@ class SlotTable:
 
     def wipe(self, first: int, count: int) -> None:
         """Reset a range of records, including their last job."""
-        self._words[first * _WORDS : (first + count) * _WORDS] = memoryview(bytes(count * RECORD_BYTES)).cast("Q")
+        blank = memoryview(bytearray(count * RECORD_BYTES)).cast("Q")
+        if not first:
+            blank[5] = self._words[5]
+        self._words[first * _WORDS : (first + count) * _WORDS] = blank
 
     def assign(self, first: int, count: int) -> None:
         """Prepare a range of records for a new child."""
         self.wipe(first, count)
-        self._words[first * _WORDS + 6] = count
+        self._words[first * _WORDS + 7] = count
 
     def assigned(self, first: int) -> range:
         """Return the records of the child whose records begin at `first`."""
-        return range(first, first + self._words[first * _WORDS + 6])
+        return range(first, first + self._words[first * _WORDS + 7])
 
     def running(self, record: int) -> tuple[int, float]:
         """Return (job number, monotonic start time in seconds), or (0, 0.0) if the slot is idle."""
@@ -111,11 +116,29 @@ class SlotTable:
 
     def ask_to_stay(self, first: int, *, stays: bool) -> None:
         """Set whether the child whose records begin at `first` postpones its recycling."""
-        self._words[first * _WORDS + 5] = stays
+        self._words[first * _WORDS + 6] = stays
 
     def is_asked_to_stay(self, first: int) -> bool:
         """Return whether the child whose records begin at `first` postpones its recycling."""
-        return bool(self._words[first * _WORDS + 5])
+        return bool(self._words[first * _WORDS + 6])
+
+    def name_signal(self, record: int, signum: int) -> None:
+        """Set the signal that the next interrupt of a slot stands for."""
+        self._words[record * _WORDS + 6] = signum
+
+    def take_signal(self, record: int) -> int:
+        """Return and clear the signal that `name_signal` has set, or 0."""
+        at = record * _WORDS + 6
+        signum, self._words[at] = self._words[at], 0
+        return signum
+
+    def set_stopping(self, is_stopping: bool) -> None:
+        """Publish whether the worker's shutdown has begun."""
+        self._words[5] = is_stopping
+
+    def is_stopping(self) -> bool:
+        """Return whether the worker's shutdown has begun."""
+        return bool(self._words[5])
 
     def close(self) -> None:
         """Unmap the shared memory."""

@@ -7,7 +7,7 @@ from math import inf
 
 from celeriac.core.engine.effects import FinalState, LogMessage, SettleItem
 from celeriac.core.engine.events import Arrival, Now
-from celeriac.core.engine.state import CONCLUDE_WAIT_S, EngineState, InFlightJob, StepOutput
+from celeriac.core.engine.state import CONCLUDE_WAIT_S, MAIN_START_WAIT_S, EngineState, InFlightJob, StepOutput
 from celeriac.model.history import Cause
 from celeriac.model.message import Ack, Bury, Head, Receipt, Release, Verdict
 from celeriac.model.policy import TaskPolicy
@@ -89,13 +89,14 @@ def conclude(
     would end the same way (`again`), after a timeout.
     """
     waits = job.head.linked and (job.acked or not again)
+    wait_s = MAIN_START_WAIT_S if state.pool_of(job.task).policy.in_main else CONCLUDE_WAIT_S
     concluding = InFlightJob(
         state.take_seq(),
         job.arrival,
         job.head,
         job.task,
         acked=job.acked,
-        release_at=inf if waits else now.monotonic + CONCLUDE_WAIT_S,
+        release_at=inf if waits else now.monotonic + wait_s,
         final=final,
         verdict=verdict,
         tries=job.tries,
