@@ -496,9 +496,6 @@ class Pool(Protocol):
     registers with the node's selector.
     """
 
-    kinds: Mapping[str, PoolFacts]
-    """The facts of each pool, by pool name."""
-
     def start(self, child: int, pool: str, *, alone: bool = False) -> None:
         """Start a child of the named pool. The child reports when its imports are done, however long they take."""
         ...

@@ -202,6 +202,11 @@ def held_sync(self: Task[..., Any], number: int, name: str) -> list[Any]:
     return [number, self.request.id, os.getpid()]
 
 
+@app.task(pool="threads")
+def held_on_thread(number: int, name: str) -> list[Any]:
+    return held_sync(number, name)
+
+
 @app.task(bind=True)
 async def held_async(self: Task[..., Any], number: int, name: str) -> list[Any]:
     note(name, f"{number} begin")

@@ -150,10 +150,9 @@ def test_a_child_of_many_slots_is_replaced_after_its_number_of_tasks(stage: Stag
     assert sorted(line for line in noted if line.endswith("begin")) == sorted(f"{n} begin" for n in range(60))
 
 
-@pytest.mark.parametrize("kind", ["async", pytest.param("sync", marks=pytest.mark.proof)])
+@pytest.mark.parametrize("kind", ["async", pytest.param("on_thread", marks=pytest.mark.proof)])
 def test_recycling_goes_on_beside_long_tasks_and_ends_none_of_them(stage: Stage, kind: str) -> None:
-    pools = "prefork,asyncio" if kind == "async" else "threads,asyncio"
-    worker = stage.start("-P", pools, "-c", "1" if kind == "async" else "20", "--max-tasks-per-child", "1")
+    worker = stage.start("-P", "asyncio,threads", "-c", "20", "--max-tasks-per-child", "1")
     held = []
     for number in range(16):
         held.append(stage.send(f"held_{kind}", number, "held"))

@@ -61,8 +61,11 @@ def test_a_cold_shutdown_runs_finally_but_no_error_handler_and_requeues_the_task
     [
         ("prefork", "function", "chain"),
         ("asyncio", "coroutine", "chord"),
-        pytest.param("prefork", "stubborn", "chord", marks=proof),
-        pytest.param("asyncio", "stubborn", "chain", marks=proof),
+        *(pytest.param(pool, "stubborn", "chord", marks=proof) for pool in ("prefork", "solo")),
+        *(
+            pytest.param(pool, "stubborn", "chain", marks=proof)
+            for pool in ("asyncio", "threads", "gevent", "eventlet")
+        ),
         *(pytest.param(pool, "function", "chord", marks=proof) for pool in ("threads", "solo", "gevent", "eventlet")),
     ],
 )
