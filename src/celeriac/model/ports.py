@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Protocol, runtime_checkable
 
 from celeriac.model.chords import Joins
-from celeriac.model.facts import BackendFacts, BrokerFacts, PoolFacts
+from celeriac.model.facts import BackendFacts, BrokerFacts
 from celeriac.model.kv import Kv, KvAtomic
 from celeriac.model.message import (
     Claim,
