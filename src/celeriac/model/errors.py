@@ -319,7 +319,11 @@ class WorkerShutdown(SystemExit):
 
 
 class WorkerTerminate(SystemExit):
-    """Raised to stop the worker immediately. `code` is the exit code."""
+    """Raised to stop the worker immediately. `code` is the exit code.
+
+    It is also raised in the tasks that a shutdown interrupts. It is no `Exception`, because a task that handles all
+    its errors and returns would count as done.
+    """
 
 
 # Make tracebacks and pickles show the public import path.

@@ -2,15 +2,23 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Literal
 
 from msgspec import Struct
 
 GREEN_POOLS = ("gevent", "eventlet")
 """The pools that run tasks in greenlets, with the standard library patched."""
+InterruptKind = Literal["soft", "hard", "terminate", "shutdown"]
+"""The reasons to interrupt a running job."""
 MAIN_POOLS = ("solo", "threads", *GREEN_POOLS)
 """The pools that run tasks in the main process, if they are the default pool."""
 _GROWTH_MIN = 64
+_CHILDREN_PER_SLOT = 4
+"""A child that exits slowly coexists with its replacement, which may do the same. So does one whose task waits."""
+_CHILDREN_PER_SHARED_CHILD = 12
+"""Half of them may be finishing their jobs after recycling. The others replace children that are stuck."""
+ISOLATED_CHILDREN_MAX = 80
+"""How many children of a pool may run suspect jobs at once: a few, and one more for each whose job waits for results."""
 
 
 class KeyArgument(Struct, frozen=True):
@@ -60,7 +68,7 @@ class TaskPolicy(Struct, frozen=True, gc=False):
     acks_on_failure: bool | None = None
     """False makes the message of a failed run a dead letter."""
     acks_on_timeout: bool | None = None
-    """False requeues the message of a run that exceeds its hard time limit."""
+    """False requeues the message of a run that exceeds its hard time limit, which counts as a crash."""
     reject_on_worker_lost: bool | None = None
     """False together with ``acks_late=True`` makes the first crash final. Otherwise crashes are retried."""
     ignore_result: bool = False
@@ -106,6 +114,16 @@ class PoolPolicy(Struct, frozen=True, gc=False):
     def size_max(self) -> int:
         """The size to which a running pool can grow. The slot table is allocated for it at startup."""
         return self.size + max(_GROWTH_MIN, self.size)
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether several jobs may be in one child. That of a solo pool is the main process, and runs one at a time."""
+        return not self.kills and self.name != "solo"
+
+    @property
+    def children_max(self) -> int:
+        """How many children for ordinary jobs the slot table has room for, including those that are leaving."""
+        return self.children * _CHILDREN_PER_SHARED_CHILD if self.is_shared else self.size_max * _CHILDREN_PER_SLOT
 
 
 class EnginePolicy(Struct, frozen=True, gc=False):

@@ -12,20 +12,19 @@ import signal
 import socket
 import time
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from typing import Literal
 
 from msgspec import Struct
 
 from celeriac.model.errors import DecodeError
 from celeriac.model.facts import PoolFacts
-from celeriac.model.policy import GREEN_POOLS, PoolPolicy
+from celeriac.model.policy import GREEN_POOLS, ISOLATED_CHILDREN_MAX, InterruptKind, PoolPolicy
 from celeriac.model.ports import Pool
 from celeriac.model.process_signals import signal_number
 from celeriac.pools.prefork import SOFT_SIGNAL
 from celeriac.pools.slot_table import SlotTable
-from celeriac.pools.spawner import ABANDON, Exited, Spawned, Spawner
+from celeriac.pools.spawner import ABANDON, SHUTDOWN_SIGNAL, Exited, Spawned, Spawner
 from celeriac.wire.ipc import (
     ExitFrame,
     FrameReader,
@@ -40,6 +39,8 @@ from celeriac.wire.ipc import (
 
 _EXTRA_MIN = 64
 """The minimum number of extra records of a multi-slot child, for jobs that run while others wait for results."""
+_ISOLATED_RECORDS = 8
+"""The records of a multi-slot child that gets one job at a time. A slot is freed only after its outcome is sent."""
 
 
 def facts_of(pool: PoolPolicy) -> PoolFacts:
@@ -52,6 +53,25 @@ def records_of(facts: PoolFacts) -> int:
     """Return the number of slot table records that one child of this kind needs."""
     slots = facts.slots_per_child
     return slots if facts.by_signal else slots + max(_EXTRA_MIN, slots)
+
+
+def records_needed(pools: Sequence[PoolPolicy]) -> int:
+    """Return how many slot table records the children of these pools may need at once."""
+    return sum(len(each) for ranges in _divide_table(pools).values() for each in ranges)
+
+
+def _divide_table(pools: Sequence[PoolPolicy]) -> dict[tuple[str, bool], list[range]]:
+    """Return the records of all children that may exist at once, by their pool and whether they isolate jobs."""
+    shares: dict[tuple[str, bool], list[range]] = {}
+    end = 0
+    for pool in pools:
+        for alone, children, size in (
+            (False, pool.children_max, records_of(facts_of(pool))),
+            (True, ISOLATED_CHILDREN_MAX if pool.is_shared else 0, _ISOLATED_RECORDS),
+        ):
+            start, end = end, end + children * size
+            shares[pool.name, alone] = [range(first, first + size) for first in reversed(range(start, end, size))]
+    return shares
 
 
 _SOCKET_BUFFER_BYTES = 1 << 20
@@ -85,13 +105,14 @@ class ChildInfo(Struct, frozen=True, gc=False):
 class _ChildSlots:
     """The kind of a child, its index in the spawner, and its records in the slot table."""
 
-    __slots__ = ("count", "facts", "first", "index", "seen")
+    __slots__ = ("alone", "count", "facts", "first", "index", "seen")
 
-    def __init__(self, facts: PoolFacts, index: int, first: int) -> None:
+    def __init__(self, facts: PoolFacts, index: int, records: range, *, alone: bool) -> None:
         self.facts = facts
         self.index = index
-        self.first = first
-        self.count = records_of(facts)
+        self.alone = alone
+        self.first = records.start
+        self.count = len(records)
         self.seen = [0] * self.count
         """The job of each slot that was last reported as started."""
 
@@ -119,14 +140,16 @@ class HostedPool(Pool):
     """A pool of children of several kinds, started through a `Spawner`.
 
     Args:
+        slot_table: A table of at least `records_needed` records.
         selector: The node's selector. Child sockets are registered with ``data=("child", number)``.
-        kinds: The facts of each pool, by pool name.
     """
 
     def __init__(
-        self, spawner: Spawner, slot_table: SlotTable, selector: selectors.BaseSelector, kinds: Mapping[str, PoolFacts]
+        self, spawner: Spawner, slot_table: SlotTable, selector: selectors.BaseSelector, pools: Sequence[PoolPolicy]
     ) -> None:
-        self.kinds = kinds
+        self._pools = {pool.name: pool for pool in pools}
+        self._free = _divide_table(pools)
+        """The ranges of records that no child has."""
         self.spawner = spawner
         self._slot_table = slot_table
         self.selector = selector
@@ -140,43 +163,36 @@ class HostedPool(Pool):
         self.is_congested = False
         """Set when much data waits in a child's socket, in either direction. The node resets it."""
 
-    def start(self, child: int, pool: str) -> None:
+    def start(self, child: int, pool: str, *, alone: bool = False) -> None:
         """Request a child for `pool`. It sends a `HelloFrame` when it is ready.
 
-        The spawner and the logs identify the child by the lowest free index.
+        The spawner and the logs identify the child by the lowest free index. The caller keeps within
+        `PoolPolicy.children_max` and `ISOLATED_CHILDREN_MAX`.
         """
-        facts = self.kinds[pool]
         index = next(index for index in itertools.count() if index not in self._children)
-        child_slots = _ChildSlots(facts, index, self._free_records(facts))
+        child_slots = _ChildSlots(facts_of(self._pools[pool]), index, self._free[pool, alone].pop(), alone=alone)
         self._child_slots[child] = child_slots
         self._children[index] = child
-        self._slot_table.wipe(child_slots.first, child_slots.count)
+        self._slot_table.assign(child_slots.first, child_slots.count)
+        self._limit_recycling(pool)
         self.spawner.spawn(index, pool, child_slots.first)
 
     def slots(self, child: int) -> int:
         """Return how many jobs the child runs at once."""
         return self._child_slots[child].facts.slots_per_child
 
-    def _free_records(self, facts: PoolFacts) -> int:
-        """Return the first record of a free range.
+    def _limit_recycling(self, pool: str) -> None:
+        """Ask the multi-slot children of a pool to stay beyond their limits while half of the pool's room is in use.
 
-        Single-slot children take the lowest range and multi-slot children the highest, to avoid fragmentation.
+        A recycled child lives as long as its longest job, so without this the pool could fill up with children that
+        take no jobs.
         """
-        count = records_of(facts)
-        taken = sorted(
-            (child_slots.first, child_slots.first + child_slots.count) for child_slots in self._child_slots.values()
-        )
-        free: list[int] = []
-        start = 0
-        for first, end in [*taken, (self._slot_table.records, self._slot_table.records)]:
-            if first - start >= count:
-                free.append(start if facts.by_signal else first - count)
-            start = end
-        if not free:
-            raise RuntimeError(
-                f"the slot table has no space for {count} more slots of {facts.name}: {len(taken)} children are running"
-            )
-        return free[0] if facts.by_signal else free[-1]
+        policy = self._pools[pool]
+        if policy.is_shared:
+            is_crowded = 2 * len(self._free[pool, False]) <= policy.children_max
+            for child_slots in self._child_slots.values():
+                if child_slots.facts.name == pool:
+                    self._slot_table.ask_to_stay(child_slots.first, stays=is_crowded)
 
     def adopt(self, spawned: Spawned) -> None:
         """Take over the sockets of a new child."""
@@ -232,7 +248,7 @@ class HostedPool(Pool):
         """Tell a child with several slots how many jobs to run at once."""
         self._send_control(child, ResizeFrame(slots))
 
-    def interrupt(self, child: int, seq: int, how: Literal["soft", "hard", "terminate"], signal_name: str) -> None:
+    def interrupt(self, child: int, seq: int, how: InterruptKind, signal_name: str) -> None:
         """Interrupt job `seq` with an exception or, if it has its own process and `how` is not soft, with a fatal
         signal.
         """
@@ -240,6 +256,8 @@ class HostedPool(Pool):
         if child_slots is None:
             return
         signum = signal.SIGKILL if how == "hard" and not child_slots.facts.kills else _signal_of(signal_name)
+        if how == "shutdown" and not child_slots.facts.kills:
+            signum = SHUTDOWN_SIGNAL
         if not child_slots.facts.by_signal:
             self._send_control(child, InterruptFrame(seq, how, signum))
             if child_slots.facts.name in GREEN_POOLS:
@@ -309,6 +327,9 @@ class HostedPool(Pool):
                 # Its outcomes are unreadable, and one of the latest jobs most likely corrupted the stream.
                 running = self._slot_table.all_last(child_slots.first, child_slots.count)
         self._slot_table.wipe(child_slots.first, child_slots.count)
+        records = range(child_slots.first, child_slots.first + child_slots.count)
+        self._free[child_slots.facts.name, child_slots.alone].append(records)
+        self._limit_recycling(child_slots.facts.name)
         self._exited.append(child)
         if len(self._exited) > _EXITED_MAX:
             self._child_info.pop(self._exited.popleft(), None)

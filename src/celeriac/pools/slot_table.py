@@ -11,7 +11,9 @@ word  meaning
 3     the number of the job that is asked to stop, 0 for none
 4     the number of the job that started last, kept when idle
 5     in record 0 only: 1 once the worker is stopping
-6     for a solo pool, the signal that its interrupt stands for
+6     for a solo pool, the signal that its interrupt stands for; in the first
+      record of a multi-slot child, 1 while it is asked to stay beyond its limits
+7     in a child's first record: the number of its records
 ====  ==========================================================================
 
 The slots of one child have consecutive records. A child writes the record before running the body, so after a crash the
@@ -67,6 +69,15 @@ class SlotTable:
             blank[5] = self._words[5]
         self._words[first * _WORDS : (first + count) * _WORDS] = blank
 
+    def assign(self, first: int, count: int) -> None:
+        """Prepare a range of records for a new child."""
+        self.wipe(first, count)
+        self._words[first * _WORDS + 7] = count
+
+    def assigned(self, first: int) -> range:
+        """Return the records of the child whose records begin at `first`."""
+        return range(first, first + self._words[first * _WORDS + 7])
+
     def running(self, record: int) -> tuple[int, float]:
         """Return (job number, monotonic start time in seconds), or (0, 0.0) if the slot is idle."""
         at = record * _WORDS
@@ -102,6 +113,14 @@ class SlotTable:
             return False
         self._words[at] = 0
         return True
+
+    def ask_to_stay(self, first: int, *, stays: bool) -> None:
+        """Set whether the child whose records begin at `first` postpones its recycling."""
+        self._words[first * _WORDS + 6] = stays
+
+    def is_asked_to_stay(self, first: int) -> bool:
+        """Return whether the child whose records begin at `first` postpones its recycling."""
+        return bool(self._words[first * _WORDS + 6])
 
     def name_signal(self, record: int, signum: int) -> None:
         """Set the signal that the next interrupt of a slot stands for."""

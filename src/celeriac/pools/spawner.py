@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import socket
 from collections.abc import Sequence
 from typing import Protocol, Union
@@ -10,6 +11,8 @@ from msgspec import Struct
 
 ABANDON = -1
 """A pseudo-signal for `Spawner.kill`: report a child that has no process of its own as exited, and abandon it."""
+SHUTDOWN_SIGNAL = signal.SIGQUIT
+"""Stands for a shutdown where an interrupt is given as a signal number but the task's process does not get it."""
 
 
 class Spawned(Struct, frozen=True):

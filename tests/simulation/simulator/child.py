@@ -16,6 +16,7 @@ from celeriac.core.engine.events import (
     JobStarted,
     JobWaiting,
 )
+from celeriac.core.engine.state import EngineState
 from celeriac.model.message import Ack, Bury, Message, Receipt, Record, Verdict
 from celeriac.model.policy import PoolPolicy
 from celeriac.model.states import FAILURE, RETRY, SUCCESS
@@ -34,6 +35,7 @@ class Parent(Protocol):
 
     id: int
     alive: bool
+    state: EngineState
 
     def hear(self, event: Event) -> None:
         """Something came from a child."""
@@ -128,7 +130,7 @@ class SimChild:
             if body is not None and not body.plan.stubborn and body.job.conclude is None:
                 self.world.after(_CLEAN_UP_S, self._end, seq, body, FAILURE, _ACK)
         elif self.pool.kills:
-            if how == "terminate" and body is not None and body.plan.stubborn:
+            if how != "hard" and body is not None and body.plan.stubborn:
                 return  # it has a handler for the signal
             if body is not None or (slipped and self.running):
                 self.die("signal 9 (SIGKILL)", True)
@@ -256,7 +258,7 @@ class SimChild:
         records = () if body.plan.kind == "quiet" else (Record(message.id, state, b""),)
         if self.tasks_left is not None and body.job.conclude is None:
             self.tasks_left -= 1
-        retiring = self.tasks_left is not None and self.tasks_left <= 0 and not self.leaving
+        retiring = self.tasks_left is not None and self.tasks_left <= 0 and not self.leaving and not self._stays()
         self._say(
             JobFinished(self.id, seq, state, verdict, self.world.now - body.at, records, follow_ups, retiring=retiring)
         )
@@ -268,6 +270,11 @@ class SimChild:
             self._advance()
             if not self.running:
                 self.idle_since = self.world.now
+
+    def _stays(self) -> bool:
+        """Whether it postpones its recycling, as `HostedPool` asks while half of the pool's room is in use."""
+        pool = self.parent.state.pools[self.pool.name]
+        return bool(self.running) and 2 * len(pool.hosts) >= self.pool.children_max
 
     def _leave_if_empty(self) -> None:
         if self.alive and not self.running:

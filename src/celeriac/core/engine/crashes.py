@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from math import inf
 
 from celeriac.core.engine.children import respawn_delay_s
 from celeriac.core.engine.effects import Dropped, FinalState, LogMessage, SettleItem
@@ -10,11 +11,12 @@ from celeriac.core.engine.events import ChildDied, Now
 from celeriac.core.engine.pool_size import adjust_children, count_missing
 from celeriac.core.engine.settle import (
     ACK,
+    SHUTDOWN_FINAL,
     conclude,
+    count_crash,
     finish_interrupted,
-    needs_failure_path,
+    give_up_failure_path,
     requeue_jobs,
-    settle_final,
 )
 from celeriac.core.engine.state import (
     CONCLUDE_TRIES_MAX,
@@ -43,6 +45,7 @@ def on_died(state: EngineState, event: ChildDied, now: Now, out: StepOutput) -> 
     for children in (pool.hosts, pool.spares, pool.alone):
         if child in children:
             children.remove(child)
+    state.spawns = [start._replace(at=now.monotonic) if start.at == inf else start for start in state.spawns]
     crashed, unbegun = _sort_out(child, event, out)
     innocent = child.killed or _died_of_interrupt(child, now)
     fates = [_crash(state, job, event.reason, now, out, innocent=innocent) for job in crashed]
@@ -97,33 +100,25 @@ def _died_of_interrupt(child: ChildState, now: Now) -> bool:
 
 def _crash(state: EngineState, job: InFlightJob, reason: str, now: Now, out: StepOutput, *, innocent: bool) -> str:
     """Retry, fail or bury a job that was running when its child died. Return what was done, for the log."""
-    policy = state.policy
     task = job.task
     if job.verdict is not None and job.final is not None:
         _crash_concluding(state, job, job.verdict, job.final, now, out, innocent=innocent)
         return "its failure handling was interrupted"
     if job.final is not None:
         finish_interrupted(state, out, now, job, job.final)
-        return f"it was being stopped ({job.final.error or job.final.state})"
+        return f"it was being stopped ({'shutdown' if job.final is SHUTDOWN_FINAL else job.final.error})"
     lost = FinalState(FAILURE, "WorkerLostError", (f"the process that ran the task ended: {reason}",))
     if job.acked:
         conclude(state, out, now, job, ACK, lost)
         return "it fails, because it was already acknowledged"
     if innocent:
         cause = Cause.SHUTDOWN if state.over else Cause.NEIGHBOUR
-        out.items.append(SettleItem(job.receipt, Release(cause=cause)))
+        out.items.append(SettleItem(job.receipt, Release(cause=cause), head=job.head))
         return "requeued without counting an attempt"
     if task.acks_late is True and task.reject_on_worker_lost is False:
         conclude(state, out, now, job, ACK, lost)
         return "it fails, because reject_on_worker_lost is off"
-    before = job.arrival.delivery.crashes
-    if before + 1 >= policy.crash_limit:
-        conclude(state, out, now, job, Bury(str(lost.args[0]), crashed=True), lost)
-        return f"it fails and becomes a dead letter after attempt {before + 1} of {policy.crash_limit}"
-    delays = policy.crash_delays_s
-    after_s = delays[min(before, len(delays) - 1)] if delays else 0.0
-    out.items.append(SettleItem(job.receipt, Release(after_s, crashed=True)))
-    return f"retrying, attempt {before + 2} of {policy.crash_limit}"
+    return count_crash(state, out, now, job, Bury(str(lost.args[0]), crashed=True), lost)
 
 
 def _crash_concluding(
@@ -139,17 +134,10 @@ def _crash_concluding(
     """Handle a crash in a failure path. Retry it a few times if other tasks depend on it, else just settle."""
     # An interrupted job caused its child's death, so it always counts a try. Otherwise it would be retried forever.
     job.tries += job.broken or not innocent
-    if needs_failure_path(job) and job.tries < CONCLUDE_TRIES_MAX:
+    if job.head.linked and job.tries < CONCLUDE_TRIES_MAX:
         conclude(state, out, now, job, verdict, final)
-        return
-    if needs_failure_path(job):
-        text = (
-            f"The failure handling of task {job.head.task}[{job.head.id}] killed its process on every attempt; "
-            "giving up. Error callbacks may not have run."
-        )
-        fields = {"id": job.head.id, "task": job.head.task, "tries": job.tries, "state": final.state}
-        out.effects.append(LogMessage("error", "failure_path_given_up", text, fields))
-    settle_final(out, job, verdict, final)
+    else:
+        give_up_failure_path(out, job, verdict, final, "killed its process on every attempt")
 
 
 def _note_death(

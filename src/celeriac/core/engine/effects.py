@@ -8,6 +8,7 @@ from msgspec import Struct
 
 from celeriac.core.engine.events import Arrival
 from celeriac.model.message import Head, Message, Receipt, Record, Verdict
+from celeriac.model.policy import InterruptKind
 
 
 class FinalState(Struct, frozen=True, gc=False):
@@ -93,6 +94,8 @@ class SpawnChild(Struct, frozen=True, gc=False):
 
     child: int
     pool: str
+    alone: bool = False
+    """Whether the child will get only one job at a time, however many slots it has."""
 
 
 class RunJobs(Struct, frozen=True, gc=False):
@@ -112,13 +115,13 @@ class RecallJobs(Struct, frozen=True, gc=False):
 class InterruptJob(Struct, frozen=True, gc=False):
     """Interrupt one running job.
 
-    `soft` raises SoftTimeLimitExceeded in it. `hard` (time limit or lost lease) and `terminate` end it, and a pool with
-    one slot per child may do so by killing the child.
+    `soft` raises SoftTimeLimitExceeded in it. `hard` (time limit or lost lease), `terminate` and `shutdown` end it,
+    and a pool with one slot per child may do so by ending the child. `shutdown` raises a SystemExit in every pool.
     """
 
     child: int
     seq: int
-    how: Literal["soft", "hard", "terminate"]
+    how: InterruptKind
     signal: str = "SIGTERM"
 
 

@@ -23,16 +23,23 @@ import msgspec
 from msgspec import Struct
 
 from celeriac.model.context import RunEnvironment
-from celeriac.model.errors import ImproperlyConfigured, SoftTimeLimitExceeded, Terminated, TimeLimitExceeded
+from celeriac.model.errors import (
+    ImproperlyConfigured,
+    SoftTimeLimitExceeded,
+    Terminated,
+    TimeLimitExceeded,
+    WorkerTerminate,
+)
 from celeriac.model.policy import GREEN_POOLS, PoolPolicy
 from celeriac.model.ports import Clock
 from celeriac.model.run import Runnable
 from celeriac.pools.custom import BasePool, PoolRunner, perform_in
 from celeriac.pools.executor import MakeRunner
-from celeriac.pools.pool import facts_of, records_of
+from celeriac.pools.pool import facts_of
 from celeriac.pools.prefork import SOFT_SIGNAL, ChildLimits, PreforkHost, SlotRef, Sockets
 from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
 from celeriac.pools.slots import SlotRange
+from celeriac.pools.spawner import SHUTDOWN_SIGNAL
 from celeriac.pools.threads import ThreadsHost
 from celeriac.runtime.system import die_with_parent, name_process, prefer_for_oom
 from celeriac.wire.ipc import JobFrame
@@ -145,6 +152,8 @@ def error_of_signal(signum: int) -> BaseException:
     """Return the exception that stands for a signal from the node, in a child that has no process of its own."""
     if signum == SOFT_SIGNAL:
         return SoftTimeLimitExceeded()
+    if signum == SHUTDOWN_SIGNAL:
+        return WorkerTerminate()
     return TimeLimitExceeded() if signum == signal.SIGKILL else Terminated(signum)
 
 
@@ -167,7 +176,7 @@ def _serve_slots(
 ) -> None:
     """Run many jobs at once, in threads, greenlets or coroutines."""
     facts = facts_of(policy)
-    slot_range = SlotRange(*first, records_of(facts), facts.slots_per_child)
+    slot_range = SlotRange(*first, facts.slots_per_child)
     with _custom_pool(policy, tasks) as custom:
         make_runner: MakeRunner = partial(JobSlot, tasks, env)
         if custom is not None:

@@ -440,7 +440,7 @@ class Node:
                     events,
                 )
                 if self._task_events is not None:
-                    self._task_events.on_child_died(gone.child, gone.running)
+                    self._task_events.on_child_died(gone.child)
                 if self._consumer.chords is not None:
                     self._consumer.chords.try_count()  # before its other jobs can be counted by another child
                 events.append(ev.ChildDied(gone.child, gone.running, gone.status, gone.garbled))
@@ -529,7 +529,7 @@ class Node:
             assert self._permits is not None, "a node that runs limited tasks needs set_state_store"
             self._permits.submit(effect)
         elif isinstance(effect, fx.SpawnChild):
-            self._pool.start(effect.child, effect.pool)
+            self._pool.start(effect.child, effect.pool, alone=effect.alone)
         elif isinstance(effect, fx.KillChild):
             self._pool.kill(effect.child)
         elif isinstance(effect, fx.RetireChild):

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from celeriac.core.engine.effects import KillChild, RunJobs, SpawnChild
 from celeriac.core.engine.events import (
     ChildDied,
-    Confirmed,
     Delivered,
     JobFinished,
     JobsReturned,
@@ -66,12 +66,29 @@ def test_a_run_that_is_through_when_it_is_told_to_end_is_a_success(node):
     assert node.item().records[0].state == SUCCESS
 
 
-def test_a_task_whose_timeouts_are_not_acknowledged_goes_back_from_a_shared_child_too(node):
-    (job,) = node.deliver("back")
-    node.started(job)
+@pytest.mark.parametrize("slots", [1, 2])
+@pytest.mark.parametrize(
+    ("crashes", "verdict"),
+    [
+        (0, Release(0.0, crashed=True, cause=Cause.TIME_LIMIT)),
+        (1, Release(1.0, crashed=True, cause=Cause.TIME_LIMIT)),
+        (2, Bury("it exceeded its hard time limit (1.0 s)", crashed=True, by_task=True)),
+    ],
+)
+def test_a_timeout_that_is_not_acknowledged_counts_as_a_crash(desk, slots, crashes, verdict):
+    node = desk(children=2, slots=slots)
+    node.up(1, 2, slots=slots)
+    node.deliver("back", crashes=crashes)
+    if not node.jobs():  # the last attempt has a process of its own
+        node.up(3, slots=slots)
+    ((child, (job,)),) = [(run.child, run.jobs) for run in node.of(RunJobs)]
+    node.started(job, child)
     node.tick(1.0)
-    node.finished(job, state=FAILURE)
-    assert node.item().verdict == Release(cause=Cause.TIME_LIMIT)
+    node.step(ChildDied(child, (job.seq,), KILLED) if slots == 1 else JobFinished(child, job.seq, FAILURE, Ack(), 1.0))
+    for run in node.of(RunJobs):
+        assert run.jobs[0].conclude.error == "TimeLimitExceeded"
+        node.finished(run.jobs[0], run.child, FAILURE)
+    assert node.item().verdict == verdict
 
 
 def test_a_run_that_only_heard_of_its_soft_limit_ends_as_it_says(node):
@@ -89,6 +106,27 @@ def test_a_run_whose_lease_was_lost_is_settled_by_nobody(node):
     node.finished(job, state=FAILURE)
     assert not node.items()
     assert not node.jobs()
+
+
+@pytest.mark.parametrize("cause", ["recycled", "stuck"])
+def test_a_child_for_which_the_slot_table_has_no_room_starts_when_another_has_exited(desk, cause):
+    node = desk(slots=2, interrupt_wait_s=0.001)
+    most = node.policy.pools[0].children_max
+    for child in range(1, most + 1):
+        assert node.of(SpawnChild) == [SpawnChild(child, "threads")]
+        node.up(child, slots=2)
+        long, other = node.deliver("late", "late")
+        node.started(long, child)
+        node.started(other, child)
+        if cause == "recycled":
+            node.finished(other, child, retiring=True)
+        else:
+            node.step(TasksCancelled((other.arrival.head.id,), terminate=True))
+            node.tick(0.002)
+    assert not node.of(SpawnChild)
+    assert not node.of(KillChild)
+    node.step(ChildDied(1, (), KILLED))
+    assert node.of(SpawnChild) == [SpawnChild(most + 1, "threads")]
 
 
 # ---------------------------------------------------------------- linked
@@ -169,18 +207,6 @@ def test_at_the_end_a_linked_end_goes_back_with_its_crash(desk):
     node.step(ChildDied(1, (job.seq,), KILLED))
     assert node.item().verdict == Release(crashed=True)
     assert node.item().final is None
-
-
-def test_at_the_end_a_linked_end_of_what_is_acknowledged_is_bare(desk):
-    node = desk()
-    node.up()
-    node.deliver("once", linked=True)
-    node.step(Confirmed((Receipt(1, 1),), ()))
-    (job,) = node.jobs()
-    node.started(job)
-    node.step(StopRequested(0.0))
-    node.step(ChildDied(1, (job.seq,), KILLED))
-    assert node.item().final.error == "WorkerLostError"
 
 
 def test_without_any_child_to_come_a_linked_end_goes_back(desk):
