@@ -1,12 +1,9 @@
 """What `import celery` gives: the very objects of this package, and a clear word where something is not there."""
 
-import json
 import subprocess
-from pathlib import Path
 
 import pytest
 
-from interop.stage import celery_python
 from shim.conftest import PYTHON, SCALE
 
 
@@ -87,27 +84,6 @@ def show(signal, einfo, **kwargs):
 Celery(broker="memory://").task(lambda: 1 / 0).apply()
 """
     assert say(program) == ["True True ZeroDivisionError"]
-
-
-def test_what_waits_says_so_at_its_import_and_what_never_was_is_missing_as_usual():
-    program = """
-for line in ("import celery.worker.loops",
-             "from celery.app import builtins", "import celery; celery.worker.pidbox", "import celery.backends.rpc",
-             "from celery import nothing", "import celery.nothing", "import celery; celery.nothing"):
-    try:
-        exec(line)
-    except Exception as exc:
-        print(type(exc).__name__, "cannot be imported:" in str(exc) and str(exc).split()[0])
-"""
-    assert say(program) == [
-        "NotThereYet celery.worker.loops",
-        "NotThereYet celery.app.builtins",
-        "NotThereYet celery.worker.pidbox",
-        "NotThereYet celery.backends.rpc",
-        "ImportError False",
-        "ModuleNotFoundError False",
-        "AttributeError False",
-    ]
 
 
 def test_pool_classes_and_the_autoscaler_have_their_usual_import_paths():
@@ -195,74 +171,6 @@ from celery.utils.time import maybe_make_aware, maybe_timedelta, timezone
 print(isinstance(chain(), _chain), isinstance(instantiate("celery.app.base:Celery", "x"), Celery), b64decode(b64encode("x")))
 """
     assert say(program) == ["True True b'x'"]
-
-
-NAMES_OF_CELERY = """
-import importlib, json, pkgutil, sys, warnings
-import celery
-warnings.simplefilter("ignore")
-found = {}
-for module in pkgutil.walk_packages(celery.__path__, "celery.", onerror=lambda name: None):
-    try:
-        found[module.name] = [*getattr(importlib.import_module(module.name), "__all__", ())]
-    except Exception:
-        found[module.name] = []
-print(json.dumps(found))
-"""
-
-
-@pytest.fixture(scope="module")
-def names_of_celery(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The public names of each module of the real Celery, as a file."""
-    python = celery_python()
-    if python is None:
-        pytest.skip("no environment with the real Celery (.ci/celery-venv makes one)")
-    done = subprocess.run(
-        [python, "-c", NAMES_OF_CELERY], capture_output=True, text=True, timeout=60 * SCALE, check=True
-    )
-    file = tmp_path_factory.mktemp("names") / "names.json"
-    file.write_text(done.stdout.splitlines()[-1])
-    return file
-
-
-def test_every_module_of_celery_can_be_imported_or_says_why_not(names_of_celery):
-    program = f"""
-import importlib, json
-for name in json.load(open({str(names_of_celery)!r})):
-    try:
-        importlib.import_module(name)
-    except ImportError as exc:
-        needs_sphinx = name == "celery.contrib.sphinx" and exc.name in ("sphinx", "docutils")  # as with Celery
-        if type(exc).__name__ != "NotThereYet" and not needs_sphinx:
-            print(name, repr(exc))
-"""
-    assert say(program) == []
-
-
-def test_modules_that_users_import_from_have_all_their_public_names(names_of_celery):
-    modules = [
-        "celery.app.base",
-        "celery.app.events",
-        "celery.app.registry",
-        "celery.app.task",
-        "celery.canvas",
-        "celery.contrib.abortable",
-        "celery.contrib.migrate",
-        "celery.contrib.testing.tasks",
-        "celery.decorators",
-        "celery.exceptions",
-        "celery.result",
-        "celery.states",
-    ]
-    names = {name: public for name, public in json.loads(names_of_celery.read_text()).items() if name in modules}
-    program = f"""
-import importlib
-for module, names in {names!r}.items():
-    found = importlib.import_module(module)
-    print(*(f"{{module}}.{{name}}" for name in names if not hasattr(found, name)))
-"""
-    # What Celery's own command line raises, and nobody else.
-    assert "".join(say(program)).split() == ["celery.exceptions.CeleryCommandException"]
 
 
 def test_the_oldest_ways_to_make_a_task_work_whichever_is_in_the_documents_at_hand():

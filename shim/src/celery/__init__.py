@@ -6,7 +6,7 @@ Submodules are imported on first use, through either ``import celery.result`` or
 from __future__ import annotations
 
 import logging
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from celeriac import (
     Signature,
@@ -29,8 +29,7 @@ from celeriac import (
 )
 from celeriac._state import set_default_app_factory
 from celeriac.model.tolerance import tolerate_mistakes
-from celery import _agents, _codecs, _kin, _signatures, _state, _tasks, _waiting  # noqa: F401 - some connect receivers
-from celery._submodules import submodule
+from celery import _agents, _codecs, _hook, _signatures, _state, _tasks  # noqa: F401 - some connect receivers
 from celery.app.base import Celery, default_app
 
 
@@ -78,9 +77,8 @@ __all__ = [
 
 _tasks.install()
 _signatures.install()
-_kin.install()
+_hook.install()
 _codecs.install()
-_waiting.install()
 tolerate_mistakes()
 set_default_app_factory(default_app)
 # Propagate Celeriac's log records to handlers that are attached to Celery's logger names.
@@ -101,7 +99,3 @@ class _CeleryLevels(logging.Filter):
 
 _strategy_logger, _trace_logger = logging.getLogger("celery.worker.strategy"), logging.getLogger("celery.app.trace")
 logging.getLogger("celeriac.worker.task").addFilter(_CeleryLevels())
-
-
-def __getattr__(name: str) -> Any:
-    return submodule(__name__, name)

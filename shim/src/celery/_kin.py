@@ -8,11 +8,7 @@ import time.
 from __future__ import annotations
 
 import importlib
-import sys
-from collections.abc import Sequence
-from importlib.machinery import ModuleSpec
 from types import ModuleType
-from typing import Any
 
 from celeriac import exceptions
 from celeriac.model.run import ExceptionInfo
@@ -36,16 +32,8 @@ KIN: dict[str, tuple[type, ...]] = {
 
 _COMPANIONS = {"sentry_sdk.integrations.celery": "celery._sentry"}
 """By module: the module of this package that is imported with it."""
-_WATCHED = (*KIN, *_COMPANIONS)
-
-
-def install() -> None:
-    """Link the exceptions of every module in `KIN`, now or when it is imported. Idempotent."""
-    for name in _WATCHED:
-        if name in sys.modules:
-            relate(sys.modules[name])
-    if not any(isinstance(finder, _Finder) for finder in sys.meta_path):
-        sys.meta_path.insert(0, _Finder())
+WATCHED = (*KIN, *_COMPANIONS)
+"""The modules for which the import hook calls `relate`."""
 
 
 def relate(module: ModuleType) -> None:
@@ -56,36 +44,3 @@ def relate(module: ModuleType) -> None:
         theirs = getattr(module, ours.__name__)
         if not issubclass(ours, theirs):
             ours.__bases__ = (*ours.__bases__, theirs)
-
-
-class _Finder:
-    """A finder that wraps the loaders of the modules in `KIN` to link their exceptions after import."""
-
-    def find_spec(
-        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
-    ) -> ModuleSpec | None:
-        if fullname not in _WATCHED:
-            return None
-        others = (finder for finder in sys.meta_path if finder is not self)
-        found = next(filter(None, (finder.find_spec(fullname, path, target) for finder in others)), None)
-        if found is not None and found.loader is not None:
-            found.loader = _Relating(found.loader)  # type: ignore[assignment]  # one by its methods
-        return found
-
-
-class _Relating:
-    """A loader wrapper that calls `relate` after executing a module and delegates everything else."""
-
-    def __init__(self, loader: Any) -> None:
-        self._loader = loader
-
-    def create_module(self, spec: ModuleSpec) -> ModuleType | None:
-        made: ModuleType | None = self._loader.create_module(spec)
-        return made
-
-    def exec_module(self, module: ModuleType) -> None:
-        self._loader.exec_module(module)
-        relate(module)
-
-    def __getattr__(self, name: str) -> object:
-        return getattr(self._loader, name)

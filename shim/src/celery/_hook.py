@@ -1,0 +1,133 @@
+"""The import hook, and the ``__getattr__`` that it gives to this package's modules and classes.
+
+Together they turn the rules of `celery._refused` into errors that say what to use instead.
+"""
+
+from __future__ import annotations
+
+import dis
+import importlib
+import sys
+from collections.abc import Sequence
+from functools import lru_cache, partial
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+from celery import _kin
+from celery._refused import RULES, Rule, first_rule, rule_for
+
+_CLASSES = sorted({owner for rule in RULES for owner in rule.owners.split() if ":" in owner})
+_IMPORT_FROM = dis.opmap["IMPORT_FROM"]
+
+
+def install() -> None:
+    """Prepare the modules that are imported already, and all later ones. Idempotent."""
+    if not any(isinstance(finder, _Finder) for finder in sys.meta_path):
+        sys.meta_path.insert(0, _Finder())
+        for name in [*filter(_is_watched, sys.modules)]:
+            _prepare(sys.modules[name])
+
+
+def _is_watched(name: str) -> bool:
+    return name.partition(".")[0] == "celery" or name in _kin.WATCHED
+
+
+def _prepare(module: ModuleType) -> None:
+    if module.__name__ in _kin.WATCHED:
+        _kin.relate(module)
+        return
+    vars(module)["__getattr__"] = partial(_module_getattr, module, vars(module).get("__getattr__"))
+    for path in _CLASSES:
+        home, _, name = path.partition(":")
+        if home == module.__name__:
+            _explain_attributes(getattr(module, name), path)
+
+
+def _module_getattr(module: ModuleType, own: Any, name: str) -> Any:
+    """Return a name from the module's own ``__getattr__`` or a submodule, or refuse it."""
+    if own is not None:
+        try:
+            return own(name)
+        except AttributeError:
+            pass  # explained below
+    dotted_name = f"{module.__name__}.{name}"
+    if "__path__" in vars(module) and not name.startswith("__"):
+        try:
+            return importlib.import_module(dotted_name)
+        except ModuleNotFoundError as exc:
+            if exc.name != dotted_name:
+                raise
+    rule = rule_for(module, name)
+    caller = sys._getframe(1)  # noqa: SLF001
+    # `from module import name` would replace an AttributeError with an ImportError that lacks the advice. That statement
+    # also looks for a submodule that is still being imported.
+    if rule and caller.f_code.co_code[caller.f_lasti] == _IMPORT_FROM and dotted_name not in sys.modules:
+        raise ImportError(_message(f"cannot import name {name!r} from {module.__name__!r}", rule), name=module.__name__)
+    raise AttributeError(_message(f"module {module.__name__!r} has no attribute {name!r}", rule), name=name, obj=module)
+
+
+def _explain_attributes(cls: Any, path: str) -> None:
+    own = vars(cls).get("__getattr__")
+
+    def __getattr__(self: Any, name: str) -> Any:  # noqa: N807
+        following = partial(own, self) if own else getattr(super(cls, self), "__getattr__", None)
+        try:
+            # A property that raised AttributeError is read again, so that its own error is the one shown.
+            return following(name) if following else object.__getattribute__(self, name)
+        except AttributeError as exc:
+            rule = _rule_of_class(path, name)
+            if rule and _PREFIX not in str(exc) and not hasattr(type(self), name):
+                exc.args = (_message(str(exc), rule),)
+            raise
+
+    cls.__getattr__ = __getattr__
+
+
+@lru_cache(maxsize=1024)
+def _rule_of_class(path: str, name: str) -> Rule | None:
+    return first_rule(name, path.__eq__)
+
+
+_PREFIX = ". Celeriac does not provide it; "
+
+
+def _message(error: str, rule: Rule | None) -> str:
+    return f"{error}{_PREFIX}{rule.advice}" if rule else error
+
+
+class _Finder:
+    """A finder that refuses modules by the rules, and has the others prepared once they are imported."""
+
+    def find_spec(
+        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        if not _is_watched(fullname):
+            return None
+        others = (finder for finder in sys.meta_path if finder is not self)
+        found = next(filter(None, (finder.find_spec(fullname, path, target) for finder in others)), None)
+        if found is None:
+            package, _, name = fullname.rpartition(".")
+            if rule := first_rule(name, package.__eq__):
+                raise ModuleNotFoundError(_message(f"No module named {fullname!r}", rule), name=fullname)
+        elif found.loader is not None:
+            found.loader = _Preparing(found.loader)  # type: ignore[assignment]  # one by its methods
+        return found
+
+
+class _Preparing:
+    """A loader wrapper that prepares a module after executing it, and delegates everything else."""
+
+    def __init__(self, loader: Any) -> None:
+        self._loader = loader
+
+    def create_module(self, spec: ModuleSpec) -> ModuleType | None:
+        made: ModuleType | None = self._loader.create_module(spec)
+        return made
+
+    def exec_module(self, module: ModuleType) -> None:
+        self._loader.exec_module(module)
+        _prepare(module)
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self._loader, name)
