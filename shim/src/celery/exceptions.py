@@ -5,8 +5,8 @@ from typing import NoReturn
 from celeriac.exceptions import *  # noqa: F403
 
 
-def reraise(_kind: type[BaseException], error: BaseException, traceback: object = None) -> NoReturn:
-    """Raise `error`, with `traceback` if one is given."""
-    if traceback is not None and error.__traceback__ is not traceback:
-        raise error.with_traceback(traceback)  # type: ignore[arg-type]
-    raise error
+def reraise(tp: type[BaseException], value: BaseException, tb: object = None) -> NoReturn:  # noqa: ARG001 - Celery's signature
+    """Raise `value`, with `tb` if one is given."""
+    if tb is not None and value.__traceback__ is not tb:
+        raise value.with_traceback(tb)  # type: ignore[arg-type]
+    raise value

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
+import os
 from typing import Any
 
 from celeriac.events.dispatcher import Dispatcher
 from celeriac.events.receiver import Receiver
-from celery._submodules import submodule
 from celery.app import app_or_default
-from celery.events.event import Event, group_from
+from celery.events.event import Event, event_exchange, get_exchange, group_from
 
-__all__ = ["Event", "EventDispatcher", "EventReceiver", "group_from"]
+__all__ = ["Event", "EventDispatcher", "EventReceiver", "event_exchange", "get_exchange", "group_from"]
 
 
 class EventReceiver(Receiver):
@@ -25,9 +25,12 @@ class EventReceiver(Receiver):
         app: Any = None,
         queue_prefix: str | None = None,
         accept: Any = None,
+        **_queue_options: Any,
     ) -> None:
-        events = app_or_default(app).events
-        super().__init__(channel, handlers, routing_key, node_id, events, queue_prefix, accept)
+        app = app_or_default(app or self.app)
+        super().__init__(channel, handlers, routing_key, node_id, app.events, queue_prefix, accept)
+        self.app, self.connection, self.queue_prefix = app, channel, queue_prefix or app.conf["event_queue_prefix"]
+        self.clock, self.adjust_clock, self.forward_clock = app.clock, app.clock.adjust, app.clock.forward
 
 
 class EventDispatcher(Dispatcher):
@@ -38,9 +41,6 @@ class EventDispatcher(Dispatcher):
     ) -> None:
         for name in ("channel", "serializer", "delivery_mode"):
             options.pop(name, None)
-        self.connection = connection
-        super().__init__(app_or_default(app).events, hostname, enabled=enabled, **options)
-
-
-def __getattr__(name: str) -> Any:
-    return submodule(__name__, name)
+        self.app, self.connection = app_or_default(app), connection
+        super().__init__(self.app.events, hostname, enabled=enabled, **options)
+        self.pid, self.serializer, self.headers = os.getpid(), "json", {"hostname": self.hostname}

@@ -5,7 +5,17 @@ from __future__ import annotations
 import time
 from typing import Any
 
-__all__ = ["Event", "group_from"]
+from celeriac import Exchange
+from celeriac.events.messages import EXCHANGE as EVENT_EXCHANGE_NAME
+
+__all__ = ["EVENT_EXCHANGE_NAME", "Event", "event_exchange", "get_exchange", "group_from"]
+
+event_exchange = Exchange(EVENT_EXCHANGE_NAME, type="topic")
+
+
+def get_exchange(conn: Any, name: str = EVENT_EXCHANGE_NAME) -> Exchange:
+    """Return the exchange that carries events on a connection's broker."""
+    return Exchange(name, type="fanout" if conn.transport.driver_type == "redis" else "topic")
 
 
 def Event(type: str, _fields: dict[str, Any] | None = None, **fields: Any) -> dict[str, Any]:  # noqa: A002, N802

@@ -7,9 +7,23 @@ from typing import Any
 
 from celeriac.events import state
 from celeriac.events.state import Task, Worker
+from celeriac.events.task_state import STATE_OF as TASK_EVENT_TO_STATE
+from celeriac.events.worker_state import FREQ_S, HEARTBEATS_MAX, LATE_FREQS
 
-__all__ = ["State", "Task", "Worker"]
+__all__ = ["TASK_EVENT_TO_STATE", "State", "Task", "Worker", "heartbeat_expires"]
 
+HEARTBEAT_DRIFT_MAX = int(state.DRIFT_MAX_S)
+HEARTBEAT_EXPIRE_WINDOW = 100 * LATE_FREQS
+"""The silence after which a worker is offline, as a percentage of its heartbeat interval."""
+logger = state.log
+
+
+def heartbeat_expires(timestamp: float, freq: float = FREQ_S, expire_window: float = HEARTBEAT_EXPIRE_WINDOW) -> float:
+    """Return the time until which a heartbeat shows that its worker is alive."""
+    return timestamp + float(freq) * expire_window / 100
+
+
+Worker.expire_window, Worker.heartbeat_max = HEARTBEAT_EXPIRE_WINDOW, HEARTBEATS_MAX
 Worker._fields = (
     "hostname", "pid", "freq", "heartbeats", "clock", "active", "processed", "loadavg", "sw_ident", "sw_ver", "sw_sys",
 )  # fmt: skip
@@ -41,6 +55,14 @@ class State(state.State):
         super().__init__(callback, *args, **kw)
         self.workers, self.tasks = _Limited(workers or ()), _Limited(tasks or ())
         self.workers.limit, self.tasks.limit = self.max_workers_in_memory, self.max_tasks_in_memory
+
+    def task_event(self, type_: str, fields: dict[str, Any]) -> Any:
+        """Apply the event ``task-<type_>``, and return the task and whether it is new."""
+        return self.event({**fields, "type": f"task-{type_}"})[0]
+
+    def worker_event(self, type_: str, fields: dict[str, Any]) -> Any:
+        """Apply the event ``worker-<type_>``, and return the worker and whether it is new."""
+        return self.event({**fields, "type": f"worker-{type_}"})[0]
 
     def clear_tasks(self, ready: bool = True) -> None:
         """Remove finished tasks, or all tasks if ``ready=False``."""

@@ -3,7 +3,6 @@
 from typing import Any
 
 from celeriac.settings.sources import resolve
-from celery._submodules import submodule
 
 __all__ = ["get_loader_cls"]
 
@@ -13,7 +12,3 @@ LOADER_ALIASES = {"app": "celery.loaders.app:AppLoader", "default": "celery.load
 def get_loader_cls(loader: Any) -> Any:
     """Return the class for an alias or a dotted name. A class is returned unchanged."""
     return resolve(LOADER_ALIASES.get(loader, loader))
-
-
-def __getattr__(name: str) -> Any:
-    return submodule(__name__, name)

@@ -3,18 +3,33 @@
 from __future__ import annotations
 
 import importlib
+import json
 import os
+import sys
+from collections.abc import Iterable
+from contextlib import suppress
+from datetime import datetime, timezone
 from types import ModuleType
 from typing import Any
 
+import celery
 from celeriac import Celeriac, signals
-from celeriac.settings.sources import resolve
+from celeriac.app.loader import TaskDiscovery
+from celeriac.settings.sources import parse_text, resolve
+from celery.utils.collections import force_mapping
 
-__all__ = ["BaseLoader"]
+__all__ = ["BaseLoader", "autodiscover_tasks", "find_related_module"]
 
 
 class BaseLoader:
     """The class of ``app.loader``. A subclass may override `read_configuration`, the imports and the ``on_`` hooks."""
+
+    builtin_modules: frozenset[str] = frozenset()
+    """Further modules for `import_default_modules`."""
+    override_backends: dict[str, Any] = {}  # noqa: RUF012 - as in Celery
+    """Aliases for `celery.app.backends.by_name`. The app reads the setting of this name instead."""
+    configured = False
+    _conf: Any = None
 
     def __init__(self, app: Any, **_: Any) -> None:
         self.app = app
@@ -51,17 +66,55 @@ class BaseLoader:
 
     @property
     def conf(self) -> Any:
-        """The app's settings."""
-        return self.app.conf
+        """What `config_from_object` has read, or else the app's settings."""
+        return self.app.conf if self._conf is None else self._conf
+
+    def config_from_object(self, obj: Any, silent: bool = False) -> bool:
+        """Make an object, or the one with that name, the loader's `conf`. With `silent`, return False if there is none."""
+        try:
+            self._conf = force_mapping(self._smart_import(obj) if isinstance(obj, str) else obj)
+        except (ImportError, AttributeError):
+            if silent:
+                return False
+            raise
+        return True
+
+    def cmdline_config_parser(self, args: Iterable[str], namespace: str = "celery") -> dict[str, Any]:
+        """Return the settings in arguments such as ``worker.concurrency=4``. A leading dot stands for `namespace`."""
+        settings = {}
+        for argument in args:
+            key, _, text = argument.partition("=")
+            name = (namespace * key.startswith((".", "_")) + key).replace(".", "_").lower()
+            settings[name] = json.loads(text[6:]) if text.startswith("(json)") else parse_text(name, text)
+        return settings
+
+    def now(self, utc: bool = True) -> datetime:
+        """Return the current time in UTC, or else as a naive local time."""
+        return datetime.now(timezone.utc if utc else None)
 
     @property
     def default_modules(self) -> list[str]:
-        """The modules that the settings `imports` and `include` name."""
-        return [*self.conf["imports"], *self.conf["include"]]
+        """The `builtin_modules`, and those that the settings `imports` and `include` name."""
+        return [*self.builtin_modules, *self.app.conf["imports"], *self.app.conf["include"]]
 
     def import_module(self, module: str, package: str | None = None) -> ModuleType:
         """Import a module."""
         return importlib.import_module(module, package)
+
+    def import_from_cwd(self, module: str, imp: Any = None, package: str | None = None) -> ModuleType:
+        """Import a module with the working directory on the import path."""
+        return celery.utils.imports.import_from_cwd(module, imp or self.import_module, package)
+
+    def find_module(self, module: str) -> ModuleType:
+        """Import a module with `celery.utils.imports.find_module`."""
+        return celery.utils.imports.find_module(module)
+
+    def _smart_import(self, path: str, imp: Any = None) -> Any:
+        """Return the module, or the object in a module, with this name."""
+        if ":" not in path:
+            with suppress(ImportError):  # the last part may be an attribute
+                return (imp or self.import_module)(path)
+        return resolve(path)
 
     def import_task_module(self, module: str) -> ModuleType:
         """Import a module and add it to `task_modules`."""
@@ -84,6 +137,14 @@ class BaseLoader:
             self.import_default_modules()
             self.on_worker_init()
 
+    def init_worker_process(self) -> None:
+        """Call `on_worker_process_init`."""
+        self.on_worker_process_init()
+
+    def shutdown_worker(self) -> None:
+        """Call `on_worker_shutdown`."""
+        self.on_worker_shutdown()
+
     def _on_worker_init(self, **_: Any) -> None:
         self.init_worker()
 
@@ -100,3 +161,14 @@ class BaseLoader:
     def _on_postrun(self, task: Any, **_: Any) -> None:
         if task.app is self.app and not task.request.is_eager:
             self.on_process_cleanup()
+
+
+def find_related_module(package: str, related_name: str | None) -> ModuleType | None:
+    """Import and return a package's module with this name, or the package itself for None. None if there is none."""
+    TaskDiscovery([package], related_name).load()
+    return sys.modules.get(f"{package}.{related_name}" if related_name else package)
+
+
+def autodiscover_tasks(packages: Iterable[str], related_name: str | None = "tasks") -> list[ModuleType | None]:
+    """Return `find_related_module` for each package."""
+    return [find_related_module(package, related_name) for package in packages]

@@ -4,6 +4,7 @@ from typing import Any
 
 from celeriac.app.loader import read_default_module
 from celery.loaders.base import BaseLoader
+from celery.utils.collections import DictAttribute
 
 __all__ = ["DEFAULT_CONFIG_MODULE", "Loader"]
 
@@ -16,3 +17,7 @@ class Loader(BaseLoader):
     def read_configuration(self, *args: Any, **options: Any) -> Any:
         """Return the module that ``CELERY_CONFIG_MODULE`` names, else the settings in ``celeryconfig``, if any."""
         return super().read_configuration() or read_default_module()
+
+    def setup_settings(self, settingsdict: Any) -> DictAttribute:
+        """Return an object's attributes as a mapping."""
+        return DictAttribute(settingsdict)

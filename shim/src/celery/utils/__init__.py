@@ -4,7 +4,6 @@ import importlib
 from typing import Any
 
 from celeriac import uuid
-from celery._submodules import submodule
 
 gen_unique_id = uuid
 
@@ -30,4 +29,4 @@ __all__ = ["gen_unique_id", "uuid"]
 def __getattr__(name: str) -> Any:
     if name in _LIES_IN:
         return getattr(importlib.import_module(f"{__name__}.{_LIES_IN[name]}"), name)
-    return submodule(__name__, name)
+    raise AttributeError(name)

@@ -4,17 +4,40 @@ from __future__ import annotations
 
 import signal
 import sys
-from collections.abc import Generator
+from collections.abc import Generator, Iterator, Sequence
 from contextlib import contextmanager
-from typing import TextIO
+from typing import Any, TextIO
 
 from celeriac.runtime.system import resident_bytes
 from celeriac.worker.process import MemoryUse, format_size
 from celeriac.worker.stacks import format_stacks
+from celery.local import try_import
+
+UNITS = ((2.0**40, "TB"), (2.0**30, "GB"), (2.0**20, "MB"), (2.0**10, "KB"), (0.0, "b"))
 
 _memory = MemoryUse()
 
-humanbytes = format_size
+
+def hfloat(f: float, p: int = 5) -> int | str:
+    """Return a whole number as an int, and any other as text with `p` significant digits."""
+    return int(f) if f == int(f) else f"{f:.{p}}"
+
+
+def humanbytes(s: float) -> str:
+    """Format a number of bytes, for example as ``1.5KB``."""
+    size, unit = next(pair for pair in UNITS if s >= pair[0])
+    return f"{hfloat(s / (size or 1))}{unit}"
+
+
+def sample(x: Sequence[Any], n: int, k: int = 0) -> Iterator[Any]:
+    """Iterate over `n` evenly spaced items, starting at the index `k`."""
+    return iter(x[k :: len(x) // n or 1][:n])
+
+
+def ps() -> Any:
+    """Return psutil's object for this process, or None if psutil is not installed."""
+    psutil = try_import("psutil")
+    return psutil and psutil.Process()
 
 
 def cry() -> str:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+import inspect
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import nullcontext as DummyContext  # noqa: N812 - Celery's name
 from itertools import islice
 from typing import Any, TypeVar
 
@@ -15,47 +17,27 @@ from kombu.utils.functional import (
     maybe_list,
     memoize,
 )
+from vine import promise
 
 from celeriac.core.prepare import ArgumentCheck
 from celeriac.model.introspection import signature_of
 
 T = TypeVar("T")
 
-__all__ = [
-    "LRUCache",
-    "chunks",
-    "dictfilter",
-    "first",
-    "firstmethod",
-    "fun_accepts_kwargs",
-    "head_from_fun",
-    "is_list",
-    "lazy",
-    "lookahead",
-    "maybe",
-    "maybe_evaluate",
-    "maybe_list",
-    "memoize",
-    "noop",
-    "padlist",
-    "regen",
-    "uniq",
-]
-
 
 def noop(*_args: Any, **_kwargs: Any) -> None:
     """Accept any arguments and do nothing."""
 
 
-def maybe(kind: Callable[[Any], T], value: Any) -> T | None:
-    """Return ``kind(value)``, or None if `value` is None."""
-    return None if value is None else kind(value)
+def maybe(typ: Callable[[Any], T], val: Any) -> T | None:
+    """Return ``typ(val)``, or None if `val` is None."""
+    return None if val is None else typ(val)
 
 
-def first(predicate: Callable[[T], object] | None, values: Iterable[T]) -> T | None:
+def first(predicate: Callable[[T], object] | None, it: Iterable[T]) -> T | None:
     """Return the first value that satisfies `predicate` (by default, that is not None), or None if none does."""
     accepts = predicate or (lambda value: value is not None)
-    return next((value for value in values if accepts(value)), None)
+    return next((value for value in it if accepts(value)), None)
 
 
 def firstmethod(method: str, on_call: Callable[..., Any] | None = None) -> Callable[..., Any]:
@@ -72,15 +54,15 @@ def firstmethod(method: str, on_call: Callable[..., Any] | None = None) -> Calla
     return ask
 
 
-def chunks(values: Iterator[T], size: int) -> Iterator[list[T]]:
-    """Yield lists of `size` values. The last may be shorter."""
-    for value in values:
-        yield [value, *islice(values, size - 1)]
+def chunks(it: Iterator[T], n: int) -> Iterator[list[T]]:
+    """Yield lists of `n` values. The last may be shorter."""
+    for value in it:
+        yield [value, *islice(it, n - 1)]
 
 
-def lookahead(values: Iterable[T]) -> Iterator[tuple[T, T | None]]:
+def lookahead(it: Iterable[T]) -> Iterator[tuple[T, T | None]]:
     """Yield each value paired with the next one, and the last paired with None."""
-    rest = iter(values)
+    rest = iter(it)
     for value in rest:
         current = value
         for following in rest:
@@ -89,28 +71,83 @@ def lookahead(values: Iterable[T]) -> Iterator[tuple[T, T | None]]:
         yield current, None
 
 
-def padlist(values: Iterable[T], size: int, default: T | None = None) -> list[T | None]:
+def padlist(container: Iterable[T], size: int, default: T | None = None) -> list[T | None]:
     """Return exactly `size` values, truncating or padding with `default`."""
-    found: list[T | None] = [*islice(values, size)]
+    found: list[T | None] = [*islice(container, size)]
     return found + [default] * (size - len(found))
 
 
-def uniq(values: Iterable[T]) -> Iterator[T]:
+def uniq(it: Iterable[T]) -> Iterator[T]:
     """Iterate over the distinct values in order of first appearance."""
-    return iter(dict.fromkeys(values))
+    return iter(dict.fromkeys(it))
 
 
-def regen(values: Iterable[T]) -> list[T] | tuple[T, ...]:
-    """Return `values` as a sequence that can be iterated more than once."""
-    return values if isinstance(values, (list, tuple)) else [*values]
+def regen(it: Iterable[T]) -> list[T] | tuple[T, ...]:
+    """Return `it` as a sequence that can be iterated more than once."""
+    return it if isinstance(it, (list, tuple)) else [*it]
 
 
-def fun_accepts_kwargs(function: Callable[..., Any]) -> bool:
+def fun_accepts_kwargs(fun: Callable[..., Any]) -> bool:
     """Return whether a function accepts arbitrary keyword arguments."""
-    return any(one.kind is one.VAR_KEYWORD for one in signature_of(function).parameters.values())
+    return any(one.kind is one.VAR_KEYWORD for one in signature_of(fun).parameters.values())
 
 
 def head_from_fun(fun: Callable[..., Any], bound: bool = False) -> Callable[..., None]:
     """Return a function that raises TypeError for arguments that `fun` refuses. `bound` skips its first parameter."""
     check = ArgumentCheck(fun, getattr(fun, "__name__", "function"), skip_first=bound)
     return lambda *args, **kwargs: check(args, kwargs)
+
+
+def arity_greater(fun: Callable[..., Any], n: int) -> bool:
+    """Return whether a function accepts more than `n` positional arguments."""
+    spec = inspect.getfullargspec(fun)
+    return spec.varargs is not None or len(spec.args) > n
+
+
+def fun_takes_argument(name: str, fun: Callable[..., Any], position: int | None = None) -> bool:
+    """Return whether a function takes any arguments, or else one at `position` (from 1) or, without that, `name`."""
+    spec = inspect.getfullargspec(fun)
+    return bool(spec.varargs or spec.varkw) or (len(spec.args) >= position if position else name in spec.args)
+
+
+def pass1(arg: T, *_args: Any, **_kwargs: Any) -> T:
+    """Return the first argument."""
+    return arg
+
+
+def is_numeric_value(value: object) -> bool:
+    """Return whether a value is an int or a float, and not a bool."""
+    return isinstance(value, (int, float)) and not isinstance(value, bool)
+
+
+def mattrgetter(*attrs: str) -> Callable[[Any], dict[str, Any]]:
+    """Return a function that gives these attributes of an object by name, with None for those that it lacks."""
+    return lambda obj: {name: getattr(obj, name, None) for name in attrs}
+
+
+def evaluate_promises(it: Iterable[Any]) -> Iterator[Any]:
+    """Iterate over the values, calling those that are promises."""
+    return (value() if isinstance(value, promise) else value for value in it)
+
+
+def seq_concat_item(seq: Sequence[T], item: T) -> Sequence[T]:
+    """Return a copy of a tuple or list with one more item."""
+    return (*seq, item) if isinstance(seq, tuple) else [*seq, item]
+
+
+def seq_concat_seq(a: Sequence[T], b: Sequence[T]) -> Sequence[T]:
+    """Concatenate two sequences. The result has the type of the longer one, or of `a`."""
+    kind: Any = type(b if len(b) > len(a) else a)
+    return kind([*a, *b])
+
+
+class mlazy(lazy):  # noqa: N801 - Celery's name
+    """A `lazy` value that is computed once."""
+
+    evaluated = False
+
+    def evaluate(self) -> Any:
+        """Return the value."""
+        if not self.evaluated:
+            self._value, self.evaluated = super().evaluate(), True
+        return self._value

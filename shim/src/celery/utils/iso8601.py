@@ -1,5 +1,10 @@
 """Parsing of ISO 8601 timestamps."""
 
-from celeriac.wire.headers import parse_iso as parse_iso8601
+from datetime import datetime
 
-__all__ = ["parse_iso8601"]
+from celeriac.wire.headers import parse_iso
+
+
+def parse_iso8601(datestring: str) -> datetime:
+    """Parse a timestamp."""
+    return parse_iso(datestring)

@@ -7,9 +7,12 @@ import socket
 from functools import cache
 
 from celeriac import Exchange, Queue
-from celeriac.cli.node_name import node_name
+from celery.utils.log import current_process_index
+from celery.utils.text import simple_format
 
-__all__ = ["anon_nodename", "default_nodename", "gethostname", "host_format", "nodename", "nodesplit", "worker_direct"]
+NODENAME_DEFAULT, NODENAME_SEP = "celery", "@"
+WORKER_DIRECT_EXCHANGE = Exchange("C.dq2", type="direct")
+WORKER_DIRECT_QUEUE_FORMAT = "{hostname}.dq2"
 
 gethostname = cache(socket.gethostname)
 
@@ -25,7 +28,7 @@ def nodesplit(name: str) -> tuple[str | None, str]:
     return (first, host) if at else (None, name)
 
 
-def default_nodename(hostname: str | None, default_name: str = "celery") -> str:
+def default_nodename(hostname: str | None, default_name: str = NODENAME_DEFAULT) -> str:
     """Return a full node name, using defaults for the missing parts of `hostname`."""
     name, host = nodesplit(hostname or "")
     return nodename(name or default_name, host or gethostname())
@@ -36,13 +39,25 @@ def anon_nodename(hostname: str | None = None, prefix: str = "gen") -> str:
     return nodename(f"{prefix}{os.getpid()}", hostname or gethostname())
 
 
-def host_format(template: str, host: str | None = None) -> str:
-    """Expand ``%h``, ``%n`` and ``%d`` in a node name template."""
-    return node_name(template, host or gethostname())
+def host_format(s: str, host: str | None = None, name: str | None = None, **extra: str) -> str:
+    """Expand ``%h`` (host), ``%n`` (name), ``%d`` (domain), ``%i`` and ``%I`` (process index), and the `extra` keys."""
+    host = host or gethostname()
+    first, _, domain = host.partition(".")
+    index = current_process_index()
+    keys = {"h": host, "n": name or first, "d": domain, "i": str(index or 0), "I": f"-{index}" if index else ""}
+    return simple_format(s, {**keys, **extra})
+
+
+def node_format(s: str, name: str, **extra: str) -> str:
+    """Expand a template as `host_format` does, with the parts of a node name. ``%p`` is the whole name."""
+    short, host = nodesplit(name)
+    return host_format(s, host, short or NODENAME_DEFAULT, p=name, **extra)
 
 
 def worker_direct(hostname: str | Queue) -> Queue:
     """Return the queue dedicated to one worker (see the `worker_direct` setting)."""
     if isinstance(hostname, Queue):
         return hostname
-    return Queue(f"{hostname}.dq2", Exchange("C.dq2", type="direct"), hostname, auto_delete=True)
+    return Queue(
+        WORKER_DIRECT_QUEUE_FORMAT.format(hostname=hostname), WORKER_DIRECT_EXCHANGE, hostname, auto_delete=True
+    )

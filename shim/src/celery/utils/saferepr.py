@@ -1,5 +1,8 @@
 """A `repr` with a length limit."""
 
-from celeriac.wire.saferepr import saferepr
+from celeriac.wire import saferepr as _core
 
-__all__ = ["saferepr"]
+
+def saferepr(o: object, maxlen: int | None = None, maxlevels: int = _core.DEPTH_MAX) -> str:
+    """Return a representation of at most about `maxlen` characters and `maxlevels` levels. It never raises."""
+    return _core.saferepr(o, maxlen or 1 << 30, maxlevels)

@@ -10,29 +10,20 @@ from datetime import timezone as _fixed
 from typing import Any
 from zoneinfo import ZoneInfo
 
+from dateutil.relativedelta import relativedelta
+from dateutil.tz import tzlocal as LocalTimezone  # noqa: N812 - Celery's name
+
 from celeriac.core.retry import backoff_s
 from celeriac.core.schedule.interval import next_rounded
 from celeriac.wire.headers import parse_iso
 
-__all__ = [
-    "adjust_timestamp",
-    "get_exponential_backoff_interval",
-    "humanize_seconds",
-    "is_naive",
-    "localize",
-    "make_aware",
-    "maybe_iso8601",
-    "maybe_make_aware",
-    "maybe_timedelta",
-    "rate",
-    "remaining",
-    "timezone",
-    "to_utc",
-    "utcoffset",
-    "weekday",
-]
+DAYNAMES = ("sun", "mon", "tue", "wed", "thu", "fri", "sat")
+MONTHNAMES = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
+WEEKDAYS = {name: number for number, name in enumerate(DAYNAMES)}
+YEARMONTHS = {name: number for number, name in enumerate(MONTHNAMES, 1)}
+RATE_MODIFIER_MAP = {"s": lambda n: n, "m": lambda n: n / 60, "h": lambda n: n / 3600}
+ZERO = timedelta(0)
 
-_SECONDS = {"s": 1, "m": 60, "h": 3600}
 _UNITS = (("day", 86400.0), ("hour", 3600.0), ("minute", 60.0), ("second", 1.0))
 
 
@@ -60,7 +51,7 @@ class _Zones:
 
     def to_local(self, moment: datetime, local: tzinfo | None = None, orig: tzinfo | None = None) -> datetime:
         """Convert a datetime to the zone `local`. A naive one is taken to be in `orig`, or else in UTC."""
-        return maybe_make_aware(moment, orig or self.utc).astimezone(local or self.local)
+        return localize(moment, orig or self.utc).astimezone(local or self.local)
 
     def to_system(self, moment: datetime) -> datetime:
         """Convert a datetime to the local time zone."""
@@ -70,31 +61,31 @@ class _Zones:
 timezone = _Zones()
 
 
-def is_naive(moment: datetime) -> bool:
+def is_naive(dt: datetime) -> bool:
     """Return whether a datetime has no time zone."""
-    return moment.utcoffset() is None
+    return dt.utcoffset() is None
 
 
-def make_aware(moment: datetime, zone: tzinfo) -> datetime:
-    """Attach `zone` to a datetime without changing its wall-clock time."""
-    return moment.replace(tzinfo=zone)
+def make_aware(dt: datetime, tz: tzinfo) -> datetime:
+    """Attach `tz` to a datetime without changing its wall-clock time."""
+    return dt.replace(tzinfo=tz)
 
 
-def maybe_make_aware(moment: datetime, zone: tzinfo | None = None, naive_as_utc: bool = True) -> datetime:
-    """Attach a time zone to a naive datetime: `zone` if given, else UTC if `naive_as_utc`, else the local zone."""
-    if not is_naive(moment):
-        return moment
-    return make_aware(moment, zone or (timezone.utc if naive_as_utc else timezone.local))
+def maybe_make_aware(dt: datetime, tz: tzinfo | None = None, naive_as_utc: bool = True) -> datetime:
+    """Return a naive datetime in the zone `tz`, by default UTC. It is read as UTC if `naive_as_utc`, else as in `tz`."""
+    if not is_naive(dt):
+        return dt
+    return localize(to_utc(dt) if naive_as_utc else dt, timezone.get_timezone(tz or timezone.utc))
 
 
-def localize(moment: datetime, zone: tzinfo) -> datetime:
-    """Convert a datetime to `zone`."""
-    return moment.astimezone(zone)
+def localize(dt: datetime, tz: tzinfo) -> datetime:
+    """Convert a datetime to `tz`. A naive one is taken to be in that zone."""
+    return make_aware(dt, tz) if is_naive(dt) else dt.astimezone(tz)
 
 
-def to_utc(moment: datetime) -> datetime:
+def to_utc(dt: datetime) -> datetime:
     """Convert a datetime to UTC. A naive one is taken to be in UTC."""
-    return maybe_make_aware(moment).astimezone(timezone.utc)
+    return localize(dt, timezone.utc)
 
 
 def maybe_timedelta(delta: Any) -> Any:
@@ -102,9 +93,9 @@ def maybe_timedelta(delta: Any) -> Any:
     return timedelta(seconds=delta) if isinstance(delta, (int, float)) else delta
 
 
-def maybe_iso8601(moment: datetime | str | None) -> datetime | None:
+def maybe_iso8601(dt: datetime | str | None) -> datetime | None:
     """Parse an ISO 8601 string. Other values are returned unchanged."""
-    return parse_iso(moment) if isinstance(moment, str) else moment
+    return parse_iso(dt) if isinstance(dt, str) else dt
 
 
 def remaining(start: datetime, ends_in: timedelta, now: datetime | None = None, relative: bool = False) -> timedelta:
@@ -115,12 +106,12 @@ def remaining(start: datetime, ends_in: timedelta, now: datetime | None = None, 
     return start + ends_in - (now or datetime.now(start.tzinfo))
 
 
-def rate(text: str | float | None) -> float:
+def rate(r: str | float | None) -> float:
     """Convert a rate such as ``10/m`` to a number per second. None gives 0."""
-    if not isinstance(text, str):
-        return float(text or 0)
-    count, _, unit = text.partition("/")
-    return float(count) / _SECONDS[unit or "s"]
+    if not isinstance(r, str):
+        return float(r or 0)
+    count, _, unit = r.partition("/")
+    return RATE_MODIFIER_MAP[unit or "s"](float(count))
 
 
 def humanize_seconds(secs: float, prefix: str = "", sep: str = "", now: str = "now", microseconds: bool = False) -> str:
@@ -154,4 +145,53 @@ def adjust_timestamp(ts: float, offset: float, here: Callable[[], float] = utcof
 
 def weekday(name: str) -> int:
     """Return the number of a weekday, from 0 for Sunday. Raises KeyError for an unknown name."""
-    return dict(zip(("sun", "mon", "tue", "wed", "thu", "fri", "sat"), range(7), strict=True))[name[:3].lower()]
+    return WEEKDAYS[name[:3].lower()]
+
+
+def yearmonth(name: str) -> int:
+    """Return the number of a month, from 1 for January. Raises KeyError for an unknown name."""
+    return YEARMONTHS[name[:3].lower()]
+
+
+def delta_resolution(dt: datetime, delta: timedelta) -> datetime:
+    """Round a datetime down to the greatest of day, hour and minute that `delta` reaches."""
+    fields = ("hour", "minute", "second", "microsecond")
+    for index, (_, size_s) in enumerate(_UNITS[:3]):
+        if delta.total_seconds() >= size_s:
+            return dt.replace(**dict.fromkeys(fields[index:], 0))  # type: ignore[arg-type]
+    return dt
+
+
+def add_seconds_to_datetime(dt: datetime, seconds: float) -> datetime:
+    """Return the time after that many seconds have elapsed, also across a change of the UTC offset."""
+    delta = timedelta(seconds=seconds)
+    return dt + delta if is_naive(dt) else (to_utc(dt) + delta).astimezone(dt.tzinfo)
+
+
+def subtract_datetimes(end: datetime, start: datetime) -> timedelta:
+    """Return the time that elapses between two datetimes. A naive one is taken to be in UTC."""
+    return to_utc(end) - to_utc(start)
+
+
+class ffwd:  # noqa: N801 - Celery's name
+    """A step to add to a datetime: it sets the given fields, then moves on to `weekday` and by `weeks`."""
+
+    def __init__(
+        self,
+        year: int | None = None,
+        month: int | None = None,
+        weeks: int = 0,
+        weekday: int | None = None,
+        day: int | None = None,
+        hour: int | None = None,
+        minute: int | None = None,
+        second: int | None = None,
+        microsecond: int | None = None,
+        **_: Any,
+    ) -> None:
+        self.year, self.month, self.weeks, self.weekday, self.day = year, month, weeks, weekday, day
+        self.hour, self.minute, self.second, self.microsecond = hour, minute, second, microsecond
+        self.days = weeks * 7
+
+    def __radd__(self, other: datetime) -> datetime:
+        return other + relativedelta(**{**vars(self), "weeks": 0})
