@@ -97,9 +97,14 @@ def first_missing(dotted_name: str) -> tuple[Any, str] | None:
 
 def rule_for(owner: Any, name: str) -> Rule | None:
     """Return the rule for a name that a module or class lacks."""
+    return first_rule(name, lambda pattern: owns(pattern, owner), (*RULES, IMPORTED))
+
+
+def owns(pattern: str, owner: Any) -> bool:
+    """Return whether one of the `owners` of a rule stands for this module or class."""
     if isinstance(owner, type):
-        return first_rule(name, lambda path: ":" in path and _class_at(path) in owner.__mro__)
-    return first_rule(name, lambda pattern: fnmatchcase(owner.__name__, pattern), (*RULES, IMPORTED))
+        return ":" in pattern and _class_at(pattern) in owner.__mro__
+    return fnmatchcase(owner.__name__, pattern)
 
 
 def first_rule(name: str, is_owner: Callable[[str], bool], rules: tuple[Rule, ...] = RULES) -> Rule | None:
@@ -140,6 +145,7 @@ def _accepts(function: Any, parameter: str) -> bool:
     return parameter in accepted or any(one.kind is one.VAR_KEYWORD for one in accepted.values())
 
 
+@cache
 def _class_at(path: str) -> Any:
     module, _, name = path.partition(":")
     try:

@@ -1,0 +1,154 @@
+"""List the names of the installed Celery, and check that the compatibility package provides or refuses each.
+
+    .venvs/celery/bin/python scripts/celery_surface.py list > surface.json
+    .venvs/shim/bin/python scripts/celery_surface.py check surface.json
+
+An entry is a module (``celery.beat``), a name in it (``celery.beat.Service``), an attribute of a class or of its instances
+(``celery.beat.Service.start``), or a parameter of a function or method (``celery.beat.Service.start(embedded_process)``).
+Private names are included. Only names are recorded.
+"""
+
+from __future__ import annotations
+
+import dis
+import importlib
+import inspect
+import json
+import pkgutil
+import runpy
+import sys
+import warnings
+from collections.abc import Iterator
+from pathlib import Path
+from types import FunctionType, ModuleType
+from typing import Any
+
+_ABSENT = object()
+_FAMILY = ("celery", "kombu", "billiard", "vine")
+# Loaded by its path, because `celery` is the real one while the entries are listed.
+_attributes = runpy.run_path(str(Path(__file__).parents[1] / "shim/src/celery/_refused.py"))["attributes"]
+
+
+def list_entries() -> dict[str, str]:
+    """Return the kind of each entry of the installed Celery."""
+    import celery
+
+    entries = {}
+    for name in ["celery", *(found.name for found in pkgutil.walk_packages(celery.__path__, "celery."))]:
+        entries[name] = "module"
+        try:
+            module = importlib.import_module(name)
+        except Exception:  # noqa: BLE001, S112 - it needs a driver that is not installed; the module is still listed
+            continue
+        entries.update(_entries_of_module(module))
+    return entries
+
+
+def _entries_of_module(module: ModuleType) -> Iterator[tuple[str, str]]:
+    exported = getattr(module, "__all__", ())
+    imported = _imported_names(module)
+    for name in sorted({*vars(module), *exported}):
+        value = getattr(module, name, _ABSENT)
+        if _is_special(name) or value is _ABSENT or type(value) is ModuleType:
+            continue
+        path = f"{module.__name__}.{name}"
+        if name in imported and name not in exported:
+            if imported[name].partition(".")[0] in ("", *_FAMILY):
+                yield path, "import"
+            continue
+        yield path, "name"
+        if issubclass(type(value), type) and value.__module__ == module.__name__ and value.__name__ == name:
+            yield from _entries_of_class(path, value)
+        elif type(value) is FunctionType and value.__module__ == module.__name__:
+            yield from _entries_of_function(path, value, 0)
+
+
+def _entries_of_class(path: str, cls: type) -> Iterator[tuple[str, str]]:
+    own = [base for base in cls.__mro__ if base.__module__.partition(".")[0] == "celery"]
+    for name in sorted({name for base in own for name in _attributes(base)} - {"_abc_impl", "_is_protocol"}):
+        if not _is_special(name):
+            yield f"{path}.{name}", "attribute"
+        if name == "__init__" or not _is_special(name):
+            method = inspect.getattr_static(cls, name, None)
+            called = path if name == "__init__" else f"{path}.{name}"
+            skipped = 0 if isinstance(method, staticmethod) else 1
+            yield from _entries_of_function(called, getattr(method, "__func__", method), skipped)
+
+
+def _imported_names(module: ModuleType) -> dict[str, str]:
+    """Return the module from which each name is imported; a relative import has an empty first part."""
+    code = module.__spec__ and module.__spec__.loader.get_code(module.__name__)
+    steps = [step for step in dis.get_instructions(code or "") if step.opname != "EXTENDED_ARG"]
+    found, source = {}, ""
+    for index, step in enumerate(steps):
+        if step.opname == "IMPORT_NAME":
+            source = "." * steps[index - 2].argval + step.argval
+        elif step.opname == "IMPORT_FROM":
+            found[steps[index + 1].argval] = source
+    return found
+
+
+def _entries_of_function(path: str, function: Any, skipped: int) -> Iterator[tuple[str, str]]:
+    if type(function) is FunctionType:
+        for one in [*inspect.signature(function).parameters.values()][skipped:]:
+            if one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD):
+                yield f"{path}({one.name})", "parameter"
+
+
+def _is_special(name: str) -> bool:
+    return name.startswith("__") and name.endswith("__")
+
+
+def check(entries: dict[str, str]) -> Iterator[str]:
+    """Yield the faults of the installed compatibility package: entries without a rule, and rules without an entry."""
+    from celery import _refused
+
+    used = set()
+    for entry, kind in entries.items():
+        missing = _refused.first_missing(entry)
+        if missing is None:
+            continue
+        owner, name = missing
+        rule = _refused.rule_for(owner, name)
+        if rule is None or (rule is _refused.IMPORTED and kind != "import"):
+            yield f"neither provided nor refused: {entry}"
+            continue
+        if (rule, owner, name) not in used and kind != "parameter" and rule.advice not in _error_of(owner, name):
+            yield f"refused without its advice: {entry}"
+        used.add((rule, owner, name))
+    for rule in _refused.RULES:
+        covered = [(owner, name) for one, owner, name in used if one is rule]
+        for pattern in rule.names.split():
+            if not any(_refused.matches(name, pattern) for _, name in covered):
+                yield f"covers nothing: the name {pattern} in the rule for {rule.owners.split()[0]}"
+        for pattern in rule.owners.split():
+            if not any(_refused.owns(pattern, owner) for owner, _ in covered):
+                yield f"covers nothing: the owner {pattern} in the rule for {rule.names.split()[0]}"
+
+
+def _error_of(owner: Any, name: str) -> str:
+    """Return the error of importing a name from a module, or of reading it from an instance of a class."""
+    try:
+        if not isinstance(owner, type):
+            exec(f"from {owner.__name__} import {name}", {})  # noqa: S102 - the statement is what is tested
+            return ""
+        built_in = next(base for base in owner.__mro__ if base.__module__ == "builtins")
+        getattr(built_in.__new__(owner), name)
+    except (ImportError, AttributeError) as exc:
+        return str(exc)
+    return ""
+
+
+def main(command: str, file: str = "") -> int:
+    """Print the entries as JSON, or print the faults for those in a file. Return the exit code."""
+    warnings.simplefilter("ignore")
+    if command == "list":
+        sys.stdout.write(json.dumps(list_entries(), indent=0))
+        return 0
+    faults = [*check(json.loads(Path(file).read_text(encoding="utf-8")))]
+    sys.stdout.writelines(f"{fault}\n" for fault in faults)
+    return 1 if faults else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(*sys.argv[1:]))
