@@ -29,7 +29,7 @@ from celeriac import (
 )
 from celeriac._state import set_default_app_factory
 from celeriac.model.tolerance import tolerate_mistakes
-from celery import _agents, _codecs, _hook, _signatures, _state, _tasks  # noqa: F401 - some connect receivers
+from celery import _agents, _canvas, _codecs, _hook, _results, _signatures, _state, _tasks  # noqa: F401 - imported for their effect
 from celery.app.base import Celery, default_app
 
 
@@ -75,7 +75,6 @@ __all__ = [
     "xstarmap",
 ]
 
-_tasks.install()
 _signatures.install()
 _hook.install()
 _codecs.install()
