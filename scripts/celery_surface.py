@@ -113,7 +113,9 @@ def check(entries: dict[str, str]) -> Iterator[str]:
         if rule is None or (rule is _refused.IMPORTED and kind != "import"):
             yield f"neither provided nor refused: {entry}"
             continue
-        if (rule, owner, name) not in used and kind != "parameter" and rule.advice not in _error_of(owner, name):
+        # Python itself raises the errors for parameters, and for the attributes of its own classes.
+        is_ours = kind != "parameter" and getattr(owner, "__module__", "celery").startswith("celer")
+        if is_ours and rule.advice and (rule, owner, name) not in used and not _explains(owner, name, rule.advice):
             yield f"refused without its advice: {entry}"
         used.add((rule, owner, name))
     for rule in _refused.RULES:
@@ -126,17 +128,21 @@ def check(entries: dict[str, str]) -> Iterator[str]:
                 yield f"covers nothing: the owner {pattern} in the rule for {rule.names.split()[0]}"
 
 
-def _error_of(owner: Any, name: str) -> str:
-    """Return the error of importing a name from a module, or of reading it from an instance of a class."""
+def _explains(owner: Any, name: str, advice: str) -> bool:
+    """Return whether importing a name from a module, or reading it from an instance of a class, fails with advice."""
     try:
         if not isinstance(owner, type):
             exec(f"from {owner.__name__} import {name}", {})  # noqa: S102 - the statement is what is tested
-            return ""
-        built_in = next(base for base in owner.__mro__ if base.__module__ == "builtins")
-        getattr(built_in.__new__(owner), name)
+        elif issubclass(owner, sys.modules["msgspec"].Struct):  # it cannot be created without its fields
+            return hasattr(owner, "__getattr__")
+        else:
+            # No constructor is called, because some open sockets. Only the settings need theirs to report an error.
+            conf = sys.modules["celery"].current_app.conf
+            built_in = next(base for base in owner.__mro__ if inspect.isbuiltin(vars(base).get("__new__")))
+            getattr(conf if isinstance(conf, owner) else built_in.__new__(owner), name)
     except (ImportError, AttributeError) as exc:
-        return str(exc)
-    return ""
+        return advice in str(exc)
+    return False
 
 
 def main(command: str, file: str = "") -> int:

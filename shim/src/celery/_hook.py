@@ -17,7 +17,10 @@ from typing import Any
 from celery import _kin
 from celery._refused import RULES, Rule, first_rule, rule_for
 
-_CLASSES = sorted({owner for rule in RULES for owner in rule.owners.split() if ":" in owner})
+_CLASSES = {owner for rule in RULES for owner in rule.owners.split() if owner.startswith("celer") and ":" in owner}
+_WATCHED = {*_kin.WATCHED, *(path.partition(":")[0] for path in _CLASSES)}
+_explained: dict[str, type] = {"builtins:object": object}
+"""The classes of the rules that have been imported, by path."""
 _IMPORT_FROM = dis.opmap["IMPORT_FROM"]
 
 
@@ -30,18 +33,18 @@ def install() -> None:
 
 
 def _is_watched(name: str) -> bool:
-    return name.partition(".")[0] == "celery" or name in _kin.WATCHED
+    return name.partition(".")[0] == "celery" or name in _WATCHED
 
 
 def _prepare(module: ModuleType) -> None:
-    if module.__name__ in _kin.WATCHED:
-        _kin.relate(module)
-        return
-    vars(module)["__getattr__"] = partial(_module_getattr, module, vars(module).get("__getattr__"))
+    _kin.relate(module)
+    if module.__name__.partition(".")[0] == "celery":
+        vars(module)["__getattr__"] = partial(_module_getattr, module, vars(module).get("__getattr__"))
     for path in _CLASSES:
         home, _, name = path.partition(":")
         if home == module.__name__:
-            _explain_attributes(getattr(module, name), path)
+            _explained[path] = getattr(module, name)
+            _explain_attributes(_explained[path])
 
 
 def _module_getattr(module: ModuleType, own: Any, name: str) -> Any:
@@ -52,7 +55,7 @@ def _module_getattr(module: ModuleType, own: Any, name: str) -> Any:
         except AttributeError:
             pass  # explained below
     dotted_name = f"{module.__name__}.{name}"
-    if "__path__" in vars(module) and not name.startswith("__"):
+    if "__path__" in vars(module) and (name == "__main__" or not name.startswith("__")):
         try:
             return importlib.import_module(dotted_name)
         except ModuleNotFoundError as exc:
@@ -67,16 +70,18 @@ def _module_getattr(module: ModuleType, own: Any, name: str) -> Any:
     raise AttributeError(_message(f"module {module.__name__!r} has no attribute {name!r}", rule), name=name, obj=module)
 
 
-def _explain_attributes(cls: Any, path: str) -> None:
+def _explain_attributes(cls: Any) -> None:
     own = vars(cls).get("__getattr__")
 
     def __getattr__(self: Any, name: str) -> Any:  # noqa: N807
-        following = partial(own, self) if own else getattr(super(cls, self), "__getattr__", None)
         try:
+            if own is not None:
+                return own(self, name)
+            following = getattr(super(cls, self), "__getattr__", None)
             # A property that raised AttributeError is read again, so that its own error is the one shown.
             return following(name) if following else object.__getattribute__(self, name)
         except AttributeError as exc:
-            rule = _rule_of_class(path, name)
+            rule = _rule_of_class(cls, name)
             if rule and _PREFIX not in str(exc) and not hasattr(type(self), name):
                 exc.args = (_message(str(exc), rule),)
             raise
@@ -85,8 +90,9 @@ def _explain_attributes(cls: Any, path: str) -> None:
 
 
 @lru_cache(maxsize=1024)
-def _rule_of_class(path: str, name: str) -> Rule | None:
-    return first_rule(name, path.__eq__)
+def _rule_of_class(cls: type, name: str) -> Rule | None:
+    """Return what `rule_for` does, without importing the classes of all rules."""
+    return first_rule(name, lambda path: _explained.get(path) in cls.__mro__)
 
 
 _PREFIX = ". Celeriac does not provide it; "

@@ -17,6 +17,8 @@ from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 ABSENT: Any = object()
+PROVIDED_BY_INSTANCES = ""
+"""In place of advice: instances compute these attributes, although their class does not show them."""
 
 
 class Rule(NamedTuple):
@@ -29,9 +31,23 @@ class Rule(NamedTuple):
     advice: str
 
 
-# The first rule that matches gives the advice.
+# The first rule that matches gives the advice. A class that programs are handed without importing it has its path in
+# Celeriac here, so that its errors have the advice too.
 RULES = (
-    Rule("celery.app", "annotations autoretry builtins", "use the settings and task options that it implements"),
+    # Private names. The classes are named so that their errors have the advice; other rules name the rest.
+    Rule(
+        """celery celery.* builtins:object
+        celeriac:chord celeriac.model.context:Context celery.app.amqp:Queues celery.beat:BeatLazyFunc celery.beat:Scheduler
+        celery.bootsteps:Step celeriac.events.state:Worker celery.loaders.base:BaseLoader celery.local:Proxy
+        celery.local:class_property celery.schedules:crontab celery.utils.log:LoggingProxy
+        celery.utils.objects:FallbackContext celery.utils.objects:getitem_property celery.utils.term:colored
+        celery.utils.threads:bgThread celery.utils.time:ffwd""",
+        "_* _*(*)",
+        "use a public name",
+    ),
+    # Whole modules
+    Rule("celery", "log messaging", "use app.log and app.amqp"),
+    Rule("celery.app", "annotations autoretry builtins", "use task_annotations, autoretry_for, and the canvas"),
     Rule("celery.apps", "multi", "use the command `celery multi`"),
     Rule(
         "celery.backends",
@@ -44,15 +60,241 @@ RULES = (
         "amqp beat call control events graph list logtool migrate multi purge result shell upgrade worker",
         "use app.worker_main(), or celery.bin.celery.main()",
     ),
-    Rule("celery.concurrency", "asynpool", "select a pool with -P, or subclass celery.concurrency.base.BasePool"),
+    Rule("celery.concurrency", "asynpool custom", "select a pool with -P, or subclass BasePool"),
     Rule("celery.contrib.testing", "mocks", "use start_worker and the fixtures"),
-    Rule("celery.events", "cursesmon dumper", "use app.events, or the command `celery events`"),
-    Rule("celery.security", "certificate key serialization utils", "use app.setup_security()"),
+    Rule("celery.events celery.events.snapshot", "cursesmon evcam", "use the command `celery events`"),
+    Rule("celery.security", "*", "use app.setup_security()"),
+    Rule("celery.utils", "quorum_queues static", "nothing is needed: it serves only Celery's own worker and documents"),
     Rule("celery.worker", "heartbeat loops pidbox", "use a bootstep or a signal"),
     Rule("celery.worker.consumer", "delayed_delivery", "the worker declares what delayed tasks need by itself"),
-    Rule("celery.utils", "annotations quorum_queues static", "use the standard library"),
-    Rule("celery.app.task:Task", "Strategy start_strategy", "use Task.Request, or the signal task_received"),
-    Rule("celery celery.* celery.app.base:Celery celery.app.task:Task", "_*", "use a public name"),
+    # Names in any module
+    Rule("celery.*", "logger debug info warn warning error crit exception", "use logging.getLogger('celery')"),
+    Rule("celery.app.trace", "LOG_*", "change the worker's lines with a logging filter on the logger `celery`"),
+    Rule("celery.app.trace", "*", "use the signals task_prerun, task_postrun and task_failure, or a Task subclass"),
+    Rule("celery.app.defaults", "*", "read defaults from DEFAULTS, or from the conf of a new app"),
+    Rule("celery.worker.control", "*", "call commands through app.control, and add them with control_command"),
+    Rule("celery.*", "[A-Z]*_[A-Z]* [A-Z][A-Z][A-Z]*[A-Z0-9]", "define this constant or message in your own code"),
+    # The app, tasks and workflows
+    Rule("celery._state celery.app", "*_current_task", "run the task with apply(), or use task.push_request()"),
+    Rule("celery._state celery.app", "*able_trace", "pass the app explicitly, or check celery.current_app"),
+    Rule("celery._state", "app_or_default default_app", "import it from celery.app"),
+    Rule("celery._state", "task_join_will_block", "use celery.result.allow_join_result or denied_join_result"),
+    Rule("celery.app celery.app.utils celery.app.base:Celery", "*Pickler", "pickle the app itself"),
+    Rule("celery.app.base celery.app.task", "App BaseTask TaskType", "use celery.Celery and celery.Task"),
+    Rule("celery.app.base celery.app.task celery.app.utils", "*", "use the attributes of the app and of the task"),
+    Rule("celery.app.base:Celery", "annotations", "use app.conf.task_annotations"),
+    Rule("celery.app.base:Celery", "builtin_fixups use_fast_trace_task", "remove it: the worker decides by itself"),
+    Rule("celery.app.amqp celery.app.amqp:AMQP", "as_task_v1 task_protocols utf8dict", "set task_protocol"),
+    Rule("celery.app.control:Control celery.app.control:Inspect", "Mailbox connection", "use app.control.broadcast()"),
+    Rule("celery.app.events:Events", "*_cls", "override Receiver, Dispatcher or State"),
+    Rule("celery.app.routes celery.app.routes:Router", "*", "set task_routes, and ask app.amqp.router.route()"),
+    Rule(
+        "celeriac.settings:Settings",
+        "broker_*url changes result_backend task_default_* timezone",
+        PROVIDED_BY_INSTANCES,
+    ),
+    Rule(
+        "celeriac.settings:Settings",
+        "bind_to *deprecated_settings finalize fromkeys iter* key_t swap_with",
+        "use app.conf as a mapping, and `celeriac upgrade settings` to find old names",
+    ),
+    Rule("celery.app.trace:TraceInfo", "handle_*", "use the signals task_failure and task_retry"),
+    Rule("celeriac:Task", "Strategy start_strategy", "use Task.Request, or the signal task_received"),
+    Rule("celeriac:Task", "override_max_retries", "pass max_retries to retry()"),
+    Rule("celeriac:Task", "retry_on_worker_lost", "set task_crash_limit: a task that loses its process runs again"),
+    Rule("celeriac:Task celeriac:Signature", "register", "subclass celery.Task or celery.Signature"),
+    Rule("celeriac:Signature", "election", "send the signature: exactly one worker receives it"),
+    Rule("celeriac:Signature", "chord_size prepare_steps", "use freeze(), and read the signature's tasks"),
+    Rule("celery.canvas", "maybe_subtask maybe_unroll_group task_name_from", "use maybe_signature() and its fields"),
+    Rule("celeriac:AsyncResult celeriac:ResultSet", "on_ready", "use then()"),
+    Rule("celery.exceptions", "RetryTaskError SystemTerminate", "use Retry and WorkerTerminate"),
+    Rule("celery.exceptions", "CeleryCommandException", "raise click.ClickException"),
+    Rule("celery.exceptions:Retry celery.exceptions:BackendError", "excs state task_id", "read the error's args"),
+    # Result backends
+    Rule(
+        "celeriac.result.backend:ResultStore",
+        "add_to_chord apply_chord chord_* fallback_chord_unlock on_chord_part_return set_chord_size implements_incr incr",
+        "use chord(), and link_error() for its errors: the worker counts a chord's parts itself",
+    ),
+    Rule(
+        "celeriac.result.backend:ResultStore",
+        """*_pending_result* is_async on_result_fulfilled on_task_call ResultConsumer result_consumer
+        subpolling_interval""",
+        "wait with the result's get() or then()",
+    ),
+    Rule(
+        "celeriac.result.backend:ResultStore",
+        """always_retry *_between_retries_ms max_retries on_*_error retry_policy thread_safe channel_errors
+        ConnectionPool connection_class_ssl max_connections engine_options session_manager short_lived_sessions""",
+        "use the settings: Celeriac opens the store's connections, and retries after its errors",
+    ),
+    Rule(
+        "celeriac.result.backend:ResultStore",
+        "encoder extended_result failure_expires get_task_meta_for prepare_compression supports_*",
+        "read the settings result_*, or call get_task_meta() and encode()",
+    ),
+    Rule("celery.backends.base:BaseKeyValueStoreBackend", "delete expire get mget set", "define it in your subclass"),
+    Rule("celery.backends.*", "*", "select a result store by its URL, or subclass KeyValueStoreBackend"),
+    Rule(
+        "celery.backends.database.models:Task celery.backends.database.models:TaskSet",
+        "children configure",
+        "set database_table_names and database_table_schemas, and read children from the result",
+    ),
+    # The worker
+    Rule(
+        "celeriac.worker.steps.controller:WorkController",
+        """Blueprint consumer_cls on_*_init on_close on_init_blueprint on_start on_stopped prepare_args ready_callback
+        register_with_event_loop setup_defaults setup_includes setup_instance setup_queues signal_consumer_close""",
+        "add a bootstep to app.steps['worker'], or connect to a signal of the worker",
+    ),
+    Rule(
+        "celeriac.worker.steps.controller:WorkController",
+        "exitcode reload start terminate wait_for_soft_shutdown",
+        "use app.worker_main(), the worker's stop(), or app.control",
+    ),
+    Rule(
+        "celeriac.worker.steps.controller:WorkController",
+        "include pidlock pool_putlocks pool_start_method semaphore timer_cls timer_precision *use_eventloop worker_lost_wait",
+        "read the worker's options and app.conf",
+    ),
+    Rule(
+        "celery.apps.worker celery.apps.worker:Worker", "*", "use the worker's options, and the signals of the worker"
+    ),
+    Rule(
+        "celeriac.worker.steps.controller:WorkerConsumer",
+        """?trategies update_strategies apply_eta_task create_task_handler on_*_message on_*_task on_decode_error
+        on_task_request""",
+        "use Task.Request, or the signals task_received, task_unknown and task_rejected",
+    ),
+    Rule(
+        "celeriac.worker.steps.controller:WorkerConsumer",
+        "bucket_for_task reset_rate_limits task_buckets cancel_active_requests",
+        "use app.control.rate_limit() and app.control.revoke()",
+    ),
+    Rule(
+        "celeriac.worker.steps.controller:WorkerConsumer",
+        """Blueprint amqheartbeat* *_connection_*attempt call_soon_ack init_callback loop loop_args max_prefetch_count
+        on_close on_connection_error_* on_ready on_send_event_buffered perform_pending_operations qos_global
+        register_with_event_loop shutdown start stop timer_entries_* first_connection_attempt""",
+        "add a bootstep to app.steps['consumer']: the worker's connection and loop are not exposed",
+    ),
+    Rule(
+        "celeriac.worker.request:Request",
+        "acknowledge* cancel connection_errors eventer execute* groups maybe_expire on_ack on_reject reject revoked",
+        "override the request's on_... methods, raise Reject in the task, or use app.control.revoke()",
+    ),
+    Rule("celery.worker.control:Panel", "data meta", "add commands with control_command"),
+    Rule("celery.worker.state", "*", "read active_requests, reserved_requests and revoked, or use app.control"),
+    Rule(
+        """celery.worker.components:Beat celery.worker.components:Consumer celery.worker.components:Hub
+        celery.worker.components:Pool celery.worker.components:Timer celery.worker.consumer:Agent
+        celery.worker.consumer:Connection celery.worker.consumer:Control celery.worker.consumer:Events
+        celery.worker.consumer:Gossip celery.worker.consumer:Heart celery.worker.consumer:Mingle
+        celery.worker.consumer:Tasks""",
+        "*",
+        "name this step in the `requires` of a bootstep of your own: the worker does its work",
+    ),
+    Rule("celery.worker.autoscale:Autoscaler", "*", "override qty, scale_up, scale_down or maybe_scale"),
+    Rule("celery.worker.* celery.bootsteps celery.bootsteps:Blueprint", "*", "use a bootstep or a signal"),
+    Rule(
+        "celery.concurrency.* celery.concurrency.base:BasePool",
+        "*",
+        "use app.control.pool_grow() and its like; a pool of your own overrides on_start, on_apply and on_stop",
+    ),
+    Rule(
+        "celery.fixups.django celery.fixups.django:DjangoFixup",
+        "*",
+        "set DJANGO_SETTINGS_MODULE: the integration is automatic",
+    ),
+    # The scheduler and events
+    Rule(
+        "celery.apps.beat:Beat", "*", "use the options of `celery beat`, the signal beat_init, or celery.beat.Service"
+    ),
+    Rule("celery.beat celery.beat:Service", "BeatPidbox hostname remote_control", "set beat_enable_remote_control"),
+    Rule("celery.beat:Service", "effective_max_interval", "use scheduler.max_interval"),
+    Rule(
+        "celery.schedules celery.schedules:crontab_parser celery.schedules:solar",
+        "*",
+        "use the schedule's arguments, is_due() and remaining_estimate()",
+    ),
+    Rule(
+        "celery.events:EventDispatcher celery.events:EventReceiver",
+        """DISABLED_TRANSPORTS channel delivery_mode exchange extend_buffer get_consumers mutex on_consume_ready
+        producer publisher queue tzoffset""",
+        "use send() and capture(): events do not travel through kombu",
+    ),
+    Rule("celery.events.dumper celery.events.dumper:Dumper", "format_task_event humanize_type", "override on_event()"),
+    Rule("celery.events.snapshot:Polaroid", "maxrate timer", "pass freq and maxrate, and use install() and cancel()"),
+    Rule(
+        "celery.events.state celeriac.events.state:State celeriac.events.state:Task",
+        "CallableDefaultdict cluster_state handlers heap_multiplier merge_rules rebuild_taskheap with_unique_field",
+        "use the state's event() and tasks_by_time(), which order the tasks themselves",
+    ),
+    # Commands and tools
+    Rule(
+        "celery.bin.* celery.bin.base:CLIContext celery.bin.base:CeleryOption", "*", "use click's types and functions"
+    ),
+    Rule(
+        "celery.contrib.migrate", "Filterer expand_dest prepare_queues", "use move(), migrate_tasks() or start_filter()"
+    ),
+    Rule("celery.contrib.rdb celery.contrib.rdb:Rdb", "*", "use set_trace(), and the variables CELERY_RDB_*"),
+    Rule(
+        "celery.contrib.testing.* celery.contrib.testing.manager:ManagerMixin", "*", "use start_worker and the fixtures"
+    ),
+    # Helpers
+    Rule("celery.loaders.base", "unconfigured", "use app.configured"),
+    Rule(
+        "celery.local", "LazyModule *_module fun_of_method get_origins reclassmethod", "give your module a __getattr__"
+    ),
+    Rule("celery.platforms", "DaemonContext check_privileges detached", "use --detach, --uid, or a process manager"),
+    Rule("celery.utils.collections", "BufferMap Evictable Messagebuffer", "use collections.deque with maxlen"),
+    Rule("celery.utils.collections", "ConfigurationView", "use app.conf, or ChainMap"),
+    Rule(
+        "celery.utils.collections:ChainMap celery.utils.collections:DictAttribute celery.utils.graph:DependencyGraph",
+        "bind_to iteritems iterkeys itervalues key_t repr_node",
+        "use items() and the other methods of a mapping",
+    ),
+    Rule("celery.utils.collections:LimitedSet", "max_heap_percent_overload", "remove it: the set has no heap"),
+    Rule("celeriac.signals:Signal", "lock sender_receivers_cache", "use connect(), disconnect() and receivers"),
+    Rule("celery.utils.graph", "DOT GraphFormatter", "pass to_dot() a function that returns an object's label"),
+    Rule(
+        "celery.app.log:Logging celery.utils.log:ColorFormatter",
+        "COLORS colors colored",
+        "use celery.utils.term.colored",
+    ),
+    Rule(
+        "celery.utils.log", "*in_sighandler reset_multiprocessing_logger", "remove the call: it serves Celery's worker"
+    ),
+    Rule("celery.utils.saferepr", "*_t reprstream", "use saferepr(), or reprlib"),
+    Rule("celery.utils.sysinfo", "CpuBudget cgroup_cpu_quota cpu_budget", "use available_cpu_count()"),
+    Rule("celery.utils.term", "imgcat supports_images", "use a package for terminal images"),
+    Rule(
+        "celery.utils.threads",
+        "LocalManager bound_open_broker_sockets",
+        "use release_local() and default_socket_timeout()",
+    ),
+    Rule("celery.utils.time:LocalTimezone", "DST* STDOFFSET", "use utcoffset() and dst()"),
+    Rule("celery.utils.timer2:Timer", "exit_after next scheduler", "use call_after(), and iterate over its schedule"),
+    # Parameters. Passing one raises Python's own TypeError; `celeriac doctor` and `advice` have the advice.
+    Rule(
+        "celery.* builtins:object",
+        """*(c) *(d) *(f) *(p) *(r) *(w) *(obj) add_defaults(fun) find_app(app) freeze(id) link*(*) precedence(state)
+        reload_group_result(group_id) write*(*)""",
+        "pass this argument by position",
+    ),
+    Rule(
+        "celeriac.result.backend:ResultStore celeriac.worker.steps.controller:WorkerConsumer celeriac.worker.request:Request celery.bin.base:CLIContext",
+        "(*)",
+        "use the object that the app or the worker creates; a subclass passes *args and **kwargs on",
+    ),
+    Rule(
+        "celery.* builtins:object",
+        """(deprecated_settings) (hostname) (on_*) (out) (port_skew) (remote_control) ResultSession(*) banner(*)
+        cmdline_config_parser(*) cry(*) default_dispatcher(*) event(*) event_from_message(*) find_app(*) fixup(*)
+        heartbeat_expires(*) publish(*) remaining_*(ffwd) republish(*) restart(*) saferepr(seen) send_all(*)
+        start_filter(*) stop(*) terminate(*) utcoffset(*)""",
+        "leave this argument out",
+    ),
 )
 
 IMPORTED = Rule("celery.*", "*", "if Celery's module only imports this name, import it from where it is defined")
@@ -70,7 +312,7 @@ def advice(dotted_name: str) -> str | None:
     """
     missing = first_missing(dotted_name)
     rule = missing and rule_for(*missing)
-    return rule.advice if rule else None
+    return (rule and rule.advice) or None
 
 
 def first_missing(dotted_name: str) -> tuple[Any, str] | None:

@@ -1,10 +1,7 @@
 """The application class and access to the current app."""
 
-from typing import Any
-
 from celeriac import bugreport, current_app, shared_task
 from celeriac._state import get_current_app
-from celery._submodules import submodule
 from celery.app.base import Celery
 
 default_app = current_app
@@ -16,7 +13,3 @@ def app_or_default(app: Celery | None = None) -> Celery:
 
 
 __all__ = ["Celery", "app_or_default", "bugreport", "current_app", "default_app", "shared_task"]
-
-
-def __getattr__(name: str) -> Any:
-    return submodule(__name__, name)

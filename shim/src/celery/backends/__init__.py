@@ -1,9 +1,1 @@
 """Result backends."""
-
-from typing import Any
-
-from celery._submodules import submodule
-
-
-def __getattr__(name: str) -> Any:
-    return submodule(__name__, name)

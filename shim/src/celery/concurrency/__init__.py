@@ -6,8 +6,6 @@ import os
 import pkgutil
 from typing import Any
 
-from celery._submodules import submodule
-
 ALIASES = {
     "prefork": "celery.concurrency.prefork:TaskPool",
     "processes": "celery.concurrency.prefork:TaskPool",
@@ -27,7 +25,3 @@ def get_implementation(cls: Any) -> Any:
 def get_available_pool_names() -> tuple[str, ...]:
     """Return the names of the pools."""
     return tuple(ALIASES)
-
-
-def __getattr__(name: str) -> Any:
-    return submodule(__name__, name)

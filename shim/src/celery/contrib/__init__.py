@@ -1,9 +1,1 @@
 """Optional extensions."""
-
-from typing import Any
-
-from celery._submodules import submodule
-
-
-def __getattr__(name: str) -> Any:
-    return submodule(__name__, name)

@@ -7,7 +7,6 @@ from typing import Any
 from celeriac import Task, chord, current_task, group, subtask
 from celeriac import shared_task as task
 from celery._periodic import PeriodicTask, periodic_task
-from celery._submodules import submodule
 from celery.task.sets import TaskSet
 
 current = current_task
@@ -23,7 +22,3 @@ class _Decorator(ModuleType):
 
 
 sys.modules[__name__].__class__ = _Decorator
-
-
-def __getattr__(name: str) -> Any:
-    return submodule(__name__, name)

@@ -11,7 +11,7 @@ from typing import Any
 from zoneinfo import ZoneInfo
 
 from dateutil.relativedelta import relativedelta
-from dateutil.tz import tzlocal as LocalTimezone  # noqa: N812 - Celery's name
+from dateutil.tz import tzlocal
 
 from celeriac.core.retry import backoff_s
 from celeriac.core.schedule.interval import next_rounded
@@ -25,6 +25,10 @@ RATE_MODIFIER_MAP = {"s": lambda n: n, "m": lambda n: n / 60, "h": lambda n: n /
 ZERO = timedelta(0)
 
 _UNITS = (("day", 86400.0), ("hour", 3600.0), ("minute", 60.0), ("second", 1.0))
+
+
+class LocalTimezone(tzlocal):
+    """The system's time zone."""
 
 
 class _Zones:

@@ -198,6 +198,9 @@ EXPRESSIONS = {
     "loaders.default": r"""
         Loader(app).setup_settings(NS(a=1))["a"]
     """,
+    "app.utils": r"""
+        [hasattr(app.conf, name) for name in "broker_url broker_read_url broker_write_url changes result_backend task_default_exchange task_default_routing_key timezone".split()]
+    """,
     "app.backends": r"""
         by_name("redis").__name__, by_name("disabled").__name__, by_name().__name__, by_name("json:JSONDecoder").__name__, by_name("database").__name__
         [(cls.__name__, url) for cls, url in map(by_url, ["redis://host/1", "db+sqlite:///a.db", "redis", None])]
