@@ -82,7 +82,7 @@ def _explain_attributes(cls: Any) -> None:
             return following(name) if following else object.__getattribute__(self, name)
         except AttributeError as exc:
             rule = _rule_of_class(cls, name)
-            if rule and _PREFIX not in str(exc) and not hasattr(type(self), name):
+            if rule and exc.name in (None, name) and _PREFIX not in str(exc) and not hasattr(type(self), name):
                 exc.args = (_message(str(exc), rule),)
             raise
 
