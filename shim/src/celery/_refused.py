@@ -61,7 +61,6 @@ RULES = (
         "use app.worker_main(), or celery.bin.celery.main()",
     ),
     Rule("celery.concurrency", "asynpool custom", "select a pool with -P, or subclass BasePool"),
-    Rule("celery.contrib.testing", "mocks", "use start_worker and the fixtures"),
     Rule("celery.events celery.events.snapshot", "cursesmon evcam", "use the command `celery events`"),
     Rule("celery.security", "*", "use app.setup_security()"),
     Rule("celery.utils", "quorum_queues static", "nothing is needed: it serves only Celery's own worker and documents"),
