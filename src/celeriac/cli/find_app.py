@@ -32,13 +32,15 @@ class AppNotFound(ImproperlyConfigured):
         message: A description of the failed lookup.
         hint: The suggested fix.
         details: The traceback, if the user's module raised an exception.
+        celery_app: The app of the real Celery that was found instead, if any.
     """
 
-    def __init__(self, message: str, hint: str, details: str = "") -> None:
+    def __init__(self, message: str, hint: str, details: str = "", celery_app: Any = None) -> None:
         super().__init__(message)
         self.message = message
         self.hint = hint
         self.details = details
+        self.celery_app = celery_app
 
 
 @contextmanager
@@ -163,15 +165,17 @@ def _app_at_attribute(module: ModuleType, attribute: str) -> Celeriac:
     return _in_module(found) if isinstance(found, ModuleType) else _require_app(found)
 
 
+def _is_celery_app(value: Any) -> bool:
+    return any(cls.__name__ == "Celery" and cls.__module__.startswith("celery.") for cls in type(value).__mro__)
+
+
 def _require_app(found: Any) -> Celeriac:
     if isinstance(found, Celeriac):
         return found
     kind = type(found)
-    if kind.__module__.partition(".")[0] == "celery":
-        raise AppNotFound(
-            "this is an app of the package `celery`",
-            "Change its import: from celeriac import Celery",
-        )
+    if _is_celery_app(found):
+        hint = "Change its import: from celeriac import Celery"
+        raise AppNotFound("this is an app of the package `celery`", hint, celery_app=found)
     hint = "Name the app itself, as in -A proj:app"
     if callable(found):
         hint = "Call it in the module and name the result, as in: app = make_app()"
@@ -192,9 +196,9 @@ def _in_module(module: ModuleType) -> Celeriac:
         if issubclass(type(value), Celeriac):
             assert isinstance(value, Celeriac)
             return value
-    for name in _NAMES:
-        if type(getattr(module, name, None)).__module__.partition(".")[0] == "celery":
-            return _require_app(getattr(module, name))
+    for value in (*(getattr(module, name, None) for name in _NAMES), *vars(module).values()):
+        if _is_celery_app(value):
+            return _require_app(value)
     raise AppNotFound(
         f"module {module.__name__!r} contains no Celeriac app; it has {_listing(module)}",
         f"Write `app = Celeriac({module.__name__!r})` in it, or name the app's module and attribute: -A module:name",

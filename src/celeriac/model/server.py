@@ -14,7 +14,7 @@ T = TypeVar("T")
 
 @runtime_checkable
 class Noticed(Protocol):
-    """A broker that reports on the configuration of its server. Optional."""
+    """A broker or result store that reports on the configuration of its server. Optional."""
 
     def notices(self) -> Sequence[str]:
         """Return notices to log when a worker starts. Call this after `open`.

@@ -127,6 +127,21 @@ def ask_workers(
     return {reply.node: reply.answer for reply in answers.replies}, len(answers.replies) >= (answers.listeners or 0)
 
 
+def unconsumed(
+    app: AppLike, broker: Broker, queues: Iterable[str], timeout_s: float = REPLY_TIMEOUT_S
+) -> list[str] | None:
+    """Return the queues that no worker consumes, or None if that cannot be known."""
+    # No consumer proves nothing: a worker without a free slot may have cancelled its consumer.
+    unsure = [queue for queue in queues if not (isinstance(broker, CountsConsumers) and broker.consumers(queue))]
+    if not unsure:
+        return []
+    answers, is_complete = ask_workers(app, broker, "active_queues", {}, timeout_s)
+    if not is_complete or not all(isinstance(answer, list) for answer in answers.values()):
+        return None
+    consumed = {record.get("name") for records in answers.values() for record in records}
+    return [queue for queue in unsure if queue not in consumed]
+
+
 def steps_after(app: AppLike, message: Message) -> Sequence[WorkflowStep]:
     """Return the tasks that follow a message, or none if the message cannot be read safely."""
     from celeriac.history.steps import following_steps  # few programs need it
@@ -298,7 +313,7 @@ class _Explainer:
         node, is_known = self._node_running([message.id])
         if node:
             return Reason("running", f"is running on {node}")
-        if self._unconsumed([queue]):
+        if unconsumed(self._app, self._broker, [queue]):
             return Reason("no_worker", f"was taken by a worker, but no worker consumes queue {queue!r} now")
         if not is_known:
             return Reason("reserved", "is running, or reserved by a worker")
@@ -328,22 +343,9 @@ class _Explainer:
         for depth in depths:
             if depth.paused:
                 return Reason("paused", f"queue {depth.queue!r} is paused")
-        for queue in self._unconsumed(depth.queue for depth in depths[: self._queues_max]):
+        for queue in unconsumed(self._app, self._broker, [depth.queue for depth in depths[: self._queues_max]]) or ():
             return Reason("no_worker", f"no worker consumes queue {queue!r} in {mask_url(self._broker.facts.store_id)}")
         return None
-
-    def _unconsumed(self, queues: Iterable[str]) -> list[str]:
-        """Return the queues that no worker consumes; none if that cannot be known."""
-        broker = self._broker
-        # No consumer proves nothing: a worker without a free slot may have cancelled its consumer.
-        unsure = [queue for queue in queues if not (isinstance(broker, CountsConsumers) and broker.consumers(queue))]
-        if not unsure:
-            return []
-        answers, is_complete = ask_workers(self._app, broker, "active_queues", {}, REPLY_TIMEOUT_S)
-        if not is_complete or not all(isinstance(answer, list) for answer in answers.values()):
-            return []
-        consumed = {record.get("name") for records in answers.values() for record in records}
-        return [queue for queue in unsure if queue not in consumed]
 
 
 def _describe_dead(letter: DeadLetter) -> Reason:

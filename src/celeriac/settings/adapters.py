@@ -200,12 +200,13 @@ def _own_options(conf: Settings) -> dict[str, Any]:
 def _inherited_tls(conf: Settings, url: Any) -> dict[str, Any]:
     """Return the TLS settings of the result backend or broker on the same server, for a store that has none itself."""
     for other, options in ((backend_url(conf), _backend_tls(conf)), (broker_url(conf), _broker_tls(conf))):
-        if options and (url == other or (_is_same_server(url, other) and not find_tls_options(url, {}))):
+        if options and (url == other or (is_same_server(url, other) and not find_tls_options(url, {}))):
             return options
     return {}
 
 
-def _is_same_server(*urls: Any) -> bool:
+def is_same_server(*urls: Any) -> bool:
+    """Return whether two URLs name the same host and port."""
     if not all(backend_row(url).name and "://" in url for url in urls):
         return False
     try:

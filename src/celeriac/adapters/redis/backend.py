@@ -16,6 +16,7 @@ from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.base.listener import MailboxWatch, ResultMailbox
 from celeriac.adapters.redis.chords import RedisChordStore
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.diagnostics import fetch_notices
 from celeriac.adapters.redis.kv import RedisKv
 from celeriac.adapters.redis.listener import RedisResultListener
 from celeriac.adapters.redis.results import RecordLayout, RedisResults
@@ -125,6 +126,11 @@ class RedisBackend:
         if self._is_open:
             self._is_open = False
             self._store.close(id(self))
+
+    def notices(self) -> Sequence[str]:
+        """Return warnings about the ways in which the server can lose results."""
+        self._check_open()
+        return fetch_notices(self._store.shared, has_tasks=False)
 
     def _check_open(self) -> None:
         if not self._is_open:

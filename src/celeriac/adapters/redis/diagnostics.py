@@ -17,10 +17,11 @@ from celeriac.adapters.redis.client.url import RedisAddress
 KEEPS_ALL = "noeviction"
 
 
-def fetch_notices(shared: SharedRedisConnection, publish_replicas: int = 0) -> list[str]:
+def fetch_notices(shared: SharedRedisConnection, publish_replicas: int = 0, *, has_tasks: bool = True) -> list[str]:
     """Return one warning, naming the setting, per way in which this server can lose tasks or results.
 
-    Takes one round trip. Raises `StoreUnavailable` or `StoreMisconfigured`.
+    `has_tasks` is False for a server that is not the broker. Takes one round trip. Raises `StoreUnavailable` or
+    `StoreMisconfigured`.
     """
     sections = ("server", "persistence", "memory", "replication", "cluster")
     replies = shared.run([("INFO", section) for section in sections])
@@ -29,7 +30,7 @@ def fetch_notices(shared: SharedRedisConnection, publish_replicas: int = 0) -> l
         # ACL rules may forbid INFO, or the section may not exist. There is nothing to report then.
         if not isinstance(reply, ServerError):
             facts |= parse_info(reply)
-    return build_notices(facts, shared.address, publish_replicas)
+    return build_notices(facts, shared.address, publish_replicas, has_tasks)
 
 
 def parse_info(reply: bytes) -> dict[str, str]:
@@ -38,21 +39,23 @@ def parse_info(reply: bytes) -> dict[str, str]:
     return {name: value for name, colon, value in pairs if colon}
 
 
-def build_notices(facts: Mapping[str, str], address: RedisAddress, publish_replicas: int) -> list[str]:
+def build_notices(facts: Mapping[str, str], address: RedisAddress, publish_replicas: int, has_tasks: bool) -> list[str]:
     """Return the warnings that follow from the server's INFO fields."""
     notices: list[str] = []
     if facts.get("aof_enabled") == "0":
         notices.append(
-            "the Redis server has appendonly off: tasks that it accepted since its last snapshot are lost when it dies; "
-            "set appendonly yes"
+            f"the Redis server has appendonly off: {'tasks' if has_tasks else 'results'} that it accepted since its last "
+            "snapshot are lost when it dies; set appendonly yes"
         )
     policy = facts.get("maxmemory_policy", KEEPS_ALL)
     if policy != KEEPS_ALL:
-        what = "results" if policy.startswith("volatile") else "tasks and results"
+        what = "results" if policy.startswith("volatile") or not has_tasks else "tasks and results"
         notices.append(
             f"the Redis server has maxmemory-policy {policy}: when memory is low it silently evicts {what}; set "
             f"maxmemory-policy {KEEPS_ALL}"
         )
+    if not has_tasks:
+        return notices
     if address.db and "kvrocks_version" in facts:
         notices.append(
             f"Kvrocks ignores the database number {address.db}: apps that differ only in it take each other's tasks; "
