@@ -49,6 +49,7 @@ CLI_DEPENDENCIES = {"click", "rich"}
 
 OPTIONAL = {
     ("pybase64", "celeriac.wire.envelope"),
+    ("celery", "celeriac.cli.doctor"),  # asks the compatibility package which names it refuses
     ("yaml", "celeriac.wire"),
     ("backports", "celeriac.wire.serialization.compression"),
     ("brotli", "celeriac.wire.serialization.compression"),

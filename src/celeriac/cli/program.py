@@ -46,6 +46,7 @@ COMMANDS: dict[str, str] = {
     "shell": "Start a Python shell with the app and its tasks loaded.",
     "graph": "Draw the bootsteps or the workers as a Graphviz graph.",
     "report": "Print versions, settings and queues for a bug report.",
+    "doctor": "Check a project, its packages and its servers.",
     "upgrade": "Check Celery settings for compatibility.",
 }
 """Help line for each command, kept here so that ``--help`` imports none. Each is defined in the module of its name."""

@@ -1,0 +1,175 @@
+"""The ``celeriac doctor`` command, which checks a project, the packages that depend on Celery, and the servers."""
+
+from __future__ import annotations
+
+import base64
+import csv
+import hashlib
+import importlib
+import os
+import re
+import sys
+import warnings
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import redirect_stdout
+from importlib import metadata
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, get_args
+
+import click
+
+from celeriac.cli.as_data import dump
+from celeriac.cli.command import CliCommand
+from celeriac.cli.doctor_source import Finding, Level, Source
+from celeriac.cli.failure import EXIT_FAILED
+from celeriac.cli.invocation import Invocation
+from celeriac.model.errors import CeleriacWarning
+
+if TYPE_CHECKING:
+    from celeriac.cli.doctor_app import Loaded
+
+_EPILOG = """
+\b
+Examples:
+  celeriac -A proj doctor                  the current directory, the app and its servers
+  celeriac -A proj doctor --no-servers src
+  celeriac doctor                          only the files; the project is not imported
+
+\b
+error    this does not work
+warning  this works differently than in Celery, or can lose or hold up tasks
+note     a setting to know about, or something that was not checked (-q hides notes)
+
+Exit code: 0, or 1 if there is an error (with --strict, also a warning).
+"""
+
+_SKIPPED = frozenset({"node_modules", "site-packages", "build", "__pycache__"})
+_TESTS = frozenset({"test", "tests", "testing"})
+_REQUIRES_CELERY = re.compile(r"celery(?![\w.-])", re.IGNORECASE)
+_GUIDE = 'see "Installing it" in the guide Coming from Celery'
+
+
+@click.command(cls=CliCommand, epilog=_EPILOG)
+@click.argument("paths", nargs=-1, type=click.Path(exists=True, path_type=Path))
+@click.option("--no-servers", is_flag=True, help="Do not connect to the broker and the result store.")
+@click.option(
+    "-t",
+    "--timeout",
+    "timeout_s",
+    type=click.FloatRange(min=0, max=3600),
+    metavar="SECONDS",
+    default=2.0,
+    show_default=True,
+    help="Maximum time to wait for the workers' replies.",
+)
+@click.option("--strict", is_flag=True, help="Exit with 1 also if there are warnings.")
+@click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
+@click.pass_obj
+def doctor(invocation: Invocation, /, paths: Sequence[Path], strict: bool, wants_json: bool, **servers: Any) -> int:
+    """Check the project in PATHS, the installed packages that depend on Celery, and the servers. No task is run."""
+    source = Source()
+    own = dict.fromkeys(file for path in paths or [Path()] for file in _project_files(path.resolve()))
+    for file in (*(file for file in _package_files() if file not in own), *own):
+        source.read(file, is_own=file in own)
+    # The project may print, and the findings repeat the warnings with their places.
+    with redirect_stdout(sys.stderr), warnings.catch_warnings():
+        warnings.simplefilter("ignore", CeleriacWarning)
+        found = list(dict.fromkeys(_check(invocation, source, **servers)))
+    levels = get_args(Level)
+    found.sort(key=lambda one: (levels.index(one.level), one.place is not None, one.place or ()))
+    counts = {level: sum(one.level == level for one in found) for level in levels}
+    is_ok = not (counts["error"] or (strict and counts["warning"]))
+    if wants_json:
+        click.echo(dump({"ok": is_ok, "findings": [_as_data(one) for one in found]}))
+    else:
+        for one in map(_as_data, found):
+            if not (invocation.quiet and one["level"] == "note"):
+                where = f"{one['file']}:{one['line']}" if one["file"] else one["check"]
+                click.echo(f"{where}: {click.style(one['level'], bold=True)}: {one['message']}")
+        click.echo(", ".join(f"{count} {level}{'' if count == 1 else 's'}" for level, count in counts.items()))
+    return 0 if is_ok else EXIT_FAILED
+
+
+def _as_data(one: Finding) -> dict[str, Any]:
+    file = one.place and one.place.file.removeprefix(f"{Path.cwd()}{os.sep}")
+    line = one.place and one.place.line
+    return {"level": one.level, "check": one.check, "file": file, "line": line, "message": one.message}
+
+
+def _check(invocation: Invocation, source: Source, no_servers: bool, timeout_s: float) -> Iterator[Finding]:
+    from celeriac.cli.doctor_app import Loaded, check_servers, check_settings
+
+    # The app comes first, because importing the compatibility package makes the process tolerate mistakes.
+    loaded = Loaded(invocation)
+    found = [*source.findings, *_check_names(source, loaded), *check_settings(loaded, source)]
+    yield from found
+    later = [loaded.failure] if loaded.failure else []
+    if loaded.app is None:
+        reason = "the app cannot be loaded" if later else "name the app with -A"
+        yield Finding("note", "app", f"computed settings, servers and queues were not checked: {reason}")
+    elif not no_servers:
+        later += check_servers(loaded.app, loaded.tasks, source, timeout_s)
+    # A refused name or setting also fails the import or the connection, and is reported once.
+    causes = [one for one in found if one.level == "error" and one.place]
+    yield from (one for one in later if not any(c.message in one.message or c.place == one.place for c in causes))
+
+
+def _project_files(path: Path) -> Iterator[Path]:
+    if path.is_file():
+        yield path
+    for folder, below, files in os.walk(path):
+        below[:] = sorted(
+            name
+            for name in below
+            if not (name.startswith(".") or name in _SKIPPED or os.path.exists(f"{folder}/{name}/pyvenv.cfg"))  # noqa: PTH110 - Path.exists can raise PermissionError
+        )
+        yield from (Path(folder, name) for name in sorted(files) if name.endswith(".py"))
+
+
+def _package_files() -> Iterator[Path]:
+    """Yield the modules of the installed packages that require Celery, also through an extra, except their tests."""
+    for package in metadata.distributions():
+        if any(map(_REQUIRES_CELERY.match, package.requires or ())):
+            files = (file for file in package.files or () if file.suffix == ".py" and _TESTS.isdisjoint(file.parts))
+            yield from (Path(file.locate()).resolve() for file in files)
+
+
+def _check_names(source: Source, loaded: Loaded) -> Iterator[Finding]:
+    """Check which package ``import celery`` gives and, if it is ours, ask it about each name."""
+    installed = list(metadata.distributions(name="celery"))
+    theirs = [package for package in installed if not package.version.endswith("+celeriac")]
+    if any(_is_damaged(package, theirs) for package in installed if package not in theirs):
+        text = "the compatibility package is mixed with Celery, or its files were changed; make the environment anew"
+        yield Finding("error", "install", f"{text}, and {_GUIDE}")
+        return
+    try:
+        advice: Callable[[str], str | None] = importlib.import_module("celery._refused").advice
+    except ImportError:
+        if theirs and (loaded.is_celery or (loaded.app is None and any(is_own for *_, is_own in source.names))):
+            text = f"the project runs on Celery {theirs[0].version}; change its imports, or install the compatibility package"
+            yield Finding("error", "install", f"{text}: {_GUIDE}")
+        if source.names:
+            text = "the names imported from celery were not checked; put the compatibility package on PYTHONPATH"
+            yield Finding("note", "name", text)
+        return
+    seen: defaultdict[str, list[str]] = defaultdict(list)  # one line for each name in a file
+    for name, place, is_own in source.names:
+        if (instead := advice(name)) and not any(
+            name == one or name.startswith((f"{one}.", f"{one}(")) for one in seen[place.file]
+        ):
+            seen[place.file].append(name)
+            # The project may never import this module of a package.
+            yield Finding("error" if is_own else "warning", "name", f"{name} is not available: {instead}", place)
+
+
+def _is_damaged(package: metadata.Distribution, others: Sequence[metadata.Distribution]) -> bool:
+    """Return whether a package shares its directory with one of the others, or a module differs from its record."""
+    # From Python 3.12 on, `package.files` omits the files that are missing.
+    for name, recorded, _ in filter(None, csv.reader((package.read_text("RECORD") or "").splitlines())):
+        if name.endswith(".py") and recorded.startswith("sha256="):
+            path = Path(str(package.locate_file(name)))
+            digest = base64.urlsafe_b64encode(hashlib.sha256(path.read_bytes()).digest()) if path.exists() else b""
+            if recorded != f"sha256={digest.decode().rstrip('=')}":
+                return True
+    return any(other.locate_file("") == package.locate_file("") for other in others)

@@ -1,0 +1,231 @@
+"""The checks of ``celeriac doctor`` that need the app: its settings, its servers and its queues."""
+
+from __future__ import annotations
+
+import inspect
+import sysconfig
+import traceback
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing
+from itertools import groupby
+from pathlib import Path
+from typing import Any
+
+from celeriac.app.base import Celeriac
+from celeriac.cli.admin import missing_database
+from celeriac.cli.doctor_source import NOT_LITERAL, Finding, Level, Place, Source, setting_name
+from celeriac.cli.failure import EXIT_USAGE, CommandError, to_command_error
+from celeriac.cli.find_app import cwd_in_path
+from celeriac.cli.invocation import Invocation, load_app
+from celeriac.core.options import ADDRESS, nearest, override_route
+from celeriac.model.errors import BackendUnavailable, BrokerRejected, BrokerUnavailable, CeleriacError
+from celeriac.model.ports import BrokerAdmin, Naming, Noticed
+from celeriac.model.urls import mask_url
+from celeriac.result.diagnosis import unconsumed
+from celeriac.settings.adapters import backend_url, broker_url, is_same_server
+from celeriac.settings.defaults import SETTINGS
+from celeriac.settings.upgrade import DIFFERENCES, review
+
+_VERDICTS: dict[str, tuple[Level, str]] = {
+    "refused": ("error", "{1}"),
+    "later": ("warning", "{0} has no effect yet ({1}); remove it if you can do without"),
+    "moot": ("note", "{0} is not needed: {1}"),
+}
+_SPELLED_OUT = ("task_acks_late", "broker_url")
+"""The differing defaults that change what happens to every task. The others are only named."""
+
+
+class Loaded:
+    """The app with its tasks, as far as it can be imported."""
+
+    def __init__(self, invocation: Invocation) -> None:
+        self.app: Celeriac | None = None
+        """For an app of the real Celery, one of ours with the same settings."""
+        self.is_celery = False
+        self.settings: dict[str, Any] | None = None
+        self.tasks: Mapping[str, Any] = {}
+        self.failure: Finding | None = None
+        if invocation.app_path or invocation.app is not None:
+            try:
+                with cwd_in_path():
+                    self._load(invocation)
+            except (Exception, SystemExit) as exc:
+                if isinstance(exc, CommandError) and exc.exit_code == EXIT_USAGE:
+                    raise
+                self.failure = _import_failure(exc)
+
+    def _load(self, invocation: Invocation) -> None:
+        try:
+            self.app = load_app(invocation)
+        except CommandError as exc:
+            theirs = getattr(exc.__cause__, "celery_app", None)
+            if theirs is None:
+                raise
+            self.is_celery = True
+            theirs.loader.import_default_modules()
+            given = set(map(setting_name, theirs.conf.table(censored=False)))
+            values = {name: theirs.conf.get(name, NOT_LITERAL) for name in given & SETTINGS.keys()}
+            self.settings = {name: value for name, value in values.items() if value is not NOT_LITERAL}
+            self.app, self.tasks = Celeriac(changes=self.settings, set_as_current=False), theirs.tasks
+        else:
+            self.settings = self.app.conf.without_defaults()
+            self.tasks = self.app.load_tasks()
+
+
+def _import_failure(error: BaseException) -> Finding:
+    """Describe the error at the last line that belongs neither to Celery, Celeriac nor the standard library."""
+    while isinstance(error, (CommandError, CeleriacError)) and error.__cause__ is not None:
+        error = error.__cause__
+    library = sysconfig.get_path("stdlib")
+    places = [
+        Place(frame.f_code.co_filename, line)
+        for frame, line in traceback.walk_tb(error.__traceback__)
+        if frame.f_globals.get("__name__", "").partition(".")[0] not in {"celery", "celeriac"}
+        and (not frame.f_code.co_filename.startswith(("<", library)) or "-packages" in frame.f_code.co_filename)
+    ]
+    text = f"the app cannot be loaded: {type(error).__name__}: {' '.join(str(error).split())}"
+    return Finding("error", "app", text, places[-1] if places else None)
+
+
+def check_settings(loaded: Loaded, source: Source) -> Iterator[Finding]:
+    """Review the app's settings or, if it cannot be loaded, the literal values in the project's files."""
+    written = [one for one in source.assignments if one.is_setting]
+    for one in written:
+        yield from _misspelled(one.name, one.place)
+    if loaded.settings is None:
+        for _, in_file in groupby(written, key=lambda one: one.place.file):
+            literal = {one.name: one for one in in_file if one.value is not NOT_LITERAL}
+            places = {name: one.place for name, one in literal.items()}
+            yield from _review({name: one.value for name, one in literal.items()}, places.get)
+        return
+    yield from _review(loaded.settings, source.place_of)
+    for name in loaded.settings.keys() - SETTINGS.keys() - {one.name for one in written}:
+        yield from _misspelled(name, source.place_of(name))
+    if loaded.app is not None:
+        yield from _differing_defaults(loaded.app.conf, loaded.settings)
+
+
+def _misspelled(name: str, place: Place | None) -> Iterator[Finding]:
+    if name not in SETTINGS and (meant := nearest(name, SETTINGS)):
+        yield Finding("warning", "setting", f"{name} is not a setting; did you mean {meant}?", place)
+
+
+def _review(given: Mapping[str, Any], place_of: Callable[[str], Place | None]) -> Iterator[Finding]:
+    for one in review({name: value for name, value in given.items() if name in SETTINGS}).findings:
+        if one.verdict in _VERDICTS and one.value != SETTINGS[one.name].default:
+            level, text = _VERDICTS[one.verdict]
+            yield Finding(level, "setting", text.format(one.name, one.explanation), place_of(one.name))
+
+
+def _differing_defaults(conf: Mapping[str, Any], given: Mapping[str, Any]) -> Iterator[Finding]:
+    # The environment and the compatibility package also replace defaults.
+    differences = [one for one in DIFFERENCES if one.name not in given and conf[one.name] == SETTINGS[one.name].default]
+    for one in differences:
+        if one.name in _SPELLED_OUT:
+            text = (
+                f"{one.name} is not set. In Celery: {one.celery}. Here: {one.here}. To match, set it to {one.as_celery}"
+            )
+            yield Finding("note", "setting", text)
+    others = {one.name for one in differences} - {
+        *_SPELLED_OUT,
+        *([] if conf["result_in_broker"] else ["result_backend"]),
+    }
+    if others:
+        text = f"other defaults differ from Celery's: {', '.join(sorted(others))}; see the guide Settings"
+        yield Finding("note", "setting", text)
+
+
+def check_servers(app: Celeriac, tasks: Mapping[str, Any], source: Source, timeout_s: float) -> Iterator[Finding]:
+    """Connect as a starting worker does, and ask the workers which queues they consume."""
+    if file := missing_database(app):
+        yield Finding("note", "server", f"servers and queues were not checked: the database {file} does not exist yet")
+        return
+    for url, findings in (
+        (broker_url(app.conf), _check_broker(app, tasks, source, timeout_s)),
+        (backend_url(app.conf), _check_backend(app)),
+    ):
+        try:
+            yield from findings
+        except CeleriacError as exc:
+            # Any other error names its own fix.
+            hint = f". {to_command_error(exc).hint}" if isinstance(exc, (BrokerUnavailable, BackendUnavailable)) else ""
+            yield Finding("error", "server", _about(url, f"{exc}{hint}"))
+
+
+def _about(url: Any, text: str) -> str:
+    shown = mask_url(str(url))
+    return " ".join((text if shown in text else f"{shown}: {text}").split())
+
+
+def _notices(store: object, url: Any) -> list[Finding]:
+    notices = store.notices() if isinstance(store, Noticed) else ()
+    return [Finding("warning", "server", _about(url, notice)) for notice in notices]
+
+
+def _check_backend(app: Celeriac) -> Iterator[Finding]:
+    backend, url = app.make_backend(), backend_url(app.conf)
+    if backend is not None:
+        with closing(backend):
+            backend.open()
+            backend.read(["doctor"])
+            if not is_same_server(url, broker_url(app.conf)):
+                yield from _notices(backend, url)
+
+
+def _check_broker(app: Celeriac, tasks: Mapping[str, Any], source: Source, timeout_s: float) -> Iterator[Finding]:
+    queues: dict[str, Place | None] = {}
+    yield from _find_queues(app, tasks, source, queues)
+    with closing(app.make_broker()) as broker:
+        if not broker.facts.shared:
+            return
+        broker.open()
+        yield from _notices(broker, broker_url(app.conf))
+        for queue, place in list(queues.items()):
+            try:
+                if isinstance(broker, Naming):
+                    broker.check_queue(queue)
+            except BrokerRejected as exc:
+                yield Finding("error", "queue", f"the queue {queue} cannot be consumed: {exc}", place)
+                del queues[queue]
+        if isinstance(broker, BrokerAdmin) and queues:
+            broker.depth(list(queues))  # needs the rights to read them
+        idle = unconsumed(app, broker, queues, timeout_s)
+    if idle is None:
+        yield Finding("note", "queue", "queues were not checked: remote control is off, or a worker did not answer")
+    elif len(idle) == len(queues) > 1:
+        yield Finding(
+            "warning", "queue", f"no worker consumes any queue; start workers for -Q {','.join(sorted(idle))}"
+        )
+    else:
+        for queue in idle:
+            text = f"no worker consumes the queue {queue}; start one with -Q {queue}"
+            yield Finding("warning", "queue", text, queues[queue])
+
+
+def _find_queues(
+    app: Celeriac, tasks: Mapping[str, Any], source: Source, queues: dict[str, Place | None]
+) -> Iterator[Finding]:
+    """Add the queues that tasks, calls and the schedule use to `queues`, and yield the routes that are invalid."""
+    router = app.router()
+    uses: list[tuple[str, Mapping[str, Any], Place | None]] = [
+        (name, {key: getattr(task, key) for key in ADDRESS if getattr(task, key, None)}, _place_of(task))
+        for name, task in tasks.items()
+        if not name.startswith(("celery.", "celeriac."))
+    ]
+    uses += [("", {"queue": queue}, place) for queue, place in source.queues.items()]
+    for entry in (app.conf["beat_schedule"] or {}).values():
+        if isinstance(entry, Mapping) and (entry.get("options") or {}).get("queue"):
+            uses.append(("", entry["options"], source.place_of("beat_schedule")))
+    for name, own, place in uses:
+        try:
+            # A router that is a function needs the arguments of a call.
+            options = override_route(router.route(name) if name and router.is_static else {}, own)
+            if options.get("queue") or (router.is_static and not options.get("exchange")):
+                queues.setdefault(router.queue_of(options), place)
+        except (CeleriacError, TypeError, ValueError, NotImplementedError) as exc:
+            yield Finding("error", "queue", str(exc), place)
+
+
+def _place_of(task: Any) -> Place | None:
+    code = getattr(inspect.unwrap(task.run), "__code__", None)
+    return Place(code.co_filename, code.co_firstlineno) if code and Path(code.co_filename).exists() else None

@@ -1,0 +1,263 @@
+"""What ``celeriac doctor`` learns from source files, without running them."""
+
+from __future__ import annotations
+
+import ast
+import re
+import sys
+import warnings
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from types import ModuleType
+from typing import Any, Literal
+
+from msgspec import Struct
+
+from celeriac.core.options import CALL_OPTIONS, TASK_OPTIONS, nearest
+from celeriac.settings.defaults import OLD_NAMES, SETTINGS
+
+Level = Literal["error", "warning", "note"]
+NOT_LITERAL: Any = object()
+
+_RELEVANT = re.compile(rb"celer|\.task\b|apply_async|send_task|\n(broker|result|task|worker|beat)_", re.IGNORECASE)
+_OBJECT_PATH = re.compile(r"celery(\.\w+)+:\w+")
+"""Only with a colon, because the names of loggers and tasks look like modules."""
+_IMPORT_ERRORS = re.compile(r"\b(ImportError|ModuleNotFoundError|AttributeError)\b")
+_GUARDS = re.compile(r"\b(TYPE_CHECKING|VERSION|version_info|hasattr)\b")
+_HOOKS = frozenset({"on_success", "on_failure", "after_return"})
+_SENDS = frozenset({"apply_async", "apply_async_on_commit", "send_task"})
+
+
+class Place(Struct, frozen=True, order=True):
+    """A line of a file."""
+
+    file: str
+    line: int
+
+
+class Finding(Struct, frozen=True):
+    """One line of the report. The message says what was found, and the fix."""
+
+    level: Level
+    check: Literal["install", "app", "name", "setting", "habit", "server", "queue"]
+    message: str
+    place: Place | None = None
+
+
+class Assignment(Struct, frozen=True):
+    """An assignment that may be a setting."""
+
+    name: str
+    value: Any
+    """The value, or `NOT_LITERAL`."""
+    place: Place
+    is_setting: bool
+    """False for any other variable. It can only locate a misspelled setting of the app."""
+
+
+class Source:
+    """The facts collected from all files that were read."""
+
+    def __init__(self) -> None:
+        self.findings: list[Finding] = []
+        self.names: list[tuple[str, Place, bool]] = []
+        """Each use of a dotted name under ``celery``, and whether the file belongs to the project."""
+        self.assignments: list[Assignment] = []
+        self.queues: dict[str, Place] = {}
+        """The queues that the project's calls name."""
+
+    def place_of(self, setting: str) -> Place | None:
+        """Return the last assignment to a setting, in a module that was imported if there is one."""
+        places = [one.place for one in self.assignments if one.name == setting]
+        # Other objects in `sys.modules` may import something at any access.
+        imported = {
+            vars(module).get("__file__") for module in tuple(sys.modules.values()) if type(module) is ModuleType
+        }
+        return max(reversed(places), key=lambda place: place.file in imported, default=None)
+
+    def read(self, path: Path, *, is_own: bool) -> None:
+        """Add the facts of a file, which belongs to the project or to an installed package."""
+        try:
+            text = path.read_bytes()
+            if not _RELEVANT.search(text):
+                return
+            with warnings.catch_warnings():
+                warnings.simplefilter("ignore")  # of invalid escape sequences
+                _Reader(self, str(path), is_own).visit(ast.parse(text))
+        except (OSError, SyntaxError, ValueError, RecursionError) as exc:
+            place = Place(str(path), getattr(exc, "lineno", None) or 1)
+            self.findings.append(Finding("note", "name", f"this file was not checked: {exc}", place))
+
+
+def setting_name(written: str) -> str:
+    """Return the canonical name of a setting in any spelling, or the name in lowercase without ``CELERY_``."""
+    return OLD_NAMES.get(written) or written.removeprefix("CELERY_").lower()
+
+
+class _Reader(ast.NodeVisitor):
+    def __init__(self, source: Source, file: str, is_own: bool) -> None:
+        self._source, self._file, self._is_own = source, file, is_own
+        self._imported: dict[str, str] = {}
+        self._groups: set[str] = set()
+        self._function: ast.FunctionDef | ast.AsyncFunctionDef | None = None
+        self._is_guarded = False
+
+    def _dotted(self, node: ast.expr) -> str:
+        """Return what an imported name, or a chain of attributes on one, refers to. Otherwise an empty string."""
+        if isinstance(node, ast.Attribute):
+            return (base := self._dotted(node.value)) and f"{base}.{node.attr}"
+        return self._imported.get(node.id, "") if isinstance(node, ast.Name) else ""
+
+    def _is_ours(self, node: ast.expr, name: str) -> bool:
+        return self._dotted(node).startswith(("celery.", "celeriac.")) and _last_name(node) == name
+
+    def _use(self, name: str, node: ast.stmt | ast.expr | ast.alias) -> None:
+        if name.partition(".")[0] == "celery" and not self._is_guarded:
+            self._source.names.append((name, Place(self._file, node.lineno), self._is_own))
+
+    def _habit(self, node: ast.expr | ast.keyword, message: str) -> None:
+        self._source.findings.append(Finding("warning", "habit", message, Place(self._file, node.lineno)))
+
+    def _visit_guarded(self, node: ast.AST, is_guard: bool) -> None:
+        """Skip the names in code that is prepared for their absence."""
+        outer, self._is_guarded = self._is_guarded, self._is_guarded or is_guard
+        self.generic_visit(node)
+        self._is_guarded = outer
+
+    def visit_Try(self, node: ast.Try) -> None:
+        caught = " ".join(ast.unparse(one.type) for one in node.handlers if one.type and not _raises(one))
+        self._visit_guarded(node, bool(_IMPORT_ERRORS.search(caught)))
+
+    def visit_If(self, node: ast.If) -> None:
+        self._visit_guarded(node, bool(_GUARDS.search(ast.unparse(node.test))))
+
+    def visit_Import(self, node: ast.Import) -> None:
+        for alias in node.names:
+            top = alias.name.partition(".")[0]
+            self._imported[alias.asname or top] = alias.name if alias.asname else top
+            self._use(alias.name, alias)
+
+    def visit_ImportFrom(self, node: ast.ImportFrom) -> None:
+        for alias in node.names:
+            name = f"{'.' * node.level}{node.module}.{alias.name}".removesuffix(".*")
+            self._use(name, alias)
+            # The import guards every later use.
+            self._imported[alias.asname or alias.name] = "" if self._is_guarded else name
+
+    def visit_Constant(self, node: ast.Constant) -> None:
+        if isinstance(node.value, str) and _OBJECT_PATH.fullmatch(node.value):
+            self._use(node.value.replace(":", "."), node)
+
+    def visit_Attribute(self, node: ast.Attribute) -> None:
+        if isinstance(node.ctx, ast.Load) and (name := self._dotted(node)):
+            self._use(name, node)
+        else:
+            self.generic_visit(node)
+
+    def visit_FunctionDef(self, node: ast.FunctionDef | ast.AsyncFunctionDef) -> None:
+        for call in node.decorator_list:
+            if isinstance(call, ast.Call) and self._is_task_decorator(call):
+                self._check_options(call, TASK_OPTIONS)
+        outer, imported, groups = self._function, dict(self._imported), set(self._groups)
+        for argument in (*node.args.posonlyargs, *node.args.args, *node.args.kwonlyargs):
+            self._imported.pop(argument.arg, None)
+        self._function = node
+        self.generic_visit(node)
+        self._function, self._imported, self._groups = outer, imported, groups
+
+    visit_AsyncFunctionDef = visit_FunctionDef  # noqa: N815 - the name that ast.NodeVisitor looks for
+
+    def _is_task_decorator(self, node: ast.expr) -> bool:
+        node = node.func if isinstance(node, ast.Call) else node
+        return self._is_ours(node, "shared_task") or (isinstance(node, ast.Attribute) and node.attr == "task")
+
+    def visit_Assign(self, node: ast.Assign | ast.AnnAssign) -> None:
+        self.generic_visit(node)
+        for target in node.targets if isinstance(node, ast.Assign) else [node.target]:
+            if isinstance(target, ast.Attribute) and _last_name(target.value) == "conf":
+                self._note_setting(target.attr, node.value, target)
+            elif isinstance(target, ast.Name):
+                self._imported.pop(target.id, None)  # as in `celery = Celery()`
+                self._groups.discard(target.id)
+                if isinstance(node.value, ast.Call) and self._is_ours(node.value.func, "group"):
+                    self._groups.add(target.id)
+                is_known = target.id in OLD_NAMES or target.id in SETTINGS or target.id.startswith("CELERY_")
+                if self._function is None and (is_known or target.id.islower()):
+                    self._note_setting(target.id, node.value, target, is_known and "_" in target.id)
+
+    visit_AnnAssign = visit_Assign  # noqa: N815 - the name that ast.NodeVisitor looks for
+
+    def _note_setting(
+        self, written: str, value: ast.expr | None, node: ast.expr | ast.keyword, is_setting: bool = True
+    ) -> None:
+        place = Place(self._file, node.lineno)
+        self._source.assignments.append(
+            Assignment(setting_name(written), _literal(value), place, is_setting and self._is_own)
+        )
+
+    def visit_Call(self, node: ast.Call) -> None:
+        name, owner = _last_name(node.func), getattr(node.func, "value", None)
+        for keyword in node.keywords if self._dotted(node.func) else ():
+            if keyword.arg:
+                self._use(f"{self._dotted(node.func)}({keyword.arg})", keyword.value)
+        if name == "update" and _last_name(owner) == "conf":
+            for keyword in node.keywords:
+                self._note_setting(keyword.arg or "", keyword.value, keyword)
+        if name in _SENDS or (name == "set" and isinstance(owner, ast.Call) and _last_name(owner.func) in {"s", "si"}):
+            self._check_options(node, CALL_OPTIONS)
+        for message in self._habits(node, name, owner):
+            self._habit(node, message)
+        self.generic_visit(node)
+
+    def _check_options(self, call: ast.Call, known: frozenset[str]) -> None:
+        given = {keyword.arg: _literal(keyword.value) for keyword in call.keywords}
+        for keyword in call.keywords:
+            name, value = keyword.arg or "", given[keyword.arg]
+            if name not in known and (meant := nearest(name, known)):
+                self._habit(keyword, f"{name} is not an option; did you mean {meant}?")
+            elif name == "queue" and value == "":
+                self._habit(keyword, "queue='' is not a queue; write queue=None")
+            elif name == "queue" and isinstance(value, str) and self._is_own and known is CALL_OPTIONS:
+                self._source.queues.setdefault(value, Place(self._file, keyword.lineno))
+            elif name == "countdown" and isinstance(value, (int, float)) and given.get("eta") is not None:
+                self._habit(keyword, "eta and countdown are both given; give one of them")
+
+    def _habits(self, call: ast.Call, name: str, owner: ast.expr | None) -> Iterator[str]:
+        """Describe a call that has another effect than in Celery, with and without the compatibility package."""
+        function = self._function.name if self._function else ""
+        if function in _HOOKS and name == "update_state" and _last_name(owner) == "self":
+            yield (
+                f"a state set in {function} is overwritten, because the result is stored afterwards; "
+                "call update_state in the task and raise Ignore"
+            )
+        has_request = any(keyword.arg == "request" for keyword in call.keywords)
+        is_batch = any(imported.startswith("celery_batches") for imported in self._imported.values())
+        if name in {"mark_as_done", "mark_as_failure"} and has_request and not is_batch:
+            yield f"{name} only writes the record, and does not continue a workflow; return or raise from the task"
+        changes_tasks = name in {"append", "extend", "insert"} and _last_name(owner) == "tasks"
+        if changes_tasks and isinstance(owner, ast.Attribute) and _last_name(owner.value) in self._groups:
+            yield "the tasks of a group are a tuple; create the group once its members are known"
+        is_task = self._function is not None and any(map(self._is_task_decorator, self._function.decorator_list))
+        if is_task and name == "vars" and [ast.unparse(one) for one in call.args] == ["self.request"]:
+            yield "vars(self.request) lacks most attributes, which are computed on access; read them by name"
+        is_new = isinstance(owner, ast.Call) and not owner.args and _last_name(owner.func).endswith("Task")
+        if is_new and name in {"delay", "apply_async"}:
+            yield "a new instance of a task is not bound to an app; use the task that app.register_task() returns"
+        header = call.args[0] if call.args and self._is_ours(call.func, "chord") else None
+        if isinstance(header, ast.Call) and self._is_ours(header.func, "chain"):
+            yield "a chain as the header of a chord runs in order, and in Celery in parallel; use a group for that"
+
+
+def _raises(handler: ast.ExceptHandler) -> bool:
+    return isinstance(handler.body[-1], ast.Raise)
+
+
+def _last_name(node: ast.expr | None) -> str:
+    return node.attr if isinstance(node, ast.Attribute) else node.id if isinstance(node, ast.Name) else ""
+
+
+def _literal(node: ast.expr | None) -> Any:
+    with suppress(ValueError, TypeError):  # the value is computed
+        return ast.literal_eval(node or ast.Name(""))
+    return NOT_LITERAL

@@ -1,0 +1,222 @@
+"""`celeriac doctor` on projects, real servers and a real worker. Refused names are in tests/shim/test_doctor.py."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+from textwrap import dedent
+from typing import Any
+
+import pytest
+
+from interop.stage import celery_python
+from waiting import eventually
+
+ROOT = Path(__file__).parents[2]
+ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("CELERY_")}
+
+# A comment "# LEVEL: WORDS" marks a line that must be reported. No other line may be.
+HABITS = """
+import multiprocessing
+from airflow.decorators import task
+from celeriac import Task, chain, chord, group, shared_task
+
+@shared_task(bind=True, max_retrie=3, once={})  # warning: did you mean max_retries
+def pay(self, eta=None, countdown=None):
+    vars(self.request)  # warning: read them by name
+    self.update_state(state="HALF")
+    pay.apply_async(countdwn=3)  # warning: did you mean countdown
+    pay.s().set(queue="")  # warning: write queue=None
+    pay.apply_async(eta=eta, countdown=5)  # warning: give one of them
+    pay.apply_async(eta=eta, countdown=countdown)
+    pay.apply_async(eta=None, countdown=5)
+    self.backend.mark_as_done("id", 1, request=self.request)  # warning: does not continue a workflow
+    self.backend.mark_as_done("id", 1)
+    chord(chain(pay.s(), pay.s()), pay.s())  # warning: use a group
+    chord([chain(pay.s(), pay.s())], pay.s())
+    MailTask().delay()  # warning: app.register_task
+    make_task().delay()
+    members = group()
+    members.tasks.append(pay.s())  # warning: are a tuple
+
+@task(max_retrie=3)
+def view(self, members):
+    vars(self.request)
+    members.tasks.append(1)
+    multiprocessing.Pool().apply_async(print, kwds={}, callback=print, error_callback=print)
+
+class Base(Task):
+    def on_failure(self, *args):
+        self.update_state(state="BROKEN")  # warning: raise Ignore
+"""
+
+SETTINGS = """
+broker_url = "memory://"
+task_acks_late = True
+broker_pool_limit = 3  # note: is not needed
+event_queue_durable = True  # warning: has no effect yet
+control_queue_exclusive = True
+"""
+
+ROUTED = """
+from celeriac import Celeriac
+app = Celeriac("shop", broker={url!r})
+app.conf.task_routes = {{"shop.mail": {{"queue": "mail"}}}}
+app.conf.beat_schedule = {{"n": {{"task": "shop.pay", "schedule": 9, "options": {{"queue": "night"}}}}}}  # warning: -Q night
+
+@app.task
+def pay():
+    open("ran", "w").close()
+    pay.apply_async(queue="slow")  # warning: -Q slow
+
+@app.task  # warning: -Q mail
+def mail(): ...
+
+@app.task(queue="reports")
+def report(): ...
+"""
+
+
+def write(folder: Path, **modules: str) -> None:
+    for name, text in modules.items():
+        (folder / f"{name}.py").write_text(dedent(text))
+
+
+def doctor(folder: Path, line: str, code: int = 0, python: Any = sys.executable, **variables: str) -> Any:
+    """Run the command line, and return its findings if it asks for JSON, else its output."""
+    done = subprocess.run(
+        [python, "-m", "celeriac", *line.split()],
+        cwd=folder,
+        env={**ENVIRONMENT, **variables},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == code, done.stdout + done.stderr
+    if "--json" not in line:
+        return done.stdout
+    answer = json.loads(done.stdout)
+    assert answer["ok"] == (code == 0)
+    return answer["findings"]
+
+
+def assert_marked_lines(folder: Path, findings: list[dict[str, Any]]) -> None:
+    marked = [
+        (str(file.relative_to(folder)), number, *mark.groups())
+        for file in sorted(folder.rglob("*.py"))
+        for number, line in enumerate(file.read_text().splitlines(), 1)
+        if (mark := re.search(r"# (error|warning|note): (.*)", line))
+    ]
+    found = sorted((one["file"], one["line"], one["level"], one["message"]) for one in findings if one["file"])
+    assert [one[:3] for one in found] == [one[:3] for one in marked], found
+    for (*_, message), (*_, words) in zip(found, marked, strict=True):
+        assert words in message
+
+
+def messages(findings: list[dict[str, Any]], check: str) -> str:
+    return "\n".join(f"{one['level']}: {one['message']}" for one in findings if one["check"] == check)
+
+
+def test_habits_are_found_without_importing_the_project_and_similar_code_is_left_alone(tmp_path):
+    write(tmp_path, tasks=HABITS, newer="import celery\ndef (  # note: was not checked")
+    for skipped in (".tox", "env"):
+        (tmp_path / skipped).mkdir()
+        write(tmp_path / skipped, other="f.apply_async(countdwn=1)")
+    (tmp_path / "env/pyvenv.cfg").touch()
+    assert_marked_lines(tmp_path, doctor(tmp_path, "doctor --json"))
+    assert doctor(tmp_path, "-q doctor --strict env/other.py", 1).splitlines() == [
+        "env/other.py:1: warning: countdwn is not an option; did you mean countdown?",
+        "0 errors, 1 warning, 1 note",
+    ]
+
+
+def test_settings_are_located_in_the_module_that_the_app_uses(tmp_path):
+    shop = "from celeriac import Celeriac\nprint('starting')\napp = Celeriac(config_source='live')"
+    write(tmp_path, shop=shop, live=SETTINGS, staging="\nbroker_pool_limit = 4")
+    findings = doctor(tmp_path, "-A shop doctor --json")
+    assert_marked_lines(tmp_path, findings)
+    assert "worker_prefetch_multiplier" in messages(findings, "setting")
+    assert "task_acks_late" not in messages(findings, "setting")
+
+
+def test_an_app_that_cannot_be_imported_is_reported_with_what_can_be_read(tmp_path):
+    settings = """
+        CELERY_TASK_TIME_LIMIT = "30"  # error: without quotes
+        CELERY_TASK_SERIALISER = "json"  # warning: did you mean task_serializer
+        CELERY_WORKER_CONCURRENCY = int("4")
+    """
+    write(
+        tmp_path, shop="import json\njson.loads('')  # error: JSONDecodeError", settings=settings, tasks="import celery"
+    )
+    findings = doctor(tmp_path, "-A shop doctor --json", 1)
+    assert_marked_lines(tmp_path, findings)
+    assert "servers and queues were not checked" in messages(findings, "app")
+    assert "names imported from celery were not checked" in messages(findings, "name")
+
+
+@pytest.mark.parametrize("broker", ["sqlite", "redis_url", pytest.param("rabbit_url", marks=pytest.mark.proof)])
+def test_queues_that_are_used_and_not_consumed_are_named_and_no_task_runs(tmp_path, request, broker):
+    write(tmp_path, shop=ROUTED.format(url="sqlite:///q.db" if broker == "sqlite" else request.getfixturevalue(broker)))
+    if broker == "sqlite":
+        assert "does not exist yet" in doctor(tmp_path, "-A shop doctor")
+        assert not (tmp_path / "q.db").exists()
+    command = [sys.executable, "-m", "celeriac", "-A", "shop"]
+    with subprocess.Popen([*command, "worker", "-c1", "-Qcelery,reports"], cwd=tmp_path, env=ENVIRONMENT) as worker:
+        try:
+            eventually(lambda: subprocess.call([*command, "status"], cwd=tmp_path, env=ENVIRONMENT) == 0)
+            assert_marked_lines(tmp_path, doctor(tmp_path, "-A shop doctor --json --timeout 20"))
+        finally:
+            worker.terminate()
+    assert not (tmp_path / "ran").exists()
+
+
+def test_the_servers_are_checked_for_persistence_eviction_rights_and_reachability(tmp_path, make_redis):
+    users = {"all": "on nopass ~* &* +@all", "narrow": "on nopass ~other:* &* +@all"}
+    broker = make_redis({"appendonly": "no"}, users=users)
+    store = make_redis({"appendonly": "yes", "maxmemory-policy": "allkeys-lru"})
+    write(tmp_path, shop="from celeriac import Celeriac\napp = Celeriac()\napp.task(name='pay')(lambda: 0)")
+
+    def check(user: str, code: int, options: str = "") -> list[dict[str, Any]]:
+        urls = f"-b redis://{user}:hidden@127.0.0.1:{broker.port} --result-backend {store.url()}"
+        return doctor(tmp_path, f"-A shop {urls} doctor --json {options}", code)
+
+    findings = check("all", 0)
+    persistence, eviction = messages(findings, "server").splitlines()
+    assert re.match(rf"warning: .*:{broker.port}.* appendonly off: tasks", persistence)
+    assert re.match(rf"warning: .*:{store.port}.* allkeys-lru: .* evicts results", eviction)
+    assert "no worker consumes the queue celery" in messages(findings, "queue")
+    store.stop()
+    findings = check("narrow", 1)
+    assert "error: the queue celery cannot be consumed" in messages(findings, "queue")
+    assert re.search(rf"error: .*:{store.port}.* is running and reachable", messages(findings, "server"))
+    assert "hidden" not in str(findings)
+    check("narrow", 0, "--no-servers")
+
+
+def test_before_the_switch_an_app_of_celery_is_checked_as_it_is_or_on_the_compatibility_package(tmp_path, redis_url):
+    python = celery_python()
+    if python is None:
+        (pytest.fail if os.environ.get("CELERIAC_REQUIRE_SERVERS") == "1" else pytest.skip)("run .ci/celery-venv")
+    packages = str(next(python.parents[1].glob("lib/*/site-packages")))
+    shop = f"""
+        from celery import Celery
+        class Config:
+            CELERY_BROKER_URL = "{redis_url}"
+            CELERY_BROKER_POOL_LIMIT = 1 + 2  # note: is not needed
+        queue = Celery("shop")
+        queue.config_from_object(Config, namespace="CELERY")
+        @queue.task(queue="mail")  # warning: -Q mail
+        def mail(): ...
+    """
+    write(tmp_path, shop=shop)
+    findings = doctor(tmp_path, "-A shop doctor --json", 1, PYTHONPATH=packages)
+    assert_marked_lines(tmp_path, findings)
+    assert messages(findings, "install").startswith("error: the project runs on Celery 5.7")
+    assert "were not checked" in messages(findings, "name")
+    findings = doctor(tmp_path, "-A shop doctor --json", PYTHONPATH=f"{ROOT / 'shim/src'}:{packages}")
+    assert_marked_lines(tmp_path, findings)
+    assert not messages(findings, "name")

@@ -1,0 +1,75 @@
+"""`celeriac doctor` with the compatibility package, beside the add-ons of this environment."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from integration.test_doctor import assert_marked_lines, doctor, messages, write
+from shim.conftest import PYTHON
+
+NAMES = """
+from typing import TYPE_CHECKING
+import celery.worker.loops  # error: celery.worker.loops is not available: use a bootstep
+import celery as queue
+from celery import Celery, Task as Base
+from celery.utils.log import get_task_logger
+
+if TYPE_CHECKING:
+    from celery.worker import pidbox
+if hasattr(Base, "Strategy"):
+    Base.Strategy
+try:
+    from celery.worker import heartbeat
+except ImportError:
+    heartbeat = None
+
+celery.worker.loops.asynloop, heartbeat.Heart, queue.states.SUCCESS
+queue.concurrency.asynpool  # error: celery.concurrency.asynpool
+Base.start_strategy  # error: celery.Task.start_strategy
+POOL = "celery.events.cursesmon:CursesMonitor"  # error: celery.events.cursesmon
+get_task_logger("celery.worker.pidbox")
+celery = Celery()
+celery.conf, celery.send_task
+"""
+
+
+def install(folder: Path, name: str, version: str, record: str = "", requires: str = "other") -> None:
+    info = folder / f"{name}-{version}.dist-info"
+    info.mkdir(parents=True)
+    (info / "METADATA").write_text(f"Name: {name}\nVersion: {version}\nRequires-Dist: {requires}\n")
+    (info / "RECORD").write_text(record)
+
+
+def test_refused_names_are_found_in_the_project_and_in_packages_that_depend_on_celery(tmp_path):
+    site = tmp_path / "site-packages"
+    install(site, "addon", "1", "addon.py,,", requires="celery[redis]>=5")
+    install(site, "unrelated", "1", "unrelated.py,,", requires="celery-once")
+    write(
+        site, addon="from celery.worker import loops  # warning: not available", unrelated="import celery.worker.loops"
+    )
+    write(tmp_path, shop=NAMES)
+    findings = doctor(tmp_path, "-A shop doctor --json", 1, PYTHON, PYTHONPATH=str(site))
+    assert_marked_lines(tmp_path, findings)
+
+
+def test_defaults_that_the_package_restores_are_not_listed_and_a_misspelled_setting_is_located(tmp_path):
+    shop = "from celery import Celery\napp = Celery(broker='memory://', config_source='config')"
+    write(tmp_path, shop=shop, config="\ntask_serialiser = 'json'  # warning: did you mean task_serializer")
+    findings = doctor(tmp_path, "-A shop doctor --json", 0, PYTHON)
+    assert_marked_lines(tmp_path, findings)
+    assert "task_acks_late" in messages(findings, "setting")
+    for restored in ("task_unknown", "result_backend", "worker_shutdown_grace_s"):
+        assert restored not in messages(findings, "setting")
+
+
+@pytest.mark.parametrize("damage", ["installed twice", "changed"])
+def test_a_package_that_is_partly_overwritten_is_an_error(tmp_path, damage):
+    """tests/ecosystem/test_installing.py has pip do this."""
+    site = tmp_path / "site-packages"
+    install(site, "celery", "5.7.0+celeriac", "celery/beat.py,sha256=0,1" if damage == "changed" else "")
+    if damage == "installed twice":
+        install(site, "celery", "5.6.3")
+    findings = doctor(tmp_path, "doctor --json", 1, PYTHON, PYTHONPATH=str(site))
+    assert "mixed with Celery" in messages(findings, "install")
