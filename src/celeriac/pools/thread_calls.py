@@ -12,6 +12,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import suppress
+from types import MethodType
 from typing import Any
 
 from celeriac.model.context import Run, get_worker_run
@@ -86,9 +87,22 @@ class _ThreadCall(asyncio.Future[Any]):
 
 def track_thread_calls(loop: asyncio.AbstractEventLoop) -> None:
     """Record in each run the calls that it passes to the loop's `run_in_executor`. Idempotent."""
-    submit = type(loop).run_in_executor
+    with suppress(TypeError):  # a loop whose class is written in C
+        vars(loop)["run_in_executor"] = MethodType(_tracking(type(loop).run_in_executor), loop)
 
-    def run_in_executor(executor: Executor | None, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
+
+def track_thread_calls_of_all_loops() -> None:
+    """Do the same for the loops that tasks create, as with `asyncio.run`. They share the thread of ``sync_to_async``."""
+    loop_class: Any = asyncio.BaseEventLoop
+    loop_class.run_in_executor = _tracking(loop_class.run_in_executor)
+
+
+def _tracking(submit: Callable[..., asyncio.Future[Any]]) -> Callable[..., asyncio.Future[Any]]:
+    """Return a replacement for the method `run_in_executor`, unless `submit` is one."""
+
+    def run_in_executor(
+        loop: asyncio.AbstractEventLoop, executor: Executor | None, func: Callable[..., Any], *args: Any
+    ) -> asyncio.Future[Any]:
         run = get_worker_run()
         if run is None or not (executor is None or type(executor).submit is ThreadPoolExecutor.submit):
             return submit(loop, executor, func, *args)
@@ -97,8 +111,7 @@ def track_thread_calls(loop: asyncio.AbstractEventLoop) -> None:
         call.submitted.add_done_callback(call.settle)
         return call
 
-    with suppress(TypeError):  # a loop whose class is written in C
-        vars(loop)["run_in_executor"] = run_in_executor
+    return submit if getattr(submit, "__module__", None) == __name__ else run_in_executor
 
 
 def renew_asgiref_executor() -> None:

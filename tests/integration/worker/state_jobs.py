@@ -212,6 +212,11 @@ async def on_thread(name, through, how):
 
 
 @app.task
+def on_thread_of_own_loop(name):
+    return asyncio.run(on_thread.run(name, "sync_to_async", "loops"))
+
+
+@app.task
 async def pid():
     return await sync_to_async(os.getpid)()
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from celeriac import AsyncResult, Celeriac
-from celeriac.exceptions import ImproperlyConfigured, TimeLimitExceeded
+from celeriac.exceptions import ImproperlyConfigured, SoftTimeLimitExceeded, TimeLimitExceeded
 
 from .conftest import HERE, SCALE, Worker, eventually, is_alive, lines
 from .test_green_pools import require
@@ -130,6 +130,16 @@ def test_a_time_limit_is_also_raised_in_the_call_on_another_thread(project: Proj
     assert project.call("on_thread", through, through, "loops", soft_time_limit=LIMIT_S) == "soft limit"
     assert project.notes(through) == [str(process), "unwound"]
     assert project.call("pid") == process
+
+
+def test_a_soft_limit_frees_the_thread_of_sync_to_async_in_a_function_that_runs_its_own_loop(tmp_path: Path) -> None:
+    """In Celery 5.7 the call goes on, and every later `sync_to_async` of that process waits for it."""
+    with started(tmp_path, "prefork") as project:
+        process = project.call("pid")
+        with suppress(SoftTimeLimitExceeded):  # whether the coroutine can catch it depends on asyncio.run
+            project.call("on_thread_of_own_loop", "own", soft_time_limit=LIMIT_S)
+        assert project.notes("own") == [str(process), "unwound"]
+        assert project.call("pid") == process
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@ Tracers and log filters that are set up in the first therefore see all of it.
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from operator import attrgetter
@@ -29,6 +30,7 @@ from celeriac.runtime.signals import (
     worker_process_init,
     worker_process_shutdown,
 )
+from celeriac.runtime.system import has_green_threads
 from celeriac.worker.agents import flush_agents
 from celeriac.worker.log import tasks as log_tasks
 
@@ -42,6 +44,10 @@ def process_signals(hostname: str) -> Iterator[None]:
     """Send `worker_process_init` before the block, in which a child serves jobs, and `worker_process_shutdown` after."""
     with process_loop.starting():
         worker_process_init.send(hostname)
+    if "asyncio" in sys.modules and not has_green_threads():
+        from celeriac.pools.thread_calls import track_thread_calls_of_all_loops  # imported lazily: it loads asyncio
+
+        track_thread_calls_of_all_loops()
     exitcode = 1
     try:
         yield
