@@ -72,6 +72,7 @@ class ProcessLoop:
 
     def call(self, function: Callable[..., Any], /, **named: Any) -> Any:
         """Return ``function(**named)``. If that is a coroutine, run it on the loop and return its result."""
+        self._stop_thread()  # the function may run the loop itself
         value = function(**named)
         if not isinstance(value, Coroutine):
             return value
@@ -94,14 +95,21 @@ class ProcessLoop:
 
     def close(self) -> None:
         """Cancel what is left on the loop and close it, unless user code is running it. Idempotent."""
-        loop, thread, self._loop = self._loop, self._thread, None
-        if loop is None or loop.is_closed():
-            return
-        if thread is not None:
-            loop.call_soon_threadsafe(loop.stop)
-            thread.join(CLEANUP_S)
-        if not loop.is_running():
+        self._stop_thread()
+        loop, self._loop = self._loop, None
+        if loop is not None and not loop.is_closed() and not loop.is_running():
             close_loop(loop)
+
+    def _stop_thread(self) -> None:
+        """End the thread that `running` has started, if any, unless a coroutine blocks it."""
+        loop, thread = self._loop, self._thread
+        if loop is None or thread is None or loop.is_closed():
+            return
+        stop = loop.call_soon_threadsafe(loop.stop)
+        thread.join(CLEANUP_S)
+        stop.cancel()
+        if not thread.is_alive():
+            self._thread = None
 
     def _adopt_current(self) -> None:
         import asyncio

@@ -176,9 +176,13 @@ async def _on_shutdown(**_):
     note("shutdown", asyncio.get_running_loop() is kept["loop"])
 
 
+def _run_on_shutdown(**_):
+    kept["loop"].run_until_complete(_on_shutdown())
+
+
 if _receiver := os.environ.get("START_UP"):
     signals.worker_process_init.connect(globals()[f"_{_receiver}"])
-    signals.worker_process_shutdown.connect(_on_shutdown)
+    signals.worker_process_shutdown.connect(_run_on_shutdown if _receiver == "keep_loop" else _on_shutdown)
 
 
 @app.task
