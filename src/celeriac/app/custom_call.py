@@ -11,6 +11,7 @@ from __future__ import annotations
 import inspect
 import re
 import sys
+import weakref
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial, update_wrapper
@@ -22,7 +23,8 @@ from celeriac.model.errors import ImproperlyConfigured
 from celeriac.runtime.event_loop import running_loop
 
 _BRIDGE_NAMES = re.compile(
-    r"run_until_complete|run_coro|run_a?sync|async_?to_?sync|iscoroutine$|isawaitable|anyio", re.IGNORECASE
+    r"run_until_complete|run_coro|run_a?sync|async_?to_?sync|iscoroutine$|isawaitable|anyio|uvloop|(?-i:^Runner$)",
+    re.IGNORECASE,
 )
 _DEPTH_MAX = 2
 """How many levels of helper functions below `__call__` are searched."""
@@ -44,15 +46,17 @@ class CustomCall:
         if self._is_bridge is None:
             calls = [vars(cls)["__call__"] for cls in type(task).__mro__ if "__call__" in vars(cls)]
             self._is_bridge = any(_runs_coroutines(call, task, _DEPTH_MAX) for call in calls)
-        if not self._is_bridge and not isinstance(task.run, _BlockingRun):
-            vars(task)["run"] = _BlockingRun.of(task)
-        run.custom_call = (task, running_loop())
+        if not isinstance(task.run, _BlockingRun):
+            vars(task)["run"] = _BlockingRun.of(task, is_bridge=self._is_bridge)
+        bodies: list[Any] = []
+        run.custom_call = (task, running_loop(), bodies)
         try:
             value = task(*args, **kwargs)
         finally:
             run.custom_call = None
-        if type(value) is CoroutineType and value.cr_code is getattr(inspect.unwrap(task.run), "__code__", None):
-            value.close()
+        if _skips_body(task, value, bodies):
+            if type(value) is CoroutineType:
+                value.close()
             raise ImproperlyConfigured(
                 f"task {task.name} is a coroutine, but the __call__ of its class returned before the body had started. "
                 "Define it as `async def __call__`, and await self.run(...) in it"
@@ -60,26 +64,49 @@ class CustomCall:
         return value
 
 
+def _skips_body(task: Any, value: Any, bodies: list[Any]) -> bool:
+    """Return whether `__call__` has returned or dropped the unstarted body. Empties `bodies`, the results of `run`."""
+    unstarted = [weakref.ref(body) for body in bodies if _is_unstarted(body)]
+    bodies.clear()
+    # One that something else still holds may yet be run, for example by a loop on another thread.
+    if any(body() is None or body() is value for body in unstarted):
+        return True
+    # An `async def __call__` of a further base class stands for the body.
+    inner = [inspect.unwrap(task.run), *(vars(cls).get("__call__") for cls in type(task).__mro__)]
+    return type(value) is CoroutineType and any(value.cr_code is getattr(each, "__code__", None) for each in inner)
+
+
+def _is_unstarted(body: Any) -> bool:
+    return type(body) is CoroutineType and inspect.getcoroutinestate(body) == inspect.CORO_CREATED
+
+
 class _BlockingRun(partial):  # type: ignore[type-arg]
-    """A task's `run`, which runs the coroutine to its end when a wrapper calls it.
+    """A task's `run`, which runs the coroutine to its end when a wrapper calls it, and records it for a bridge.
 
     It is a `partial` so that `inspect.iscoroutinefunction` still recognizes it.
     """
 
     task: Any
+    is_bridge: bool
 
     @classmethod
-    def of(cls, task: Any) -> _BlockingRun:
+    def of(cls, task: Any, *, is_bridge: bool) -> _BlockingRun:
         """Return the replacement for the task's `run`."""
         body = task.run
         made = cls(body.__func__, body.__self__) if inspect.ismethod(body) else cls(body)
         update_wrapper(made, body)
-        made.task = task
+        made.task, made.is_bridge = task, is_bridge
         return made
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         value, run = super().__call__(*args, **kwargs), get_worker_run()
-        if run is None or run.run_coroutine is None or run.custom_call != (self.task, running_loop()):
+        if run is None or run.run_coroutine is None or run.custom_call is None:
+            return value
+        task, loop, bodies = run.custom_call
+        if task is not self.task or loop is not running_loop():
+            return value
+        if self.is_bridge:
+            bodies.append(value)
             return value
         if (django := sys.modules.get("celeriac.app.django")) is not None:
             value = django.with_connections(django.connections.all(), value)

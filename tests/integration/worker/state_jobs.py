@@ -140,6 +140,20 @@ class Bypasses(Task):
             return type(self).run(name)
 
 
+class Drops(Task):
+    """A wrapper that looks like a bridge, and has no use for the result."""
+
+    def __call__(self, name):
+        self.run(name)
+        finish(asyncio.sleep(0))
+
+
+class WrapsAwaits(Awaits):
+    def __call__(self, name):
+        with as_tenant(name):
+            return super().__call__(name)
+
+
 async def tenant(name):
     try:
         await asyncio.sleep(BOUND_S if name == "slow" else 0)
@@ -150,7 +164,7 @@ async def tenant(name):
     return [name, variable.get(), getattr(local, "tenant", None)]
 
 
-for _base in (WrapsRun, WrapsSuper, Awaits, AsyncioRun, Helper, OwnLoop, AsyncToSync, Bypasses):
+for _base in (WrapsRun, WrapsSuper, Awaits, AsyncioRun, Helper, OwnLoop, AsyncToSync, Bypasses, Drops, WrapsAwaits):
     app.task(tenant, base=_base, name=f"state_jobs.{_base.__name__}")
 
 

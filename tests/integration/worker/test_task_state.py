@@ -102,9 +102,10 @@ def test_map_runs_a_coroutine_inside_the_call_of_its_base_class(project: Project
     assert mapped.get(WAIT_S) == [["a", "a", "a"]]
 
 
-def test_a_call_that_returns_before_the_coroutine_starts_fails_the_task(project: Project) -> None:
+@pytest.mark.parametrize("base", ["Bypasses", "Drops", "WrapsAwaits"])
+def test_a_call_that_returns_before_the_coroutine_starts_fails_the_task(project: Project, base: str) -> None:
     with pytest.raises(ImproperlyConfigured, match="async def __call__"):
-        project.call("Bypasses", "acme")
+        project.call(base, "acme")
 
 
 @pytest.mark.parametrize("task", ["fail", "fail_async"])

@@ -483,3 +483,20 @@ def test_an_eager_coroutine_runs_inside_a_plain_call_also_on_an_event_loop(app):
 
     assert [echo.apply((1,)).get(), asyncio.run(on_a_loop())] == ["AB", "AB"]
     assert inspect.iscoroutinefunction(echo.run)
+
+
+@pytest.mark.skipif(sys.version_info < (3, 11), reason="asyncio.Runner is new in Python 3.11")
+def test_a_call_may_run_the_coroutine_with_a_runner_that_it_creates(app):
+    def make_runner():
+        return asyncio.Runner()
+
+    class Bridge(app.Task):
+        def __call__(self):
+            with make_runner() as runner:
+                return runner.run(self.run())
+
+    @app.task(base=Bridge)
+    async def answer():
+        return 42
+
+    assert answer.apply().get() == 42
