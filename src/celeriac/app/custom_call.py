@@ -9,6 +9,7 @@ to return only when the body has ended. Both call `run` in the same way, so they
 from __future__ import annotations
 
 import inspect
+import logging
 import re
 import sys
 import weakref
@@ -20,7 +21,9 @@ from typing import Any
 
 from celeriac.model.context import get_worker_run
 from celeriac.model.errors import ImproperlyConfigured
-from celeriac.runtime.event_loop import running_loop
+from celeriac.runtime.event_loop import process_loop, running_loop
+
+log = logging.getLogger("celeriac.worker")
 
 _BRIDGE_NAMES = re.compile(
     r"run_until_complete|run_coro|run_a?sync|async_?to_?sync|iscoroutine$|isawaitable|anyio|uvloop|(?-i:^Runner$)",
@@ -88,6 +91,7 @@ class _BlockingRun(partial):  # type: ignore[type-arg]
 
     task: Any
     is_bridge: bool
+    has_warned = False
 
     @classmethod
     def of(cls, task: Any, *, is_bridge: bool) -> _BlockingRun:
@@ -110,6 +114,14 @@ class _BlockingRun(partial):  # type: ignore[type-arg]
             return value
         if (django := sys.modules.get("celeriac.app.django")) is not None:
             value = django.with_connections(django.connections.all(), value)
+        if process_loop.is_shared and not process_loop.is_idle_here() and not self.has_warned:
+            self.has_warned = True
+            log.warning(
+                "Task %s has a plain __call__, so in this pool it runs on another event loop than the receivers of "
+                "worker_process_init and cannot use their connections; define `async def __call__`, or use prefork",
+                self.task.name,
+                extra={"action": "other_event_loop"},
+            )
         return run.run_coroutine(value)
 
 

@@ -347,7 +347,7 @@ class Run(Struct, eq=False):
     """The calls that its coroutines are making on other threads. See `celeriac.pools.thread_calls`."""
     run_coroutine: Callable[[Coroutine[Any, Any, Any]], Any] | None = None
     """Runs a coroutine to its end, within the time limits. None for a run on an event loop."""
-    custom_call: tuple[object, object, list[Any]] | None = None
+    custom_call: tuple[Any, object, list[Any]] | None = None
     """The coroutine task whose plain `__call__` is in progress, the caller's event loop, and the bodies that it got."""
     guard: Guard | None = None
     """The thread's guard, if another thread may interrupt the run."""

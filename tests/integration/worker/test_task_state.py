@@ -189,7 +189,10 @@ def test_start_up_and_shutdown_code_shares_the_loop_of_tasks(tmp_path: Path, poo
         results = [project.send("is_on_loop_of_start_up", 0.05) for _ in range(4)]
         assert [result.get(WAIT_S) for result in results] == [True] * 4
         assert project.call("is_on_loop_of_start_up", WAIT_S, soft_time_limit=LIMIT_S) == "soft limit"
+        assert project.call("WrapsRun", "acme") == ["acme"] * 3
         assert project.worker.stop() == 0
+        is_on_thread = pool in ("threads", "asyncio", *GREEN)
+        assert ("WrapsRun has a plain __call__" in project.worker.output()) == is_on_thread
         assert set(project.notes("shutdown")) == {"True"}
 
 
