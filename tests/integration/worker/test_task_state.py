@@ -133,6 +133,7 @@ def test_a_time_limit_is_also_raised_in_the_call_on_another_thread(project: Proj
     assert project.call("pid") == process
 
 
+@pytest.mark.proof
 def test_a_soft_limit_frees_the_thread_of_sync_to_async_in_a_function_that_runs_its_own_loop(tmp_path: Path) -> None:
     """In Celery 5.7 the call goes on, and every later `sync_to_async` of that process waits for it."""
     with started(tmp_path, "prefork") as project:
