@@ -140,6 +140,20 @@ class Bypasses(Task):
             return type(self).run(name)
 
 
+class Drops(Task):
+    """A wrapper that looks like a bridge, and has no use for the result."""
+
+    def __call__(self, name):
+        self.run(name)
+        finish(asyncio.sleep(0))
+
+
+class WrapsAwaits(Awaits):
+    def __call__(self, name):
+        with as_tenant(name):
+            return super().__call__(name)
+
+
 async def tenant(name):
     try:
         await asyncio.sleep(BOUND_S if name == "slow" else 0)
@@ -150,7 +164,7 @@ async def tenant(name):
     return [name, variable.get(), getattr(local, "tenant", None)]
 
 
-for _base in (WrapsRun, WrapsSuper, Awaits, AsyncioRun, Helper, OwnLoop, AsyncToSync, Bypasses):
+for _base in (WrapsRun, WrapsSuper, Awaits, AsyncioRun, Helper, OwnLoop, AsyncToSync, Bypasses, Drops, WrapsAwaits):
     app.task(tenant, base=_base, name=f"state_jobs.{_base.__name__}")
 
 
@@ -176,9 +190,13 @@ async def _on_shutdown(**_):
     note("shutdown", asyncio.get_running_loop() is kept["loop"])
 
 
+def _run_on_shutdown(**_):
+    kept["loop"].run_until_complete(_on_shutdown())
+
+
 if _receiver := os.environ.get("START_UP"):
     signals.worker_process_init.connect(globals()[f"_{_receiver}"])
-    signals.worker_process_shutdown.connect(_on_shutdown)
+    signals.worker_process_shutdown.connect(_run_on_shutdown if _receiver == "keep_loop" else _on_shutdown)
 
 
 @app.task
@@ -209,6 +227,11 @@ async def on_thread(name, through, how):
     except SoftTimeLimitExceeded:
         return "soft limit"
     return "not interrupted"
+
+
+@app.task
+def on_thread_of_own_loop(name):
+    return asyncio.run(on_thread.run(name, "sync_to_async", "loops"))
 
 
 @app.task

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from celeriac import AsyncResult, Celeriac
-from celeriac.exceptions import ImproperlyConfigured, TimeLimitExceeded
+from celeriac.exceptions import ImproperlyConfigured, SoftTimeLimitExceeded, TimeLimitExceeded
 
 from .conftest import HERE, SCALE, Worker, eventually, is_alive, lines
 from .test_green_pools import require
@@ -102,9 +102,10 @@ def test_map_runs_a_coroutine_inside_the_call_of_its_base_class(project: Project
     assert mapped.get(WAIT_S) == [["a", "a", "a"]]
 
 
-def test_a_call_that_returns_before_the_coroutine_starts_fails_the_task(project: Project) -> None:
+@pytest.mark.parametrize("base", ["Bypasses", "Drops", "WrapsAwaits"])
+def test_a_call_that_returns_before_the_coroutine_starts_fails_the_task(project: Project, base: str) -> None:
     with pytest.raises(ImproperlyConfigured, match="async def __call__"):
-        project.call("Bypasses", "acme")
+        project.call(base, "acme")
 
 
 @pytest.mark.parametrize("task", ["fail", "fail_async"])
@@ -130,6 +131,17 @@ def test_a_time_limit_is_also_raised_in_the_call_on_another_thread(project: Proj
     assert project.call("on_thread", through, through, "loops", soft_time_limit=LIMIT_S) == "soft limit"
     assert project.notes(through) == [str(process), "unwound"]
     assert project.call("pid") == process
+
+
+@pytest.mark.proof
+def test_a_soft_limit_frees_the_thread_of_sync_to_async_in_a_function_that_runs_its_own_loop(tmp_path: Path) -> None:
+    """In Celery 5.7 the call goes on, and every later `sync_to_async` of that process waits for it."""
+    with started(tmp_path, "prefork") as project:
+        process = project.call("pid")
+        with suppress(SoftTimeLimitExceeded):  # whether the coroutine can catch it depends on asyncio.run
+            project.call("on_thread_of_own_loop", "own", soft_time_limit=LIMIT_S)
+        assert project.notes("own") == [str(process), "unwound"]
+        assert project.call("pid") == process
 
 
 @pytest.mark.parametrize(
@@ -178,7 +190,10 @@ def test_start_up_and_shutdown_code_shares_the_loop_of_tasks(tmp_path: Path, poo
         results = [project.send("is_on_loop_of_start_up", 0.05) for _ in range(4)]
         assert [result.get(WAIT_S) for result in results] == [True] * 4
         assert project.call("is_on_loop_of_start_up", WAIT_S, soft_time_limit=LIMIT_S) == "soft limit"
+        assert project.call("WrapsRun", "acme") == ["acme"] * 3
         assert project.worker.stop() == 0
+        is_on_thread = pool in ("threads", "asyncio", *GREEN)
+        assert ("WrapsRun has a plain __call__" in project.worker.output()) == is_on_thread
         assert set(project.notes("shutdown")) == {"True"}
 
 
