@@ -89,7 +89,11 @@ def is_running(pid: int) -> bool:
     except PermissionError:
         pass  # it belongs to another user
     stat = read_proc(f"{pid}/stat")
-    return not stat or stat.rpartition(")")[2].split()[0] not in "ZX"
+    if not stat:
+        return True
+    fields = stat.rpartition(")")[2].split()
+    # The state is that of the first thread, which is a zombie for a moment while another thread calls exec.
+    return (fields[0], fields[17]) != ("Z", "1")
 
 
 def die_with_parent(parent_pid: int) -> None:

@@ -18,6 +18,8 @@ import pytest
 from celeriac import Celeriac
 from celeriac.exceptions import TimeLimitExceeded, WorkerLostError
 
+from celeriac.runtime.system import is_running, read_proc
+
 from .conftest import HERE, SCALE, Worker, eventually, is_alive, lines, name_of
 
 WAIT_S = 30 * SCALE
@@ -223,3 +225,15 @@ def test_the_worker_exits_with_the_code_that_user_code_asks_for(start, pool, whe
 def test_programs_that_a_step_runs_have_their_exit_codes_and_default_signals(start):
     start("prefork", "-c", "1", RUNS_PROGRAMS="1").ready()
     assert lines(Path("programs")) == ["3", "-15", "-2", "-1"]
+
+
+def test_a_process_whose_first_thread_has_ended_is_still_running():
+    """Linux shows it as a zombie, as it does a main process that is replacing itself from another thread."""
+    program = "threading.Thread(target=time.sleep, args=[600]).start(); ctypes.CDLL(None).pthread_exit(0)"
+    with subprocess.Popen([sys.executable, "-c", f"import ctypes, threading, time; {program}"]) as process:
+        try:
+            eventually(lambda: ") Z " in read_proc(f"{process.pid}/stat"))
+            assert is_running(process.pid)
+        finally:
+            process.kill()
+        eventually(lambda: not is_running(process.pid))
