@@ -150,6 +150,23 @@ def name_process(name: str) -> None:
         _libc().prctl(_PR_SET_NAME, name.encode()[:15], 0, 0, 0)
 
 
+def listening_descriptors() -> list[int]:
+    """Return the descriptors of this process's listening sockets. Only Linux knows them."""
+    import _socket  # green pools replace the class in `socket`
+
+    found = []
+    for fd in map(int, os.listdir("/proc/self/fd") if read_proc("self/stat") else ()):
+        with suppress(OSError):  # it is not a socket
+            # With this type, a default timeout does not change the descriptor's blocking mode.
+            sock = _socket.socket(type=_socket.SOCK_NONBLOCK, fileno=fd)
+            try:
+                if sock.getsockopt(_socket.SOL_SOCKET, _socket.SO_ACCEPTCONN):
+                    found.append(fd)
+            finally:
+                sock.detach()
+    return found
+
+
 def prefer_for_oom() -> None:
     """Make this process the OOM killer's first choice among the worker's processes."""
     if _IS_LINUX:

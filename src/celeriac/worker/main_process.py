@@ -12,7 +12,7 @@ import os
 import queue
 import signal
 import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from types import FrameType
 from typing import NoReturn, cast
@@ -48,6 +48,7 @@ from celeriac.worker.process import (
     fork,
     raise_descriptor_limit,
     reap_orphans,
+    release_descriptors,
     reset_signals_in_forks,
     run_and_exit,
 )
@@ -62,17 +63,23 @@ _EXIT_REPLACE = 70
 
 
 def run_in_main(
-    worker: WorkController, tasks: Mapping[str, Runnable], signals: MainSignals, supervise: Callable[[Rendezvous], int]
+    worker: WorkController,
+    tasks: Mapping[str, Runnable],
+    signals: MainSignals,
+    supervise: Callable[[Rendezvous], int],
+    listening: Sequence[int],
 ) -> int:
     """Run tasks in this process until the worker ends, and return the exit code. After SIGHUP this does not return.
 
-    `supervise` is called in a forked process, unless an earlier main process of this worker has done so.
+    `supervise` is called in a forked process, unless an earlier main process of this worker has done so. That process
+    gives up the sockets in `listening`, so that the next main process can bind their addresses.
     """
     rendezvous = find_rendezvous() or Rendezvous(os.getpid(), *descriptor_pair())
     if rendezvous.server_fd >= 0:
         with patch_suspended(worker.config.green_pool):
             if fork() == 0:
                 os.close(rendezvous.client_fd)
+                release_descriptors(listening)
                 run_and_exit(lambda: supervise(rendezvous))
         os.close(rendezvous.server_fd)
     keep_rendezvous(replace(rendezvous, server_fd=-1))

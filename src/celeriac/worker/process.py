@@ -174,6 +174,14 @@ def reset_signals_in_forks() -> None:
     os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=reset)
 
 
+def release_descriptors(descriptors: Collection[int]) -> None:
+    """Close what these descriptors refer to. Their numbers stay taken, because objects still own them."""
+    null = os.open(os.devnull, os.O_RDWR)
+    for fd in descriptors:
+        os.dup2(null, fd, inheritable=False)
+    os.close(null)
+
+
 def raise_descriptor_limit() -> None:
     """Raise the soft limit on open files to the hard limit. Child sockets and queue wakeups each take one."""
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)

@@ -13,7 +13,7 @@ from celeriac.model.run import Runnable
 from celeriac.pools.patching import patch_late, patch_suspended
 from celeriac.runtime.restart import export_to_restart, remember_launch, restart_process
 from celeriac.runtime.signals import worker_process_init
-from celeriac.runtime.system import name_process
+from celeriac.runtime.system import listening_descriptors, name_process
 from celeriac.worker.autoreload import Reloader
 from celeriac.worker.config import WorkerConfig, with_pools_of
 from celeriac.worker.ipc import WorkerEnded
@@ -66,11 +66,13 @@ def run_worker(
         with beside:
             code = _run_embedded(worker, config, signals)
     else:
+        listening = listening_descriptors()  # not those of steps, which the node needs
         worker.create_steps(config, tasks)
         with patch_suspended(config.green_pool):
             execs = starts_by_exec(config)
         if config.runs_in_main:
-            return run_in_main(worker, tasks, signals, partial(_supervise, worker, tasks, signals, beside, execs))
+            supervise = partial(_supervise, worker, tasks, signals, beside, execs)
+            return run_in_main(worker, tasks, signals, supervise, listening)
         with patch_suspended(config.green_pool), beside:
             code = Supervisor(worker, tasks, signals, execs=execs).run()
     if signals.restarts:

@@ -5,6 +5,7 @@ import ctypes
 import os
 import queue
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -32,6 +33,9 @@ def send_for_ever():
 note("life", f"import {os.getpid()}")
 if Path("broken").exists():
     raise RuntimeError("a bad deployment")
+if os.environ.get("LISTENS"):
+    server = socket.create_server(("127.0.0.1", int(Path("port").read_text()) if Path("port").exists() else 0))
+    Path("port").write_text(str(server.getsockname()[1]))
 threading.Thread(target=send_for_ever, daemon=True).start()
 
 

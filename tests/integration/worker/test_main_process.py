@@ -17,7 +17,6 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac.exceptions import TimeLimitExceeded, WorkerLostError
-
 from celeriac.runtime.system import is_running, read_proc
 
 from .conftest import HERE, SCALE, Worker, eventually, is_alive, lines, name_of
@@ -102,7 +101,8 @@ def test_a_task_in_a_child_can_ask_whether_its_worker_is_stopping(app, start, po
 
 @pools("threads")
 def test_a_segmentation_fault_is_survived_and_counted(app, start, pool):
-    worker = start(pool, "--pidfile", "pid").ready()
+    """Each new main process can bind the port that the app opens at import."""
+    worker = start(pool, "--pidfile", "pid", LISTENS="1").ready()
     node = worker.node
     assert send(app, "crash", 2).get(WAIT_S) == 3
     assert eventually(lambda: lines(Path("sent"))) == ["survived"]  # also the last attempt is not in a fork
@@ -119,7 +119,7 @@ def test_a_segmentation_fault_is_survived_and_counted(app, start, pool):
 @both_starts
 @pools("solo")
 def test_a_task_that_ignores_its_hard_limit_ends_with_its_process(app, start, pool, is_program):
-    worker = start(pool, is_program=is_program).ready()
+    worker = start(pool, is_program=is_program, LISTENS="1").ready()
     with pytest.raises(TimeLimitExceeded):
         send(app, "stuck", not is_program, time_limit=0.2, link_error=app.signature("main_jobs.on_error")).get(WAIT_S)
     pid = send(app, "publish", "next").get(WAIT_S)
