@@ -42,6 +42,7 @@ from celeriac.worker.launcher import Rendezvous
 log = logging.getLogger("celeriac.worker")
 
 _POLL_S = 1.0
+_FAILED_STARTS_MAX = 3
 _QUIT_S = 2.0
 """Seconds that a main process has for `worker_shutdown` and its exit handlers while a task of it is still running."""
 
@@ -81,6 +82,7 @@ class MainChild:
         """The main process, or 0 until one has attached."""
         self._is_expected = True
         """Whether a main process is importing the app."""
+        self._failed_starts = 0
         self._is_ending = False
         self._kill_at = inf
         self._serving: SpawnRequest | None = None
@@ -217,6 +219,12 @@ class MainChild:
         self._disconnect()
         if self._is_expected and self._requests:  # it could not import the app
             self._owner.tell_node(ChildExited(self._requests.popleft().child, 0, status))
+            self._failed_starts += 1
+            if self._failed_starts == _FAILED_STARTS_MAX:
+                # This process and the node may hold what the import needs: the first import's memory, locks or devices.
+                text = "no new main process could start in %d attempts; restarting the whole worker"
+                log.error(text, _FAILED_STARTS_MAX, extra={"action": "main_cannot_start"})
+                self._owner.on_signal(signal.SIGHUP, "supervisor")
         self._report_exit(status)
         self.pid, self._kill_at, self._is_ending, self._is_expected = 0, inf, False, not self._has_launcher
         self._serve_next()
@@ -244,6 +252,7 @@ class MainChild:
     def _attach(self, pid: int, fd: int) -> None:
         if self.pid:
             self._on_process_ended("replaced")
+        self._failed_starts = 0
         self.pid, self._is_expected, self._channel = pid, False, ProcessChannel(fd)
         self._owner.selector.register(self._channel, selectors.EVENT_READ, self._read_main)
         self._serve_next()

@@ -2,6 +2,7 @@
 
 import contextlib
 import ctypes
+import fcntl
 import os
 import queue
 import signal
@@ -33,6 +34,8 @@ def send_for_ever():
 note("life", f"import {os.getpid()}")
 if Path("broken").exists():
     raise RuntimeError("a bad deployment")
+if os.environ.get("LOCKS"):
+    fcntl.flock(os.open("lock", os.O_CREAT), fcntl.LOCK_EX | fcntl.LOCK_NB)
 if os.environ.get("LISTENS"):
     server = socket.create_server(("127.0.0.1", int(Path("port").read_text()) if Path("port").exists() else 0))
     Path("port").write_text(str(server.getsockname()[1]))

@@ -168,6 +168,18 @@ def test_a_replacement_that_cannot_import_the_app_is_tried_again(app, start):
     assert worker.stop() == 0
 
 
+@pytest.mark.proof
+def test_the_whole_worker_restarts_if_no_replacement_starts_and_exits_if_that_fails_too(app, start):
+    worker = start("threads", LOCKS="1").ready()
+    assert send(app, "crash", 1).get(WAIT_S) == 2
+    assert "restarting the whole worker" in worker.output()
+    Path("broken").touch()
+    send(app, "crash", 1)
+    assert worker.process.wait(WAIT_S) == os.EX_SOFTWARE
+    (waiting,) = app.producer.broker().peek("celery", 5, "ready")
+    assert waiting.crashes == 1
+
+
 @pytest.mark.parametrize(
     ("victim", "is_program"), [("celeriac-launch", False), ("celeriac-super", False), ("celeriac-main", True)]
 )
