@@ -215,6 +215,7 @@ class _MainProcess:
                 os.waitpid(ended.pid, 0)
         if ended.restart_environment is not None and self._rendezvous.launcher_pid:
             begin_restart()
+            _exit_with_handlers(0)  # a normal exit would wait for the app's threads
         elif ended.restart_environment is not None and not self._is_restart_cancelled:
             keep_rendezvous(None)
             for name, value in ended.restart_environment.items():

@@ -39,7 +39,7 @@ if os.environ.get("LOCKS"):
 if os.environ.get("LISTENS"):
     server = socket.create_server(("127.0.0.1", int(Path("port").read_text()) if Path("port").exists() else 0))
     Path("port").write_text(str(server.getsockname()[1]))
-threading.Thread(target=send_for_ever, daemon=True).start()
+threading.Thread(target=send_for_ever, daemon=not os.environ.get("BLOCKS_EXIT")).start()
 
 
 def on_signal(signal, sender, **_):

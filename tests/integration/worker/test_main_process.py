@@ -156,6 +156,14 @@ def test_sighup_restarts_the_worker_under_its_process_id(app, start, pool, is_pr
     assert [line.split()[0] for line in lines(Path("life"))] == LIFE * 3
 
 
+@pytest.mark.proof
+@both_starts
+def test_a_restart_does_not_wait_for_the_threads_of_the_app(start, is_program):
+    worker = start("threads", is_program=is_program, BLOCKS_EXIT="1").ready()
+    worker.process.send_signal(signal.SIGHUP)
+    eventually(lambda: worker.output().count("ready for tasks") == 2, 20)
+
+
 def test_a_replacement_that_cannot_import_the_app_is_tried_again(app, start):
     worker = start("threads").ready()
     pid = send(app, "publish", "before").get(WAIT_S)
