@@ -109,7 +109,7 @@ class ForwardedSignal(_Message, frozen=True):
 
 
 class MainExited(_Message, frozen=True):
-    """A notice from the launcher that it has reaped the main process."""
+    """A notice from the launcher that it has reaped the main process, or from one that is about to replace itself."""
 
     status: str
 
@@ -153,7 +153,7 @@ class WorkerEnded(_Message, frozen=True):
 
 FromNode = Union[SpawnRequest, SignalChild, ShareSlotTable, Ready, ShuttingDown]
 ToNode = Union[ChildSpawned, ChildExited, GotSignal, NodeCall]
-FromMain = Union[ForwardedSignal, PoolEnded, NodeCall]
+FromMain = Union[MainExited, ForwardedSignal, PoolEnded, NodeCall]
 ToMain = Union[ServePool, ShuttingDown, QuitMain, WorkerEnded]
 FromRendezvous = Union[AttachMain, ForwardedSignal, MainExited]
 ToLauncher = Union[Supervising, ReplaceMain, WorkerEnded]

@@ -24,6 +24,7 @@ from celeriac.worker.ipc import (
     ForwardedSignal,
     FromMain,
     FromRendezvous,
+    MainExited,
     NodeCall,
     ProcessChannel,
     QuitMain,
@@ -43,6 +44,8 @@ log = logging.getLogger("celeriac.worker")
 
 _POLL_S = 1.0
 _FAILED_STARTS_MAX = 3
+_CONTAINER_EXIT_S = 0.1
+"""Seconds in which a container ends with its first process. A node that is killed while it counts a crash may lose it."""
 _QUIT_S = 2.0
 """Seconds that a main process has for `worker_shutdown` and its exit handlers while a task of it is still running."""
 
@@ -84,11 +87,13 @@ class MainChild:
         """Whether a main process is importing the app."""
         self._failed_starts = 0
         self._is_ending = False
+        self._is_replacing = False
         self._kill_at = inf
         self._serving: SpawnRequest | None = None
         self._requests: deque[SpawnRequest] = deque()
         self._is_stopping = False
         self._is_abandoned = False
+        self._is_lost = False
         self._seen_signals: set[int] = set()
         self.exit_code: int | None = None
         """The code with which user code in the main process has asked the worker to exit."""
@@ -145,14 +150,17 @@ class MainChild:
             self._read_rendezvous()
 
     def check(self) -> bool:
-        """Kill a main process that has not ended in time. Return False if the process that the user started is gone."""
+        """Kill a main process that has not ended in time. Return False if the launcher is gone."""
         if time.monotonic() > self._kill_at:
             self._kill_at = inf
             log.error("the main process did not end in time; killing it", extra={"action": "main_overdue"})
             self._send_signal(signal.SIGKILL)
-            self._is_abandoned = not self._has_launcher
         # A process that the app has forked can keep the socket open.
-        return not self._is_abandoned and is_running(self._public_pid)
+        if self._is_lost or (not self._is_abandoned and is_running(self._public_pid)):
+            return True
+        if not self._has_launcher:
+            self._stop_without_main()
+        return self._is_lost
 
     def end(self, message: WorkerEnded) -> None:
         """Let the main process and the launcher exit or restart."""
@@ -229,6 +237,14 @@ class MainChild:
         self.pid, self._kill_at, self._is_ending, self._is_expected = 0, inf, False, not self._has_launcher
         self._serve_next()
 
+    def _stop_without_main(self) -> None:
+        """Let the node count the crash of a main process that nobody can replace, and then end the worker."""
+        time.sleep(_CONTAINER_EXIT_S)
+        self._owner.selector.unregister(self._rendezvous)
+        self._on_process_ended("the main process died")
+        self._is_lost, self._is_stopping, self._is_expected = True, True, False
+        self._owner.on_signal(signal.SIGQUIT, "supervisor")
+
     def _disconnect(self) -> None:
         if self._channel is not None:
             self._owner.selector.unregister(self._channel)
@@ -263,8 +279,8 @@ class MainChild:
                 self._on_message(*received)
         except EOFError:
             self._disconnect()
-            # If it has died instead, the node must die uninformed, so that the next worker finds the crash to count.
-            if self._is_ending and not self._has_launcher:
+            if self._is_replacing:  # a death is noticed by the launcher, or in `check`
+                self._is_replacing = False
                 self._on_process_ended("replaced")
 
     def _on_message(self, message: FromMain, descriptors: list[int]) -> None:
@@ -275,6 +291,8 @@ class MainChild:
             if not (self._has_launcher and message.signum in self._seen_signals):
                 self._seen_signals.add(message.signum)
                 self._owner.on_signal(message.signum, "main")
+        elif isinstance(message, MainExited):
+            self._is_replacing = True  # its tasks run until its socket closes
         elif isinstance(message, NodeCall):
             self._owner.tell_node(message, descriptors)
             os.close(*descriptors)

@@ -30,6 +30,7 @@ from celeriac.worker.child.main import map_slot_table, serve_in_main
 from celeriac.worker.ipc import (
     AttachMain,
     ForwardedSignal,
+    MainExited,
     NodeCall,
     PoolEnded,
     ProcessChannel,
@@ -245,6 +246,7 @@ class _MainProcess:
             exit_now(_EXIT_REPLACE)
         elif not self._is_stopping:
             log.warning("the main process restarts", extra={"action": "main_restarts"})
+            self._channel.send(MainExited("replaced"))
             restart_process()
 
     # On the thread for user code.

@@ -164,6 +164,20 @@ def test_a_restart_does_not_wait_for_the_threads_of_the_app(start, is_program):
     eventually(lambda: worker.output().count("ready for tasks") == 2, 20)
 
 
+@pytest.mark.proof
+def test_without_a_launcher_a_crash_ends_the_worker_and_is_counted(app, start):
+    result = send(app, "crash", 9, link_error=app.signature("main_jobs.on_error"))
+    for _ in range(3):
+        worker = start("threads", is_program=True)
+        assert worker.process.wait(WAIT_S) == -signal.SIGSEGV
+        eventually(lambda worker=worker: "lost its process (the main process died)" in worker.output())
+    start("threads", is_program=True)
+    with pytest.raises(WorkerLostError):
+        result.get(WAIT_S)
+    assert len(lines(Path("crashes"))) == 3
+    assert [line.split()[0] for line in lines(Path("errors"))] == ["WorkerLostError"]
+
+
 def test_a_replacement_that_cannot_import_the_app_is_tried_again(app, start):
     worker = start("threads").ready()
     pid = send(app, "publish", "before").get(WAIT_S)
