@@ -61,6 +61,12 @@ def is_restarting() -> bool:
     return _Launch.is_restarting
 
 
+def can_restart() -> bool:
+    """Return whether the command line is this process's own. In a `multiprocessing` child, it would start the parent again."""
+    multiprocessing = sys.modules.get("multiprocessing")
+    return multiprocessing is None or multiprocessing.parent_process() is None
+
+
 def begin_restart() -> None:
     """Make `is_restarting` true."""
     _Launch.is_restarting = True

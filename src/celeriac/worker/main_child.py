@@ -133,6 +133,9 @@ class MainChild:
         self._is_stopping = True
         if self._channel is not None:
             self._channel.send(message)
+        if self._is_ending and not (self._has_launcher or self._is_replacing):
+            self._kill_at = inf
+            self._report_exit("left behind")
 
     def on_node_ended(self) -> None:
         """End the tasks that have lost their leases."""

@@ -23,7 +23,7 @@ from celeriac.model.run import Runnable
 from celeriac.pools.patching import patch_suspended
 from celeriac.pools.pool import facts_of, records_of
 from celeriac.pools.prefork import SlotRef, Sockets
-from celeriac.runtime.restart import begin_restart, export_to_restart, restart_process
+from celeriac.runtime.restart import begin_restart, can_restart, export_to_restart, restart_process
 from celeriac.runtime.signals import worker_ready, worker_shutdown, worker_shutting_down
 from celeriac.runtime.system import adopts_orphans, die_with_parent, kill_group_with_writer, prefer_for_oom
 from celeriac.worker.child.main import map_slot_table, serve_in_main
@@ -244,6 +244,11 @@ class _MainProcess:
             _exit_with_handlers(0)
         elif self._rendezvous.launcher_pid:
             exit_now(_EXIT_REPLACE)
+        elif not self._is_stopping and not can_restart():
+            text = "the worker exits, because a process that multiprocessing has started cannot be replaced"
+            log.error(text, extra={"action": "main_cannot_restart"})
+            self._hub.exit_code = _EXIT_REPLACE
+            self._request_stop()
         elif not self._is_stopping:
             log.warning("the main process restarts", extra={"action": "main_restarts"})
             self._channel.send(MainExited("replaced"))

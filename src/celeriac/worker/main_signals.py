@@ -9,6 +9,7 @@ from collections import Counter, defaultdict
 from contextlib import suppress
 
 from celeriac.model.errors import ImproperlyConfigured
+from celeriac.runtime.restart import can_restart
 from celeriac.worker.process import STOP_SIGNALS
 
 log = logging.getLogger("celeriac.worker")
@@ -66,7 +67,7 @@ class MainSignals:
     @property
     def restarts(self) -> bool:
         """Whether the worker starts again after its shutdown. A closed terminal also sends SIGHUP; that ends it."""
-        return self._wants_restart and (not self._had_terminal or has_terminal())
+        return self._wants_restart and can_restart() and (not self._had_terminal or has_terminal())
 
     def translate(self, signum: int, source: str = "") -> str | None:
         """Return the name of the shutdown signal to report to the node, or None if there is nothing to report.

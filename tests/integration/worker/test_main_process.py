@@ -178,6 +178,27 @@ def test_without_a_launcher_a_crash_ends_the_worker_and_is_counted(app, start):
     assert [line.split()[0] for line in lines(Path("errors"))] == ["WorkerLostError"]
 
 
+@pytest.mark.proof
+@pytest.mark.parametrize(("cause", "code"), [("hard limit", 70), ("SIGHUP", 0)])
+def test_a_worker_that_multiprocessing_has_started_exits_and_does_not_run_its_parent_again(app, tmp_path, cause, code):
+    program = (
+        "import multiprocessing, sys, main_jobs; work = lambda: sys.exit(main_jobs.app.worker_main()); "
+        "p = multiprocessing.get_context('fork').Process(target=work); p.start(); p.join(); sys.exit(p.exitcode)"
+    )
+    worker = Worker(tmp_path, "-P", "threads", app="main_jobs", program=["-c", program])
+    try:
+        pid = send(app, "publish", "first").get(WAIT_S)
+        if cause == "SIGHUP":
+            os.kill(pid, signal.SIGHUP)
+        else:
+            with pytest.raises(TimeLimitExceeded):
+                send(app, "stuck", time_limit=0.2).get(WAIT_S)
+        assert worker.process.wait(WAIT_S) == code
+        assert life_of(pid) == LIFE[1:]
+    finally:
+        worker.kill_all()
+
+
 def test_a_replacement_that_cannot_import_the_app_is_tried_again(app, start):
     worker = start("threads").ready()
     pid = send(app, "publish", "before").get(WAIT_S)
