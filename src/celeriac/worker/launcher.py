@@ -179,6 +179,7 @@ class _Launcher:
             self._channel.send(MainExited(f"could not be started: {exc}"))
         else:
             if self._main_pid == 0:
+                os.setsid()  # programs that the import starts must not pile up
                 for signum in _FORWARDED:
                     signal.signal(signum, signal.SIG_DFL)
                 signal.pthread_sigmask(signal.SIG_SETMASK, {*mask, signal.SIGHUP})

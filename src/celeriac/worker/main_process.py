@@ -147,7 +147,7 @@ class _MainProcess:
         if self._rendezvous.launcher_pid:
             die_with_parent(self._rendezvous.launcher_pid)  # changing the user has cancelled this
             # As for any child, the programs that tasks start end with this process.
-            with suppress(PermissionError):  # the app has made it a group leader
+            with suppress(PermissionError):  # it is a group leader already
                 os.setsid()
             kill_group_with_writer(self._rendezvous.lifeline_fd)
             signal.signal(CHILD_STACKS_SIGNAL, log_stacks)  # only now, because a terminal sends it too

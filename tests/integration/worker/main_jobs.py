@@ -34,6 +34,8 @@ def send_for_ever():
 note("life", f"import {os.getpid()}")
 if Path("broken").exists():
     raise RuntimeError("a bad deployment")
+if os.environ.get("STARTS_PROGRAM"):
+    note("helpers", subprocess.Popen(["sleep", "60"]).pid)
 if os.environ.get("LOCKS"):
     fcntl.flock(os.open("lock", os.O_CREAT), fcntl.LOCK_EX | fcntl.LOCK_NB)
 if os.environ.get("LISTENS"):

@@ -199,6 +199,14 @@ def test_a_worker_that_multiprocessing_has_started_exits_and_does_not_run_its_pa
         worker.kill_all()
 
 
+@pytest.mark.proof
+def test_programs_that_a_replacement_starts_at_import_end_with_it(app, start):
+    start("threads", STARTS_PROGRAM="1").ready()
+    assert send(app, "crash", 2).get(WAIT_S) == 3
+    _first, second, _current = map(int, lines(Path("helpers")))
+    eventually(lambda: not is_alive(second))
+
+
 def test_a_replacement_that_cannot_import_the_app_is_tried_again(app, start):
     worker = start("threads").ready()
     pid = send(app, "publish", "before").get(WAIT_S)
