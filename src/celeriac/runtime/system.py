@@ -89,7 +89,11 @@ def is_running(pid: int) -> bool:
     except PermissionError:
         pass  # it belongs to another user
     stat = read_proc(f"{pid}/stat")
-    return not stat or stat.rpartition(")")[2].split()[0] not in "ZX"
+    if not stat:
+        return True
+    fields = stat.rpartition(")")[2].split()
+    # The state is that of the first thread, which is a zombie for a moment while another thread calls exec.
+    return (fields[0], fields[17]) != ("Z", "1")
 
 
 def die_with_parent(parent_pid: int) -> None:
@@ -144,6 +148,23 @@ def name_process(name: str) -> None:
     """Set the name shown in process listings, truncated to 15 bytes. Does nothing on other systems."""
     if _IS_LINUX:
         _libc().prctl(_PR_SET_NAME, name.encode()[:15], 0, 0, 0)
+
+
+def listening_descriptors() -> list[int]:
+    """Return the descriptors of this process's listening sockets. Only Linux knows them."""
+    import _socket  # green pools replace the class in `socket`
+
+    found = []
+    for fd in map(int, os.listdir("/proc/self/fd") if read_proc("self/stat") else ()):
+        with suppress(OSError):  # it is not a socket
+            # With this type, a default timeout does not change the descriptor's blocking mode.
+            sock = _socket.socket(type=_socket.SOCK_NONBLOCK, fileno=fd)
+            try:
+                if sock.getsockopt(_socket.SOL_SOCKET, _socket.SO_ACCEPTCONN):
+                    found.append(fd)
+            finally:
+                sock.detach()
+    return found
 
 
 def prefer_for_oom() -> None:

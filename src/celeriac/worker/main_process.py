@@ -12,7 +12,7 @@ import os
 import queue
 import signal
 import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from types import FrameType
 from typing import NoReturn, cast
@@ -23,13 +23,14 @@ from celeriac.model.run import Runnable
 from celeriac.pools.patching import patch_suspended
 from celeriac.pools.pool import facts_of, records_of
 from celeriac.pools.prefork import SlotRef, Sockets
-from celeriac.runtime.restart import begin_restart, export_to_restart, restart_process
+from celeriac.runtime.restart import begin_restart, can_restart, export_to_restart, restart_process
 from celeriac.runtime.signals import worker_ready, worker_shutdown, worker_shutting_down
 from celeriac.runtime.system import adopts_orphans, die_with_parent, kill_group_with_writer, prefer_for_oom
 from celeriac.worker.child.main import map_slot_table, serve_in_main
 from celeriac.worker.ipc import (
     AttachMain,
     ForwardedSignal,
+    MainExited,
     NodeCall,
     PoolEnded,
     ProcessChannel,
@@ -48,6 +49,7 @@ from celeriac.worker.process import (
     fork,
     raise_descriptor_limit,
     reap_orphans,
+    release_descriptors,
     reset_signals_in_forks,
     run_and_exit,
 )
@@ -62,17 +64,23 @@ _EXIT_REPLACE = 70
 
 
 def run_in_main(
-    worker: WorkController, tasks: Mapping[str, Runnable], signals: MainSignals, supervise: Callable[[Rendezvous], int]
+    worker: WorkController,
+    tasks: Mapping[str, Runnable],
+    signals: MainSignals,
+    supervise: Callable[[Rendezvous], int],
+    listening: Sequence[int],
 ) -> int:
     """Run tasks in this process until the worker ends, and return the exit code. After SIGHUP this does not return.
 
-    `supervise` is called in a forked process, unless an earlier main process of this worker has done so.
+    `supervise` is called in a forked process, unless an earlier main process of this worker has done so. That process
+    gives up the sockets in `listening`, so that the next main process can bind their addresses.
     """
     rendezvous = find_rendezvous() or Rendezvous(os.getpid(), *descriptor_pair())
     if rendezvous.server_fd >= 0:
         with patch_suspended(worker.config.green_pool):
             if fork() == 0:
                 os.close(rendezvous.client_fd)
+                release_descriptors(listening)
                 run_and_exit(lambda: supervise(rendezvous))
         os.close(rendezvous.server_fd)
     keep_rendezvous(replace(rendezvous, server_fd=-1))
@@ -139,7 +147,7 @@ class _MainProcess:
         if self._rendezvous.launcher_pid:
             die_with_parent(self._rendezvous.launcher_pid)  # changing the user has cancelled this
             # As for any child, the programs that tasks start end with this process.
-            with suppress(PermissionError):  # the app has made it a group leader
+            with suppress(PermissionError):  # it is a group leader already
                 os.setsid()
             kill_group_with_writer(self._rendezvous.lifeline_fd)
             signal.signal(CHILD_STACKS_SIGNAL, log_stacks)  # only now, because a terminal sends it too
@@ -208,6 +216,7 @@ class _MainProcess:
                 os.waitpid(ended.pid, 0)
         if ended.restart_environment is not None and self._rendezvous.launcher_pid:
             begin_restart()
+            _exit_with_handlers(0)  # a normal exit would wait for the app's threads
         elif ended.restart_environment is not None and not self._is_restart_cancelled:
             keep_rendezvous(None)
             for name, value in ended.restart_environment.items():
@@ -235,8 +244,14 @@ class _MainProcess:
             _exit_with_handlers(0)
         elif self._rendezvous.launcher_pid:
             exit_now(_EXIT_REPLACE)
+        elif not self._is_stopping and not can_restart():
+            text = "the worker exits, because a process that multiprocessing has started cannot be replaced"
+            log.error(text, extra={"action": "main_cannot_restart"})
+            self._hub.exit_code = _EXIT_REPLACE
+            self._request_stop()
         elif not self._is_stopping:
             log.warning("the main process restarts", extra={"action": "main_restarts"})
+            self._channel.send(MainExited("replaced"))
             restart_process()
 
     # On the thread for user code.

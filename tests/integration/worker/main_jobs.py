@@ -2,9 +2,11 @@
 
 import contextlib
 import ctypes
+import fcntl
 import os
 import queue
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -32,7 +34,14 @@ def send_for_ever():
 note("life", f"import {os.getpid()}")
 if Path("broken").exists():
     raise RuntimeError("a bad deployment")
-threading.Thread(target=send_for_ever, daemon=True).start()
+if os.environ.get("STARTS_PROGRAM"):
+    note("helpers", subprocess.Popen(["sleep", "60"]).pid)
+if os.environ.get("LOCKS"):
+    fcntl.flock(os.open("lock", os.O_CREAT), fcntl.LOCK_EX | fcntl.LOCK_NB)
+if os.environ.get("LISTENS"):
+    server = socket.create_server(("127.0.0.1", int(Path("port").read_text()) if Path("port").exists() else 0))
+    Path("port").write_text(str(server.getsockname()[1]))
+threading.Thread(target=send_for_ever, daemon=not os.environ.get("BLOCKS_EXIT")).start()
 
 
 def on_signal(signal, sender, **_):

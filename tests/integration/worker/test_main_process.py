@@ -17,6 +17,7 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac.exceptions import TimeLimitExceeded, WorkerLostError
+from celeriac.runtime.system import is_running, read_proc
 
 from .conftest import HERE, SCALE, Worker, eventually, is_alive, lines, name_of
 
@@ -100,7 +101,8 @@ def test_a_task_in_a_child_can_ask_whether_its_worker_is_stopping(app, start, po
 
 @pools("threads")
 def test_a_segmentation_fault_is_survived_and_counted(app, start, pool):
-    worker = start(pool, "--pidfile", "pid").ready()
+    """Each new main process can bind the port that the app opens at import."""
+    worker = start(pool, "--pidfile", "pid", LISTENS="1").ready()
     node = worker.node
     assert send(app, "crash", 2).get(WAIT_S) == 3
     assert eventually(lambda: lines(Path("sent"))) == ["survived"]  # also the last attempt is not in a fork
@@ -117,7 +119,7 @@ def test_a_segmentation_fault_is_survived_and_counted(app, start, pool):
 @both_starts
 @pools("solo")
 def test_a_task_that_ignores_its_hard_limit_ends_with_its_process(app, start, pool, is_program):
-    worker = start(pool, is_program=is_program).ready()
+    worker = start(pool, is_program=is_program, LISTENS="1").ready()
     with pytest.raises(TimeLimitExceeded):
         send(app, "stuck", not is_program, time_limit=0.2, link_error=app.signature("main_jobs.on_error")).get(WAIT_S)
     pid = send(app, "publish", "next").get(WAIT_S)
@@ -154,6 +156,57 @@ def test_sighup_restarts_the_worker_under_its_process_id(app, start, pool, is_pr
     assert [line.split()[0] for line in lines(Path("life"))] == LIFE * 3
 
 
+@pytest.mark.proof
+@both_starts
+def test_a_restart_does_not_wait_for_the_threads_of_the_app(start, is_program):
+    worker = start("threads", is_program=is_program, BLOCKS_EXIT="1").ready()
+    worker.process.send_signal(signal.SIGHUP)
+    eventually(lambda: worker.output().count("ready for tasks") == 2, 20)
+
+
+@pytest.mark.proof
+def test_without_a_launcher_a_crash_ends_the_worker_and_is_counted(app, start):
+    result = send(app, "crash", 9, link_error=app.signature("main_jobs.on_error"))
+    for _ in range(3):
+        worker = start("threads", is_program=True)
+        assert worker.process.wait(WAIT_S) == -signal.SIGSEGV
+        eventually(lambda worker=worker: "lost its process (the main process died)" in worker.output())
+    start("threads", is_program=True)
+    with pytest.raises(WorkerLostError):
+        result.get(WAIT_S)
+    assert len(lines(Path("crashes"))) == 3
+    assert [line.split()[0] for line in lines(Path("errors"))] == ["WorkerLostError"]
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize(("cause", "code"), [("hard limit", 70), ("SIGHUP", 0)])
+def test_a_worker_that_multiprocessing_has_started_exits_and_does_not_run_its_parent_again(app, tmp_path, cause, code):
+    program = (
+        "import multiprocessing, sys, main_jobs; work = lambda: sys.exit(main_jobs.app.worker_main()); "
+        "p = multiprocessing.get_context('fork').Process(target=work); p.start(); p.join(); sys.exit(p.exitcode)"
+    )
+    worker = Worker(tmp_path, "-P", "threads", app="main_jobs", program=["-c", program])
+    try:
+        pid = send(app, "publish", "first").get(WAIT_S)
+        if cause == "SIGHUP":
+            os.kill(pid, signal.SIGHUP)
+        else:
+            with pytest.raises(TimeLimitExceeded):
+                send(app, "stuck", time_limit=0.2).get(WAIT_S)
+        assert worker.process.wait(WAIT_S) == code
+        assert life_of(pid) == LIFE[1:]
+    finally:
+        worker.kill_all()
+
+
+@pytest.mark.proof
+def test_programs_that_a_replacement_starts_at_import_end_with_it(app, start):
+    start("threads", STARTS_PROGRAM="1").ready()
+    assert send(app, "crash", 2).get(WAIT_S) == 3
+    _first, second, _current = map(int, lines(Path("helpers")))
+    eventually(lambda: not is_alive(second))
+
+
 def test_a_replacement_that_cannot_import_the_app_is_tried_again(app, start):
     worker = start("threads").ready()
     pid = send(app, "publish", "before").get(WAIT_S)
@@ -164,6 +217,18 @@ def test_a_replacement_that_cannot_import_the_app_is_tried_again(app, start):
     Path("broken").unlink()
     assert result.get(WAIT_S) != pid
     assert worker.stop() == 0
+
+
+@pytest.mark.proof
+def test_the_whole_worker_restarts_if_no_replacement_starts_and_exits_if_that_fails_too(app, start):
+    worker = start("threads", LOCKS="1").ready()
+    assert send(app, "crash", 1).get(WAIT_S) == 2
+    assert "restarting the whole worker" in worker.output()
+    Path("broken").touch()
+    send(app, "crash", 1)
+    assert worker.process.wait(WAIT_S) == os.EX_SOFTWARE
+    (waiting,) = app.producer.broker().peek("celery", 5, "ready")
+    assert waiting.crashes == 1
 
 
 @pytest.mark.parametrize(
@@ -223,3 +288,15 @@ def test_the_worker_exits_with_the_code_that_user_code_asks_for(start, pool, whe
 def test_programs_that_a_step_runs_have_their_exit_codes_and_default_signals(start):
     start("prefork", "-c", "1", RUNS_PROGRAMS="1").ready()
     assert lines(Path("programs")) == ["3", "-15", "-2", "-1"]
+
+
+def test_a_process_whose_first_thread_has_ended_is_still_running():
+    """Linux shows it as a zombie, as it does a main process that is replacing itself from another thread."""
+    program = "threading.Thread(target=time.sleep, args=[600]).start(); ctypes.CDLL(None).pthread_exit(0)"
+    with subprocess.Popen([sys.executable, "-c", f"import ctypes, threading, time; {program}"]) as process:
+        try:
+            eventually(lambda: ") Z " in read_proc(f"{process.pid}/stat"))
+            assert is_running(process.pid)
+        finally:
+            process.kill()
+        eventually(lambda: not is_running(process.pid))
