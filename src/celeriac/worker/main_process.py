@@ -14,6 +14,7 @@ import signal
 import socket
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from types import FrameType
 from typing import NoReturn, cast
 
@@ -188,14 +189,11 @@ class _MainProcess:
 
     def _on_serving(self) -> None:
         if not self._is_ready:
-            self._hub.call(self._send_ready)
+            self._hub.call(partial(self._worker.on_consumer_ready, self._worker.consumer))
+            self._hub.call(partial(worker_ready.send, self._worker.consumer))
             if self._hub.exit_code is not None:
                 raise SystemExit(self._hub.exit_code)  # before it takes a task
             self._is_ready = True
-
-    def _send_ready(self) -> None:
-        self._worker.on_consumer_ready(self._worker.consumer)
-        worker_ready.send(self._worker.consumer)
 
     def _finish(self, ended: WorkerEnded) -> int:
         """Restart, or return the exit code and leave the process to the program that started the worker."""
@@ -232,7 +230,7 @@ class _MainProcess:
 
     def _send_shutdown(self) -> None:
         if self._is_stopping:  # otherwise the worker never started
-            self._hub.call(lambda: worker_shutdown.send(self._worker))
+            self._hub.call(partial(worker_shutdown.send, self._worker))
 
     def _quit(self) -> None:
         """End the tasks that are still running, by ending this process or replacing it."""
@@ -268,7 +266,7 @@ class _MainProcess:
         if isinstance(message, ShuttingDown):
             self._is_stopping = True
             arguments = {"sig": message.sig, "how": message.how, "exitcode": message.exitcode}
-            self._hub.call(lambda: worker_shutting_down.send(self._worker.hostname, **arguments))
+            self._hub.call(partial(worker_shutting_down.send, self._worker.hostname, **arguments))
         elif isinstance(message, QuitMain):
             self._quit()
         elif isinstance(message, ServePool):

@@ -283,6 +283,7 @@ def test_the_worker_exits_with_the_code_that_user_code_asks_for(start, pool, whe
         eventually(lambda: "worker_ready" in " ".join(lines(Path("life"))), 20)
         worker.process.terminate()
     assert worker.process.wait(WAIT_S) == 3
+    assert (f"a receiver of {where} asked the worker to stop: 3" in worker.output()) == where.startswith("worker_")
 
 
 def test_programs_that_a_step_runs_have_their_exit_codes_and_default_signals(start):

@@ -21,6 +21,7 @@ from datetime import datetime
 from functools import partial
 from typing import Any
 
+from celeriac.runtime.dispatch import Signal
 from celeriac.runtime.throttle import LogThrottle
 from celeriac.runtime.wakeup import Wakeup
 from celeriac.worker.process import exit_code_of
@@ -37,6 +38,8 @@ def name_of(function: Any) -> str:
     """Return the name of a function or method for a log line."""
     while isinstance(function, partial):
         function = function.func
+    if isinstance(signal := getattr(function, "__self__", None), Signal):
+        return f"a receiver of {signal.name}"
     return getattr(function, "__qualname__", None) or repr(function)
 
 

@@ -164,7 +164,8 @@ class UserComponents:
         self._deadline_at = time.monotonic() + (float("inf") if request.grace_s is None else request.grace_s)
         how = "Cold" if is_cold else "Warm"
         if self._tell_main is None:
-            self._hub.call_soon(self._send_shutting_down, signal_name, how, request.code)
+            arguments = {"sig": signal_name, "how": how, "exitcode": request.code}
+            self._hub.call_soon(partial(worker_shutting_down.send, self._worker.hostname, **arguments))
         else:
             self._tell_main(signal_name, how, request.code)
         self._hub.call_soon(partial(self._consumer.blueprint.stop, self._consumer, terminate=is_cold))
@@ -187,9 +188,6 @@ class UserComponents:
 
     def _step_info(self) -> dict[str, Any]:
         return {**self._worker.blueprint.info(self._worker), **self._consumer.blueprint.info(self._consumer)}
-
-    def _send_shutting_down(self, sig: str, how: str, exitcode: int) -> None:
-        worker_shutting_down.send(self._worker.hostname, sig=sig, how=how, exitcode=exitcode)
 
     def _stop_steps(self) -> None:
         for parent in (self._consumer, self._worker):
