@@ -150,6 +150,11 @@ class AsyncioHost:
 
     # Control frames, on the control thread.
 
+    def receive_jobs(self) -> bool:
+        """Queue the jobs that the node has sent. Return False if it has disconnected."""
+        with self._registry.lock:
+            return self._receive_locked()
+
     def recall(self, seqs: frozenset[int] | None) -> None:
         """Return the given jobs (all if None) to the node, unless they have started."""
         back: list[JobFrame] = []

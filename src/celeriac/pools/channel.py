@@ -9,7 +9,7 @@ import threading
 from collections.abc import Callable
 from typing import Protocol
 
-from celeriac.pools.prefork import Sockets
+from celeriac.pools.prefork import Sockets, catch_up
 from celeriac.wire.ipc import (
     ExitFrame,
     FrameReader,
@@ -25,6 +25,10 @@ from celeriac.wire.ipc import (
 
 class ControlHandler(Protocol):
     """The handler of the node's control frames. Its methods are called on the control thread."""
+
+    def receive_jobs(self) -> bool:
+        """Queue the jobs that the node has sent. Return False if it has disconnected."""
+        ...
 
     def recall(self, seqs: frozenset[int] | None) -> None:
         """Return the given jobs (all if None) to the node, unless they have started."""
@@ -141,6 +145,7 @@ class NodeChannel:
                 self.flush()
                 for frame in reader.feed(data):
                     if isinstance(frame, RecallFrame):
+                        catch_up(self._reader, frame, handler.receive_jobs)
                         handler.recall(frozenset(frame.seqs))
                     elif isinstance(frame, InterruptFrame):
                         handler.break_in(frame)

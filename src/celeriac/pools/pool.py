@@ -120,7 +120,7 @@ class _ChildSlots:
 class _ChildConnection:
     """The sockets of one child and their buffers."""
 
-    __slots__ = ("broken", "child", "control", "control_out", "data", "out", "pid", "reader")
+    __slots__ = ("broken", "child", "control", "control_out", "data", "out", "pid", "reader", "submitted_bytes")
 
     def __init__(self, child: int, spawned: Spawned) -> None:
         self.child = child
@@ -129,6 +129,7 @@ class _ChildConnection:
         self.control = spawned.control
         self.out = bytearray()
         """Unsent bytes for the data socket. While there are any, the selector watches for writability."""
+        self.submitted_bytes = 0
         self.control_out = bytearray()
         """Unsent bytes for the control socket."""
         self.reader = FrameReader(from_child=True)
@@ -218,6 +219,7 @@ class HostedPool(Pool):
                 raise
             # The message bodies are too large for one frame.
             return self.submit(child, jobs[:half]) and self.submit(child, jobs[half:])
+        connection.submitted_bytes += len(frame)
         if connection.out:
             connection.out += frame
             return True
@@ -238,7 +240,8 @@ class HostedPool(Pool):
 
     def recall(self, child: int, seqs: Sequence[int]) -> None:
         """Ask a child to return unstarted jobs. A `ReturnedFrame` follows unless the child dies first."""
-        self._send_control(child, RecallFrame(tuple(seqs)))
+        if (connection := self._connections.get(child)) is not None:
+            self._send_control(child, RecallFrame(tuple(seqs), connection.submitted_bytes))
 
     def retire(self, child: int) -> None:
         """Ask a child to exit after its current job."""

@@ -45,6 +45,7 @@ from celeriac.wire.ipc import WaitingFrame as Waiting
 
 _WAIT_MS = 1000
 _PART_WAIT_S = 1.0
+_CATCH_UP_POLL_S = 0.001
 SOFT_SIGNAL = signal.SIGUSR1
 """The signal that makes a child check whether its current job has a soft interrupt pending."""
 
@@ -244,12 +245,17 @@ class PreforkHost:
                 return
             for frame in reader.feed(data):
                 if isinstance(frame, RecallFrame):
+                    catch_up(self._reader, frame, self._receive_jobs)
                     self._give_back(frozenset(frame.seqs))
                 elif isinstance(frame, ExitFrame):
                     with self._lock:
                         self._leaving = True
                     self._give_back(None)
                     self._wake()
+
+    def _receive_jobs(self) -> bool:
+        with self._lock:
+            return self._receive()
 
     def _wake(self) -> None:
         """Wake the main thread by shutting down the data socket for reading."""
@@ -280,6 +286,13 @@ class PreforkHost:
     def _on_soft_signal(self, _signum: int, _frame: FrameType | None) -> None:
         if self.is_asked_to_stop():
             self._break_in(SoftTimeLimitExceeded())
+
+
+def catch_up(reader: FrameReader, recall: RecallFrame, receive: Callable[[], bool]) -> None:
+    """Call `receive`, which feeds `reader`, until the jobs that a recall has overtaken are here or it returns False."""
+    while (before := reader.fed_bytes) < recall.after_bytes and receive():
+        if reader.fed_bytes == before:
+            time.sleep(_CATCH_UP_POLL_S)  # eventlet lets only one greenlet wait for a socket
 
 
 def pack_failure(job: JobFrame, error: Exception, retiring: bool, perform: Performer) -> bytes:

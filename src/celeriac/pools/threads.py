@@ -57,6 +57,13 @@ class ThreadsHost:
 
     # Control frames.
 
+    def receive_jobs(self) -> bool:
+        """Queue the jobs that the node has sent. Return False if it has disconnected."""
+        with self._registry.lock:
+            jobs = self._channel.receive()
+            self._executor.waiting.extend(jobs or ())
+            return jobs is not None
+
     def recall(self, seqs: frozenset[int] | None) -> None:
         """Return the given jobs (all if None) to the node, unless they have started."""
         with self._registry.lock:

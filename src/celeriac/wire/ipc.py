@@ -55,6 +55,8 @@ class RecallFrame(Struct, frozen=True, gc=False, array_like=True, tag="recall"):
     """Node to child, on the control socket: return these jobs if they have not started."""
 
     seqs: tuple[int, ...]
+    after_bytes: int
+    """The bytes for the data socket so far. This frame can overtake them, so the child reads them before it answers."""
 
 
 class ExitFrame(Struct, frozen=True, gc=False, array_like=True, tag="leave"):
@@ -150,11 +152,13 @@ class FrameReader:
         self._parts: list[bytes] = []
         """The received start of the next frame."""
         self._missing = 0
+        self.fed_bytes = 0
         self.wanted = _RECEIVE_BYTES
         """How many bytes to ask the socket for. It is larger while the rest of a large frame is outstanding."""
 
     def feed(self, data: bytes) -> list[Any]:
         """Add received bytes and return the completed frames in order. Raise `DecodeError` if the stream is corrupt."""
+        self.fed_bytes += len(data)
         if self._parts:
             self._parts.append(data)
             self._missing -= len(data)

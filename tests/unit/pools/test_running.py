@@ -72,6 +72,14 @@ def test_a_recall_during_bodies_returns_what_has_not_begun_and_only_that(host, m
     assert [board[seq] for seq in seqs[mode.slots : mode.slots + 3]] == [0] * 3
 
 
+def test_a_recall_returns_the_jobs_that_are_still_on_their_way_to_the_child(host, mode):
+    """The node takes a job that is not returned as started, and would fail it at its time limit."""
+    hosting = host(mode)
+    hosting.begun(*hosting.jobs(mode.slots, "hold"))
+    seqs = [seq for _ in range(3) for seq in hosting.jobs(20, "hold", "x" * 100_000)]
+    assert hosting.recalled(seqs) == set(seqs)
+
+
 def test_a_recall_is_answered_while_a_body_lets_nobody_else_run(host, mode):
     hosting = host(mode)
     first = hosting.job("spin")
