@@ -160,6 +160,25 @@ def test_a_killed_run_frees_its_overlap_key_although_its_message_is_never_run_ag
 
 @pytest.mark.proof
 @pytest.mark.filterwarnings("ignore:.*not registered")
+def test_a_dropped_copy_of_a_run_does_not_free_the_overlap_key_of_that_run(site):
+    here = site()
+    schedules = here.app.schedules
+    schedules.add("hold", "hold", here.app.now(), args=["hold"], overlap="skip")
+    assert here.beat(DIES_AFTER_SENDING="1", LEASE_S="0.2").wait(30 * SCALE) == -signal.SIGKILL
+    here.beat()
+    eventually(lambda: schedules.get("hold").total_run_count)
+    first = here.worker("-c", "1", "-P", "prefork")
+    eventually(lambda: here.lines("hold"))
+    second = here.worker("-c", "1", "-n", "second")
+    eventually(lambda: "has sent this run twice" in second.output())
+    time.sleep(1)  # for the node to notice that the copy has left its child
+    with pytest.raises(TaskRevokedError, match="previous run has not finished"):
+        schedules.trigger("hold").get(timeout=10 * SCALE)
+    first.kill_all()
+
+
+@pytest.mark.proof
+@pytest.mark.filterwarnings("ignore:.*not registered")
 def test_the_overlap_key_of_a_run_whose_process_is_blocked_is_renewed(site):
     here = site()
     store = here.app.state_store.open("test")

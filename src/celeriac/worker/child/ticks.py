@@ -48,7 +48,7 @@ def overlap_lock(job: JobFrame) -> tuple[str, bytes] | None:
     mark = headers.mark
     if mark is None or mark.id != job.message.id or not mark.overlap_key:
         return None
-    return mark.overlap_key, f"{mark.id} {headers.retries} {job.attempt}".encode()
+    return mark.overlap_key, f"{mark.id} {mark.copy} {headers.retries} {job.attempt}".encode()
 
 
 class TickGuard:
