@@ -101,19 +101,27 @@ def _canonical(value: Any) -> str:
         return json.dumps(value)
     if isinstance(value, bytes):
         return f"b'{value.hex()}'"
-    if isinstance(value, Mapping):
-        items = [f"{_canonical(key)}:{_canonical(item)}" for key, item in value.items()]
-        return "{" + ",".join(items if isinstance(value, OrderedDict) else sorted(items)) + "}"
-    if isinstance(value, (list, tuple)):
-        return "[" + ",".join(map(_canonical, value)) + "]"
-    if isinstance(value, (set, frozenset)):
-        return "<" + ",".join(sorted(map(_canonical, value))) + ">"
+    if isinstance(value, (Mapping, list, tuple, set, frozenset)):
+        is_plain = type(value).__module__ in {"builtins", "collections"}
+        return _items_of(value) + ("" if is_plain else _canonical([type(value), getattr(value, "__dict__", None)]))
     state = value.__qualname__ if isinstance(value, (type, FunctionType)) else _state_of(value)
     if not isinstance(state, str):
         return f"({_canonical(state)})"
     if isinstance(value, FunctionType) and "<" in state:
         raise TypeError(f"the name of {value!r} does not identify it")
     return f"@{getattr(value, '__module__', '')}.{state}"
+
+
+def _items_of(value: Any) -> str:
+    if isinstance(value, (list, tuple)):
+        return "[" + ",".join(map(_canonical, value)) + "]"
+    if not isinstance(value, Mapping):
+        return "<" + ",".join(sorted(map(_canonical, value))) + ">"
+    is_ordered = isinstance(value, OrderedDict)
+    # A subclass's `items` may leave out values, as that of Django's QueryDict does.
+    pairs = dict.items(value) if isinstance(value, dict) and not is_ordered else value.items()
+    items = [f"{_canonical(key)}:{_canonical(item)}" for key, item in pairs]
+    return "{" + ",".join(items if is_ordered else sorted(items)) + "}"
 
 
 def _state_of(value: Any) -> object:

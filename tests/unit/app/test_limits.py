@@ -7,7 +7,7 @@ import os
 import subprocess
 import sys
 import threading
-from collections import OrderedDict, deque
+from collections import OrderedDict, deque, namedtuple
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from datetime import date, timedelta
@@ -16,6 +16,7 @@ from pathlib import Path
 import msgspec
 import pydantic
 import pytest
+from django.utils.datastructures import MultiValueDict
 
 from celeriac import Celeriac, group
 from celeriac.contrib.testing.sandbox import Sandbox
@@ -136,6 +137,15 @@ class Slotted:
         self.body = body
 
 
+Email, Phone = namedtuple("Email", "to"), namedtuple("Phone", "to")  # noqa: PYI024
+
+
+class Page(list):
+    def __init__(self, number):
+        super().__init__([1])
+        self.number = number
+
+
 def groups_of_equal_values():
     return [
         *([kind(body), kind(body)] for kind in (Mail, Note, Slotted) for body in ("a", "b")),
@@ -143,6 +153,8 @@ def groups_of_equal_values():
         [[1], (1,)],
         [{"a": 1, "b": 2}, {"b": 2, "a": 1}],
         [OrderedDict(b=2, a=1)],
+        *([kind(value), kind(value)] for kind in (Email, Phone, Page) for value in (1, 2)),
+        *([MultiValueDict({"a": [first, 0]}), MultiValueDict({"a": [first, 0]})] for first in (1, 2)),
         [Mail({0, 8, "a", "b"}), Mail({"b", "a", 8, 0})],
         [Login(password="a"), Login(password="a", tries=3)],
         [Login(password="b")],
