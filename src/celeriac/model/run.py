@@ -37,6 +37,12 @@ class ResultPolicy(Struct, frozen=True):
     written_by_task: bool = False
     """Whether a task's process writes its records. Backends that are written for Celery need the task's request."""
 
+    def lifetime_s(self, task: TaskPolicy | None) -> float | None:
+        """Return how long a task's result is kept. That of a unique task outlasts its period, because equal calls get it."""
+        if task is None or task.unique is None or self.expires_s is None:
+            return self.expires_s
+        return task.unique.for_s + self.expires_s
+
 
 class _Base:
     """Python allows adding a base to a class later only if it has one already. The `celery` package adds billiard's."""

@@ -39,6 +39,22 @@ def cluster(broker_url, tmp_path, monkeypatch, request):
     jobs.app.close()
 
 
+def test_the_result_of_a_unique_call_is_kept_for_its_period(redis_url, redis_server, tmp_path, monkeypatch):
+    monkeypatch.setenv("CELERY_BROKER_URL", redis_url)
+    monkeypatch.setenv("CELERY_RESULT_BACKEND", redis_url)
+    jobs = SimpleNamespace(**runpy.run_path(shutil.copy(HERE / "limit_jobs.py", tmp_path), run_name="limit_jobs"))
+    worker = Worker(tmp_path, "-c", "1", "--", "result_expires=600", app="limit_jobs")
+    try:
+        results = [jobs.unique.delay(1), jobs.free.delay()]
+        assert [result.get(WAIT_S) for result in results] == [1, "free"]
+        with redis_server.client() as client:
+            unique_s, ordinary_s = (client.ttl(f"celery-task-meta-{result.id}") for result in results)
+        assert ordinary_s <= 600 < jobs.unique.unique_for < unique_s
+    finally:
+        worker.kill_all()
+        jobs.app.close()
+
+
 def most_at_once(notes):
     return max(accumulate(1 if note.startswith("+") else -1 for note in notes))
 

@@ -483,7 +483,7 @@ def _bare_records(
         head.id,
         head.group,
         head.parent_id,
-        expires_s=env.results.expires_s,
+        expires_s=env.results.lifetime_s(policy),
         reply_to=message.reply_to,
         serializer=env.serializer,
     )
