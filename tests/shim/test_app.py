@@ -76,6 +76,20 @@ def test_the_defaults_are_celerys_and_a_native_app_keeps_its_own(run):
     """)
 
 
+def test_assigning_none_to_a_setting_that_takes_a_string_warns_and_selects_its_default(run):
+    """Celery 5.7 accepts the assignment, and Mayan EDMS 4.12 makes it when its default queue is removed."""
+    run("""
+        import pytest
+        from celery import Celery
+        app = Celery(broker="memory://", namespace="SHOP")
+        with pytest.warns(Warning, match="task_default_queue: None is not a string .'celery' is used"):
+            for name in ("task_default_queue", "CELERY_DEFAULT_QUEUE", "SHOP_TASK_DEFAULT_QUEUE"):
+                app.conf.task_default_queue = "orders"
+                app.conf[name] = None
+                assert app.conf.task_default_queue == "celery"
+    """)
+
+
 def test_mistakes_warn_once_and_invalid_signatures_raise_when_they_are_sent(run):
     done = run("""
         import warnings, pytest

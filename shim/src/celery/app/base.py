@@ -16,9 +16,11 @@ import celeriac
 from celeriac.adapters.table import backend_row
 from celeriac.app.decorators import check_task_options
 from celeriac.app.task import TaskBase
+from celeriac.model.errors import ImproperlyConfigured
+from celeriac.model.tolerance import refuse_or_warn
 from celeriac.settings import Settings
 from celeriac.settings.adapters import backend_url
-from celeriac.settings.defaults import OLD_NAMES
+from celeriac.settings.defaults import OLD_NAMES, SETTINGS
 from celeriac.settings.sources import read_source, resolve
 from celery._bound import bound_class
 from celery._extend import derived, extends, positional
@@ -70,7 +72,12 @@ class _Settings:
         # A name with the app's namespace means the same as in a configuration module.
         prefix = f"{(getattr(self.owner, 'namespace', None) or '').rstrip('_')}_"
         if prefix != "_" and key.startswith(prefix) and key not in OLD_NAMES:
-            _set_setting(self, key.removeprefix(prefix).lower(), value)
+            self[key.removeprefix(prefix).lower()] = value
+        # Programs assign None to withdraw a name, such as that of the default queue. Celery fails only if it is used.
+        setting = SETTINGS.get(OLD_NAMES.get(key, key))
+        if value is None and setting is not None and setting.kind == "text":
+            value = setting.default
+            refuse_or_warn(ImproperlyConfigured(f"setting {key}: None is not a string"), f"{value!r} is used")
         _set_setting(self, key, value)
 
     def value_set_for(self: Any, key: str) -> bool:
