@@ -137,6 +137,20 @@ def test_a_solo_worker_and_eager_calls_run_batches_of_one(own_clicks):
     assert (own_clicks.value("eager"), own_clicks.value("member")) == ([8], [9])
 
 
+def test_an_embedded_worker_fills_batches_and_runs_the_rest_when_it_stops(own_clicks):
+    program = """
+from clicks import *
+from celery.contrib.testing.worker import start_worker
+
+with start_worker(app, shutdown_timeout=60):
+    results = [by_count.delay(number) for number in range(4)]
+    assert plain.delay().get(timeout=60) == "plain"
+    full = [result.get(timeout=60) for result in results[:3]]
+print(full, results[3].result)
+"""
+    assert "[[0, 1, 2], [0, 1, 2], [0, 1, 2]] [3]" in own_clicks.run("-c", program)
+
+
 # The others
 
 

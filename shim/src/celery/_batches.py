@@ -10,11 +10,12 @@ import asyncio
 import contextvars
 import logging
 import mmap
+import threading
 import time
-from collections.abc import Iterable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent import futures
 from contextlib import suppress
-from functools import cached_property
+from functools import cache, cached_property
 from itertools import islice
 from typing import Any, NoReturn
 
@@ -25,6 +26,7 @@ from msgspec.structs import replace
 from celeriac.model.context import Context
 from celeriac.model.errors import CeleriacError, Ignore
 from celeriac.model.policy import PoolPolicy, TaskPolicy
+from celeriac.result.in_tasks import waiting
 from celeriac.runtime.signals import worker_shutting_down
 from celeriac.worker.config import WorkerConfig
 
@@ -41,6 +43,8 @@ _REQUEST_FIELDS = (
     "reply_to", "correlation_id", "hostname", "delivery_info", "args", "kwargs",
 )  # fmt: skip
 
+_starting = threading.Lock()
+"""Held by a thread of an embedded worker while it may be creating a buffer or the loop."""
 _shutting_down = mmap.mmap(-1, 1)
 """One byte that the node sets and the children read. They share it because they are forked after this import."""
 
@@ -93,22 +97,33 @@ class _Buffering:
         )
 
     def perform(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Return a coroutine that waits for the message's batch or, outside the asyncio pool, run a batch of one."""
+        """Return a coroutine that waits for the message's batch or, outside the asyncio pool, end the message."""
         context = self.request
         if context.is_eager:
             # `Batches.apply` has already built the batch, except in a workflow.
             is_batch = args and isinstance(args[0], list) and args[0] and isinstance(args[0][0], SimpleRequest)
             return super().perform(args if is_batch else ([_request_of(context, self)],), {})
-        try:
-            asyncio.get_running_loop()
-        except RuntimeError:
-            pass  # the solo pool; the batch runs outside this block, so that its errors have no such context
-        else:
-            return self._waiting.add(_request_of(context, self), self._wait_s(context))
+        request, wait_s = _request_of(context, self), self._wait_s(context)
+        if _succeeds(asyncio.get_running_loop):
+            return self._waiting.add(request, wait_s)
+        if _succeeds(waiting):
+            self._wait_on_thread(request, wait_s)
         if not self._has_warned:
             self._has_warned = True
-            logger.warning("Task %s gets batches of one message: a solo or embedded worker cannot buffer", self.name)
-        raise _ending(_run_batch(self, [_request_of(context, self)]))
+            logger.warning("Task %s gets batches of one message: a solo worker cannot buffer", self.name)
+        raise _ending(_run_batch(self, [request]))
+
+    def _wait_on_thread(self, request: SimpleRequest, wait_s: float) -> NoReturn:
+        """Wait for the batch in an embedded worker, which starts another thread for each one that waits."""
+        with _starting:
+            added = asyncio.run_coroutine_threadsafe(self._waiting.add(request, wait_s), _background_loop())
+        try:
+            with waiting():
+                while not added.done():
+                    futures.wait([added], _POLL_S)  # a longer wait would delay the task's termination
+        finally:
+            added.cancel()
+        raise added.exception()
 
     def _wait_s(self, context: Context) -> float:
         """Return how long a message may wait for others."""
@@ -130,7 +145,7 @@ class _Buffer:
         """Each message's request and the monotonic time at which it is due, in order of arrival."""
         self._arrived = asyncio.Event()
         self._flusher: asyncio.Task[None] | None = None
-        self._thread = ThreadPoolExecutor(1, "batches")
+        self._thread = futures.ThreadPoolExecutor(1, "batches")
 
     async def add(self, request: SimpleRequest, wait_s: float) -> NoReturn:
         """Wait until a batch with this request has run, which begins within `wait_s` unless others are running."""
@@ -163,6 +178,22 @@ class _Buffer:
             for done in members:
                 if not done.done():
                     done.set_result(error)
+
+
+@cache
+def _background_loop() -> asyncio.AbstractEventLoop:
+    """Return the event loop on which the buffers of embedded workers run."""
+    loop = asyncio.new_event_loop()
+    threading.Thread(target=loop.run_forever, name="batch-buffers", daemon=True).start()
+    return loop
+
+
+def _succeeds(call: Callable[[], object]) -> bool:
+    try:
+        call()
+    except RuntimeError:
+        return False
+    return True
 
 
 def _request_of(context: Context, task: Any) -> SimpleRequest:
