@@ -19,7 +19,6 @@ from celeriac import (
     current_task,
     group,
     maybe_patch_concurrency,
-    maybe_signature,
     shared_task,
     signature,
     subtask,
@@ -31,6 +30,7 @@ from celeriac._state import set_default_app_factory
 from celeriac.model.tolerance import tolerate_mistakes
 from celeriac.runtime import logger_names
 from celery import _agents, _canvas, _codecs, _hook, _results, _signatures, _state, _tasks  # noqa: F401 - imported for their effect
+from celery._canvas import maybe_signature
 from celery.app.base import Celery, default_app
 
 

@@ -8,6 +8,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+import celeriac
 from celeriac import Signature, chain, chord, chunks, group, xmap, xstarmap
 from celeriac.canvas.chord_signature import build_header_group
 from celeriac.canvas.mapping import as_node
@@ -15,6 +16,11 @@ from celeriac.model.canvas import Chain, Leaf, as_signatures
 from celery._extend import extends
 
 _apply = Signature.apply
+
+
+def maybe_signature(d: Any, app: Any = None, clone: bool = False) -> Any:
+    """Convert a dictionary to a signature. Anything else, such as a mock, is returned as it is."""
+    return celeriac.maybe_signature(d, app, clone) if isinstance(d, (Mapping, Signature)) else d
 
 
 def _key(name: str, attribute: Any) -> property:

@@ -38,8 +38,8 @@ RULES = (
     Rule(
         """celery celery.* builtins:object
         celeriac:chord celeriac.model.context:Context celery.app.amqp:Queues celery.beat:BeatLazyFunc celery.beat:Scheduler
-        celery.bootsteps:Step celeriac.events.state:Worker celery.loaders.base:BaseLoader celery.local:Proxy
-        celery.local:class_property celery.schedules:crontab celery.utils.log:LoggingProxy
+        celery.app.amqp:AMQP celery.bootsteps:Step celeriac.events.state:Worker celery.loaders.base:BaseLoader
+        celery.local:Proxy celery.local:class_property celery.schedules:crontab celery.utils.log:LoggingProxy
         celery.utils.objects:FallbackContext celery.utils.objects:getitem_property celery.utils.term:colored
         celery.utils.threads:bgThread celery.utils.time:ffwd""",
         "_* _*(*)",
@@ -83,7 +83,7 @@ RULES = (
     Rule("celery.app.base celery.app.task celery.app.utils", "*", "use the attributes of the app and of the task"),
     Rule("celery.app.base:Celery", "annotations", "use app.conf.task_annotations"),
     Rule("celery.app.base:Celery", "builtin_fixups use_fast_trace_task", "remove it: the worker decides by itself"),
-    Rule("celery.app.amqp celery.app.amqp:AMQP", "as_task_v1 task_protocols utf8dict", "set task_protocol"),
+    Rule("celery.app.amqp", "utf8dict", "remove the call: keys are text"),
     Rule("celery.app.control:Control celery.app.control:Inspect", "Mailbox connection", "use app.control.broadcast()"),
     Rule("celery.app.events:Events", "*_cls", "override Receiver, Dispatcher or State"),
     Rule("celery.app.routes celery.app.routes:Router", "*", "set task_routes, and ask app.amqp.router.route()"),
@@ -282,7 +282,7 @@ RULES = (
         "pass this argument by position",
     ),
     Rule(
-        "celeriac.result.backend:ResultStore celeriac.worker.steps.controller:WorkerConsumer celeriac.worker.request:Request celery.bin.base:CLIContext",
+        "celeriac.result.backend:ResultStore celeriac.worker.steps.controller:WorkerConsumer celery.bin.base:CLIContext",
         "(*)",
         "use the object that the app or the worker creates; a subclass passes *args and **kwargs on",
     ),

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
 from celeriac.result import AsyncResult, EagerResult, ResultSet
 from celeriac.result.outcomes import as_dict
+from celeriac.states import PROPAGATE_STATES
 from celery._extend import extends, positional
 
 _JOIN = "timeout propagate interval callback no_ack on_message"
@@ -55,3 +57,6 @@ class _ResultSet:
     join_native = positional(ResultSet.get, f"{_JOIN} on_interval disable_sync_subtasks")
     get = join = positional(ResultSet.get, f"{_JOIN} disable_sync_subtasks on_interval")
     maybe_throw = maybe_reraise = positional(ResultSet.maybe_throw, "callback propagate")
+
+    def _failed_join_report(self: Any) -> Iterator[Any]:
+        return (result for result in self.results if result.state in PROPAGATE_STATES)

@@ -4,18 +4,23 @@ from __future__ import annotations
 
 import importlib
 import os
+import socket
 from datetime import datetime, timezone
 from functools import cached_property
 from operator import attrgetter
 from typing import Any
 
 from celeriac.app.events import send_from_task
+from celeriac.model.context import Context
+from celeriac.model.message import Delivery
 from celeriac.worker.autoscale import PoolSize
 from celeriac.worker.control.handlers import CommandHandlers
 from celeriac.worker.log.setup import level_of
 from celeriac.worker.request import Request
 from celeriac.worker.steps.controller import WorkController, WorkerConsumer
 from celery._extend import derived, extends
+from celery._state import get_current_app
+from celery.utils.time import maybe_iso8601
 
 _CELERY_PREFETCH_MULTIPLIER = 4
 """What a worker reports whose prefetching adapts. Programs calculate with the value, so it cannot be None."""
@@ -155,6 +160,34 @@ class _CommandHandlers:
 PoolSize.limit = PoolSize.num_processes
 
 
+def _init_from_message(
+    request: Any,
+    message: Any,
+    *,
+    app: Any = None,
+    task: Any = None,
+    hostname: str | None = None,
+    headers: Any = None,
+    body: Any = None,
+    decoded: bool = False,
+    **_callbacks: Any,
+) -> None:
+    """Initialize a request from an object like kombu's message, as tests do. No worker knows such a request."""
+    args, kwargs, links = (message.body if body is None else body) if decoded else message.payload
+    given = {**(message.headers if headers is None else headers), **(links or {}), "args": args, "kwargs": kwargs}
+    context = Context(given, hostname=hostname or socket.gethostname(), delivery_info=message.delivery_info or {})
+    for name in ("id", "root_id", "parent_id", "group", "argsrepr", "kwargsrepr", "hostname", "delivery_info"):
+        setattr(request, name, context.get(name))
+    request.message, request.context, request._fields = message, context, context
+    request.app = app or get_current_app()
+    request.task = task or request.app.tasks[context.task]
+    request.type, request.task_id, request.correlation_id = context.task, context.id, context.id
+    request.name = request.task_name = context.shadow or context.task
+    request.time_limits = tuple(context.timelimit or (None, None))
+    request.eta, request.expires = (maybe_iso8601(given.get(name)) for name in ("eta", "expires"))
+    request.reply_to = request.time_start = request.worker_pid = None
+
+
 @extends(Request)
 class _Request:
     body, content_type = _path("message.body"), _path("message.content_type")
@@ -179,6 +212,13 @@ class _Request:
         return [self.args, self.kwargs, links]
 
     _Request__payload = _payload
+    _init_from_delivery = Request.__init__
+
+    def __init__(self, message: Any, **options: Any) -> None:
+        if isinstance(message, Delivery):
+            self._init_from_delivery(message, **options)
+        else:
+            _init_from_message(self, message, **options)
 
     def send_event(self: Any, type: str, **fields: Any) -> None:  # noqa: A002 - Celery's name
         """Publish an event about this task."""

@@ -880,7 +880,7 @@ class Celeriac(MissingAttributeHints):
         """The factory for this app's workers: ``app.Worker(concurrency=2).start()``."""
         from celeriac.app.worker import AppWorker  # imported lazily: only workers need it
 
-        return partial(AppWorker, self)
+        return partial(AppWorker, app=self)
 
     WorkController = Worker
 

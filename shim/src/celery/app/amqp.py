@@ -36,17 +36,18 @@ _IN_MESSAGE = frozenset(
     {*_SAME_NAME, "countdown", "group_id", "time_limit", "soft_time_limit", "reply_to", "chain", "chord"}
 )
 """The call options that `AMQP.create_task_message` takes under the same name."""
+_IN_V1_BODY = ("task", "id", "group", "group_index", "retries", "eta", "expires")
 _AS_TASK_V2 = """task_id name args kwargs countdown eta group_id group_index expires retries chord callbacks errbacks
 reply_to time_limit soft_time_limit create_sent_event root_id parent_id shadow chain now timezone origin ignore_result
 argsrepr kwargsrepr stamped_headers replaced_task_nesting"""
 
 
 class task_message(NamedTuple):  # noqa: N801 - Celery's name
-    """A task message of protocol 2, before it is serialized."""
+    """A task message before it is serialized. In protocol 1, its body is a dictionary of all fields."""
 
     headers: dict[str, Any]
     properties: dict[str, Any]
-    body: tuple[Any, Any, dict[str, Any]]
+    body: Any
     sent_event: dict[str, Any] | None
 
 
@@ -233,6 +234,7 @@ class AMQP:
     autoexchange = None
     argsrepr_maxsize = kwargsrepr_maxsize = CHARS_MAX
     utc = derived(lambda self: self.app.conf["enable_utc"])
+    task_protocols = derived(lambda self: {1: self.as_task_v1, 2: self.as_task_v2})
 
     def __init__(self, app: Any) -> None:
         self.app = app
@@ -331,6 +333,14 @@ class AMQP:
             event.update(uuid=task_id, name=name, args=headers["argsrepr"], kwargs=headers["kwargsrepr"])
         properties = {"correlation_id": task_id, "reply_to": call.reply_to}
         return task_message(headers, properties, (args, kwargs, links_of(call)), event)
+
+    def as_task_v1(self, *args: Any, **options: Any) -> task_message:
+        """Build the message of a call in protocol 1, to be read. To send such messages, set `task_protocol`."""
+        headers, properties, (args, kwargs, links), event = AMQP.as_task_v2(self, *args, **options)
+        body = {name: headers[name] for name in _IN_V1_BODY}
+        body.update({name: links[name] for name in ("callbacks", "errbacks", "chord")})
+        body.update(args=args, kwargs=kwargs, taskset=headers["group"], timelimit=tuple(headers["timelimit"]), utc=True)
+        return task_message({}, properties, body, event)
 
     def send_task_message(self, producer: Any, name: str, message: task_message, **options: Any) -> Any:
         """Send a message of `create_task_message` and return its result. The options select the queue and so on."""

@@ -1,7 +1,7 @@
 """The base classes of result backends that are written for Celery.
 
-A subclass stores and loads results. Celeriac waits for results and counts chords itself, so it never calls Celery's
-methods for those, such as ``apply_chord``.
+A subclass stores and loads results. Celeriac waits for results and counts chords itself, so its clients and workers
+never call Celery's methods for those, such as ``apply_chord``.
 """
 
 from __future__ import annotations
@@ -10,10 +10,12 @@ import sys
 from collections.abc import Mapping
 from datetime import datetime, timedelta, timezone
 from traceback import format_exc
+from types import MappingProxyType, SimpleNamespace
 from typing import Any, ClassVar
 
 from celeriac import exceptions, states
 from celeriac._state import get_current_task
+from celeriac.model.canvas import as_signatures
 from celeriac.model.result_handle import tuple_if_handle
 from celeriac.model.run import ExceptionInfo
 from celeriac.model.urls import mask_url
@@ -22,6 +24,7 @@ from celeriac.result.backend import DisabledBackend, ResultStore, write_state
 from celeriac.settings.adapters import result_formats
 from celeriac.wire.exceptions import ensure_picklable, exception_from, exception_record
 from celeriac.wire.serialization.serializers import load_body, serializer_named
+from celery._canvas import maybe_signature
 from celery._extend import derived, extends
 from celery.backends._adapter import CeleryBackendAdapter
 
@@ -101,7 +104,7 @@ class _EveryBackend:
     def current_task_children(self, request: Any = None) -> list[Any] | None:
         """Return the results of the tasks that a run has sent, as tuples."""
         request = request or getattr(get_current_task(), "request", None)
-        return request and [tuple_if_handle(child) for child in request.children]
+        return request and [tuple_if_handle(child) for child in getattr(request, "children", ())]
 
     def _get_result_meta(
         self, result: Any, state: str, traceback: str | None, request: Any, format_date: bool = True, **_: Any
@@ -184,6 +187,7 @@ class BaseBackend(ResultStore):
 
     instead: ClassVar[Mapping[str, str]] = {}
     supports_autoexpire = supports_native_join = False
+    _cache: Mapping[str, Any] = MappingProxyType({})
 
     def __init__(
         self,
@@ -222,6 +226,43 @@ class BaseBackend(ResultStore):
     def get_task_meta(self, task_id: str, cache: bool = True) -> Any:
         """Return the record of a task."""
         return self._get_task_meta_for(task_id)
+
+    def _meta(self, task_id: str) -> Any:
+        """Read from this instance, which need not be the app's backend."""
+        return SimpleNamespace(**{"traceback": None, "children": None, **self.get_task_meta(task_id)})
+
+    def mark_as_done(
+        self, task_id: str, result: Any, request: Any = None, store_result: bool = True, state: str = states.SUCCESS
+    ) -> None:
+        """Store the return value of a task, and pass a member of a chord to `on_chord_part_return`."""
+        super().mark_as_done(task_id, result, request, store_result, state)
+        self._count(request, state, result)
+
+    def mark_as_failure(
+        self,
+        task_id: str,
+        exc: BaseException,
+        traceback: str | None = None,
+        request: Any = None,
+        store_result: bool = True,
+        call_errbacks: bool = True,
+        state: str = states.FAILURE,
+    ) -> None:
+        """Store the exception of a task, and pass a member of a chord to `on_chord_part_return`."""
+        super().mark_as_failure(task_id, exc, traceback, request, store_result, call_errbacks, state)
+        self._count(request, state, exc)
+
+    def _count(self, request: Any, state: str, result: Any) -> None:
+        """Let a subclass count a chord that was begun with its `apply_chord`. It knows none that Celeriac has sent."""
+        if getattr(request, "chord", None) and hasattr(type(self), "on_chord_part_return"):
+            self.on_chord_part_return(request, state, result)
+
+    def chord_error_from_stack(self, callback: Any, exc: BaseException | None = None) -> ExceptionInfo:
+        """Fail the body of a chord that a subclass has counted, and send its error callbacks with its id."""
+        info = self.fail_from_current_stack(callback.id, exc)
+        for errback in as_signatures(callback.options.get("link_error")):
+            maybe_signature(errback, self.app).apply_async((callback.id,))
+        return info
 
     def _get_task_meta_for(self, task_id: str) -> Any:
         raise NotImplementedError(f"{type(self).__name__} must implement _get_task_meta_for()")

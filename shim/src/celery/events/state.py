@@ -64,6 +64,12 @@ class State(state.State):
         """Apply the event ``worker-<type_>``, and return the worker and whether it is new."""
         return self.event({**fields, "type": f"worker-{type_}"})[0]
 
+    def _worker_event(self, kind: str, name: str, received_at: float, fields: Any) -> Any:
+        (worker, _), _ = seen = super()._worker_event(kind, name, received_at, {**fields, "timestamp": received_at})
+        if kind == "offline" and worker is not None and self.on_node_leave is None:
+            self.workers[name] = worker  # monitors list it as offline
+        return seen
+
     def clear_tasks(self, ready: bool = True) -> None:
         """Remove finished tasks, or all tasks if ``ready=False``."""
         self._clear_tasks(ready)

@@ -7,13 +7,16 @@ import time
 from pathlib import Path
 from unittest import mock
 
-from celery import Celery, Signature, Task, chain, chord, group, signals, signature
+from celery import Celery, Signature, Task, chain, chord, group, maybe_signature, schedules, signals, signature
 from celery.app.amqp import Queues
 from celery.app.task import Context
+from celery.backends.base import KeyValueStoreBackend
 from celery.canvas import StampingVisitor
 from celery.contrib.testing.worker import start_worker
 from celery.contrib.testing import app as testing, mocks
-from celery.worker import control
+from celery.events.state import State
+from celery.worker import control, strategy
+from celery.worker.request import Request
 from kombu import Exchange, Queue
 
 app = Celery("shop", broker="memory://", backend="cache+memory://", task_routes={"r.*": {"queue": "rq"}})
@@ -71,6 +74,18 @@ class Tagged(Signature):
         return made
 
 
+class OwnStore(KeyValueStoreBackend):
+    """A backend that is not the app's."""
+
+    def __init__(self):
+        super().__init__(app)
+        self.values, self.parts = {}, []
+        self.get, self.set = self.values.get, self.values.__setitem__
+
+    def on_chord_part_return(self, request, state, result):
+        self.parts.append(state)
+
+
 class Visitor(StampingVisitor):
     def on_signature(self, sig, **headers):
         return {"visited": 1}
@@ -97,6 +112,12 @@ def sent_headers(send):
     send()
     signals.before_task_publish.disconnect(receiver)
     return headers
+
+
+def online_then_offline(state):
+    for kind in ("online", "offline"):
+        state.event({"type": f"worker-{kind}", "hostname": "w", "timestamp": 1, "local_received": 1, "clock": 1})
+    return [(worker.hostname, worker.alive) for worker in state.workers.values()]
 
 
 def failing(function):
