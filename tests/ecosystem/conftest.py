@@ -53,6 +53,15 @@ def install_with_shim(name: str, *requirements: str) -> Path:
     return install_python(name, "-e", f"{ROOT / 'shim'}[redis]", *requirements)
 
 
+def download_source(requirement: str) -> Path:
+    """Return the source distribution of a package, given as ``name==version``."""
+    name = requirement.partition("==")[0]
+    folder = ENVIRONMENTS / f"source-{name}"
+    pip = [sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--no-binary", name]
+    _install(folder, [*pip, "--dest", str(folder), requirement])
+    return next(folder.glob("*.tar.gz"))
+
+
 def install_npm(name: str, *packages: str) -> Path:
     """Return a ``node_modules`` folder with these packages, for the variable ``NODE_PATH``."""
     require_program("npm", "npm")
