@@ -46,7 +46,16 @@ from celeriac.core.retry import Attempt, BackoffPolicy, GiveUp, automatic_delay_
 from celeriac.model.blobs import LargeBodies
 from celeriac.model.canvas import Leaf
 from celeriac.model.chords import Header, Part, Whole
-from celeriac.model.context import Context, Run, context_for, enter_run, get_current_run, leave_run, peek_run
+from celeriac.model.context import (
+    Context,
+    Run,
+    context_for,
+    context_of_call,
+    enter_run,
+    get_current_run,
+    leave_run,
+    peek_run,
+)
 from celeriac.model.errors import BackendUnavailable, Retry
 from celeriac.model.ids import as_text
 from celeriac.model.kv import KvAtomic
@@ -113,7 +122,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             # An overriding __call__ delegated to this one, so this is still the run that the worker started.
             run.context.update(_entered=True)
             return self.run(*args, **kwargs)
-        run = Run(self, Context(args=args, kwargs=kwargs))
+        run = Run(self, context_of_call(self, args, kwargs))
         token = enter_run(run)
         try:
             app: Celeriac | None = getattr(self, "app", None)  # a task need not be registered to be called
@@ -121,6 +130,11 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
                 return self.run(*args, **kwargs)
             value: C = app.integration.perform(self, partial(self.run, *args, **kwargs))
             return value
+        except vars(self).get("_autoretry_for", ()) as exc:
+            again = self._retry_automatically(exc)  # raises `exc`, unless a test has replaced `retry`
+            if again is exc:
+                raise
+            raise again from exc
         finally:
             run.is_over = True
             leave_run(token)

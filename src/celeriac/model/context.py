@@ -424,10 +424,20 @@ def uncommitted_record(task_id: str) -> Record | None:
 
 
 def context_for(task: object) -> Context:
-    """Return the context of the innermost run of `task`, or that of a plain call if the task is not running."""
+    """Return the context of the innermost run of `task`.
+
+    A task that is not running has one lasting context, on which a test can set values before it calls the task.
+    """
     run = _current.get()
     while run is not None:
         if run.task is task and not run.is_over:
             return run.context
         run = run.parent
-    return Context()
+    idle: Context = vars(task).setdefault("_idle_request", Context())
+    return idle
+
+
+def context_of_call(task: object, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Context:
+    """Return the context for calling `task` as a function. It keeps what a test has set, but nothing of a message."""
+    outer = vars(context_for(task))
+    return Context({} if "_source" in outer else outer, args=args, kwargs=kwargs, children=[])

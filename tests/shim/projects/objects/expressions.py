@@ -106,6 +106,20 @@ def failing(function):
         return function()
 
 
+def computing(expression, **options):
+    def compute(self):
+        return eval(expression)
+
+    return app.task(compute, bind=True, shared=False, **options)
+
+
+def raised(function):
+    try:
+        function()
+    except Exception as error:
+        return type(error).__name__
+
+
 def evaluate(line):
     """Run the statements of a line, and return the value of the expression after the last semicolon."""
     statements, _, expression = line.rpartition("; ")
