@@ -81,6 +81,7 @@ RULES = (
     Rule("celery.app celery.app.utils celery.app.base:Celery", "*Pickler", "pickle the app itself"),
     Rule("celery.app.base celery.app.task", "App BaseTask TaskType", "use celery.Celery and celery.Task"),
     Rule("celery.app.base celery.app.task celery.app.utils", "*", "use the attributes of the app and of the task"),
+    Rule("celery.app.base:PendingConfiguration", "* (*)", "use app.conf, which reads the configuration on first use"),
     Rule("celery.app.base:Celery", "annotations", "use app.conf.task_annotations"),
     Rule("celery.app.base:Celery", "builtin_fixups use_fast_trace_task", "remove it: the worker decides by itself"),
     Rule("celery.app.amqp celery.app.amqp:AMQP", "as_task_v1 task_protocols utf8dict", "set task_protocol"),

@@ -59,6 +59,10 @@ class _Celeriac:
         return result if result_cls is None else result_cls(result.id)
 
 
+class PendingConfiguration:
+    """Celery's class for settings that are not read yet. Nothing is an instance: `conf.changes` is always a dict."""
+
+
 _set_setting = Settings.__setitem__
 
 
