@@ -44,6 +44,9 @@ def test_a_worker_applies_restored_revocations_and_feeds_celerys_loggers(project
         "[['jobs', 'logged'], ['celery.redirected', 'printed']]",
         "[True, True, True]",
     ]
+    assert "jobs.work is done" in copy.log
+    assert "succeeded in" not in copy.log
+    assert "jobs.divide raised unexpected and failed\nTraceback" in copy.log
 
 
 @pytest.mark.parametrize("words", [("worker", "-c", "1"), ("queue", "beat")], ids=["called", "nested"])

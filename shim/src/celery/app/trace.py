@@ -19,10 +19,50 @@ from celeriac.canvas.eager import run_eagerly
 from celeriac.model.context import Run
 from celeriac.model.run import ExceptionInfo, JobResult
 from celeriac.worker.child.execute import RUN_WRAPPERS
+from celeriac.worker.log import tasks as lines
 
 __all__ = ["TraceInfo", "build_tracer", "reset_worker_optimizations", "setup_worker_optimizations", "trace_task"]
 
 logger = logging.getLogger(__name__)
+
+# The formats of the worker's lines, which programs replace.
+LOG_RECEIVED, LOG_SUCCESS, LOG_RETRY = lines.LOG_RECEIVED, lines.LOG_SUCCESS, lines.LOG_RETRY
+LOG_FAILURE, LOG_IGNORED, LOG_REJECTED = lines.LOG_FAILURE, lines.LOG_IGNORED, lines.LOG_REJECTED
+_FORMATS = {
+    "task.received": "LOG_RECEIVED",
+    "task.succeeded": "LOG_SUCCESS",
+    "task.retry": "LOG_RETRY",
+    "task.raised": "LOG_FAILURE",
+    "task.raised_expected": "LOG_FAILURE",
+    "task.ignored": "LOG_IGNORED",
+    "task.rejected": "LOG_REJECTED",
+}
+_DESCRIPTIONS = {
+    "task.raised": "raised unexpected",
+    "task.raised_expected": "raised expected",
+    "task.ignored": "ignored",
+}
+
+
+class _OwnFormats(logging.Filter):
+    """Give a line about a task the format that the program has assigned in this module."""
+
+    def filter(self, record: Any) -> bool:
+        action = getattr(record, "action", "")
+        if not self.admits(record.levelno, action):
+            record.msg = globals()[_FORMATS[action]]
+            record.args["description"] = _DESCRIPTIONS.get(action, "")
+            if action == "task.raised" and "%(traceback)" not in record.msg:
+                record.msg += "\n%(traceback)s"
+        return True
+
+    def admits(self, _level: int, action: str) -> bool:
+        """Return whether the line has its usual format, so that it may be written without a record."""
+        name = _FORMATS.get(action)
+        return name is None or globals()[name] is getattr(lines, name)
+
+
+lines.logger.addFilter(_OwnFormats())
 
 _REQUEST_FIELDS = (
     "id", "task", "args", "kwargs", "retries", "root_id", "parent_id", "group", "hostname", "delivery_info", "eta",

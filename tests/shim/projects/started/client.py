@@ -21,6 +21,7 @@ if sys.argv[1:]:
     for task_id, tenant in WAITING.items():
         send(task_id, tenant)
 else:
+    state_of(jobs.divide.delay().id)
     print(*map(state_of, WAITING))
     print(jobs.revoke.delay("by-task", "left").get(timeout=30))
     print(state_of(send("by-task", "kept").id), state_of(send("by-task-stamp", "left").id))

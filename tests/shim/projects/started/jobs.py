@@ -5,11 +5,14 @@ import os
 import time
 
 from celery import Celery, signals
+from celery.app import trace
 from celery.utils.log import get_task_logger
 from celery.worker import state
 
 app = Celery("jobs", broker=os.environ["CELERY_BROKER_URL"], backend=os.environ["CELERY_RESULT_BACKEND"])
 kept = []
+trace.LOG_SUCCESS = "%(name)s is done"
+trace.LOG_FAILURE = "%(name)s %(description)s and failed"
 
 
 class Keep(logging.Handler):
@@ -43,6 +46,11 @@ def revoke(task_id, tenant):
     state.revoked.add(task_id)
     state.revoked_stamps.update({"tenant": tenant})
     return [task_id in state.revoked, "other" in state.revoked]
+
+
+@app.task
+def divide():
+    return 1 / 0
 
 
 @app.task
