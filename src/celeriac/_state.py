@@ -103,9 +103,19 @@ def get_current_worker_task() -> Any:
     return None if run is None else run.task
 
 
-class Proxy:
-    """A proxy for the object that `resolve` returns on each use."""
+class Forwarded(str):  # noqa: SLOT000 - it has the attribute `name`
+    """A proxy class's ``__doc__`` or ``__module__``, which an instance reads from its target."""
 
+    def __set_name__(self, owner: type, name: str) -> None:
+        self.name = name
+
+    def __get__(self, proxy: Any, owner: type | None = None) -> Any:
+        return str(self) if proxy is None else getattr(proxy._get_current_object(), self.name)  # noqa: SLF001
+
+
+class Proxy:
+    __doc__ = Forwarded("A proxy for the object that `resolve` returns on each use.")
+    __module__ = Forwarded(__name__)
     __slots__ = ("__weakref__", "_resolve")
 
     def __init__(self, resolve: Callable[[], Any]) -> None:
@@ -123,12 +133,6 @@ class Proxy:
     @__class__.setter
     def __class__(self, cls: type) -> None:
         raise AttributeError("the class of a proxy cannot be set")
-
-    @property
-    def __doc__(self) -> str | None:  # type: ignore[override]
-        """The target's docstring, for `help` and documentation generators."""
-        found: str | None = self._get_current_object().__doc__
-        return found
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         """Pickle the target instead of the proxy."""

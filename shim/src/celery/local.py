@@ -11,16 +11,6 @@ from typing import Any
 from celeriac import _state
 
 
-class _Forwarded(str):  # noqa: SLOT000 - it has the attribute `name`
-    """A class's ``__doc__`` or ``__module__`` that an instance reads from its target."""
-
-    def __set_name__(self, owner: type, name: str) -> None:
-        self.name = name
-
-    def __get__(self, proxy: Any, owner: type | None = None) -> Any:
-        return str(self) if proxy is None else getattr(proxy._get_current_object(), self.name)  # noqa: SLF001
-
-
 class _ProxyType(type):
     def __instancecheck__(cls, obj: object) -> bool:
         # Celeriac's own proxies, such as `current_app`, count too.
@@ -28,8 +18,8 @@ class _ProxyType(type):
 
 
 class Proxy(_state.Proxy, metaclass=_ProxyType):  # noqa: D101 - assigned below
-    __doc__ = _Forwarded("A proxy for what ``local(*args, **kwargs)`` returns on each use.")
-    __module__ = _Forwarded(__name__)
+    __doc__ = _state.Forwarded("A proxy for what ``local(*args, **kwargs)`` returns on each use.")
+    __module__ = _state.Forwarded(__name__)
     __slots__ = ("__name__",)
 
     def __init__(
@@ -55,8 +45,8 @@ for _name, _operation in {
 
 
 class PromiseProxy(Proxy):  # noqa: D101 - assigned below
-    __doc__ = _Forwarded("A proxy that resolves its target once and caches it.")
-    __module__ = _Forwarded(__name__)
+    __doc__ = _state.Forwarded("A proxy that resolves its target once and caches it.")
+    __module__ = _state.Forwarded(__name__)
     __slots__ = ("_found",)
 
     def __getattribute__(self, name: str) -> Any:

@@ -824,7 +824,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
     if not TYPE_CHECKING:  # hidden so that type checkers still report unknown attributes
 
         def __getattr__(self, name: str) -> Any:
-            return self._from_settings(name)
+            return type(self).__qualname__ if name == "__qualname__" else self._from_settings(name)
 
     def _from_settings(self, name: str) -> Any:
         if name not in FROM_SETTINGS:
