@@ -90,7 +90,7 @@ RULES = (
     Rule("celery.app.routes celery.app.routes:Router", "*", "set task_routes, and ask app.amqp.router.route()"),
     Rule(
         "celeriac.settings:Settings",
-        "broker_*url changes result_backend task_default_* timezone",
+        "broker_url changes result_backend timezone",
         PROVIDED_BY_INSTANCES,
     ),
     Rule(

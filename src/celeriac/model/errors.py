@@ -50,7 +50,11 @@ class UnknownOption(CeleriacError, TypeError):
     """An option name looks like a misspelling of a known one. Nothing was sent."""
 
 
-class NotRegistered(CeleriacError, KeyError):
+class TaskError(CeleriacError):
+    """Base class of errors that concern a single task."""
+
+
+class NotRegistered(TaskError, KeyError):
     """No task of that name is registered in this app."""
 
     def __str__(self) -> str:
@@ -132,7 +136,7 @@ class SchemaTooNew(BackendUnavailable, ImproperlyConfigured):
     """
 
 
-class TimeoutError(CeleriacError, OSError):  # noqa: A001 - Celery's public name
+class TimeoutError(TaskError, OSError):  # noqa: A001 - Celery's public name
     """The result did not arrive in time. The task goes on.
 
     Args:
@@ -150,10 +154,6 @@ class TimeoutError(CeleriacError, OSError):  # noqa: A001 - Celery's public name
         diagnosis = getattr(self, "diagnosis", None)  # a subclass may not call our __init__
         reason = diagnosis() if diagnosis else ""
         return f"{super().__str__()}; {reason}" if reason else super().__str__()
-
-
-class TaskError(CeleriacError):
-    """Base class of errors that concern a single task."""
 
 
 class TaskPredicate(CeleriacError):

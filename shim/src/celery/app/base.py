@@ -8,7 +8,9 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
+from datetime import timedelta
 from functools import cached_property, partial
+from types import GenericAlias
 from typing import Any, ClassVar
 from uuid import NAMESPACE_OID, uuid3
 
@@ -27,6 +29,7 @@ from celery.local import PromiseProxy
 __all__ = ["Celery"]
 
 DEFAULTS = {
+    "result_expires": timedelta(days=1),  # Celeriac's default, in the type that programs read
     "result_in_broker": False,
     "task_eager_serializes": False,
     "task_unknown": "fail",
@@ -68,6 +71,11 @@ _set_setting = Settings.__setitem__
 
 @extends(Settings)
 class _Settings:
+    # As attributes, these settings give the value that applies. As items, they are None unless they were set.
+    broker_read_url = property(lambda self: self.first("broker_read_url", "broker_url"))
+    broker_write_url = property(lambda self: self.first("broker_write_url", "broker_url"))
+    task_default_exchange = property(lambda self: self.first("task_default_exchange", "task_default_queue"))
+    task_default_routing_key = property(lambda self: self.first("task_default_routing_key", "task_default_queue"))
     maps = property(lambda self: [self.changes, self._configured(), self.defaults])
 
     def __setitem__(self: Any, key: str, value: Any) -> None:
@@ -98,6 +106,7 @@ class Celery(celeriac.Celeriac):
     instead: ClassVar[Mapping[str, str]] = {}
     IS_WINDOWS, IS_macOS = False, sys.platform == "darwin"
     SYSTEM = os.uname().sysname
+    __class_getitem__: Any = classmethod(GenericAlias)
 
     amqp_cls: Any = _DEFAULT_AMQP
     backend_cls: Any = None
@@ -149,6 +158,12 @@ class Celery(celeriac.Celeriac):
 
     def on_init(self) -> None:
         """Called at the end of the constructor. Does nothing unless overridden."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle the app as a new one with the same components and settings. It gets the shared tasks."""
+        options = {name: getattr(self, f"{name}_cls") for name in ("amqp", "control", "events", "loader", "log")}
+        options.update(task_cls=self.task_cls, namespace=self.namespace, changes=self.conf.without_defaults())
+        return partial(type(self), self.main, set_as_current=False, **options), ()
 
     # Tasks
 
