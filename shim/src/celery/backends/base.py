@@ -7,6 +7,7 @@ methods for those, such as ``apply_chord``.
 from __future__ import annotations
 
 import sys
+from abc import ABC
 from collections.abc import Mapping
 from datetime import datetime, timedelta, timezone
 from traceback import format_exc
@@ -179,7 +180,7 @@ class _EveryBackend:
         return isinstance(exc, exceptions.BackendUnavailable)
 
 
-class BaseBackend(ResultStore):
+class BaseBackend(ResultStore, ABC):
     """A result backend. Implement `_store_result`, `_get_task_meta_for` and `_forget`, and the same for groups."""
 
     instead: ClassVar[Mapping[str, str]] = {}
@@ -201,6 +202,11 @@ class BaseBackend(ResultStore):
         self.serializer = serializer or self.serializer
         self.accept = accept or self.accept
         self.expires = self.prepare_expires(expires, expires_type)
+
+    @classmethod
+    def __subclasshook__(cls, other: type) -> Any:
+        # `app.backend` counts as an instance for every store.
+        return True if cls is BaseBackend and ResultStore in other.__mro__ else NotImplemented
 
     @classmethod
     def as_adapter(cls, url: str, options: Mapping[str, Any]) -> CeleryBackendAdapter:
@@ -252,18 +258,24 @@ Backend = BaseDictBackend = BaseBackend
 class BaseKeyValueStoreBackend(BaseBackend):
     """A result backend on a key-value store. Implement `get`, `set` and `delete`, whose keys are bytes."""
 
-    task_keyprefix = "celery-task-meta-"
-    group_keyprefix = "celery-taskset-meta-"
-    chord_keyprefix = "chord-unlock-"
+    task_keyprefix: Any = "celery-task-meta-"
+    group_keyprefix: Any = "celery-taskset-meta-"
+    chord_keyprefix: Any = "chord-unlock-"
+
+    def __init__(self, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **options)
+        # Programs search the store with these, so an instance has them as its keys begin.
+        prefix = self.app.conf["result_backend_transport_options"].get("global_keyprefix") or ""
+        prefix += "_" if prefix and prefix[-1] not in ":_-." else ""
+        for name in "task_keyprefix", "group_keyprefix", "chord_keyprefix":
+            setattr(self, name, self._key(prefix, getattr(self, name)))
 
     def key_t(self, key: str) -> Any:
         """Convert a key to the type that the store needs."""
         return key.encode()
 
     def _key(self, *parts: Any) -> Any:
-        name = "".join(map(_text, parts))
-        prefix = self.app.conf["result_backend_transport_options"].get("global_keyprefix") or ""
-        return self.key_t(f"{prefix}{'_' if prefix and prefix[-1] not in ':_-.' else ''}{name}")
+        return self.key_t("".join(map(_text, parts)))
 
     def get_key_for_task(self, task_id: str, key: str = "") -> Any:
         """Return the key of a task's record."""
