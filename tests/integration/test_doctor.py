@@ -21,7 +21,7 @@ ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.sta
 
 # A comment "# LEVEL: WORDS" marks a line that must be reported. No other line may be.
 HABITS = """
-import multiprocessing
+import invoke, multiprocessing
 from airflow.decorators import task
 from celeriac import Task, chain, chord, group, shared_task
 
@@ -44,6 +44,7 @@ def pay(self, eta=None, countdown=None):
     members.tasks.append(pay.s())  # warning: are a tuple
 
 @task(max_retrie=3)
+@invoke.task(names=[])
 def view(self, members):
     vars(self.request)
     members.tasks.append(1)

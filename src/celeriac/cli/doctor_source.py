@@ -170,7 +170,10 @@ class _Reader(ast.NodeVisitor):
 
     def _is_task_decorator(self, node: ast.expr) -> bool:
         node = node.func if isinstance(node, ast.Call) else node
-        return self._is_ours(node, "shared_task") or (isinstance(node, ast.Attribute) and node.attr == "task")
+        if isinstance(node, ast.Attribute) and node.attr == "task":
+            owner = self._dotted(node.value)
+            return owner in {"", "celery"} or "." in owner  # not another package's own, such as `invoke.task`
+        return self._is_ours(node, "shared_task")
 
     def visit_Assign(self, node: ast.Assign | ast.AnnAssign) -> None:
         self.generic_visit(node)
@@ -201,6 +204,8 @@ class _Reader(ast.NodeVisitor):
         for keyword in node.keywords if self._dotted(node.func) else ():
             if keyword.arg:
                 self._use(f"{self._dotted(node.func)}({keyword.arg})", keyword.value)
+        if name == "patch" and node.args and isinstance(target := _literal(node.args[0]), str):
+            self._use(target, node)
         if name == "update" and _last_name(owner) == "conf":
             for keyword in node.keywords:
                 self._note_setting(keyword.arg or "", keyword.value, keyword)
