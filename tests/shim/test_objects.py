@@ -66,3 +66,22 @@ def test_the_command_group_runs_the_current_app_when_a_program_uses_it(project, 
     )
     assert done.returncode == 42, done.stderr
     assert b"default app" not in done.stderr
+
+
+OWN_WORKER = """
+from celery import Celery, signals
+from celery.contrib.testing import worker
+seen = []
+class Own(worker.TestWorkController):
+    def on_consumer_ready(self, consumer):
+        seen.append("ready")
+        super().on_consumer_ready(consumer)
+signals.worker_init.connect(lambda sender, **_: seen.append(type(sender).__name__), weak=False)
+worker.test_worker_started.connect(lambda **_: seen.append("started"), weak=False)
+with worker.start_worker(Celery(), WorkController=Own):
+    print(*seen)
+"""
+
+
+def test_start_worker_uses_the_worker_class_that_it_is_given(project):
+    assert project("started").run("python", "-c", OWN_WORKER) == "Own ready started\n"

@@ -53,7 +53,8 @@ def start_worker(
         perform_ping_check: Wait until the worker has run the ``celery.ping`` task.
         ping_task_timeout: Seconds to wait for the ping.
         shutdown_timeout: Seconds to wait for the worker to stop.
-        **worker: Further options, as for `app.worker_config`.
+        **worker: Further options, as for `app.worker_config`. `WorkController` is a subclass of ``app.Worker``, which
+            is created with these options. Its hooks for creation and readiness are called; its `start` is not.
 
     Raises:
         TimeoutError: The worker did not answer the ping in time (`celeriac.exceptions.TimeoutError`).
@@ -68,15 +69,20 @@ def start_worker(
     with use_as_current(app), _logging(app, loglevel):
         test_worker_starting.send(app)
         app.load_tasks()
-        config = app.worker_config(pool="solo", logfile=logfile, startup_outage_max_s=0.0, **worker)
-        embedded = EmbeddedWorker(WorkController(app, config.hostname), config, concurrency)
-        worker_init.send(embedded)
+        worker.update(pool="solo", logfile=logfile, startup_outage_max_s=0.0)
+        own_class = worker.pop("WorkController", None)
+        own = own_class and own_class(app=app, **worker)  # it sends the signals itself
+        config = own.config if own else app.worker_config(**worker)
+        embedded = EmbeddedWorker(own or WorkController(app, config.hostname), config, concurrency)
+        if not own:
+            worker_init.send(embedded)
         worker_process_init.send(config.hostname)
         embedded.start()
         try:
             if perform_ping_check:
                 _check(app, config.queues[0], ping_task_timeout)
-            test_worker_started.send(app, worker=embedded, consumer=embedded)
+            if not own:
+                test_worker_started.send(app, worker=embedded, consumer=embedded)
             yield embedded
         finally:
             ended = embedded.stop(shutdown_timeout)
