@@ -85,7 +85,9 @@ def _bind_class(cls: Any, app: Any) -> Any:
 
 @extends(Task)
 class _Task:
-    name = _app = None
+    name = _app = __trace__ = None
+    __v2_compat__ = False  # read by overrides of `apply_async` that began as copies of Celery's
+    __bound__ = derived(lambda self: self._app is not None)
     app, bind = _App(), _Bind()
     from_config = tuple(FROM_SETTINGS.items())
     request_stack = property(RequestStack)
