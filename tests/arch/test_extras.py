@@ -26,9 +26,15 @@ def test_every_bundle_and_every_extra_that_an_adapter_names_exists():
     assert {*BUNDLES.split(), *named} - set(extras(ROOT)) == set()
 
 
-def test_the_shim_forwards_every_bundle():
+def test_the_shim_forwards_every_bundle_except_those_that_applications_pin():
     shim = extras(ROOT / "shim")
-    assert [name for name in BUNDLES.split() if f"celeriac[{name}]" not in shim.get(name, ())] == []
+    own = {name: shim.get(name) for name in BUNDLES.split() if f"celeriac[{name}]" not in shim.get(name, ())}
+    assert own == {
+        "django": ["django"],
+        "eventlet": ["eventlet"],
+        "gevent": ["gevent"],
+        "sqlalchemy": ["sqlalchemy>=1.4"],
+    }
 
 
 def test_extras_refer_only_to_extras_that_exist():

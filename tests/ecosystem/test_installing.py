@@ -141,9 +141,12 @@ def test_an_application_that_pins_celery_is_installed_with_the_package(shop, too
     assert shop.has_shim()
 
 
-@pytest.mark.parametrize("pin", ["redis==4.3.6", "redis==7.0.1"])
-def test_the_extra_redis_accepts_the_version_that_a_project_pins(shop, pin):
-    shop.declare("pip", ["celery[redis]", "kombu==5.6.2", pin], has_recipe=True)
+@pytest.mark.parametrize(
+    "pin",
+    ["redis==4.3.6", "redis==7.0.1", "django==4.2.16", "sqlalchemy==1.4.41", "gevent==23.9.1", "eventlet==0.33.3"],
+)
+def test_an_extra_accepts_the_version_that_a_project_pins(shop, pin):
+    shop.declare("pip", [f"celery[{pin.partition('=')[0]}]", "kombu==5.6.2", pin], has_recipe=True)
     shop.run("uv venv && uv pip install -r requirements.txt")
     assert shop.has_shim()
 
