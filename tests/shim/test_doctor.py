@@ -75,3 +75,13 @@ def test_a_package_that_is_partly_overwritten_is_an_error(tmp_path, damage):
         install(site, "celery", "5.6.3")
     findings = doctor(tmp_path, "doctor --json", 1, PYTHON, PYTHONPATH=str(site))
     assert "mixed with Celery" in messages(findings, "install")
+
+
+@pytest.mark.proof
+def test_a_backend_that_needs_django_to_be_set_up_does_not_end_the_check(tmp_path):
+    """django-celery-results 2.6 defines its models when its backend is imported."""
+    shop = "from celery import Celery\napp = Celery(broker='memory://', backend='django-db')"
+    write(tmp_path, config="CELERY_RESULT_BACKEND = 'django-db'", shop=shop)
+    doctor(tmp_path, "doctor", 0, PYTHON)
+    doctor(tmp_path, "upgrade settings config.py", 0, PYTHON)
+    assert "settings are not configured" in messages(doctor(tmp_path, "-A shop doctor --json", 1, PYTHON), "server")

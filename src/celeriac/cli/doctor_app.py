@@ -150,6 +150,8 @@ def check_servers(app: Celeriac, tasks: Mapping[str, Any], source: Source, timeo
             # Any other error names its own fix.
             hint = f". {to_command_error(exc).hint}" if isinstance(exc, (BrokerUnavailable, BackendUnavailable)) else ""
             yield Finding("error", "server", _about(url, f"{exc}{hint}"))
+        except Exception as exc:  # noqa: BLE001 - the class of a result backend may be anyone's
+            yield Finding("error", "server", _about(url, f"{type(exc).__name__}: {exc}"))
 
 
 def _about(url: Any, text: str) -> str:

@@ -148,6 +148,8 @@ def _check_urls(findings: Iterable[SettingFinding]) -> tuple[SettingFinding, ...
                 make(Settings(given, dict))
             except (BrokerMisconfigured, BackendMisconfigured) as exc:
                 found[name] = replace(found[name], verdict="refused", explanation=str(exc))
+            except Exception:  # noqa: BLE001, S112 - a class of another package may need the running project, as Django's models do
+                continue
     return tuple(found.values())
 
 
