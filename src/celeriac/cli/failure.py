@@ -68,9 +68,11 @@ class CommandError(Exception):
             click.echo(f"{click.style('Next:', fg='yellow')}  {self.hint}", err=True, color=color)
 
 
+# An adapter that serves as broker and as result store does not know which of them it is.
+_EITHER_URL = "Correct that server's URL: broker_url (-b) or result_backend (--result-backend)."
 _HINTS: tuple[tuple[type[CeleriacError], int, str], ...] = (
     (SchemaTooNew, EXIT_UNAVAILABLE, "Install the release that the other processes use."),
-    (LoginRefused, EXIT_CONFIG, "Correct the broker URL: -b, broker_url, or CELERY_BROKER_URL."),
+    (LoginRefused, EXIT_CONFIG, _EITHER_URL),
     (BrokerUnavailable, EXIT_UNAVAILABLE, "Check that the broker is running and reachable, then try again."),
     (BackendUnavailable, EXIT_UNAVAILABLE, "Check that the result backend is running and reachable, then try again."),
     (BrokerMisconfigured, EXIT_CONFIG, "Correct the broker URL: -b, broker_url, or CELERY_BROKER_URL."),
@@ -94,5 +96,6 @@ def to_command_error(error: CeleriacError) -> CommandError:
     text = " ".join(str(error).split()) or type(error).__name__
     for kind, exit_code, hint in _HINTS:
         if isinstance(error, kind):
-            return CommandError(text, hint, exit_code)
+            is_either = kind is BrokerMisconfigured and isinstance(error, BackendMisconfigured)
+            return CommandError(text, _EITHER_URL if is_either else hint, exit_code)
     return CommandError(f"{type(error).__name__}: {text}")
