@@ -144,6 +144,11 @@ def test_settings_are_located_in_the_module_that_the_app_uses(tmp_path):
     assert "task_acks_late" not in messages(findings, "setting")
 
 
+def test_a_backend_class_of_the_project_is_not_looked_for_when_only_files_are_read(tmp_path):
+    write(tmp_path, config='\nresult_backend = "shop.backends:Own"')
+    assert_marked_lines(tmp_path, doctor(tmp_path, "doctor --json"))
+
+
 def test_an_app_that_cannot_be_imported_is_reported_with_what_can_be_read(tmp_path):
     settings = """
         CELERY_TASK_TIME_LIMIT = "30"  # error: without quotes

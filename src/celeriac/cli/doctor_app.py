@@ -13,7 +13,7 @@ from typing import Any
 
 from celeriac.app.base import Celeriac
 from celeriac.cli.admin import missing_database
-from celeriac.cli.doctor_source import NOT_LITERAL, Finding, Level, Place, Source, setting_name
+from celeriac.cli.doctor_source import NOT_LITERAL, Assignment, Finding, Level, Place, Source, setting_name
 from celeriac.cli.failure import EXIT_USAGE, CommandError, to_command_error
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app
@@ -94,7 +94,7 @@ def check_settings(loaded: Loaded, source: Source) -> Iterator[Finding]:
         yield from _misspelled(one.name, one.place)
     if loaded.settings is None:
         for _, in_file in groupby(written, key=lambda one: one.place.file):
-            literal = {one.name: one for one in in_file if one.value is not NOT_LITERAL}
+            literal = {one.name: one for one in in_file if one.value is not NOT_LITERAL and not _names_class(one)}
             places = {name: one.place for name, one in literal.items()}
             yield from _review({name: one.value for name, one in literal.items()}, places.get)
         return
@@ -103,6 +103,11 @@ def check_settings(loaded: Loaded, source: Source) -> Iterator[Finding]:
         yield from _misspelled(name, source.place_of(name))
     if loaded.app is not None:
         yield from _differing_defaults(loaded.app.conf, loaded.settings)
+
+
+def _names_class(one: Assignment) -> bool:
+    """Return whether this selects a result backend by its path, which cannot be checked without importing the project."""
+    return one.name == "result_backend" and "." in str(one.value).partition("://")[0]
 
 
 def _misspelled(name: str, place: Place | None) -> Iterator[Finding]:
