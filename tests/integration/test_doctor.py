@@ -21,7 +21,7 @@ ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.sta
 
 # A comment "# LEVEL: WORDS" marks a line that must be reported. No other line may be.
 HABITS = """
-import multiprocessing
+import invoke, multiprocessing
 from airflow.decorators import task
 from celeriac import Task, chain, chord, group, shared_task
 
@@ -44,6 +44,7 @@ def pay(self, eta=None, countdown=None):
     members.tasks.append(pay.s())  # warning: are a tuple
 
 @task(max_retrie=3)
+@invoke.task(names=[])
 def view(self, members):
     vars(self.request)
     members.tasks.append(1)
@@ -141,6 +142,11 @@ def test_settings_are_located_in_the_module_that_the_app_uses(tmp_path):
     assert_marked_lines(tmp_path, findings)
     assert "worker_prefetch_multiplier" in messages(findings, "setting")
     assert "task_acks_late" not in messages(findings, "setting")
+
+
+def test_a_backend_class_of_the_project_is_not_looked_for_when_only_files_are_read(tmp_path):
+    write(tmp_path, config='\nresult_backend = "shop.backends:Own"')
+    assert_marked_lines(tmp_path, doctor(tmp_path, "doctor --json"))
 
 
 def test_an_app_that_cannot_be_imported_is_reported_with_what_can_be_read(tmp_path):

@@ -44,6 +44,9 @@ def test_a_worker_applies_restored_revocations_and_feeds_celerys_loggers(project
         "[['jobs', 'logged'], ['celery.redirected', 'printed']]",
         "[True, True, True]",
     ]
+    assert "jobs.work is done" in copy.log
+    assert "succeeded in" not in copy.log
+    assert "jobs.divide raised unexpected and failed\nTraceback" in copy.log
 
 
 @pytest.mark.parametrize("words", [("worker", "-c", "1"), ("queue", "beat")], ids=["called", "nested"])
@@ -63,3 +66,22 @@ def test_the_command_group_runs_the_current_app_when_a_program_uses_it(project, 
     )
     assert done.returncode == 42, done.stderr
     assert b"default app" not in done.stderr
+
+
+OWN_WORKER = """
+from celery import Celery, signals
+from celery.contrib.testing import worker
+seen = []
+class Own(worker.TestWorkController):
+    def on_consumer_ready(self, consumer):
+        seen.append("ready")
+        super().on_consumer_ready(consumer)
+signals.worker_init.connect(lambda sender, **_: seen.append(type(sender).__name__), weak=False)
+worker.test_worker_started.connect(lambda **_: seen.append("started"), weak=False)
+with worker.start_worker(Celery(), WorkController=Own):
+    print(*seen)
+"""
+
+
+def test_start_worker_uses_the_worker_class_that_it_is_given(project):
+    assert project("started").run("python", "-c", OWN_WORKER) == "Own ready started\n"
