@@ -238,3 +238,6 @@ def _register_main_thread() -> None:
     internals["_active"].pop(main.ident, None)
     vars(main)["_ident"] = threading.get_ident()
     internals["_active"][main.ident] = main
+    if sys.version_info >= (3, 13):
+        # This fork hook asserts that the identifier is the one with which the thread object was created.
+        vars(main)["_after_fork"] = lambda new_ident=None: None  # noqa: ARG005 - passed by name
