@@ -289,7 +289,9 @@ class Settings(MutableMapping[str, Any]):
         self.__dict__["version"] += 1
 
     def _report(self, names: Iterable[str]) -> None:
-        lines = "; ".join(f"{name}: {reason}" for name in sorted(names) if (reason := _no_effect_reason(name)))
+        # A setting at its default asks for nothing, as when a program copies all settings of another app.
+        changed = (name for name in sorted(names) if _no_effect_reason(name) and self[name] != SETTINGS[name].default)
+        lines = "; ".join(f"{name}: {_no_effect_reason(name)}" for name in changed)
         if lines:
             warnings.warn(f"settings without effect here: {lines}", NoEffectWarning, stacklevel=4)
 

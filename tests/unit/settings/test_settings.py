@@ -231,6 +231,7 @@ def test_a_setting_without_effect_is_told_of_when_it_is_set_late():
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         app.conf.worker_concurrency = 2
+        app.conf.control_queue_exclusive = True  # its default
 
 
 def test_settings_without_effect_are_reported_once_with_what_replaces_them():
