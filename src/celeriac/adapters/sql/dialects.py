@@ -76,8 +76,9 @@ def parse_database_url(text: str, base_dir: str = "") -> tuple[str, sa.URL]:
     if family is None:
         raise StoreMisconfigured(f"{mask_url(text)}: {name} is not supported; use one of {', '.join(_FAMILIES)}")
     if not driver and family in _DRIVERS:
-        installed = (each for each, module in _DRIVERS[family].items() if importlib.util.find_spec(module))
-        driver = next(installed, next(iter(_DRIVERS[family])))
+        # SQLAlchemy 1.4 knows neither psycopg 3 nor oracledb.
+        known = [each for each in _DRIVERS[family] if importlib.util.find_spec(f"sqlalchemy.dialects.{family}.{each}")]
+        driver = next((each for each in known if importlib.util.find_spec(_DRIVERS[family][each])), known[0])
     if family == SQLITE and not is_in_memory(family, url) and "uri" not in url.query:
         url = url.set(database=str(Path(base_dir, url.database or "").absolute()))
     return family, url.set(drivername=f"{name}+{driver}" if driver else name)

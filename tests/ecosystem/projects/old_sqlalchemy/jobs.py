@@ -1,11 +1,11 @@
-"""An application that keeps its results in SQL. As a script, it uses them and prints what it reads."""
+"""An application that keeps its messages and results in SQL. As a script, it uses them and prints what it reads."""
 
 import os
 
 from celery import Celery, chord, group
 from celery.backends.database import Task, session_cleanup
 
-app = Celery("jobs", backend=os.environ["RESULTS"])
+app = Celery("jobs", broker="sqla+" + os.environ["DATABASE"], backend="db+" + os.environ["DATABASE"])
 
 
 @app.task
