@@ -21,7 +21,7 @@ from celeriac.adapters.amqp.messages.tasks import copy_properties, decode_messag
 from celeriac.adapters.amqp.messages.writing import encode_properties_fast
 from celeriac.wire import protocol2
 from celeriac.wire.broadcast import decode_broadcast_envelope
-from celeriac.wire.headers import UNREADABLE
+from celeriac.wire.headers import UNREADABLE, aware
 from golden import vector
 
 ACCEPT = frozenset({"json", "yaml", "msgpack", "pickle"})
@@ -127,7 +127,7 @@ def test_a_captured_message_is_read_as_it_was_meant(name, raw, told):
     request = protocol2.decode_request(message, ACCEPT) if "serializer-" not in name else None
     if request is not None:
         assert (message.id, message.task) == (request.id, request.task)
-        assert message.eta_at == (None if request.eta is None else request.eta.timestamp())
+        assert message.eta_at == (None if request.eta is None else aware(request.eta).timestamp())
 
 
 @pytest.mark.parametrize(("name", "raw", "told"), CELERYS)

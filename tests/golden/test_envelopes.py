@@ -52,7 +52,7 @@ def test_a_captured_envelope_is_read_as_it_was_meant(name, queue, raw):
     request = protocol2.decode_request(message, ACCEPT) if "serializer-" not in name else None
     if request is not None:
         assert (message.id, message.task) == (request.id, request.task)
-        assert message.eta_at == (None if request.eta is None else request.eta.timestamp())
+        assert message.eta_at == (None if request.eta is None else aware(request.eta).timestamp())
 
 
 @pytest.mark.parametrize(("name", "queue", "raw"), CASES)

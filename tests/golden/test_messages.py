@@ -86,9 +86,9 @@ def check_request(request, head, headers):
     assert (request.time_limit_s, request.soft_time_limit_s) == hard_soft
     assert (head.time_limit_s, head.soft_time_limit_s) == hard_soft
     eta, expires = headers.get("eta"), headers.get("expires")
-    assert request.eta == (aware(parse_iso(eta)) if eta else None)
-    assert request.expires == (aware(parse_iso(expires)) if expires else None)
-    assert head.expires_at == (request.expires.timestamp() if expires else None)
+    assert request.eta == (parse_iso(eta) if eta else None)
+    assert request.expires == (parse_iso(expires) if expires else None)
+    assert head.expires_at == (aware(request.expires).timestamp() if expires else None)
     custom = set(headers) - protocol2.NOT_CUSTOM_HEADERS
     assert dict(request.headers) == {name: headers[name] for name in custom}
 
@@ -149,7 +149,7 @@ def test_protocol_1_is_read_and_written_as_celery_does(name):
         assert request.group == (body["taskset"] or body["group"])
         assert head.retries == request.retries == body["retries"]
         assert [request.time_limit_s, request.soft_time_limit_s] == body["timelimit"]
-        assert head.expires_at == (request.expires.timestamp() if request.expires else None)
+        assert head.expires_at == (aware(request.expires).timestamp() if request.expires else None)
         for link in ("callbacks", "errbacks", "chord"):
             assert normal(getattr(request, link)) == body[link]
         again = protocol1.encode_call(call_from_request(request))

@@ -187,11 +187,7 @@ def test_a_call_comes_back_from_its_message_as_it_was(call):
         expected = getattr(call, name)
         assert getattr(request, name) == (list(expected) if isinstance(expected, tuple) else expected), name
     assert request.root_id == head.root_id == (call.root_id or call.id)
-    for name in ("eta", "expires"):
-        moment, back = getattr(call, name), getattr(request, name)
-        assert (moment is None) == (back is None)
-        if moment is not None:
-            assert back == (moment if moment.tzinfo else moment.replace(tzinfo=timezone.utc))
+    assert (request.eta, request.expires) == (call.eta, call.expires)
     for name in ("argsrepr", "kwargsrepr"):
         told = getattr(call, name)
         assert getattr(request, name) == (saferepr(getattr(call, name[:-4])) if told is None else told)

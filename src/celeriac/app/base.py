@@ -293,7 +293,7 @@ class Celeriac(MissingAttributeHints):
 
     @property
     def timezone(self) -> tzinfo | None:
-        """The time zone of naive datetimes, or None for the system's local time zone."""
+        """The time zone of schedules and of `now`, or None for the system's local time zone."""
         return resolve_timezone(self.conf["timezone"], bool(self.conf["enable_utc"]))
 
     def now(self) -> datetime:

@@ -360,7 +360,6 @@ def _resolve_send_defaults(app: AppLike, name: str, task: TaskLike | None) -> Se
         routing_key=address.routing_key,
         is_transient=address.is_transient,
         own=own,
-        zone=app.timezone,
         inherit_priority=bool(conf["task_inherit_parent_priority"]),
         origin=app.producer.origin,
         reply_to=app.result_consumer.address(),

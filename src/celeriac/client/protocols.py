@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from datetime import tzinfo
 from typing import Any, Protocol
 
 from celeriac.client.blocking import LoopAwareBatchBlock
@@ -83,11 +82,6 @@ class AppLike(Protocol):
     @property
     def tasks(self) -> Mapping[str, TaskLike]:
         """The registered tasks by name."""
-        ...
-
-    @property
-    def timezone(self) -> tzinfo | None:
-        """The time zone of naive datetimes, or None for the system's local time zone."""
         ...
 
     def version(self) -> int:

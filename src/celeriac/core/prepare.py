@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import warnings
 from collections.abc import Callable, Mapping, Sequence
-from datetime import datetime, timedelta, timezone, tzinfo
+from datetime import datetime, timedelta, timezone
 from functools import cached_property
 from types import CodeType
 from typing import Any
@@ -61,8 +61,6 @@ class SendDefaults(Struct, frozen=True, dict=True):
     router: Router
     queue: str
     """The queue of a call without options."""
-    zone: tzinfo | None = timezone.utc
-    """The time zone of naive datetimes. None means the system's zone."""
     inherit_priority: bool = False
     origin: str = ""
     reply_to: str = ""
@@ -148,11 +146,11 @@ def prepare(
         if is_routed:
             fields.update(_delivery_fields(chosen, defaults.router.address_of(chosen)))
         if "eta" in chosen:
-            fields["eta"] = _zoned(chosen["eta"], defaults.zone)
+            fields["eta"] = _in_utc(chosen["eta"])
         elif chosen.get("countdown"):
             fields["eta"] = _after(now, chosen["countdown"], "countdown")
         if "expires" in chosen:
-            fields["expires"] = _expires(chosen["expires"], now, defaults.zone)
+            fields["expires"] = _expires(chosen["expires"], now)
     priority = fields.get("priority", template.priority)
     if parent is not None:
         fields["parent_id"] = fields.get("parent_id") or template.parent_id or parent.id
@@ -196,13 +194,13 @@ def check_deferred_options(options: Mapping[str, Any], now: float, priority_max:
         queue_name(queue, "queue")
 
 
-def _expires(expires: float | datetime | timedelta | str, now: float, zone: tzinfo | None) -> datetime:
+def _expires(expires: float | datetime | timedelta | str, now: float) -> datetime:
     if isinstance(expires, timedelta):
         expires = expires.total_seconds()
     if not isinstance(expires, (datetime, str)):
         return _after(now, expires, "expires")
-    moment = _zoned(expires, zone)
-    if moment.timestamp() <= now:
+    moment = _in_utc(expires)
+    if moment.replace(tzinfo=timezone.utc).timestamp() <= now:
         warnings.warn(
             f"expires={moment.isoformat()} is in the past: the task will be revoked instead of run",
             CeleriacWarning,
@@ -211,10 +209,11 @@ def _expires(expires: float | datetime | timedelta | str, now: float, zone: tzin
     return moment
 
 
-def _zoned(moment: datetime | str, zone: tzinfo | None) -> datetime:
+def _in_utc(moment: datetime | str) -> datetime:
+    """Convert a time to UTC. A naive one is in UTC already, and stays naive because the task may read it back."""
     if isinstance(moment, str):  # from a signature that went through JSON
         moment = parse_iso(moment)
-    return (moment.replace(tzinfo=zone) if moment.tzinfo is None else moment).astimezone(timezone.utc)
+    return moment if moment.tzinfo is None else moment.astimezone(timezone.utc)
 
 
 def _after(now: float, seconds: float, name: str) -> datetime:

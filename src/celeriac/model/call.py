@@ -72,7 +72,7 @@ class Call(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class RequestFields(Struct, frozen=True, gc=False):
-    """The decoded contents of a task message. Datetimes are aware (UTC if the message named no zone)."""
+    """The decoded contents of a task message. Datetimes are as they were sent; a naive one is in UTC."""
 
     id: str
     task: str

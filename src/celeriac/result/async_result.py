@@ -26,7 +26,7 @@ from celeriac.result.in_tasks import assert_will_not_block
 from celeriac.result.outcomes import as_dict, throw
 from celeriac.result.sync_wait import wait_for_end
 from celeriac.wire.arguments import as_annotated
-from celeriac.wire.headers import parse_header_datetime
+from celeriac.wire.headers import aware, parse_header_datetime
 from celeriac.wire.records import ResultMeta
 
 if TYPE_CHECKING:
@@ -383,7 +383,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
     def date_done(self) -> datetime | None:
         """The time at which the task finished, in UTC, or None."""
         moment = parse_header_datetime(self._meta().date_done, "date_done")
-        return None if moment is None else moment.astimezone(timezone.utc)
+        return None if moment is None else aware(moment).astimezone(timezone.utc)
 
     def maybe_throw(self, propagate: bool = True, callback: Callable[[str, Any], object] | None = None) -> Any:
         """Return the current result without waiting, or raise the task's exception if it has failed.

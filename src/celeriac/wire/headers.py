@@ -221,15 +221,15 @@ def aware(moment: datetime) -> datetime:
 
 
 def parse_header_datetime(value: object, name: str) -> datetime | None:
-    """Parse a header value as an aware datetime, or None if it is empty. Raise `DecodeError` if it is invalid."""
+    """Parse a header value as a datetime, which may be naive, or None if it is empty. Raise `DecodeError` if invalid."""
     if value is None or value == "":
         return None
     if isinstance(value, datetime):
-        return aware(value)
+        return value
     if not isinstance(value, str):
         raise DecodeError(f"header {name!r} holds {type(value).__name__}, not ISO 8601 text")
     try:
-        return aware(parse_iso(value))
+        return parse_iso(value)
     except (ValueError, OverflowError) as exc:
         raise DecodeError(f"header {name!r} holds {value[:_TEXT_SHOWN_MAX]!r}: {exc}") from None
 
@@ -240,6 +240,6 @@ def parse_header_timestamp(value: object, name: str) -> float | None:
     if moment is None:
         return None
     try:
-        return moment.timestamp()
+        return aware(moment).timestamp()
     except (ValueError, OverflowError) as exc:
         raise DecodeError(f"header {name!r} holds a time out of range: {exc}") from None

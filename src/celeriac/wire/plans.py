@@ -22,6 +22,7 @@ from celeriac.model.derived_ids import in_same_block, is_derived
 from celeriac.model.errors import DecodeError
 from celeriac.model.plans import Following, PlanPage
 from celeriac.model.ports import Serializer
+from celeriac.wire.headers import aware
 from celeriac.wire.serialization.serializers import load_body
 from celeriac.wire.signatures import iter_task_ids, plain
 
@@ -147,7 +148,7 @@ class PlanBinder:
     def _delay_of(self, options: Mapping[str, Any]) -> float:
         countdown, eta = options.get("countdown"), options.get("eta")
         if isinstance(eta, datetime):
-            return max(0.0, eta.timestamp() - self._now)
+            return max(0.0, aware(eta).timestamp() - self._now)
         return max(0.0, float(countdown)) if isinstance(countdown, (int, float)) else 0.0
 
 

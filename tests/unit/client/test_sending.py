@@ -19,7 +19,7 @@ from celeriac.exceptions import (
     QueueNotFound,
     UnknownOption,
 )
-from celeriac.wire.protocol2 import decode_request
+from celeriac.wire.protocol2 import decode_head, decode_request
 from waiting import limit_s
 
 
@@ -124,19 +124,19 @@ def test_moments_may_be_text_as_in_a_signature_that_has_been_json(app, add, peek
         add.apply_async((1,), eta="tomorrow")
 
 
-def test_an_eta_without_a_zone_is_in_the_apps_zone(app, add, peek):
-    app.conf.timezone = "America/New_York"
-    add.apply_async((1,), eta=datetime(2099, 1, 2, 3))  # noqa: DTZ001 - without a zone on purpose
-    assert only(peek(app)).eta == datetime(2099, 1, 2, 8, tzinfo=timezone.utc)
-
-
-def test_without_utc_an_eta_without_a_zone_is_in_the_machines_own(app, add, peek, monkeypatch):
+@pytest.mark.parametrize("settings", [{"timezone": "America/New_York"}, {"enable_utc": False}])
+def test_a_naive_eta_or_expiry_is_in_utc_and_reaches_the_task_as_given(app, add, peek, monkeypatch, settings):
+    """As observed with Celery 5.7, whatever the zones of the app and the machine. Superset's reports rely on it."""
     monkeypatch.setenv("TZ", "Asia/Tokyo")
     time.tzset()
     try:
-        app.conf.enable_utc = False
-        add.apply_async((1,), eta=datetime(2099, 1, 2, 3))  # noqa: DTZ001 - without a zone on purpose
-        assert only(peek(app)).eta == datetime(2099, 1, 1, 18, tzinfo=timezone.utc)
+        app.conf.update(settings)
+        moment = datetime.now(timezone.utc) + timedelta(hours=1)
+        naive = moment.replace(tzinfo=None)
+        add.apply_async((1,), eta=naive, expires=naive)
+        (message,) = peek(app)
+        assert message.eta_at == decode_head(message).expires_at == moment.timestamp()
+        assert only([message]).eta == only([message]).expires == naive
     finally:
         monkeypatch.undo()
         time.tzset()
@@ -226,7 +226,7 @@ def test_an_expiry_is_relative_or_a_moment_and_none_clears_the_tasks_own(app, pe
     own, cleared, moment = (decode_request(message).expires for message in peek(app))
     assert before + 60 <= own.timestamp() <= time.time() + 60
     assert cleared is None
-    assert moment == datetime(2099, 1, 1, tzinfo=timezone.utc)
+    assert moment.isoformat() == "2099-01-01T00:00:00"
 
 
 def test_an_expiry_in_the_past_is_said_and_sent(app, add, peek):

@@ -218,6 +218,20 @@ def test_a_point_in_time_is_as_far_ahead_as_it_was_when_a_busy_machine_computed_
     assert seen[1:] == [60]
 
 
+def test_a_naive_point_in_time_is_in_utc_on_any_machine(app, sandbox, monkeypatch):
+    work = app.task(name="work")(lambda: None)
+    monkeypatch.setenv("TZ", "Asia/Tokyo")
+    time.tzset()
+    try:
+        moment = datetime.now(timezone.utc).replace(tzinfo=None) + timedelta(hours=1)
+        work.apply_async(eta=moment, expires=moment)
+        sent = sandbox.assert_sent(work, eta=moment, expires=moment)
+        assert 3500 < sent.countdown <= 3600
+    finally:
+        monkeypatch.undo()
+        time.tzset()
+
+
 def test_what_expires_is_revoked_and_results_vanish_in_time(app, sandbox):
     app.conf.result_expires = 3600
 

@@ -19,6 +19,7 @@ from celeriac.model.call import Call
 from celeriac.model.errors import ContentDisallowed, DecodeError, EncodeError
 from celeriac.model.message import Message
 from celeriac.wire import protocol1, protocol2
+from celeriac.wire.headers import aware
 from celeriac.wire.serialization.serializers import SERIALIZERS
 from mutations import mutated, mutated_json, values
 
@@ -67,12 +68,12 @@ def test_the_same_serializer_by_name_and_by_hand_writes_the_same():
 
 
 def test_an_eta_without_a_zone_is_utc():
-    naive, aware = datetime(2030, 1, 1), datetime(2030, 1, 1, 2, tzinfo=timezone(timedelta(hours=2)))
-    one, other = protocol2.encode_call(call(eta=naive)), protocol2.encode_call(call(eta=aware))
+    naive, zoned = datetime(2030, 1, 1), datetime(2030, 1, 1, 2, tzinfo=timezone(timedelta(hours=2)))
+    one, other = protocol2.encode_call(call(eta=naive)), protocol2.encode_call(call(eta=zoned))
     assert one.eta_at == other.eta_at == datetime(2030, 1, 1, tzinfo=timezone.utc).timestamp()
     assert json.loads(one.headers)["eta"] == "2030-01-01T00:00:00"
     assert json.loads(other.headers)["eta"] == "2030-01-01T02:00:00+02:00"
-    assert protocol2.decode_request(one).eta == protocol2.decode_request(other).eta
+    assert (protocol2.decode_request(one).eta, protocol2.decode_request(other).eta) == (naive, zoned)
 
 
 def test_the_callers_headers_travel_beside_ours_and_cannot_make_the_message_unreadable():
@@ -267,15 +268,15 @@ def test_in_a_hybrid_the_headers_win():
     request = protocol2.decode_request(message({"retries": 1}, body=json.dumps(body).encode()))
     assert (request.task, request.id, request.args, request.callbacks) == ("t.add", "i1", [1], [])
     assert request.retries == 1
-    assert request.eta == datetime(2030, 1, 1, tzinfo=timezone.utc)
+    assert request.eta == datetime(2030, 1, 1)
 
 
 def test_protocol_1_reads_local_times_as_local_only_when_the_sender_says_so():
     def read(utc):
         body = {"task": "t", "id": "i", "eta": "2030-06-01T12:00:00", "expires": "2030-06-01T12:00:00", "utc": utc}
         old = Message(id="i", task="", queue="q", headers=b"{}", body=json.dumps(body).encode())
-        assert protocol2.decode_head(old).expires_at == protocol2.decode_request(old).expires.timestamp()
-        return protocol2.decode_request(old).eta
+        assert protocol2.decode_head(old).expires_at == aware(protocol2.decode_request(old).expires).timestamp()
+        return aware(protocol2.decode_request(old).eta)
 
     assert read(utc=True) == datetime(2030, 6, 1, 12, tzinfo=timezone.utc)
     assert read(utc=False) == datetime(2030, 6, 1, 12).astimezone()

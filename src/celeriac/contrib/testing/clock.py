@@ -6,8 +6,10 @@ import math
 import re
 import time
 from collections.abc import Mapping
-from datetime import datetime, timedelta
+from datetime import datetime, timedelta, timezone
 from typing import Any, Union
+
+from celeriac.wire.headers import aware
 
 Duration = Union[float, timedelta, str]
 """Seconds, a timedelta, or text such as ``"3 days"`` or ``"1h 30m"``."""
@@ -90,12 +92,12 @@ class SandboxClock:
         return {**options, **moved} if moved else options
 
     def _placed(self, moment: datetime) -> datetime:
-        here = datetime.now(moment.tzinfo)
-        left_s = (moment - here).total_seconds()
+        left_s = (aware(moment) - datetime.now(timezone.utc)).total_seconds()
         ahead_s = float(math.ceil(left_s))
         if ahead_s - left_s > _CALL_LAG_S:
             ahead_s = _RESOLUTION_S * math.ceil(left_s / _RESOLUTION_S)
-        return datetime.fromtimestamp(self.wall(), moment.tzinfo) + timedelta(seconds=ahead_s)
+        placed = datetime.fromtimestamp(self.wall() + ahead_s, timezone.utc)
+        return placed if moment.tzinfo else placed.replace(tzinfo=None)
 
 
 def _is_datetime(value: Any) -> bool:

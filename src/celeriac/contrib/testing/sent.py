@@ -12,6 +12,7 @@ from typing import Any
 from celeriac.model.call import RequestFields
 from celeriac.model.errors import EncodeError
 from celeriac.model.message import Message
+from celeriac.wire.headers import aware
 from celeriac.wire.protocol2 import decode_request
 from celeriac.wire.serialization.serializers import by_content_type
 
@@ -87,7 +88,7 @@ class SentMessage:
     def expires(self) -> float | None:
         """Seconds from sending until the task expires, or None if it never does."""
         expires = self.fields.expires
-        return None if expires is None else round(expires.timestamp() - self.at, 3)
+        return None if expires is None else round(aware(expires).timestamp() - self.at, 3)
 
     def option(self, name: str) -> Any:
         """Return the message's value for an `apply_async` option. Raises TypeError for an unknown option."""
@@ -173,7 +174,7 @@ class MessageMatcher:
         if isinstance(wanted, timedelta):
             wanted = wanted.total_seconds()
         if isinstance(wanted, datetime):
-            wanted = wanted.timestamp() - sent.machine_at
+            wanted = aware(wanted).timestamp() - sent.machine_at
             return actual, actual is not None and abs(wanted - actual) < _NEAR_S
         if name == "headers" and isinstance(wanted, Mapping):
             return actual, all(key in actual and _is_same(value, actual[key], sent) for key, value in wanted.items())
