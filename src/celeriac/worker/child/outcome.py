@@ -262,7 +262,7 @@ class OutcomeBuilder(Struct, eq=False):
             fields.parent_id,
             [*map(tuple_if_handle, children)] if children else (),
             _extended(fields, env.run_environment.hostname) if env.results.extended else None,
-            env.results.lifetime_s(self.policy),
+            env.results.expires_s if self.policy.unique is None else env.results.lifetime_s(self.policy),
             fields.reply_to,
             env.serializer,
             env.results.compression,
