@@ -397,7 +397,8 @@ set_current_run: Callable[[Run | None], Token[Run | None]] = _current.set
 
 def enter_run(run: Run) -> Token[Run | None]:
     """Set the parent of `run` and make it the current run. Undo with `leave_run`."""
-    run.parent = _current.get()
+    if (current := _current.get()) is not run:  # a run that is entered again must not become its own parent
+        run.parent = current
     return _current.set(run)
 
 

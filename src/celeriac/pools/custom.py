@@ -156,7 +156,8 @@ def perform_in(pool: BasePool, perform: Callable[[JobFrame], JobResult], job: Jo
     def start(target: Callable[..., None]) -> None:
         pool.apply_async(target, (job.message.task, job.message.id), callback=_ignore, accept_callback=_ignore)
 
-    return perform_elsewhere(start, partial(copy_context().run, perform, job))
+    context = copy_context()
+    return perform_elsewhere(start, lambda: context.run(perform, job))
 
 
 def _ignore(*_args: object) -> None:

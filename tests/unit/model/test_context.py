@@ -149,6 +149,15 @@ def test_nested_plain_calls_see_their_own_context_and_leave_the_outer_ones():
     assert context_for(outer).called_directly
 
 
+def test_a_run_that_is_entered_twice_keeps_its_parent():
+    """The failure path of a task without a process does that. Looking for another task's request would never end."""
+    run = Run(SampleTask(None), received())
+    first, second = enter_run(run), enter_run(run)
+    leave_run(second)
+    leave_run(first)
+    assert run.parent is None
+
+
 def test_other_threads_are_in_no_run():
     seen = []
     token = enter_run(Run(SampleTask(None), received()))
