@@ -11,7 +11,6 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
 from contextvars import copy_context
-from functools import partial
 from typing import Any, ClassVar
 
 from celeriac.model.run import JobResult
