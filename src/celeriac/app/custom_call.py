@@ -12,15 +12,17 @@ import inspect
 import logging
 import re
 import sys
+import warnings
 import weakref
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial, update_wrapper
+from itertools import pairwise
 from types import CodeType, CoroutineType, FunctionType, MethodType
 from typing import Any
 
 from celeriac.model.context import get_worker_run
-from celeriac.model.errors import ImproperlyConfigured
+from celeriac.model.errors import CeleriacWarning, ImproperlyConfigured
 from celeriac.runtime.event_loop import process_loop, running_loop
 
 log = logging.getLogger("celeriac.worker")
@@ -65,6 +67,20 @@ class CustomCall:
                 "Define it as `async def __call__`, and await self.run(...) in it"
             )
         return value
+
+
+def warn_of_awaited_wrapper(task: Any) -> None:
+    """Warn if the task's ``async def __call__`` passes the call on to a plain one, which ends before the body starts."""
+    calls = [vars(cls)["__call__"] for cls in type(task).__mro__ if "__call__" in vars(cls)]
+    for outer, inner in pairwise(calls):
+        if "__call__" not in getattr(getattr(outer, "__code__", None), "co_names", ()) or _is_ours(inner, task):
+            return
+        if not inspect.iscoroutinefunction(inner):
+            text = (
+                f"task {task.name}: {inner.__qualname__} returns before the body starts; define it as `async def` too"
+            )
+            warnings.warn(text, CeleriacWarning, stacklevel=2)
+            return
 
 
 def _skips_body(task: Any, value: Any, bodies: list[Any]) -> bool:

@@ -21,7 +21,7 @@ from uuid import UUID
 
 from celeriac._state import task_named
 from celeriac.app.call_options import aapply_async_signature, apply_async_signature, typed_as
-from celeriac.app.custom_call import CustomCall
+from celeriac.app.custom_call import CustomCall, warn_of_awaited_wrapper
 from celeriac.app.retry import collect_retry, raise_original
 from celeriac.canvas.errbacks import takes_errors
 from celeriac.canvas.signature import Signature
@@ -749,6 +749,8 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         self._body = call or body
         if call is not None and inspect.iscoroutinefunction(body) and not self.runs_on_loop:
             self._body = self.custom_call = CustomCall(self)
+        elif call is not None and inspect.iscoroutinefunction(body):
+            warn_of_awaited_wrapper(self)
         function = getattr(body, "__func__", body)
         # A method's first parameter is the task, not an argument of the call.
         self._check_arguments = ArgumentCheck(function, self.name, skip_first=function is not body)
