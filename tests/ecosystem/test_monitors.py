@@ -15,8 +15,8 @@ from waiting import SCALE, limit_s
 
 @pytest.fixture
 def site(tmp_path, redis_url):
-    # The second is the name under which celery-exporter is published.
-    python = install_with_shim("monitors", "flower==2.2.0", "prometheus-exporter-celery==0.11.2")
+    # The second is the name under which celery-exporter is published. It uses kombu's connection and pins redis-py.
+    python = install_with_shim("monitors", "flower==2.2.0", "prometheus-exporter-celery==0.11.2", "kombu[redis]")
     environment = {
         "CELERY_BROKER_URL": redis_url,
         "CELERY_RESULT_BACKEND": redis_url,
