@@ -91,6 +91,16 @@ def until_stopping(self, waits_for_signal=True):
 
 
 @app.task(bind=True)
+def resumes(self, position):
+    note("positions", position)
+    while not position:
+        if self.request.is_stopping:
+            raise self.retry(args=[7], countdown=0)
+        time.sleep(0.01)
+    return position
+
+
+@app.task(bind=True)
 def crash(self, times):
     note("crashes", os.getpid())
     if self.request.attempt <= times:

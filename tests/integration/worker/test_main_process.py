@@ -255,6 +255,25 @@ def test_tasks_do_not_outlive_the_node_that_held_their_leases(app, start, pool, 
     assert [line.split()[0] for line in lines(Path("life"))] == START * 2
 
 
+def test_a_task_that_retries_during_the_shutdown_continues_on_the_next_worker(app, start):
+    worker = start("threads").ready()
+    result = send(app, "resumes", 0)
+    eventually(lambda: lines(Path("positions")))
+    assert worker.stop() == 0
+    assert lines(Path("positions")) == ["0"]
+    start("threads")
+    assert result.get(WAIT_S) == 7
+
+
+def test_a_pool_from_the_environment_has_a_launcher(app, tmp_path):
+    worker = Worker(tmp_path, app="main_jobs", environment={"CELERY_WORKER_POOL": "threads"})
+    try:
+        assert send(app, "crash", 1).get(WAIT_S) == 2
+        assert name_of(worker.process.pid) == "celeriac-launch"
+    finally:
+        worker.kill_all()
+
+
 def test_per_child_limits_are_ignored_with_a_warning(app, start):
     worker = start("threads", "--max-tasks-per-child", "1").ready()
     assert len({send(app, "publish", number).get(WAIT_S) for number in range(3)}) == 1
