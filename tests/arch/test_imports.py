@@ -49,7 +49,7 @@ CLI_DEPENDENCIES = {"click", "rich"}
 
 OPTIONAL = {
     ("pybase64", "celeriac.wire.envelope"),
-    ("celery", "celeriac.cli.doctor"),  # asks the compatibility package which names it refuses
+    ("celery", "celeriac.cli.commands.doctor"),  # asks the compatibility package which names it refuses
     ("yaml", "celeriac.wire"),
     ("backports", "celeriac.wire.serialization.compression"),
     ("brotli", "celeriac.wire.serialization.compression"),
@@ -109,9 +109,9 @@ OPTIONAL = {
     ("pytest", "celeriac.testing"),
     ("celeriac_pytest", "celeriac.contrib.pytest"),
     ("hypothesis", "celeriac.testing"),
-    ("IPython", "celeriac.cli.shell"),
-    ("traitlets", "celeriac.cli.shell"),
-    ("bpython", "celeriac.cli.shell"),
+    ("IPython", "celeriac.cli.commands.shell"),
+    ("traitlets", "celeriac.cli.commands.shell"),
+    ("bpython", "celeriac.cli.commands.shell"),
     ("gevent", "celeriac.pools"),
     ("eventlet", "celeriac.pools"),
     ("greenlet", "celeriac.pools.green"),

@@ -151,7 +151,7 @@ def test_help_loads_no_verb_no_rich_no_driver(folder: Path):
         "import sys\n"
         "from celeriac.cli import main\n"
         "main(['--help'])\n"
-        "unwanted = {'rich', 'sqlite3', 'celeriac.cli.worker', 'celeriac.cli.queues'} & set(sys.modules)\n"
+        "unwanted = {'rich', 'sqlite3', 'celeriac.cli.commands.worker', 'celeriac.cli.commands.queues'} & set(sys.modules)\n"
         "sys.exit(f'loaded: {unwanted}' if unwanted else 0)\n"
     )
     done = subprocess.run(

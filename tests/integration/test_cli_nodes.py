@@ -242,7 +242,7 @@ def test_asking_loads_neither_rich_nor_what_runs_tasks(folder: Path, node: Node)
         "import sys\n"
         "from celeriac.cli import main\n"
         "code = main(['-A', 'proj', 'inspect', 'ping'])\n"
-        "unwanted = {'rich', 'celeriac.cli.show', 'celeriac.cli.worker', 'celeriac.worker.node.loop', 'celeriac.worker.supervisor',\n"
+        "unwanted = {'rich', 'celeriac.cli.output.tables', 'celeriac.cli.commands.worker', 'celeriac.worker.node.loop', 'celeriac.worker.supervisor',\n"
         "            'celeriac.core.engine.step', 'celeriac.worker.child.execute', 'multiprocessing'} & set(sys.modules)\n"
         "sys.exit(f'loaded: {unwanted}' if unwanted else code)\n"
     )

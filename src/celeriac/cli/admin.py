@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from celeriac.app.dead_letters import DEAD_LETTERS_MAX
-from celeriac.cli.banner import database_file
 from celeriac.cli.failure import EXIT_CONFIG, EXIT_UNAVAILABLE, CommandError
+from celeriac.cli.output.banner import database_file
 from celeriac.model.message import DeadLetter
 from celeriac.model.ports import BrokerAdmin
 from celeriac.settings.adapters import broker_url

@@ -108,7 +108,7 @@ class _LazyGroup(GlobalOptionHint, click.Group):
         if cmd_name not in {*COMMANDS, *_HIDDEN}:
             return self.commands.get(cmd_name) or load_command(cmd_name)
         name = cmd_name.replace("-", "_")
-        command: click.Command = getattr(importlib.import_module(f"celeriac.cli.{name}"), name)
+        command: click.Command = getattr(importlib.import_module(f"celeriac.cli.commands.{name}"), name)
         return command
 
     def resolve_command(

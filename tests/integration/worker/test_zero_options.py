@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from celeriac import Celeriac
+from celeriac.cli.commands.worker import _make_worker, worker
 from celeriac.cli.invocation import Invocation
-from celeriac.cli.worker import _make_worker, worker
 from celeriac.worker.config import WorkerConfig
 
 from .conftest import Worker

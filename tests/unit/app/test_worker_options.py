@@ -7,7 +7,7 @@ import pytest
 from celeriac import Celeriac
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.memory.broker import MemoryBroker
-from celeriac.cli.worker import ineffective_options
+from celeriac.cli.commands.worker import ineffective_options
 from celeriac.exceptions import BackendMisconfigured, ImproperlyConfigured
 from celeriac.model.policy import TaskPolicy
 from celeriac.worker.config import WorkerApp, WorkerConfig, with_pools_of

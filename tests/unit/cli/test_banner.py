@@ -6,7 +6,14 @@ from typing import Any
 import pytest
 from msgspec import structs
 
-from celeriac.cli.banner import DURABILITY_DESCRIPTIONS, WIDTH, BannerFacts, BannerStyle, database_file, format_banner
+from celeriac.cli.output.banner import (
+    DURABILITY_DESCRIPTIONS,
+    WIDTH,
+    BannerFacts,
+    BannerStyle,
+    database_file,
+    format_banner,
+)
 from celeriac.model.policy import EnginePolicy, PoolPolicy
 from celeriac.model.run import ResultPolicy
 from celeriac.worker.config import WorkerConfig

@@ -11,9 +11,9 @@ import pytest
 import yaml
 
 from celeriac.cli import main
-from celeriac.cli.multi_nodes import parse_nodes
+from celeriac.cli.commands.multi.arguments import parse_nodes
+from celeriac.cli.commands.worker import worker
 from celeriac.cli.program import program
-from celeriac.cli.worker import worker
 
 EXAMPLES = Path(__file__).resolve().parents[3] / "examples" / "deploy"
 

@@ -12,7 +12,7 @@ ASKED = """
 import os, signal, sys
 from celeriac import Celeriac
 from celeriac.cli.failure import CommandError
-from celeriac.cli.probe import Probe
+from celeriac.cli.commands.worker.probe import Probe
 
 deaths, forks, fork = int(sys.argv[1]), [], os.fork
 

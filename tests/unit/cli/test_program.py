@@ -10,8 +10,8 @@ import pytest
 
 from celeriac import Celeriac, Exchange, Queue, __version__
 from celeriac.cli import main
+from celeriac.cli.commands.worker import _make_worker, worker
 from celeriac.cli.invocation import Invocation
-from celeriac.cli.worker import _make_worker, worker
 from celeriac.worker.config import WorkerConfig
 
 

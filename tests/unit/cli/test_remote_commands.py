@@ -10,10 +10,10 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac.cli import main
-from celeriac.cli.inspect import _lines
+from celeriac.cli.commands.inspect import _lines
+from celeriac.cli.commands.status import _node
 from celeriac.cli.invocation import Invocation
 from celeriac.cli.remote import NodeReplies, RemoteOptions, warn_missing_replies
-from celeriac.cli.status import _node
 from celeriac.control.commands import COMMANDS, commands_of
 
 
@@ -35,7 +35,7 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
         raise KeyboardInterrupt
 
     for module in ("inspect", "control"):
-        monkeypatch.setattr(f"celeriac.cli.{module}.broadcast_command", note)
+        monkeypatch.setattr(f"celeriac.cli.commands.{module}.broadcast_command", note)
     return said
 
 

@@ -6,7 +6,7 @@ import io
 
 from rich.console import Console
 
-from celeriac.cli.show import Display, show_depths
+from celeriac.cli.output.tables import Display, show_depths
 from celeriac.model.message import Depth
 
 

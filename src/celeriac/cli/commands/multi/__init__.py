@@ -16,12 +16,12 @@ from pathlib import Path
 import click
 
 from celeriac.cli.command import CliCommand, check_command
+from celeriac.cli.commands.multi.arguments import MultiNode, parse_nodes
+from celeriac.cli.commands.worker import worker
 from celeriac.cli.daemon import user_and_group
 from celeriac.cli.failure import EXIT_CANNOT_CREATE, EXIT_FAILED, EXIT_NO_PERMISSION, EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation
-from celeriac.cli.multi_nodes import MultiNode, parse_nodes
 from celeriac.cli.pidfile import running_pid
-from celeriac.cli.worker import worker
 from celeriac.model.process_signals import signal_number
 from celeriac.runtime.system import is_running
 from celeriac.worker.log.setup import file_name_of

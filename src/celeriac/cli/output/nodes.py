@@ -8,7 +8,7 @@ from typing import Any
 
 from rich.text import Text
 
-from celeriac.cli.show import Display, count, format_duration, shorten, table
+from celeriac.cli.output.tables import Display, count, format_duration, shorten, table
 
 _CALL_MAX = 80
 """Maximum length of displayed arguments; ``--json`` shows them in full."""

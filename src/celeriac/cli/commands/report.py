@@ -7,6 +7,7 @@ import platform
 import sys
 from collections.abc import Iterator
 from importlib import metadata
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -14,10 +15,10 @@ import msgspec
 
 from celeriac import __version__
 from celeriac.cli.admin import missing_database, open_admin
-from celeriac.cli.banner import database_file
 from celeriac.cli.command import CliCommand
 from celeriac.cli.failure import EXIT_UNAVAILABLE, CommandError
 from celeriac.cli.invocation import Invocation, load_app
+from celeriac.cli.output.banner import database_file
 from celeriac.model.errors import CeleriacError
 from celeriac.model.urls import mask_url
 from celeriac.settings.adapters import broker_url
@@ -55,7 +56,7 @@ def report(invocation: Invocation) -> int:
 
 
 def _software() -> Iterator[str]:
-    yield f"celeriac: {__version__} ({os.path.dirname(os.path.dirname(__file__))})"  # noqa: PTH120
+    yield f"celeriac: {__version__} ({Path(__file__).parents[2]})"
     yield f"python: {platform.python_version()} {platform.python_implementation()} ({sys.executable})"
     yield f"platform: {platform.platform()}, {os.cpu_count()} cores"
     for name in _PACKAGES:

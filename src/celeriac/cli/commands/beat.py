@@ -9,12 +9,12 @@ import click
 
 from celeriac.cli import params as cli_params
 from celeriac.cli.command import CliCommand, DeferredRun
+from celeriac.cli.commands.worker_child import apply_extras
 from celeriac.cli.daemon import daemon_options, daemonize, release_terminal
 from celeriac.cli.extra_settings import read_settings
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_tasks
 from celeriac.cli.node_name import node_name
-from celeriac.cli.worker_child import apply_extras
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac

@@ -11,12 +11,12 @@ from typing import Any
 import click
 
 from celeriac.beat import EntryInfo, EntryNotFound, InvalidEntry, Schedules
-from celeriac.cli import as_data
 from celeriac.cli import params as cli_params
 from celeriac.cli.command import CliCommand, CliGroup, without_none
 from celeriac.cli.failure import EXIT_DATA, EXIT_FAILED, EXIT_USAGE, CommandError
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, load_tasks, notice, suggest_command
+from celeriac.cli.output import as_data
 from celeriac.core.options import with_reprs
 from celeriac.model.iso import parse_iso
 from celeriac.schedules import solar
@@ -279,7 +279,7 @@ def _as_dict(info: EntryInfo) -> dict[str, Any]:
 def _show(invocation: Invocation, infos: Sequence[EntryInfo]) -> None:
     from rich.text import Text
 
-    from celeriac.cli.show import count, make_display, table
+    from celeriac.cli.output.tables import count, make_display, table
 
     titles = ("name", "task", "schedule", "next run", "last run", "runs", "source")
     rows = table(*((title, title == "runs") for title in titles))

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from celeriac.cli.as_data import dump
 from celeriac.cli.command import CliCommand, GlobalOptionHint, check_command
 from celeriac.cli.failure import EXIT_FAILED, EXIT_SOFTWARE, EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, load_app
+from celeriac.cli.output.as_data import dump
 
 if TYPE_CHECKING:
     from celeriac.settings.upgrade import SettingFinding, SettingsReview, SettingVerdict

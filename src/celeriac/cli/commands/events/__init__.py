@@ -128,8 +128,8 @@ def _camera_class(path: str) -> Any:
 def _show(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> None:
     if not sys.stdout.isatty():
         raise CommandError("The live table needs a terminal.", "Use --dump to print one line per event.", EXIT_USAGE)
-    from celeriac.cli.event_keys import KeyCommands
-    from celeriac.cli.show_events import live
+    from celeriac.cli.commands.events.keys import KeyCommands
+    from celeriac.cli.commands.events.live_table import live
 
     state = app.events.State()
     receiver = app.events.Receiver(handlers={"*": state.event}, routing_key=params["only"])

@@ -7,11 +7,11 @@ from contextlib import closing
 
 import click
 
-from celeriac.cli import as_data
 from celeriac.cli.command import CliCommand
 from celeriac.cli.failure import EXIT_FAILED
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, load_tasks, suggest_command
+from celeriac.cli.output import as_data
 from celeriac.result import diagnosis
 
 _EPILOG = """

@@ -55,8 +55,8 @@ def status(invocation: Invocation, /, **params: Any) -> int:
     elif is_for_scripts():
         print_for_scripts(invocation, nodes, shows_replies=False)
     else:
-        from celeriac.cli.show import make_display
-        from celeriac.cli.show_nodes import show_nodes
+        from celeriac.cli.output.nodes import show_nodes
+        from celeriac.cli.output.tables import make_display
 
         show_nodes(make_display(invocation, time.time()), nodes.answers)
     if not remote.wants_json and (is_for_scripts() or not invocation.quiet):

@@ -12,7 +12,7 @@ from celeriac.cli import params as cli_params
 from celeriac.cli.command import DID_YOU_MEAN_CUTOFF, CliCommand, without_none
 from celeriac.cli.failure import EXIT_NOT_YET, EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, load_app, notice, suggest_command
-from celeriac.cli.outcome import as_json, print_result, read_result, reason_for_delay
+from celeriac.cli.output.outcome import as_json, print_result, read_result, reason_for_delay
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac

@@ -19,19 +19,19 @@ from msgspec import structs
 
 from celeriac import __version__
 from celeriac.cli import params as cli_params
-from celeriac.cli.autoreload import surviving_bad_code
-from celeriac.cli.banner import BannerFacts, BannerStyle, database_file, format_banner
 from celeriac.cli.command import CliCommand, DeferredRun, without_none
+from celeriac.cli.commands.worker.autoreload import surviving_bad_code
+from celeriac.cli.commands.worker.probe import Probe
+from celeriac.cli.commands.worker_child import apply_extras
 from celeriac.cli.daemon import daemon_options, daemonize, release_terminal
 from celeriac.cli.extra_settings import read_settings
 from celeriac.cli.failure import EXIT_CONFIG, CommandError
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, is_app_imported, load_app, load_tasks, notice
 from celeriac.cli.node_name import node_name
+from celeriac.cli.output.banner import BannerFacts, BannerStyle, database_file, format_banner
 from celeriac.cli.pidfile import remove_pidfiles
-from celeriac.cli.probe import Probe
 from celeriac.cli.user_options import user_values
-from celeriac.cli.worker_child import apply_extras
 from celeriac.model.policy import GREEN_POOLS, MAIN_POOLS
 from celeriac.pools.patching import maybe_patch_concurrency, patch_suspended
 from celeriac.runtime.restart import remember_launch, was_restarted

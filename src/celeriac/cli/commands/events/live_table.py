@@ -11,9 +11,9 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from celeriac.cli.event_keys import KeyCommands, reading_keys
+from celeriac.cli.commands.events.keys import KeyCommands, reading_keys
 from celeriac.cli.invocation import Invocation
-from celeriac.cli.show import count, format_duration, make_display, shorten, table
+from celeriac.cli.output.tables import count, format_duration, make_display, shorten, table
 from celeriac.events.dumper import one_line
 from celeriac.events.state import State, Task
 from celeriac.model.states import FAILURE, RETRY, REVOKED, STARTED, SUCCESS

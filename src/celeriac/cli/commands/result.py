@@ -14,7 +14,7 @@ from celeriac.cli.admin import find_dead_letter
 from celeriac.cli.command import CliCommand
 from celeriac.cli.failure import EXIT_CONFIG, CommandError
 from celeriac.cli.invocation import Invocation, load_app, suggest_command
-from celeriac.cli.outcome import (
+from celeriac.cli.output.outcome import (
     ResultSnapshot,
     as_json,
     format_progress,

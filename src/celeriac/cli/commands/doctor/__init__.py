@@ -19,15 +19,15 @@ from typing import TYPE_CHECKING, Any, get_args
 
 import click
 
-from celeriac.cli.as_data import dump
 from celeriac.cli.command import CliCommand
-from celeriac.cli.doctor_source import Finding, Level, Source
+from celeriac.cli.commands.doctor.source_checks import Finding, Level, Source
 from celeriac.cli.failure import EXIT_FAILED
 from celeriac.cli.invocation import Invocation
+from celeriac.cli.output.as_data import dump
 from celeriac.model.errors import CeleriacWarning
 
 if TYPE_CHECKING:
-    from celeriac.cli.doctor_app import Loaded
+    from celeriac.cli.commands.doctor.app_checks import Loaded
 
 _EPILOG = """
 \b
@@ -98,7 +98,7 @@ def _as_data(one: Finding) -> dict[str, Any]:
 
 
 def _check(invocation: Invocation, source: Source, no_servers: bool, timeout_s: float) -> Iterator[Finding]:
-    from celeriac.cli.doctor_app import Loaded, check_servers, check_settings
+    from celeriac.cli.commands.doctor.app_checks import Loaded, check_servers, check_settings
 
     # The app comes first, because importing the compatibility package makes the process tolerate mistakes.
     loaded = Loaded(invocation)

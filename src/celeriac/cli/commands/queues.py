@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from celeriac.app.dead_letters import DEAD_LETTERS_MAX, DeadLetterFilter, apply_in_batches, select_dead_letters
-from celeriac.cli import as_data
 from celeriac.cli import params as cli_params
 from celeriac.cli.admin import missing_database, open_admin
 from celeriac.cli.command import CliCommand, CliGroup
@@ -18,6 +17,7 @@ from celeriac.cli.confirm import confirm
 from celeriac.cli.failure import EXIT_FAILED, EXIT_USAGE, CommandError
 from celeriac.cli.followers import forget_failures
 from celeriac.cli.invocation import Invocation, load_app, suggest_command
+from celeriac.cli.output import as_data
 from celeriac.model.message import Depth
 from celeriac.model.ports import BrokerAdmin
 
@@ -69,7 +69,7 @@ def queues(ctx: click.Context, /, names: Sequence[str] | None, wants_json: bool)
     if not depths:
         click.echo("There are no queues yet: nothing was sent, or it was sent to another broker.")
         return 0
-    from celeriac.cli.show import make_display, show_depths
+    from celeriac.cli.output.tables import make_display, show_depths
 
     show_depths(make_display(invocation, time.time()), depths)
     _print_hints(invocation, depths)
@@ -127,7 +127,7 @@ def peek(invocation: Invocation, /, queue: str, limit: int, wants_json: bool) ->
     if not waiting:
         click.echo(f"The queue {queue} is empty.")
         return 0
-    from celeriac.cli.show import make_display, show_waiting
+    from celeriac.cli.output.tables import make_display, show_waiting
 
     show_waiting(make_display(invocation, time.time()), waiting)
     return 0
@@ -167,7 +167,7 @@ def dead(invocation: Invocation, /, **params: Any) -> int:
     if not shown:
         click.echo("No dead letters." if selection.is_everything else "No matching dead letters.")
         return 0
-    from celeriac.cli.show import make_display, show_dead_letters
+    from celeriac.cli.output.tables import make_display, show_dead_letters
 
     show_dead_letters(make_display(invocation, time.time()), shown)
     if len(dead_letters) > limit:

@@ -92,8 +92,8 @@ def _show_tasks(invocation: Invocation, command: Command, answers: dict[str, Any
     if not any(answers.values()):
         click.echo(_TASKS[command.name])
         return
-    from celeriac.cli.show import make_display
-    from celeriac.cli.show_nodes import show_scheduled, show_tasks
+    from celeriac.cli.output.nodes import show_scheduled, show_tasks
+    from celeriac.cli.output.tables import make_display
 
     display = make_display(invocation, time.time())
     if command.name == "scheduled":

@@ -13,7 +13,15 @@ from typing import Any
 
 from celeriac.app.base import Celeriac
 from celeriac.cli.admin import missing_database
-from celeriac.cli.doctor_source import NOT_LITERAL, Assignment, Finding, Level, Place, Source, setting_name
+from celeriac.cli.commands.doctor.source_checks import (
+    NOT_LITERAL,
+    Assignment,
+    Finding,
+    Level,
+    Place,
+    Source,
+    setting_name,
+)
 from celeriac.cli.failure import EXIT_USAGE, CommandError, to_command_error
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app

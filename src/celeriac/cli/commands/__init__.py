@@ -1,0 +1,1 @@
+"""The commands. Each is a module, or a package if it has several files, that defines a click command of its name."""

@@ -1,0 +1,1 @@
+"""Formatting that several commands share: tables, JSON, results and the banner."""
