@@ -29,8 +29,13 @@ from celeriac import (
 from celeriac._state import set_default_app_factory
 from celeriac.model.tolerance import tolerate_mistakes
 from celeriac.runtime import logger_names
-from celery import _agents, _canvas, _codecs, _hook, _results, _signatures, _state, _tasks  # noqa: F401 - imported for their effect
-from celery._canvas import maybe_signature
+from celery import _import_hook
+from celery._integrations import agents as _agents  # noqa: F401 - imported for its effect
+from celery._integrations import kombu_codecs as _codecs
+from celery._patches import lenient_signatures as _signatures
+from celery._patches import results as _results  # noqa: F401 - as above
+from celery._patches import tasks as _tasks  # noqa: F401 - as above
+from celery._patches.canvas import maybe_signature
 from celery.app.base import Celery, default_app
 
 
@@ -77,7 +82,7 @@ __all__ = [
 ]
 
 _signatures.install()
-_hook.install()
+_import_hook.install()
 _codecs.install()
 tolerate_mistakes()
 set_default_app_factory(default_app)

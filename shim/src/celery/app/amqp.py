@@ -21,7 +21,7 @@ from celeriac.settings.adapters import make_entities
 from celeriac.wire.headers import STANDARD_HEADERS
 from celeriac.wire.protocol2 import headers_of, links_of
 from celeriac.wire.saferepr import CHARS_MAX, saferepr
-from celery._extend import derived, positional
+from celery._attributes import derived, positional
 from celery._state import get_current_app, workers
 from celery.app.base import Celery
 

@@ -24,8 +24,8 @@ from celeriac.settings import Settings
 from celeriac.settings.adapters import backend_url
 from celeriac.settings.defaults import OLD_NAMES, SETTINGS
 from celeriac.settings.sources import read_source, resolve
-from celery._bound import bound_class
-from celery._extend import derived, extends, positional
+from celery._attributes import derived, extends, positional
+from celery.app._bound_results import bound_class
 from celery.local import PromiseProxy
 
 __all__ = ["Celery"]
@@ -219,7 +219,7 @@ class Celery(celeriac.Celeriac):
         if isinstance(inspect.getattr_static(task.__class__, "bind"), classmethod):  # an override in Celery's form
             TaskBase.bind(task, self)
         if isinstance(task, getattr(sys.modules.get("celery_batches"), "Batches", ())):
-            resolve("celery._batches:adapt")(task)
+            resolve("celery._integrations.batches:adapt")(task)
         return super()._register(task, schedule)
 
     def finalize(self, auto: bool = False) -> None:
@@ -262,7 +262,7 @@ class Celery(celeriac.Celeriac):
         config = super().worker_config(**options)
         if "celery_batches" not in sys.modules:
             return config
-        return resolve("celery._batches:with_batch_pool")(config, self.tasks.values())
+        return resolve("celery._integrations.batches:with_batch_pool")(config, self.tasks.values())
 
     # Components
 
@@ -345,11 +345,11 @@ class Celery(celeriac.Celeriac):
 
     def connection_for_read(self, url: str | None = None, **options: Any) -> Any:
         """Return an unopened connection to the broker that workers consume from. See `connection_for_write`."""
-        return resolve("celery._connection:connect")(self, url, False, options)
+        return resolve("celery._integrations.kombu_connections:connect")(self, url, False, options)
 
     def connection_for_write(self, url: str | None = None, **options: Any) -> Any:
         """Return an unopened connection. On Redis and RabbitMQ it is kombu's, which takes the `options`."""
-        return resolve("celery._connection:connect")(self, url, True, options)
+        return resolve("celery._integrations.kombu_connections:connect")(self, url, True, options)
 
     @partial(positional, names=_CONNECTION)
     def connection(self, hostname: str | None = None, **options: Any) -> Any:
@@ -361,7 +361,7 @@ class Celery(celeriac.Celeriac):
     @property
     def producer_pool(self) -> Any:
         """The source of producers, as in ``with app.producer_pool.acquire(block=True) as producer:``."""
-        return resolve("celery._connection:ProducerPool")(self)
+        return resolve("celery._integrations.kombu_connections:ProducerPool")(self)
 
     # Other attributes of Celery's app
 

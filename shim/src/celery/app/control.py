@@ -4,7 +4,7 @@ from functools import cached_property
 from typing import Any
 
 from celeriac.app.control import Control, Inspect
-from celery._extend import extends
+from celery._attributes import extends
 
 __all__ = ["Control", "Inspect", "flatten_reply"]
 

@@ -8,7 +8,7 @@ from typing import Any
 from celeriac import signals
 from celeriac.app import log
 from celeriac.utils.log import ColorFormatter, TaskFormatter
-from celery._extend import derived
+from celery._attributes import derived
 
 __all__ = ["ColorFormatter", "Logging", "TaskFormatter"]
 

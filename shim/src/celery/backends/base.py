@@ -25,8 +25,8 @@ from celeriac.result.backend import DisabledBackend, ResultStore, write_state
 from celeriac.settings.adapters import result_formats
 from celeriac.wire.exceptions import ensure_picklable, exception_from, exception_record
 from celeriac.wire.serialization.serializers import load_body, serializer_named
-from celery._canvas import maybe_signature
-from celery._extend import derived, extends
+from celery._attributes import derived, extends
+from celery._patches.canvas import maybe_signature
 from celery.backends._adapter import CeleryBackendAdapter
 
 __all__ = [

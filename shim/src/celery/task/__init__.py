@@ -6,7 +6,7 @@ from typing import Any
 
 from celeriac import Task, chord, current_task, group, subtask
 from celeriac import shared_task as task
-from celery._periodic import PeriodicTask, periodic_task
+from celery.task._periodic import PeriodicTask, periodic_task
 from celery.task.sets import TaskSet
 
 current = current_task

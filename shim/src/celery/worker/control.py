@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from celeriac.worker.control import control_command, inspect_command
-from celery._extend import positional
+from celery._attributes import positional
 
 __all__ = ["Panel", "control_command", "inspect_command", "nok", "ok"]
 

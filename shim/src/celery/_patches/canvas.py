@@ -13,7 +13,7 @@ from celeriac import Signature, chain, chord, chunks, group, xmap, xstarmap
 from celeriac.canvas.chord_signature import build_header_group
 from celeriac.canvas.mapping import as_node
 from celeriac.model.canvas import Chain, Leaf, as_signatures
-from celery._extend import extends
+from celery._attributes import extends
 
 _apply = Signature.apply
 

@@ -14,11 +14,11 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
-from celery import _kin
+from celery._integrations import exception_bases
 from celery._refused import RULES, Rule, first_rule, rule_for
 
 _CLASSES = {owner for rule in RULES for owner in rule.owners.split() if owner.startswith("celer") and ":" in owner}
-_WATCHED = {*_kin.WATCHED, *(path.partition(":")[0] for path in _CLASSES)}
+_WATCHED = {*exception_bases.WATCHED, *(path.partition(":")[0] for path in _CLASSES)}
 _explained: dict[str, type] = {"builtins:object": object}
 """The classes of the rules that have been imported, by path."""
 _IMPORT_FROM = dis.opmap["IMPORT_FROM"]
@@ -37,7 +37,7 @@ def _is_watched(name: str) -> bool:
 
 
 def _prepare(module: ModuleType) -> None:
-    _kin.relate(module)
+    exception_bases.relate(module)
     if module.__name__.partition(".")[0] == "celery":
         vars(module)["__getattr__"] = partial(_module_getattr, module, vars(module).get("__getattr__"))
     for path in _CLASSES:

@@ -30,7 +30,10 @@ KIN: dict[str, tuple[type, ...]] = {
 }
 """By module: the Celeriac exceptions that have a namesake in it."""
 
-_COMPANIONS = {"sentry_sdk.integrations.celery": "celery._sentry", "celeriac.worker.steps.controller": "celery._worker"}
+_COMPANIONS = {
+    "sentry_sdk.integrations.celery": "celery._integrations.sentry",
+    "celeriac.worker.steps.controller": "celery._patches.worker",
+}
 """By module: the module of this package that is imported with it."""
 WATCHED = (*KIN, *_COMPANIONS)
 """The modules for which the import hook calls `relate`."""

@@ -18,7 +18,7 @@ from celeriac.worker.control.handlers import CommandHandlers
 from celeriac.worker.log.setup import level_of
 from celeriac.worker.request import Request
 from celeriac.worker.steps.controller import WorkController, WorkerConsumer
-from celery._extend import derived, extends
+from celery._attributes import derived, extends
 from celery._state import get_current_app
 from celery.utils.time import maybe_iso8601
 

@@ -8,7 +8,7 @@ from typing import Any
 from celeriac.result import AsyncResult, EagerResult, ResultSet
 from celeriac.result.outcomes import as_dict
 from celeriac.states import PROPAGATE_STATES
-from celery._extend import extends, positional
+from celery._attributes import extends, positional
 
 _JOIN = "timeout propagate interval callback no_ack on_message"
 

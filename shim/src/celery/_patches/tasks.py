@@ -14,7 +14,7 @@ from celeriac.client.options import FROM_SETTINGS
 from celeriac.model.canvas import as_signatures
 from celeriac.model.context import Context
 from celeriac.model.message import strip_broker_headers
-from celery._extend import derived, extends
+from celery._attributes import derived, extends
 from celery._state import RequestStack
 
 _SAME_NAME = (

@@ -1,0 +1,1 @@
+"""Changes to Celeriac's classes that give them Celery's attributes. Importing a module applies its changes."""
