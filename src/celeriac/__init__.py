@@ -12,8 +12,8 @@ from celeriac.app.task import CoroutineTask, Task
 from celeriac.canvas import Signature, chain, chord, chunks, group, maybe_signature, signature, subtask, xmap, xstarmap
 from celeriac.model.entities import Binding, Broadcast, Exchange, Queue
 from celeriac.model.ids import new_id as uuid
-from celeriac.pools.patching import maybe_patch_concurrency
 from celeriac.result import AsyncResult, EagerResult, GroupResult, ResultSet
+from celeriac.runtime.patching import maybe_patch_concurrency
 
 __version__ = "0.1.0"
 

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from celeriac.adapters.memory.chords import MemoryChordStore
-from celeriac.worker.child import workflow as child_workflow
+from celeriac.execution import workflow as child_workflow
 from property.workflow_bench import CRASHES, Case
 from property.workflow_meaning import Chain, Chord, Group, Leaf, leaves, numbered
 

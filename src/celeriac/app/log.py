@@ -7,10 +7,8 @@ import os
 import sys
 from typing import Any
 
-from celeriac.runtime import logger_names
-from celeriac.settings import Settings
-from celeriac.worker.log.format import FORMAT, ColorFormatter
-from celeriac.worker.log.setup import (
+from celeriac.logs.format import FORMAT, ColorFormatter
+from celeriac.logs.setup import (
     PACKAGE_LOGGER,
     LogOptions,
     is_set_up,
@@ -21,6 +19,8 @@ from celeriac.worker.log.setup import (
     setup_task_logger,
     wants_color,
 )
+from celeriac.runtime import logger_names
+from celeriac.settings import Settings
 
 
 class Logging:

@@ -17,6 +17,7 @@ from celeriac.beat.scheduler import logger
 from celeriac.beat.service import Service, scheduler_class
 from celeriac.model.urls import mask_url
 from celeriac.runtime.backoff import Backoff
+from celeriac.runtime.process import fork, ignore_signal, run_and_exit, try_reap
 from celeriac.runtime.restart import restart_process
 from celeriac.runtime.system import die_with_parent, name_process
 from celeriac.settings.adapters import broker_url
@@ -24,7 +25,6 @@ from celeriac.worker.config import WorkerConfig
 from celeriac.worker.ipc import exit_status
 from celeriac.worker.log.configure import setup_logging
 from celeriac.worker.main_signals import has_terminal
-from celeriac.worker.process import fork, ignore_signal, run_and_exit, try_reap
 
 _INTERRUPT_AFTER_S = 3
 """Seconds after a stop signal at which a scheduler that is still blocked, for example on a lock, is interrupted."""

@@ -10,10 +10,10 @@ from celeriac.canvas.chord_signature import chord
 from celeriac.canvas.factories import signature
 from celeriac.canvas.maps import chunks
 from celeriac.client.protocols import AppLike
+from celeriac.execution.chords import retry_backend_call
 from celeriac.model.errors import BackendUnavailable, ChordError
 from celeriac.model.states import PROPAGATE_STATES, SUCCESS
 from celeriac.result import ResultSet, result_from_tuple
-from celeriac.worker.child.chords import retry_backend_call
 
 
 def add_built_in_tasks(app: Any) -> None:

@@ -19,6 +19,9 @@ from celeriac.client.calls import prepare_eager_call
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.core.execute import execute, raised_outcome
+from celeriac.execution.coroutines import CoroutineRunner
+from celeriac.execution.signals import RunSignals
+from celeriac.execution.workflow import Workflow, read_workflow
 from celeriac.model import states
 from celeriac.model.call import Call, RequestFields
 from celeriac.model.chords import Header, Part, Whole
@@ -33,9 +36,6 @@ from celeriac.wire.local import LocalMessage, local_message
 from celeriac.wire.protocol2 import decode_request, encode_call
 from celeriac.wire.records import RecordHead, ResultMeta, decode_record, encode_failure, encode_success
 from celeriac.wire.serialization.serializers import serializer_named
-from celeriac.worker.child.coroutines import CoroutineRunner
-from celeriac.worker.child.signals import RunSignals
-from celeriac.worker.child.workflow import Workflow, read_workflow
 
 _CLOCK = SystemClock()
 _ENDS_CALLER = (MemoryError, SystemExit, KeyboardInterrupt)

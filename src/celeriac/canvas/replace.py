@@ -13,12 +13,12 @@ from celeriac.client.embedded_calls import check_workflow
 from celeriac.client.protocols import TaskLike
 from celeriac.core.workflow.replace import ReplacedTask, replacement
 from celeriac.core.workflow.start import as_part, freeze, options_of, part_ids
+from celeriac.execution.chords import chord_life_s, retry_backend_call
 from celeriac.model.call import RequestFields
 from celeriac.model.context import amend_fields
 from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.errors import ImproperlyConfigured, Replaced
 from celeriac.wire.signatures import node_of
-from celeriac.worker.child.chords import chord_life_s, retry_backend_call
 
 
 def replace_task(task: TaskLike, sig: Any) -> Any:

@@ -20,6 +20,7 @@ from celeriac.client.producer import BatchBlock
 from celeriac.client.protocols import AppLike
 from celeriac.core.prepare import check_deferred_options
 from celeriac.core.workflow.start import BeginChord, SendCall, StartAction, freeze, handle_of, options_of, starts
+from celeriac.execution.chords import header_of
 from celeriac.model.canvas import (
     E_NESTED,
     Chain,
@@ -45,7 +46,6 @@ from celeriac.result import AsyncResult
 from celeriac.wire.serialization.compression import get_compression
 from celeriac.wire.serialization.serializers import serializer_named
 from celeriac.wire.signatures import node_of
-from celeriac.worker.child.chords import header_of
 
 _LONG_CHAIN_STEPS = 200
 """Longer chains trigger a warning, because their cost grows with the square of their length."""

@@ -40,7 +40,7 @@ def _patch_for_pool(argv: Sequence[str]) -> None:
     """Patch for gevent or eventlet before anything else is imported. Parsing the options may already import the app."""
     if "worker" in argv or "worker-child" in argv:
         from celeriac.model.errors import ImproperlyConfigured
-        from celeriac.pools.patching import maybe_patch_concurrency
+        from celeriac.runtime.patching import maybe_patch_concurrency
 
         with suppress(ImproperlyConfigured):  # the worker command reports a missing library
             maybe_patch_concurrency(argv)

@@ -16,8 +16,8 @@ from celeriac.cli.failure import EXIT_CANNOT_CREATE, EXIT_FAILED, EXIT_NO_PERMIS
 from celeriac.cli.invocation import Invocation, load_app, notice
 from celeriac.cli.node_name import node_name
 from celeriac.cli.pidfile import create_pidfile
+from celeriac.logs.setup import file_name_of
 from celeriac.runtime.restart import was_restarted
-from celeriac.worker.log.setup import file_name_of
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac

@@ -325,7 +325,7 @@ def _default_pool(task: Any) -> str | None:
     """Return the pool of a task that requests none, or None for the worker's first."""
     if task.custom_call is None:
         return "asyncio" if task.runs_on_loop else None
-    from celeriac.pools.patching import is_patched  # imported lazily: rarely needed
+    from celeriac.runtime.patching import is_patched  # imported lazily: rarely needed
 
     # It runs an event loop on its thread, which greenlets cannot do side by side.
     return "asyncio" if any(map(is_patched, GREEN_POOLS)) else None

@@ -344,7 +344,7 @@ class Run(Struct, eq=False):
     interrupted_by: BaseException | None = None
     """The latest interruption of the body, which may also be a soft limit."""
     thread_calls: set[Any] | None = None
-    """The calls that its coroutines are making on other threads. See `celeriac.pools.thread_calls`."""
+    """The calls that its coroutines are making on other threads. See `celeriac.execution.thread_calls`."""
     run_coroutine: Callable[[Coroutine[Any, Any, Any]], Any] | None = None
     """Runs a coroutine to its end, within the time limits. None for a run on an event loop."""
     custom_call: tuple[Any, object, list[Any]] | None = None

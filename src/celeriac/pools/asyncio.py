@@ -20,15 +20,15 @@ from contextlib import AbstractContextManager
 from types import FrameType
 from typing import Any, NamedTuple, Protocol
 
+from celeriac.execution.coroutine_interrupts import InterruptibleCoroutine
+from celeriac.execution.thread_calls import renew_asgiref_executor, track_thread_calls
 from celeriac.model.message import Record
 from celeriac.model.run import JobResult
 from celeriac.model.shield import Guard, shield
 from celeriac.pools.channel import NodeChannel
-from celeriac.pools.coroutine_interrupts import InterruptibleCoroutine
 from celeriac.pools.executor import WAKE_INTERVAL_S, JobRunner, ThreadExecutor, error_of, pack_done, remove_jobs
 from celeriac.pools.prefork import SOFT_SIGNAL, ChildLimits, Sockets
 from celeriac.pools.slots import SlotRange, SlotRegistry
-from celeriac.pools.thread_calls import renew_asgiref_executor, track_thread_calls
 from celeriac.runtime.event_loop import process_loop
 from celeriac.runtime.fork import after_fork
 from celeriac.wire.ipc import HelloFrame, InterruptFrame, JobFrame, RecordFrame, ReturnedFrame

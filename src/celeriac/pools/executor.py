@@ -14,14 +14,14 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
+from celeriac.execution.coroutine_interrupts import INTERRUPT_ERRORS
+from celeriac.execution.thread_interrupts import ThreadGuard
 from celeriac.model.errors import SoftTimeLimitExceeded, Terminated, TimeLimitExceeded, WorkerTerminate
 from celeriac.model.run import JobResult
 from celeriac.model.shield import Guard, shield
 from celeriac.pools.channel import NodeChannel
-from celeriac.pools.coroutine_interrupts import INTERRUPT_ERRORS
 from celeriac.pools.prefork import pack_failure
 from celeriac.pools.slots import SlotRegistry
-from celeriac.pools.thread_interrupts import ThreadGuard
 from celeriac.wire.ipc import DoneFrame, InterruptFrame, JobFrame, pack
 
 log = logging.getLogger("celeriac.worker")

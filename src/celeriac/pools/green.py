@@ -21,6 +21,7 @@ from typing import Any
 
 from greenlet import getcurrent  # type: ignore[import-untyped,unused-ignore]
 
+from celeriac.execution.thread_interrupts import ThreadGuard
 from celeriac.model.errors import DecodeError
 from celeriac.model.run import JobResult
 from celeriac.model.shield import Guard, Shield, shield
@@ -28,7 +29,6 @@ from celeriac.pools.channel import NodeChannel
 from celeriac.pools.executor import MakeRunner, error_of, perform_elsewhere
 from celeriac.pools.prefork import SOFT_SIGNAL, ChildLimits, Sockets
 from celeriac.pools.slots import SlotRange
-from celeriac.pools.thread_interrupts import ThreadGuard
 from celeriac.pools.threads import ThreadsHost
 from celeriac.wire.ipc import FrameReader, InterruptFrame, JobFrame
 

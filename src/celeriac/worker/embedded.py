@@ -20,6 +20,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from celeriac.execution.thread_interrupts import ThreadGuard
 from celeriac.model.policy import PoolPolicy, TaskPolicy
 from celeriac.model.run import Runnable
 from celeriac.model.shield import shield
@@ -27,7 +28,6 @@ from celeriac.pools.pool import HostedPool, records_needed
 from celeriac.pools.prefork import ChildLimits, PreforkHost, SlotRef, Sockets
 from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
 from celeriac.pools.spawner import ABANDON, Exited, Signalled, Spawned, SpawnerEvent
-from celeriac.pools.thread_interrupts import ThreadGuard
 from celeriac.runtime.signals import task_received
 from celeriac.worker.child.execute import JobSlot
 from celeriac.worker.child.main import error_of_signal, make_env

@@ -18,10 +18,12 @@ from msgspec.structs import replace
 
 from celeriac.core.engine.effects import FinalState, SettleItem
 from celeriac.core.engine.state import InFlightJob
+from celeriac.execution.failures import exception_of
 from celeriac.history.runs import CAUSE_TEXTS, INTERRUPTED, TaskRun, WorkflowStep
 from celeriac.history.search import as_history_store
 from celeriac.history.steps import following_steps
 from celeriac.history.writer import HistoryWriter
+from celeriac.logs.errors import log_server_error
 from celeriac.model.errors import CeleriacError, ImproperlyConfigured
 from celeriac.model.message import Bury, Delivery, Head, Message, Receipt, Release
 from celeriac.model.run import OutcomeSummary
@@ -30,9 +32,7 @@ from celeriac.runtime.throttle import LogOnce
 from celeriac.wire.ipc import DoneFrame
 from celeriac.wire.protocol2 import decode_head, decode_request
 from celeriac.wire.saferepr import saferepr
-from celeriac.worker.child.failures import exception_of
 from celeriac.worker.config import HistoryOptions, WorkerApp, WorkerConfig
-from celeriac.worker.log.errors import log_server_error
 from celeriac.worker.request import safe_formats
 
 log = logging.getLogger("celeriac.worker")

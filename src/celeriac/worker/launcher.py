@@ -15,7 +15,8 @@ from typing import NoReturn
 import msgspec
 from msgspec import Struct
 
-from celeriac.pools.patching import patch_suspended
+from celeriac.runtime.patching import patch_suspended
+from celeriac.runtime.process import STOP_SIGNALS, exit_now, kill_group
 from celeriac.runtime.restart import export_to_restart, restart_process
 from celeriac.runtime.system import adopt_orphans, die_with_parent, is_running, name_process, wait_readable
 from celeriac.runtime.wakeup import Wakeup
@@ -31,7 +32,6 @@ from celeriac.worker.ipc import (
     exit_status,
 )
 from celeriac.worker.main_signals import has_terminal
-from celeriac.worker.process import STOP_SIGNALS, exit_now, kill_group
 
 _VARIABLE = "CELERIAC_RENDEZVOUS"
 _POLL_S = 1.0

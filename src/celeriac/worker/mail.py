@@ -19,6 +19,8 @@ from msgspec import Struct
 
 from celeriac.core.engine.effects import FinalState, SettleItem
 from celeriac.core.engine.state import InFlightJob
+from celeriac.execution.failures import exception_of
+from celeriac.logs.format import on_one_line
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.message import Bury, Head, Release
 from celeriac.model.run import OutcomeSummary, Runnable
@@ -27,8 +29,6 @@ from celeriac.model.urls import mask_url, parse_url
 from celeriac.runtime.throttle import LogThrottle
 from celeriac.wire.ipc import DoneFrame
 from celeriac.wire.saferepr import saferepr
-from celeriac.worker.child.failures import exception_of
-from celeriac.worker.log.format import on_one_line
 
 log = logging.getLogger("celeriac.worker")
 

@@ -16,13 +16,13 @@ from collections.abc import Callable, Collection, Sequence
 from http.server import BaseHTTPRequestHandler
 from typing import TYPE_CHECKING, Any
 
+from celeriac.logs.errors import log_server_error
 from celeriac.model.errors import BrokerUnavailable, ImproperlyConfigured
 from celeriac.model.message import Depth
 from celeriac.model.ports import Broker, BrokerAdmin
 from celeriac.runtime.throttle import LogOnce
 from celeriac.worker.config import ProbeOptions
 from celeriac.worker.health import NodeStatus, StallDetector
-from celeriac.worker.log.errors import log_server_error
 
 if TYPE_CHECKING:
     from celeriac.worker.metrics import WorkerMetrics

@@ -10,7 +10,8 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 
 from celeriac.model.run import Runnable
-from celeriac.pools.patching import patch_late, patch_suspended
+from celeriac.runtime.patching import patch_late, patch_suspended
+from celeriac.runtime.process import require_descriptors, reset_signals_in_forks
 from celeriac.runtime.restart import export_to_restart, remember_launch, restart_process
 from celeriac.runtime.signals import worker_process_init
 from celeriac.runtime.system import listening_descriptors, name_process
@@ -22,7 +23,6 @@ from celeriac.worker.log.configure import announce_ready, setup_logging
 from celeriac.worker.log.pools import log_pool_warnings
 from celeriac.worker.main_process import run_in_main
 from celeriac.worker.main_signals import MainSignals
-from celeriac.worker.process import require_descriptors, reset_signals_in_forks
 from celeriac.worker.steps.controller import WorkController
 from celeriac.worker.supervisor import Supervisor, starts_by_exec
 

@@ -22,12 +22,23 @@ from typing import NoReturn
 
 from celeriac.model.policy import GREEN_POOLS
 from celeriac.model.run import Runnable
-from celeriac.pools.patching import fork_patched
 from celeriac.pools.prefork import Sockets
 from celeriac.pools.slot_table import SlotTable
 from celeriac.pools.spawner import ABANDON
 from celeriac.runtime.backoff import Backoff
 from celeriac.runtime.fork import before_worker_fork
+from celeriac.runtime.patching import fork_patched
+from celeriac.runtime.process import (
+    describe_error,
+    exit_now,
+    fork,
+    ignore_signal,
+    kill_group,
+    reap_orphans,
+    run_and_exit,
+    thread_names,
+    try_reap,
+)
 from celeriac.runtime.signals import worker_before_create_process
 from celeriac.runtime.system import adopts_orphans, kill_group_with_writer
 from celeriac.worker.child.main import ChildPosition, ChildSpec, exec_child, map_slot_table, run_child
@@ -52,17 +63,6 @@ from celeriac.worker.main_child import MainChild
 from celeriac.worker.main_signals import MainSignals
 from celeriac.worker.node.main import EXIT_FATAL, node_main
 from celeriac.worker.node.threads import EXIT_GIVEN_UP
-from celeriac.worker.process import (
-    describe_error,
-    exit_now,
-    fork,
-    ignore_signal,
-    kill_group,
-    reap_orphans,
-    run_and_exit,
-    thread_names,
-    try_reap,
-)
 from celeriac.worker.stacks import CHILD_STACKS_SIGNAL, log_stacks
 from celeriac.worker.steps.controller import WorkController
 

@@ -11,6 +11,7 @@ from celeriac import Celeriac, chord
 from celeriac.adapters.redis.backend import result_store
 from celeriac.adapters.redis.results import RecordLayout
 from celeriac.core.engine.effects import FinalState
+from celeriac.execution import chords
 from celeriac.model.chords import Part
 from celeriac.model.context import RunEnvironment
 from celeriac.model.errors import BackendUnavailable, ChordError
@@ -18,7 +19,6 @@ from celeriac.model.message import Ack, Release
 from celeriac.wire.chords import encode_part
 from celeriac.wire.protocol2 import decode_request
 from celeriac.wire.serialization.serializers import JSON
-from celeriac.worker.child import chords
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.execute import perform
 from golden.vector import load

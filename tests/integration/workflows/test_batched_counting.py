@@ -11,10 +11,10 @@ import pytest
 
 from celeriac.canvas import chord
 from celeriac.exceptions import BackendRejected, ChordError
+from celeriac.execution.chords import DeferredParts
 from celeriac.model.chords import Header, Part
 from celeriac.model.history import Cause
 from celeriac.model.message import Ack, Receipt, Release, Settlement
-from celeriac.worker.child.chords import DeferredParts
 from celeriac.worker.node.chords import ChordTally
 from integration.workflows.conftest import eventually, lines, on_stores
 

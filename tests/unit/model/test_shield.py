@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 import pytest
 
+from celeriac.execution.thread_interrupts import ThreadGuard
 from celeriac.model.shield import Guard, InterruptPhase, shield
-from celeriac.pools.thread_interrupts import ThreadGuard
 
 
 class BrokenIn(Exception):

@@ -11,16 +11,16 @@ from typing import Any
 import pytest
 from msgspec import Struct
 
+from celeriac.execution import thread_interrupts
+from celeriac.execution.coroutine_interrupts import InterruptibleCoroutine
+from celeriac.execution.thread_interrupts import ThreadGuard, _send
 from celeriac.model.shield import Guard, InterruptPhase
-from celeriac.pools import thread_interrupts
 from celeriac.pools.asyncio import AsyncioHost
 from celeriac.pools.blocked_jobs import BlockedJobs
 from celeriac.pools.channel import NodeChannel
-from celeriac.pools.coroutine_interrupts import InterruptibleCoroutine
 from celeriac.pools.executor import ThreadExecutor
 from celeriac.pools.slot_table import SlotTable
 from celeriac.pools.slots import SlotRegistry
-from celeriac.pools.thread_interrupts import ThreadGuard, _send
 from celeriac.wire.ipc import ReturnedFrame
 from celeriac.worker.child.env import ExecutionSlot
 from celeriac.worker.child.main import run_child

@@ -11,11 +11,11 @@ from operator import attrgetter
 from typing import Any
 
 from celeriac.app.events import send_from_task
+from celeriac.logs.setup import level_of
 from celeriac.model.context import Context
 from celeriac.model.message import Delivery
 from celeriac.worker.autoscale import PoolSize
 from celeriac.worker.control.handlers import CommandHandlers
-from celeriac.worker.log.setup import level_of
 from celeriac.worker.request import Request
 from celeriac.worker.steps.controller import WorkController, WorkerConsumer
 from celery._attributes import derived, extends

@@ -16,10 +16,10 @@ from typing import Any, NamedTuple
 
 from celeriac import Task, states
 from celeriac.canvas.eager import run_eagerly
+from celeriac.logs import tasks as lines
 from celeriac.model.context import Run
 from celeriac.model.run import ExceptionInfo, JobResult
 from celeriac.worker.child.execute import RUN_WRAPPERS
-from celeriac.worker.log import tasks as lines
 
 __all__ = ["TraceInfo", "build_tracer", "reset_worker_optimizations", "setup_worker_optimizations", "trace_task"]
 

@@ -5,10 +5,10 @@ import sys
 from collections.abc import Iterator
 from typing import Any
 
+from celeriac.logs.redirect import RedirectedStream
+from celeriac.logs.setup import LEVELS as LOG_LEVELS
 from celeriac.utils.log import *  # noqa: F403
 from celeriac.utils.log import mlevel
-from celeriac.worker.log.redirect import RedirectedStream
-from celeriac.worker.log.setup import LEVELS as LOG_LEVELS
 
 RESERVED_LOGGER_NAMES = {"celery", "celery.task"}
 

@@ -20,6 +20,8 @@ from celeriac.contrib.testing.crashes import CrashInjector, Point, SandboxKill
 from celeriac.core.engine import effects as fx
 from celeriac.core.engine import events as ev
 from celeriac.core.engine.step import new_state, start, step
+from celeriac.execution.failures import final_record
+from celeriac.logs.errors import log_server_error
 from celeriac.model.errors import SoftTimeLimitExceeded
 from celeriac.model.message import Delivery, Message, Receipt, Settlement
 from celeriac.model.ports import Backend, Clock, KvAtomic
@@ -27,12 +29,10 @@ from celeriac.model.run import Runnable
 from celeriac.wire.ipc import JobFrame
 from celeriac.wire.protocol2 import decode_head
 from celeriac.worker.child.execute import JobSlot
-from celeriac.worker.child.failures import final_record
 from celeriac.worker.child.main import make_env
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.control.revoked import RevokedTasks, StampsRevoked
 from celeriac.worker.embedded import LivePolicies
-from celeriac.worker.log.errors import log_server_error
 from celeriac.worker.node.consumer import Committer
 from celeriac.worker.node.permits import LimitKeys, PermitStore
 

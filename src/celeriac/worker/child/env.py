@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 
+from celeriac.execution.chords import DeferredParts
+from celeriac.execution.coroutines import CoroutineRunner
 from celeriac.model.clock import SystemClock
 from celeriac.model.context import Run, RunEnvironment
 from celeriac.model.errors import SoftTimeLimitExceeded, TimeLimitExceeded
@@ -13,8 +15,6 @@ from celeriac.model.ports import Clock
 from celeriac.model.run import ChordCounter, ResultPolicy, Runnable
 from celeriac.model.shield import Guard, shield
 from celeriac.wire.serialization.serializers import serializer_named
-from celeriac.worker.child.chords import DeferredParts
-from celeriac.worker.child.coroutines import CoroutineRunner
 
 
 class ProcessEnv:

@@ -36,6 +36,12 @@ from msgspec.structs import replace
 
 from celeriac.core.engine.effects import FinalState
 from celeriac.core.execute import call_hooks, execute, execute_async, raised_outcome
+from celeriac.execution.coroutine_interrupts import INTERRUPT_ERRORS, unwrap_interrupt
+from celeriac.execution.coroutines import run_in_thread
+from celeriac.execution.failures import exception_of, failure_record
+from celeriac.execution.signals import RUN_SIGNALS, RunSignals, get_receivers
+from celeriac.execution.workflow import fallback_workflow, read_workflow
+from celeriac.logs import tasks as log_tasks
 from celeriac.model import states
 from celeriac.model.blobs import BLOB
 from celeriac.model.call import RequestFields
@@ -53,19 +59,13 @@ from celeriac.model.message import Bury, Head, Message, Record, Release
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.run import ExceptionInfo, JobResult, Outcome, Runnable
 from celeriac.model.shield import Guard
-from celeriac.pools.coroutine_interrupts import INTERRUPT_ERRORS, unwrap_interrupt
 from celeriac.wire.exceptions import format_exception
 from celeriac.wire.ipc import JobFrame
 from celeriac.wire.protocol2 import decode_head, decode_request
 from celeriac.wire.records import RecordHead
-from celeriac.worker.child.coroutines import run_in_thread
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
-from celeriac.worker.child.failures import exception_of, failure_record
 from celeriac.worker.child.outcome import ACK, OutcomeBuilder, reason_of
-from celeriac.worker.child.signals import RUN_SIGNALS, RunSignals, get_receivers
 from celeriac.worker.child.ticks import TICK_BYTES, TickGuard
-from celeriac.worker.child.workflow import fallback_workflow, read_workflow
-from celeriac.worker.log import tasks as log_tasks
 
 _UNAVAILABLE_DELAY_S = 5.0
 """The delay before a message is redelivered when the blob store or result store is unavailable."""
@@ -180,7 +180,7 @@ async def perform_async(
 
 def _after_thread_calls(env: ProcessEnv, run: Run, result: JobResult) -> JobResult:
     """Stop what an interrupted coroutine has left on other threads. If a call stays, have the process replaced."""
-    from celeriac.pools.thread_calls import stop_thread_calls  # imported lazily: it loads asyncio
+    from celeriac.execution.thread_calls import stop_thread_calls  # imported lazily: it loads asyncio
 
     if stop_thread_calls(run):
         return result

@@ -22,6 +22,8 @@ from typing import NoReturn
 import msgspec
 from msgspec import Struct
 
+from celeriac.execution.chords import DeferredParts
+from celeriac.execution.signals import process_signals
 from celeriac.model.context import RunEnvironment
 from celeriac.model.errors import (
     ImproperlyConfigured,
@@ -41,15 +43,13 @@ from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
 from celeriac.pools.slots import SlotRange
 from celeriac.pools.spawner import SHUTDOWN_SIGNAL
 from celeriac.pools.threads import ThreadsHost
+from celeriac.runtime.process import adopt_multiprocessing, ignore_signal, reset_signals_in_forks
 from celeriac.runtime.system import die_with_parent, name_process, prefer_for_oom
 from celeriac.wire.ipc import JobFrame
-from celeriac.worker.child.chords import DeferredParts
 from celeriac.worker.child.env import ProcessEnv
 from celeriac.worker.child.execute import JobSlot
-from celeriac.worker.child.signals import process_signals
 from celeriac.worker.config import WorkerApp, WorkerConfig
 from celeriac.worker.log.configure import name_in_log, setup_logging
-from celeriac.worker.process import adopt_multiprocessing, ignore_signal, reset_signals_in_forks
 from celeriac.worker.stacks import CHILD_STACKS_SIGNAL, log_stacks
 
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP)

@@ -14,6 +14,11 @@ from functools import partial
 from msgspec import Struct
 
 from celeriac.core.execute import call_while_handling, raised_outcome, release
+from celeriac.execution.chords import retry_backend_call
+from celeriac.execution.failures import failure_record, require_fit
+from celeriac.execution.signals import RunSignals
+from celeriac.execution.workflow import Workflow, read_workflow
+from celeriac.logs import tasks as log_tasks
 from celeriac.model import states
 from celeriac.model.call import RequestFields
 from celeriac.model.context import (
@@ -43,17 +48,12 @@ from celeriac.model.policy import TaskPolicy
 from celeriac.model.result_handle import ResultHandle, tuple_if_handle
 from celeriac.model.run import JobResult, Outcome, OutcomeSummary
 from celeriac.runtime.fork import after_fork
+from celeriac.runtime.process import exit_forked_task
 from celeriac.wire.exceptions import format_exception
 from celeriac.wire.protocol2 import encode_call
 from celeriac.wire.records import ExtendedFields, RecordHead, encode_state, encode_success
 from celeriac.wire.saferepr import saferepr
-from celeriac.worker.child.chords import retry_backend_call
 from celeriac.worker.child.env import ProcessEnv
-from celeriac.worker.child.failures import failure_record, require_fit
-from celeriac.worker.child.signals import RunSignals
-from celeriac.worker.child.workflow import Workflow, read_workflow
-from celeriac.worker.log import tasks as log_tasks
-from celeriac.worker.process import exit_forked_task
 
 ACK = Ack()
 _REASON_CHARS_MAX = 1000

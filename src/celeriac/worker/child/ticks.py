@@ -9,6 +9,7 @@ import msgspec
 from msgspec import Struct, field
 
 from celeriac.core.engine.effects import FinalState
+from celeriac.logs import tasks as log_tasks
 from celeriac.model import states
 from celeriac.model.errors import BackendError, BackendUnavailable, ImproperlyConfigured
 from celeriac.model.message import Ack, Release
@@ -16,7 +17,6 @@ from celeriac.model.ports import KvAtomic
 from celeriac.model.run import JobResult, Runnable
 from celeriac.model.ticks import TICK_HEADER, TickMark
 from celeriac.wire.ipc import JobFrame
-from celeriac.worker.log import tasks as log_tasks
 
 TICK_BYTES = TICK_HEADER.encode("ascii")
 """Message headers without these bytes do not belong to a periodic task."""

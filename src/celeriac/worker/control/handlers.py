@@ -15,6 +15,7 @@ from celeriac.control.commands import BadArguments
 from celeriac.core.engine.effects import FinalState
 from celeriac.core.engine.events import RateLimitChanged, TasksCancelled, TimeLimitsChanged
 from celeriac.core.limits import rate_interval_s
+from celeriac.execution.failures import final_record
 from celeriac.model.entities import Exchange, Queue
 from celeriac.model.errors import CeleriacError
 from celeriac.model.message import Head, Message
@@ -23,10 +24,10 @@ from celeriac.model.process_signals import signal_number
 from celeriac.model.run import Runnable
 from celeriac.model.server import Exchanges
 from celeriac.model.states import REVOKED
+from celeriac.runtime.process import MemoryUse
 from celeriac.wire.protocol2 import decode_head, decode_request
 from celeriac.worker.autoreload import Reloader
 from celeriac.worker.autoscale import PoolScaling
-from celeriac.worker.child.failures import final_record
 from celeriac.worker.config import WorkerApp, WorkerConfig
 from celeriac.worker.control.revoked import (
     RevokedStamps,
@@ -48,7 +49,6 @@ from celeriac.worker.control.snapshot import (
     usage,
 )
 from celeriac.worker.control.state_file import StateFile
-from celeriac.worker.process import MemoryUse
 from celeriac.worker.request import safe_formats
 
 log = logging.getLogger("celeriac.worker")

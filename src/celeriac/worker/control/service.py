@@ -15,13 +15,13 @@ from celeriac.control.client import ControlChannel
 from celeriac.control.messages import control_topic
 from celeriac.core.engine.events import Now, TasksCancelled
 from celeriac.core.engine.state import EngineState
+from celeriac.logs.setup import file_name_of
 from celeriac.model.ports import Bus, Clock, Subscription
 from celeriac.worker.config import WorkerApp, WorkerConfig
 from celeriac.worker.control.handlers import REVOKED_MAX, CommandHandlers, EventControl
 from celeriac.worker.control.responder import ControlRequest, ControlResponder, UserCode
 from celeriac.worker.control.snapshot import take_snapshot
 from celeriac.worker.control.state_file import StateFile
-from celeriac.worker.log.setup import file_name_of
 from celeriac.worker.node.consumer import UNAVAILABLE_ERRORS
 from celeriac.worker.node.threads import ControlListener, Mailbox
 

@@ -16,12 +16,12 @@ from contextlib import suppress
 from typing import Any, Protocol
 
 from celeriac.events.messages import Event, Origin, encode_events
+from celeriac.logs.errors import log_server_error
 from celeriac.model.errors import OperationalError
 from celeriac.model.logical_clock import LogicalClock
 from celeriac.model.ports import Bus, Clock
 from celeriac.runtime.throttle import LogOnce
 from celeriac.worker.config import EventOptions
-from celeriac.worker.log.errors import log_server_error
 
 log = logging.getLogger("celeriac.worker")
 

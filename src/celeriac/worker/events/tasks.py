@@ -11,6 +11,7 @@ from typing import Any
 
 from celeriac.core.engine.effects import FinalState, SettleItem
 from celeriac.core.engine.state import EngineState, InFlightJob
+from celeriac.execution.failures import exception_of
 from celeriac.model.history import Cause
 from celeriac.model.iso import utc_iso
 from celeriac.model.message import Bury, Delivery, Head, Release
@@ -20,7 +21,6 @@ from celeriac.model.run import OutcomeSummary
 from celeriac.model.states import FAILURE, RETRY, REVOKED, SUCCESS
 from celeriac.wire.ipc import DoneFrame
 from celeriac.wire.saferepr import saferepr
-from celeriac.worker.child.failures import exception_of
 from celeriac.worker.events.emitter import EventEmitter
 
 _TEXT_CHARS_MAX = 4096

@@ -7,8 +7,8 @@ import os
 import sys
 from contextlib import suppress
 
+from celeriac.logs.setup import LogOptions, setup_logs
 from celeriac.worker.config import WorkerConfig
-from celeriac.worker.log.setup import LogOptions, setup_logs
 
 log = logging.getLogger("celeriac.worker")
 

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from typing import Any
 
 from celeriac.core.engine.effects import LogMessage
+from celeriac.logs.format import on_one_line
 from celeriac.model.policy import EnginePolicy, TaskPolicy
 from celeriac.pools.pool import HostedPool
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.log.configure import name_in_log
-from celeriac.worker.log.format import on_one_line
 
 log = logging.getLogger("celeriac.worker")
 

@@ -17,6 +17,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.core.engine.effects import FinalState
+from celeriac.logs import tasks
 from celeriac.model.chords import BatchJoins
 from celeriac.model.errors import (
     BackendRejected,
@@ -34,7 +35,6 @@ from celeriac.model.server import Deduplicating, Fenced, Rearming, Securing
 from celeriac.model.states import FAILURE, READY_STATES, SUCCESS
 from celeriac.runtime.backoff import Backoff
 from celeriac.worker.health import ConsumerStatus
-from celeriac.worker.log import tasks
 from celeriac.worker.node.chords import ChordTally
 
 

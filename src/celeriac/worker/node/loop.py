@@ -24,6 +24,10 @@ from celeriac.core.engine import events as ev
 from celeriac.core.engine.events import StopRequested
 from celeriac.core.engine.state import InFlightJob
 from celeriac.core.engine.step import new_state, start, step
+from celeriac.execution.failures import final_record
+from celeriac.execution.signals import get_receivers
+from celeriac.logs import tasks as log_tasks
+from celeriac.logs.errors import log_server_error
 from celeriac.model.errors import SchemaTooNew
 from celeriac.model.message import Delivery, Head, Receipt, Record, Release, Settlement, history_of
 from celeriac.model.policy import TaskPolicy
@@ -42,8 +46,6 @@ from celeriac.wire.ipc import (
 )
 from celeriac.wire.protocol2 import decode_head
 from celeriac.worker.autoscale import PoolScaling
-from celeriac.worker.child.failures import final_record
-from celeriac.worker.child.signals import get_receivers
 from celeriac.worker.child.ticks import TICK_BYTES
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.control.responder import ControlRequest
@@ -54,8 +56,6 @@ from celeriac.worker.events.emitter import EventEmitter
 from celeriac.worker.events.tasks import TaskEventPublisher
 from celeriac.worker.health import NodeStatus
 from celeriac.worker.history import HistoryRecorder
-from celeriac.worker.log import tasks as log_tasks
-from celeriac.worker.log.errors import log_server_error
 from celeriac.worker.log.pools import log_engine_message
 from celeriac.worker.mail import FailureMailer
 from celeriac.worker.node.blocking_consumer import BlockingConsumer

@@ -16,6 +16,7 @@ from celeriac.model.errors import ImproperlyConfigured, OperationalError, Schema
 from celeriac.model.run import Runnable
 from celeriac.pools.pool import HostedPool, records_needed
 from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
+from celeriac.runtime.process import adopt_multiprocessing, raise_descriptor_limit, reset_signals_in_forks
 from celeriac.runtime.system import anonymous_file, die_with_parent, name_process
 from celeriac.worker.child.main import map_slot_table
 from celeriac.worker.config import WorkerConfig
@@ -26,7 +27,6 @@ from celeriac.worker.node.build import NodeHost, build_node
 from celeriac.worker.node.startup import (
     slot_table_descriptor,
 )
-from celeriac.worker.process import adopt_multiprocessing, raise_descriptor_limit, reset_signals_in_forks
 from celeriac.worker.stacks import log_stacks
 from celeriac.worker.steps.controller import WorkController
 from celeriac.worker.steps.remote import answer_call

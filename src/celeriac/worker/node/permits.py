@@ -19,6 +19,7 @@ from typing import Any
 from celeriac.core.engine.effects import ReleasePermits, RequestPermits
 from celeriac.core.engine.events import PermitsAnswered
 from celeriac.core.limits import LIMIT_KEY_HEADER, RESERVE_AHEAD_S, argument_key, reserve_starts
+from celeriac.logs.errors import log_server_error
 from celeriac.model.blobs import BLOB
 from celeriac.model.ids import new_id
 from celeriac.model.message import Message
@@ -28,7 +29,6 @@ from celeriac.model.run import Runnable
 from celeriac.runtime.throttle import LogOnce
 from celeriac.wire.protocol2 import decode_request
 from celeriac.worker.config import WorkerApp
-from celeriac.worker.log.errors import log_server_error
 
 log = logging.getLogger("celeriac.worker")
 

@@ -15,6 +15,7 @@ from contextlib import suppress
 from functools import cached_property
 from typing import Any
 
+from celeriac.logs.errors import log_server_error
 from celeriac.model.entities import queue_of
 from celeriac.model.errors import CeleriacError, DecodeError
 from celeriac.model.message import Ack, Bury, Delivery, Message, Receipt, Release, Settlement, Verdict
@@ -22,7 +23,6 @@ from celeriac.model.ports import Broker
 from celeriac.runtime.throttle import LogOnce
 from celeriac.wire.headers import decode_mapping
 from celeriac.wire.serialization.serializers import load_body
-from celeriac.worker.log.errors import log_server_error
 from celeriac.worker.steps.blueprint import StartStopStep
 
 log = logging.getLogger("celeriac.worker")

@@ -16,6 +16,7 @@ from typing import Any
 from celeriac.core.engine.effects import FinalState, InterruptJob
 from celeriac.core.engine.interrupts import limits_of
 from celeriac.core.engine.state import EngineState, InFlightJob
+from celeriac.execution.failures import exception_of
 from celeriac.model.errors import ImproperlyConfigured, TaskError
 from celeriac.model.message import Delivery, Head, Message, Receipt
 from celeriac.model.process_signals import signal_number
@@ -24,7 +25,6 @@ from celeriac.model.states import FAILURE, RETRY, REVOKED, SUCCESS
 from celeriac.runtime.signals import task_received, task_rejected, task_revoked, task_unknown
 from celeriac.wire.ipc import DoneFrame
 from celeriac.wire.records import decode_record
-from celeriac.worker.child.failures import exception_of
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.control.snapshot import HeldTask
 from celeriac.worker.request import Request, safe_formats

@@ -16,8 +16,8 @@ from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation
 from celeriac.cli.params import LEVEL
 from celeriac.events.messages import Event
+from celeriac.logs.setup import LogOptions, setup_logs
 from celeriac.wire.serialization.serializers import JSON
-from celeriac.worker.log.setup import LogOptions, setup_logs
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac

@@ -22,9 +22,9 @@ from celeriac.cli.daemon import user_and_group
 from celeriac.cli.failure import EXIT_CANNOT_CREATE, EXIT_FAILED, EXIT_NO_PERMISSION, EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation
 from celeriac.cli.pidfile import running_pid
+from celeriac.logs.setup import file_name_of
 from celeriac.model.process_signals import signal_number
 from celeriac.runtime.system import is_running
-from celeriac.worker.log.setup import file_name_of
 
 _EPILOG = """
 \b

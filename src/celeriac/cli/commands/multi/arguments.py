@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.node_name import node_name
-from celeriac.worker.log.setup import file_name_of
+from celeriac.logs.setup import file_name_of
 
 _PIDFILE = "/var/run/celery/%n.pid"
 _LOGFILE = "/var/log/celery/%n%I.log"

@@ -33,7 +33,7 @@ from celeriac.cli.output.banner import BannerFacts, BannerStyle, database_file, 
 from celeriac.cli.pidfile import remove_pidfiles
 from celeriac.cli.user_options import user_values
 from celeriac.model.policy import GREEN_POOLS, MAIN_POOLS
-from celeriac.pools.patching import maybe_patch_concurrency, patch_suspended
+from celeriac.runtime.patching import maybe_patch_concurrency, patch_suspended
 from celeriac.runtime.restart import remember_launch, was_restarted
 from celeriac.settings.adapters import backend_url, broker_url
 from celeriac.settings.pools import parse_pool_names

@@ -14,6 +14,7 @@ from operator import attrgetter
 from typing import Any
 
 from celeriac.core.execute import traceback_text
+from celeriac.logs import tasks as log_tasks
 from celeriac.model import states
 from celeriac.model.call import RequestFields
 from celeriac.model.context import Run, get_current_run, leave_run, set_current_run
@@ -32,7 +33,6 @@ from celeriac.runtime.signals import (
 )
 from celeriac.runtime.system import has_green_threads
 from celeriac.worker.agents import flush_agents
-from celeriac.worker.log import tasks as log_tasks
 
 RUN_SIGNALS = (task_prerun, task_postrun, task_success, task_failure, task_retry, task_internal_error)
 get_receivers = attrgetter("receivers")
@@ -45,7 +45,7 @@ def process_signals(hostname: str) -> Iterator[None]:
     with process_loop.starting():
         worker_process_init.send(hostname)
     if "asyncio" in sys.modules and not has_green_threads():
-        from celeriac.pools.thread_calls import track_thread_calls_of_all_loops  # imported lazily: it loads asyncio
+        from celeriac.execution.thread_calls import track_thread_calls_of_all_loops  # imported lazily: it loads asyncio
 
         track_thread_calls_of_all_loops()
     exitcode = 1

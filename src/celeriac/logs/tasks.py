@@ -10,6 +10,8 @@ import logging
 from collections.abc import Mapping
 from typing import Any
 
+from celeriac.logs.format import on_one_line
+from celeriac.logs.setup import write_info
 from celeriac.model import states
 from celeriac.model.call import RequestFields
 from celeriac.model.history import Cause
@@ -17,8 +19,6 @@ from celeriac.model.message import Head, Message
 from celeriac.model.run import Outcome, Runnable
 from celeriac.wire.exceptions import format_exception
 from celeriac.wire.saferepr import saferepr
-from celeriac.worker.log.format import on_one_line
-from celeriac.worker.log.setup import write_info
 
 logger = logging.getLogger("celeriac.worker.task")
 

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from celeriac.core.workflow.build import concatenate, ends_in_group
 from celeriac.core.workflow.chords import HeaderEntry, body_starts, results_of
 from celeriac.core.workflow.start import BeginChord, Handle, StartAction
+from celeriac.logs.errors import log_server_error
 from celeriac.model import states
 from celeriac.model.canvas import NODES, Node
 from celeriac.model.chords import Header, Part, Whole
@@ -40,7 +41,6 @@ from celeriac.wire.chords import (
 from celeriac.wire.plans import bookmark_of
 from celeriac.wire.result_formats import ResultFormats
 from celeriac.wire.signatures import iter_task_ids, node_of
-from celeriac.worker.log.errors import log_server_error
 
 R = TypeVar("R")
 
@@ -138,7 +138,7 @@ class WorkflowEnv(Protocol):
 
 
 class ChordWorkflow(Protocol):
-    """The operations needed to finish a chord. Implemented by `celeriac.worker.child.workflow.Workflow`."""
+    """The operations needed to finish a chord. Implemented by `celeriac.execution.workflow.Workflow`."""
 
     @property
     def env(self) -> WorkflowEnv:

@@ -6,8 +6,8 @@ import ctypes
 import threading
 from collections.abc import Callable
 
+from celeriac.execution.coroutine_interrupts import INTERRUPT_ERRORS
 from celeriac.model.shield import Guard
-from celeriac.pools.coroutine_interrupts import INTERRUPT_ERRORS
 
 
 class ThreadGuard(Guard):

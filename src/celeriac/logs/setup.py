@@ -20,11 +20,11 @@ from typing import TYPE_CHECKING, Any, TextIO
 from msgspec import Struct
 from msgspec.structs import replace
 
+from celeriac.logs.format import FORMAT, TASK_FORMAT, ColorFormatter, JsonFormatter, TaskFormatter
+from celeriac.logs.redirect import RedirectedStream, original_stream
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.runtime import logger_names
 from celeriac.runtime.signals import after_setup_logger, after_setup_task_logger, setup_logging
-from celeriac.worker.log.format import FORMAT, TASK_FORMAT, ColorFormatter, JsonFormatter, TaskFormatter
-from celeriac.worker.log.redirect import RedirectedStream, original_stream
 
 PACKAGE_LOGGER = "celeriac"
 LEVELS: Mapping[str, int] = {

@@ -18,6 +18,22 @@ from celeriac.core.execute import call_while_handling
 from celeriac.core.workflow.advance import Links, after_success, errback_starts
 from celeriac.core.workflow.chords import first_tasks
 from celeriac.core.workflow.start import BeginChord, Handle, SendCall, StartAction, options_of
+from celeriac.execution.chords import (
+    ChordPosition,
+    FollowingStep,
+    HeaderOutcome,
+    WorkflowEnv,
+    chord_position,
+    header_of,
+    header_outcome,
+    join_chords,
+    resolve_next_step,
+    retry_backend_call,
+    skipped_positions,
+)
+from celeriac.execution.coroutines import CoroutineRunner
+from celeriac.execution.failures import failure_record
+from celeriac.logs import tasks as log_tasks
 from celeriac.model import states
 from celeriac.model.call import RequestFields
 from celeriac.model.canvas import Leaf, Node
@@ -33,22 +49,6 @@ from celeriac.wire.exceptions import format_exception
 from celeriac.wire.plans import MARK
 from celeriac.wire.records import RecordHead
 from celeriac.wire.signatures import iter_task_ids, node_of, plain
-from celeriac.worker.child.chords import (
-    ChordPosition,
-    FollowingStep,
-    HeaderOutcome,
-    WorkflowEnv,
-    chord_position,
-    header_of,
-    header_outcome,
-    join_chords,
-    resolve_next_step,
-    retry_backend_call,
-    skipped_positions,
-)
-from celeriac.worker.child.coroutines import CoroutineRunner
-from celeriac.worker.child.failures import failure_record
-from celeriac.worker.log import tasks as log_tasks
 
 E_CANNOT_JOIN = (
     "a chord follows, but the result store of this worker does not support chords; set result_backend to one that "

@@ -12,18 +12,18 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from celeriac.model.context import get_current_run, get_worker_run
-from celeriac.model.shield import Guard
-from celeriac.pools.coroutine_interrupts import (
+from celeriac.execution.coroutine_interrupts import (
     INTERRUPT_ERRORS,
     GuardedCoroutine,
     InterruptibleCoroutine,
     unwrap_interrupt,
 )
+from celeriac.model.context import get_current_run, get_worker_run
+from celeriac.model.shield import Guard
 from celeriac.runtime.event_loop import CLEANUP_S, close_loop, process_loop, running_loop
 from celeriac.runtime.fork import after_fork
+from celeriac.runtime.process import exit_forked_task
 from celeriac.runtime.system import has_green_threads
-from celeriac.worker.process import exit_forked_task
 
 if TYPE_CHECKING:
     import asyncio
@@ -190,7 +190,7 @@ class CoroutineRunner:
 def _prepared(loop: asyncio.AbstractEventLoop) -> asyncio.AbstractEventLoop:
     """Set a persistent loop up for tasks when it is first used, and return it."""
     if loop not in _loops:
-        from celeriac.pools.thread_calls import track_thread_calls  # imported lazily: it loads asyncio
+        from celeriac.execution.thread_calls import track_thread_calls  # imported lazily: it loads asyncio
 
         track_thread_calls(loop)
         _loops.add(loop)

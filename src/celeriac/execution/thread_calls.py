@@ -15,10 +15,10 @@ from contextlib import suppress
 from types import MethodType
 from typing import Any
 
+from celeriac.execution.coroutine_interrupts import as_cancelled
+from celeriac.execution.thread_interrupts import ThreadGuard
 from celeriac.model.context import Run, get_worker_run
 from celeriac.model.shield import shield
-from celeriac.pools.coroutine_interrupts import as_cancelled
-from celeriac.pools.thread_interrupts import ThreadGuard
 
 _UNWIND_S = 0.5
 """How long an interrupted call gets to end before it counts as blocked."""
