@@ -9,18 +9,16 @@ import pytest
 
 from arch.source import Module, imports, modules, names, package_of
 
+CLIENT_SIDE = ("utils", "settings", "_state", "security", "client", "result", "canvas", "schedules", "beat")
+"""The sibling of `worker`: neither side imports the other. Each of these packages may import those before it."""
+
 LAYERS = (
     {"model"},
     {"runtime", "core", "wire"},
+    {"logs"},
+    {"execution"},
     {"adapters", "pools", "control", "events", "history"},
-    {"worker"},
-    {"utils", "settings"},
-    {"_state", "security"},
-    {"client"},
-    {"result"},
-    {"canvas"},
-    {"schedules"},
-    {"beat"},
+    {"worker", CLIENT_SIDE},
     {"app"},
     {"public"},
     {"testing", "web"},
@@ -29,7 +27,20 @@ LAYERS = (
 )
 """A package may import only packages of earlier layers, also inside functions and under ``TYPE_CHECKING``."""
 
-RANK = {package: rank for rank, layer in enumerate(LAYERS) for package in layer}
+
+def _allowed_imports() -> dict[str, set[str]]:
+    """Return, for each package, the packages that it may import."""
+    allowed: dict[str, set[str]] = {}
+    for layer in LAYERS:
+        below = set(allowed)
+        for member in layer:
+            packages = (member,) if isinstance(member, str) else member
+            for index, package in enumerate(packages):
+                allowed[package] = {*below, *packages[: index + 1]}
+    return allowed
+
+
+ALLOWED_IMPORTS = _allowed_imports()
 
 UPWARD_IMPORTS = {("app", "celeriac.cli")}
 """(package, module): the one exception. ``app.start()`` runs the command line."""
@@ -114,6 +125,8 @@ OPTIONAL = {
     ("bpython", "celeriac.cli.commands.shell"),
     ("gevent", "celeriac.pools"),
     ("eventlet", "celeriac.pools"),
+    ("gevent", "celeriac.runtime.patching"),
+    ("eventlet", "celeriac.runtime.patching"),
     ("greenlet", "celeriac.pools.green"),
     ("watchfiles", "celeriac.worker.autoreload"),
 }
@@ -175,8 +188,7 @@ def test_a_package_imports_only_earlier_layers(module: Module):
     wrong = [
         f"{module.where}:{found.line} imports {found.target}"
         for found in imports(module)
-        if (target := package_of(found.target)) not in {None, module.package}
-        and RANK[target] >= RANK[module.package]
+        if package_of(found.target) not in {None, *ALLOWED_IMPORTS[module.package]}
         and (module.package, found.target) not in UPWARD_IMPORTS
     ]
     assert not wrong

@@ -21,6 +21,7 @@ from celeriac.logs.setup import (
 )
 from celeriac.runtime import logger_names
 from celeriac.settings import Settings
+from celeriac.settings.logs import log_options
 
 
 class Logging:
@@ -114,16 +115,5 @@ class Logging:
         return logging.getLogger(name)
 
     def _options(self, level: str | int | None, file: str | None, color: bool | None, **given: Any) -> LogOptions:
-        conf = self._conf
-        fields: dict[str, Any] = {
-            "format": conf["worker_log_format"],
-            "task_format": conf["worker_task_log_format"],
-            "date_format": conf["worker_log_datefmt"],
-            "task_date_format": conf["worker_task_log_datefmt"],
-            "color": conf["worker_log_color"] if color is None else color,
-            "json": bool(conf["worker_log_json"]),
-            "hijack_root": bool(conf["worker_hijack_root_logger"]),
-            "redirect_stdouts": False,
-        }
-        fields.update((name, value) for name, value in given.items() if value is not None)
-        return LogOptions(level or "WARNING", file, **fields)
+        given.setdefault("redirect_stdouts", False)
+        return log_options(self._conf, level=level or None, file=file, color=color, **given)

@@ -104,7 +104,7 @@ class AppWorker(WorkController):
 
         self.on_start()
         if threading.current_thread() is threading.main_thread():
-            beat = None if self.beat is None else self.beat.running(self.config)
+            beat = None if self.beat is None else self.beat.running(self.config.log_options("Beat"))
             self.main_pid = os.getpid()
             self.exitcode = (
                 0 if self._stop_signal else run_worker(self, partial(self._after_logging_setup, banner), beat)

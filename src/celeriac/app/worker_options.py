@@ -17,14 +17,17 @@ from celeriac.model.policy import EnginePolicy
 from celeriac.model.run import ResultPolicy
 from celeriac.settings import Settings
 from celeriac.settings.adapters import backend_url, worker_lease_s
-from celeriac.settings.pools import PoolSelection, autoscaler_path
+from celeriac.settings.logs import log_options
+from celeriac.settings.pools import PoolSelection, import_subclass
 from celeriac.wire.serialization.compression import get_compression
+from celeriac.worker.autoscale import Autoscaler
 from celeriac.worker.config import EventOptions, HistoryOptions, ProbeOptions, WorkerConfig
 from celeriac.worker.mail import mail_options
 
 _SHOWN_MAX = 80
 """The most characters of an invalid value that an error message shows."""
 _RETRY_PAUSE_MAX_S = 30
+_DEFAULT_AUTOSCALER = "celery.worker.autoscale:Autoscaler"
 
 
 def worker_config(
@@ -103,8 +106,17 @@ def _pool_fields(conf: Settings, chosen: PoolSelection) -> dict[str, Any]:
         "added_threads": chosen.slots,
         "added_async_slots": chosen.async_slots,
         "pool_restarts": bool(conf["worker_pool_restarts"]),
-        "autoscaler": "" if chosen.pools[0].size_min is None else autoscaler_path(conf),
+        "autoscaler": "" if chosen.pools[0].size_min is None else _autoscaler_path(conf),
     }
+
+
+def _autoscaler_path(conf: Settings) -> str:
+    """Return the path of the custom autoscaler, or "". Raises ImproperlyConfigured if it cannot be used."""
+    path: str = conf["worker_autoscaler"] or _DEFAULT_AUTOSCALER
+    if path == _DEFAULT_AUTOSCALER:
+        return ""
+    import_subclass("worker_autoscaler", path, Autoscaler)
+    return path
 
 
 def _event_options(conf: Settings, others: dict[str, Any]) -> EventOptions:
@@ -162,16 +174,17 @@ def _retries_last_s(retries: float | None) -> float | None:
 
 
 def _log_fields(conf: Settings, as_json: bool | None) -> dict[str, Any]:
+    options = log_options(conf)
     return {
-        "log_format": conf["worker_log_format"],
-        "task_log_format": conf["worker_task_log_format"],
-        "log_date_format": conf["worker_log_datefmt"],
-        "task_log_date_format": conf["worker_task_log_datefmt"],
-        "hijack_root_logger": bool(conf["worker_hijack_root_logger"]),
-        "redirect_stdouts": bool(conf["worker_redirect_stdouts"]),
-        "redirect_stdouts_level": str(conf["worker_redirect_stdouts_level"]),
-        "log_color": conf["worker_log_color"],
-        "log_json": bool(_first(as_json, conf["worker_log_json"])),
+        "log_format": options.format,
+        "task_log_format": options.task_format,
+        "log_date_format": options.date_format,
+        "task_log_date_format": options.task_date_format,
+        "hijack_root_logger": options.hijack_root,
+        "redirect_stdouts": options.redirect_stdouts,
+        "redirect_stdouts_level": options.redirect_stdouts_level,
+        "log_color": options.color,
+        "log_json": bool(_first(as_json, options.json)),
     }
 
 

@@ -15,16 +15,14 @@ from typing import Any, NoReturn
 
 from celeriac.beat.scheduler import logger
 from celeriac.beat.service import Service, scheduler_class
+from celeriac.logs.setup import LogOptions, file_pattern_in, setup_logs
 from celeriac.model.urls import mask_url
 from celeriac.runtime.backoff import Backoff
-from celeriac.runtime.process import fork, ignore_signal, run_and_exit, try_reap
+from celeriac.runtime.process import exit_status, fork, has_terminal, ignore_signal, run_and_exit, try_reap
 from celeriac.runtime.restart import restart_process
 from celeriac.runtime.system import die_with_parent, name_process
 from celeriac.settings.adapters import broker_url
-from celeriac.worker.config import WorkerConfig
-from celeriac.worker.ipc import exit_status
-from celeriac.worker.log.configure import setup_logging
-from celeriac.worker.main_signals import has_terminal
+from celeriac.settings.logs import log_options
 
 _INTERRUPT_AFTER_S = 3
 """Seconds after a stop signal at which a scheduler that is still blocked, for example on a lock, is interrupted."""
@@ -61,8 +59,8 @@ class Beat:
         received = stop_on_signals(self.service, signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGHUP])  # a restart blocks it
         self.app.load_schedule()  # first, because task modules connect to the logging signals
-        config = self.app.worker_config(hostname=node, loglevel=get("loglevel"), logfile=get("logfile"))
-        setup_logging(config, "MainProcess")
+        logfile = file_pattern_in(self.app.conf.resolve_path(), get("logfile"))
+        setup_logs(log_options(self.app.conf, level=get("loglevel"), file=logfile, hostname=node))
         name_process("celeriac-beat")
         banner = self.banner()
         if not get("quiet") and sys.__stderr__ is not None:
@@ -134,12 +132,12 @@ class EmbeddedBeat:
         self.service = Service(app, None, schedule_filename, cls)
 
     @contextmanager
-    def running(self, config: WorkerConfig) -> Iterator[None]:
+    def running(self, logs: LogOptions) -> Iterator[None]:
         """Run the scheduler during the block. Enter it in the worker's main process, before that has connections."""
         if self.service.app.make_broker().facts.shared:
             worker_pid, pid = os.getpid(), fork()
             if pid == 0:
-                run_and_exit(lambda: _supervise(self.service, config, worker_pid))
+                run_and_exit(lambda: _supervise(self.service, logs, worker_pid))
             stop = partial(_terminate, pid)
         else:
             threading.Thread(target=self.service.start, args=(True,), name="beat", daemon=True).start()
@@ -150,11 +148,11 @@ class EmbeddedBeat:
             stop()
 
 
-def _supervise(service: Service, config: WorkerConfig, worker_pid: int) -> int:
+def _supervise(service: Service, logs: LogOptions, worker_pid: int) -> int:
     """Keep a scheduler process running until SIGTERM."""
     die_with_parent(worker_pid)
     name_process("celeriac-beats")
-    setup_logging(config, "Beat")
+    setup_logs(logs)
     # A terminal sends these to the whole group. The worker decides when the scheduler stops.
     for signum in (signal.SIGINT, signal.SIGQUIT, signal.SIGHUP):
         signal.signal(signum, ignore_signal)

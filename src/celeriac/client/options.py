@@ -21,6 +21,7 @@ from celeriac.core.options import check_options, drop_conflicting
 from celeriac.core.prepare import SendDefaults
 from celeriac.model.errors import MaxRetriesExceededError, NoEffectWarning, OperationalError
 from celeriac.model.policy import GREEN_POOLS, TaskPolicy
+from celeriac.runtime.patching import is_patched
 from celeriac.settings.pools import check_task_pool
 from celeriac.wire.serialization.serializers import serializer_named
 
@@ -325,8 +326,6 @@ def _default_pool(task: Any) -> str | None:
     """Return the pool of a task that requests none, or None for the worker's first."""
     if task.custom_call is None:
         return "asyncio" if task.runs_on_loop else None
-    from celeriac.runtime.patching import is_patched  # imported lazily: rarely needed
-
     # It runs an event loop on its thread, which greenlets cannot do side by side.
     return "asyncio" if any(map(is_patched, GREEN_POOLS)) else None
 

@@ -1,4 +1,4 @@
-"""The signals of a child process, and those of one run in a child or in eager mode.
+"""The signals of one run, in a worker or in eager mode.
 
 `task_prerun` and `task_postrun` enclose everything that belongs to the run: hooks, follow-up messages and the log line.
 Tracers and log filters that are set up in the first therefore see all of it.
@@ -6,10 +6,6 @@ Tracers and log filters that are set up in the first therefore see all of it.
 
 from __future__ import annotations
 
-import os
-import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from operator import attrgetter
 from typing import Any
 
@@ -20,7 +16,6 @@ from celeriac.model.call import RequestFields
 from celeriac.model.context import Run, get_current_run, leave_run, set_current_run
 from celeriac.model.run import ExceptionInfo, Outcome
 from celeriac.runtime.dispatch import Signal
-from celeriac.runtime.event_loop import process_loop
 from celeriac.runtime.signals import (
     task_failure,
     task_internal_error,
@@ -28,35 +23,11 @@ from celeriac.runtime.signals import (
     task_prerun,
     task_retry,
     task_success,
-    worker_process_init,
-    worker_process_shutdown,
 )
-from celeriac.runtime.system import has_green_threads
-from celeriac.worker.agents import flush_agents
 
 RUN_SIGNALS = (task_prerun, task_postrun, task_success, task_failure, task_retry, task_internal_error)
 get_receivers = attrgetter("receivers")
 """``any(map(get_receivers, RUN_SIGNALS))`` tells whether a run needs `RunSignals`, and calls no Python function."""
-
-
-@contextmanager
-def process_signals(hostname: str) -> Iterator[None]:
-    """Send `worker_process_init` before the block, in which a child serves jobs, and `worker_process_shutdown` after."""
-    with process_loop.starting():
-        worker_process_init.send(hostname)
-    if "asyncio" in sys.modules and not has_green_threads():
-        from celeriac.execution.thread_calls import track_thread_calls_of_all_loops  # imported lazily: it loads asyncio
-
-        track_thread_calls_of_all_loops()
-    exitcode = 1
-    try:
-        yield
-        exitcode = 0
-    finally:
-        worker_process_shutdown.send(hostname, pid=os.getpid(), exitcode=exitcode)
-        if not exitcode:
-            process_loop.close()
-        flush_agents()
 
 
 class RunSignals:

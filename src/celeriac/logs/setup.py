@@ -1,4 +1,4 @@
-"""Logging setup for worker processes: handlers, formats and the redirection of task output.
+"""The logging setup of a process: handlers, formats and the redirection of task output.
 
 `setup_logs` is called in the main process, and again in each forked one. Logging never fails a task: if the output is closed or
 broken, only the line is lost.
@@ -80,6 +80,11 @@ def level_of(level: str | int) -> int:
         return int(level)
     names = ", ".join(name for name in LEVELS if name not in {"WARN", "FATAL"})
     raise ImproperlyConfigured(f"{level!r} is not a log level; use one of {names}")
+
+
+def file_pattern_in(directory: str, pattern: str | None) -> str | None:
+    """Return the pattern for `file_name_of` of a log file that is relative to `directory`, or None without a file."""
+    return os.path.join(directory.replace("%", "%%"), pattern) if pattern else None  # noqa: PTH118 - not a path yet
 
 
 def file_name_of(pattern: str, hostname: str, index: int) -> str:

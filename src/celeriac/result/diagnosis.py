@@ -25,6 +25,7 @@ from celeriac.model.ports import Broker, BrokerAdmin, Bus, CountsConsumers
 from celeriac.model.states import FAILURE, READY_STATES
 from celeriac.model.urls import mask_url
 from celeriac.wire.protocol2 import decode_head, decode_request
+from celeriac.wire.serialization.serializers import RUNS_CODE
 
 if TYPE_CHECKING:
     from celeriac.history import WorkflowStep
@@ -114,7 +115,6 @@ def ask_workers(
     from celeriac.client.control import make_control_channel
     from celeriac.control.client import ControlChannel, request_replies  # few programs use remote control
     from celeriac.control.messages import Request
-    from celeriac.worker.config import RUNS_CODE
 
     if not isinstance(broker, Bus) or not app.conf["worker_enable_remote_control"]:
         return {}, False

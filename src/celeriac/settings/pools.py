@@ -42,7 +42,6 @@ _POOL_CHOICES = (
 )
 _CUSTOM_VARIABLE = "CELERY_CUSTOM_WORKER_POOL"
 _EVENTLET_CLASS = "celeriac.pools.custom:EventletPool"
-_DEFAULT_AUTOSCALER = "celery.worker.autoscale:Autoscaler"
 _SLOTS_MAX = 20_000
 """The most slots in one child process: twice what one event loop can serve, with a slot table below 8 MB."""
 
@@ -103,18 +102,8 @@ def parse_autoscale(value: str | int | Sequence[int]) -> tuple[int, int]:
     return numbers[-1], numbers[0] if len(numbers) == 2 else 0
 
 
-def autoscaler_path(conf: Settings) -> str:
-    """Return the path of the custom autoscaler, or "". Raises ImproperlyConfigured if it cannot be used."""
-    path: str = conf["worker_autoscaler"] or _DEFAULT_AUTOSCALER
-    if path == _DEFAULT_AUTOSCALER:
-        return ""
-    from celeriac.worker.autoscale import Autoscaler
-
-    _import_subclass("worker_autoscaler", path, Autoscaler)
-    return path
-
-
-def _import_subclass(option: str, path: str, base: type[_T]) -> type[_T]:
+def import_subclass(option: str, path: str, base: type[_T]) -> type[_T]:
+    """Return the subclass of `base` at `path`. Raises ImproperlyConfigured, naming `option`, if there is none."""
     try:
         found = pkgutil.resolve_name(path)
     except (ImportError, AttributeError, ValueError) as exc:
@@ -182,5 +171,5 @@ class PoolSelection:
             return PoolPolicy(name, slots=slots, kills=False, class_path=_EVENTLET_CLASS if name == "eventlet" else "")
         from celeriac.pools.custom import BasePool, SoloPool
 
-        pool_class = _import_subclass("the pool (-P, worker_pool)", name, BasePool)
+        pool_class = import_subclass("the pool (-P, worker_pool)", name, BasePool)
         return replace(self._pool(pool_class.runs_in, 1 if issubclass(pool_class, SoloPool) else size), class_path=name)

@@ -31,7 +31,7 @@ from celeriac.web.security import RequestError
 from celeriac.wire.records import SAVED_GROUP, ResultMeta, decode_record
 from celeriac.wire.result_formats import ResultFormats
 from celeriac.wire.saferepr import saferepr
-from celeriac.worker.config import RUNS_CODE
+from celeriac.wire.serialization.serializers import RUNS_CODE
 
 log = logging.getLogger("celeriac.web")
 

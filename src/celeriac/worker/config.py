@@ -8,13 +8,11 @@ from typing import Any, Literal, Protocol
 from msgspec import Struct
 from msgspec.structs import replace
 
+from celeriac.logs.setup import LogOptions, file_pattern_in
 from celeriac.model.logical_clock import LogicalClock
 from celeriac.model.policy import GREEN_POOLS, EnginePolicy, PoolPolicy, TaskPolicy
 from celeriac.model.ports import Backend, Broker
 from celeriac.model.run import ResultPolicy, Runnable
-
-RUNS_CODE = frozenset({"pickle", "application/x-python-serialize"})
-"""The entries of `accept_content` with which decoding a message runs the sender's code."""
 
 UNREACHABLE = "the broker exists only inside one process, so a worker with several processes would never see a task"
 UNREACHABLE_HINT = (
@@ -132,6 +130,30 @@ class WorkerConfig(Struct, frozen=True):
     def is_solo(self) -> bool:
         """True if tasks run one at a time in the main process, or on the threads of an embedded worker."""
         return self.policy.pools[0].name == "solo"
+
+    def log_options(self, process: str, index: int = 0) -> LogOptions:
+        """Return the logging options of one of the worker's processes.
+
+        Args:
+            process: The name of the process in log lines.
+            index: The child's number, or 0 in the main and node processes, for ``%i`` in the log file name.
+        """
+        return LogOptions(
+            level=self.loglevel,
+            file=file_pattern_in(self.workdir, self.logfile),
+            format=self.log_format,
+            task_format=self.task_log_format,
+            date_format=self.log_date_format,
+            task_date_format=self.task_log_date_format,
+            color=self.log_color,
+            json=self.log_json,
+            redirect_stdouts=self.redirect_stdouts,
+            redirect_stdouts_level=self.redirect_stdouts_level,
+            hijack_root=self.hijack_root_logger,
+            hostname=self.hostname,
+            process=process,
+            index=index,
+        )
 
 
 def with_pools_of(config: WorkerConfig, policies: Iterable[TaskPolicy]) -> WorkerConfig:

@@ -7,9 +7,7 @@ forks, signals and reaps processes, and the node schedules the work.
 from __future__ import annotations
 
 import _socket
-import contextlib
 import os
-import signal
 import socket
 from array import array
 from collections.abc import Callable, Sequence
@@ -166,16 +164,6 @@ def descriptor_pair() -> tuple[int, int]:
     """Return the descriptors of two connected stream sockets."""
     first, second = _socket.socketpair()
     return first.detach(), second.detach()
-
-
-def exit_status(wait_status: int) -> str:
-    """Describe how a process ended, given its status from `waitpid`."""
-    if os.WIFSIGNALED(wait_status):
-        number = os.WTERMSIG(wait_status)
-        with contextlib.suppress(ValueError):
-            return f"signal {number} ({signal.Signals(number).name})"
-        return f"signal {number}"
-    return f"exit code {os.waitstatus_to_exitcode(wait_status)}"
 
 
 class ProcessChannel(Generic[_Incoming]):

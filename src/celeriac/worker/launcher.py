@@ -16,7 +16,7 @@ import msgspec
 from msgspec import Struct
 
 from celeriac.runtime.patching import patch_suspended
-from celeriac.runtime.process import STOP_SIGNALS, exit_now, kill_group
+from celeriac.runtime.process import exit_now, exit_status, has_terminal, kill_group
 from celeriac.runtime.restart import export_to_restart, restart_process
 from celeriac.runtime.system import adopt_orphans, die_with_parent, is_running, name_process, wait_readable
 from celeriac.runtime.wakeup import Wakeup
@@ -29,9 +29,8 @@ from celeriac.worker.ipc import (
     ToLauncher,
     WorkerEnded,
     descriptor_pair,
-    exit_status,
 )
-from celeriac.worker.main_signals import has_terminal
+from celeriac.worker.process import STOP_SIGNALS
 
 _VARIABLE = "CELERIAC_RENDEZVOUS"
 _POLL_S = 1.0

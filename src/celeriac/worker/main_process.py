@@ -24,16 +24,7 @@ from celeriac.model.run import Runnable
 from celeriac.pools.pool import facts_of, records_of
 from celeriac.pools.prefork import SlotRef, Sockets
 from celeriac.runtime.patching import patch_suspended
-from celeriac.runtime.process import (
-    describe_error,
-    exit_now,
-    fork,
-    raise_descriptor_limit,
-    reap_orphans,
-    release_descriptors,
-    reset_signals_in_forks,
-    run_and_exit,
-)
+from celeriac.runtime.process import describe_error, exit_now, fork, reap_orphans, run_and_exit
 from celeriac.runtime.restart import begin_restart, can_restart, export_to_restart, restart_process
 from celeriac.runtime.signals import worker_ready, worker_shutdown, worker_shutting_down
 from celeriac.runtime.system import adopts_orphans, die_with_parent, kill_group_with_writer, prefer_for_oom
@@ -54,6 +45,7 @@ from celeriac.worker.ipc import (
 )
 from celeriac.worker.launcher import Rendezvous, find_rendezvous, keep_rendezvous
 from celeriac.worker.main_signals import MainSignals, warm_stop_signal
+from celeriac.worker.process import raise_descriptor_limit, release_descriptors, reset_signals_in_forks
 from celeriac.worker.stacks import CHILD_STACKS_SIGNAL, log_stacks
 from celeriac.worker.steps.controller import NodeAccess, WorkController
 from celeriac.worker.steps.remote import RemoteNode

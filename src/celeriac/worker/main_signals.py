@@ -9,8 +9,9 @@ from collections import Counter, defaultdict
 from contextlib import suppress
 
 from celeriac.model.errors import ImproperlyConfigured
-from celeriac.runtime.process import STOP_SIGNALS
+from celeriac.runtime.process import has_terminal
 from celeriac.runtime.restart import can_restart
+from celeriac.worker.process import STOP_SIGNALS
 
 log = logging.getLogger("celeriac.worker")
 
@@ -30,15 +31,6 @@ def warm_stop_signal() -> int:
 def request_warm_stop(main_pid: int) -> None:
     """Ask the worker with this main process to finish its running tasks and exit with code 0."""
     os.kill(main_pid, warm_stop_signal())
-
-
-def has_terminal() -> bool:
-    """Return whether a standard stream is a terminal, and this process has not lost its controlling terminal."""
-    try:
-        os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NONBLOCK))
-    except OSError:
-        return False
-    return any(os.isatty(descriptor) for descriptor in (0, 1, 2))
 
 
 class MainSignals:

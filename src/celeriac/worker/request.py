@@ -13,7 +13,8 @@ from celeriac.model.errors import CeleriacError
 from celeriac.model.message import Delivery, Head, history_of
 from celeriac.model.run import ExceptionInfo
 from celeriac.wire.protocol2 import decode_request
-from celeriac.worker.config import RUNS_CODE, WorkerConfig
+from celeriac.wire.serialization.serializers import RUNS_CODE
+from celeriac.worker.config import WorkerConfig
 from celeriac.worker.steps.messages import ReceivedMessage
 
 

@@ -9,9 +9,9 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 
+from celeriac.logs.setup import setup_logs
 from celeriac.model.run import Runnable
 from celeriac.runtime.patching import patch_late, patch_suspended
-from celeriac.runtime.process import require_descriptors, reset_signals_in_forks
 from celeriac.runtime.restart import export_to_restart, remember_launch, restart_process
 from celeriac.runtime.signals import worker_process_init
 from celeriac.runtime.system import listening_descriptors, name_process
@@ -19,10 +19,11 @@ from celeriac.worker.autoreload import Reloader
 from celeriac.worker.config import WorkerConfig, with_pools_of
 from celeriac.worker.ipc import WorkerEnded
 from celeriac.worker.launcher import Rendezvous
-from celeriac.worker.log.configure import announce_ready, setup_logging
+from celeriac.worker.log.configure import announce_ready
 from celeriac.worker.log.pools import log_pool_warnings
 from celeriac.worker.main_process import run_in_main
 from celeriac.worker.main_signals import MainSignals
+from celeriac.worker.process import require_descriptors, reset_signals_in_forks
 from celeriac.worker.steps.controller import WorkController
 from celeriac.worker.supervisor import Supervisor, starts_by_exec
 
@@ -49,7 +50,7 @@ def run_worker(
 
         signal.signal(signal.SIGUSR2, lambda _signum, frame: set_trace(frame))  # forked processes inherit it
     require_descriptors(sum(pool.children for pool in config.policy.pools))
-    setup_logging(config, "MainProcess")
+    setup_logs(config.log_options("MainProcess"))
     if after_logging is not None:
         config = after_logging()
     name_process("celeriac-main")
@@ -92,7 +93,7 @@ def _supervise(
 ) -> int:
     """Be the supervisor for a main process that runs tasks."""
     name_process("celeriac-super")
-    setup_logging(worker.config, "Supervisor")
+    setup_logs(worker.config.log_options("Supervisor"))
     assert worker.reloader is not None
     worker.main_pid = worker.reloader.main_pid = os.getpid()  # the main process may be replaced
     with beside:

@@ -20,6 +20,7 @@ from collections.abc import Callable, Mapping, Sequence
 from math import inf
 from typing import NoReturn
 
+from celeriac.logs.setup import setup_logs
 from celeriac.model.policy import GREEN_POOLS
 from celeriac.model.run import Runnable
 from celeriac.pools.prefork import Sockets
@@ -31,12 +32,12 @@ from celeriac.runtime.patching import fork_patched
 from celeriac.runtime.process import (
     describe_error,
     exit_now,
+    exit_status,
     fork,
     ignore_signal,
     kill_group,
     reap_orphans,
     run_and_exit,
-    thread_names,
     try_reap,
 )
 from celeriac.runtime.signals import worker_before_create_process
@@ -55,14 +56,14 @@ from celeriac.worker.ipc import (
     SpawnRequest,
     ToNode,
     descriptor_pair,
-    exit_status,
 )
 from celeriac.worker.launcher import Rendezvous
-from celeriac.worker.log.configure import announce_ready, name_in_log, setup_logging
+from celeriac.worker.log.configure import announce_ready, name_in_log
 from celeriac.worker.main_child import MainChild
 from celeriac.worker.main_signals import MainSignals
 from celeriac.worker.node.main import EXIT_FATAL, node_main
 from celeriac.worker.node.threads import EXIT_GIVEN_UP
+from celeriac.worker.process import thread_names
 from celeriac.worker.stacks import CHILD_STACKS_SIGNAL, log_stacks
 from celeriac.worker.steps.controller import WorkController
 
@@ -236,7 +237,7 @@ class Supervisor:
         control[0].close()
 
         def body() -> int:
-            setup_logging(self._config, name_in_log(post.pool, post.place), post.place + 1)
+            setup_logs(self._config.log_options(name_in_log(post.pool, post.place), post.place + 1))
             run_child(post, self._pid, Sockets(data[1], control[1]), slot_table, self._tasks, self._config)
             return 0
 

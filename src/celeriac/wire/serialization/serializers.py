@@ -31,6 +31,7 @@ __all__ = [
     "ACCEPT_DEFAULT",
     "BY_CONTENT_TYPE",
     "JSON",
+    "RUNS_CODE",
     "SERIALIZERS",
     "by_content_type",
     "is_built_in",
@@ -41,6 +42,9 @@ __all__ = [
     "require_accepted",
     "serializer_named",
 ]
+
+RUNS_CODE = frozenset({"pickle", "application/x-python-serialize"})
+"""The entries of `accept_content` with which decoding a message runs the sender's code."""
 
 ACCEPT_DEFAULT: frozenset[str] = frozenset({"json"})
 """The default accept list. It excludes formats that run code (pickle) or need an extra."""

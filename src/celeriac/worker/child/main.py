@@ -23,7 +23,7 @@ import msgspec
 from msgspec import Struct
 
 from celeriac.execution.chords import DeferredParts
-from celeriac.execution.signals import process_signals
+from celeriac.logs.setup import setup_logs
 from celeriac.model.context import RunEnvironment
 from celeriac.model.errors import (
     ImproperlyConfigured,
@@ -43,13 +43,15 @@ from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
 from celeriac.pools.slots import SlotRange
 from celeriac.pools.spawner import SHUTDOWN_SIGNAL
 from celeriac.pools.threads import ThreadsHost
-from celeriac.runtime.process import adopt_multiprocessing, ignore_signal, reset_signals_in_forks
+from celeriac.runtime.process import ignore_signal
 from celeriac.runtime.system import die_with_parent, name_process, prefer_for_oom
 from celeriac.wire.ipc import JobFrame
 from celeriac.worker.child.env import ProcessEnv
 from celeriac.worker.child.execute import JobSlot
+from celeriac.worker.child.signals import process_signals
 from celeriac.worker.config import WorkerApp, WorkerConfig
-from celeriac.worker.log.configure import name_in_log, setup_logging
+from celeriac.worker.log.configure import name_in_log
+from celeriac.worker.process import adopt_multiprocessing, reset_signals_in_forks
 from celeriac.worker.stacks import CHILD_STACKS_SIGNAL, log_stacks
 
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP)
@@ -312,7 +314,7 @@ def run_exec_child(home: WorkerApp) -> int:
     spec, config = orders.spec, orders.config
     post = spec.post
     tasks = home.load_tasks()  # first, because task modules may connect to the logging signals
-    setup_logging(config, name_in_log(post.pool, post.place), post.place + 1)
+    setup_logs(config.log_options(name_in_log(post.pool, post.place), post.place + 1))
     slot_table = map_slot_table(spec.marks_fd, spec.marks_offset, spec.marks_bytes)
     os.close(spec.marks_fd)
     sockets = Sockets(socket.socket(fileno=spec.data_fd), socket.socket(fileno=spec.control_fd))

@@ -24,7 +24,6 @@ from celeriac.model.process_signals import signal_number
 from celeriac.model.run import Runnable
 from celeriac.model.server import Exchanges
 from celeriac.model.states import REVOKED
-from celeriac.runtime.process import MemoryUse
 from celeriac.wire.protocol2 import decode_head, decode_request
 from celeriac.worker.autoreload import Reloader
 from celeriac.worker.autoscale import PoolScaling
@@ -49,6 +48,7 @@ from celeriac.worker.control.snapshot import (
     usage,
 )
 from celeriac.worker.control.state_file import StateFile
+from celeriac.worker.memory import MemoryUse
 from celeriac.worker.request import safe_formats
 
 log = logging.getLogger("celeriac.worker")

@@ -12,21 +12,21 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
+from celeriac.logs.setup import setup_logs
 from celeriac.model.errors import ImproperlyConfigured, OperationalError, SchemaTooNew
 from celeriac.model.run import Runnable
 from celeriac.pools.pool import HostedPool, records_needed
 from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
-from celeriac.runtime.process import adopt_multiprocessing, raise_descriptor_limit, reset_signals_in_forks
 from celeriac.runtime.system import anonymous_file, die_with_parent, name_process
 from celeriac.worker.child.main import map_slot_table
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.ipc import SupervisorSpawner
-from celeriac.worker.log.configure import setup_logging
 from celeriac.worker.main_signals import request_warm_stop
 from celeriac.worker.node.build import NodeHost, build_node
 from celeriac.worker.node.startup import (
     slot_table_descriptor,
 )
+from celeriac.worker.process import adopt_multiprocessing, raise_descriptor_limit, reset_signals_in_forks
 from celeriac.worker.stacks import log_stacks
 from celeriac.worker.steps.controller import WorkController
 from celeriac.worker.steps.remote import answer_call
@@ -47,7 +47,7 @@ def node_main(worker: WorkController, tasks: Mapping[str, Runnable], fd: int, pa
     name_process("celeriac-node")
     raise_descriptor_limit()
     config = worker.config
-    setup_logging(config, "Node")
+    setup_logs(config.log_options("Node"))
     signal.signal(signal.SIGUSR1, log_stacks)
     reset_signals_in_forks()
     adopt_multiprocessing("Node")

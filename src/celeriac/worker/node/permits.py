@@ -28,6 +28,7 @@ from celeriac.model.ports import Clock, KvAtomic
 from celeriac.model.run import Runnable
 from celeriac.runtime.throttle import LogOnce
 from celeriac.wire.protocol2 import decode_request
+from celeriac.wire.serialization.serializers import RUNS_CODE
 from celeriac.worker.config import WorkerApp
 
 log = logging.getLogger("celeriac.worker")
@@ -40,14 +41,13 @@ _RENEWALS_PER_LEASE = 3
 _RETRY_S = 0.5
 _JOIN_S = 5.0
 _KEY_CHARS_MAX = 64
-_RUNS_CODE = frozenset({"pickle", "application/x-python-serialize"})
 
 
 class LimitKeys:
     """A function that returns the key of a message under `limit_by`. `accept` lists the accepted content types."""
 
     def __init__(self, accept: Collection[str]) -> None:
-        self._accept = frozenset(accept) - _RUNS_CODE
+        self._accept = frozenset(accept) - RUNS_CODE
         self._warned: set[str] = set()
 
     def __call__(self, message: Message, limits: TaskLimits) -> str:

@@ -37,7 +37,8 @@ from celeriac.runtime.patching import maybe_patch_concurrency, patch_suspended
 from celeriac.runtime.restart import remember_launch, was_restarted
 from celeriac.settings.adapters import backend_url, broker_url
 from celeriac.settings.pools import parse_pool_names
-from celeriac.worker.config import RUNS_CODE, UNREACHABLE, UNREACHABLE_HINT, WorkerConfig, with_pools_of
+from celeriac.wire.serialization.serializers import RUNS_CODE
+from celeriac.worker.config import UNREACHABLE, UNREACHABLE_HINT, WorkerConfig, with_pools_of
 from celeriac.worker.launcher import fork_launcher
 
 if TYPE_CHECKING:

@@ -1,0 +1,104 @@
+"""Preparation of the processes of a worker: threads, open files, signals and `multiprocessing`."""
+
+from __future__ import annotations
+
+import importlib
+import os
+import resource
+import signal
+import sys
+import threading
+from collections.abc import Collection
+from contextlib import suppress
+from functools import cache
+from typing import Any
+
+from celeriac.model.errors import ImproperlyConfigured
+from celeriac.runtime.system import thread_count
+
+_DESCRIPTORS_NODE = 48
+"""Open files that a node needs apart from children and wakeups: about thirty, plus a margin."""
+_DESCRIPTORS_CHILD = 2
+
+
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)
+
+
+def adopt_multiprocessing(name: str, index: int | None = None) -> None:
+    """Make a forked process look to `multiprocessing`, and to billiard if it is in use, like one that they started.
+
+    This runs the hooks of ``register_after_fork``, and sets the `name` and `index` of ``current_process()``.
+    """
+    importlib.import_module("multiprocessing.process")  # a task may import it later
+    for package in ("multiprocessing", "billiard"):
+        process: Any = sys.modules.get(f"{package}.process")
+        util: Any = sys.modules.get(f"{package}.util")
+        if process is not None:
+            current = process.current_process()
+            current.name = name
+            if index is not None:
+                current.index, current._identity = index, (index + 1,)  # noqa: SLF001 - read by applications
+            process._children = set()  # noqa: SLF001 - those of the main process
+        if util is not None:
+            util._finalizer_registry.clear()  # noqa: SLF001 - as above
+            util._run_after_forkers()  # noqa: SLF001 - there is no public equivalent
+
+
+def thread_names() -> list[str]:
+    """Return the names of all other threads, including native threads unknown to Python."""
+    names = [thread.name for thread in threading.enumerate() if thread is not threading.current_thread()]
+    native = thread_count() - 1
+    names.extend(f"native thread {number}" for number in range(1, native - len(names) + 1))
+    return names
+
+
+def require_descriptors(children: int) -> None:
+    """Raise ImproperlyConfigured if the limit on open files is too low for a node with this many children."""
+    needed = _DESCRIPTORS_NODE + _DESCRIPTORS_CHILD * children
+    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if most != resource.RLIM_INFINITY and most < needed:
+        raise ImproperlyConfigured(
+            f"a process may have {most} open files here (RLIMIT_NOFILE), and a worker of {children} slots needs {needed}: "
+            "raise the hard limit (`ulimit -Hn`, LimitNOFILE= of a service), or give fewer slots with -c"
+        )
+
+
+@cache
+def reset_signals_in_forks() -> None:
+    """Give the processes that tasks fork the signal handling of a plain Python program. Idempotent.
+
+    With the worker's handlers they would survive `multiprocessing.Process.terminate`, which `Pool.__exit__` waits for.
+    Handlers that a task has installed are kept.
+    """
+    signals = (*STOP_SIGNALS, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH, signal.SIGVTALRM)
+    forking = threading.local()
+
+    def block() -> None:
+        # Python would discard a signal that reaches the new process before its handlers are reset.
+        forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, signals)
+
+    def unblock() -> None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, forking.mask)
+
+    def reset() -> None:
+        for signum in signals:
+            if str(getattr(signal.getsignal(signum), "__module__", "")).startswith("celeriac."):
+                signal.signal(signum, signal.default_int_handler if signum == signal.SIGINT else signal.SIG_DFL)
+        unblock()
+
+    os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=reset)
+
+
+def release_descriptors(descriptors: Collection[int]) -> None:
+    """Close what these descriptors refer to. Their numbers stay taken, because objects still own them."""
+    null = os.open(os.devnull, os.O_RDWR)
+    for fd in descriptors:
+        os.dup2(null, fd, inheritable=False)
+    os.close(null)
+
+
+def raise_descriptor_limit() -> None:
+    """Raise the soft limit on open files to the hard limit. Child sockets and queue wakeups each take one."""
+    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with suppress(OSError, ValueError):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
