@@ -107,7 +107,7 @@ OPTIONAL = {
     ("docutils", "celeriac.contrib.sphinx"),
     ("django", "celeriac.web.django"),
     ("flask", "celeriac.web.flask"),
-    ("prometheus_client", "celeriac.worker.metrics"),
+    ("prometheus_client", "celeriac.worker.observers.metrics"),
     ("ephem", "celeriac.schedules.sun"),
     ("tblib", "celeriac.result.remote_tracebacks"),
     ("pymongo", "celeriac.adapters.mongodb"),

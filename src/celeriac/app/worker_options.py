@@ -22,7 +22,7 @@ from celeriac.settings.pools import PoolSelection, import_subclass
 from celeriac.wire.serialization.compression import get_compression
 from celeriac.worker.autoscale import Autoscaler
 from celeriac.worker.config import EventOptions, HistoryOptions, ProbeOptions, WorkerConfig
-from celeriac.worker.mail import mail_options
+from celeriac.worker.observers.mail import mail_options
 
 _SHOWN_MAX = 80
 """The most characters of an invalid value that an error message shows."""

@@ -25,7 +25,7 @@ from celeriac.worker.config import ProbeOptions
 from celeriac.worker.health import NodeStatus, StallDetector
 
 if TYPE_CHECKING:
-    from celeriac.worker.metrics import WorkerMetrics
+    from celeriac.worker.observers.metrics import WorkerMetrics
 
 log = logging.getLogger("celeriac.worker")
 
@@ -140,7 +140,7 @@ class ProbeServer:
 
 def _make_metrics(tasks: Collection[str]) -> WorkerMetrics | None:
     try:
-        from celeriac.worker.metrics import WorkerMetrics
+        from celeriac.worker.observers.metrics import WorkerMetrics
     except ModuleNotFoundError as exc:
         if exc.name != "prometheus_client":
             raise

@@ -6,7 +6,7 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac.exceptions import ImproperlyConfigured
-from celeriac.worker.mail import find_secrets, hide_secrets
+from celeriac.worker.observers.mail import find_secrets, hide_secrets
 
 
 @pytest.mark.parametrize(

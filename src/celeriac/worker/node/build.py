@@ -20,11 +20,11 @@ from celeriac.worker.config import UNREACHABLE, UNREACHABLE_HINT, ProbeOptions, 
 from celeriac.worker.control.handlers import CommandHandlers
 from celeriac.worker.control.service import make_control_service
 from celeriac.worker.events.gossip import make_emitter
-from celeriac.worker.history import start_recorder
-from celeriac.worker.mail import FailureMailer
 from celeriac.worker.node.loop import Node
 from celeriac.worker.node.permits import require_state_store
 from celeriac.worker.node.startup import log_broker_notices, open_stores, retry_until_available, revive_known
+from celeriac.worker.observers.history import start_recorder
+from celeriac.worker.observers.mail import FailureMailer
 from celeriac.worker.steps.controller import WorkController
 from celeriac.worker.steps.lifecycle import UserComponents
 

@@ -53,11 +53,8 @@ from celeriac.worker.control.revoked import RevokedTasks, SetQueues, StampsRevok
 from celeriac.worker.control.service import ControlService
 from celeriac.worker.control.snapshot import NodeSnapshot, take_snapshot
 from celeriac.worker.events.emitter import EventEmitter
-from celeriac.worker.events.tasks import TaskEventPublisher
 from celeriac.worker.health import NodeStatus
-from celeriac.worker.history import HistoryRecorder
 from celeriac.worker.log.pools import log_engine_message
-from celeriac.worker.mail import FailureMailer
 from celeriac.worker.node.blocking_consumer import BlockingConsumer
 from celeriac.worker.node.consumer import UNAVAILABLE_ERRORS, Arrived, BrokerConsumer, Committed, Committer
 from celeriac.worker.node.gathering import Gathering
@@ -67,10 +64,13 @@ from celeriac.worker.node.start_failures import StartFailures
 from celeriac.worker.node.startup import revive_known
 from celeriac.worker.node.stop_signals import StopSignals
 from celeriac.worker.node.threads import LeaseRenewer, Mailbox
+from celeriac.worker.observers.events import TaskEventPublisher
+from celeriac.worker.observers.history import HistoryRecorder
+from celeriac.worker.observers.mail import FailureMailer
 from celeriac.worker.steps.notifier import NODE_SIGNALS, TaskNotifier
 
 if TYPE_CHECKING:
-    from celeriac.worker.metrics import WorkerMetrics
+    from celeriac.worker.observers.metrics import WorkerMetrics
 
 log = logging.getLogger("celeriac.worker")
 

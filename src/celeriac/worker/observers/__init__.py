@@ -1,0 +1,1 @@
+"""The observers of a node, which report what happens to its tasks. `base.py` defines what they are told."""
