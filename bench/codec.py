@@ -145,7 +145,7 @@ def take_celeriac(url: str, count: int) -> tuple[float, float]:
                 acked = seen
 
     published = timed(publish, count)
-    sock.sendall(methods.queue_inspect(1, QUEUE))
+    sock.sendall(methods.queue_declare_passive(1, QUEUE))
     wait(replies.QUEUE_DECLARE_OK)
     sock.sendall(methods.basic_qos(1, PREFETCH) + methods.basic_consume(1, QUEUE, "c"))
     consumed = timed(consume, count)

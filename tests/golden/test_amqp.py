@@ -15,10 +15,10 @@ from celeriac.adapters.amqp.codec.properties import decode_properties, encode_pr
 from celeriac.adapters.amqp.codec.publishing import publish_frames
 from celeriac.adapters.amqp.codec.replies import read_method
 from celeriac.adapters.amqp.messages.broadcast import decode_broadcast, encode_broadcast
+from celeriac.adapters.amqp.messages.fast_decode import decode_message_fast
+from celeriac.adapters.amqp.messages.fast_encode import encode_properties_fast
 from celeriac.adapters.amqp.messages.marks import EXTRA_HEADER, NO_MARKS, DeliveryMarks
-from celeriac.adapters.amqp.messages.reading import decode_message_fast
 from celeriac.adapters.amqp.messages.tasks import copy_properties, decode_message, encode_message
-from celeriac.adapters.amqp.messages.writing import encode_properties_fast
 from celeriac.wire import protocol2
 from celeriac.wire.broadcast import decode_broadcast_envelope
 from celeriac.wire.headers import UNREADABLE, aware

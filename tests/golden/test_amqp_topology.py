@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac.adapters.amqp.declare import BindExchange, BindQueue, DeclareExchange, DeclareQueue, queue_steps
+from celeriac.adapters.amqp.declare import BindExchange, BindQueue, DeclareExchange, DeclareQueue, queue_declarations
 from celeriac.adapters.amqp.delays import (
     DELAY_S_MAX,
+    celery_bindings,
     delay_key,
-    delay_steps,
     entry_exchange,
     is_delayed,
-    own_steps,
-    shared_steps,
+    level_declarations,
+    queue_bindings,
 )
 from celeriac.model.entities import Entities, Exchange, Queue
 from golden.vector import load
@@ -68,14 +68,16 @@ def test_a_worker_on_quorum_queues_and_a_topic_exchange_declares_what_celerys_de
         ]
     )
     queues = [entities.queue("celery"), entities.queue("orders")]
-    ours = [step for queue in queues for step in (*queue_steps(queue), *shared_steps(queue))] + delay_steps("quorum")
+    ours = [
+        step for queue in queues for step in (*queue_declarations(queue), *celery_bindings(queue))
+    ] + level_declarations("quorum")
     assert as_set(ours) == as_set(captured("amqp-delayed-topology"))
 
 
 def test_levels_are_declared_in_celerys_order():
     levels = [step for step in captured("amqp-delayed-topology") if "celery_delayed" in repr(step)]
     celerys = [step for step in levels if "tasks" not in repr(step)]
-    assert [repr(step) for step in delay_steps("quorum")] == [repr(step) for step in celerys]
+    assert [repr(step) for step in level_declarations("quorum")] == [repr(step) for step in celerys]
 
 
 @pytest.mark.parametrize(("name", "delay_s"), [("amqp-delayed-delivered", 5), ("native-delayed", 100)])
@@ -96,7 +98,7 @@ def test_what_comes_out_of_celerys_delays_is_known_as_delayed():
 
 
 def test_a_queue_is_bound_to_the_delays_by_any_delay_and_its_own_name():
-    bound, spare = own_steps("eu.orders")
+    bound, spare = queue_bindings("eu.orders")
     assert spare == BindQueue("eu.orders", "celery_delayed_delivery", "celeriac-spare")
     assert bound == BindQueue("eu.orders", "celery_delayed_delivery", "*." * 28 + "eu.orders")
 
@@ -106,7 +108,7 @@ def test_the_default_queue_is_celerys():
     (queue,) = [each for each in topology["queues"] if each["name"] == "celery"]
     (exchange,) = [each for each in topology["exchanges"] if each["name"] == "celery"]
     (binding,) = [each for each in topology["bindings"] if each["source_name"] == "celery"]
-    assert queue_steps(Entities().queue("celery")) == [
+    assert queue_declarations(Entities().queue("celery")) == [
         DeclareExchange("celery", exchange["type"], exchange["durable"], exchange["auto_delete"]),
         DeclareQueue("celery", queue["durable"], queue["exclusive"], queue["auto_delete"]),
         BindQueue("celery", "celery", binding["routing_key"]),
@@ -115,9 +117,9 @@ def test_the_default_queue_is_celerys():
 
 def test_queues_on_a_topic_exchange_are_celerys():
     entities = Entities([Queue("orders", TASKS, routing_key="orders.#"), Queue("celery", TASKS, routing_key="celery")])
-    ours = [step for name in ("orders", "celery") for step in queue_steps(entities.queue(name))]
+    ours = [step for name in ("orders", "celery") for step in queue_declarations(entities.queue(name))]
     assert as_set(ours) == as_set(captured("topic-exchange"))
 
 
 def test_the_queue_of_one_worker_is_celerys():
-    assert queue_steps(Entities().queue("w1@node1.example.dq2")) == captured("worker-direct")
+    assert queue_declarations(Entities().queue("w1@node1.example.dq2")) == captured("worker-direct")

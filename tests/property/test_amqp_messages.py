@@ -12,9 +12,10 @@ from celeriac.adapters.amqp.codec.fields import decode_table, encode_table
 from celeriac.adapters.amqp.codec.frames import Deliver
 from celeriac.adapters.amqp.codec.properties import Properties, decode_properties, encode_properties
 from celeriac.adapters.amqp.messages.broadcast import decode_broadcast, encode_broadcast
+from celeriac.adapters.amqp.messages.fast_decode import decode_message_fast
+from celeriac.adapters.amqp.messages.fast_encode import encode_properties_fast
 from celeriac.adapters.amqp.messages.headers import DELIVERY_COUNT
 from celeriac.adapters.amqp.messages.marks import NO_MARKS, DeliveryMarks, format_app_id, parse_app_id
-from celeriac.adapters.amqp.messages.reading import decode_message_fast
 from celeriac.adapters.amqp.messages.tasks import (
     _decode_message_slow,
     _encode_properties_slow,
@@ -22,7 +23,6 @@ from celeriac.adapters.amqp.messages.tasks import (
     decode_message,
     encode_message,
 )
-from celeriac.adapters.amqp.messages.writing import encode_properties_fast
 from celeriac.model.call import Call
 from celeriac.model.errors import BrokerRejected
 from celeriac.wire import protocol1, protocol2

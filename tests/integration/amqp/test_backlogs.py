@@ -77,7 +77,7 @@ def die(node: AmqpBroker) -> None:
     """Its connection ends, and it hands nothing back."""
     node._node.stop()
     node.sync_acks()
-    node.work.close()
+    node.consume_connection.close()
 
 
 @pytest.mark.parametrize("after_s", [0.0, 1.0])
@@ -211,7 +211,7 @@ def test_a_task_whose_headers_fill_a_frame_is_counted_and_buried_as_any_other(op
     node = opened(amqp_hold_ttl_s=1.0 * SCALE)
     send(node, ["before"])
     full = properties(FRAME_MAX_DEFAULT - 20 - len(properties(0)))
-    with closing(AmqpPublisher(SharedAmqpConnection(node.send.address, "stranger"))) as stranger:
+    with closing(AmqpPublisher(SharedAmqpConnection(node.publish_connection.address, "stranger"))) as stranger:
         stranger.publish([Outgoing("", "q", full, b"[[1], {}, {}]")])
     node.settle([Settlement(taken(node, 2)[0].receipt, Ack())])
     for crashes in range(2):

@@ -194,7 +194,7 @@ def test_a_queue_that_somebody_deletes_is_told_to_who_listens(broker: AmqpBroker
     call = BackgroundCall(lambda: ear.receive(WAIT_S))
     call.allow_to_block()
     # Nobody else may; a node of a cluster that goes down does the same.
-    channel = broker.work.open_channel(lambda event: None)
+    channel = broker.consume_connection.open_channel(lambda event: None)
     channel.call(methods.queue_delete(channel.number, name), replies.QUEUE_DELETE_OK)
     with pytest.raises(BrokerUnavailable, match="deleted"):
         call.result(WAIT_S)
@@ -213,9 +213,9 @@ def test_a_listener_lives_longer_than_the_beats_of_its_connection(rabbit_vhost: 
 
 def test_where_a_node_attends_the_connection_a_listener_only_waits(broker: AmqpBroker, eventually: Eventually) -> None:
     ear = broker.subscribe(["t"])
-    link = broker.work
+    link = broker.consume_connection
     link.has_reader = True
-    link.last_beat_at = float("inf")  # as by the node; else a thread of the process would read in its place
+    link.last_tick_at = float("inf")  # as by the node; else a thread of the process would read in its place
     call = BackgroundCall(lambda: ear.receive(WAIT_S))
     call.allow_to_block()
     broker.publish_topic("t", b"1")
@@ -235,7 +235,7 @@ def test_of_what_a_slow_listener_leaves_the_oldest_is_lost(
         broker.publish_topic("t", str(number).encode())
 
     def have_come() -> bool:
-        broker.work.poll_events()
+        broker.consume_connection.poll_events()
         return ear._lost + len(ear._buffer) == 5
 
     eventually(have_come)

@@ -14,7 +14,7 @@ from celeriac.adapters.amqp.client.channel import ChannelEvent
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.url import AmqpAddress
 from celeriac.adapters.amqp.codec import methods, replies
-from celeriac.adapters.amqp.consumer.triage import HOLD_PREFIX, hold_queue_name
+from celeriac.adapters.amqp.consumer.dispatch import HOLD_PREFIX, hold_queue_name
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.model.message import Ack, Delivery, Message, Settlement
 from servers.rabbit import PATIENT, RabbitServer, Vhost
@@ -81,7 +81,7 @@ def test_a_hold_queue_that_nobody_leads_is_replaced(
     broker = opened()
     holds = broker._relay.holds
     # As if the server had died while it made this node's.
-    dead = hold_queue_name(broker._triage.instance, "q")
+    dead = hold_queue_name(broker._dispatcher.instance, "q")
     holds._declare(dead, "q")
     rabbit_of_stages.orphan(vhost.name, dead)
     broker.publish([message("a"), message("b")])
@@ -111,7 +111,7 @@ def test_a_task_queue_that_nobody_leads_keeps_none_from_the_others(
     (got,) = heard(broker, 1, eventually, ("dead", "q"))
 
     assert got.message.id == "a"
-    assert broker.work.epoch == 1
+    assert broker.consume_connection.epoch == 1
 
 
 def test_what_was_settled_is_gone_when_a_node_has_closed_its_broker(

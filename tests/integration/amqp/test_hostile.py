@@ -23,7 +23,7 @@ from celeriac.adapters.amqp.codec.fields import encode_table
 from celeriac.adapters.amqp.codec.methods import method_frame
 from celeriac.adapters.amqp.codec.properties import Properties, encode_properties
 from celeriac.adapters.amqp.declare import Declarer
-from celeriac.adapters.amqp.delays import delay_steps
+from celeriac.adapters.amqp.delays import level_declarations
 from celeriac.model.errors import BrokerMisconfigured, BrokerRejected, ImproperlyConfigured, OperationalError
 from celeriac.model.message import Ack, Message, Release, Settlement
 from celeriac.testing.clients import scale, wait_until
@@ -174,7 +174,7 @@ def test_a_busy_server_may_take_longer_for_a_long_list_than_for_one_question() -
     with liar({}, 0.02 * scale()) as url:
         link = SharedAmqpConnection(AmqpAddress.parse(url, {"timeout_s": 1.0 * scale()}), "impatient")
         began_at = time.monotonic()
-        Declarer(link).declare_all(delay_steps("classic"))
+        Declarer(link).declare_all(level_declarations("classic"))
         assert time.monotonic() - began_at > 1.5 * scale(), "it was no long list"
         link.close()
 

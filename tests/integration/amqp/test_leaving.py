@@ -26,7 +26,7 @@ pytestmark = pytest.mark.usefixtures("slow_holds")
 @pytest.fixture(autouse=True)
 def no_haste(monkeypatch: pytest.MonkeyPatch) -> None:
     """A server that is busy has time to see a node off; else that leaves behind what could not be cleared."""
-    for name in ("broker._ACK_SYNC_S", "consumer.hold_queues._LEAVE_S", "client.shared.CLOSE_S"):
+    for name in ("broker._ACK_SYNC_S", "consumer.hold_queues._DELETE_S", "client.shared.CLOSE_S"):
         monkeypatch.setattr(f"celeriac.adapters.amqp.{name}", BOUND_S * scale())
 
 

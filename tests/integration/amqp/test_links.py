@@ -74,7 +74,9 @@ def declare(channel: AmqpChannel, name: str) -> replies.DeclareOk:
 
 
 def inspect(channel: AmqpChannel, name: str) -> replies.DeclareOk:
-    return read(channel.call(methods.queue_inspect(channel.number, name), replies.QUEUE_DECLARE_OK), replies.DeclareOk)
+    return read(
+        channel.call(methods.queue_declare_passive(channel.number, name), replies.QUEUE_DECLARE_OK), replies.DeclareOk
+    )
 
 
 def read(said: object, kind: type[Any]) -> Any:
@@ -414,7 +416,11 @@ def test_what_stood_before_a_refused_command_was_done_and_what_stood_behind_it_w
 
     with pytest.raises(ChannelRefused):
         channel.calls(
-            [declaring("before"), (methods.queue_inspect(number, "no"), replies.QUEUE_DECLARE_OK), declaring("behind")]
+            [
+                declaring("before"),
+                (methods.queue_declare_passive(number, "no"), replies.QUEUE_DECLARE_OK),
+                declaring("behind"),
+            ]
         )
 
     assert inspect(other, "before").queue == "before"
@@ -541,10 +547,10 @@ def test_a_silent_server_is_lost_after_two_beats(
     )
     heard: list[ChannelEvent] = []
     link.open_channel(heard.append)
-    assert link.beat()
+    assert link.heartbeat_tick()
     proxy.stall("to_client")
 
-    eventually(lambda: not link.beat(), within_s=20.0)
+    eventually(lambda: not link.heartbeat_tick(), within_s=20.0)
 
     assert [type(each) for each in heard] == [ChannelEnded]
     assert "sent nothing" in str(heard[0])
@@ -558,7 +564,7 @@ def test_beats_keep_an_idle_connection_alive(rabbit_vhost: Vhost) -> None:
     link.open()
     until = time.monotonic() + 3.5 * BEAT_S
     while time.monotonic() < until:
-        assert link.beat()
+        assert link.heartbeat_tick()
         time.sleep(0.1)
 
     assert declare(link.open_channel(unheard), "q").queue == "q"
@@ -595,7 +601,7 @@ def test_a_dead_server_is_noticed_where_nobody_looks_after_the_connection(
 
 def test_nobody_looks_after_connections_that_are_closed(rabbit_vhost: Vhost, eventually: Eventually) -> None:
     def threads() -> list[str]:
-        return [each.name for each in threading.enumerate() if each.name == "celeriac-beats"]
+        return [each.name for each in threading.enumerate() if each.name == "celeriac-heartbeats"]
 
     link = SharedAmqpConnection(AmqpAddress.parse(rabbit_vhost.url(), {"heartbeat": 1}), "test of beats")
     link.open()

@@ -17,7 +17,7 @@ import pytest
 from celeriac import Celeriac
 from celeriac.adapters.amqp.client.channel import ChannelEnded, ChannelEvent
 from celeriac.adapters.amqp.client.errors import ChannelRefused
-from celeriac.adapters.amqp.client.publisher import _TRUST_S, AmqpPublisher, Outgoing, Unroutable
+from celeriac.adapters.amqp.client.publisher import _RECENT_USE_S, AmqpPublisher, Outgoing, Unroutable
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.transport import AmqpSocket
 from celeriac.adapters.amqp.client.url import AmqpAddress
@@ -67,7 +67,7 @@ class Counter:
 
     def __call__(self, queue: str) -> int:
         channel = self.connection.open_channel(_unheard)
-        asked = channel.call(methods.queue_inspect(channel.number, queue), replies.QUEUE_DECLARE_OK)
+        asked = channel.call(methods.queue_declare_passive(channel.number, queue), replies.QUEUE_DECLARE_OK)
         assert isinstance(asked, Method)
         said = replies.read_method(asked)
         assert isinstance(said, replies.DeclareOk)
@@ -325,7 +325,7 @@ def test_a_connection_that_was_lost_while_nobody_used_it_is_no_error(
         return bool(select.select([descriptor], [], [], 0.0)[0])
 
     eventually(is_closed, within_s=15.0)
-    time.sleep(_TRUST_S)  # a connection that was used more recently is not checked before a publish
+    time.sleep(_RECENT_USE_S)  # a connection that was used more recently is not checked before a publish
 
     publisher.publish([to("q", b"2")])
 
@@ -491,7 +491,7 @@ def test_an_alarm_stops_publishing_and_nothing_else_and_is_named(
         assert (first.value.maybe_done, second.value.maybe_done, third.value.maybe_done) == (True, False, False)
         assert publisher.connection.is_blocked
         assert not work.is_blocked
-        channel.call(methods.queue_inspect(channel.number, "q"), replies.QUEUE_DECLARE_OK)
+        channel.call(methods.queue_declare_passive(channel.number, "q"), replies.QUEUE_DECLARE_OK)
         assert not [each for each in heard if isinstance(each, ChannelEnded)]
         waiter.start()
     waiter.join(60.0)

@@ -13,7 +13,7 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac.adapters.amqp.broker import AmqpBroker
-from celeriac.adapters.amqp.consumer.triage import DELIVERY_COUNT_LIMIT
+from celeriac.adapters.amqp.consumer.dispatch import DELIVERY_COUNT_LIMIT
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.exceptions import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
@@ -315,7 +315,7 @@ def test_of_an_original_that_came_back_and_its_copy_one_is_delivered(
     dying._table.remove = die  # type: ignore[method-assign]
     with pytest.raises(Dies):
         dying.settle([Settlement(receipt, Release(crashed=True))])
-    dying.work.close()
+    dying.consume_connection.close()
     first = taken(other)
     assert first.message.id == "a"
     assert not other.take(["q"], 1, 0.5), "the other one of the two was dropped"

@@ -88,7 +88,7 @@ def soon(vhost: Vhost, queue: str, count: int) -> list[str]:
 
 
 def test_a_queue_is_declared_with_its_exchange_and_its_binding(connect: Callable[..., Client], rabbit_vhost: Vhost):
-    assert connect().topology.ready_to_consume("celery") == KnownQueue("celery", "classic")
+    assert connect().topology.declare_for_consuming("celery") == KnownQueue("celery", "classic")
     queue = rabbit_vhost.queue("celery")
     assert (queue["durable"], queue["auto_delete"], queue["exclusive"]) == (True, False, False)
     assert queue["arguments"] == rabbit_vhost.filled_in({})
@@ -111,7 +111,7 @@ def test_each_thing_is_declared_once_per_connection(connect: Callable[..., Clien
 
 def test_after_a_lost_connection_all_is_declared_again(connect: Callable[..., Client], rabbit_vhost: Vhost):
     client = connect()
-    client.topology.ready_to_publish(["q"])
+    client.topology.declare_for_publishing(["q"])
     rabbit_vhost.delete("q")
     client.connection.close()
     client.connection.open()
@@ -149,8 +149,8 @@ def test_a_queue_that_exists_with_other_arguments_is_used_as_it_is(
 ):
     rabbit_vhost.declare("q", **theirs)
     client = connect()
-    assert client.topology.ready_to_consume("q") == known
-    client.topology.ready_to_publish(["q", "other"])
+    assert client.topology.declare_for_consuming("q") == known
+    client.topology.declare_for_publishing(["q", "other"])
     assert rabbit_vhost.names() == {"q", "other"}
     arguments = {name.replace("_", "-"): value for name, value in theirs.items() if name.startswith("x_")}
     assert rabbit_vhost.queue("q")["arguments"] == rabbit_vhost.filled_in(arguments)
@@ -159,7 +159,7 @@ def test_a_queue_that_exists_with_other_arguments_is_used_as_it_is(
 def test_a_plain_queue_is_used_where_a_special_one_was_wished_for(connect: Callable[..., Client], rabbit_vhost: Vhost):
     rabbit_vhost.declare("q")
     wish = Queue("q", queue_arguments=QUORUM, message_ttl=5, max_length=9)
-    assert connect(Entities([wish])).topology.ready_to_consume("q") == KnownQueue("q", "classic")
+    assert connect(Entities([wish])).topology.declare_for_consuming("q") == KnownQueue("q", "classic")
 
 
 def test_servers_that_fill_in_types_are_asked_for_them(connect: Callable[..., Client], rabbit_vhost: Vhost):
@@ -170,7 +170,7 @@ def test_servers_that_fill_in_types_are_asked_for_them(connect: Callable[..., Cl
     client.connection.open()
     # This one does not, and answers as those do that have nothing to fill in.
     client.connection.server = {**client.connection.server, "version": "4.1.0"}
-    client.topology.ready_to_publish(["plain", "typed", "quorum", "new"])
+    client.topology.declare_for_publishing(["plain", "typed", "quorum", "new"])
     known = [client.topology.known(name) for name in ("plain", "typed", "quorum", "new")]
     assert known == [
         KnownQueue("plain", "classic"),
@@ -198,7 +198,7 @@ def test_who_may_not_declare_uses_what_is_there(connect: Callable[..., Client], 
         client.send(message("q"))
         assert ids(rabbit_vhost, "q") == ["id"]
         with pytest.raises((BrokerMisconfigured, BrokerRejected), match="missing"):
-            client.topology.ready_to_publish(["missing"])
+            client.topology.declare_for_publishing(["missing"])
     finally:
         server.drop_user("reader")
 
@@ -206,7 +206,7 @@ def test_who_may_not_declare_uses_what_is_there(connect: Callable[..., Client], 
 def test_what_is_not_to_be_declared_must_be_there(connect: Callable[..., Client], rabbit_vhost: Vhost):
     client = connect(Entities([Queue("q", Exchange("", no_declare=True), no_declare=True)]))
     with pytest.raises(BrokerRejected, match="'q'"):
-        client.topology.ready_to_publish(["q"])
+        client.topology.declare_for_publishing(["q"])
     rabbit_vhost.declare("q")
     client.send(message("q"))
     assert ids(rabbit_vhost, "q") == ["id"]
@@ -236,12 +236,12 @@ def test_a_forked_child_declares_though_a_thread_of_its_parent_was_at_it(
     connect: Callable[..., Client], rabbit_vhost: Vhost
 ):
     client = connect()
-    client.topology.ready_to_publish(["a"])
+    client.topology.declare_for_publishing(["a"])
     with client.topology._lock:
         pid = os.fork()
         if not pid:
             try:
-                client.topology.ready_to_publish(["b"])
+                client.topology.declare_for_publishing(["b"])
             finally:
                 os._exit(0)
     deadline = time.monotonic() + WAIT_S
@@ -249,7 +249,7 @@ def test_a_forked_child_declares_though_a_thread_of_its_parent_was_at_it(
         if time.monotonic() > deadline:
             os.kill(pid, signal.SIGKILL)
         time.sleep(0.01)
-    client.topology.ready_to_publish(["c"])
+    client.topology.declare_for_publishing(["c"])
     assert rabbit_vhost.names() == {"a", "b", "c"}
 
 
@@ -266,7 +266,7 @@ def test_a_topic_exchange_gives_each_queue_what_its_patterns_match(connect: Call
     )
     client = connect(entities)
     for queue in ("orders", "new", "both"):
-        client.topology.ready_to_consume(queue)
+        client.topology.declare_for_consuming(queue)
     for key in ("orders", "orders.eu.new", "mail"):
         client.send(message("label", key, exchange="tasks", routing_key=key))
     assert ids(rabbit_vhost, "orders") == ["orders", "orders.eu.new"]
@@ -282,7 +282,7 @@ def test_a_headers_exchange_gives_each_queue_what_its_arguments_match(
     exchange = Exchange("by-header", "headers")
     wanted = {"x-match": "all", "region": "eu"}
     client = connect(Entities([Queue("eu", exchange, binding_arguments=wanted)]))
-    client.topology.ready_to_consume("eu")
+    client.topology.declare_for_consuming("eu")
     client.send(Message("in", "task", "eu", b'{"region": "eu"}', b"[]", exchange="by-header"))
     with pytest.raises(BrokerRejected):
         client.send(Message("out", "task", "eu", b'{"region": "us"}', b"[]", exchange="by-header"))
@@ -293,7 +293,7 @@ def test_a_broadcast_reaches_every_worker(connect: Callable[..., Client], rabbit
     queues = [Broadcast("news"), Broadcast("news")]
     workers = [connect(Entities([queue])) for queue in queues]
     for worker, queue in zip(workers, queues, strict=True):
-        assert worker.topology.ready_to_consume(queue.name).needs_consumer
+        assert worker.topology.declare_for_consuming(queue.name).needs_consumer
     client = connect(Entities([Broadcast("news")]))
     client.send(message("news", exchange="news"))
     assert [ids(rabbit_vhost, queue.name) for queue in queues] == [["id"], ["id"]]
@@ -307,7 +307,7 @@ def test_what_is_delayed_finds_a_queue_that_was_deleted_and_made_anew(
     client = connect()
     client.topology.delay_route("q", 1)
     rabbit_vhost.delete("q")
-    connect().topology.ready_to_consume("q")
+    connect().topology.declare_for_consuming("q")
     client.send(message("q", eta_at=time.time() + 1.5))
     assert soon(rabbit_vhost, "q", 1) == ["id"]
 
@@ -334,7 +334,7 @@ def test_a_delayed_message_comes_to_its_queue_when_it_is_due_and_to_no_other(
     connect: Callable[..., Client], rabbit_vhost: Vhost, kind: str
 ):
     client = connect(Entities(delay_kind=kind))
-    client.topology.ready_to_publish(["eu.orders", "us.orders"])
+    client.topology.declare_for_publishing(["eu.orders", "us.orders"])
     for queue in ("orders", "eu.orders", "celery"):
         client.topology.delay_route(queue, 1)
     # Long enough to look into the queue meanwhile.
@@ -414,7 +414,7 @@ def test_a_worker_on_a_quorum_queue_declares_what_celerys_clients_delay_with(
 ):
     orders = Queue("orders", TASKS, routing_key="orders.#", queue_arguments=QUORUM)
     client = connect(Entities([orders], delay_kind="classic"))
-    client.topology.ready_to_consume("orders")
+    client.topology.declare_for_consuming("orders")
     # As a client of Celery does: the delay, and the routing key of the queue.
     key = delay_key("orders.eu", 1)
     client.publisher.publish([Outgoing("celery_delayed_27", key, *encode_message(message("orders")))])
@@ -427,7 +427,7 @@ def test_a_message_for_an_exchange_is_not_held_back_for_its_time(connect: Callab
     entities = Entities([Queue("orders", TASKS, routing_key="orders.#"), Queue("all", TASKS, routing_key="#")])
     client = connect(entities)
     for queue in ("orders", "all"):
-        client.topology.ready_to_consume(queue)
+        client.topology.declare_for_consuming(queue)
     client.send(message("orders", exchange="tasks", routing_key="orders.eu", eta_at=time.time() + 60))
     # Each worker that gets a copy sends it round by its own queue.
     assert [ids(rabbit_vhost, queue) for queue in ("orders", "all")] == [["id"], ["id"]]

@@ -37,17 +37,17 @@ _NO_PARKING = (
 )
 _UNPARK_INTERVAL_S = 60.0
 """How often parked messages are rescanned even though their count has not changed."""
-_UNPARK_REST = 20
+_UNPARK_PAUSE_FACTOR = 20
 """The pause after a scan, as a multiple of its duration. Every worker scans, so this limits the load."""
 
 
 class BrokerComponents(Protocol):
     """The parts of the broker that `AmqpAdmin` uses."""
 
-    work: SharedAmqpConnection
+    consume_connection: SharedAmqpConnection
     publisher: AmqpPublisher
-    topology: Topology
-    sending: Topology
+    consume_topology: Topology
+    publish_topology: Topology
     state: BrokerState
     dead_keep_s: float
 
@@ -75,7 +75,7 @@ class _ParkedScan(NamedTuple):
     tasks: frozenset[str]
     until: float
     """The monotonic time before which an identical scan is skipped."""
-    rest_until: float
+    pause_until: float
 
 
 _NEVER_SCANNED = _ParkedScan(0, frozenset(), 0.0, 0.0)
@@ -86,10 +86,12 @@ class AmqpAdmin:
 
     def __init__(self, broker: BrokerComponents) -> None:
         self._broker = broker
-        self._browser = QueueBrowser(broker.work, broker.publisher, broker.sending, broker.dead_keep_s)
+        self._browser = QueueBrowser(
+            broker.consume_connection, broker.publisher, broker.publish_topology, broker.dead_keep_s
+        )
         # Use the consuming connection, so that a worker needs no second connection to scan.
         self._is_parking_refused = False
-        self._parking = DeadLetterQueues(broker.work, broker.topology)
+        self._parking = DeadLetterQueues(broker.consume_connection, broker.consume_topology)
         self._parked = _NEVER_SCANNED
         self._named: set[str] = set()
         """Task queues that were requested by name and have a dead-letter queue."""
@@ -162,7 +164,7 @@ class AmqpAdmin:
     def purge(self, queue: str) -> int:
         """Delete the ready messages of a queue and return their number."""
         self._broker.sync_acks()
-        channel = self._broker.work.open_channel(_ignore_event)
+        channel = self._broker.consume_connection.open_channel(_ignore_event)
         try:
             ask = methods.queue_purge(channel.number, self._server_name(queue))
             purged = replies.read_method(_call_purge(channel, ask))
@@ -220,13 +222,13 @@ class AmqpAdmin:
 
     def _known(self) -> list[str]:
         """Return the app's queues and those used by this object, without internal queues such as hold queues."""
-        entities = self._broker.topology.entities
+        entities = self._broker.consume_topology.entities
         names = {self._server_name(name) for name in self._broker.known_queues() if name}
         return sorted(names.union(entities.names()))
 
     def _server_name(self, queue: str) -> str:
         """Resolve a queue alias to the name on the server."""
-        entities = self._broker.topology.entities
+        entities = self._broker.consume_topology.entities
         return entities.queue(queue).name if entities.knows(queue) else queue
 
     def _dead_letter_queues(self, queues: Sequence[str] | None = None) -> list[str]:
@@ -243,7 +245,7 @@ class AmqpAdmin:
     def _unpark(self, tasks: frozenset[str]) -> int:
         """Revive the parked messages of `tasks`. Workers call this often; an empty queue costs one round trip."""
         seen, now = self._parked, time.monotonic()
-        if now < seen.rest_until:
+        if now < seen.pause_until:
             return 0
         try:
             self._parking.ensure_parked_queue()
@@ -258,7 +260,9 @@ class AmqpAdmin:
             return 0
         revived = self._browser.visit(PARKED, _make_matcher(frozenset(), tasks), revive=True)
         end = time.monotonic()
-        self._parked = _ParkedScan(count - revived, tasks, end + _UNPARK_INTERVAL_S, end + _UNPARK_REST * (end - now))
+        self._parked = _ParkedScan(
+            count - revived, tasks, end + _UNPARK_INTERVAL_S, end + _UNPARK_PAUSE_FACTOR * (end - now)
+        )
         return revived
 
 

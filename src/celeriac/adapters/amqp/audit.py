@@ -18,7 +18,7 @@ from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.url import AmqpAddress
 from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.codec.frames import Deliver, Method
-from celeriac.adapters.amqp.consumer.triage import front_queue_name
+from celeriac.adapters.amqp.consumer.dispatch import front_queue_name
 from celeriac.adapters.amqp.rpc.replies import decode_reply
 from celeriac.adapters.base.audit import ClaimEntry, RecordEntry
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreRejected
@@ -116,7 +116,7 @@ class AmqpAuditLog:
     def _count_ready(self) -> int:
         try:
             channel = self._connection.open_channel(lambda _event: None)
-            asked = channel.call(methods.queue_inspect(channel.number, self._queue), replies.QUEUE_DECLARE_OK)
+            asked = channel.call(methods.queue_declare_passive(channel.number, self._queue), replies.QUEUE_DECLARE_OK)
         except StoreRejected:
             # There is no queue before the first task.
             return 0

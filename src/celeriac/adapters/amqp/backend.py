@@ -93,7 +93,7 @@ class _Operation:
         """Create the queue or, without `arguments`, only look at it."""
         number = self.channel.number
         if arguments is None:
-            frames = methods.queue_inspect(number, self._queue)
+            frames = methods.queue_declare_passive(number, self._queue)
         else:
             frames = methods.queue_declare(number, self._queue, arguments=arguments)
         reply = self.channel.call(frames, replies.QUEUE_DECLARE_OK)

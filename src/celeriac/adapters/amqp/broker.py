@@ -2,7 +2,7 @@
 
 Messages are consumed in one of two ways. Occasional callers poll the queues (`celeriac.adapters.amqp.consumer.pull`).
 A worker node calls `listen` once; from then on the server pushes to it (`celeriac.adapters.amqp.consumer.push`) and a
-background thread maintains its unacknowledged deliveries (`celeriac.adapters.amqp.consumer.maintenance`).
+background thread maintains its unacknowledged deliveries (`celeriac.adapters.amqp.consumer.node`).
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from celeriac.adapters.amqp.client import publisher
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.url import AmqpAddress
+from celeriac.adapters.amqp.consumer.dispatch import DeliveryDispatcher
 from celeriac.adapters.amqp.consumer.front_queues import FrontQueues
 from celeriac.adapters.amqp.consumer.hold_queues import HoldQueues
-from celeriac.adapters.amqp.consumer.maintenance import NodeConsumer
+from celeriac.adapters.amqp.consumer.node import NodeConsumer
 from celeriac.adapters.amqp.consumer.pull import PullConsumer
 from celeriac.adapters.amqp.consumer.push import PushConsumer
 from celeriac.adapters.amqp.consumer.relay import HoldRelay
 from celeriac.adapters.amqp.consumer.republish import Republisher
 from celeriac.adapters.amqp.consumer.settle import AmqpSettler
-from celeriac.adapters.amqp.consumer.triage import DeliveryTriage
 from celeriac.adapters.amqp.consumer.unacked import UnackedDelivery, UnackedTable
 from celeriac.adapters.amqp.dead_letters import DeadLetterQueues
 from celeriac.adapters.amqp.dedupe import Deduplicator
@@ -99,24 +99,24 @@ class AmqpBroker:
         max_priority = int(merged.get("queue_max_priority") or 0)
         entities = merged.get("entities") or Entities(missing_kind=kind, max_priority=max_priority or None)
         self.dead_keep_s = float(merged.get("dead_expires_s") or 30 * _DAY_S)
-        self.work = SharedAmqpConnection(address, "celeriac")
-        self.send = SharedAmqpConnection(address, "celeriac")
+        self.consume_connection = SharedAmqpConnection(address, "celeriac")
+        self.publish_connection = SharedAmqpConnection(address, "celeriac")
         # A producer needs only one connection, so it takes over the one that open() made.
-        self.send.spare = self.work
-        self.publisher = AmqpPublisher(self.send)
-        self.topology = Topology(self.work, entities)
-        self.sending = Topology(self.send, entities)
+        self.publish_connection.spare = self.consume_connection
+        self.publisher = AmqpPublisher(self.publish_connection)
+        self.consume_topology = Topology(self.consume_connection, entities)
+        self.publish_topology = Topology(self.publish_connection, entities)
         kv = merged.get("state")
         self._store = None if kv is None else StateStore(kv, self._cluster_id)
         self.state = BrokerState(self._store)
-        self._dead = DeadLetterQueues(self.send, self.sending)
+        self._dead = DeadLetterQueues(self.publish_connection, self.publish_topology)
         self._due_times = DueTimes()
         self.admin = AmqpAdmin(self)
         self._known: dict[str, None] = {}
         self._is_open = False
         self._polled_at = 0.0
         self._reset_consumers()
-        self._bus = AmqpBus(self.work, self.send, options)
+        self._bus = AmqpBus(self.consume_connection, self.publish_connection, options)
         self._facts = BrokerFacts(
             name="amqp",
             lease="connection",
@@ -141,17 +141,21 @@ class AmqpBroker:
         """Build the consuming components with empty state."""
         self._deduplicator = deduplicator = Deduplicator(self._store)
         self._table = table = UnackedTable()
-        self._triage = triage = DeliveryTriage(table, secrets.token_hex(6))
-        triage.must_claim = self._store is not None
-        self._copies = copies = Republisher(self.publisher, self.sending, deduplicator, self._dead, self.dead_keep_s)
-        self._settler = AmqpSettler(table, triage, copies)
-        self._push = PushConsumer(self.work, table, triage, self.topology)
-        self._pull = PullConsumer(self.work, table, triage, self.topology)
+        self._dispatcher = dispatcher = DeliveryDispatcher(table, secrets.token_hex(6))
+        dispatcher.must_claim = self._store is not None
+        self._copies = copies = Republisher(
+            self.publisher, self.publish_topology, deduplicator, self._dead, self.dead_keep_s
+        )
+        self._settler = AmqpSettler(table, dispatcher, copies)
+        self._push = PushConsumer(self.consume_connection, table, dispatcher, self.consume_topology)
+        self._pull = PullConsumer(self.consume_connection, table, dispatcher, self.consume_topology)
         ttl_s = float(self._options.get("amqp_hold_ttl_s") or _HOLD_TTL_S)
-        fronts = FrontQueues(triage, self._push)
-        holds = HoldQueues(self.work, triage, fronts, ttl_s)
-        self._relay = HoldRelay(self.work, table, triage, copies, self._settler, deduplicator, holds)
-        self._node = node = NodeConsumer(self.send, triage, self._push, fronts, self._relay, self._settler, self.state)
+        fronts = FrontQueues(dispatcher, self._push)
+        holds = HoldQueues(self.consume_connection, dispatcher, fronts, ttl_s)
+        self._relay = HoldRelay(self.consume_connection, table, dispatcher, copies, self._settler, deduplicator, holds)
+        self._node = node = NodeConsumer(
+            self.publish_connection, dispatcher, self._push, fronts, self._relay, self._settler, self.state
+        )
         node.relay_s = float(self._options.get("amqp_relay_s") or _RELAY_S)
         node.running_s = float(self._options.get("amqp_relay_running_s", _RUNNING_S))
         self._pull.run_pending_work = self._run_pending_work
@@ -159,8 +163,8 @@ class AmqpBroker:
         self._pid = os.getpid()
 
     def _cluster_id(self) -> str:
-        self.work.open()
-        return f"{self.work.server.get('cluster_name', '')}/{self.address.vhost}"
+        self.consume_connection.open()
+        return f"{self.consume_connection.server.get('cluster_name', '')}/{self.address.vhost}"
 
     @property
     def facts(self) -> BrokerFacts:
@@ -172,25 +176,25 @@ class AmqpBroker:
     def open(self) -> None:
         """Connect. Idempotent. Raises `StoreUnavailable` or `StoreMisconfigured`."""
         if not self._is_open:
-            self.work.open()
+            self.consume_connection.open()
             if self._pid != os.getpid():
                 self._reset_consumers()
             self._is_open = True
         self._bus.open()
-        publisher.offer(self.address, self.publisher)
+        publisher.register(self.address, self.publisher)
 
     def close(self) -> None:
         """Requeue undelivered messages and close the connections; the server requeues the rest. Idempotent.
 
         Waits a bounded time for the server to process outstanding acknowledgements.
         """
-        publisher.withdraw(self.address, self.publisher)
+        publisher.unregister(self.address, self.publisher)
         self._bus.close()
         if not self._is_open:
             return
         self._is_open = False
         self._node.stop()
-        if self.work.is_open:
+        if self.consume_connection.is_open:
             # First acknowledge messages that must not run again, then release those that should not be marked as
             # redelivered.
             with suppress(*STORE_ERRORS):
@@ -204,15 +208,15 @@ class AmqpBroker:
                 self._push.flush_acks()
                 self.sync_acks(_ACK_SYNC_S)
             with suppress(*STORE_ERRORS):
-                self._relay.leave()
-        self.work.close()
-        self.send.close()
+                self._relay.delete_queues()
+        self.consume_connection.close()
+        self.publish_connection.close()
         self.state.close()
         with self._table.lock:
             self._push.process_incoming()
             self._relay.holds.process_incoming()
             for inbound in self._pull.inbound_channels:
-                self._triage.process_incoming(inbound)
+                self._dispatcher.process_incoming(inbound)
         self._reset_consumers()
 
     def _check_open(self) -> None:
@@ -249,7 +253,7 @@ class AmqpBroker:
             if message.eta_at is not None and not message.exchange:
                 self._due_times.add(message.queue, message.eta_at)
                 if self._node.is_listening and message.queue in self._node.queues:
-                    self.work.notify()
+                    self.consume_connection.notify()
 
     def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
         """Claim up to `limit` deliveries. Return as soon as there is one, or none after about `wait_s` seconds."""
@@ -314,18 +318,18 @@ class AmqpBroker:
 
     def _run_pending_work(self) -> None:
         """Run the pending server operations on this thread if there is no maintenance thread."""
-        if self._triage.pending_work and not self._node.has_maintenance_thread:
+        if self._dispatcher.pending_work and not self._node.has_maintenance_thread:
             self._relay.work()
         self._push.flush_acks()
 
     def _await_copies(self, held: Sequence[UnackedDelivery]) -> None:
-        has_reader, self.work.has_reader = self.work.has_reader, False
+        has_reader, self.consume_connection.has_reader = self.consume_connection.has_reader, False
         try:
             with suppress(*STORE_ERRORS):
                 self._relay.await_copies(held, _COPY_S)
                 self._push.flush_acks()
         finally:
-            self.work.has_reader = has_reader
+            self.consume_connection.has_reader = has_reader
 
     def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> Settled:
         """Apply the verdicts of `settlements`. `then_take` is ignored."""
@@ -340,7 +344,7 @@ class AmqpBroker:
         with self._table.lock:
             for inbound in self._pull.inbound_channels:
                 if inbound.incoming and not inbound.channel.is_open:
-                    self._triage.process_incoming(inbound)
+                    self._dispatcher.process_incoming(inbound)
             if not all(inbound.channel.is_open for inbound in self._push.inbound_channels):
                 self._push.process_incoming()
             if self._relay.holds.inbound is not None and not self._relay.holds.inbound.channel.is_open:
@@ -416,7 +420,7 @@ class AmqpBroker:
 
     def wake_waiters(self) -> None:
         """Wake the waiting threads and the maintenance thread."""
-        self.work.notify()
+        self.consume_connection.notify()
         self._node.wake_maintenance()
 
     # ---------------------------------------------------------------- Bus
@@ -452,7 +456,7 @@ class AmqpBroker:
 
     def next_due_at(self, queues: Sequence[str]) -> float | None:
         """Return the Unix time at which the next delayed message known to this object is due, or None."""
-        here, there = self._triage.next_due_at, self._due_times.earliest(queues)
+        here, there = self._dispatcher.next_due_at, self._due_times.earliest(queues)
         if here is None or there is None:
             return there if here is None else here
         return min(here, there)
@@ -467,17 +471,17 @@ class AmqpBroker:
     def check_queue(self, queue: str) -> None:
         """Declare a queue and its bindings, so that published messages reach it. Raises BrokerRejected."""
         try:
-            self.topology.ready_to_consume(queue)
+            self.consume_topology.declare_for_consuming(queue)
         except StoreMisconfigured as exc:
             raise StoreRejected(str(exc)) from exc
 
     def entity(self, queue: str) -> Queue:
         """Return the queue definition that is declared for this name."""
-        return self.topology.entities.queue(queue)
+        return self.consume_topology.entities.queue(queue)
 
     def bind_queue(self, queue: str, exchange: Exchange, routing_key: str) -> None:
         """Bind `queue` to `exchange` with `routing_key`."""
-        self.topology.bind(queue, exchange, routing_key)
+        self.consume_topology.bind(queue, exchange, routing_key)
 
     # ---------------------------------------------------------------- Running, Securing, Fenced, Swept, Noticed
 
@@ -500,14 +504,14 @@ class AmqpBroker:
 
     def flush(self) -> None:
         """Wait until the server has received every acknowledgement, or the connection is lost."""
-        has_reader, self.work.has_reader = self.work.has_reader, False
+        has_reader, self.consume_connection.has_reader = self.consume_connection.has_reader, False
         try:
             with suppress(*STORE_ERRORS):
                 self.sync_acks()
         finally:
-            self.work.has_reader = has_reader
+            self.consume_connection.has_reader = has_reader
         # Deliveries may have been read while waiting.
-        self.work.notify()
+        self.consume_connection.notify()
 
     def stale(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
         """Return the receipts that are no longer held."""

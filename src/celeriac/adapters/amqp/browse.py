@@ -20,7 +20,7 @@ from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.codec.frames import GetOk
 from celeriac.adapters.amqp.codec.replies import DeclareOk
-from celeriac.adapters.amqp.consumer.triage import DELIVERY_COUNT_LIMIT
+from celeriac.adapters.amqp.consumer.dispatch import DELIVERY_COUNT_LIMIT
 from celeriac.adapters.amqp.dead_letters import StoredDeadLetter, moved_copy, parse_dead_letter, revived_message
 from celeriac.adapters.amqp.dedupe import unclaimed_copy
 from celeriac.adapters.amqp.header_limit import fit_headers
@@ -46,16 +46,16 @@ class QueueBrowser:
     Args:
         connection: The connection for browsing.
         publisher: Publishes revived and moved messages.
-        sending: The topology of the publisher's connection.
+        topology: The topology of the publisher's connection.
         keep_s: The retention of dead letters in seconds, or None for no limit.
     """
 
     def __init__(
-        self, connection: SharedAmqpConnection, publisher: AmqpPublisher, sending: Topology, keep_s: float | None
+        self, connection: SharedAmqpConnection, publisher: AmqpPublisher, topology: Topology, keep_s: float | None
     ) -> None:
         self._connection = connection
         self._publisher = publisher
-        self._sending = sending
+        self._topology = topology
         self._keep_s = keep_s
         self._browse_lock = threading.Lock()
         self._count_lock = threading.Lock()
@@ -91,7 +91,7 @@ class QueueBrowser:
         channel = self._channel
         if channel is None or not channel.is_open:
             channel = self._channel = self._connection.open_channel(_ignore_event)
-        requests = [(methods.queue_inspect(channel.number, name), replies.QUEUE_DECLARE_OK) for name in names]
+        requests = [(methods.queue_declare_passive(channel.number, name), replies.QUEUE_DECLARE_OK) for name in names]
         return {name: _parse_declare_ok(reply) for name, reply in zip(names, channel.calls(requests), strict=True)}
 
     def _count_if_exists(self, name: str) -> dict[str, DeclareOk]:
@@ -154,7 +154,7 @@ class QueueBrowser:
     def _revive(self, chosen: Sequence[tuple[int, StoredDeadLetter]], channel: AmqpChannel) -> int:
         if not chosen:
             return 0
-        self._sending.ready_to_publish(sorted({letter.queue for _, letter in chosen}))
+        self._topology.declare_for_publishing(sorted({letter.queue for _, letter in chosen}))
         copies: list[tuple[int, Outgoing]] = []
         for tag, letter in chosen:
             try:
@@ -174,7 +174,7 @@ class QueueBrowser:
         except Unroutable as exc:
             # The destination queue was just deleted.
             sent = [each for at, each in enumerate(copies) if at not in exc.unsent]
-            self._sending.forget({copies[at][1].routing_key for at in exc.unsent})
+            self._topology.forget({copies[at][1].routing_key for at in exc.unsent})
         _acknowledge([tag for tag, _ in sent], channel)
         return len(sent)
 

@@ -202,7 +202,7 @@ log = logging.getLogger("celeriac.bus")
 
 _SEND_TIMEOUT_S = 1.0
 """A short timeout, because losing a broadcast message is better than stalling its sender."""
-_TRUST_S = 0.02
+_RECENT_USE_S = 0.02
 """A connection used this recently is assumed to be alive, which saves a system call."""
 _RECEIVE_BATCH_MAX = 1000
 """The most messages that one `receive` returns, so that a slow reader regains control."""
@@ -219,14 +219,19 @@ class AmqpBus:
     """The broadcast bus of one broker object.
 
     Args:
-        work: The connection for receiving.
-        send: The connection for publishing.
+        consume_connection: The connection for receiving.
+        publish_connection: The connection for publishing.
         options: Transport options, read by `BusOptions.of`.
     """
 
-    def __init__(self, work: SharedAmqpConnection, send: SharedAmqpConnection, options: Mapping[str, Any]) -> None:
-        self._work = work
-        self._send = send
+    def __init__(
+        self,
+        consume_connection: SharedAmqpConnection,
+        publish_connection: SharedAmqpConnection,
+        options: Mapping[str, Any],
+    ) -> None:
+        self._consume_connection = consume_connection
+        self._publish_connection = publish_connection
         self._names = BusOptions.of(options)
         self._open: weakref.WeakSet[_BusSubscription] = weakref.WeakSet()
         self._is_open = False
@@ -262,7 +267,7 @@ class AmqpBus:
                     destination.routing_key,
                     encode_properties(properties),
                     body,
-                    self._send.frame_max,
+                    self._publish_connection.frame_max,
                     mandatory=False,
                 ),
                 _SEND_TIMEOUT_S,
@@ -274,12 +279,12 @@ class AmqpBus:
     def _turn(self) -> _TimedLock:
         if self._pid != os.getpid():
             self._reset_state()
-        return _TimedLock(self._send_lock, self._send.peer)
+        return _TimedLock(self._send_lock, self._publish_connection.peer)
 
     def _channel_for(self, exchange: BusExchange) -> AmqpChannel:
         """Return a channel on which `exchange` exists. The caller holds the send lock."""
-        connection = self._send
-        if time.monotonic() - self._sent_at > _TRUST_S:
+        connection = self._publish_connection
+        if time.monotonic() - self._sent_at > _RECENT_USE_S:
             # Detect a lost or blocked connection before writing, while it is certain that nothing was sent.
             with suppress(StoreUnavailable):
                 connection.poll_events()
@@ -320,7 +325,7 @@ class AmqpBus:
         """Subscribe to messages published from now on. Raises a store error."""
         self._check_open()
         self._sync()
-        made = _BusSubscription(self._work, SubscriptionPlan(topics, self._names))
+        made = _BusSubscription(self._consume_connection, SubscriptionPlan(topics, self._names))
         made.begin(self._undeclarable)
         self._open.add(made)
         return made
@@ -329,7 +334,12 @@ class AmqpBus:
         """Wait until the server has routed earlier messages, so that a new subscription does not receive them."""
         with self._turn():
             channel = self._channel
-            if not self._is_synced and channel is not None and channel.is_open and not self._send.is_blocked:
+            if (
+                not self._is_synced
+                and channel is not None
+                and channel.is_open
+                and not self._publish_connection.is_blocked
+            ):
                 # Messages lost with the connection cannot reach the new subscription either.
                 with suppress(StoreUnavailable):
                     channel.call(methods.basic_qos(channel.number, 0), replies.BASIC_QOS_OK, _SEND_TIMEOUT_S)
@@ -491,7 +501,7 @@ class _BusSubscription:
         """Read pending input and send heartbeats, because no other thread services the connection."""
         with suppress(StoreUnavailable):
             self._connection.poll_events()
-        self._connection.beat()
+        self._connection.heartbeat_tick()
 
     def _drain(self) -> list[tuple[str, bytes]]:
         buffer = self._buffer

@@ -213,12 +213,12 @@ class DeadLetterQueues:
         self._topology = topology
         self._declarer = Declarer(connection)
         self._lock = threading.Lock()
-        self._ready: set[str] = set()
+        self._declared: set[str] = set()
         self._epoch = -1
         self._refused_until: dict[str, float] = {}
         """Per queue that the user may not declare, the monotonic time of the next attempt."""
 
-    def ready(self, dead_letters: Iterable[tuple[str, bool]]) -> None:
+    def declare(self, dead_letters: Iterable[tuple[str, bool]]) -> None:
         """Declare the dead-letter queues for (task queue, is parked) pairs.
 
         Each gets the type of its task queue, and so the same durability. Raises StoreUnavailable, StoreRejected,
@@ -226,36 +226,36 @@ class DeadLetterQueues:
         """
         with self._lock:
             if self._epoch != self._connection.epoch:
-                self._ready.clear()
+                self._declared.clear()
             for queue, parked in dead_letters:
                 queue_name = PARKED if parked else dead_queue(queue)
-                if queue_name in self._ready:
+                if queue_name in self._declared:
                     continue
                 self._declare(queue_name, self._kind_of(queue))
-                self._ready.add(queue_name)
+                self._declared.add(queue_name)
                 self._epoch = self._connection.epoch
 
     def ensure_parked_queue(self) -> None:
-        """Declare the `PARKED` queue. Raises as `ready`."""
+        """Declare the `PARKED` queue. Raises as `declare`."""
         with self._lock:
-            if self._epoch != self._connection.epoch or PARKED not in self._ready:
+            if self._epoch != self._connection.epoch or PARKED not in self._declared:
                 entities = self._topology.entities
                 kind = (
                     "quorum" if any(entities.queue(name).kind == "quorum" for name in entities.names()) else "classic"
                 )
                 self._declare(PARKED, kind)
-                self._ready = {PARKED} if self._epoch != self._connection.epoch else {*self._ready, PARKED}
+                self._declared = {PARKED} if self._epoch != self._connection.epoch else {*self._declared, PARKED}
                 self._epoch = self._connection.epoch
 
     def forget(self) -> None:
         """Clear the cache, so that each queue is declared again at its next use."""
         with self._lock:
-            self._ready.clear()
+            self._declared.clear()
 
     def _kind_of(self, queue: str) -> str:
         known = self._topology.known(queue)
         if known is None:
-            self._topology.ready_to_publish([queue])
+            self._topology.declare_for_publishing([queue])
             known = self._topology.known(queue)
         return "quorum" if known is not None and known.kind == "quorum" else "classic"
 
@@ -264,7 +264,7 @@ class DeadLetterQueues:
         if time.monotonic() < self._refused_until.get(queue_name, 0.0):
             raise DeadLettersRefused(refusal)
         try:
-            self._declarer.each(
+            self._declarer.declare_each(
                 [DeclareQueue(queue_name, arguments={"x-queue-type": "quorum"} if kind == "quorum" else {})]
             )
         except (ChannelRefused, StoreMisconfigured) as exc:

@@ -64,7 +64,7 @@ class DeclareQueue(NamedTuple):
     def frames(self, channel: int) -> tuple[bytes, Kind]:
         """Return the encoded method and the kind of its reply."""
         if self.passive:
-            return methods.queue_inspect(channel, self.name), QUEUE_DECLARE_OK
+            return methods.queue_declare_passive(channel, self.name), QUEUE_DECLARE_OK
         made = methods.queue_declare(
             channel,
             self.name,
@@ -105,22 +105,22 @@ class BindExchange(NamedTuple):
 Declaration = Union[DeclareExchange, DeclareQueue, BindQueue, BindExchange]
 
 
-def exchange_steps(exchange: Exchange) -> list[Declaration]:
+def exchange_declarations(exchange: Exchange) -> list[Declaration]:
     """Return the declaration of an exchange, or none if it is not to be declared."""
     if not exchange.is_declared:
         return []
     return [DeclareExchange(exchange.name, exchange.type, exchange.durable, exchange.auto_delete, exchange.arguments)]
 
 
-def queue_steps(queue: Queue) -> list[Declaration]:
+def queue_declarations(queue: Queue) -> list[Declaration]:
     """Return the declarations of a queue, its exchanges and its bindings."""
     bindings = queue.all_bindings
-    steps: list[Declaration] = []
+    declarations: list[Declaration] = []
     for exchange in {each.name: each for each, _, _ in bindings}.values():
-        steps += exchange_steps(exchange)
-    steps.append(queue_declaration(queue))
-    steps += [BindQueue(queue.name, exchange.name, key, arguments) for exchange, key, arguments in bindings]
-    return steps
+        declarations += exchange_declarations(exchange)
+    declarations.append(queue_declaration(queue))
+    declarations += [BindQueue(queue.name, exchange.name, key, arguments) for exchange, key, arguments in bindings]
+    return declarations
 
 
 def queue_declaration(queue: Queue) -> DeclareQueue:
@@ -149,9 +149,9 @@ def transit_queue(name: str, ttl_s: float, onward: str, unused_s: float | None =
     return DeclareQueue(name, arguments=arguments)
 
 
-def queue_names(steps: Sequence[Declaration]) -> list[str]:
-    """Return the names of the queues that `steps` declare."""
-    return [step.name for step in steps if isinstance(step, DeclareQueue)]
+def queue_names(declarations: Sequence[Declaration]) -> list[str]:
+    """Return the names of the queues that `declarations` declare."""
+    return [declaration.name for declaration in declarations if isinstance(declaration, DeclareQueue)]
 
 
 log = logging.getLogger("celeriac.amqp")
@@ -209,17 +209,17 @@ class Declarer:
         self._retired: dict[str, str] = {}
         """The error of each declaration that made the server close the connection. It is never sent again."""
 
-    def declare_all(self, steps: Sequence[Declaration]) -> None:
+    def declare_all(self, declarations: Sequence[Declaration]) -> None:
         """Send all declarations in one write. Raises the server's first refusal; later declarations are then skipped."""
-        error = next((self._retired[key] for key in map(repr, steps) if key in self._retired), "")
+        error = next((self._retired[key] for key in map(repr, declarations) if key in self._retired), "")
         if not error:
             try:
                 channel = self._opened()
-                channel.calls([step.frames(channel.number) for step in steps])
+                channel.calls([declaration.frames(channel.number) for declaration in declarations])
             except FeatureRetired as exc:
                 error = str(exc)
-                if len(steps) == 1:
-                    self._retired[repr(steps[0])] = error
+                if len(declarations) == 1:
+                    self._retired[repr(declarations[0])] = error
         if error:
             raise ChannelRefused(error, PRECONDITION_FAILED, "")
 
@@ -289,7 +289,7 @@ class Declarer:
             self._connection.drop(channel)
         return True
 
-    def queues(self, entities: Sequence[Queue]) -> list[KnownQueue]:
+    def declare_queues(self, entities: Sequence[Queue]) -> list[KnownQueue]:
         """Declare queues with their exchanges and bindings. Existing queues are used as they are.
 
         Raises:
@@ -298,32 +298,32 @@ class Declarer:
             StoreMisconfigured: Likewise for lack of permission, or the queue is a stream.
         """
         try:
-            self.declare_all([step for entity in entities for step in queue_steps(entity)])
+            self.declare_all([declaration for entity in entities for declaration in queue_declarations(entity)])
         except (ChannelRefused, StoreMisconfigured):
             # One of them differs or may not be declared. Declare them one by one to find it.
             known = [self._declare_one(entity) for entity in entities]
         else:
             found = self._with_types([queue_declaration(entity) for entity in entities])
-            known = [_as_known(entity, step) for entity, step in zip(entities, found, strict=True)]
+            known = [_as_known(entity, declaration) for entity, declaration in zip(entities, found, strict=True)]
         pairs = zip(entities, known, strict=True)
         self.flush_if_new([each.name for entity, each in pairs if each.kind == "quorum" and not entity.no_declare])
         return known
 
-    def each(self, steps: Sequence[Declaration]) -> None:
+    def declare_each(self, declarations: Sequence[Declaration]) -> None:
         """Declare one at a time. Existing queues are used as they are; other refusals are logged and skipped."""
-        for step in steps:
-            if isinstance(step, DeclareQueue):
-                self._declare_or_adopt(step)
+        for declaration in declarations:
+            if isinstance(declaration, DeclareQueue):
+                self._declare_or_adopt(declaration)
             else:
-                self._declare_if_allowed(step)
+                self._declare_if_allowed(declaration)
 
     def _declare_one(self, entity: Queue) -> KnownQueue:
-        demand = queue_declaration(entity)
-        before = [step for step in queue_steps(entity) if isinstance(step, DeclareExchange)]
-        after = [step for step in queue_steps(entity) if isinstance(step, BindQueue)]
-        self.each(before)
-        found = self._declare_or_adopt(demand)
-        self.each(after)
+        wanted = queue_declaration(entity)
+        before = [declaration for declaration in queue_declarations(entity) if isinstance(declaration, DeclareExchange)]
+        after = [declaration for declaration in queue_declarations(entity) if isinstance(declaration, BindQueue)]
+        self.declare_each(before)
+        found = self._declare_or_adopt(wanted)
+        self.declare_each(after)
         return _as_known(entity, self._with_types([found])[0])
 
     def _with_types(self, found: Sequence[DeclareQueue]) -> list[DeclareQueue]:
@@ -332,81 +332,83 @@ class Declarer:
         The server may have applied the virtual host's default type, and accepts an untyped declaration as equivalent to
         it.
         """
-        untyped = [step for step in found if _TYPE not in step.arguments and not step.passive]
+        untyped = [
+            declaration for declaration in found if _TYPE not in declaration.arguments and not declaration.passive
+        ]
         if not untyped or _version(self._connection.server) < _DEFAULT_TYPE_VERSION:
             return list(found)
-        asked = [step._replace(arguments={**step.arguments, _TYPE: "classic"}) for step in untyped]
+        asked = [declaration._replace(arguments={**declaration.arguments, _TYPE: "classic"}) for declaration in untyped]
         try:
             self.declare_all(asked)
         except (ChannelRefused, StoreMisconfigured):
-            typed = {step.name: self._declare_or_adopt(step) for step in asked}
-            return [typed.get(step.name, step) for step in found]
+            typed = {declaration.name: self._declare_or_adopt(declaration) for declaration in asked}
+            return [typed.get(declaration.name, declaration) for declaration in found]
         return list(found)
 
-    def _declare_or_adopt(self, demand: DeclareQueue) -> DeclareQueue:
-        """Declare one queue and return its actual declaration, which differs if it already existed. Raises as `queues`."""
-        step = demand
+    def _declare_or_adopt(self, wanted: DeclareQueue) -> DeclareQueue:
+        """Declare one queue and return its actual declaration, which differs if it already existed. Raises as `declare_queues`."""
+        declaration = wanted
         for _ in range(_DIFFERENCES_MAX):
             try:
-                self.declare_all([step])
+                self.declare_all([declaration])
             except StoreMisconfigured:
                 # A user without permission to declare may still use an existing queue.
-                if step.passive:
+                if declaration.passive:
                     raise
                 self._is_restricted = True
                 try:
-                    self.declare_all([step._replace(passive=True)])
+                    self.declare_all([declaration._replace(passive=True)])
                 except ChannelRefused as missing:
                     missing.args = (f"{missing}; the user lacks the permission to declare it",)
                     raise
-                return step
+                return declaration
             except ChannelRefused as refused:
-                if refused.code != PRECONDITION_FAILED or step.passive:
+                if refused.code != PRECONDITION_FAILED or declaration.passive:
                     raise
-                learned = correct_declaration(step, refused.reason)
-                if learned is None or learned == step:
-                    if self.is_missing(step.name):
+                learned = correct_declaration(declaration, refused.reason)
+                if learned is None or learned == declaration:
+                    if self.is_missing(declaration.name):
                         raise
                     break
-                step = learned
+                declaration = learned
             else:
                 break
-        if step != demand:
+        if declaration != wanted:
             log.info(
                 "queue exists with other arguments and is used as it is",
-                extra={"action": "queue.differs", "queue": demand.name, "arguments": dict(step.arguments)},
+                extra={"action": "queue.differs", "queue": wanted.name, "arguments": dict(declaration.arguments)},
             )
-        return step
+        return declaration
 
-    def _declare_if_allowed(self, step: Declaration) -> None:
+    def _declare_if_allowed(self, declaration: Declaration) -> None:
         """Declare an exchange or binding, and only log a refusal.
 
         The queue is usable without it: the exchange may exist with another type, and messages can go to the queue
         directly.
         """
         try:
-            self.declare_all([step])
+            self.declare_all([declaration])
         except (ChannelRefused, StoreMisconfigured) as refused:
-            if repr(step) in self._skipped:
+            if repr(declaration) in self._skipped:
                 return
-            self._skipped.add(repr(step))
+            self._skipped.add(repr(declaration))
             log.warning(
                 "the server refused a declaration; the queue is used without it: %s",
                 refused,
-                extra={"action": "queue.unbound", "step": repr(step)},
+                extra={"action": "queue.unbound", "step": repr(declaration)},
             )
 
 
-def correct_declaration(step: DeclareQueue, reason: str) -> DeclareQueue | None:
-    """Return `step` adjusted to the existing queue as the refusal text describes it, or None if the text does not help."""
+def correct_declaration(declaration: DeclareQueue, reason: str) -> DeclareQueue | None:
+    """Return `declaration` adjusted to the existing queue as the refusal text describes it, or None if the text does not help."""
     match = _DIFFERENT.search(reason)
     if match is None:
         return None
     name = match["name"]
     flag: Any = match["plain"] == "true"
     if name in _FLAGS:
-        return step._replace(**{name: flag})
-    arguments = dict(step.arguments)
+        return declaration._replace(**{name: flag})
+    arguments = dict(declaration.arguments)
     if match["none"]:
         arguments.pop(name, None)
     else:
@@ -416,7 +418,7 @@ def correct_declaration(step: DeclareQueue, reason: str) -> DeclareQueue | None:
         elif match["type"] == "bool":
             value = value == "true"
         arguments[name] = value
-    return step._replace(arguments=arguments)
+    return declaration._replace(arguments=arguments)
 
 
 def _as_known(entity: Queue, found: DeclareQueue) -> KnownQueue:

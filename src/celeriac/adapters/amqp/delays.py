@@ -51,38 +51,41 @@ def is_delayed(exchange: str, routing_key: str) -> bool:
     return exchange == DELIVERY or (exchange != "" and routing_key[1:2] == "." and _has_delay_bits(routing_key))
 
 
-def delay_steps(kind: str) -> list[Declaration]:
+def level_declarations(kind: str) -> list[Declaration]:
     """Return the declarations of all levels, with queues of type `kind`."""
-    steps: list[Declaration] = []
+    declarations: list[Declaration] = []
     for level in range(LEVELS - 1, -1, -1):
         name, stars = _level(level), "*." * (LEVELS - 1 - level)
-        steps += [
+        declarations += [
             DeclareExchange(name, "topic"),
             DeclareQueue(name, arguments=_arguments(level, kind)),
             BindQueue(name, name, f"{stars}1.#"),
         ]
     for level in range(LEVELS - 1, 0, -1):
-        steps.append(BindExchange(_level(level - 1), _level(level), "*." * (LEVELS - 1 - level) + "0.#"))
-    steps.append(DeclareExchange(DELIVERY, "topic"))
-    steps.append(BindExchange(DELIVERY, _level(0), "*." * (LEVELS - 1) + "0.#"))
-    return steps
+        declarations.append(BindExchange(_level(level - 1), _level(level), "*." * (LEVELS - 1 - level) + "0.#"))
+    declarations.append(DeclareExchange(DELIVERY, "topic"))
+    declarations.append(BindExchange(DELIVERY, _level(0), "*." * (LEVELS - 1) + "0.#"))
+    return declarations
 
 
-def own_steps(queue: str) -> list[Declaration]:
+def queue_bindings(queue: str) -> list[Declaration]:
     """Return the bindings that route delayed messages to `queue` alone, independently of its other bindings."""
     # A killed server may forget the last binding that it confirmed (one time in seven on 3.10), so the last one is a
     # dummy that matches no message.
     return [BindQueue(queue, DELIVERY, _ANY_DELAY + _key_suffix(queue)), BindQueue(queue, DELIVERY, "celeriac-spare")]
 
 
-def shared_steps(queue: Queue) -> list[Declaration]:
+def celery_bindings(queue: Queue) -> list[Declaration]:
     """Return the bindings that Celery's clients need to delay messages for a queue on a topic exchange."""
-    steps: list[Declaration] = []
+    declarations: list[Declaration] = []
     for exchange, key, _ in queue.all_bindings:
         if exchange.type == "topic":
             pattern = key if key.startswith("#") else f"#.{key}"
-            steps += [BindExchange(exchange.name, DELIVERY, pattern), BindQueue(queue.name, exchange.name, pattern)]
-    return steps
+            declarations += [
+                BindExchange(exchange.name, DELIVERY, pattern),
+                BindQueue(queue.name, exchange.name, pattern),
+            ]
+    return declarations
 
 
 def _arguments(level: int, kind: str) -> Mapping[str, Any]:

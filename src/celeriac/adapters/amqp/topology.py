@@ -12,7 +12,14 @@ from typing import NamedTuple
 from celeriac.adapters.amqp import delays
 from celeriac.adapters.amqp.client.errors import ChannelRefused, is_not_permitted
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
-from celeriac.adapters.amqp.declare import REFUSED_S, Declarer, KnownQueue, exchange_steps, queue_names, queue_steps
+from celeriac.adapters.amqp.declare import (
+    REFUSED_S,
+    Declarer,
+    KnownQueue,
+    exchange_declarations,
+    queue_declarations,
+    queue_names,
+)
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected
 from celeriac.model.entities import Entities, Exchange
 from celeriac.model.errors import CeleriacWarning
@@ -103,7 +110,7 @@ class Topology:
         ready = self._current_cache().routes
         missing = {m.queue for m in messages if not m.exchange and m.queue not in ready}
         if missing:
-            ready = self._ready(sorted(missing)).routes
+            ready = self._declare_queues(sorted(missing)).routes
         found: list[Route] = []
         for message in messages:
             # A message addressed to an exchange is delayed by the worker of each queue that receives it.
@@ -121,17 +128,17 @@ class Topology:
             found.append(route)
         return found
 
-    def ready_to_publish(self, queues: Sequence[str]) -> None:
+    def declare_for_publishing(self, queues: Sequence[str]) -> None:
         """Declare these queues, by name or alias."""
         ready = self._current_cache().routes
         missing = [name for name in queues if name not in ready]
         if missing:
-            self._ready(missing)
+            self._declare_queues(missing)
 
     def delay_route(self, queue: str, delay_s: float) -> Route:
         """Return the route that delivers a message to `queue` after `delay_s`, rounded down to whole seconds."""
         cache = self._current_cache()
-        route = cache.routes.get(queue) or self._ready([queue]).routes[queue]
+        route = cache.routes.get(queue) or self._declare_queues([queue]).routes[queue]
         known = route.queue
         assert known is not None, queue
         if time.monotonic() >= self._current_cache().delayed.get(known.name, 0.0):
@@ -141,14 +148,14 @@ class Topology:
 
     # consuming
 
-    def ready_to_consume(self, queue: str) -> KnownQueue:
+    def declare_for_consuming(self, queue: str) -> KnownQueue:
         """Declare a queue, by name or alias, with all its bindings, and return its actual properties."""
-        known = self._ready([queue]).routes[queue].queue
+        known = self._declare_queues([queue]).routes[queue].queue
         assert known is not None, queue
         if known.kind == "quorum" and known.name not in self._current_cache().consumed:
             # Celery's clients delay messages for quorum queues on topic exchanges, and rely on workers for the
             # bindings.
-            shared = delays.shared_steps(self.entities.queue(queue))
+            shared = delays.celery_bindings(self.entities.queue(queue))
             if shared:
                 with self._lock:
                     self._bind_to_delays(known)
@@ -160,7 +167,7 @@ class Topology:
         """Add a binding from `exchange` to `queue`, declaring both if necessary."""
         entity = self.entities.bind(queue, exchange, routing_key)
         with self._lock:
-            self._declarer.declare_all(queue_steps(entity))
+            self._declarer.declare_all(queue_declarations(entity))
             self._current_cache().routes.pop(queue, None)
 
     def known(self, queue: str) -> KnownQueue | None:
@@ -189,13 +196,13 @@ class Topology:
         cache = self._cache
         return cache if cache.epoch == self._connection.epoch else _DeclarationCache(-1)
 
-    def _ready(self, queues: Sequence[str]) -> _DeclarationCache:
+    def _declare_queues(self, queues: Sequence[str]) -> _DeclarationCache:
         """Declare any of `queues` that are not cached, and return the cache."""
         with self._lock:
             cache = self._current_cache()
             entities = {e.name: e for e in map(self.entities.queue, queues) if e.name not in cache.routes}
             if entities:
-                found = self._declarer.queues(list(entities.values()))
+                found = self._declarer.declare_queues(list(entities.values()))
                 cache = self._writable_cache()
                 for known in found:
                     route = Route("", known.name, known)
@@ -233,19 +240,19 @@ class Topology:
         if not self._current_cache().has_delays:
             self._declare_delays()
             self._writable_cache().has_delays = True
-        self._declarer.declare_all(delays.own_steps(known.name))
+        self._declarer.declare_all(delays.queue_bindings(known.name))
         self._writable_cache().delayed[known.name] = time.monotonic() + _BOUND_S
 
     def _declare_delays(self) -> None:
         """Declare all delay levels in one write. Existing queues of another type are used as they are."""
-        steps = delays.delay_steps(self.entities.delay_kind)
-        are_new = self.entities.delay_kind == "quorum" and self._declarer.is_missing(queue_names(steps)[-1])
+        declarations = delays.level_declarations(self.entities.delay_kind)
+        are_new = self.entities.delay_kind == "quorum" and self._declarer.is_missing(queue_names(declarations)[-1])
         try:
-            self._declarer.declare_all(steps)
+            self._declarer.declare_all(declarations)
         except (ChannelRefused, StoreMisconfigured) as exc:
-            if is_not_permitted(exc) and self._declarer.is_missing(queue_names(steps)[-1]):
+            if is_not_permitted(exc) and self._declarer.is_missing(queue_names(declarations)[-1]):
                 raise
-            self._declarer.each(steps)
+            self._declarer.declare_each(declarations)
         if are_new:
             self._declarer.flush()
 
@@ -254,7 +261,7 @@ class Topology:
             entity = self.entities.exchange(message.exchange)
             with self._lock:
                 if entity is not None:
-                    self._declarer.each(exchange_steps(entity))
+                    self._declarer.declare_each(exchange_declarations(entity))
                 self._writable_cache().exchanges.add(message.exchange)
         return Route(message.exchange, message.routing_key)
 

@@ -12,8 +12,9 @@ from msgspec.structs import replace
 
 from celeriac.adapters.amqp.codec.fields import decode_table, encode_table
 from celeriac.adapters.amqp.codec.properties import Properties, decode_properties, encode_properties
+from celeriac.adapters.amqp.messages.fast_decode import decode_message_fast
+from celeriac.adapters.amqp.messages.fast_encode import encode_properties_fast
 from celeriac.adapters.amqp.messages.marks import EXTRA_HEADER, NO_MARKS, DeliveryMarks, format_app_id, parse_app_id
-from celeriac.adapters.amqp.messages.reading import decode_message_fast
 from celeriac.adapters.amqp.messages.tasks import (
     DeathRecord,
     amqp_priority,
@@ -21,7 +22,6 @@ from celeriac.adapters.amqp.messages.tasks import (
     decode_message,
     encode_message,
 )
-from celeriac.adapters.amqp.messages.writing import encode_properties_fast
 from celeriac.model.call import Call
 from celeriac.model.errors import BrokerRejected, DecodeError
 from celeriac.model.message import Message

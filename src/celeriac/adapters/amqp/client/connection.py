@@ -16,7 +16,7 @@ from celeriac.adapters.amqp.client.channel import AmqpChannel, PendingReply
 from celeriac.adapters.amqp.client.errors import AmqpError, connection_error, copy_error, error_from_reply
 from celeriac.adapters.amqp.client.handshake import OpenedConnection
 from celeriac.adapters.amqp.client.heartbeat import AdaptiveTimeout
-from celeriac.adapters.amqp.client.io_locks import ReadCoordinator, WriteLock
+from celeriac.adapters.amqp.client.locks import ReadCoordinator, WriteLock
 from celeriac.adapters.amqp.client.transport import AmqpSocket
 from celeriac.adapters.amqp.client.url import AmqpAddress, Endpoint
 from celeriac.adapters.amqp.codec import methods, replies
@@ -116,7 +116,7 @@ class AmqpConnection:
         self._channels_max = 0
         self.agreed_heartbeat_s = 0.0
         """The negotiated heartbeat interval; 0 if heartbeats are off."""
-        self.last_beat_at = 0.0
+        self.last_tick_at = 0.0
         self._received_at = self._sent_at = 0.0
         self._asked_at = 0.0
         """The time of the first request since the server last sent anything; 0 if there was none."""

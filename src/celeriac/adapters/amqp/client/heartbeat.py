@@ -19,9 +19,9 @@ from typing import Protocol
 
 from celeriac.runtime.fork import after_fork
 
-_EXTERNAL_BEAT_S = 1.5
-"""A connection whose `beat` was called this recently is skipped: its owner calls it about once a second."""
-_CHECKS_PER_BEAT = 4.0
+_EXTERNAL_TICK_S = 1.5
+"""A connection whose `heartbeat_tick` was called this recently is skipped: its owner calls it about once a second."""
+_CHECKS_PER_INTERVAL = 4.0
 _CHECK_INTERVAL_MAX_S = 2.5
 
 
@@ -30,11 +30,11 @@ class HeartbeatTarget(Protocol):
 
     agreed_heartbeat_s: float
     """The negotiated heartbeat interval; 0 if heartbeats are off or the connection is closed."""
-    last_beat_at: float
-    """The monotonic time of the last call to `beat`."""
+    last_tick_at: float
+    """The monotonic time of the last call to `heartbeat_tick`."""
 
-    def beat(self) -> bool:
-        """See `SharedAmqpConnection.beat`."""
+    def heartbeat_tick(self) -> bool:
+        """See `SharedAmqpConnection.heartbeat_tick`."""
         ...
 
 
@@ -57,7 +57,7 @@ class HeartbeatSender:
                 return
             # No thread can start during interpreter shutdown, and none is needed then.
             with suppress(RuntimeError):
-                threading.Thread(target=self._run, name="celeriac-beats", daemon=True).start()
+                threading.Thread(target=self._run, name="celeriac-heartbeats", daemon=True).start()
                 self._is_running = True
 
     def forget_parent(self) -> None:
@@ -65,10 +65,10 @@ class HeartbeatSender:
         self._reset_state()
 
     def _run(self) -> None:
-        while wait_s := self._send_due_beats():
+        while wait_s := self._send_due_heartbeats():
             time.sleep(wait_s)
 
-    def _send_due_beats(self) -> float:
+    def _send_due_heartbeats(self) -> float:
         """Send due heartbeats and return the seconds until the next round, or 0 if no connection is left.
 
         Holds no strong reference between rounds, so abandoned connections can be collected.
@@ -80,12 +80,12 @@ class HeartbeatSender:
                 self._is_running = False
                 return 0.0
         now = time.monotonic()
-        shortest_s = _CHECK_INTERVAL_MAX_S * _CHECKS_PER_BEAT
+        shortest_s = _CHECK_INTERVAL_MAX_S * _CHECKS_PER_INTERVAL
         for connection in connections:
             shortest_s = min(shortest_s, connection.agreed_heartbeat_s or shortest_s)
-            if now - connection.last_beat_at > _EXTERNAL_BEAT_S or connection.agreed_heartbeat_s <= _EXTERNAL_BEAT_S:
-                connection.beat()
-        return shortest_s / _CHECKS_PER_BEAT
+            if now - connection.last_tick_at > _EXTERNAL_TICK_S or connection.agreed_heartbeat_s <= _EXTERNAL_TICK_S:
+                connection.heartbeat_tick()
+        return shortest_s / _CHECKS_PER_INTERVAL
 
 
 heartbeat_sender = HeartbeatSender()

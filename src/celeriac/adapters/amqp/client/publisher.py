@@ -1,6 +1,6 @@
 """Publishing with publisher confirms, so that the caller learns the outcome of each message.
 
-Objects that use the same server share a publisher through a process-wide registry. A broker offers its publisher, whose
+Objects that use the same server share a publisher through a process-wide registry. A broker registers its publisher, whose
 connection it keeps alive, so that the result backend needs no connection of its own for sending.
 """
 
@@ -29,7 +29,7 @@ from celeriac.runtime.fork import after_fork, after_fork_each
 _WINDOW = 1024
 _WRITE_BYTES = 1 << 17
 # A connection used this recently is assumed to be alive, which saves a system call.
-_TRUST_S = 0.02
+_RECENT_USE_S = 0.02
 _UNCONFIRMED_TIMEOUT_S = 1.0
 _DRAIN_S = 0.25
 
@@ -144,7 +144,7 @@ class AmqpPublisher:
         self._used_at = time.monotonic()
         if batch.nacked:
             with suppress(*STORE_ERRORS):
-                self._retire()
+                self._discard_channel()
             # Report nacks first: a caller that resends only returned messages would assume that these were stored.
             raise _nacked_error(self.connection.peer, batch)
         if batch.returned:
@@ -174,7 +174,7 @@ class AmqpPublisher:
     def _ready(self, deadline: float, bound_s: float, began: bool) -> AmqpChannel:
         """Return a confirm channel on an unblocked connection. Raises StoreUnavailable, StoreMisconfigured."""
         connection = self.connection
-        if time.monotonic() - self._used_at > _TRUST_S:
+        if time.monotonic() - self._used_at > _RECENT_USE_S:
             # Detect a lost connection before writing, while it is certain that nothing was sent.
             with suppress(StoreUnavailable):
                 connection.poll_events()
@@ -209,7 +209,7 @@ class AmqpPublisher:
         finally:
             self._release_order()
 
-    def _retire(self) -> None:
+    def _discard_channel(self) -> None:
         """Discard the channel once no confirms are pending on it. Raises a store error.
 
         On RabbitMQ 3.10, a channel that first used a quorum queue during a leader election nacks all later messages for
@@ -407,31 +407,31 @@ def _nacked_error(peer: str, batch: _Batch) -> StoreUnavailable:
 _publishers = after_fork_each(AmqpPublisher._reset_state)  # noqa: SLF001 - our own class
 
 
-_offered: dict[str, list[AmqpPublisher]] = {}
+_registered: dict[str, list[AmqpPublisher]] = {}
 _lock = threading.Lock()
 
 
-def offer(address: AmqpAddress, publisher: AmqpPublisher) -> None:
+def register(address: AmqpAddress, publisher: AmqpPublisher) -> None:
     """Make a publisher available to other objects in this process. Idempotent."""
     with _lock:
-        there = _offered.setdefault(_registry_key(address), [])
+        there = _registered.setdefault(_registry_key(address), [])
         if publisher not in there:
             there.append(publisher)
 
 
-def withdraw(address: AmqpAddress, publisher: AmqpPublisher) -> None:
-    """Remove an offered publisher before closing it. Idempotent."""
+def unregister(address: AmqpAddress, publisher: AmqpPublisher) -> None:
+    """Remove a registered publisher before closing it. Idempotent."""
     with _lock:
-        there = _offered.get(_registry_key(address), [])
+        there = _registered.get(_registry_key(address), [])
         if publisher in there:
             there.remove(publisher)
         if not there:
-            _offered.pop(_registry_key(address), None)
+            _registered.pop(_registry_key(address), None)
 
 
 def publisher_for(address: AmqpAddress, own: Callable[[], AmqpPublisher]) -> AmqpPublisher:
-    """Return the first publisher offered for `address`, or ``own()`` if there is none."""
-    there = _offered.get(_registry_key(address))
+    """Return the first publisher registered for `address`, or ``own()`` if there is none."""
+    there = _registered.get(_registry_key(address))
     if there:
         with _lock:
             if there:
@@ -446,7 +446,7 @@ def _registry_key(address: AmqpAddress) -> str:
 def _forget_shared_in_child() -> None:
     global _lock
     _lock = threading.Lock()
-    _offered.clear()
+    _registered.clear()
 
 
 after_fork(_forget_shared_in_child)

@@ -31,11 +31,11 @@ from celeriac.model.shield import shielded
 from celeriac.runtime.fork import after_fork_each
 
 # A server that is silent for this many heartbeat intervals is considered dead.
-_SILENT_BEATS = 2.0
+_SILENT_INTERVALS = 2.0
 # Heartbeats are sent at half the interval, so that one may be late.
-_BEATS_PER_INTERVAL = 2.0
+_HEARTBEATS_PER_INTERVAL = 2.0
 # If even a heartbeat cannot be written, nothing can, and the calling thread has other connections to serve.
-_BEAT_WRITE_S = 1.0
+_HEARTBEAT_WRITE_S = 1.0
 # A wait starts slightly before its request is timestamped, so it can end just short of the silence limit.
 _SILENCE_TOLERANCE = 0.9
 # A last read before a reply counts as missing, in case it arrived while this thread was stalled.
@@ -85,7 +85,7 @@ class SharedAmqpConnection(AmqpConnection):
                 self._await_teardown(deadline)
             if self._sock is None:
                 identity = ClientIdentity(self.name, self.heartbeat_s)
-                unused = self.spare._donate_connection() if self.spare is not None else None  # noqa: SLF001 - same class
+                unused = self.spare._detach_unused() if self.spare is not None else None  # noqa: SLF001 - same class
                 try:
                     self._install(unused or connect(self.address, self._endpoint, identity, deadline))
                 finally:
@@ -96,7 +96,7 @@ class SharedAmqpConnection(AmqpConnection):
             self._opener = 0
             self._opening.release()
 
-    def _donate_connection(self) -> OpenedConnection | None:
+    def _detach_unused(self) -> OpenedConnection | None:
         """Detach and return the established connection if it is unused, otherwise return None."""
         if not self._reading.try_acquire():
             return None
@@ -255,7 +255,7 @@ class SharedAmqpConnection(AmqpConnection):
             frames = methods.channel_open(channel.number) + methods.channel_close(channel.number)
             answers = (PendingReply(replies.CHANNEL_OPEN_OK), PendingReply(replies.CHANNEL_CLOSE_OK))
             try:
-                self._send_frames(channel, frames, _BEAT_WRITE_S, answers, True)
+                self._send_frames(channel, frames, _HEARTBEAT_WRITE_S, answers, True)
             except STORE_ERRORS:
                 with self._mutex:
                     if self._channels.get(channel.number) is channel:
@@ -324,13 +324,13 @@ class SharedAmqpConnection(AmqpConnection):
         return dispatched.done
 
     @shielded
-    def beat(self) -> bool:
+    def heartbeat_tick(self) -> bool:
         """Send a heartbeat if one is due and check that the server is alive. Return whether the connection is open.
 
         Call this about once a second from a thread that does not stall; otherwise the process's heartbeat thread calls
         it. Never raises.
         """
-        self.last_beat_at = time.monotonic()
+        self.last_tick_at = time.monotonic()
         if not self.is_open:
             self._finish_if_failed()
             return False
@@ -339,7 +339,7 @@ class SharedAmqpConnection(AmqpConnection):
             sock, now = self._sock, time.monotonic()
             if sock is None:
                 return False
-            if self.agreed_heartbeat_s and now - self._received_at > _SILENT_BEATS * self.agreed_heartbeat_s:
+            if self.agreed_heartbeat_s and now - self._received_at > _SILENT_INTERVALS * self.agreed_heartbeat_s:
                 self._fail(
                     sock,
                     connection_error(
@@ -348,10 +348,10 @@ class SharedAmqpConnection(AmqpConnection):
                 )
             elif (
                 self.agreed_heartbeat_s
-                and now - self._sent_at >= self.agreed_heartbeat_s / _BEATS_PER_INTERVAL
+                and now - self._sent_at >= self.agreed_heartbeat_s / _HEARTBEATS_PER_INTERVAL
                 and not self._writing.is_taken()
             ):
-                self._write_raw(sock, methods.HEARTBEAT_FRAME, min(self.agreed_heartbeat_s, _BEAT_WRITE_S))
+                self._write_raw(sock, methods.HEARTBEAT_FRAME, min(self.agreed_heartbeat_s, _HEARTBEAT_WRITE_S))
         except STORE_ERRORS:
             return False
         return self.is_open

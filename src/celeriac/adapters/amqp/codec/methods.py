@@ -201,7 +201,7 @@ def queue_declare(
     return method_frame(channel, 50, 10, _TICKET + encode_short_string("queue", name) + bits + _table(arguments))
 
 
-def queue_inspect(channel: int, name: str) -> bytes:
+def queue_declare_passive(channel: int, name: str) -> bytes:
     """Encode a passive queue.declare to get a queue's counts. If it is missing, the server closes the channel (404)."""
     return method_frame(channel, 50, 10, _TICKET + encode_short_string("queue", name) + _bits(True) + _NO_TABLE)
 

@@ -16,8 +16,8 @@ from collections.abc import Sequence
 from celeriac.adapters.amqp.client.errors import ChannelRefused, InternalServerError, is_not_permitted
 from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.codec.frames import GetOk
+from celeriac.adapters.amqp.consumer.dispatch import DeliveryDispatcher, front_queue_name
 from celeriac.adapters.amqp.consumer.push import PushConsumer
-from celeriac.adapters.amqp.consumer.triage import DeliveryTriage, front_queue_name
 from celeriac.adapters.amqp.consumer.unacked import AmqpConsumer, InboundChannel, QueueFeed
 from celeriac.adapters.amqp.declare import Declarer, transit_queue
 from celeriac.adapters.base.errors import STORE_ERRORS
@@ -39,11 +39,11 @@ _BACKOFF_MAX_S = 3600.0
 
 
 class FrontQueues:
-    """Declaration and polling of front queues. `ready` is thread-safe; `poll_backlogs` is for the maintenance thread."""
+    """Declaration and polling of front queues. `ensure_queue` is thread-safe; `poll_backlogs` is for the maintenance thread."""
 
-    def __init__(self, triage: DeliveryTriage, push: PushConsumer) -> None:
-        self._triage = triage
-        self._table = triage.table
+    def __init__(self, dispatcher: DeliveryDispatcher, push: PushConsumer) -> None:
+        self._dispatcher = dispatcher
+        self._table = dispatcher.table
         self._push = push
         self._declarer = Declarer(push.connection)
         self._declaring = threading.Lock()
@@ -53,7 +53,7 @@ class FrontQueues:
         """Per task queue, the monotonic time until which it goes without a front queue, and the next backoff."""
         self._polled_at = 0.0
 
-    def ready(self, feed: QueueFeed) -> bool:
+    def ensure_queue(self, feed: QueueFeed) -> bool:
         """Return whether the feed's task queue has a usable front queue, declaring it if necessary.
 
         Raises StoreUnavailable if the connection is lost.
@@ -61,7 +61,7 @@ class FrontQueues:
         task_queue, name, now = feed.task_queue, front_queue_name(feed.task_queue), time.monotonic()
         with self._declaring:
             until, pause_s = self._backoff.get(task_queue, (0.0, _REDECLARE_S / 2))
-            if feed.needs_consumer or not self._triage.is_node or now < until:
+            if feed.needs_consumer or not self._dispatcher.is_node or now < until:
                 return False
             if now < self._declared_until.get(task_queue, 0.0):
                 return True
@@ -98,7 +98,9 @@ class FrontQueues:
         feeds = [push.feeds[queue] for queue in queues if queue in push.feeds and queue not in push.paused]
         # A consumer without deliveries implies an empty queue, so an idle node sends no requests.
         feeds = [
-            feed for feed in feeds if (feed.out or feed.consumer is None) and feed.inbound and not feed.was_cancelled
+            feed
+            for feed in feeds
+            if (feed.unacked or feed.consumer is None) and feed.inbound and not feed.was_cancelled
         ]
         backlogs: list[QueueFeed] = []
         try:
@@ -113,7 +115,7 @@ class FrontQueues:
 
     def _find_backlogs(self, feeds: Sequence[QueueFeed]) -> list[QueueFeed]:
         depths = zip(feeds, self._depths([feed.task_queue for feed in feeds]), strict=True)
-        backlogs = [feed for feed, depth in depths if depth >= _BACKLOG_MIN and self.ready(feed)]
+        backlogs = [feed for feed, depth in depths if depth >= _BACKLOG_MIN and self.ensure_queue(feed)]
         for feed, depth in zip(
             backlogs, self._depths([front_queue_name(feed.task_queue) for feed in backlogs]), strict=True
         ):
@@ -151,4 +153,4 @@ class FrontQueues:
         with table.lock:
             for answer in answers:
                 if isinstance(answer, GetOk) and not inbound.is_closed:
-                    self._triage.admit(inbound, consumer, answer, is_fetched=True)
+                    self._dispatcher.admit(inbound, consumer, answer, is_fetched=True)

@@ -16,9 +16,9 @@ from celeriac.adapters.amqp.client.channel import ChannelEvent, MethodReply
 from celeriac.adapters.amqp.client.errors import ChannelRefused, InternalServerError, connection_error
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.consumer.dispatch import DeliveryDispatcher, front_queue_name, hold_queue_name
 from celeriac.adapters.amqp.consumer.front_queues import FRONT_S, FrontQueues
 from celeriac.adapters.amqp.consumer.prefetch import WINDOW_MAX
-from celeriac.adapters.amqp.consumer.triage import DeliveryTriage, front_queue_name, hold_queue_name
 from celeriac.adapters.amqp.consumer.unacked import AmqpConsumer, InboundChannel, QueueFeed, UnackedDelivery
 from celeriac.adapters.amqp.declare import Declarer, transit_queue
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured
@@ -32,21 +32,21 @@ _FAILURES_MAX = 2
 _LEADER_S = 1.0
 _LEADER_MAX_S = 16.0
 """The initial and the maximum time that a new hold queue may take to accept a consumer."""
-_LEAVE_S = 1.5
-"""The timeout of each step of `leave`."""
+_DELETE_S = 1.5
+"""The timeout of each step of `delete_queues`."""
 
 
 class HoldQueues:
     """Declaration, consumption and cleanup of a node's hold queues. Not thread-safe."""
 
     def __init__(
-        self, connection: SharedAmqpConnection, triage: DeliveryTriage, fronts: FrontQueues, ttl_s: float
+        self, connection: SharedAmqpConnection, dispatcher: DeliveryDispatcher, fronts: FrontQueues, ttl_s: float
     ) -> None:
         self.inbound: InboundChannel | None = None
         """The channel on which all hold queues are consumed."""
         self._connection = connection
-        self._table = triage.table
-        self._triage = triage
+        self._table = dispatcher.table
+        self._dispatcher = dispatcher
         self._fronts = fronts
         self.ttl_s = ttl_s
         self._by_front: dict[str, bool] = {}
@@ -84,7 +84,7 @@ class HoldQueues:
         task_queue = task_feed.task_queue
         if self._by_front.get(task_queue, self.ttl_s >= 2 * FRONT_S):
             # Checked every time, which recreates a deleted front queue.
-            has_front = self._fronts.ready(task_feed)
+            has_front = self._fronts.ensure_queue(task_feed)
             self._by_front.setdefault(task_queue, has_front)
         inbound = self._open_channel()
         feed = self._feeds.get(task_queue)
@@ -95,9 +95,9 @@ class HoldQueues:
         if feed is None:
             feed = QueueFeed(task_feed.queue, task_feed.ready)
             feed.task_queue, feed.kind, feed.is_hold = task_queue, task_feed.kind, True
-            feed.source = hold_queue_name(self._triage.instance, task_queue)
+            feed.source = hold_queue_name(self._dispatcher.instance, task_queue)
         try:
-            self._make(feed)
+            self._ensure_usable(feed)
         except (ChannelRefused, StoreMisconfigured) as exc:
             # A user without permission for a hold queue works without one.
             self._refuse(task_queue, exc)
@@ -132,7 +132,7 @@ class HoldQueues:
             inbound = self.inbound = InboundChannel(self._connection)
         return inbound
 
-    def _make(self, feed: QueueFeed) -> None:
+    def _ensure_usable(self, feed: QueueFeed) -> None:
         """Make sure that the hold queue exists and accepts messages. Raises a store error.
 
         A server that dies while creating a quorum queue can leave it without a leader. The queue then exists, but
@@ -148,7 +148,7 @@ class HoldQueues:
             feed.source,
             extra={"action": "amqp_hold_dead", "queue": feed.source},
         )
-        feed.source, feed.consumer = hold_queue_name(self._triage.rename(), feed.task_queue), None
+        feed.source, feed.consumer = hold_queue_name(self._dispatcher.rename(), feed.task_queue), None
         self._declare(feed.source, feed.task_queue)
         if not self._has_leader(feed.source):
             raise connection_error(
@@ -200,18 +200,18 @@ class HoldQueues:
         # Queues that may need a wait for a leader come last.
         for feed in sorted(self._feeds.values(), key=lambda feed: feed.source not in self._stored):
             if not _is_consumed(feed, inbound):
-                self._make(feed)
+                self._ensure_usable(feed)
                 self._consume(feed, inbound)
 
     def process_incoming(self) -> None:
         """Process received events. The caller holds the table's lock."""
         inbound = self.inbound
         if inbound is not None and inbound.incoming:
-            self._triage.process_incoming(inbound)
+            self._dispatcher.process_incoming(inbound)
             if inbound.is_closed:
                 self.inbound = None
 
-    def leave(self) -> None:
+    def delete_queues(self) -> None:
         """Delete the empty hold queues at shutdown, when nothing is held. The others expire later. Raises a store error."""
         feeds, self._feeds = self._feeds, {}
         self._delete_leaderless()
@@ -223,25 +223,25 @@ class HoldQueues:
         channel, number = inbound.channel, inbound.channel.number
         consumers = [feed.consumer for feed in feeds.values() if feed.consumer is not None]
         channel.calls(
-            [(methods.basic_cancel(number, consumer.tag), replies.BASIC_CANCEL_OK) for consumer in consumers], _LEAVE_S
+            [(methods.basic_cancel(number, consumer.tag), replies.BASIC_CANCEL_OK) for consumer in consumers], _DELETE_S
         )
         with self._table.lock:
             # Deliveries that arrived before the reply are in no server count and would be deleted with their queue.
             self.process_incoming()
-        names = [consumer.feed.source for consumer in consumers if not consumer.feed.out]
+        names = [consumer.feed.source for consumer in consumers if not consumer.feed.unacked]
         # A separate write, because replies from the channel and from the queues are not ordered with each other.
-        inspections = [(methods.queue_inspect(number, name), replies.QUEUE_DECLARE_OK) for name in names]
-        found = zip(names, channel.calls(inspections, _LEAVE_S), strict=True)
+        inspections = [(methods.queue_declare_passive(number, name), replies.QUEUE_DECLARE_OK) for name in names]
+        found = zip(names, channel.calls(inspections, _DELETE_S), strict=True)
         # The server refuses a conditional delete of a quorum queue, and closes the connection.
         gone = [methods.queue_delete(number, name) for name, answer in found if _is_unused(answer)]
-        channel.calls([(frames, replies.QUEUE_DELETE_OK) for frames in gone], _LEAVE_S)
+        channel.calls([(frames, replies.QUEUE_DELETE_OK) for frames in gone], _DELETE_S)
 
     def _delete_leaderless(self) -> None:
         """Delete leaderless hold queues, which never expire. Does not wait, because the server takes seconds for it."""
         dead, self._leaderless = self._leaderless, []
         if dead:
             with suppress(*STORE_ERRORS):
-                channel = self._connection.open_channel(_ignore, _LEAVE_S)
+                channel = self._connection.open_channel(_ignore, _DELETE_S)
                 channel.send(b"".join(methods.queue_delete(channel.number, name, nowait=True) for name in dead))
 
 

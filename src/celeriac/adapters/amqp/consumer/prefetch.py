@@ -16,7 +16,7 @@ def first_window(demand: int, consumers: int) -> int:
     return _bounded(-(-max(1, demand) // max(1, consumers)))
 
 
-def grown_window(window: int, out: int, held: int, demand: int, is_quick: bool) -> int | None:
+def grown_window(window: int, unacked: int, held: int, demand: int, is_quick: bool) -> int | None:
     """Return the window for the next consumer, or None if the current one is not full or there is no demand.
 
     A window that filled quickly doubles, up to the worker's total capacity; the old consumer's deliveries briefly come
@@ -24,12 +24,12 @@ def grown_window(window: int, out: int, held: int, demand: int, is_quick: bool) 
 
     Args:
         window: The current consumer's window.
-        out: The current consumer's unsettled deliveries.
+        unacked: The current consumer's unsettled deliveries.
         held: The unsettled deliveries of all consumers of the queue.
         demand: How many more messages the worker wants.
         is_quick: Whether the window filled quickly.
     """
-    if demand <= 0 or out < window:
+    if demand <= 0 or unacked < window:
         return None
     return _bounded(max(demand, min(held + demand, 2 * window)) if is_quick else demand)
 

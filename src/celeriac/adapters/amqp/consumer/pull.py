@@ -17,7 +17,7 @@ from celeriac.adapters.amqp.client.errors import ChannelRefused
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.codec.frames import GetOk
-from celeriac.adapters.amqp.consumer.triage import DeliveryTriage
+from celeriac.adapters.amqp.consumer.dispatch import DeliveryDispatcher
 from celeriac.adapters.amqp.consumer.unacked import (
     AmqpConsumer,
     InboundChannel,
@@ -40,11 +40,11 @@ class PullConsumer:
     """A consumer for programs that take messages occasionally. Thread-safe."""
 
     def __init__(
-        self, connection: SharedAmqpConnection, table: UnackedTable, triage: DeliveryTriage, topology: Topology
+        self, connection: SharedAmqpConnection, table: UnackedTable, dispatcher: DeliveryDispatcher, topology: Topology
     ) -> None:
         self._connection = connection
         self._table = table
-        self._triage = triage
+        self._dispatcher = dispatcher
         self._topology = topology
         self._lock = threading.Lock()
         self._inbound: InboundChannel | None = None
@@ -76,7 +76,7 @@ class PullConsumer:
             if demand <= 0 or not asked:
                 break
             asked = self._get_batch(inbound, asked, demand)
-            if self._triage.pending_work:
+            if self._dispatcher.pending_work:
                 self.run_pending_work()
             got += self._ready(feeds, demand)
         return got
@@ -87,7 +87,7 @@ class PullConsumer:
             with self._table.lock:
                 feed = self._feeds.setdefault(queue, QueueFeed(queue, self._table.ready.setdefault(queue, deque())))
         if feed.epoch != self._connection.epoch or self._connection.epoch == 0:
-            known = self._topology.ready_to_consume(queue)
+            known = self._topology.declare_for_consuming(queue)
             feed.task_queue = feed.source = known.name
             feed.kind = known.kind
             feed.arguments = known.consumer_arguments
@@ -98,8 +98,8 @@ class PullConsumer:
         """Take up to `limit` deliveries that were already received, rotating between the feeds."""
         got: list[UnackedDelivery] = []
         with self._table.lock:
-            if self._triage.next_due_at is not None:
-                self._triage.due(time.time())
+            if self._dispatcher.next_due_at is not None:
+                self._dispatcher.due(time.time())
             self._rotation += 1
             for offset in range(len(feeds)):
                 ready = feeds[(self._rotation + offset) % len(feeds)].ready
@@ -113,7 +113,9 @@ class PullConsumer:
         """Request `demand` messages in total from the feeds, and return the feeds that may have more."""
         number = inbound.channel.number
         if len(feeds) > demand:
-            inspections = [(methods.queue_inspect(number, feed.source), replies.QUEUE_DECLARE_OK) for feed in feeds]
+            inspections = [
+                (methods.queue_declare_passive(number, feed.source), replies.QUEUE_DECLARE_OK) for feed in feeds
+            ]
             counts = [_message_count(reply) for reply in inbound.channel.calls(inspections)]
             feeds = [feed for feed, count in zip(feeds, counts, strict=True) if count]
             self._rotation += 1
@@ -128,7 +130,7 @@ class PullConsumer:
         with self._table.lock:
             for feed, answer in zip(order, answers, strict=True):
                 if isinstance(answer, GetOk):
-                    self._triage.admit(inbound, _consumer_for_gets(inbound, feed), answer)
+                    self._dispatcher.admit(inbound, _consumer_for_gets(inbound, feed), answer)
                     more[feed.queue] = feed
                 else:
                     more.pop(feed.queue, None)
@@ -165,8 +167,8 @@ class PullConsumer:
                 if not inbound.incoming:
                     self._connection.poll_events(min(left_s, self._wait_step_s()))
                 with self._table.lock:
-                    self._triage.process_incoming(inbound)
-                if self._triage.pending_work:
+                    self._dispatcher.process_incoming(inbound)
+                if self._dispatcher.pending_work:
                     self.run_pending_work()
                 consumers = self._widen_windows(inbound, consumers)
             self._unsubscribe(inbound, consumers)
@@ -175,7 +177,7 @@ class PullConsumer:
         return got or self._ready(feeds, limit)
 
     def _wait_step_s(self) -> float:
-        due_at = self._triage.next_due_at
+        due_at = self._dispatcher.next_due_at
         return _WAIT_S if due_at is None else max(0.001, min(_WAIT_S, due_at - time.time()))
 
     def _acquire_channel(self) -> InboundChannel:
@@ -192,7 +194,7 @@ class PullConsumer:
 
     def _release_channel(self, inbound: InboundChannel) -> None:
         with self._table.lock:
-            self._triage.process_incoming(inbound)
+            self._dispatcher.process_incoming(inbound)
         if inbound.is_closed:
             return
         with self._lock:
@@ -220,7 +222,7 @@ class PullConsumer:
 
     def _widen_windows(self, inbound: InboundChannel, consumers: list[AmqpConsumer]) -> list[AmqpConsumer]:
         """Double the windows that are filled by deliveries not yet due, so that other messages can arrive."""
-        full = [consumer for consumer in consumers if consumer.out >= consumer.window and not consumer.feed.ready]
+        full = [consumer for consumer in consumers if consumer.unacked >= consumer.window and not consumer.feed.ready]
         if not full:
             return consumers
         self._unsubscribe(inbound, full)
@@ -236,7 +238,7 @@ class PullConsumer:
         number = inbound.channel.number
         inbound.channel.calls([(methods.basic_cancel(number, consumer.tag), _CANCEL_OK) for consumer in consumers])
         with self._table.lock:
-            self._triage.process_incoming(inbound)
+            self._dispatcher.process_incoming(inbound)
 
     def surplus(self, queues: Sequence[str]) -> list[UnackedDelivery]:
         """Remove and return the untaken deliveries of `queues`. The caller must release them."""

@@ -19,8 +19,8 @@ from celeriac.adapters.amqp.client.channel import PendingReply
 from celeriac.adapters.amqp.client.errors import ChannelRefused
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.consumer.dispatch import DeliveryDispatcher
 from celeriac.adapters.amqp.consumer.prefetch import first_window, grown_window, may_subscribe
-from celeriac.adapters.amqp.consumer.triage import DeliveryTriage
 from celeriac.adapters.amqp.consumer.unacked import (
     AmqpConsumer,
     InboundChannel,
@@ -36,7 +36,7 @@ log = logging.getLogger("celeriac.amqp")
 
 _QUICK_S = 0.25
 """A window that fills this soon after it was opened was too small."""
-_WORKED_OFF = 4
+_SHORT_TASK_RATIO = 4
 """Tasks count as short if one in this many of a window's deliveries was settled within `_QUICK_S`."""
 _KEPT_S = 3.0
 """How long a surplus delivery may wait for a free slot while its queue has a backlog."""
@@ -54,7 +54,7 @@ class PushConsumer:
     """
 
     def __init__(
-        self, connection: SharedAmqpConnection, table: UnackedTable, triage: DeliveryTriage, topology: Topology
+        self, connection: SharedAmqpConnection, table: UnackedTable, dispatcher: DeliveryDispatcher, topology: Topology
     ) -> None:
         self.connection = connection
         self.feeds: dict[str, QueueFeed] = {}
@@ -63,7 +63,7 @@ class PushConsumer:
         self.front_inbound: InboundChannel | None = None
         """The channel on which front queues are polled."""
         self._table = table
-        self._triage = triage
+        self._dispatcher = dispatcher
         self._topology = topology
         self._numbers = itertools.count(1)
         self._rotation = 0
@@ -106,19 +106,19 @@ class PushConsumer:
         for feed in self.feeds.values():
             inbound = feed.inbound
             if inbound is not None and inbound.incoming:
-                self._triage.process_incoming(inbound)
+                self._dispatcher.process_incoming(inbound)
                 if inbound.is_closed:
                     self._ended(feed)
         inbound = self.front_inbound
         if inbound is not None and inbound.incoming:
-            self._triage.process_incoming(inbound)
+            self._dispatcher.process_incoming(inbound)
             if inbound.is_closed:
                 self.front_inbound = None
 
     def _ended(self, feed: QueueFeed) -> None:
         """Handle the closure of a feed's channel. The caller holds the table's lock."""
         feed.inbound = None
-        if not isinstance(self._triage.error, StoreUnavailable):
+        if not isinstance(self._dispatcher.error, StoreUnavailable):
             # The cached state is outdated: the queue may have been deleted, or be exclusive to another connection.
             feed.was_cancelled = True
             feed.retry_at = time.monotonic() + _RETRY_S
@@ -131,19 +131,19 @@ class PushConsumer:
         return inbound_channels if front is None else [*inbound_channels, front]
 
     def flush_acks(self) -> None:
-        """Send the acknowledgements that triage has queued. Raises StoreUnavailable."""
-        if not self._triage.done:
+        """Send the acknowledgements that the dispatcher has queued. Raises StoreUnavailable."""
+        if not self._dispatcher.done:
             return
         with self._table.lock:
-            done, self._triage.done = self._triage.done, []
+            done, self._dispatcher.done = self._dispatcher.done, []
         acknowledge(done)
 
     def _pop(self, queues: Sequence[str], limit: int) -> list[UnackedDelivery]:
-        triage = self._triage
-        if triage.next_due_at is not None:
-            triage.due(time.time())
-        if triage.isolated:
-            triage.release_next_isolated()
+        dispatcher = self._dispatcher
+        if dispatcher.next_due_at is not None:
+            dispatcher.due(time.time())
+        if dispatcher.isolated:
+            dispatcher.release_next_isolated()
         got: list[UnackedDelivery] = []
         count = len(queues)
         self._rotation += 1
@@ -177,11 +177,13 @@ class PushConsumer:
                 if now >= feed.retry_at and self._has_capacity(feed, is_quick=False):
                     feed.is_changing = True
                     plan.append((feed, first_window(demand, len(queues))))
-            elif consumer.out >= consumer.window and not feed.ready:
+            elif consumer.unacked >= consumer.window and not feed.ready:
                 is_quick = now - consumer.began_at < _QUICK_S
                 # A node that scans past a full pool fills windows just as quickly, but completes nothing.
-                is_worked_off = (self._table.settled - consumer.settled_before) * _WORKED_OFF >= consumer.window
-                window = grown_window(consumer.window, consumer.out, feed.out, demand, is_quick and is_worked_off)
+                has_short_tasks = (self._table.settled - consumer.settled_before) * _SHORT_TASK_RATIO >= consumer.window
+                window = grown_window(
+                    consumer.window, consumer.unacked, feed.unacked, demand, is_quick and has_short_tasks
+                )
                 if window is not None and self._has_capacity(feed, is_quick):
                     feed.is_changing = True
                     plan.append((feed, window))
@@ -194,7 +196,7 @@ class PushConsumer:
             not held.is_handed_out and held.consumer.feed.queue == feed.queue and (held.message.eta_at or 0.0) <= wall
             for held in self._table.held.values()
         )
-        return may_subscribe(untaken, len(self._triage.pending_work), is_quick)
+        return may_subscribe(untaken, len(self._dispatcher.pending_work), is_quick)
 
     def _subscribe(self, plan: Sequence[tuple[QueueFeed, int]]) -> None:
         """Start the planned consumers. Raises StoreUnavailable, or a refusal if no other queue is being consumed."""
@@ -232,7 +234,7 @@ class PushConsumer:
             feed.was_cancelled = False
             feed.epoch = -1
         if feed.epoch != self.connection.epoch:
-            known = self._topology.ready_to_consume(feed.queue)
+            known = self._topology.declare_for_consuming(feed.queue)
             feed.task_queue = feed.source = known.name
             feed.kind, feed.has_priorities = known.kind, known.max_priority > 0
             feed.arguments = known.consumer_arguments
@@ -246,7 +248,7 @@ class PushConsumer:
         """
         with self._table.lock:
             inbound = feed.inbound
-            if inbound is None or feed.out or inbound.incoming:
+            if inbound is None or feed.unacked or inbound.incoming:
                 return
             feed.inbound = None
             self._table.end(inbound)
@@ -306,13 +308,13 @@ class PushConsumer:
             feeds = [
                 feed
                 for queue, feed in self.feeds.items()
-                if (queues is None and _may_bring_more(feed)) or queue in (queues or ())
+                if (queues is None and _may_have_surplus(feed)) or queue in (queues or ())
             ]
             # A consumer that the server has not confirmed yet is cancelled by the next call.
             over = [
                 (feed.inbound, feed.consumer)
                 for feed in feeds
-                if feed.consumer and (feed.consumer.is_confirmed or feed.consumer.out)
+                if feed.consumer and (feed.consumer.is_confirmed or feed.consumer.unacked)
             ]
             for _, consumer in over:
                 consumer.feed.consumer = None
@@ -325,7 +327,7 @@ class PushConsumer:
         return sorted(surplus, key=lambda held: held.sort_key)
 
     def _take_unwanted(self, feed: QueueFeed, keep_recent: bool) -> list[UnackedDelivery]:
-        isolated = self._triage.isolated
+        isolated = self._dispatcher.isolated
         going = {*feed.ready, *(held for held in isolated if held.consumer.feed.queue == feed.queue)}
         if keep_recent and feed.task_queue in self._table.backlogs:
             going = _overdue(going, feed.has_priorities, time.monotonic())
@@ -338,7 +340,7 @@ class PushConsumer:
     @property
     def has_surplus(self) -> bool:
         """Whether any untaken delivery, or a consumer with spare window, may keep work from other nodes. Lock-free."""
-        return any(_may_bring_more(feed) for feed in list(self.feeds.values()))
+        return any(_may_have_surplus(feed) for feed in list(self.feeds.values()))
 
     def needs_demand(self, queues: Sequence[str]) -> bool:
         """Return whether a queue delivers nothing until the next `take`: no consumer, or a full window. Lock-free."""
@@ -347,7 +349,7 @@ class PushConsumer:
             feed = self.feeds.get(queue)
             if feed is not None and not feed.is_changing and queue not in self.paused:
                 consumer = feed.consumer
-                if now >= feed.retry_at if consumer is None else consumer.out >= consumer.window:
+                if now >= feed.retry_at if consumer is None else consumer.unacked >= consumer.window:
                     return True
         return False
 
@@ -368,17 +370,21 @@ def _overdue(unwanted: set[UnackedDelivery], has_priorities: bool, now: float) -
     return overdue | brought if has_priorities or overdue & brought else overdue
 
 
-def _may_bring_more(feed: QueueFeed) -> bool:
+def _may_have_surplus(feed: QueueFeed) -> bool:
     """Return whether the feed has, or may receive, deliveries that other nodes could run."""
     consumer = feed.consumer
     return (
         not feed.needs_consumer
         and not feed.is_changing
-        and (bool(feed.ready) or (consumer is not None and consumer.out < consumer.window))
+        and (bool(feed.ready) or (consumer is not None and consumer.unacked < consumer.window))
     )
 
 
 def _forget_old(inbound: InboundChannel, now: float) -> None:
     for tag, consumer in list(inbound.consumers.items()):
-        if not consumer.out and consumer.feed.consumer is not consumer and now - consumer.began_at > _CONSUMER_KEPT_S:
+        if (
+            not consumer.unacked
+            and consumer.feed.consumer is not consumer
+            and now - consumer.began_at > _CONSUMER_KEPT_S
+        ):
             del inbound.consumers[tag]

@@ -20,10 +20,10 @@ from celeriac.adapters.amqp.client.errors import ChannelRefused, connection_erro
 from celeriac.adapters.amqp.client.publisher import Unroutable
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.consumer.dispatch import DeliveryDispatcher, Disposition, hold_queue_name
 from celeriac.adapters.amqp.consumer.hold_queues import HoldQueues
 from celeriac.adapters.amqp.consumer.republish import CopyRequest, Republisher
 from celeriac.adapters.amqp.consumer.settle import AmqpSettler
-from celeriac.adapters.amqp.consumer.triage import DeliveryTriage, Disposition, hold_queue_name
 from celeriac.adapters.amqp.consumer.unacked import UnackedDelivery, UnackedTable
 from celeriac.adapters.amqp.dedupe import Deduplicator
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
@@ -44,13 +44,13 @@ _COPY_POLL_S = 0.05
 
 
 class HoldRelay:
-    """The mover of deliveries to hold queues, which also runs triage's pending server operations. One thread at a time."""
+    """The mover of deliveries to hold queues, which also runs the dispatcher's pending server operations. One thread at a time."""
 
     def __init__(
         self,
         connection: SharedAmqpConnection,
         table: UnackedTable,
-        triage: DeliveryTriage,
+        dispatcher: DeliveryDispatcher,
         copies: Republisher,
         settler: AmqpSettler,
         deduplicator: Deduplicator,
@@ -59,7 +59,7 @@ class HoldRelay:
         self.holds = holds
         self._connection = connection
         self._table = table
-        self._triage = triage
+        self._dispatcher = dispatcher
         self._copies = copies
         self._settler = settler
         self._deduplicator = deduplicator
@@ -77,7 +77,7 @@ class HoldRelay:
         After a failure, items are retried singly to isolate the one that fails the batch. Raises a store error; unfinished
         items stay pending.
         """
-        pending_work = self._triage.pending_work
+        pending_work = self._dispatcher.pending_work
         while pending_work:
             with self._working, self._table.lock:
                 batch = [pending_work.popleft() for _ in range(min(len(pending_work), self._batch))]
@@ -96,7 +96,7 @@ class HoldRelay:
 
     def _put_back(self, batch: Sequence[tuple[Disposition, UnackedDelivery]]) -> None:
         """Return a failed batch to the front of the pending work, or a single failed item to the end."""
-        pending_work = self._triage.pending_work
+        pending_work = self._dispatcher.pending_work
         with self._table.lock:
             left = [
                 (disposition, held)
@@ -115,7 +115,7 @@ class HoldRelay:
             answers = self._deduplicator.claim([held.identity for _, held in needs_claim])
             with self._table.lock:
                 for (disposition, held), yes in zip(needs_claim, answers, strict=True):
-                    self._triage.resolve_claim(disposition, held, yes)
+                    self._dispatcher.resolve_claim(disposition, held, yes)
             for (_, held), yes in zip(needs_claim, answers, strict=True):
                 if not yes:
                     log.info(_DISCARDED, held.message.task, held.message.id, extra={"action": "amqp_duplicate"})
@@ -139,14 +139,14 @@ class HoldRelay:
             self.missing.append(held)
             return
         with self._table.lock:
-            self._triage.resolve_owner(held, not lives)
+            self._dispatcher.resolve_owner(held, not lives)
 
     def _is_consumed(self, queue: str) -> bool:
         channel = self._inspect_channel
         if channel is None or not channel.is_open:
             channel = self._inspect_channel = self._connection.open_channel(_ignore)
         try:
-            reply = channel.call(methods.queue_inspect(channel.number, queue), replies.QUEUE_DECLARE_OK)
+            reply = channel.call(methods.queue_declare_passive(channel.number, queue), replies.QUEUE_DECLARE_OK)
         except ChannelRefused:
             return False
         declared = replies.read_method(reply)  # type: ignore[arg-type]
@@ -157,7 +157,7 @@ class HoldRelay:
         missing, self.missing = self.missing, []
         if missing:
             with self._table.lock:
-                self._triage.pending_work.extend((Disposition.ISOLATE, held) for held in missing)
+                self._dispatcher.pending_work.extend((Disposition.ISOLATE, held) for held in missing)
         return bool(missing)
 
     # ---------------------------------------------------------------- relays
@@ -182,7 +182,7 @@ class HoldRelay:
             # A copy that is not marked as running may already be in flight.
             self.await_copies(suspects)
             self.move([one for one in suspects if not one.is_running], is_running=True)
-            self.await_copies([*suspects, *self.relay_exposed()])
+            self.await_copies([*suspects, *self.relay_urgent()])
         finally:
             self._working.release()
         left = [one for one in suspects if not one.is_running and not one.copy and one.key in self._table.held]
@@ -190,20 +190,20 @@ class HoldRelay:
         with self._table.lock:
             for one, is_ours in zip(left, answers, strict=True):
                 if not is_ours and one.key in self._table.held:
-                    self._triage.drop(one)
+                    self._dispatcher.drop(one)
 
-    def relay_exposed(self) -> list[UnackedDelivery]:
-        """Relay and return the deliveries in `DeliveryTriage.exposed`. After a store error they are relayed when old."""
-        triage = self._triage
+    def relay_urgent(self) -> list[UnackedDelivery]:
+        """Relay and return the deliveries in `DeliveryDispatcher.urgent`. After a store error they are relayed when old."""
+        dispatcher = self._dispatcher
         with self._working:
             with self._table.lock:
-                exposed = [
+                urgent = [
                     (held, inbound)
-                    for held, inbound in triage.exposed
+                    for held, inbound in dispatcher.urgent
                     if held.inbound is inbound and held.key in self._table.held
                 ]
-                triage.exposed = [(held, inbound) for held, inbound in exposed if held.needs_claim]
-                sure = [held for held, _ in exposed if not held.needs_claim]
+                dispatcher.urgent = [(held, inbound) for held, inbound in urgent if held.needs_claim]
+                sure = [held for held, _ in urgent if not held.needs_claim]
             self.move(sure, is_running=False)
         return sure
 
@@ -241,7 +241,7 @@ class HoldRelay:
         ]
         if not moves:
             return
-        names = self._copies.names(moves)
+        names = self._copies.copy_ids(moves)
         with table.lock:
             for at, one in enumerate(held):
                 name = names[at]
@@ -257,7 +257,7 @@ class HoldRelay:
         except BaseException as exc:
             self.holds.mark_unconfirmed({move.to for move in moves})
             with table.lock:
-                self._give_up(held, sent, isinstance(exc, StoreUnavailable) and exc.maybe_done)
+                self._undo_copies(held, sent, isinstance(exc, StoreUnavailable) and exc.maybe_done)
             raise
         if sent:
             self.holds.note_stored({move.to for move, name in zip(moves, names, strict=True) if name is not None})
@@ -267,9 +267,9 @@ class HoldRelay:
         """Handle the server's confirms for these copy ids."""
         table = self._table
         with table.lock:
-            formers = [former for name in sent if (former := table.unconfirmed.pop(name, None)) is not None]
+            originals = [former for name in sent if (former := table.unconfirmed.pop(name, None)) is not None]
         # Acknowledge the original before the copy may run, so that a later connection loss leaves no duplicate.
-        for inbound, tag in formers:
+        for inbound, tag in originals:
             with suppress(*STORE_ERRORS):
                 inbound.acknowledge([tag])
 
@@ -287,7 +287,7 @@ class HoldRelay:
             self._connection.poll_events(min(left_s, _COPY_POLL_S))
 
     def await_moved(self, wait_s: float) -> None:
-        """Wait for all copies in flight to hold queues, because closing earlier would leave both copy and original.
+        """Wait for all copies in flight to hold queues, because closing earlier would delete_queues both copy and original.
 
         If a confirmed copy does not arrive in time, its original is acknowledged. Raises StoreUnavailable.
         """
@@ -302,7 +302,7 @@ class HoldRelay:
                 if held.copy in table.copies and held.copy not in table.unconfirmed:
                     del table.copies[held.copy]
                     held.copy = ""
-                    self._triage.drop(held)
+                    self._dispatcher.drop(held)
 
     def unwanted(self) -> list[UnackedDelivery]:
         """Return the untaken deliveries from hold queues. If left there, they would look as if their node had died."""
@@ -310,13 +310,13 @@ class HoldRelay:
             self.holds.process_incoming()
             return [held for held in self._table.held.values() if held.consumer.feed.is_hold and not held.is_handed_out]
 
-    def _give_up(self, held: Sequence[UnackedDelivery], sent: Sequence[str], is_maybe_there: bool) -> None:
+    def _undo_copies(self, held: Sequence[UnackedDelivery], sent: Sequence[str], is_maybe_there: bool) -> None:
         """Undo unconfirmed copies: the originals stay valid, and a copy that arrives later is dropped."""
         table = self._table
         for name in sent:
             former = table.unconfirmed.pop(name, None)
             if former is not None:
-                self._triage.done.append(former)
+                self._dispatcher.done.append(former)
             elif name in table.copies:
                 del table.copies[name]
                 if is_maybe_there:
@@ -332,10 +332,10 @@ class HoldRelay:
         with self._working:
             self.holds.resume()
 
-    def leave(self) -> None:
-        """See `HoldQueues.leave`."""
+    def delete_queues(self) -> None:
+        """See `HoldQueues.delete_queues`."""
         with self._working:
-            self.holds.leave()
+            self.holds.delete_queues()
 
     def old(self, before: float) -> list[UnackedDelivery]:
         """Return the deliveries received before the monotonic time `before` that can be relayed now, oldest first."""

@@ -14,7 +14,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Outgoing, Unroutable
-from celeriac.adapters.amqp.consumer.triage import EARLY_S, front_queue_name
+from celeriac.adapters.amqp.consumer.dispatch import EARLY_S, front_queue_name
 from celeriac.adapters.amqp.consumer.unacked import UnackedDelivery
 from celeriac.adapters.amqp.dead_letters import DeadLetterInfo, DeadLetterQueues, dead_copy
 from celeriac.adapters.amqp.dedupe import Deduplicator, follow_copies
@@ -129,11 +129,11 @@ class Republisher:
 
         None stands for a copy that was not made because another copy of the message takes precedence.
         """
-        names = self.names(moves)
+        names = self.copy_ids(moves)
         self.send(moves, names)
         return names
 
-    def names(self, moves: Sequence[CopyRequest]) -> list[str | None]:
+    def copy_ids(self, moves: Sequence[CopyRequest]) -> list[str | None]:
         """Return the id of each copy, or None for a copy that must not be made. Raises StoreUnavailable."""
         pairs = [move.held.identity for move in moves]
         return self._deduplicator.copies(pairs)
@@ -147,7 +147,7 @@ class Republisher:
             if move.death_info is not None
         ]
         if dead_letters:
-            self._dead.ready(dead_letters)
+            self._dead.declare(dead_letters)
         now = time.time()
         items = [_fit_copy(self._copy(move, name, now), move, now) for move, name in named]
         if any(move.to or move.death_info is not None for move, _ in named):
@@ -158,7 +158,7 @@ class Republisher:
                     raise
                 # The dead-letter queue was deleted.
                 self._dead.forget()
-                self._dead.ready(dead_letters)
+                self._dead.declare(dead_letters)
                 self._publisher.publish([items[at] for at in exc.unsent])
         elif items:
             self._send(items, [_addressed_to_task_queue(move.held) for move, _ in named], now)

@@ -13,8 +13,8 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 
+from celeriac.adapters.amqp.consumer.dispatch import DeliveryDispatcher, Disposition
 from celeriac.adapters.amqp.consumer.republish import CopyRequest, Republisher
-from celeriac.adapters.amqp.consumer.triage import DeliveryTriage, Disposition
 from celeriac.adapters.amqp.consumer.unacked import InboundChannel, UnackedDelivery, UnackedTable, acknowledge
 from celeriac.adapters.amqp.dead_letters import DeadLetterInfo
 from celeriac.adapters.amqp.topology import DelaysRefused
@@ -29,9 +29,9 @@ log = logging.getLogger("celeriac.amqp")
 class AmqpSettler:
     """The component that applies verdicts to deliveries. Thread-safe."""
 
-    def __init__(self, table: UnackedTable, triage: DeliveryTriage, copies: Republisher) -> None:
+    def __init__(self, table: UnackedTable, dispatcher: DeliveryDispatcher, copies: Republisher) -> None:
         self._table = table
-        self._triage = triage
+        self._dispatcher = dispatcher
         self._copies = copies
         self._has_kept = False
         self.await_copies: Callable[[Sequence[UnackedDelivery]], object] = len
@@ -51,7 +51,7 @@ class AmqpSettler:
         acked: list[UnackedDelivery] = []
         others: list[tuple[UnackedDelivery, Verdict]] = []
         back: list[UnackedDelivery] = []
-        is_node = self._triage.is_node
+        is_node = self._dispatcher.is_node
         if any(one.follow_ups or one.records for one in settlements):
             raise StoreRejected(
                 "RabbitMQ cannot commit records or follow-ups with a settlement: publish, write and settle in that order"
@@ -83,7 +83,7 @@ class AmqpSettler:
         if others:
             others.sort(key=_arrival_order)
             try:
-                acked += self._conclude(others)
+                acked += self._copy_or_requeue(others)
             except BaseException:
                 with table.lock:
                     for held in (*acked, *(held for held, _ in others)):
@@ -91,9 +91,9 @@ class AmqpSettler:
                 raise
         if acked:
             self._acknowledge(acked)
-        if self._triage.isolated:
+        if self._dispatcher.isolated:
             with table.lock:
-                self._triage.release_next_isolated()
+                self._dispatcher.release_next_isolated()
             self.wake_maintenance()
         return Settled(tuple(stale)) if stale else _SETTLED
 
@@ -125,7 +125,7 @@ class AmqpSettler:
             return False
         with self._table.lock:
             if self._table.held.get(held.key) is held:
-                self._triage.keep(held)
+                self._dispatcher.keep(held)
         text = "message %s of queue %s waits in this worker until it is due, because the server cannot delay it: %s"
         # Without permission for delays this applies to every delayed message, so only the first is a warning.
         is_repeat = isinstance(why, DelaysRefused) and self._has_kept
@@ -141,7 +141,7 @@ class AmqpSettler:
             for one, _ in mine:
                 table.remove(one)
         try:
-            acked = self._conclude(mine)
+            acked = self._copy_or_requeue(mine)
         except BaseException:
             with table.lock:
                 for one, verdict in mine:
@@ -152,7 +152,7 @@ class AmqpSettler:
         if acked:
             self._acknowledge(acked)
 
-    def _conclude(self, others: Sequence[tuple[UnackedDelivery, Verdict]]) -> list[UnackedDelivery]:
+    def _copy_or_requeue(self, others: Sequence[tuple[UnackedDelivery, Verdict]]) -> list[UnackedDelivery]:
         """Publish the copies that the verdicts need and requeue the rest. Return the deliveries to acknowledge."""
         back: list[UnackedDelivery] = []
         moves: list[CopyRequest] = []

@@ -72,9 +72,9 @@ class DeliveryTags:
 
 _DONE_MAX = 10_000
 """How many settlements are remembered in case their acknowledgements are lost with the connection."""
-_LATE_S = 60.0
+_ACK_TRANSIT_S = 60.0
 """An acknowledgement sent this long before a connection loss has arrived: a silent connection fails much sooner."""
-_DOUBT_S = 300.0
+_REDELIVERY_S = 300.0
 """How long a redelivery is expected. The server requeues at once, so a later match is a different, identical message.
 """
 _RETURNED_MAX = 10_000
@@ -100,13 +100,13 @@ class QueueFeed:
         "is_hold",
         "kind",
         "needs_consumer",
-        "out",
         "queue",
         "ready",
         "refusal",
         "retry_at",
         "source",
         "task_queue",
+        "unacked",
         "was_cancelled",
     )
 
@@ -128,7 +128,7 @@ class QueueFeed:
         self.has_priorities = False
         self.ready = ready
         """Deliveries that have not been taken yet. Shared by all feeds of a task queue."""
-        self.out = 0
+        self.unacked = 0
         """The number of unsettled deliveries."""
         self.consumer: AmqpConsumer | None = None
         """The active consumer, or None if there is no demand."""
@@ -145,13 +145,13 @@ class QueueFeed:
 class AmqpConsumer:
     """One consumer of a feed. Its prefetch window counts only its own deliveries, so a replacement starts at zero."""
 
-    __slots__ = ("began_at", "feed", "is_confirmed", "out", "settled_before", "tag", "window")
+    __slots__ = ("began_at", "feed", "is_confirmed", "settled_before", "tag", "unacked", "window")
 
     def __init__(self, feed: QueueFeed, tag: str, window: int, began_at: float) -> None:
         self.feed = feed
         self.tag = tag
         self.window = window
-        self.out = 0
+        self.unacked = 0
         self.began_at = began_at
         self.settled_before = 0
         """The value of `UnackedTable.settled` when the consumer started."""
@@ -354,8 +354,8 @@ class UnackedTable:
         """Remove a delivery that is being settled or moved."""
         del self.held[held.key]
         consumer = held.consumer
-        consumer.out -= 1
-        consumer.feed.out -= 1
+        consumer.unacked -= 1
+        consumer.feed.unacked -= 1
         if held.copy:
             self.copies.pop(held.copy, None)
             self.orphans.add(held.copy)
@@ -365,8 +365,8 @@ class UnackedTable:
         if held.inbound.is_closed:
             return
         self.held[held.key] = held
-        held.consumer.out += 1
-        held.consumer.feed.out += 1
+        held.consumer.unacked += 1
+        held.consumer.feed.unacked += 1
         if held.copy and held.copy in self.orphans:
             self.orphans.discard(held.copy)
             self.copies[held.copy] = held.key
@@ -379,7 +379,7 @@ class UnackedTable:
             del self.held[held.key]
             if held.copy:
                 self.copies.pop(held.copy, None)
-            held.consumer.feed.out -= 1
+            held.consumer.feed.unacked -= 1
         for ready in self.ready.values():
             if ready:
                 left = [held for held in ready if held.inbound is not inbound]
@@ -390,15 +390,15 @@ class UnackedTable:
                 consumer.feed.consumer = None
         inbound.consumers.clear()
         inbound.incoming.clear()
-        self._doubt(gone)
+        self._expect_redeliveries(gone)
         return len(gone)
 
-    def _doubt(self, gone: Sequence[UnackedDelivery]) -> None:
+    def _expect_redeliveries(self, gone: Sequence[UnackedDelivery]) -> None:
         """Expect redeliveries of recently settled messages, whose acknowledgements may have been lost."""
         now = time.monotonic()
         for at, done in self._done:
-            if now - at < _LATE_S:
-                self._doubtful.update(dict.fromkeys(done, now + _DOUBT_S))
+            if now - at < _ACK_TRANSIT_S:
+                self._doubtful.update(dict.fromkeys(done, now + _REDELIVERY_S))
         self._done.clear()
         self._done_count = 0
         for held in gone:

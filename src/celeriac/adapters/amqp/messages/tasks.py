@@ -18,10 +18,10 @@ from msgspec import UNSET, Meta, Struct, UnsetType, structs
 from celeriac.adapters.amqp.codec.errors import ProtocolError
 from celeriac.adapters.amqp.codec.fields import SHORT_BYTES_MAX, encode_table
 from celeriac.adapters.amqp.codec.properties import Properties, decode_properties, encode_properties
+from celeriac.adapters.amqp.messages.fast_decode import decode_message_fast
+from celeriac.adapters.amqp.messages.fast_encode import encode_properties_fast
 from celeriac.adapters.amqp.messages.headers import DEATHS, DELIVERY_COUNT, json_to_table_entries, table_to_json
 from celeriac.adapters.amqp.messages.marks import EXTRA_HEADER, NO_MARKS, DeliveryMarks, format_app_id, parse_app_id
-from celeriac.adapters.amqp.messages.reading import decode_message_fast
-from celeriac.adapters.amqp.messages.writing import encode_properties_fast
 from celeriac.model.errors import BrokerRejected, DecodeError, EncodeError
 from celeriac.model.message import PRIORITY_MAX, Message, Priority, strip_broker_headers
 from celeriac.wire.envelope_parts import EnvelopeFields, identity_from_body, identity_from_headers

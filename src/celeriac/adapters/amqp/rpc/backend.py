@@ -104,7 +104,7 @@ class ReplyStore:
         self.mailbox = _mailbox(layout)
         self._own: AmqpPublisher | None = None
         self._users: set[int] = set()
-        self._refusers: dict[str, tuple[float, float]] = {}
+        self._refusals: dict[str, tuple[float, float]] = {}
         """Queues that refuse results, with the monotonic times of their first and last refusal."""
 
     def open(self, user: int) -> None:
@@ -143,7 +143,7 @@ class ReplyStore:
                 raise
             log.warning("results are dropped: %s", exc, extra={"action": "rpc_results_dropped"})
         else:
-            if self._refusers:
+            if self._refusals:
                 self._note_refusals(items, set())
 
     def _note_refusals(self, sent: Sequence[Outgoing], refusing: set[str]) -> float:
@@ -152,11 +152,11 @@ class ReplyStore:
         taking = {item.routing_key for item in sent} - refusing
         known = {
             name: span
-            for name, span in self._refusers.items()
+            for name, span in self._refusals.items()
             if name not in taking and now - span[1] < _REFUSAL_RESET_S
         }
         spans = {name: (known[name][0] if name in known else now, now) for name in refusing}
-        self._refusers = known | spans
+        self._refusals = known | spans
         return min((last - first for first, last in spans.values()), default=0.0)
 
     def _own_publisher(self) -> AmqpPublisher:

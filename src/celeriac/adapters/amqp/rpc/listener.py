@@ -216,7 +216,7 @@ class RpcResultListener:
         self._events: deque[tuple[int, ChannelEvent]] = deque()
         """Events read by any thread, each with its subscription number."""
         self._subscription = 0
-        self._dials = 0
+        self._consumer_count = 0
         self.answered = 0
         self._asked = 0
         self._tag = 0
@@ -227,7 +227,7 @@ class RpcResultListener:
         self._received_at = 0.0
         self._down_since: float | None = None
         self._connect_backoff = Backoff(_CONNECT_FIRST_S, _CONNECT_LAST_S)
-        self._dial_at = 0.0
+        self._reconnect_at = 0.0
 
     # ---------------------------------------------------------------- the queue
 
@@ -335,7 +335,7 @@ class RpcResultListener:
         """Check the server after a long silence, and return the monotonic time at which to be called again."""
         now = time.monotonic()
         if not self._consumes:
-            return self._dial_at
+            return self._reconnect_at
         if self._unacked and not self._has_more():
             # Acknowledge only when idle, so that it delays no waiter.
             self.acknowledge()
@@ -357,7 +357,7 @@ class RpcResultListener:
 
     def _due_at(self) -> float:
         if not self._consumes:
-            return self._dial_at
+            return self._reconnect_at
         return self._fences[0][1] if self._fences else self._received_at + _SILENCE_S
 
     # ---------------------------------------------------------------- receiving
@@ -431,8 +431,8 @@ class RpcResultListener:
         try:
             channel = self._reach(timeout_s)
             # Use a new consumer tag, because the server may still know the previous one on this channel.
-            self._dials += 1
-            frames = methods.basic_consume(channel.number, self.queue, f"results-{self._dials}")
+            self._consumer_count += 1
+            frames = methods.basic_consume(channel.number, self.queue, f"results-{self._consumer_count}")
             channel.call(frames, replies.BASIC_CONSUME_OK, timeout_s)
         except (StoreUnavailable, StoreRejected) as exc:
             if isinstance(exc, StoreRejected):
@@ -478,11 +478,11 @@ class RpcResultListener:
         self._events.clear()
         self.cache.clear()
         self.answered = self._asked
-        self._down_since, self._dial_at = None, 0.0
+        self._down_since, self._reconnect_at = None, 0.0
         self._connect_backoff.reset()
 
     def _schedule_reconnect(self) -> None:
         now = time.monotonic()
         if self._down_since is None:
             self._down_since = now
-        self._dial_at = now + self._connect_backoff.next_delay()
+        self._reconnect_at = now + self._connect_backoff.next_delay()

@@ -1,4 +1,4 @@
-"""Triage of incoming deliveries: each is recorded, classified and routed to the ready queue or elsewhere.
+"""Dispatch of incoming deliveries: each is recorded, classified and routed to the ready queue or elsewhere.
 
 Three cases need special handling: the message was already settled but the acknowledgement was lost with a connection;
 it is not due yet; or a process may have died while holding it. A death shows in one of two ways. A message that was
@@ -6,7 +6,7 @@ relayed to a hold queue comes back with marks that record whether it was running
 message comes back `redelivered` with no record of whether it ran. Such a message is a *suspect*: it is *secured*
 (copied to the hold queue, marked as running) before its task starts, so that another death is counted.
 
-The decisions are pure functions. `DeliveryTriage` applies them under the table's lock and never blocks. Work that needs
+The decisions are pure functions. `DeliveryDispatcher` applies them under the table's lock and never blocks. Work that needs
 the server, such as publishing a copy or checking an owner, is left in `pending_work` for a thread that may block.
 """
 
@@ -145,7 +145,7 @@ def choose_disposition(
     return Disposition.SECURE if is_suspect else Disposition.DELIVER
 
 
-class DeliveryTriage:
+class DeliveryDispatcher:
     """The processor of channel events. Callers hold the table's lock.
 
     Args:
@@ -166,7 +166,7 @@ class DeliveryTriage:
         """Deliveries that need a server operation before, or instead of, being handed out."""
         self.done: list[tuple[InboundChannel, int]] = []
         """The (channel, delivery tag) pairs to acknowledge."""
-        self.exposed: list[tuple[UnackedDelivery, InboundChannel]] = []
+        self.urgent: list[tuple[UnackedDelivery, InboundChannel]] = []
         """Deliveries to relay at once, each with its channel. If this node died holding them, those from a front queue
         would lose their precedence, and those near the delivery limit might be dropped by the server.
         """
@@ -208,8 +208,8 @@ class DeliveryTriage:
                 arrival, inbound, delivery_tag, consumer, header, now
             ):
                 continue
-            consumer.out += 1
-            feed.out += 1
+            consumer.unacked += 1
+            feed.unacked += 1
             key = table.new_key()
             held = UnackedDelivery(key, 1, message, marks, header, inbound, delivery_tag, consumer, redelivered, 0, now)
             held_now[key] = held
@@ -230,8 +230,8 @@ class DeliveryTriage:
         arrival = decode_message(got.header, got.body, consumer.feed.queue)
         if self._adopt_relayed_copy(arrival, inbound, got.delivery_tag, consumer, got.header, time.monotonic()):
             return
-        consumer.out += 1
-        consumer.feed.out += 1
+        consumer.unacked += 1
+        consumer.feed.unacked += 1
         key = self.table.new_key()
         held = UnackedDelivery(
             key,
@@ -291,7 +291,7 @@ class DeliveryTriage:
             and (held.is_fetched or arrival.delivery_count >= DELIVERY_COUNT_LIMIT)
             and not held.consumer.feed.is_hold
         ):
-            self.exposed.append((held, held.inbound))
+            self.urgent.append((held, held.inbound))
         self._dispatch(disposition, held)
 
     def _may_be_duplicate(self, held: UnackedDelivery, owner: str | None) -> bool:
@@ -395,10 +395,10 @@ class DeliveryTriage:
             self.done.append((held.inbound, held.tag))
         else:
             table.unconfirmed[marks.copy] = (held.inbound, held.tag)
-        held.consumer.out -= 1
-        held.consumer.feed.out -= 1
-        consumer.out += 1
-        consumer.feed.out += 1
+        held.consumer.unacked -= 1
+        held.consumer.feed.unacked -= 1
+        consumer.unacked += 1
+        consumer.feed.unacked += 1
         held.inbound, held.tag, held.consumer = inbound, delivery_tag, consumer
         held.marks, held.header, held.copy, held.received_at = marks, header, "", now
         held.is_running = marks.running and consumer.feed.is_hold

@@ -2,7 +2,7 @@
 
 A maintenance thread handles heartbeats, requeueing, relays and reconnecting. It blocks on the server so that the node's
 thread does not have to. The two threads share only the table's lock, which neither holds while waiting. The node leaves
-work for the maintenance thread (`DeliveryTriage.pending_work`, surplus deliveries) and wakes it.
+work for the maintenance thread (`DeliveryDispatcher.pending_work`, surplus deliveries) and wakes it.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from contextlib import suppress
 
 from celeriac.adapters.amqp.client.errors import copy_error
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
+from celeriac.adapters.amqp.consumer.dispatch import DeliveryDispatcher
 from celeriac.adapters.amqp.consumer.front_queues import FRONT_POLL_S, FrontQueues
 from celeriac.adapters.amqp.consumer.push import PushConsumer
 from celeriac.adapters.amqp.consumer.relay import HoldRelay
 from celeriac.adapters.amqp.consumer.settle import AmqpSettler
-from celeriac.adapters.amqp.consumer.triage import DeliveryTriage
 from celeriac.adapters.amqp.consumer.unacked import UnackedDelivery
 from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.base.state import BrokerState
@@ -42,7 +42,7 @@ class MaintenanceThread(threading.Thread):
         name: The thread's name.
     """
 
-    def __init__(self, run_round: Callable[[], float], name: str = "amqp-minder") -> None:
+    def __init__(self, run_round: Callable[[], float], name: str = "amqp-maintenance") -> None:
         super().__init__(name=name, daemon=True)
         self._run_round = run_round
         self._called = threading.Event()
@@ -115,19 +115,19 @@ class NodeConsumer:
 
     def __init__(
         self,
-        send: SharedAmqpConnection,
-        triage: DeliveryTriage,
+        publish_connection: SharedAmqpConnection,
+        dispatcher: DeliveryDispatcher,
         push: PushConsumer,
         fronts: FrontQueues,
         relay: HoldRelay,
         settler: AmqpSettler,
         state: BrokerState,
     ) -> None:
-        self._work = push.connection
-        self._send = send
-        self._table = table = triage.table
-        self._work.holds_claims = lambda: table.held
-        self._triage = triage
+        self._connection = push.connection
+        self._publish_connection = publish_connection
+        self._table = table = dispatcher.table
+        self._connection.holds_claims = lambda: table.held
+        self._dispatcher = dispatcher
         self._push = push
         self._fronts = fronts
         self._relay = relay
@@ -149,12 +149,12 @@ class NodeConsumer:
     def listen(self, queues: Sequence[str]) -> int | None:
         """Start push delivery and return the descriptor to wait on. An empty `queues` suspends listening."""
         if not queues:
-            self.is_listening = self._work.has_reader = False
+            self.is_listening = self._connection.has_reader = False
             self._idle_at = time.monotonic()
             self.wake_maintenance()
             return None
-        self._triage.is_node = True
-        self._work.timeouts.grows = self._send.timeouts.grows = True
+        self._dispatcher.is_node = True
+        self._connection.timeouts.grows = self._publish_connection.timeouts.grows = True
         if self.queues != tuple(queues):
             gone = [queue for queue in self.queues if queue not in queues]
             self.queues = tuple(queues)
@@ -163,12 +163,12 @@ class NodeConsumer:
         if self._maintenance is None:
             self._maintenance = MaintenanceThread(self._run_round)
             self._maintenance.start()
-        self.is_listening = self._work.has_reader = True
+        self.is_listening = self._connection.has_reader = True
         # An error here is raised by the next take().
         with suppress(*STORE_ERRORS):
             if self._has_no_consumer():
                 self._push.take(self.queues, 0, 1)
-        return self._work.fileno()
+        return self._connection.fileno()
 
     def _has_no_consumer(self) -> bool:
         feeds = self._push.feeds
@@ -177,9 +177,9 @@ class NodeConsumer:
     def heard(self) -> bool:
         """Read pending input and return whether `take` should be called."""
         with suppress(*STORE_ERRORS):
-            self._work.poll_events(0.0, is_reader=True)
+            self._connection.poll_events(0.0, is_reader=True)
         self._process_hold_queues()
-        return self._push.is_waiting or not self._work.is_open
+        return self._push.is_waiting or not self._connection.is_open
 
     def _process_hold_queues(self) -> None:
         """Process copies that arrived on the hold queues, so that their originals can be acknowledged."""
@@ -189,20 +189,20 @@ class NodeConsumer:
                 holds.process_incoming()
             with suppress(*STORE_ERRORS):
                 self._push.flush_acks()
-        if self._triage.pending_work or self._triage.exposed:
+        if self._dispatcher.pending_work or self._dispatcher.urgent:
             self.wake_maintenance()
 
     def take(
         self, queues: Sequence[str], limit: int, deadline: float, is_closed: Callable[[], bool]
     ) -> list[UnackedDelivery]:
         """Return up to `limit` deliveries, waiting until the monotonic `deadline`. Raises a store error."""
-        if not self._work.is_open:
+        if not self._connection.is_open:
             # The maintenance thread reconnects, so that the node does not block on it.
             self.wake_maintenance()
-            error = self._triage.error
+            error = self._dispatcher.error
             raise BrokerUnavailable("the connection to RabbitMQ is lost") if error is None else copy_error(error)
         if not self._push.is_waiting:
-            self._work.poll_events(0.0)
+            self._connection.poll_events(0.0)
         self._idle_at = 0.0
         try:
             while True:
@@ -211,13 +211,13 @@ class NodeConsumer:
                 left_s = deadline - time.monotonic()
                 if held or left_s <= 0 or is_closed():
                     return held
-                due_at = self._triage.next_due_at
+                due_at = self._dispatcher.next_due_at
                 step_s = _WAIT_STEP_S if due_at is None else max(0.001, due_at - time.time())
-                has_reader, self._work.has_reader = self._work.has_reader, False
+                has_reader, self._connection.has_reader = self._connection.has_reader, False
                 try:
-                    self._work.poll_events(min(left_s, step_s))
+                    self._connection.poll_events(min(left_s, step_s))
                 finally:
-                    self._work.has_reader = has_reader
+                    self._connection.has_reader = has_reader
         finally:
             if not self.is_listening:
                 self._idle_at = time.monotonic()
@@ -227,21 +227,21 @@ class NodeConsumer:
 
         If the server accepts no copies they run unsecured, because draining the queues is what ends a resource alarm.
         """
-        if self._send.is_blocked or time.monotonic() < self._secures_at:
+        if self._publish_connection.is_blocked or time.monotonic() < self._secures_at:
             return
-        has_reader, self._work.has_reader = self._work.has_reader, False
+        has_reader, self._connection.has_reader = self._connection.has_reader, False
         try:
             self._relay.secure(suspects)
             self._push.flush_acks()
         except (OperationalError, ImproperlyConfigured) as exc:
-            if self._work.is_open:
+            if self._connection.is_open:
                 self._secures_at = time.monotonic() + _UNSECURED_S
                 text = "redelivered tasks cannot be marked as running; they run anyway, but a crash of this node is not counted: %s"
                 log.warning(text, exc, extra={"action": "amqp_not_secured"})
         finally:
-            self._work.has_reader = has_reader
+            self._connection.has_reader = has_reader
         if self._push.is_waiting:
-            self._work.notify()
+            self._connection.notify()
 
     # ---------------------------------------------------------------- the lease renewer's thread
 
@@ -298,7 +298,7 @@ class NodeConsumer:
         maintenance, self._maintenance = self._maintenance, None
         if maintenance is not None:
             maintenance.stop()
-        self._work.has_reader = False
+        self._connection.has_reader = False
         self.is_listening = False
         self.queues = ()
 
@@ -307,8 +307,8 @@ class NodeConsumer:
 
         If steps fail, the rest still run while the connection is open, and the first error is raised.
         """
-        self._send.beat()
-        self._work.beat()
+        self._publish_connection.heartbeat_tick()
+        self._connection.heartbeat_tick()
         error: BaseException | None = None
         pause_s = _INTERVAL_S
         steps: tuple[Callable[[], float | None], ...] = (
@@ -326,7 +326,7 @@ class NodeConsumer:
                 pause_s = step() or pause_s
             except Exception as exc:  # noqa: BLE001 - one bad message or queue must not stop the other steps
                 error = error or exc
-                if not self._work.is_open:
+                if not self._connection.is_open:
                     break
         if error is not None:
             raise error
@@ -342,24 +342,24 @@ class NodeConsumer:
     def _process_pending(self) -> None:
         self._relay.recheck_owners()
         self._relay.work()
-        self._relay.relay_exposed()
+        self._relay.relay_urgent()
 
     def _reconnect(self) -> None:
         """Reconnect if necessary, and restore the consumers of the task queues and hold queues."""
-        was_open = self._work.is_open
+        was_open = self._connection.is_open
         if not was_open:
-            self._work.open()
+            self._connection.open()
         self._relay.resume()
         if self.is_listening and self._has_no_consumer():
             self._push.take(self.queues, 0, 1)
         if not was_open:
-            self._work.notify()
+            self._connection.notify()
 
     def _process_received(self) -> None:
         with self._table.lock:
             self._push.process_incoming()
             self._relay.holds.process_incoming()
-            self._triage.release_next_isolated()
+            self._dispatcher.release_next_isolated()
         self._push.flush_acks()
         for inbound in (*self._push.inbound_channels, self._relay.holds.inbound):
             if inbound is not None:
@@ -388,23 +388,23 @@ class NodeConsumer:
         if before - self._push.paused:
             if self.is_listening:
                 self._push.take(self.queues, 0, 1)
-            self._work.notify()
+            self._connection.notify()
 
     def _release_surplus(self) -> float:
         """Release untaken deliveries for other nodes and stop receiving more. Return the seconds until the next check."""
         push = self._push
-        strays = [
+        abandoned = [
             queue
             for queue, feed in list(push.feeds.items())
             if (feed.ready or feed.consumer) and queue not in self.queues
         ]
-        if strays:
+        if abandoned:
             # These were in flight when the node stopped listening to their queue.
-            self._settler.release_unwanted(push.take_surplus(strays))
+            self._settler.release_unwanted(push.take_surplus(abandoned))
         idle_at = self._idle_at
         if not idle_at or self.is_listening:
             if self.is_listening and push.is_waiting:
-                self._work.notify()
+                self._connection.notify()
             return _INTERVAL_S
         left_s = idle_at + _UNWANTED_S - time.monotonic()
         if left_s > 0:

@@ -1,6 +1,6 @@
 import pytest
 
-from celeriac.adapters.amqp.consumer.triage import (
+from celeriac.adapters.amqp.consumer.dispatch import (
     Disposition,
     choose_disposition,
     count_crashes,
