@@ -9,9 +9,9 @@ from typing import Any
 
 from celeriac.client.embedded_calls import with_models
 from celeriac.client.options import MAP_TASKS, publish_retries_for_call, resolve_options_by_name
-from celeriac.client.producer import PublishRetries
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.resolved import ResolvedOptions
+from celeriac.client.retry_policy import PublishRetries
 from celeriac.client.signals import before_publish
 from celeriac.client.unique import send_once, unique_key
 from celeriac.core.limits import LIMIT_KEY_HEADER, argument_key

@@ -14,9 +14,9 @@ from typing import Any, ClassVar, Literal
 from msgspec import structs
 
 from celeriac.client.limits import make_limits, make_uniqueness
-from celeriac.client.producer import NO_RETRIES, PublishRetries, publish_retries
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.resolved import ResolvedOptions
+from celeriac.client.retry_policy import NO_RETRIES, PublishRetries, publish_retries
 from celeriac.core.options import check_options, drop_conflicting
 from celeriac.core.prepare import SendDefaults
 from celeriac.model.errors import MaxRetriesExceededError, NoEffectWarning, OperationalError

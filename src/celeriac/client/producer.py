@@ -16,7 +16,7 @@ from contextvars import ContextVar, Token
 from typing import TYPE_CHECKING, TypeVar
 
 from celeriac.client.opening import OpenAttempts
-from celeriac.client.retry_policy import NO_RETRIES, RETRY_CUTOFF_FRACTION, PublishRetries, publish_retries
+from celeriac.client.retry_policy import NO_RETRIES, RETRY_CUTOFF_FRACTION, PublishRetries
 from celeriac.model.blobs import Outlet
 from celeriac.model.context import TASK_SCOPED
 from celeriac.model.errors import BrokerRejected
@@ -34,8 +34,6 @@ T = TypeVar("T")
 
 _generations = itertools.count(0, 1 << 20)
 """Spaced so widely that a generation plus a settings version never equals another generation."""
-
-__all__ = ["NO_RETRIES", "Batch", "BatchBlock", "MessageProducer", "PublishRetries", "current_batch", "publish_retries"]
 
 
 class Batch:
@@ -292,14 +290,6 @@ class MessageProducer:
                 f"transaction: {message.task} has unique_for, which a rollback cannot undo; send it after the commit"
             )
         self._publish([message], retries)
-
-    async def asend(self, message: Message, retries: PublishRetries) -> None:
-        """Send a message without blocking the event loop. Concurrent sends are published together."""
-        if current_batch() is not None:
-            batch = self._own_batch()
-            if batch is not None and batch.add(message, retries):
-                return
-        await (self._async_producer or self._make_async_producer()).send((message,), retries)
 
     async def sending(self, call: Callable[[], T]) -> T:
         """Run `call`, publish its messages together without blocking the event loop, and return its result.

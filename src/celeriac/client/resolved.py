@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from celeriac.client.producer import PublishRetries
+from celeriac.client.retry_policy import PublishRetries
 from celeriac.core.prepare import SendDefaults
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.ports import Serializer

@@ -239,10 +239,6 @@ class Settings(MutableMapping[str, Any]):
         """Return the settings as text, one per line. The arguments are those of `table`."""
         return "\n".join(f"{name}: {value!r}" for name, value in sorted(self.table(with_defaults, censored).items()))
 
-    def without_effect(self) -> dict[str, str]:
-        """Return the explicitly set settings that have no effect, each mapped to the reason."""
-        return {name: reason for name in self.without_defaults() if (reason := _no_effect_reason(name))}
-
     # internals
 
     def _configured(self) -> Mapping[str, Any]:

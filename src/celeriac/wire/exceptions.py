@@ -73,26 +73,6 @@ WRITTEN_AS: Mapping[type[BaseException], Name] = {
     },
 }
 
-CELERIAC_ONLY = frozenset(
-    {
-        errors.BackendMisconfigured,
-        errors.BackendRejected,
-        errors.BackendUnavailable,
-        errors.BlockingCallWarning,
-        errors.BrokerMisconfigured,
-        errors.BrokerRejected,
-        errors.BrokerUnavailable,
-        errors.Interruption,
-        errors.LoginRefused,
-        errors.NoEffectWarning,
-        errors.Replaced,
-        errors.SchemaTooNew,
-        errors.SignatureError,
-        errors.UnknownOption,
-    }
-)
-"""Exceptions without a counterpart in Celery."""
-
 _ALSO_READ: Mapping[Name, type[BaseException]] = {
     # Celery re-exports these from its own module, and older releases wrote them under that name.
     **{

@@ -16,7 +16,7 @@ from celeriac import Celeriac, EagerResult, Task, shared_task
 from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.client import async_producer
 from celeriac.client.producer import MessageProducer
-from celeriac.client.retry_policy import NO_RETRIES, PublishRetries
+from celeriac.client.retry_policy import NO_RETRIES
 from celeriac.exceptions import BrokerRejected, BrokerUnavailable, EncodeError, UnknownOption
 from celeriac.model.message import Message
 
@@ -492,19 +492,18 @@ print(len(found), all("; use a" in str(w.message) and "HERE" in lines[w.lineno -
     assert done.stdout.split() == [str(warned), "True"], done.stdout + done.stderr
 
 
-def test_a_sender_sends_many_as_one_and_coroutines_one_by_one(whim, app, add):
+def test_a_sender_sends_many_as_one(whim, app, add):
     with app.batch():
         add.delay(1, 1)
         add.delay(2, 2)
     messages = [waiting.message for waiting in whim.peek("celery", 5)]
     app.producer.send_many(messages, NO_RETRIES)
     app.producer.send_many([], NO_RETRIES)
-    asyncio.run(app.producer.asend(messages[0], PublishRetries()))
-    assert [len(batch) for batch in whim.batches] == [2, 2, 1]
+    assert [len(batch) for batch in whim.batches] == [2, 2]
     with app.batch():
         app.producer.send_many(messages, NO_RETRIES)
-        assert len(whim.batches) == 3
-    assert [len(batch) for batch in whim.batches] == [2, 2, 1, 2]
+        assert len(whim.batches) == 2
+    assert [len(batch) for batch in whim.batches] == [2, 2, 2]
 
 
 def test_the_thread_that_sends_ends_when_idle_and_comes_back(whim, add, monkeypatch):

@@ -116,8 +116,9 @@ def test_a_setting_for_redis_has_its_effect_or_says_what_stands_in_its_place():
     moot = {"redis_max_connections": 1, "redis_retry_on_timeout": True, "redis_socket_keepalive": True}
 
     settings = conf(**used, **moot)
-    with pytest.warns(NoEffectWarning, match="redis_max_connections"):
-        without = settings.without_effect()
+    with pytest.warns(NoEffectWarning) as seen:
+        len(settings)
 
-    assert set(without) == set(moot)
-    assert "in this version yet" not in " ".join(without.values())
+    (text,) = (str(warning.message) for warning in seen)
+    assert {name for name in (*used, *moot) if f" {name}: " in text} == set(moot)
+    assert "in this version yet" not in text

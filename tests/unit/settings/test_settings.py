@@ -239,7 +239,7 @@ def test_settings_without_effect_are_reported_once_with_what_replaces_them():
     with pytest.warns(CeleriacWarning, match="worker_pool_start_method: use worker_start") as seen:
         _ = app.conf.task_default_queue
     assert len(seen) == 1
-    assert app.conf.without_effect()["control_queue_durable"] == "has no effect in this version yet"
+    assert "control_queue_durable: has no effect in this version yet" in str(seen[0].message)
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         assert app.conf.worker_concurrency is None

@@ -7,8 +7,8 @@ import pickletools
 import pytest
 
 from celeriac import exceptions
+from celeriac.model import errors
 from celeriac.wire.exceptions import (
-    CELERIAC_ONLY,
     OWN_MODULE,
     READ_AS,
     WRITTEN_AS,
@@ -20,6 +20,26 @@ from celeriac.wire.records import RecordHead, decode_record, encode_failure
 from celeriac.wire.serialization.serializers import SERIALIZERS
 
 PICKLE = SERIALIZERS["pickle"]
+
+CELERIAC_ONLY = frozenset(
+    {
+        errors.BackendMisconfigured,
+        errors.BackendRejected,
+        errors.BackendUnavailable,
+        errors.BlockingCallWarning,
+        errors.BrokerMisconfigured,
+        errors.BrokerRejected,
+        errors.BrokerUnavailable,
+        errors.Interruption,
+        errors.LoginRefused,
+        errors.NoEffectWarning,
+        errors.Replaced,
+        errors.SchemaTooNew,
+        errors.SignatureError,
+        errors.UnknownOption,
+    }
+)
+"""Exceptions without a counterpart in Celery."""
 
 CELERYS = {
     "celery.exceptions": (
