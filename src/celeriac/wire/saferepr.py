@@ -51,7 +51,6 @@ _BRACKETS: dict[Any, tuple[str, str]] = {
 """Brackets keyed by `__repr__` method, so that a subclass that overrides it uses its own."""
 _SHORT = frozenset({float, bool, type(None), datetime, UUID})
 """Frequent types that need no check of their size."""
-_OMITTED: dict[type, str] = {dict: "{...}", list: "[...]", tuple: "(...)"}
 
 
 def _shown(value: Any, depth: int, room: int, chars_max: int) -> str:
@@ -64,10 +63,6 @@ def _shown(value: Any, depth: int, room: int, chars_max: int) -> str:
         return f"{opening}...{closing}"
     depth -= 1
     is_dict = shape is dict.__repr__
-    if shape is list.__repr__ and not depth and len(value) <= _SIZED_ITEMS_MAX:
-        kinds = {*map(type, value)}
-        if len(kinds) == 1 and (omitted := _OMITTED.get(kinds.pop())) and all(value):
-            return f"[{omitted}{f', {omitted}' * (len(value) - 1)}]"  # rows at the depth limit need no loop
     parts: list[str] = []
     try:
         for key in value:

@@ -33,8 +33,6 @@ KEYS = ("task", "args", "kwargs", "options", "subtask_type", "immutable")
 _NOT_OPTIONS = frozenset({"link", "link_error", "immutable"})
 """Keys in ``options`` that are not call options: callbacks, and a flag that newer senders set on errbacks."""
 
-_ONLY_TEXT = frozenset({str})
-
 _PARTS_MAX = 1_000_000
 """Maximum number of elements visited in one signature, because a pickled signature can be circular."""
 
@@ -129,18 +127,6 @@ def plain_list(signatures: Sequence[Union[Node, Mapping[str, Any]]] | None) -> l
 
 def node_of(signature: object) -> Node:
     """Convert a signature to a node. Raise `DecodeError` if it is not a valid signature."""
-    if type(signature) is dict:
-        # Most signatures are single tasks without callbacks, in exactly the form that `mapping_of` gives.
-        parts: list[Any] = [*map(signature.get, KEYS)]
-        name, args, kwargs, options, kind, immutable = parts
-        if (
-            kind is None
-            and (type(name), type(args), type(kwargs), type(options)) == (str, list, dict, dict)
-            and name
-            and _NOT_OPTIONS.isdisjoint(options)
-            and _ONLY_TEXT.issuperset(map(type, (*kwargs, *options)))
-        ):
-            return Leaf(name, tuple(args), kwargs, {**options}, bool(immutable))
     node = getattr(signature, "node", None)
     if isinstance(node, NODES):
         return node
@@ -242,12 +228,6 @@ def iter_task_ids(signature: object) -> Iterator[tuple[str, Mapping[str, Any]]]:
 
     This allows clients that wait for those tasks to be notified even if the signature cannot be run.
     """
-    if type(signature) is dict and signature.get("subtask_type", "") is None:  # the common case
-        own: Any = signature.get("options")
-        own_id = own.get("task_id") if type(own) is dict else None
-        if type(own_id) is str and own_id:
-            yield own_id, own
-            return
     waiting: list[Any] = [signature]
     seen = 0
     while waiting and seen < _PARTS_MAX:
