@@ -194,7 +194,6 @@ class Celeriac(MissingAttributeHints):
         self._discoveries: list[TaskDiscovery] = []
         self._periodic_tasks: dict[str, dict[str, Any]] = {}
         self._schedules: Schedules | None = None
-        self._router: tuple[int, Router] | None = None
         self._accepted: tuple[int, frozenset[str]] = (-1, frozenset())
         self.options_by_name: dict[str, Any] = {}  # cache of `resolve_options_by_name`
         self.steps: defaultdict[str, set[Any]] = defaultdict(set)
@@ -674,11 +673,7 @@ class Celeriac(MissingAttributeHints):
 
     def router(self) -> Router:
         """Return the router for the current settings."""
-        version = self.conf.version
-        cached = self._router
-        if cached is None or cached[0] != version:
-            cached = self._router = (version, make_router(self.conf))
-        return cached[1]
+        return self.conf.derived(make_router)
 
     # Results
 

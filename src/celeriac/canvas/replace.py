@@ -38,8 +38,8 @@ def replace_task(task: TaskLike, sig: Any) -> Any:
     sends, headers = split_start_actions(
         task.app, replacement(node, _describe_replaced_task(amend_fields(fields, request)), ids, binder)
     )
-    if headers and not request.is_eager and not task.app.result_consumer.can_join():
-        task.app.result_consumer.joins()  # raises an error that names the missing setting
+    if headers and not request.is_eager:
+        task.app.result_consumer.require_chords()
     messages = [
         message
         for send in sends

@@ -28,10 +28,7 @@ from celeriac.model.canvas import (
     Group,
     Leaf,
     Node,
-    add_error_link,
-    add_link,
     apply_partial,
-    as_signatures,
     is_empty,
     merge_node_options,
     parts_of,
@@ -45,7 +42,7 @@ from celeriac.model.plans import PlanPage
 from celeriac.result import AsyncResult
 from celeriac.wire.serialization.compression import get_compression
 from celeriac.wire.serialization.serializers import serializer_named
-from celeriac.wire.signatures import node_of
+from celeriac.wire.signatures import with_links
 
 _LONG_CHAIN_STEPS = 200
 """Longer chains trigger a warning, because their cost grows with the square of their length."""
@@ -159,8 +156,8 @@ def _prepare_workflow(
     result = build_result(frozen, app)
     if result is None:
         return None
-    if has_chords and not app.result_consumer.can_join():
-        app.result_consumer.joins()  # raises an error that names the missing setting
+    if has_chords:
+        app.result_consumer.require_chords()
     actions = starts(frozen, tuple(args), kwargs, options and without(options, *WORKFLOW_OPTIONS), None, binder)
     sends, headers = split_start_actions(app, actions)
     pages = {} if binder is None else binder.pages
@@ -252,15 +249,6 @@ def validate_and_freeze(
         return freeze(linked, DerivedIds(new_id()), options.get("task_id"), app.result_consumer.address()), has_chords
     except RecursionError:
         raise EncodeError(E_NESTED) from None
-
-
-def with_links(node: Node, options: Mapping[str, Any]) -> Node:
-    """Return the node with the `link` and `link_error` callbacks in `options` added."""
-    for callback in as_signatures(options.get("link")):
-        node = add_link(node, node_of(callback))
-    for errback in as_signatures(options.get("link_error")):
-        node = add_error_link(node, node_of(errback))
-    return node
 
 
 def without(options: Mapping[str, Any], *names: str) -> dict[str, Any]:

@@ -158,8 +158,7 @@ def stream_chord(
     require_store(app)
     binder = make_binder(app, new_id)
     frozen, _ = validate_and_freeze(chord, app, options, warn_long_chains=binder is None)
-    if not app.result_consumer.can_join():
-        app.result_consumer.joins()  # raises an error that names the missing setting
+    app.result_consumer.require_chords()
     header, _ = split_chord(chord)
     members: list[Node] = []
 

@@ -10,6 +10,7 @@ from typing import TypeVar
 
 from celeriac.client.producer import BatchBlock, current_batch
 from celeriac.model.errors import BlockingCallWarning
+from celeriac.runtime.event_loop import running_loop
 
 T = TypeVar("T")
 
@@ -22,12 +23,7 @@ class BlockingCallDetector:
 
     def warn(self, blocking: str, instead: str) -> None:
         """Warn if the calling thread is running an event loop, naming the `blocking` calls and what to use `instead`."""
-        asyncio = sys.modules.get("asyncio")
-        if asyncio is None or current_batch() is not None:  # inside a batch nothing is sent yet, so nothing blocks
-            return
-        try:
-            asyncio.get_running_loop()
-        except RuntimeError:
+        if running_loop() is None or current_batch() is not None:  # inside a batch nothing is sent yet
             return
         self.is_on = False
         warnings.warn(

@@ -225,6 +225,11 @@ class ResultConsumer:
         """Return whether the backend can count the header results of chords. Does not connect."""
         return self.keeps_results() and self._is_chord_store
 
+    def require_chords(self) -> None:
+        """Raise NotImplementedError, naming the setting to change, unless the backend supports chords."""
+        if not self.can_join():
+            self.joins()
+
     def joins(self) -> Joins:
         """Return the open backend as a chord store.
 

@@ -186,10 +186,8 @@ def check_deferred_options(options: Mapping[str, Any], now: float, priority_max:
     check_priority("priority", merged.get("priority", 0), priority_max)
     if countdown:
         _after(now, countdown, "countdown")
-    if isinstance(expires, timedelta):
-        expires = expires.total_seconds()
     if expires is not None and not isinstance(expires, (datetime, str)):
-        _after(now, expires, "expires")
+        _expires(expires, now)
     if queue is not None:
         queue_name(queue, "queue")
 

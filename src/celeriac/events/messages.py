@@ -159,20 +159,6 @@ def _is_number(value: Any) -> bool:
     return isinstance(value, (int, float)) and not isinstance(value, bool) and -_NUMBER_MAX < value < _NUMBER_MAX
 
 
-def matches(pattern: str, routing_key: str) -> bool:
-    """Return whether a routing key matches a pattern, in which ``*`` is one word and ``#`` any number of words."""
-    return _matches(pattern.split("."), routing_key.split("."))
-
-
-def _matches(pattern: Sequence[str], words: Sequence[str]) -> bool:
-    if not pattern:
-        return not words
-    first, rest = pattern[0], pattern[1:]
-    if first == EVERYTHING:
-        return any(_matches(rest, words[start:]) for start in range(len(words) + 1))
-    return bool(words) and first in {"*", words[0]} and _matches(rest, words[1:])
-
-
 def topics_for(routing_key: str, exchange: str = EXCHANGE) -> list[str]:
     """Return the topics to subscribe to for a routing key.
 

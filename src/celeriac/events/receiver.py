@@ -9,12 +9,13 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, Protocol
 
-from celeriac.events.messages import EVERYTHING, Event, decode_events, matches, routing_key_of, topics_for
+from celeriac.events.messages import EVERYTHING, Event, decode_events, routing_key_of, topics_for
 from celeriac.model.errors import CeleriacError, DecodeError
 from celeriac.model.ids import random_id
 from celeriac.model.logical_clock import LogicalClock
 from celeriac.model.ports import Bus, Subscription
 from celeriac.runtime.backoff import Backoff
+from celeriac.wire.bindings import matches_topic
 
 log = logging.getLogger("celeriac.events")
 
@@ -165,7 +166,7 @@ class Receiver:
                 log.warning("an event cannot be read: %s", exc, extra={"action": "event_unreadable"})
                 continue
             for event in events:
-                if matches(self.routing_key, routing_key_of(event["type"])):
+                if matches_topic(self.routing_key, routing_key_of(event["type"])):
                     self.process(*self.event_from_message(event))
                     yield event
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import weakref
 from collections.abc import Callable, Sequence
 from types import MethodType
@@ -14,10 +13,9 @@ from celeriac.client.protocols import AppLike
 from celeriac.model.errors import CeleriacError
 from celeriac.model.states import PROPAGATE_STATES
 from celeriac.result.outcomes import rebuild_error
+from celeriac.runtime.event_loop import running_loop
 
 if TYPE_CHECKING:
-    from asyncio import AbstractEventLoop
-
     from celeriac.model.message import Record
     from celeriac.wire.records import ResultMeta
 
@@ -79,7 +77,7 @@ def _weak_callback(function: Callable[[Any], object]) -> Callable[[Any], object]
 
 def call_when_ended(app: AppLike, leaves: Sequence[SingleResult], callbacks: ResultCallbacks) -> None:
     """Run the callbacks when all tasks have finished: on the running event loop if any, else on the listener thread."""
-    loop = _running_loop()
+    loop = running_loop()
     metas = {leaf.id: meta for leaf in leaves if (meta := leaf.known()) is not None}
     missing = {leaf.id for leaf in leaves} - metas.keys()
 
@@ -109,14 +107,3 @@ def call_when_ended(app: AppLike, leaves: Sequence[SingleResult], callbacks: Res
         app.result_consumer.listener.add([ResultSubscription(task_id, loop, arrived) for task_id in missing])
     else:
         dispatch_calls([(loop, (end, ()))])
-
-
-def _running_loop() -> AbstractEventLoop | None:
-    asyncio = sys.modules.get("asyncio")
-    if asyncio is None:  # then no loop is running
-        return None
-    try:
-        loop: AbstractEventLoop = asyncio.get_running_loop()
-    except RuntimeError:
-        return None
-    return loop

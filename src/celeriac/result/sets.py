@@ -79,16 +79,14 @@ class ResultSet(ResultBase, Generic[R_co]):
 
     def discard(self, result: ResultBase | str) -> None:
         """Remove a result, given as an object or an id, if it is a member."""
-        handle = AsyncResult[Any](result, app=self._app) if isinstance(result, str) else result
-        if handle in self.results:
-            self.results.remove(handle)
+        with suppress(KeyError):
+            self.remove(result)
 
     def update(self, results: Iterable[ResultBase]) -> None:
         """Add the results that are not members yet."""
-        known = {id(result) for result in self.results}
         seen = set(self.results)
         for result in results:
-            if id(result) not in known and result not in seen:
+            if result not in seen:
                 seen.add(result)
                 self._append(result)
 

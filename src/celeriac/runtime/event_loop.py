@@ -154,7 +154,9 @@ def close_loop(loop: asyncio.AbstractEventLoop) -> None:
 
 
 def running_loop() -> asyncio.AbstractEventLoop | None:
-    """Return the event loop that the calling thread is running, or None."""
+    """Return the event loop that the calling thread is running, or None. Does not import asyncio."""
+    if "asyncio" not in sys.modules:
+        return None
     import asyncio
 
     try:

@@ -10,7 +10,7 @@ from celeriac.model.errors import DecodeError
 from celeriac.model.ports import Serializer
 from celeriac.wire.envelope import to_base64
 from celeriac.wire.envelope_parts import parse_envelope_lenient
-from celeriac.wire.headers import decode_mapping
+from celeriac.wire.headers import compression_of, decode_mapping
 from celeriac.wire.serialization.json import encode_text
 from celeriac.wire.serialization.serializers import ACCEPT_DEFAULT, JSON, load_body
 
@@ -69,8 +69,6 @@ def decode_broadcast_envelope(raw: bytes, accept: Collection[str] = ACCEPT_DEFAU
     if isinstance(parts, str):
         raise DecodeError(parts)
     headers = decode_mapping("headers", parts.headers)
-    compression = headers.get("compression")
-    if compression is not None and not isinstance(compression, str):
-        raise DecodeError("header 'compression' is not text")
+    compression = compression_of(headers)
     body = load_body(parts.body, parts.content_type, parts.content_encoding, compression, accept, _DECOMPRESSED_MAX)
     return BroadcastMessage(body, headers, parts.exchange, parts.routing_key)

@@ -188,6 +188,23 @@ def check_links(links: Mapping[str, Any]) -> None:
         raise DecodeError("'chord' in the body is not a signature")
 
 
+def check_arguments(args: Any, kwargs: Any) -> tuple[Sequence[Any], Mapping[str, Any]]:
+    """Return the arguments of a body, treating null as empty. Raise `DecodeError` if they have another type."""
+    if args is not None and not isinstance(args, (list, tuple)):
+        raise DecodeError(f"args are a {type(args).__name__}, not a list")
+    if kwargs is not None and not isinstance(kwargs, dict):
+        raise DecodeError(f"kwargs are a {type(kwargs).__name__}, not a mapping")
+    return [] if args is None else args, {} if kwargs is None else kwargs
+
+
+def compression_of(headers: Mapping[str, Any]) -> str | None:
+    """Return the header ``compression``. Raise `DecodeError` if it is not text."""
+    compression = headers.get("compression")
+    if compression is not None and not isinstance(compression, str):
+        raise DecodeError("header 'compression' is not text")
+    return compression
+
+
 def encode_mapping(name: str, mapping: Mapping[str, Any]) -> bytes:
     """Encode headers or properties as JSON, or raise `EncodeError` naming the offending entry."""
     try:

@@ -15,8 +15,10 @@ from celeriac.wire.headers import (
     NOT_CUSTOM_HEADERS,
     HeaderFields,
     aware,
+    check_arguments,
     check_links,
     check_readable,
+    compression_of,
     decode_mapping,
     encode_mapping,
     parse_header_datetime,
@@ -135,11 +137,7 @@ def decode_request(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -
     check_readable(message)
     fields, body = _read(message, accept)
     limits = fields.timelimit or (None, None)
-    args, kwargs = body.get("args"), body.get("kwargs")
-    if args is not None and not isinstance(args, (list, tuple)):
-        raise DecodeError(f"args are a {type(args).__name__}, not a list")
-    if kwargs is not None and not isinstance(kwargs, dict):
-        raise DecodeError(f"kwargs are a {type(kwargs).__name__}, not a mapping")
+    args, kwargs = check_arguments(body.get("args"), body.get("kwargs"))
     check_links(body)
     # A signature does not cover headers.
     headers = {} if message.content_type == SIGNED else decode_mapping("headers", message.headers)
@@ -148,7 +146,7 @@ def decode_request(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -
         task=fields.task or "",
         queue=message.queue,
         args=args or [],
-        kwargs=kwargs or {},
+        kwargs=kwargs,
         eta=parse_header_datetime(_local(fields.eta, body, "eta"), "eta"),
         expires=parse_header_datetime(_expires(body, fields), "expires"),
         priority=message.priority,
@@ -178,9 +176,7 @@ def _read(
     message: Message, accept: Collection[str], decompressed_max: int | None = None
 ) -> tuple[HeaderFields, Mapping[str, Any]]:
     """Decode the body and return its typed fields and its raw mapping."""
-    compression = decode_mapping("headers", message.headers).get("compression")
-    if compression is not None and not isinstance(compression, str):
-        raise DecodeError("header 'compression' is not text")
+    compression = compression_of(decode_mapping("headers", message.headers))
     body = load_body(
         message.body, message.content_type, message.content_encoding, compression, accept, decompressed_max
     )

@@ -22,6 +22,7 @@ from celeriac.wire.headers import (
     HeaderFields,
     OpenHeaderFields,
     aware,
+    check_arguments,
     check_links,
     decode_mapping,
     encode_mapping,
@@ -382,14 +383,7 @@ def _body_parts(body: Any) -> tuple[Sequence[Any], Mapping[str, Any], Mapping[st
     if not isinstance(body, (list, tuple)) or len(body) != len(_BODY_PARTS):
         raise DecodeError("body is not [args, kwargs, links]")
     args, kwargs, links = body
-    if args is None:
-        args = []
-    elif not isinstance(args, (list, tuple)):
-        raise DecodeError(f"args are a {type(args).__name__}, not a list")
-    if kwargs is None:
-        kwargs = {}
-    elif not isinstance(kwargs, dict):
-        raise DecodeError(f"kwargs are a {type(kwargs).__name__}, not a mapping")
+    args, kwargs = check_arguments(args, kwargs)
     if links is None:
         links = {}
     elif not isinstance(links, dict):

@@ -167,7 +167,7 @@ def _node_of(signature: object) -> Node:
         node = _chunks_of(kwargs, own)
     else:
         raise DecodeError(f"a signature has the unknown type {str(kind)[:60]!r}")
-    return _with_links(node, options) if own is not options and len(own) != len(options) else node
+    return with_links(node, options) if len(own) != len(options) else node
 
 
 def _chord_of(args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any], immutable: bool) -> Node:
@@ -201,7 +201,8 @@ def chunked(task: Node, it: Iterable[Any], size: int, options: Mapping[str, Any]
     return Group(tuple(mapped(task, chunk, starred=True, options={}) for chunk in chunks), options)
 
 
-def _with_links(node: Node, options: Mapping[str, Any]) -> Node:
+def with_links(node: Node, options: Mapping[str, Any]) -> Node:
+    """Return the node with the `link` and `link_error` callbacks in `options` added. May raise `DecodeError`."""
     for callback in as_signatures(options.get("link")):
         node = add_link(node, node_of(callback))
     for errback in as_signatures(options.get("link_error")):

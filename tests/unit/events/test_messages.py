@@ -11,9 +11,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from celeriac.events.messages import Origin, decode_events, encode_events, matches, topics_for, utcoffset_h
+from celeriac.events.messages import Origin, decode_events, encode_events, topics_for, utcoffset_h
 from celeriac.events.state import State
 from celeriac.model.errors import DecodeError, EncodeError
+from celeriac.wire.bindings import matches_topic
 from celeriac.wire.broadcast import encode_broadcast_envelope
 
 ORIGIN = Origin("w1@h", 7)
@@ -124,7 +125,7 @@ def test_whatever_is_said_it_is_read_or_refused(data: bytes):
     ],
 )
 def test_routing_keys_are_patterns_as_in_amqp(pattern: str, key: str, meant: bool):
-    assert matches(pattern, key) is meant
+    assert matches_topic(pattern, key) is meant
 
 
 def test_who_wants_one_type_of_task_events_hears_the_lists_they_come_in():
