@@ -134,9 +134,9 @@ class RedisBrokerProbe:
 
     def count(self):
         broker = self._broker
-        listeners = [one for found in broker._spare.values() for one in found]
+        listeners = [one for found in broker._idle_listeners.values() for one in found]
         self._seen.update(listeners, broker._waiting, [broker._listener] if broker._listener else [])
-        waits = sum(watch.conn.trips + watch.waits for listener in self._seen for watch in listener._watches.values())
+        waits = sum(each.conn.trips + each.waits for listener in self._seen for each in listener._waiters.values())
         return broker._shared.trips + broker._maintenance.trips + waits
 
 

@@ -110,7 +110,7 @@ def test_work_of_many_dead_comes_back_whole(opened, client, eventually):
 
 
 def test_of_many_workers_one_looks_after_the_store_and_the_others_hardly_ask(opened, redis_server, monkeypatch):
-    for name in ("_TERM_S", "_ASK_AGAIN_S"):
+    for name in ("_TERM_S", "_TAKEOVER_PAUSE_MIN_S"):
         monkeypatch.setattr(sweep, name, LONG_S)  # longer than all of this takes
     brokers = [opened() for _ in range(12)]
     for broker in brokers:

@@ -134,7 +134,7 @@ def test_a_consumer_without_channels_polls_and_subscribes_once(make_redis, open_
 
 
 def test_an_idle_consumer_keeps_its_lists_registered_for_wakeups(open_broker, outside, monkeypatch):
-    monkeypatch.setattr(consumer, "_LIST_EACH_S", 0.05)
+    monkeypatch.setattr(consumer, "_REGISTER_EACH_S", 0.05)
     taker = open_broker(blocking_connections=0)
     subscribe(taker, ["q"])
     wakeup = taker.listen(["q"])

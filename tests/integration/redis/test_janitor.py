@@ -155,7 +155,7 @@ def test_a_janitor_that_died_is_replaced_when_its_term_is_over(store, eventually
 
 
 def test_who_is_not_the_janitor_asks_no_more_than_now_and_then(store, monkeypatch):
-    monkeypatch.setattr(sweep, "_ASK_AGAIN_S", 30.0)
+    monkeypatch.setattr(sweep, "_TAKEOVER_PAUSE_MIN_S", 30.0)
     store.janitor("first").sweep()
     line = SharedRedisConnection(RedisAddress.parse(store.url, {}))
     second = store.janitor("second", line=line)

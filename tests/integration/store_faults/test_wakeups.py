@@ -263,7 +263,7 @@ def test_leftovers_of_dead_processes_are_swept_away_and_living_ones_stay(
     assert broker._store.folder is not None
     folder = Path(broker._store.folder)
     assert (folder / f"r-{dead}").exists()
-    broker._sweeper._tidied_at = -1e9
+    broker._sweeper._cleaned_at = -1e9
     broker.sweep()
     assert not (folder / f"r-{dead}").exists()
     assert (folder / f"r-{backend.address}").exists()

@@ -25,7 +25,7 @@ from celeriac.runtime.fork import after_fork_each
 from celeriac.runtime.system import wait_readable
 from celeriac.runtime.wakeup import Wakeup
 
-_NAP_S_MAX = 1.0
+_SLEEP_S_MAX = 1.0
 """The longest single sleep of a waiter that is not the reader."""
 
 
@@ -169,13 +169,13 @@ class ResultMailbox(Generic[E]):
                 return self.until(partial(self._ready_records, wanted, number, final), deadline)
             finally:
                 with self.lock:
-                    self._unwait(wanted)
+                    self._end_wait(wanted)
         finally:
             guard.leave()
 
     def catch_up(self, wait_s: float) -> bool:
         """Wait until all records that the server has now are received. Return False on timeout. Raises like `until`."""
-        deadline, is_over = time.monotonic() + wait_s, False
+        deadline, is_complete = time.monotonic() + wait_s, False
         guard = shield.mine
         guard.enter()
         try:
@@ -183,12 +183,12 @@ class ResultMailbox(Generic[E]):
                 number = self._listener.subscribe((), True)
 
             def check() -> list[Record] | None:
-                nonlocal is_over
-                is_over = self._listener.answered >= number
-                return [] if is_over else None
+                nonlocal is_complete
+                is_complete = self._listener.answered >= number
+                return [] if is_complete else None
 
             self.until(check, deadline)
-            return is_over
+            return is_complete
         finally:
             guard.leave()
 
@@ -201,7 +201,7 @@ class ResultMailbox(Generic[E]):
             found = [record for record in found if record.state in READY_STATES]
         return found or None
 
-    def _unwait(self, ids: Sequence[str]) -> None:
+    def _end_wait(self, ids: Sequence[str]) -> None:
         for task_id in ids:
             count = self._waits.get(task_id, 0) - 1
             if count > 0:
@@ -269,7 +269,7 @@ class ResultMailbox(Generic[E]):
                     return []
                 if self._reading:
                     self._has_sleepers = True
-                    self._changed.wait(min(left_s, _NAP_S_MAX))
+                    self._changed.wait(min(left_s, _SLEEP_S_MAX))
                     continue
                 self._reading = True
             try:

@@ -24,16 +24,16 @@ SCANNED_MAX = 10_000
 """The number of messages per list that are inspected to separate delayed from ready ones. The rest count as ready.
 `peek` goes further if its limit is higher.
 """
-_PIECE = 500
-_CLAIMS_PIECE = 2000
-_PEEK_PIECE = 100
-_PEEK_PIECE_MAX = 1000
+_LIST_CHUNK = 500
+_CLAIMS_CHUNK = 2000
+_PEEK_CHUNK_MIN = 100
+_PEEK_CHUNK_MAX = 1000
 _SCAN_FOR_S = 1.0
 _FULL_SCAN_S = 600.0
 _SCAN_COUNT = 1000
 _IDS_MAX = 500
 # The exchanges for remote control and events. The queues bound to them are not task queues.
-_NOT_OF_TASKS = ("celery.pidbox", "celeryev")
+_CONTROL_EXCHANGES = ("celery.pidbox", "celeryev")
 _decode_claim = msgspec.json.Decoder(tuple[msgspec.Raw, Any, Any]).decode
 
 
@@ -74,12 +74,12 @@ class RedisAdmin:
             claimed.update(dict.fromkeys(queues_of, claims[kind]))
         found: list[Depth] = []
         for name, response in zip(names, counted, strict=True):
-            due, later, dead, parked, paused, given, *lengths = response
+            due, later, dead, parked, paused, in_inboxes, *lengths = response
             late = self._count_not_due(name, lengths)
             found.append(
                 Depth(
                     name,
-                    ready=due + given + sum(lengths) - late,
+                    ready=due + in_inboxes + sum(lengths) - late,
                     delayed=later + late,
                     claimed=claimed[name],
                     dead=dead,
@@ -175,7 +175,7 @@ class RedisAdmin:
             cursor, names = self._shared.call(
                 "SCAN", cursor, "MATCH", f"{_literal(begin)}*", "COUNT", _SCAN_COUNT, "TYPE", "set"
             )
-            wanted = [name for name in names if not _text(name).endswith(_NOT_OF_TASKS)]
+            wanted = [name for name in names if not _text(name).endswith(_CONTROL_EXCHANGES)]
             replies = self._run([("SMEMBERS", name) for name in wanted]) if wanted else ()
             for name, members in zip(wanted, replies, strict=True):
                 split = (_text(member).split(self._keys.sep) for member in members)
@@ -185,12 +185,12 @@ class RedisAdmin:
 
     def _count_not_due(self, queue: str, lengths: Sequence[int]) -> int:
         """Count the messages in a queue's lists that are not due yet."""
-        pieces = [
+        calls = [
             _call("late_on", [key], [first, last, 0])
             for key, length in zip(self._keys.lists_of(queue), lengths, strict=True)
-            for first, last in _pieces(length, SCANNED_MAX)
+            for first, last in _index_ranges(length, SCANNED_MAX)
         ]
-        return sum(response[0] for response in self._each(pieces))
+        return sum(response[0] for response in self._each(calls))
 
     def _each(self, calls: Sequence[tuple[bytes | str | int | float, ...]]) -> Iterable[Any]:
         """Run expensive calls one at a time, so that the server can serve other clients in between."""
@@ -201,15 +201,15 @@ class RedisAdmin:
         """Count the claims of all workers by kind, and fetch up to `limit` values of the given kinds."""
         names = [self._keys.unacked, self._keys.unacked_index]
         found = _Claims({}, [])
-        for first in count(0, _CLAIMS_PIECE):
-            last = first + _CLAIMS_PIECE - 1
+        for first in count(0, _CLAIMS_CHUNK):
+            last = first + _CLAIMS_CHUNK - 1
             seen, number, *rest = self._shared.eval(
                 script("claims"), names, [first, last, limit - len(found.values), *kinds]
             )
             for kind, claims in zip(rest[: 2 * number : 2], rest[1 : 2 * number : 2], strict=True):
                 found.counts[kind] = found.counts.get(kind, 0) + claims
             found.values.extend(rest[2 * number :])
-            if seen < _CLAIMS_PIECE or (limit and len(found.values) >= limit):
+            if seen < _CLAIMS_CHUNK or (limit and len(found.values) >= limit):
                 break
         return found
 
@@ -218,8 +218,8 @@ class RedisAdmin:
         bindings = RedisBindings(self._shared, self._keys)
         found: dict[bytes, list[str]] = {}
         for kind in kinds:
-            exchange, over, key = _text(kind).rpartition("\0")
-            found[kind] = bindings.queues_of(exchange, key) if over else [key]
+            exchange, separator, key = _text(kind).rpartition("\0")
+            found[kind] = bindings.queues_of(exchange, key) if separator else [key]
         return found
 
     def _ready(self, queue: str, limit: int) -> list[Waiting]:
@@ -231,15 +231,15 @@ class RedisAdmin:
             views += [_view(raw, queue, "ready") for at_step, raw, _ in due if at_step == step]
             last = -1
             while len(views) < limit:
-                piece = min(max(limit - len(views), _PEEK_PIECE), _PEEK_PIECE_MAX)
-                raws = self._shared.call("LRANGE", keys.list_of(queue, step), last - piece + 1, last)
+                size = min(max(limit - len(views), _PEEK_CHUNK_MIN), _PEEK_CHUNK_MAX)
+                raws = self._shared.call("LRANGE", keys.list_of(queue, step), last - size + 1, last)
                 for raw in reversed(raws):
                     view = _view(raw, queue, "ready")
                     if view.message.eta_at is None or view.message.eta_at <= now:
                         views.append(view)
-                if len(raws) < piece:
+                if len(raws) < size:
                     break
-                last -= piece
+                last -= size
         return views[:limit]
 
     def _due_by(self, queue: str, now: float) -> int:
@@ -249,8 +249,8 @@ class RedisAdmin:
     def _read_due_set(self, queue: str, first: int, limit: int) -> Iterable[tuple[int, bytes, float]]:
         """Yield priority step, envelope and due time from the due set, in due order, starting at index `first`."""
         key = self._keys.due(queue)
-        for offset in range(first, first + limit, _PEEK_PIECE_MAX):
-            last = min(offset + _PEEK_PIECE_MAX, first + limit) - 1
+        for offset in range(first, first + limit, _PEEK_CHUNK_MAX):
+            last = min(offset + _PEEK_CHUNK_MAX, first + limit) - 1
             response = self._shared.call("ZRANGE", key, offset, last, "WITHSCORES")
             for member, at in zip(response[::2], response[1::2], strict=True):
                 _, step, raw = member.split(b" ", 2)
@@ -268,7 +268,7 @@ class RedisAdmin:
         lists = keys.lists_of(queue)
         lengths = self._run([("LLEN", key) for key in lists])
         for key, length in zip(lists, lengths, strict=True):
-            for first, last in _pieces(length, max(SCANNED_MAX, limit)):
+            for first, last in _index_ranges(length, max(SCANNED_MAX, limit)):
                 _, *raws = self._shared.eval(script("late_on"), [key], [first, last, limit])
                 views += [_view(raw, queue, "delayed") for raw in raws]
         views.sort(key=lambda view: view.due_at or 0.0)
@@ -279,10 +279,10 @@ def _call(name: str, keys: Sequence[str], args: Sequence[str | int]) -> tuple[by
     return ("EVALSHA", script(name).sha, len(keys), *keys, *args)
 
 
-def _pieces(length: int, most: int) -> Iterable[tuple[int, int]]:
-    """Yield index ranges that cover up to `most` messages at the consuming end of a list."""
-    for first in range(max(-length, -most), 0, _PIECE):
-        yield first, min(first + _PIECE - 1, -1)
+def _index_ranges(length: int, count_max: int) -> Iterable[tuple[int, int]]:
+    """Yield index ranges that cover up to `count_max` messages at the consuming end of a list."""
+    for first in range(max(-length, -count_max), 0, _LIST_CHUNK):
+        yield first, min(first + _LIST_CHUNK - 1, -1)
 
 
 def _view(raw: bytes, queue: str, state: WaitingState, due_at: float | None = None) -> Waiting:

@@ -60,7 +60,7 @@ _SWEEP_S = 0.5
 _POLL_S = 1.0
 _INITIAL_DEMAND = 16
 """The maximum number of messages that a wait claims before any caller has given a limit."""
-_SPARE_MAX = 4
+_IDLE_LISTENERS_MAX = 4
 """The maximum number of idle listeners kept for later blocking calls of `take`."""
 
 
@@ -115,7 +115,7 @@ class RedisBroker:
         )
         self._lock = threading.Lock()
         self._listener: RedisQueueListener | None = None
-        self._spare: dict[tuple[str, ...], list[RedisQueueListener]] = {}
+        self._idle_listeners: dict[tuple[str, ...], list[RedisQueueListener]] = {}
         self._waiting: set[RedisQueueListener] = set()
         self._buffered: list[Delivery] = []
         self._demand = _INITIAL_DEMAND
@@ -168,9 +168,9 @@ class RedisBroker:
         with suppress(*STORE_ERRORS):
             self._stop_listening()
         with self._lock:
-            spare = [one for found in self._spare.values() for one in found]
-            self._spare.clear()
-        for listener in (*spare, *([self._listener] if self._listener is not None else [])):
+            idle = [one for found in self._idle_listeners.values() for one in found]
+            self._idle_listeners.clear()
+        for listener in (*idle, *([self._listener] if self._listener is not None else [])):
             listener.close()
         self._listener = None
         with suppress(*STORE_ERRORS):
@@ -198,7 +198,7 @@ class RedisBroker:
         if not self._is_open:
             self._check_open()
         listener = self._listener
-        listens = listener is not None and listener.is_on
+        listens = listener is not None and listener.is_listening
         if listens and not self._buffered:
             self._fetch()
         got: Sequence[Delivery] = self._take_buffered(queues, limit)
@@ -208,7 +208,7 @@ class RedisBroker:
             listener.poll_soon()  # this call may be the answer to a wakeup for another list
         if not got and self._claims.owner.held:
             # An owner with an expired lease gets nothing until a sweep has reclaimed its messages.
-            self._janitor.sweep_sometimes()
+            self._janitor.sweep_if_due()
         if not got and wait_s > 0 and not listens:
             return self._take_waiting(tuple(queues), limit, wait_s)
         self._rearm(limit - len(got))
@@ -264,7 +264,7 @@ class RedisBroker:
     def _take_waiting(self, queues: tuple[str, ...], limit: int, wait_s: float) -> Sequence[Delivery]:
         """Block on dedicated connections until a message arrives. Used when no node is listening."""
         deadline = time.monotonic() + wait_s
-        listener = self._spare_listener(queues)
+        listener = self._acquire_listener(queues)
         got: list[Delivery] = []
         try:
             while not got and self._is_open:
@@ -285,12 +285,12 @@ class RedisBroker:
             if not got:
                 raise
             # These messages are already claimed, so deliver them. The next call reports the error.
-            self._claims.hand_back(got[limit:])
+            self._claims.return_unprocessed(got[limit:])
             return got[:limit]
         self._release_listener(queues, listener)
         self._flush_pending_work()
         if len(got) > limit:
-            self._claims.hand_back(got[limit:])
+            self._claims.return_unprocessed(got[limit:])
         return got[:limit]
 
     def _wait_timeout(self, queues: Sequence[str], left_s: float) -> float:
@@ -302,11 +302,11 @@ class RedisBroker:
     def _should_poll(self, listener: RedisQueueListener, queues: Sequence[str]) -> bool:
         if not self._is_open:
             return False
-        self._janitor.sweep_sometimes()
-        called, listener.poll_requested = listener.poll_requested, False
+        self._janitor.sweep_if_due()
+        is_requested, listener.poll_requested = listener.poll_requested, False
         due_at = self._publisher.next_due_at(queues)
         return (
-            called
+            is_requested
             or listener.needs_poll()
             or self._claims.has_pending_work
             or (due_at is not None and due_at <= time.time())
@@ -315,18 +315,18 @@ class RedisBroker:
     def _new_listener(self, queues: Sequence[str]) -> RedisQueueListener:
         return RedisQueueListener(self._claims, self._shared, self._keys, queues, self._blocking_max)
 
-    def _spare_listener(self, queues: tuple[str, ...]) -> RedisQueueListener:
+    def _acquire_listener(self, queues: tuple[str, ...]) -> RedisQueueListener:
         with self._lock:
-            spare = self._spare.get(queues)
-            listener = spare.pop() if spare else self._new_listener(queues)
+            idle = self._idle_listeners.get(queues)
+            listener = idle.pop() if idle else self._new_listener(queues)
             self._waiting.add(listener)
             return listener
 
     def _release_listener(self, queues: tuple[str, ...], listener: RedisQueueListener) -> None:
         with self._lock:
             self._waiting.discard(listener)
-            if self._is_open and sum(map(len, self._spare.values())) < _SPARE_MAX:
-                self._spare.setdefault(queues, []).append(listener)
+            if self._is_open and sum(map(len, self._idle_listeners.values())) < _IDLE_LISTENERS_MAX:
+                self._idle_listeners.setdefault(queues, []).append(listener)
                 return
         listener.close()
 
@@ -364,12 +364,12 @@ class RedisBroker:
             return False
         before = len(self._buffered)
         self._fetch()
-        called, listener.poll_requested = listener.poll_requested, False
+        is_requested, listener.poll_requested = listener.poll_requested, False
         if len(self._buffered) > before:
             self._rearm_later(listener)
         else:
             self._arm(listener)
-        return called or bool(self._buffered)
+        return is_requested or bool(self._buffered)
 
     def rearm(self) -> None:
         """Block again on the lists that have delivered. See `celeriac.model.server.Rearming`."""
@@ -390,7 +390,7 @@ class RedisBroker:
 
     def _arm(self, listener: RedisQueueListener) -> None:
         left = self._demand - len(self._buffered)
-        if listener.is_on and left > 0:
+        if listener.is_listening and left > 0:
             try:
                 listener.arm(left)
             except STORE_ERRORS:
@@ -404,7 +404,7 @@ class RedisBroker:
 
     def changed(self) -> bool:
         """Return whether it is time to poll even though the descriptor is not readable."""
-        if self._listener is not None and self._listener.is_on:
+        if self._listener is not None and self._listener.is_listening:
             return self._listener.needs_poll() or self._claims.has_pending_work
         now = time.monotonic()
         if now - self._polled_at < _POLL_S:
@@ -422,18 +422,18 @@ class RedisBroker:
         with self._lock:
             mine = [one for one in self._buffered if one.message.queue == queue]
             self._buffered = [one for one in self._buffered if one.message.queue != queue]
-        self._claims.hand_back(mine)
+        self._claims.return_unprocessed(mine)
         self._wake_waiters()
 
     def _stop_listening(self) -> None:
         listener = self._listener
-        if listener is not None and listener.is_on:
+        if listener is not None and listener.is_listening:
             got = listener.stop()
             with self._lock:
                 self._buffered += got
         with self._lock:
             mine, self._buffered = self._buffered, []
-        self._claims.hand_back(mine)
+        self._claims.return_unprocessed(mine)
 
     def _take_buffered(self, queues: Sequence[str], limit: int) -> list[Delivery]:
         """Remove and return up to `limit` messages of these queues that the listener has buffered."""
@@ -451,7 +451,7 @@ class RedisBroker:
         if limit > 0:
             self._demand = limit
             listener = self._listener
-            if not self._is_rearm_due and listener is not None and listener.is_on and not listener.is_armed:
+            if not self._is_rearm_due and listener is not None and listener.is_listening and not listener.is_armed:
                 self._rearm_later(listener)
 
     # ---------------------------------------------------------------- BrokerAdmin

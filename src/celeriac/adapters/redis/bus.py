@@ -25,7 +25,7 @@ from celeriac.adapters.redis.client.errors import ServerError, translate_error
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.url import RedisAddress
-from celeriac.adapters.redis.keys import BINDINGS_LIFE_MS, RedisKeys
+from celeriac.adapters.redis.keys import BINDINGS_TTL_MS, RedisKeys
 from celeriac.model.errors import CeleriacError
 from celeriac.model.ports import Subscription
 from celeriac.wire.broadcast import decode_broadcast_envelope
@@ -51,7 +51,7 @@ _UNSUBSCRIBE_S = 1.0
 _BLOCK_MIN_S = 0.002
 """Shorter waits do not block, because the server treats a timeout of 0 as infinite."""
 _NONE_LEFT = 0
-_EITHER = ("message", "pmessage")
+_MESSAGE_KINDS = ("message", "pmessage")
 
 
 class RedisBus:
@@ -162,23 +162,23 @@ class _Subscription(ABC):
         if self._reading.acquire(blocking=False):
             try:
                 with suppress(*STORE_ERRORS):
-                    self._leave()
+                    self._unsubscribe()
             finally:
                 self._conn.close()
                 self._reading.release()
         else:
             self._wake()
         with suppress(*STORE_ERRORS):
-            self._clean()
+            self._delete_keys()
 
     @abstractmethod
     def _read(self, wait_s: float) -> Sequence[tuple[str, bytes]]:
         """Implement `receive`."""
 
-    def _leave(self) -> None:  # noqa: B027 - optional hook
+    def _unsubscribe(self) -> None:  # noqa: B027 - optional hook
         """Unsubscribe on the connection, which no other thread is reading."""
 
-    def _clean(self) -> None:  # noqa: B027 - optional hook
+    def _delete_keys(self) -> None:  # noqa: B027 - optional hook
         """Delete the subscription's keys, using another connection."""
 
     def _wake(self) -> None:
@@ -250,7 +250,7 @@ class _Channels(_Subscription):
         """Append a reply to `got` if it is a message on a subscribed topic."""
         if isinstance(reply, ServerError):
             raise translate_error(reply, self._conn.where)
-        if not isinstance(reply, list) or len(reply) < 3 or reply[0].decode() not in _EITHER:
+        if not isinstance(reply, list) or len(reply) < 3 or reply[0].decode() not in _MESSAGE_KINDS:
             return
         channel, data = reply[-2], reply[-1]
         topic = channel[len(self._prefix) :].decode("utf-8", "replace")
@@ -260,7 +260,7 @@ class _Channels(_Subscription):
                 return
         got.append((topic, data))
 
-    def _leave(self) -> None:
+    def _unsubscribe(self) -> None:
         # Wait for the confirmation, so that the next publisher does not count this subscriber.
         self._conn.send(
             [("UN" + command if command[0] == "S" else "PUNSUBSCRIBE", name) for command, name in self._commands]
@@ -303,14 +303,14 @@ class _Replies(_Subscription):
         self._replies = keys.replies
         self._deadlines = keys.binding_deadlines
         self._renew_at = 0.0
-        self._waits = False
+        self._is_blocked = False
         """Whether a blocking read is outstanding."""
         self._declare()
 
     def _declare(self) -> None:
         self._renew_at = time.monotonic() + _REPLY_LIFE_S / 2
         keys = (self._binding, self._replies, self._deadlines)
-        arguments = (self._member, self._entry, _REPLY_LIFE_S, self._exchange, BINDINGS_LIFE_MS)
+        arguments = (self._member, self._entry, _REPLY_LIFE_S, self._exchange, BINDINGS_TTL_MS)
         self._shared.eval(script("ask"), keys, arguments)
 
     def _read(self, wait_s: float) -> Sequence[tuple[str, bytes]]:
@@ -325,19 +325,19 @@ class _Replies(_Subscription):
     def _pop(self, wait_s: float) -> Sequence[tuple[str, bytes]]:
         conn = self._conn
         if not conn.is_open:
-            self._waits = False
+            self._is_blocked = False
             conn.connect()
         more = ("RPOP", self._list, _READ_MAX)
-        if not self._waits:
+        if not self._is_blocked:
             if wait_s < _BLOCK_MIN_S:
                 return self._topics(self._checked(conn.run([more])[0]))
             # The other replies are fetched afterwards, which works on Kvrocks too.
             conn.send([("BRPOP", self._list, round(wait_s, 3))])
-            self._waits = True
+            self._is_blocked = True
         first = conn.receive(wait_s)
         if first is NOTHING:
             return ()
-        self._waits = False
+        self._is_blocked = False
         popped = self._checked(first)
         return self._topics(popped and [popped[1], *(self._checked(conn.run([more])[0]) or ())])
 
@@ -349,7 +349,7 @@ class _Replies(_Subscription):
     def _topics(self, found: Sequence[bytes] | None) -> list[tuple[str, bytes]]:
         return [(self._topic, data) for data in found or ()]
 
-    def _clean(self) -> None:
+    def _delete_keys(self) -> None:
         self._shared.run(
             [
                 ("SREM", self._binding, self._member),

@@ -17,10 +17,10 @@ from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.results import RecordLayout, milliseconds, run_repeatable, set_command
 from celeriac.model.chords import Header, Part, Whole
 
-_LIFE_S_MAX = 10**9
+_TTL_S_MAX = 10**9
 _PARTS_PER_SCRIPT = 500
 """A script blocks the server, and Lua's stack is small."""
-_ENDINGS = (".j", ".t", ".s", ".d", ".c", "")
+_SUFFIXES = (".j", ".t", ".s", ".d", ".c", "")
 _TAKEN = ".celeriac:1:taken:"
 _LAST = ".celeriac:1:last:"
 
@@ -41,10 +41,10 @@ class RedisChordStore:
         """Store the group and size of each header as a Celery client does, so that Celery workers can count too."""
         commands: list[Command] = []
         for header in headers:
-            base, life = self._layout.group_key(header.group_id), _life(header.expires_s)
+            base, expiry = self._layout.group_key(header.group_id), _expiry_arguments(header.expires_s)
             if header.saved:
-                commands.append(set_command(base, header.saved, *life))
-            commands.append(set_command(f"{base}.s", b"%d" % header.size, *life))
+                commands.append(set_command(base, header.saved, *expiry))
+            commands.append(set_command(f"{base}.s", b"%d" % header.size, *expiry))
         if commands:
             run_repeatable(self._shared, commands)
 
@@ -58,14 +58,14 @@ class RedisChordStore:
         """Record one header result. Return all results if it completed the chord, otherwise None."""
         base = self._layout.group_key(part.group_id)
         score = _score(part)
-        keys = [f"{base}{end}" for end in (*_ENDINGS, _TAKEN + part.task_id, _LAST + part.task_id)]
-        life_s = _seconds(part.expires_s)
+        keys = [f"{base}{end}" for end in (*_SUFFIXES, _TAKEN + part.task_id, _LAST + part.task_id)]
+        ttl_s = _seconds(part.expires_s)
         args: list[Argument] = [
             f"{part.task_id}:{score}",
             part.entry,
             int(self._ordered),
             score,
-            life_s,
+            ttl_s,
             milliseconds(results_ttl_s(part.expires_s)),
             int(COMPLETED_CHORD_TTL_S),
         ]
@@ -78,13 +78,13 @@ class RedisChordStore:
     def add_results(self, parts: Sequence[Part]) -> list[str]:
         """Record header results of one chord. Return the ids of those that would complete it, without recording them."""
         base = self._layout.group_key(parts[0].group_id)
-        keys, life_s = [base + end for end in _ENDINGS], _seconds(parts[0].expires_s)
+        keys, ttl_s = [base + end for end in _SUFFIXES], _seconds(parts[0].expires_s)
         refused: list[bytes] = []
         for start in range(0, len(parts), _PARTS_PER_SCRIPT):
             some = parts[start : start + _PARTS_PER_SCRIPT]
             # The server's msgpack has no binary type, so the entries are separate arguments.
             names = msgspec.msgpack.encode(([part.task_id for part in some], list(map(_score, some))))
-            args: list[Argument] = [names, int(self._ordered), life_s, base + _LAST, *[part.entry for part in some]]
+            args: list[Argument] = [names, int(self._ordered), ttl_s, base + _LAST, *[part.entry for part in some]]
             refused += self._shared.eval(script("chord_add"), keys, args)
         return [task_id.decode() for task_id in refused]
 
@@ -95,8 +95,8 @@ def _score(part: Part) -> str:
 
 def _seconds(expires_s: float | None) -> int:
     """Convert a lifetime to whole seconds for the scripts. None (no expiry) becomes 0."""
-    return 0 if expires_s is None else max(1, int(min(expires_s, _LIFE_S_MAX)))
+    return 0 if expires_s is None else max(1, int(min(expires_s, _TTL_S_MAX)))
 
 
-def _life(expires_s: float | None) -> tuple[Argument, ...]:
+def _expiry_arguments(expires_s: float | None) -> tuple[Argument, ...]:
     return () if expires_s is None else ("EX", _seconds(expires_s))

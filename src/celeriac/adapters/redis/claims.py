@@ -43,7 +43,7 @@ class _UnconfirmedStep(NamedTuple):
     owner: RedisLeaseOwner
     number: int
     receipts: Sequence[Receipt]
-    bare: Sequence[Settlement]
+    without_receipt: Sequence[Settlement]
     batch: StepBatch
 
 
@@ -81,11 +81,11 @@ class RedisClaims:
         self._done: dict[Receipt, bool] = {}
         """Receipts settled by a step whose reply was lost, and whether each was stale. Kept until the caller retries.
         """
-        self._done_bare: list[Settlement] = []
+        self._done_without_receipt: list[Settlement] = []
         self._parking: dict[str, tuple[HeldClaim, float]] = {}
         """By tag, messages that were claimed before their ETA, with that ETA."""
         self._lost: list[UnconfirmedClaim] = []
-        self._unwanted: dict[int | str, HeldClaim] = {}
+        self._unprocessed: dict[int | str, HeldClaim] = {}
         """Claims that were never handed to the caller. The next step returns them to their queues."""
         self._numbers = 0
         self._slots = 0
@@ -110,8 +110,8 @@ class RedisClaims:
         with self._lock:
             self.owner = self._new_owner(lease_s)
             self._unconfirmed = None
-            self._done, self._done_bare = {}, []
-            self._parking, self._lost, self._unwanted = {}, [], {}
+            self._done, self._done_without_receipt = {}, []
+            self._parking, self._lost, self._unprocessed = {}, [], {}
 
     def leave(self) -> None:
         """Unregister the lease owner if it holds no claims. Raises `StoreUnavailable`."""
@@ -149,7 +149,7 @@ class RedisClaims:
             if self.owner is owner:
                 self.owner = self._new_owner(owner.lease_s)
                 # The janitor returns the old owner's messages to their queues.
-                self._parking, self._lost, self._unwanted = {}, [], {}
+                self._parking, self._lost, self._unprocessed = {}, [], {}
 
     def _new_owner(self, lease_s: float) -> RedisLeaseOwner:
         return RedisLeaseOwner(secrets.token_hex(8), (1 + secrets.randbelow(1 << 30)) << 20, lease_s, self.janitor_id)
@@ -182,10 +182,12 @@ class RedisClaims:
                 self._forget_settled(owner, receipts, batch)
                 if answer.stale:
                     stale += [receipts[at - 1] for at in answer.stale if at <= len(receipts)]
-                if self._done or self._done_bare:
+                if self._done or self._done_without_receipt:
                     asked = {settlement.receipt for settlement in settlements}
                     self._done = {receipt: was for receipt, was in self._done.items() if receipt not in asked}
-                    self._done_bare = [settlement for settlement in self._done_bare if settlement not in settlements]
+                    self._done_without_receipt = [
+                        settlement for settlement in self._done_without_receipt if settlement not in settlements
+                    ]
                 got = self.register_claims(owner, demand.queues, answer) if answer.envelopes else ()
                 if answer.due:
                     self.note_due(demand.queues, answer)
@@ -200,9 +202,9 @@ class RedisClaims:
         held = owner.held
         for receipt in receipts:
             held.pop(receipt.key, None)
-        for key in batch.unwanted:
+        for key in batch.unprocessed:
             held.pop(key, None)
-            self._unwanted.pop(key, None)
+            self._unprocessed.pop(key, None)
         for tag in batch.parked:
             self._parking.pop(tag, None)
 
@@ -214,7 +216,7 @@ class RedisClaims:
     @property
     def has_pending_work(self) -> bool:
         """Whether a step is needed regardless of demand, to park messages, return them or recover a lost reply."""
-        return bool(self._parking or self._lost or self._unwanted or self._unconfirmed is not None)
+        return bool(self._parking or self._lost or self._unprocessed or self._unconfirmed is not None)
 
     def _recover_unconfirmed(self) -> None:
         """Find out the outcome of requests whose replies were lost, and clean up after them."""
@@ -250,8 +252,8 @@ class RedisClaims:
         except StoreUnavailable as exc:
             self.error_epoch += 1
             if exc.maybe_done:
-                bare = [s for s in settlements if s.receipt is None]
-                self._unconfirmed = _UnconfirmedStep(owner, number, receipts, bare, batch)
+                without_receipt = [s for s in settlements if s.receipt is None]
+                self._unconfirmed = _UnconfirmedStep(owner, number, receipts, without_receipt, batch)
             raise
         if type(reply) is ServerError:
             self.error_epoch += 1
@@ -269,7 +271,7 @@ class RedisClaims:
             stale = {int(at) - 1 for at in response.split()}
             for at, receipt in enumerate(unsure.receipts):
                 self._done[receipt] = at in stale
-            self._done_bare += unsure.bare
+            self._done_without_receipt += unsure.without_receipt
             self._forget_settled(unsure.owner, unsure.receipts, unsure.batch)
         if not unsure.owner.is_joined:
             # The request may still be in transit. It would register an owner that did not exist when the recovery ran,
@@ -311,18 +313,18 @@ class RedisClaims:
                 position = len(tags)
                 if type(settlement.verdict) is not Ack:
                     others.append((position, settlement, claim))
-            elif self._done_bare and settlement in self._done_bare:
+            elif self._done_without_receipt and settlement in self._done_without_receipt:
                 continue
             if settlement.records:
                 self._add_records(batch, position, settlement.records)
             if settlement.follow_ups:
                 self._add_follow_ups(batch, position, settlement.follow_ups)
-        for claim in self._unwanted.values():
+        for claim in self._unprocessed.values():
             tags.append(claim.tag)
             counts = claim.attempt - 1, claim.crashes, claim.history
             batch.others.append((len(tags), "R", claim.step, claim.queue, 0, *counts, claim.place))
         parking = dict(self._parking)  # others may add to it
-        batch.unwanted, batch.parked = tuple(self._unwanted), tuple(parking)
+        batch.unprocessed, batch.parked = tuple(self._unprocessed), tuple(parking)
         for claim, due_at in parking.values():
             tags.append(claim.tag)
             batch.others.append((len(tags), "P", claim.step, claim.queue, due_at))
@@ -416,7 +418,7 @@ class RedisClaims:
             if answer.due[at] > 0:
                 self._publisher.note_due(queues[int(answer.due[at]) - 1], float(answer.due[at + 1]) + skew_s)
 
-    def hand_back(self, deliveries: Sequence[Delivery]) -> None:
+    def return_unprocessed(self, deliveries: Sequence[Delivery]) -> None:
         """Return unprocessed deliveries without counting an attempt. If the server is down, the next step does it."""
         if not deliveries:
             return
@@ -425,6 +427,6 @@ class RedisClaims:
             for one in deliveries:
                 claim = held.get(one.receipt.key)
                 if claim is not None and claim.attempt == one.receipt.attempt:
-                    self._unwanted[one.receipt.key] = claim
+                    self._unprocessed[one.receipt.key] = claim
             with suppress(*STORE_ERRORS):
                 self.step((), NO_DEMAND)

@@ -30,9 +30,9 @@ from celeriac.model.message import Delivery
 from celeriac.runtime.system import READABLE, new_poller
 from celeriac.runtime.wakeup import Wakeup
 
-_LISTED_S = 30
+_REGISTRATION_TTL_S = 30
 """Seconds for which producers keep sending wakeups after the last registration."""
-_LIST_EACH_S = 10.0
+_REGISTER_EACH_S = 10.0
 _LISTS_PER_COMMAND = 500
 _NO_WAKEUPS = "cannot subscribe to wakeups, so queues without a blocking connection are only polled: %s"
 _NO_UNBLOCK = "%s does not allow CLIENT UNBLOCK, so this process waits for wakeups and polls its queues every %g s"
@@ -80,13 +80,13 @@ class RedisWakeupSubscriber:
             for at in range(0, len(lists), _LISTS_PER_COMMAND)
         ]
         # The lifetime is set in a script too, because a script that the server must load first runs after other commands.
-        for reply in self._shared.run((*adds, keys.even_when_full("EXPIRE", keys.listed, _LISTED_S))):
+        for reply in self._shared.run((*adds, keys.even_when_full("EXPIRE", keys.listed, _REGISTRATION_TTL_S))):
             if isinstance(reply, ServerError):
                 error = self._shared.conn.translate_error(reply)
                 if isinstance(error, StoreUnavailable):
                     raise error
                 log_bad_keys([f"{keys.listed}\n{reply.text}".encode()])
-        self._register_at = time.monotonic() + _LIST_EACH_S
+        self._register_at = time.monotonic() + _REGISTER_EACH_S
 
     def unsubscribe(self) -> None:
         """Stop the wakeups, but keep the connection for the next `subscribe`."""
@@ -118,10 +118,10 @@ class RedisWakeupSubscriber:
 
 
 _BLOCK_S = 90
-_LATE_S = 3.0
+_OVERRUN_S = 3.0
 """A BLMOVE that overruns its timeout by this much indicates a dead connection."""
 _STOP_S = 2.0
-_ENDS_S = 0.02
+_UNBLOCK_REPLY_S = 0.02
 """An unblocked BLMOVE returns within a round trip. If it takes longer, it had not started yet."""
 _POLL_S = 1.0
 """Polling interval for paused queues and for lists without a blocked connection."""
@@ -141,7 +141,7 @@ class _ListWaiter:
         self.owner: RedisLeaseOwner | None = None
         self.queues: Sequence[str] = ()
         self.number = 0
-        self.is_unsure = False
+        self.is_unconfirmed = False
         """Whether the reply to its last claim is still unread."""
         self.is_paused = False
         self.armed_at = 0.0
@@ -174,12 +174,12 @@ class RedisQueueListener:
         lists = [(step, queue) for step in keys.steps for queue in self._queues]
         if claims.can_unblock is False:
             blocking_max = 0
-        self._watches = {
+        self._waiters = {
             at: _ListWaiter(shared.address, claims.new_slot(), step, queue)
             for at, (step, queue) in enumerate(lists[:blocking_max])
         }
-        beyond = [keys.list_of(queue, step) for step, queue in lists[blocking_max:]]
-        self._wakeup = RedisWakeupSubscriber(shared, keys, beyond) if beyond else None
+        polled = [keys.list_of(queue, step) for step, queue in lists[blocking_max:]]
+        self._wakeup = RedisWakeupSubscriber(shared, keys, polled) if polled else None
         self._poll = new_poller()
         self._pipe = Wakeup()
         self._wake_fd = self._pipe.fileno()
@@ -189,7 +189,7 @@ class RedisQueueListener:
         self._limit = 1
         self._turn = 0
         self._polled_at = time.monotonic()
-        self.is_on = False
+        self.is_listening = False
         self.poll_requested = False
         """Set by `request_poll` and by wakeups, and reset by the caller."""
 
@@ -222,26 +222,26 @@ class RedisQueueListener:
         """Whether every list that is not paused has a blocked connection or wakeups, with no server error since."""
         if self._wakeup is not None and not self._wakeup.is_current:
             return False
-        for watch in self._watches.values():
-            if not (watch.is_armed or watch.is_paused):
+        for waiter in self._waiters.values():
+            if not (waiter.is_armed or waiter.is_paused):
                 return False
         return self._seen_error_epoch == self._claims.error_epoch
 
     def arm(self, limit: int) -> None:
         """Block on every list, each claiming at most `limit` messages. Raises a store error."""
-        self.is_on = True
+        self.is_listening = True
         self._limit = max(1, limit)
         claims = self._claims
         if self._seen_error_epoch != claims.error_epoch:
             self._reset_connections()
         try:
-            if self._watches and not claims.can_unblock:
+            if self._waiters and not claims.can_unblock:
                 self._check_unblock()
-            for watch in self._watches.values():
-                if watch.is_armed and watch.owner is not claims.owner:
-                    self._drop(watch)
-                if not watch.is_armed and not watch.is_paused:
-                    self._arm(watch)
+            for waiter in self._waiters.values():
+                if waiter.is_armed and waiter.owner is not claims.owner:
+                    self._drop(waiter)
+                if not waiter.is_armed and not waiter.is_paused:
+                    self._arm(waiter)
             if self._wakeup is not None and self._wakeup.subscribe():
                 self._poll.register(self._wakeup.conn.fileno(), READABLE)
         except STORE_ERRORS:
@@ -256,7 +256,7 @@ class RedisQueueListener:
             self._note_unblock(self._shared.run((("CLIENT", "UNBLOCK", 0),), self._claims.step_timeout_s)[0])
         if not self._claims.can_unblock:
             self._reset_connections()
-            self._watches = {}
+            self._waiters = {}
             lists = [name for queue in self._queues for name in self._keys.lists_of(queue)]
             self._wakeup = RedisWakeupSubscriber(self._shared, self._keys, lists)
 
@@ -270,42 +270,42 @@ class RedisQueueListener:
             log.info(_NO_UNBLOCK, self._shared.conn.where, _POLL_ALL_S, extra={"action": "no_unblock"})
         self._claims.can_unblock = not is_refused
 
-    def _arm(self, watch: _ListWaiter) -> None:
+    def _arm(self, waiter: _ListWaiter) -> None:
         claims = self._claims
-        conn = watch.conn
-        if not conn.is_open or watch.owner is not claims.owner:
-            self._prepare(watch)
+        conn = waiter.conn
+        if not conn.is_open or waiter.owner is not claims.owner:
+            self._prepare(waiter)
         owner = claims.owner
         queues = self._queues
         if len(queues) > 1:
             # Rotate the queues, so that none starves.
             self._turn = turn = (self._turn + 1) % len(queues)
             queues = queues[turn:] + queues[:turn]
-        watch.owner, watch.queues = owner, queues
-        watch.number = claims.new_number()
-        step, queue = watch.inbox
+        waiter.owner, waiter.queues = owner, queues
+        waiter.number = claims.new_number()
+        step, queue = waiter.inbox
         keys = self._keys
-        demand = ClaimDemand(queues, self._limit, watch.inbox)
+        demand = ClaimDemand(queues, self._limit, waiter.inbox)
         wait = ("BLMOVE", keys.list_of(queue, step), keys.inbox(owner.name, step, queue), "RIGHT", "LEFT", _BLOCK_S)
-        watch.replies = []
-        watch.is_unsure = True
-        conn.send((wait, claims.scripts.step_command(owner, EMPTY, demand, watch.slot, watch.number)))
-        watch.is_armed = True
-        watch.waits += 1
-        watch.armed_at = time.monotonic()
+        waiter.replies = []
+        waiter.is_unconfirmed = True
+        conn.send((wait, claims.scripts.step_command(owner, EMPTY, demand, waiter.slot, waiter.number)))
+        waiter.is_armed = True
+        waiter.waits += 1
+        waiter.armed_at = time.monotonic()
 
-    def _prepare(self, watch: _ListWaiter) -> None:
+    def _prepare(self, waiter: _ListWaiter) -> None:
         """Connect and register the inbox for the current owner, after returning the unread claims of earlier waits."""
         claims = self._claims
         if not claims.owner.is_joined or claims.has_pending_work:
             claims.step((), ClaimDemand((), 0))
-        conn = watch.conn
+        conn = waiter.conn
         if not conn.is_open:
             conn.connect(claims.step_timeout_s)
-            self._by_fd[conn.fileno()] = watch
+            self._by_fd[conn.fileno()] = waiter
             self._poll.register(conn.fileno(), READABLE)
         owner = claims.owner
-        step, queue = watch.inbox
+        step, queue = waiter.inbox
         replies = conn.run(
             (
                 ("SCRIPT", "LOAD", claims.scripts.step.text),
@@ -329,12 +329,12 @@ class RedisQueueListener:
             elif fd not in self._by_fd:
                 self._read_wakeup()
             else:
-                watch = self._by_fd[fd]
-                got += self._read(watch, 0.0)
-                if not watch.is_armed and watch.conn.is_open and not watch.is_paused and not got:
+                waiter = self._by_fd[fd]
+                got += self._read(waiter, 0.0)
+                if not waiter.is_armed and waiter.conn.is_open and not waiter.is_paused and not got:
                     # The BLMOVE timed out, or the message that it fetched is not due yet.
                     try:
-                        self._arm(watch)
+                        self._arm(waiter)
                     except STORE_ERRORS:
                         self._claims.error_epoch += 1
         return got
@@ -347,64 +347,64 @@ class RedisQueueListener:
             # No need to unregister: the poller drops a closed descriptor.
             self._claims.error_epoch += 1
 
-    def _read(self, watch: _ListWaiter, timeout_s: float) -> list[Delivery]:
+    def _read(self, waiter: _ListWaiter, timeout_s: float) -> list[Delivery]:
         """Read the replies to a wait and return its deliveries, or none if the replies are incomplete."""
-        conn = watch.conn
-        if not watch.is_armed:
+        conn = waiter.conn
+        if not waiter.is_armed:
             # No request is outstanding, so a readable socket means that the connection has closed.
             self._claims.error_epoch += 1
-            self._drop(watch)
+            self._drop(waiter)
             return []
         try:
-            while len(watch.replies) < _REPLIES:
+            while len(waiter.replies) < _REPLIES:
                 reply = conn.receive(timeout_s)
                 if reply is NOTHING:
                     return []
-                watch.replies.append(reply)
+                waiter.replies.append(reply)
         except StoreUnavailable:
             self._claims.error_epoch += 1
-            self._drop(watch)
+            self._drop(waiter)
             return []
-        moved, response = watch.replies
-        watch.replies = []
-        watch.is_armed = False
-        owner = watch.owner
+        moved, response = waiter.replies
+        waiter.replies = []
+        waiter.is_armed = False
+        owner = waiter.owner
         assert owner is not None
         cannot_wait = type(moved) is ServerError and moved.code != "UNBLOCKED"
         if type(response) is ServerError:
             self._claims.error_epoch += 1
-            self._drop(watch)
+            self._drop(waiter)
             return []
-        watch.is_unsure = False
+        waiter.is_unconfirmed = False
         if response == LOST:
             self._claims.replace_owner(owner)
             return []
         answer = parse_step_reply(response)
         # If the key is not a list or ACL rules forbid BLMOVE, poll the list like a paused one.
-        watch.is_paused = cannot_wait or (bool(answer.due) and answer.due[0] == -1)
-        got = self._claims.register_claims(owner, watch.queues, answer)
-        self._claims.note_due(watch.queues, answer)
+        waiter.is_paused = cannot_wait or (bool(answer.due) and answer.due[0] == -1)
+        got = self._claims.register_claims(owner, waiter.queues, answer)
+        self._claims.note_due(waiter.queues, answer)
         return got
 
     def needs_poll(self) -> bool:
         """Return whether to poll without a wakeup: after connection failures, for paused queues or for excess lists."""
-        if not self.is_on:
+        if not self.is_listening:
             return False
         now = time.monotonic()
         if self._seen_error_epoch != self._claims.error_epoch:
             return True
-        for watch in self._watches.values():
-            if watch.is_armed:
-                if now - watch.armed_at > _BLOCK_S + _LATE_S:
+        for waiter in self._waiters.values():
+            if waiter.is_armed:
+                if now - waiter.armed_at > _BLOCK_S + _OVERRUN_S:
                     self._claims.error_epoch += 1
                     return True
-                if watch.owner is not self._claims.owner:
+                if waiter.owner is not self._claims.owner:
                     return True
-        polls = self._wakeup is not None or any(watch.is_paused for watch in self._watches.values())
-        if polls and now - self._polled_at > (_POLL_S if self._watches else _POLL_ALL_S):
+        polls = self._wakeup is not None or any(waiter.is_paused for waiter in self._waiters.values())
+        if polls and now - self._polled_at > (_POLL_S if self._waiters else _POLL_ALL_S):
             self._polled_at = now
-            for watch in self._watches.values():
-                watch.is_paused = False
+            for waiter in self._waiters.values():
+                waiter.is_paused = False
             return True
         return False
 
@@ -412,10 +412,10 @@ class RedisQueueListener:
 
     def stop(self) -> list[Delivery]:
         """End all waits and return the messages that arrived. Never raises; unread claims are requeued later."""
-        self.is_on = False
+        self.is_listening = False
         if self._wakeup is not None:
             self._wakeup.unsubscribe()
-        armed = [watch for watch in self._watches.values() if watch.is_armed]
+        armed = [waiter for waiter in self._waiters.values() if waiter.is_armed]
         got: list[Delivery] = []
         if not armed:
             return got
@@ -423,24 +423,24 @@ class RedisQueueListener:
         try:
             while armed and self._claims.can_unblock and time.monotonic() < deadline:
                 # CLIENT UNBLOCK has no effect on a BLMOVE that has not started yet, so it is repeated.
-                unblocks = [("CLIENT", "UNBLOCK", watch.conn.client_id) for watch in armed]
+                unblocks = [("CLIENT", "UNBLOCK", waiter.conn.client_id) for waiter in armed]
                 self._note_unblock(self._shared.run(unblocks, _STOP_S)[0])
-                read_timeout_s = _ENDS_S
-                for watch in armed:
-                    got += self._read(watch, read_timeout_s)
-                    if watch.is_armed:
+                read_timeout_s = _UNBLOCK_REPLY_S
+                for waiter in armed:
+                    got += self._read(waiter, read_timeout_s)
+                    if waiter.is_armed:
                         read_timeout_s = 0.0
-                armed = [watch for watch in armed if watch.is_armed]
+                armed = [waiter for waiter in armed if waiter.is_armed]
         except STORE_ERRORS:
             self._claims.error_epoch += 1
-        for watch in armed:
-            self._drop(watch)
+        for waiter in armed:
+            self._drop(waiter)
         return got
 
     def close(self) -> None:
         """Close all connections. Idempotent. Call `stop` first."""
-        for watch in self._watches.values():
-            self._drop(watch)
+        for waiter in self._waiters.values():
+            self._drop(waiter)
         if self._wakeup is not None:
             self._wakeup.close()
         if not self._poll.closed:
@@ -452,15 +452,15 @@ class RedisQueueListener:
         self._seen_error_epoch = self._claims.error_epoch
         if self._wakeup is not None:
             self._wakeup.close()
-        for watch in self._watches.values():
-            self._drop(watch)
+        for waiter in self._waiters.values():
+            self._drop(waiter)
 
-    def _drop(self, watch: _ListWaiter) -> None:
-        watch.is_armed = False
-        if watch.is_unsure and watch.owner is not None:
-            self._claims.abandon_claim(UnconfirmedClaim(watch.owner, watch.slot, watch.number, watch.inbox))
-        watch.is_unsure = False
-        conn = watch.conn
+    def _drop(self, waiter: _ListWaiter) -> None:
+        waiter.is_armed = False
+        if waiter.is_unconfirmed and waiter.owner is not None:
+            self._claims.abandon_claim(UnconfirmedClaim(waiter.owner, waiter.slot, waiter.number, waiter.inbox))
+        waiter.is_unconfirmed = False
+        conn = waiter.conn
         if conn.is_open:
             fd = conn.fileno()
             self._by_fd.pop(fd, None)
@@ -468,6 +468,6 @@ class RedisQueueListener:
                 self._poll.unregister(fd)
         else:
             # The descriptor is already closed, so the poller has dropped it.
-            for fd in [fd for fd, other in self._by_fd.items() if other is watch]:
+            for fd in [fd for fd, other in self._by_fd.items() if other is waiter]:
                 del self._by_fd[fd]
         conn.close()

@@ -20,9 +20,9 @@ from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
 
 # Maximum ids or names per script call, so that the server is never blocked for long.
 _IDS_MAX = 256
-_OVER_MAX = 256
+_EXPIRE_MAX = 256
 # Short, because workers query parked tasks on the thread that renews their lease.
-_ASK_S = 2.0
+_PARKED_QUERY_S = 2.0
 
 _decode_header = msgspec.json.Decoder(tuple[Any, ...]).decode
 
@@ -72,7 +72,7 @@ class RedisDeadLetters:
         """Requeue dead letters at the front, clearing crash counts and failure records. Return their number."""
         if parked_tasks:
             # Workers call this often with all their task names, and usually nothing is parked.
-            bound_s = min(_ASK_S, self._shared.address.timeout_s)
+            bound_s = min(_PARKED_QUERY_S, self._shared.address.timeout_s)
             response = self._shared.call("SMEMBERS", f"{self._keys.own_prefix}parked-tasks", timeout_s=bound_s)
             parked = {name.decode("utf-8", "replace") for name in response}
             parked_tasks = [name for name in parked_tasks if name in parked]
@@ -88,7 +88,7 @@ class RedisDeadLetters:
 
     def remove_expired(self, keep_s: float) -> int:
         """Delete a batch of dead letters older than `keep_s` seconds and return their number."""
-        return int(self._shared.eval(script("letters_over"), [self._keys.own_prefix], [keep_s, _OVER_MAX]))
+        return int(self._shared.eval(script("letters_over"), [self._keys.own_prefix], [keep_s, _EXPIRE_MAX]))
 
     def _remove(self, what: str, ids: Sequence[str], tasks: Sequence[str] = ()) -> int:
         total = 0

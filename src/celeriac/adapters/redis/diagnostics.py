@@ -14,7 +14,7 @@ from celeriac.adapters.redis.client.errors import ServerError
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.url import RedisAddress
 
-KEEPS_ALL = "noeviction"
+_NO_EVICTION = "noeviction"
 
 
 def fetch_notices(shared: SharedRedisConnection, publish_replicas: int = 0, *, has_tasks: bool = True) -> list[str]:
@@ -47,12 +47,12 @@ def build_notices(facts: Mapping[str, str], address: RedisAddress, publish_repli
             f"the Redis server has appendonly off: {'tasks' if has_tasks else 'results'} that it accepted since its last "
             "snapshot are lost when it dies; set appendonly yes"
         )
-    policy = facts.get("maxmemory_policy", KEEPS_ALL)
-    if policy != KEEPS_ALL:
+    policy = facts.get("maxmemory_policy", _NO_EVICTION)
+    if policy != _NO_EVICTION:
         what = "results" if policy.startswith("volatile") or not has_tasks else "tasks and results"
         notices.append(
             f"the Redis server has maxmemory-policy {policy}: when memory is low it silently evicts {what}; set "
-            f"maxmemory-policy {KEEPS_ALL}"
+            f"maxmemory-policy {_NO_EVICTION}"
         )
     if not has_tasks:
         return notices
@@ -83,7 +83,7 @@ def build_notices(facts: Mapping[str, str], address: RedisAddress, publish_repli
 
 log = logging.getLogger("celeriac.redis")
 
-_AGAIN_S = 3600.0
+_LOG_INTERVAL_S = 3600.0
 _LOGGED_MAX = 1000
 """The maximum number of distinct warnings. More than this suggests that the server belongs to another application."""
 _CHARS_MAX = 300
@@ -125,7 +125,9 @@ def log_sweep_failure(what: str, error: BaseException) -> None:
 
 def _should_log(text: str) -> bool:
     now = time.monotonic()
-    if now - _logged_at.get(text, -_AGAIN_S) < _AGAIN_S or (len(_logged_at) >= _LOGGED_MAX and text not in _logged_at):
+    if now - _logged_at.get(text, -_LOG_INTERVAL_S) < _LOG_INTERVAL_S or (
+        len(_logged_at) >= _LOGGED_MAX and text not in _logged_at
+    ):
         return False
     _logged_at[text] = now
     return True

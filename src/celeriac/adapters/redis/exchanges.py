@@ -23,7 +23,7 @@ from celeriac.adapters.redis.client.errors import ServerError
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.diagnostics import log_bad_keys
-from celeriac.adapters.redis.keys import BINDINGS_LIFE_MS, RedisKeys
+from celeriac.adapters.redis.keys import BINDINGS_TTL_MS, RedisKeys
 from celeriac.model.entities import Entities, Exchange, Queue
 from celeriac.model.message import Message
 from celeriac.wire.bindings import StoredBinding, decode_binding, encode_binding
@@ -214,7 +214,7 @@ class RedisExchanges:
             for key in ("", self._entities().default_routing_key):
                 member = encode_binding(key, queue.name, keys.sep)
                 entry = self._entry(exchange.name, queue.name, key)
-                self._shared.eval(script("ask"), script_keys, (member, entry, life_s, exchange.name, BINDINGS_LIFE_MS))
+                self._shared.eval(script("ask"), script_keys, (member, entry, life_s, exchange.name, BINDINGS_TTL_MS))
 
     # ---------------------------------------------------------------- internals
 

@@ -41,7 +41,7 @@ DEFAULT_SEP = "\x06\x16"
 DEFAULT_STEPS = (0, 3, 6, 9)
 CLUSTER_PREFIX = "{celeriac}:"
 """Puts all keys of an app on one shard, so that every script stays atomic."""
-BINDINGS_LIFE_MS = 3_600_000
+BINDINGS_TTL_MS = 3_600_000
 """How long Celery keeps the bindings of an exchange that is no longer declared."""
 _OURS = "celeriac:1:"
 _UNACKED = ("unacked", "unacked_index", "unacked_mutex")

@@ -48,7 +48,7 @@ class RedisKv:
     def set(self, key: str, value: bytes, ttl_s: float | None) -> None:
         """Set the value and lifetime of `key`, replacing any previous ones."""
         check_entry(key, value, ttl_s)
-        self._shared.call(*set_command(self._key(key), value, *_life(ttl_s)))
+        self._shared.call(*set_command(self._key(key), value, *_expiry_arguments(ttl_s)))
 
     def delete_many(self, keys: Sequence[str]) -> None:
         """Delete `keys`."""
@@ -102,7 +102,7 @@ class RedisKv:
         return bool(self._shared.eval(script("swap"), [self._key(key)], args))
 
 
-def _life(ttl_s: float | None) -> tuple[bytes | int, ...]:
+def _expiry_arguments(ttl_s: float | None) -> tuple[bytes | int, ...]:
     return () if ttl_s is None else (b"PX", milliseconds(ttl_s))
 
 

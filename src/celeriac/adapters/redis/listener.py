@@ -103,7 +103,7 @@ class RedisResultListener:
         self._recheck_backoff.reset()
         if self.conn is not None:  # otherwise `attach` subscribes to all wanted ids
             self._enqueue(ids, self._asked)
-            self._pump()
+            self._send_lookups()
         return self._asked
 
     def unsubscribe(self, ids: Iterable[str]) -> None:
@@ -138,13 +138,13 @@ class RedisResultListener:
             self._enqueue(self._round[-_RECHECK_MAX:], 0)
             del self._round[-_RECHECK_MAX:]
         self._recheck_at = now + self._recheck_backoff.next_delay()
-        self._pump()
+        self._send_lookups()
 
     def _enqueue(self, ids: Sequence[str], number: int) -> None:
         for start in range(0, len(ids), _CHUNK):
             self._queue.append((list(ids[start : start + _CHUNK]), number if start + _CHUNK >= len(ids) else 0))
 
-    def _pump(self) -> None:
+    def _send_lookups(self) -> None:
         """Send queued lookups until the window is full."""
         while self._queue and len(self._lookups) < _WINDOW and self.conn is not None:
             ids, number = self._queue.popleft()
@@ -216,7 +216,7 @@ class RedisResultListener:
         # Only a reply ends an outage: a server accepts connections while it is still loading its data.
         self._down_since = None
         self._connect_backoff.reset()
-        self._pump()
+        self._send_lookups()
 
     # ---------------------------------------------------------------- the connection
 
@@ -282,7 +282,7 @@ class RedisResultListener:
         self._enqueue(left, self._asked)
         if not left:
             self.answered = self._asked
-        self._pump()
+        self._send_lookups()
 
     def disconnect(self) -> None:
         """Drop the connection. The wanted ids are resubscribed after a reconnect."""

@@ -21,7 +21,7 @@ from celeriac.model.message import Message
 from celeriac.runtime.fork import after_fork_each
 from celeriac.wire.envelope import encode_envelope, priority_step
 
-_MARKER_MORE_S = 10
+_MARKER_EXTRA_S = 10
 """Seconds that the marker of a publisher's last batch outlives the publish timeout. It is never read later."""
 _ONE_PACKET_BYTES = 1300
 """Two small commands arrive in one packet or not at all. Larger ones may be split, so they need a transaction."""
@@ -30,7 +30,7 @@ _FIRST_SHARE = 0.6
 _SLOWEST_BYTES_PER_S = 10_000_000
 """The timeout of a large batch grows by its transfer time at this speed."""
 _PAUSE_S = 0.05
-_LISTED_S = 1.0
+_LISTED_REFRESH_S = 1.0
 """Interval at which a producer refreshes the set of polled lists, which need wakeups."""
 
 
@@ -50,7 +50,7 @@ class RedisPublisher:
         self.exchanges = exchanges
         self._replicas = replicas
         self._lock = threading.RLock()
-        self._marker_s = int(shared.address.timeout_s) + _MARKER_MORE_S
+        self._marker_s = int(shared.address.timeout_s) + _MARKER_EXTRA_S
         self._client = self._marker = self._reply_to = ""
         self._number = 0
         self._declared: set[str] = set()
@@ -98,7 +98,7 @@ class RedisPublisher:
             else:
                 pushes = self._pushes(messages, tag)
                 timeout_s += sum(len(message.body) for message in messages) / _SLOWEST_BYTES_PER_S
-                self._marker_s = max(self._marker_s, int(timeout_s) + _MARKER_MORE_S)
+                self._marker_s = max(self._marker_s, int(timeout_s) + _MARKER_EXTRA_S)
             deadline = time.monotonic() + timeout_s
             try:
                 self._send(pushes, number, _FIRST_SHARE * timeout_s)
@@ -198,7 +198,7 @@ class RedisPublisher:
             at += len(fresh)
         if listed:
             commands += self._wakeups(pushes, listed)  # best effort: a consumer that misses one polls soon
-        polls = time.monotonic() - self._listed_at > _LISTED_S
+        polls = time.monotonic() - self._listed_at > _LISTED_REFRESH_S
         if polls:
             commands.append(("SMEMBERS", self._keys.listed))
         if self._replicas:

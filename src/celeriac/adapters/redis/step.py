@@ -64,7 +64,7 @@ class StepBatch:
         "records",
         "seen",
         "tags",
-        "unwanted",
+        "unprocessed",
     )
 
     def __init__(self, inspected: dict[bytes, list[str]] | None = None) -> None:
@@ -80,7 +80,7 @@ class StepBatch:
         """Broadcasts to send after the step has completed; see `RedisExchanges`."""
         self.seen: dict[str, int] = {}
         """The digests in `inspected`, as a set for the script."""
-        self.unwanted: Sequence[int | str] = ()
+        self.unprocessed: Sequence[int | str] = ()
         self.parked: Sequence[str] = ()
         """The keys of the unprocessed claims that this step returns, and the tags of those that it parks."""
 

@@ -21,6 +21,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from celeriac.adapters.base.errors import StoreRejected
+from celeriac.adapters.redis.cancellations import CancellationExpirer
 from celeriac.adapters.redis.client.errors import ServerError, translate_error
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
@@ -28,7 +29,6 @@ from celeriac.adapters.redis.dead_letters import RedisDeadLetters
 from celeriac.adapters.redis.diagnostics import log_bad_keys, log_sweep_failure
 from celeriac.adapters.redis.exchanges import RedisBindings
 from celeriac.adapters.redis.keys import RedisKeys
-from celeriac.adapters.redis.revoke import CancellationExpirer
 from celeriac.model.errors import BrokerRejected
 from celeriac.wire.envelope import priority_step
 
@@ -172,9 +172,9 @@ _INBOX_FOR_S = 120.0
 # dead-lettered.
 _PAUSE_AFTER_CRASH_S = 1.0
 # Target rate of takeover attempts per second, summed over all other processes.
-_ASKED_PER_S = 5.0
-_ASK_AGAIN_S = 0.4
-_ASK_AGAIN_MAX_S = 30.0
+_TAKEOVERS_PER_S = 5.0
+_TAKEOVER_PAUSE_MIN_S = 0.4
+_TAKEOVER_PAUSE_MAX_S = 30.0
 # Interval between checks for expired dead letters, whose lifetime is measured in days.
 _LETTERS_EACH_S = 60.0
 _REPLIES_MAX = 200
@@ -228,7 +228,7 @@ class RedisJanitor:
         self._restorer = Restorer(shared, keys, visibility_s)
         self._busy = threading.Lock()
         self._pid = os.getpid()
-        self._ask_at = self._swept_at = self._letters_at = 0.0
+        self._takeover_at = self._swept_at = self._letters_at = 0.0
         self._batches = _BATCHES_MAX
         self._ends_at = 0.0
         self.is_janitor = False
@@ -241,7 +241,7 @@ class RedisJanitor:
         if self._pid != os.getpid():
             # After a fork, the lock may be held by a parent thread that does not exist here.
             self._busy, self._pid, self.is_janitor = threading.Lock(), os.getpid(), False
-        if time.monotonic() < self._ask_at or not self._busy.acquire(blocking=False):
+        if time.monotonic() < self._takeover_at or not self._busy.acquire(blocking=False):
             return 0
         try:
             self._swept_at = time.monotonic()
@@ -250,7 +250,7 @@ class RedisJanitor:
         finally:
             self._busy.release()
 
-    def sweep_sometimes(self) -> int:
+    def sweep_if_due(self) -> int:
         """Sweep unless the last sweep was recent. For consumers in programs that run no node."""
         return self.sweep() if time.monotonic() - self._swept_at > _SWEEP_IN_TAKE_EACH_S else 0
 
@@ -275,8 +275,8 @@ class RedisJanitor:
         self.is_janitor, self.saw_parked = bool(response[0]), bool(response[2])
         if not self.is_janitor:
             self._cancellations.forget()
-            pause_s = min(max(_ASK_AGAIN_S, response[1] / _ASKED_PER_S), _ASK_AGAIN_MAX_S)
-            self._ask_at = time.monotonic() + pause_s
+            pause_s = min(max(_TAKEOVER_PAUSE_MIN_S, response[1] / _TAKEOVERS_PER_S), _TAKEOVER_PAUSE_MAX_S)
+            self._takeover_at = time.monotonic() + pause_s
             return None
         overdue, cancelled, replies, dead, gone, bad_keys = response[3:]
         if bad_keys:
@@ -289,15 +289,15 @@ class RedisJanitor:
         Data written by other programs can make one part fail every time, so a failure does not stop the other parts.
         """
         self._batches, self._ends_at = _BATCHES_MAX, time.monotonic() + _SWEEP_S_MAX
-        back = 0
+        requeued = 0
         for owner in work.dead:
-            back += self._run_part("requeue the messages of a dead worker", partial(self._return_from, owner))
-        back += self._run_part("empty the inboxes of dead workers", partial(self._drain_inboxes, work))
-        back += self._run_part("restore messages past the visibility timeout", partial(self._restore, work))
+            requeued += self._run_part("requeue the messages of a dead worker", partial(self._requeue_owner, owner))
+        requeued += self._run_part("empty the inboxes of dead workers", partial(self._drain_inboxes, work))
+        requeued += self._run_part("restore messages past the visibility timeout", partial(self._restore, work))
         self._run_part("remove expired cancellations", partial(self._expire_cancellations, work))
         self._run_part("remove abandoned reply lists", partial(self._expire_replies, work))
         self._run_part("remove old dead letters", self._expire_dead_letters)
-        return back
+        return requeued
 
     def _run_part(self, what: str, do: Callable[[], int]) -> int:
         try:
@@ -309,27 +309,27 @@ class RedisJanitor:
     def _has_time(self) -> bool:
         return self._batches > 0 and time.monotonic() < self._ends_at
 
-    def _return_from(self, owner: str) -> int:
+    def _requeue_owner(self, owner: str) -> int:
         """Requeue the messages of a dead owner and return their number."""
-        back, more = 0, 1
+        requeued, more = 0, 1
         while more and self._has_time():
-            ((count, more),) = self._take_back([owner])
-            back += count
+            ((count, more),) = self._requeue_batches([owner])
+            requeued += count
             self._batches -= bool(count or more)
-        return back
+        return requeued
 
     def _drain_inboxes(self, work: _Work) -> int:
-        return sum(count for count, _ in self._take_back(work.gone)) if work.gone else 0
+        return sum(count for count, _ in self._requeue_batches(work.gone)) if work.gone else 0
 
     def _restore(self, work: _Work) -> int:
-        back = 0
+        requeued = 0
         while work.overdue and self._has_time() and (restored := self._restorer.restore(self._ends_at)):
-            back += restored
+            requeued += restored
             self._batches -= 1
-        return back
+        return requeued
 
     def _expire_cancellations(self, work: _Work) -> int:
-        self._cancellations.remove_expired(any_over=bool(work.cancelled), ends_at=self._ends_at)
+        self._cancellations.remove_expired(any_expired=bool(work.cancelled), ends_at=self._ends_at)
         return 0
 
     def _expire_replies(self, work: _Work) -> int:
@@ -348,12 +348,12 @@ class RedisJanitor:
                 self._letters_at = 0.0
         return 0
 
-    def _take_back(self, holders: Sequence[str]) -> list[tuple[int, int]]:
+    def _requeue_batches(self, owners: Sequence[str]) -> list[tuple[int, int]]:
         """Requeue one batch per expired owner. Return, for each, the number requeued and whether more remain."""
-        keys, take_back = self._keys, script("return_claims")
+        keys, requeue = self._keys, script("return_claims")
         names = [keys.own_prefix, keys.prefix, keys.unacked, keys.unacked_index]
         rest: list[str | float] = [keys.sep, _RETURN_MAX, _INBOX_FOR_S, _PAUSE_AFTER_CRASH_S, *keys.steps]
-        replies = self._shared.run([("EVALSHA", take_back.sha, len(names), *names, owner, *rest) for owner in holders])
+        replies = self._shared.run([("EVALSHA", requeue.sha, len(names), *names, owner, *rest) for owner in owners])
         for reply in replies:
             if type(reply) is ServerError:
                 raise translate_error(reply)

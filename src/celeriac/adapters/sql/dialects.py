@@ -181,7 +181,7 @@ _TOO_LARGE = {"54000", 1118, 1153, 1301, 1366, 1406, 3819, 4025}  # the last two
 _LOCK_TIMEOUTS = {"55P03", 1205}
 _READ_ONLY = {"25006", 1290, 1792, 1836}
 _LOGIN_REFUSED: set[object] = {"28000", "28P01", 1045, 1698}
-_PASSING_FIXES: tuple[tuple[set[object], str], ...] = (
+_TRANSIENT_FIXES: tuple[tuple[set[object], str], ...] = (
     (set(_CONFLICTS), "other transactions use the same rows, try again"),
     (set(_LOCK_TIMEOUTS), "another session holds a lock on the table, try again"),
     (set(_READ_ONLY), "the next attempt reconnects; if this is not a failover, let the URL name the primary"),
@@ -254,7 +254,7 @@ def translate(exc: Exception, where: str) -> Exception:
     code, text = _code(error), str(error).strip().partition("\n")[0][:300]
     if code in _TOO_LARGE or isinstance(exc, (sa_exc.DataError, sa_exc.IntegrityError, ValueError)):
         return StoreRejected(f"{where} refuses a value: {text}; store less, or enlarge the column that it names")
-    for codes, fix in _PASSING_FIXES:
+    for codes, fix in _TRANSIENT_FIXES:
         if code in codes:
             return StoreUnavailable(f"{where}: {text}; {fix}")
     if "too many c" in text.lower() or "connection slots" in text:

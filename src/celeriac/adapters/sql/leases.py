@@ -14,7 +14,7 @@ import sqlalchemy as sa
 
 from celeriac.adapters.sql.database import BATCH_ROWS, delete_some, put
 from celeriac.adapters.sql.dialects import NOW
-from celeriac.adapters.sql.messages import give_back, in_state, m
+from celeriac.adapters.sql.messages import in_state, m, release_or_bury
 from celeriac.adapters.sql.schema import CLAIMED, DEAD, broadcast, cancellation, lease, subscription
 from celeriac.model.history import Cause
 from celeriac.model.message import Receipt, Release
@@ -43,7 +43,7 @@ def renew(
     unknown = [receipt for receipt, is_old in claims.items() if is_old and receipt not in known][:BATCH_ROWS]
     if unknown:
         query = _RETURNED.where(m.owner == owner, sa.tuple_(m.id, m.attempt).in_(unknown))
-        give_back(conn, [(row, Release()) for row in conn.execute(query.with_for_update(skip_locked=True))])
+        release_or_bury(conn, [(row, Release()) for row in conn.execute(query.with_for_update(skip_locked=True))])
     return set(claims).difference(unknown)
 
 
@@ -67,7 +67,7 @@ def recover(conn: sa.Connection, is_claimed: IsClaimed) -> int:
     owners = conn.execute(sa.select(lease.c.owner, lease.c.running).where(lease.c.owner.in_({r.owner for r in rows})))
     running = {(owner, key) for owner, keys in owners for key in json.loads(keys or b"[]")}
     crashed, held = Release(crashed=True, cause=Cause.WORKER_LOST), Release(cause=Cause.HELD_BY_LOST_WORKER)
-    give_back(conn, [(row, crashed if (row.owner, row.id) in running else held) for row in rows])
+    release_or_bury(conn, [(row, crashed if (row.owner, row.id) in running else held) for row in rows])
     return len(rows)
 
 

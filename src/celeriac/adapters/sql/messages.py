@@ -227,18 +227,18 @@ class Messages:
             elif row is not None and not isinstance(verdict, Ack):
                 returned.append((row, verdict))
         self.acknowledge(conn, owner, acked)
-        give_back(conn, returned)
+        release_or_bury(conn, returned)
         return [row is not None for row in rows]
 
 
-_GIVE_BACK = (
+_RELEASE_OR_BURY = (
     message.update()
     .where(m.id == sa.bindparam("key"))
     .values(owner=None, due_at=NOW + sa.bindparam("after_s", type_=SECONDS))
 )
 
 
-def give_back(conn: sa.Connection, verdicts: Sequence[tuple[Any, Release | Bury]]) -> None:
+def release_or_bury(conn: sa.Connection, verdicts: Sequence[tuple[Any, Release | Bury]]) -> None:
     """Release or bury locked messages. Each row has ``id``, ``queue``, ``crashes`` and ``history``."""
     changes: list[Row] = []
     woken: list[Row] = []
@@ -253,5 +253,5 @@ def give_back(conn: sa.Connection, verdicts: Sequence[tuple[Any, Release | Bury]
         values = {"state": state, "crashes": row.crashes + verdict.crashed, "history": history, "reason": reason}
         changes.append({"key": row.id, "after_s": after_s, **values})
     if changes:
-        conn.execute(_GIVE_BACK, changes)
+        conn.execute(_RELEASE_OR_BURY, changes)
         notify(conn, notifications_of(woken))

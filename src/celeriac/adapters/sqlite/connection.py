@@ -83,7 +83,7 @@ _BUSY_SLEEP_S = 0.002
 # Busy writers take turns within milliseconds. After a wait this long, one of them has kept all others from writing.
 _STALLED_S = 0.4
 # How long to assume that the file has not been replaced or upgraded. Checking costs as much as a small statement.
-_TRUST_S = 0.05
+_RECHECK_S = 0.05
 # WAL pages between checkpoints. Rare checkpoints are cheaper, and a 16 MB log is acceptable.
 _CHECKPOINT_PAGES = 4000
 _CACHE_KIB = 16 * 1024
@@ -130,7 +130,7 @@ class SqliteConnection:
         self._writer_lock = WriterLock(f"{path}-gate")
         self._conn: sqlite3.Connection | None = None
         self._file = (0, 0)
-        self._trusted_until = 0.0
+        self._recheck_at = 0.0
         self._inside = False
         self._closed_permanently = False
 
@@ -141,7 +141,7 @@ class SqliteConnection:
         deadline = now + self.timeout_s
         self._enter()
         try:
-            conn = self._conn if now < self._trusted_until else self._connected(now, deadline)
+            conn = self._conn if now < self._recheck_at else self._connected(now, deadline)
             assert conn is not None
             try:
                 # From here on, an asynchronous exception at any point leaves neither a lock nor a transaction behind.
@@ -186,7 +186,7 @@ class SqliteConnection:
         self._enter()
         try:
             while True:
-                conn = self._conn if now < self._trusted_until else self._connected(now, deadline)
+                conn = self._conn if now < self._recheck_at else self._connected(now, deadline)
                 assert conn is not None
                 try:
                     return work(conn, *args, **kwargs)
@@ -233,7 +233,7 @@ class SqliteConnection:
             if found is not None and (found.st_ino, found.st_dev) == self._file:
                 if os.fstat(self._writer_lock.fd).st_size > len(self._migrations):
                     check_version(conn, self._migrations)
-                self._trusted_until = now + _TRUST_S
+                self._recheck_at = now + _RECHECK_S
                 return conn
             self._disconnect()
             raise StoreUnavailable(
@@ -248,7 +248,7 @@ class SqliteConnection:
         finally:
             self._writer_lock.leave()
         self._conn = conn
-        self._trusted_until = now + _TRUST_S
+        self._recheck_at = now + _RECHECK_S
         self.generation += 1
         return conn
 
@@ -297,7 +297,7 @@ class SqliteConnection:
 
     def _disconnect(self) -> None:
         conn, self._conn = self._conn, None
-        self._trusted_until = 0.0
+        self._recheck_at = 0.0
         if conn is not None:
             with suppress(sqlite3.Error):
                 conn.close()
@@ -341,7 +341,7 @@ class SqliteConnection:
         if self._conn is not None:
             _never_close.append(self._conn)
             self._conn = None
-        self._trusted_until = 0.0
+        self._recheck_at = 0.0
         self._writer_lock.close()
         self._inside = False
         shield.mine.inside = 0

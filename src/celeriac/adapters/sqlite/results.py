@@ -24,9 +24,9 @@ _SCAN_FOR_S = 0.01
 """How long each sweep scans. Sweeps run once a second, so the cost is negligible."""
 _WORTHWHILE = _STEP // 10
 """If a step finds this many expired rows, more may be expiring just as fast, so the scan continues."""
-_RESTS_PER_WORK = 50
+_PAUSE_FACTOR = 50
 """Ratio of the pause after a scan to the time the scan took, regardless of what expires meanwhile."""
-_REST_MAX_S = 3600.0
+_PAUSE_MAX_S = 3600.0
 _NEVER = 1e18
 
 SOONEST = "results_soonest"
@@ -78,8 +78,8 @@ def _load(conn: sqlite3.Connection) -> tuple[ExpiryScan, float]:
 def _is_due(conn: sqlite3.Connection, now: float) -> bool:
     scan, soonest_at = _load(conn)
     # A pause longer than the maximum was computed before the clock was changed.
-    is_resting = now < scan.rests_until <= now + _REST_MAX_S
-    return scan.after is not None or (soonest_at <= now and not is_resting)
+    is_paused = now < scan.rests_until <= now + _PAUSE_MAX_S
+    return scan.after is not None or (soonest_at <= now and not is_paused)
 
 
 def _step(conn: sqlite3.Connection, now: float) -> tuple[ExpiryScan, int]:
@@ -103,8 +103,8 @@ def _step(conn: sqlite3.Connection, now: float) -> tuple[ExpiryScan, int]:
         scan = ExpiryScan(rows[-1][0], worked_s, seen, removed)
     else:
         # A scan that removed most of its rows was worth its cost and needs no pause.
-        rest_s = 0.0 if removed * 2 > seen else min(worked_s * _RESTS_PER_WORK, _REST_MAX_S)
-        scan = ExpiryScan(rests_until=now + rest_s)
+        pause_s = 0.0 if removed * 2 > seen else min(worked_s * _PAUSE_FACTOR, _PAUSE_MAX_S)
+        scan = ExpiryScan(rests_until=now + pause_s)
     conn.execute(_SET_META, (_SCAN_STATE, _encode(scan)))
     return scan, len(expired)
 

@@ -43,7 +43,7 @@ _RENEW_WITHIN_S = 0.4
 # After finding the sweeper lock taken this many times in a row, sweep anyway. A sweep takes milliseconds.
 _REFUSED_MAX = 3
 # Interval between checks for sockets and FIFOs left behind by dead processes.
-_TIDY_EACH_S = 60.0
+_CLEAN_EACH_S = 60.0
 # The cancellation has expired and covers no remaining message, because all of them are newer.
 _CANCEL_EXPIRED = "until_at<=? and max(upto, until_at*1e6) < ifnull((select min(key) from message), 9e18)"
 
@@ -55,10 +55,10 @@ class SqliteSweeper:
         self._store = store
         self._lease_s = lease_s
         self._dead_expires_s = dead_expires_s
-        self._tidied_at = self._swept_at = 0.0
+        self._cleaned_at = self._swept_at = 0.0
         self._refused = 0
         """Number of consecutive sweeps that found the sweeper lock taken."""
-        self._suspects: dict[int, float] = {}
+        self._expired_since: dict[int, float] = {}
         """Maps each owner with an expired lease to the time at which that was first seen."""
 
     def sweep(self) -> int:
@@ -74,14 +74,14 @@ class SqliteSweeper:
                 self._refused += 1
                 if self._refused < _REFUSED_MAX:
                     return 0
-            back, queues = self._reclaim(fd)
+            requeued, queues = self._reclaim(fd)
             for queue in queues:
                 self._store.wakeups.notify(queue_fifo_name(queue))
             self._expire()
-            if time.monotonic() - self._tidied_at > _TIDY_EACH_S:
-                self._tidied_at = time.monotonic()
-                self._tidy()
-            return back
+            if time.monotonic() - self._cleaned_at > _CLEAN_EACH_S:
+                self._cleaned_at = time.monotonic()
+                self._remove_stale_files()
+            return requeued
         finally:
             os.close(fd)
 
@@ -95,8 +95,8 @@ class SqliteSweeper:
         The grace period lets owners renew after the whole machine was frozen.
         """
         now = time.monotonic()
-        self._suspects = {one.node: self._suspects.get(one.node, now) for one in lost}
-        return {one.node for one in lost if one.is_dead or now - self._suspects[one.node] >= _RENEW_WITHIN_S}
+        self._expired_since = {one.node: self._expired_since.get(one.node, now) for one in lost}
+        return {one.node for one in lost if one.is_dead or now - self._expired_since[one.node] >= _RENEW_WITHIN_S}
 
     def _reclaim(self, fd: int) -> tuple[int, set[str]]:
         reclaimable = self._reclaimable(
@@ -106,7 +106,7 @@ class SqliteSweeper:
             return 0, set()
 
         def work(conn: sqlite3.Connection) -> tuple[int, set[str]]:
-            back, queues = 0, set[str]()
+            requeued, queues = 0, set[str]()
             # Check again: an owner may have renewed its lease while this process waited for the writer lock.
             # If this process could not write, no owner could, so each gets another lease period.
             stalled_at = max(self._store.main.stalled_at, self._store.renewal.stalled_at)
@@ -117,9 +117,9 @@ class SqliteSweeper:
                 running = running_keys(fd, region, units) if region is not None else _pop_running(conn, node)
                 rows = conn.execute("select distinct queue from claimed where node=?", (node,)).fetchall()
                 queues.update(messages_sql.queue_name(conn, queue) for (queue,) in rows)
-                back += _return_claims(conn, node, running)
+                requeued += _return_claims(conn, node, running)
                 conn.execute("delete from node where id=?", (node,))
-            return back, queues
+            return requeued, queues
 
         return self._store.main.write(work)
 
@@ -164,7 +164,7 @@ class SqliteSweeper:
         had_chord = chords.remove_expired(conn, kv.clocks(), _EXPIRE_MAX)
         return had_chord or max(len(old_broadcasts), len(dead_letters), flags) >= _EXPIRE_MAX
 
-    def _tidy(self) -> None:
+    def _remove_stale_files(self) -> None:
         """Remove result sockets and subscriber FIFOs that no process owns any more."""
         folder = self._store.folder
         if folder is None:
@@ -173,7 +173,7 @@ class SqliteSweeper:
         with suppress(OSError):
             for path in Path(folder).iterdir():
                 is_stale = (path.name.startswith("r-") and not _is_bound(path)) or (
-                    path.name.startswith("e-") and path.name[2:] not in alive and _age_s(path) > _TIDY_EACH_S
+                    path.name.startswith("e-") and path.name[2:] not in alive and _age_s(path) > _CLEAN_EACH_S
                 )
                 if is_stale:
                     path.unlink(missing_ok=True)

@@ -24,13 +24,13 @@ from celeriac.runtime.system import READABLE_EXCLUSIVE, new_poller
 # A Unix socket path is limited to 108 bytes; this leaves space for the part that is appended.
 _BASE_CHARS_MAX = 40
 # How long a notifier caches that a FIFO exists, or does not. Waiters poll in the meantime.
-_TRUST_S = 1.0
+_PRESENT_S = 1.0
 _ABSENT_S = 0.1
 _READ_BYTES = 65536
 # File that holds the database's path, so that the directory of a deleted database can be removed.
 _OWNER = "database"
 _LOST_AFTER_S = 3600.0
-_TIDY_MAX = 1000
+_CLEAN_MAX = 1000
 # Maximum number of cached FIFOs. The cache is then cleared, so that thousands of queues do not exhaust descriptors.
 _OPEN_MAX = 256
 
@@ -80,7 +80,7 @@ def _has_reader(path: Path) -> bool:
 
 def remove_orphaned_dirs(folder: str) -> None:
     """Remove the siblings of `folder` that are old and whose database no longer exists. Never raises."""
-    for other in list(Path(folder).parent.iterdir())[:_TIDY_MAX]:
+    for other in list(Path(folder).parent.iterdir())[:_CLEAN_MAX]:
         with suppress(OSError):
             is_old = time.time() - other.stat().st_mtime > _LOST_AFTER_S
             if is_old and not Path(os.fsdecode(Path(other, _OWNER).read_bytes())).exists():
@@ -149,7 +149,7 @@ class FifoWakeups:
         except OSError:
             inode = -1
         if known is not None and known[0] >= 0 and known[1] == inode:
-            entry = (known[0], inode, now + _TRUST_S)
+            entry = (known[0], inode, now + _PRESENT_S)
         else:
             if known is not None and known[0] >= 0:
                 del self._open[name]  # before closing, so that a closed descriptor is never written to
@@ -160,7 +160,7 @@ class FifoWakeups:
             if inode >= 0:
                 with suppress(OSError):
                     fd = _open_fifo(f"{self.folder}/{name}")
-            entry = (fd, inode, now + (_TRUST_S if fd >= 0 else _ABSENT_S))
+            entry = (fd, inode, now + (_PRESENT_S if fd >= 0 else _ABSENT_S))
         self._open[name] = entry
         return entry
 

@@ -111,7 +111,7 @@ def test_a_result_that_is_written_again_lives_anew(store: Store):
 
 
 def test_after_a_walk_for_little_it_rests_in_proportion_to_the_work(store: Store, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(results, "_RESTS_PER_WORK", 1e9)
+    monkeypatch.setattr(results, "_PAUSE_FACTOR", 1e9)
     store.write("a", lifetime_s=1)
     store.write("b", "c", "d", lifetime_s=5)
     store.now += 2
@@ -126,7 +126,7 @@ def test_after_a_walk_for_little_it_rests_in_proportion_to_the_work(store: Store
 
 
 def test_a_clock_that_was_set_back_does_not_put_it_to_sleep_for_good(store: Store, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(results, "_RESTS_PER_WORK", 1e9)
+    monkeypatch.setattr(results, "_PAUSE_FACTOR", 1e9)
     store.write("a", lifetime_s=1)
     store.write("b", "c", "d", lifetime_s=_HOUR_S * 1000)
     store.now += 2

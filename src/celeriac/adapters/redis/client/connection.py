@@ -121,10 +121,10 @@ class RedisConnection(RedisTransport):
         transport = RedisTransport()
         transport.open_socket(target, min(timeout_s, address.connect_timeout_s), address.tls)
         try:
-            greeting = self._greeting(target)
-            sent = [*greeting, *commands]
+            setup = self._setup_commands(target)
+            sent = [*setup, *commands]
             self.trips += 1
-            return transport.exchange(pack(sent), len(sent), timeout_s)[len(greeting) :]
+            return transport.exchange(pack(sent), len(sent), timeout_s)[len(setup) :]
         finally:
             transport.disconnect()
 
@@ -241,7 +241,7 @@ class RedisConnection(RedisTransport):
             self._handshake(target, deadline)
         raise StoreUnavailable(f"the cluster nodes disagree about the owner of slot {slot}; try again")
 
-    def _greeting(self, target: Target) -> list[Command]:
+    def _setup_commands(self, target: Target) -> list[Command]:
         hello = hello_command(*_get_credentials(self.address, target), self.name)
         return [hello, ("SELECT", self.address.db)] if self.address.db else [hello]
 
@@ -252,7 +252,7 @@ class RedisConnection(RedisTransport):
         self.open_socket(target, share_s if len(address.endpoints) < 2 else max(share_s / 2, 0.05), address.tls)
         if address.is_failover_list:
             deadline -= _remaining(deadline, self.where) / 2  # nor must a frozen server
-        commands = self._greeting(target)
+        commands = self._setup_commands(target)
         try:
             replies = self.exchange(pack(commands), len(commands), _remaining(deadline, self.where))
         except StoreUnavailable as exc:

@@ -17,7 +17,7 @@ from celeriac.adapters.redis.keys import RedisKeys
 
 KEEP_S = 86400.0
 """Seconds for which a cancellation is renewed when its message is found."""
-_PIECE = 250
+_CHUNK = 250
 _SCAN_MAX = 2000
 """The maximum number of messages scanned per round. The next round continues the scan."""
 _PAUSE_S = 60.0
@@ -56,11 +56,11 @@ class CancellationExpirer:
         self._scan: _Scan | None = None
         self._pause_until = 0.0
 
-    def remove_expired(self, *, any_over: bool, ends_at: float) -> None:
-        """Continue the scan until `ends_at` (monotonic), or start one if `any_over` reports expired cancellations."""
+    def remove_expired(self, *, any_expired: bool, ends_at: float) -> None:
+        """Continue the scan until `ends_at` (monotonic), or start one if `any_expired` reports expired cancellations."""
         scan = self._scan
         if scan is None:
-            if not any_over or time.monotonic() < self._pause_until:
+            if not any_expired or time.monotonic() < self._pause_until:
                 return
             scan = self._scan = self._start_scan()
         scan.rounds += 1
@@ -98,7 +98,7 @@ class CancellationExpirer:
         cursor, seen = self._shared.eval(
             script("cancelled_seen"),
             [keys.cancelled, location.key],
-            [location.kind, scan.cursor, _PIECE, f"{scan.began_at:.6f}", KEEP_S],
+            [location.kind, scan.cursor, _CHUNK, f"{scan.began_at:.6f}", KEEP_S],
         )
         scan.cursor = cursor.decode()
         if scan.cursor == "0":
