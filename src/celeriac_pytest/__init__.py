@@ -17,7 +17,7 @@ import pytest
 
 if TYPE_CHECKING:
     from celeriac import Celeriac
-    from celeriac.contrib.testing.sandbox import Sandbox
+    from celeriac.testing import Sandbox
     from celeriac.worker.embedded import EmbeddedWorker
 
 
@@ -84,7 +84,7 @@ def celery_class_tasks() -> Sequence[type]:
 def _app(
     config: Mapping[str, Any], parameters: Mapping[str, Any], enable_logging: bool, use_trap: bool
 ) -> Iterator[Celeriac]:
-    from celeriac.contrib.testing.app import TestApp, setup_default_app
+    from celeriac.testing.app import TestApp, setup_default_app
 
     is_shim = getattr(sys.modules.get("celery"), "SERIES", "") == "celeriac"
     cls = importlib.import_module("celery.contrib.testing.app").TestApp if is_shim else TestApp
@@ -147,7 +147,7 @@ def _prepare(app: Celeriac, includes: Sequence[str], class_tasks: Sequence[type]
 
 def _worker(app: Celeriac, pool: str, parameters: Mapping[str, Any]) -> AbstractContextManager[EmbeddedWorker | None]:
     """Return a context manager for a worker. It yields None if ``NO_WORKER`` is set, for external workers."""
-    from celeriac.contrib.testing.worker import start_worker
+    from celeriac.testing import start_worker
 
     return nullcontext() if os.environ.get("NO_WORKER") else start_worker(app, pool=pool, **parameters)
 
@@ -192,7 +192,7 @@ def celery_sandbox_app(request: pytest.FixtureRequest) -> Celeriac:
 @pytest.fixture
 def celery_sandbox(celery_sandbox_app: Celeriac, celery_includes: Sequence[str]) -> Iterator[Sandbox]:
     """Provide a `Sandbox`, in which the test controls when tasks run."""
-    from celeriac.contrib.testing.sandbox import Sandbox
+    from celeriac.testing import Sandbox
 
     with ExitStack() as stack:
         sandbox = stack.enter_context(Sandbox(celery_sandbox_app))

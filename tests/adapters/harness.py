@@ -28,11 +28,11 @@ from celeriac.exceptions import ChordError, OperationalError, TaskRevokedError
 from celeriac.model.ports import KvAtomic, Waiter
 from celeriac.result import GroupResult
 from celeriac.settings.adapters import make_backend, make_broker
-from celeriac.testing.backend_suite import BackendSuite
-from celeriac.testing.broker_suite import BrokerSuite
-from celeriac.testing.bus_suite import BusSuite
-from celeriac.testing.joins_suite import JoinsSuite
-from celeriac.testing.kv_suite import KvSuite
+from celeriac.testing.conformance.backend_suite import BackendSuite
+from celeriac.testing.conformance.broker_suite import BrokerSuite
+from celeriac.testing.conformance.bus_suite import BusSuite
+from celeriac.testing.conformance.joins_suite import JoinsSuite
+from celeriac.testing.conformance.kv_suite import KvSuite
 from servers import catalog
 from waiting import SCALE, eventually
 

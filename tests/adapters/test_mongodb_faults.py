@@ -14,7 +14,7 @@ from celeriac.adapters.mongodb.backend import MongoBackend
 from celeriac.adapters.mongodb.broker import MongoBroker
 from celeriac.exceptions import OperationalError
 from celeriac.model.message import Ack, Message, Record, Settlement
-from celeriac.testing import fault_suite
+from celeriac.testing.conformance import fault_suite
 from celeriac.testing.proxy import FaultyProxy
 from servers import catalog
 from waiting import SCALE, eventually, limit_s

@@ -21,7 +21,7 @@ LAYERS = (
     {"worker", CLIENT_SIDE},
     {"app"},
     {"public"},
-    {"testing", "web"},
+    {"testing", "chaos", "web"},
     {"console"},
     {"cli", "contrib"},
 )
@@ -117,9 +117,9 @@ OPTIONAL = {
     ("proton", "celeriac.adapters.qpid"),
     ("stomp", "celeriac.adapters.stomp"),
     ("sqlalchemy", "celeriac.adapters.sql"),
-    ("pytest", "celeriac.testing"),
+    ("pytest", "celeriac.testing.conformance"),
     ("celeriac_pytest", "celeriac.contrib.pytest"),
-    ("hypothesis", "celeriac.testing"),
+    ("hypothesis", "celeriac.testing.conformance"),
     ("IPython", "celeriac.cli.commands.shell"),
     ("traitlets", "celeriac.cli.commands.shell"),
     ("bpython", "celeriac.cli.commands.shell"),
@@ -209,7 +209,8 @@ def test_only_the_registry_and_test_support_load_adapters():
     wrong = [
         f"{module.where}:{found.line} imports {found.target}"
         for module in modules()
-        if module.package not in {"adapters", "testing", "contrib"} and not module.name.startswith("celeriac.backends.")
+        if module.package not in {"adapters", "testing", "chaos", "contrib"}
+        and not module.name.startswith("celeriac.backends.")
         for found in imports(module)
         if package_of(found.target) == "adapters" and found.target not in {REGISTRY, "celeriac.adapters.table"}
     ]

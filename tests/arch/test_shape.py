@@ -24,7 +24,18 @@ NO_MODULE_NAMES = {"utils", "util", "helpers", "helper", "manager", "managers", 
 CELERY_NAMED_MODULES = {"celeriac.utils", "celeriac.utils.graph", "celeriac.utils.log"}
 """Public modules that bear Celery's names because user code imports them."""
 
-CELERY_NAMED_PACKAGES = {"public", "app", "beat", "canvas", "result", "client", "settings", "security", "contrib"}
+CELERY_NAMED_PACKAGES = {
+    "public",
+    "app",
+    "beat",
+    "canvas",
+    "result",
+    "client",
+    "settings",
+    "security",
+    "contrib",
+    "testing",
+}
 """Where signatures are Celery's."""
 
 SHARED_CLASS_NAMES = {

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from celeriac.testing.base import StoreTestBase
+from celeriac.testing.conformance.base import StoreTestBase
 
 HERE = Path(__file__).parent
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from celeriac.testing.faults import run_test
-from celeriac.testing.histories import EXAMPLES_VARIABLE
+from celeriac.testing.conformance.histories import EXAMPLES_VARIABLE
+from celeriac.testing.conformance.mutation import run_test
 from conformance import test_memory, test_sqlite
 
 pytestmark = [pytest.mark.proof, pytest.mark.timeout(1800)]

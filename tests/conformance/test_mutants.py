@@ -8,13 +8,13 @@ from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.adapters.sqlite.broker import SqliteBroker
-from celeriac.testing.backend_suite import BackendSuite
-from celeriac.testing.broker_suite import BrokerSuite
-from celeriac.testing.bus_suite import BusSuite
-from celeriac.testing.clients import MIN_WAIT_VARIABLE, SCALE_VARIABLE
-from celeriac.testing.faults import names_of_tests, run_test
-from celeriac.testing.joins_suite import JoinsSuite
-from celeriac.testing.kv_suite import KvSuite
+from celeriac.testing.conformance.backend_suite import BackendSuite
+from celeriac.testing.conformance.broker_suite import BrokerSuite
+from celeriac.testing.conformance.bus_suite import BusSuite
+from celeriac.testing.conformance.clients import MIN_WAIT_VARIABLE, SCALE_VARIABLE
+from celeriac.testing.conformance.joins_suite import JoinsSuite
+from celeriac.testing.conformance.kv_suite import KvSuite
+from celeriac.testing.conformance.mutation import names_of_tests, run_test
 from conformance import mutants_backends, mutants_brokers, mutants_costs, mutants_others  # noqa: F401 - they plant more
 from conformance.mutants import MUTANTS, Bus, SqliteBus
 from conformance.mutants_joins import Joins, SqliteJoins

@@ -15,18 +15,18 @@ import pytest
 from celeriac.adapters.redis.backend import RedisBackend
 from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.model.message import Bury, Message, Settlement
-from celeriac.testing.backend.storage import BackendStorageTests as BackendKeeping
-from celeriac.testing.backend.waiting import BackendWaitTests
-from celeriac.testing.backend.watch import BackendWatchTests
-from celeriac.testing.backend_suite import BackendSuite
-from celeriac.testing.broker.base import record
-from celeriac.testing.broker.crashes import BrokerCrashTests
-from celeriac.testing.broker_suite import BrokerContractTests, BrokerSuite
-from celeriac.testing.bus.delivery import BusDeliveryTests
-from celeriac.testing.bus_suite import BusSuite
-from celeriac.testing.kv.atomic import KvAtomicTests
-from celeriac.testing.kv.storage import KvStorageTests as KvKeeping
-from celeriac.testing.kv_suite import KvSuite
+from celeriac.testing.conformance.backend.storage import BackendStorageTests as BackendKeeping
+from celeriac.testing.conformance.backend.waiting import BackendWaitTests
+from celeriac.testing.conformance.backend.watch import BackendWatchTests
+from celeriac.testing.conformance.backend_suite import BackendSuite
+from celeriac.testing.conformance.broker.base import record
+from celeriac.testing.conformance.broker.crashes import BrokerCrashTests
+from celeriac.testing.conformance.broker_suite import BrokerContractTests, BrokerSuite
+from celeriac.testing.conformance.bus.delivery import BusDeliveryTests
+from celeriac.testing.conformance.bus_suite import BusSuite
+from celeriac.testing.conformance.kv.atomic import KvAtomicTests
+from celeriac.testing.conformance.kv.storage import KvStorageTests as KvKeeping
+from celeriac.testing.conformance.kv_suite import KvSuite
 from conformance.probes import RedisBrokerProbe, RedisResultsProbe
 from conformance.test_redis_bus import LinksProbe
 from servers.redis import RedisServer

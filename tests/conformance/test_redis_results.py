@@ -4,9 +4,9 @@ from pathlib import Path
 import pytest
 
 from celeriac.adapters.redis.backend import RedisBackend
-from celeriac.testing.backend_suite import BackendSuite
-from celeriac.testing.joins_suite import JoinsSuite
-from celeriac.testing.kv_suite import KvSuite
+from celeriac.testing.conformance.backend_suite import BackendSuite
+from celeriac.testing.conformance.joins_suite import JoinsSuite
+from celeriac.testing.conformance.kv_suite import KvSuite
 from conformance.probes import RedisResultsProbe
 
 

@@ -42,19 +42,19 @@ def run(code: str, *absent: str) -> subprocess.CompletedProcess[str]:
 
 @pytest.mark.parametrize("name", SUITES)
 def test_a_suite_imports_without_hypothesis(name):
-    done = run(f"import celeriac.testing.{name}", "hypothesis", "_hypothesis_pytestplugin")
+    done = run(f"import celeriac.testing.conformance.{name}", "hypothesis", "_hypothesis_pytestplugin")
     assert done.returncode == 0, done.stderr
 
 
 @pytest.mark.parametrize("name", SUITES)
 def test_a_suite_does_not_load_hypothesis_before_a_test_needs_it(name):
-    done = run(f"import celeriac.testing.{name}; assert 'hypothesis' not in sys.modules")
+    done = run(f"import celeriac.testing.conformance.{name}; assert 'hypothesis' not in sys.modules")
     assert done.returncode == 0, done.stderr
 
 
 @pytest.mark.parametrize("name", SUITES)
 def test_without_pytest_a_suite_names_the_extra_to_install(name):
-    done = run(f"import celeriac.testing.{name}", "pytest")
+    done = run(f"import celeriac.testing.conformance.{name}", "pytest")
     assert "ImportError" in done.stderr
     assert "pip install 'celeriac[testing]'" in done.stderr
 
@@ -63,8 +63,8 @@ def test_without_hypothesis_the_model_test_fails_and_names_the_extra_and_others_
     done = run(
         """
 from celeriac.adapters.memory.backend import MemoryBackend
-from celeriac.testing.backend_suite import BackendSuite
-from celeriac.testing.faults import run_test
+from celeriac.testing.conformance.backend_suite import BackendSuite
+from celeriac.testing.conformance.mutation import run_test
 
 class Mine(BackendSuite):
     adapter = MemoryBackend

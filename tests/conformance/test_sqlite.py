@@ -2,11 +2,11 @@ from pathlib import Path
 
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.adapters.sqlite.broker import SqliteBroker
-from celeriac.testing.backend_suite import BackendSuite
-from celeriac.testing.broker_suite import BrokerSuite
-from celeriac.testing.bus_suite import BusSuite
-from celeriac.testing.joins_suite import JoinsSuite
-from celeriac.testing.kv_suite import KvSuite
+from celeriac.testing.conformance.backend_suite import BackendSuite
+from celeriac.testing.conformance.broker_suite import BrokerSuite
+from celeriac.testing.conformance.bus_suite import BusSuite
+from celeriac.testing.conformance.joins_suite import JoinsSuite
+from celeriac.testing.conformance.kv_suite import KvSuite
 from conformance.probes import SqliteProbe
 
 

@@ -17,8 +17,8 @@ from typing import Any
 
 import pytest
 
-from celeriac.testing.chaos import ChaosPlan, ChaosProgress, run
-from celeriac.testing.chaos.workers import ChaosCluster, ChaosWorkerConfig
+from celeriac.chaos.runner import ChaosPlan, ChaosProgress, run
+from celeriac.chaos.workers import ChaosCluster, ChaosWorkerConfig
 from integration.worker.conftest import SCALE, eventually
 from servers.redis import RedisServer
 
@@ -180,7 +180,7 @@ def test_a_worker_whose_proof_was_ended_while_it_started_ends_too(chaos: Chaos) 
         "parent": int(gone.stdout),
     }
     done = subprocess.run(
-        [sys.executable, "-m", "celeriac", "-A", "celeriac.testing.chaos.app", "worker"],
+        [sys.executable, "-m", "celeriac", "-A", "celeriac.chaos.app", "worker"],
         cwd=chaos.folder,
         env={**os.environ, "CELERIAC_CHAOS": json.dumps(scene)},
         capture_output=True,

@@ -10,7 +10,7 @@ import pytest
 from celeriac import Celeriac, Exchange, Queue
 from celeriac.cli import main
 from celeriac.contrib import migrate
-from celeriac.contrib.testing.worker import start_worker
+from celeriac.testing import start_worker
 from waiting import SCALE
 
 QUICK = {"timeout": 0}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac.testing.chaos import ChaosPlan, as_json, run
+from celeriac.chaos.runner import ChaosPlan, as_json, run
 from integration.worker.conftest import SCALE
 
 from .test_proof_workers import sized

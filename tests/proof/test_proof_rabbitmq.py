@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from celeriac.testing.chaos import ChaosPlan, as_json, run
+from celeriac.chaos.runner import ChaosPlan, as_json, run
 from celeriac.testing.proxy import FaultyProxy
 from integration.worker.conftest import SCALE
 from servers.rabbit import Vhost

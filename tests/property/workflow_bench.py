@@ -10,11 +10,11 @@ from collections import Counter
 
 from celeriac import Celeriac, Task
 from celeriac.canvas import chain, chord, chunks, group
-from celeriac.contrib.testing.crashes import POINTS
-from celeriac.contrib.testing.sandbox import Sandbox
 from celeriac.exceptions import ChordError, WorkerLostError
 from celeriac.model.canvas import is_empty
 from celeriac.result import GroupResult
+from celeriac.testing import Sandbox
+from celeriac.testing.crashes import POINTS
 from property.workflow_meaning import (
     BY_CHORD,
     LOST,

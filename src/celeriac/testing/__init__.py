@@ -1,6 +1,37 @@
-"""Test tools for adapter authors: conformance suites, a simulator and fault injection.
+"""Tools for testing applications that use Celeriac.
 
-The suites `broker_suite`, `backend_suite`, `bus_suite`, `kv_suite`, `joins_suite` and `fault_suite` verify an adapter;
-`celeriac.testing.faults` and `celeriac.testing.clients` hold their helpers. The suites need pytest, and their model
-tests need Hypothesis: ``pip install 'celeriac[testing]'`` installs both. Importing this package loads neither.
+`Sandbox` runs tasks under the test's control, on a simulated clock. `start_worker` runs a real worker on threads of the
+test process, and `TestApp` is an app with a private in-memory broker. None of them needs pytest; the fixtures that
+provide them are declared in `celeriac_pytest`.
+
+Authors of adapters use the suites in `celeriac.testing.conformance`, and the faulty network of `celeriac.testing.proxy`.
 """
+
+from __future__ import annotations
+
+import importlib
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from celeriac.testing.app import TestApp, set_trap, setup_default_app
+    from celeriac.testing.sandbox import Sandbox
+    from celeriac.testing.sent import SentMessage
+    from celeriac.testing.worker import start_worker
+
+__all__ = ["Sandbox", "SentMessage", "TestApp", "set_trap", "setup_default_app", "start_worker"]
+
+_MODULES = {
+    "Sandbox": "sandbox",
+    "SentMessage": "sent",
+    "TestApp": "app",
+    "set_trap": "app",
+    "setup_default_app": "app",
+    "start_worker": "worker",
+}
+
+
+def __getattr__(name: str) -> Any:
+    # Imported on first use: the tools load the worker, which the many client processes of a suite do not need.
+    if name not in _MODULES:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)

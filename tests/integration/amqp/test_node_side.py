@@ -15,7 +15,7 @@ from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.history import Cause, after
 from celeriac.model.message import Ack, Bury, Message, Release, Settlement
-from celeriac.testing.clients import AdapterSpec, ClientProcess, adapter_path, scale, wait_until
+from celeriac.testing.conformance.clients import AdapterSpec, ClientProcess, adapter_path, scale, wait_until
 from celeriac.testing.proxy import FaultyProxy
 from servers.rabbit import PATIENT
 from waiting import limit_s

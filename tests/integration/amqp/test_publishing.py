@@ -26,7 +26,7 @@ from celeriac.adapters.amqp.codec.frames import Method
 from celeriac.adapters.amqp.codec.properties import Properties, encode_properties
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.exceptions import BrokerRejected
-from celeriac.testing.clients import scale
+from celeriac.testing.conformance.clients import scale
 from celeriac.testing.proxy import FaultyProxy
 from servers.rabbit import PATIENT, Rabbit, RabbitServer, Vhost
 

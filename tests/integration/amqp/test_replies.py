@@ -24,7 +24,7 @@ from celeriac.model.context import RunEnvironment
 from celeriac.model.errors import BackendMisconfigured, BackendUnavailable, Ignore
 from celeriac.model.message import Record
 from celeriac.result import GroupResult
-from celeriac.testing.clients import BackgroundCall
+from celeriac.testing.conformance.clients import BackgroundCall
 from celeriac.testing.proxy import FaultyProxy
 from celeriac.wire.records import RecordHead, encode_success
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv

@@ -13,8 +13,8 @@ import pytest
 
 from celeriac import Celeriac, chord, group
 from celeriac.exceptions import BrokerUnavailable, OperationalError, TimeoutError  # noqa: A004 - Celery's name
-from celeriac.testing.clients import BackgroundCall
-from celeriac.testing.fault_suite import FaultTestBase
+from celeriac.testing.conformance.clients import BackgroundCall
+from celeriac.testing.conformance.fault_suite import FaultTestBase
 from integration.worker.conftest import Worker, lines
 from servers import faults
 from servers.sql import sql

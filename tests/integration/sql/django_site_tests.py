@@ -14,9 +14,8 @@ from django_jobs import WAIT_S, app, is_connected, join, note, once, query, wait
 from django_tasks.exceptions import TaskResultDoesNotExist
 
 from celeriac import Celeriac, chord, group
-from celeriac.contrib.testing.sandbox import Sandbox
-from celeriac.contrib.testing.worker import start_worker
 from celeriac.exceptions import BrokerRejected, BrokerUnavailable
+from celeriac.testing import Sandbox, start_worker
 
 # As a module that is imported before the test database exists might do. The connections lead to the real database.
 app.producer.broker()

@@ -14,9 +14,9 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from celeriac import Celeriac, chord, group
-from celeriac.contrib.testing.worker import start_worker
 from celeriac.exceptions import ContentDisallowed, DecodeError, EncodeError
 from celeriac.serialization import unregister
+from celeriac.testing import start_worker
 from integration.values.jobs import CUSTOM, EXAMPLES, SERIALIZERS, describe, make_app, register_custom
 from integration.worker.conftest import Worker
 from waiting import SCALE, eventually

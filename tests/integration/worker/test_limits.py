@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from celeriac import Celeriac
-from celeriac.contrib.testing.worker import start_worker
+from celeriac.testing import start_worker
 
 from .conftest import HERE, SCALE, Worker, eventually, lines
 

@@ -17,7 +17,7 @@ from aiosmtpd.controller import Controller
 from aiosmtpd.smtp import AuthResult
 
 from celeriac import Celeriac, uuid
-from celeriac.contrib.testing.worker import start_worker
+from celeriac.testing import start_worker
 from servers.tls import Authority
 
 from .conftest import SCALE, Worker, eventually

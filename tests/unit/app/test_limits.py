@@ -19,10 +19,10 @@ import pytest
 from django.utils.datastructures import MultiValueDict
 
 from celeriac import Celeriac, group
-from celeriac.contrib.testing.sandbox import Sandbox
 from celeriac.core.limits import digest_of
 from celeriac.exceptions import ImproperlyConfigured, OperationalError
 from celeriac.model.message import Ack, Settlement
+from celeriac.testing import Sandbox
 
 
 @pytest.fixture

@@ -9,8 +9,8 @@ from datetime import datetime, timezone
 import pytest
 
 from celeriac import Celeriac, chain, group, signals, uuid
-from celeriac.contrib.testing.sandbox import Sandbox
 from celeriac.exceptions import EncodeError, OperationalError
+from celeriac.testing import Sandbox
 from celeriac.wire.protocol2 import decode_request
 
 

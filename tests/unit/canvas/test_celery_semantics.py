@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from celeriac import Celeriac, chain, chord, group, shared_task, signature
-from celeriac.contrib.testing.sandbox import Sandbox
 from celeriac.exceptions import ChordError, EncodeError, TaskRevokedError, TimeoutError  # noqa: A004
+from celeriac.testing import Sandbox
 
 in_sandbox = pytest.mark.parametrize("jobs", ["stored", "embedded"], indirect=True)
 

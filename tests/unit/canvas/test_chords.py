@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from celeriac.canvas import chain, chord, group
-from celeriac.contrib.testing.sandbox import Sandbox
 from celeriac.core.engine.effects import FinalState
 from celeriac.exceptions import BackendUnavailable, ChordError, Ignore, Reject
 from celeriac.execution import chords
 from celeriac.model.context import RunEnvironment
 from celeriac.model.message import Release, Settlement
+from celeriac.testing import Sandbox
 from celeriac.wire.protocol2 import decode_request
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.execute import perform

@@ -9,10 +9,10 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac.cli import main
-from celeriac.contrib.testing.sandbox import Sandbox
 from celeriac.logs.setup import LogOptions, setup_logs
 from celeriac.logs.tasks import task_received
 from celeriac.model.message import Head
+from celeriac.testing import Sandbox
 
 
 @pytest.mark.parametrize("as_json", [False, True])

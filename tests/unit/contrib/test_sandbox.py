@@ -10,8 +10,8 @@ from unittest.mock import ANY
 import pytest
 
 from celeriac import Celeriac, chain, exceptions, group
-from celeriac.contrib.testing.sandbox import Sandbox
 from celeriac.exceptions import SoftTimeLimitExceeded, TaskRevokedError, WorkerLostError
+from celeriac.testing import Sandbox
 
 
 @pytest.fixture
@@ -132,7 +132,7 @@ def test_a_coroutine_may_wait_for_what_another_one_sends_later(app, sandbox):
 
 
 def test_a_task_that_sends_itself_for_ever_is_found_out(app, sandbox, monkeypatch):
-    monkeypatch.setattr("celeriac.contrib.testing.sandbox._RUNS_MAX", 50)
+    monkeypatch.setattr("celeriac.testing.sandbox._RUNS_MAX", 50)
 
     @app.task
     def again():

@@ -6,7 +6,7 @@ import gc
 import os
 
 from celeriac import Celeriac
-from celeriac.contrib.testing.worker import start_worker
+from celeriac.testing import start_worker
 from waiting import eventually
 
 

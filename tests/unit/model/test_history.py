@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from celeriac import Celeriac
-from celeriac.contrib.testing.sandbox import Sandbox
 from celeriac.model.history import Cause, after, attempt_of, cause_of
 from celeriac.model.message import Delivery, Message, Receipt, history_of
+from celeriac.testing import Sandbox
 
 
 @pytest.mark.parametrize("cause", [each for each in Cause if each])

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from msgspec import structs
 
-from celeriac.testing.chaos.tasks import ChaosTaskRun
-from celeriac.testing.chaos.verdict import (
+from celeriac.chaos.tasks import ChaosTaskRun
+from celeriac.chaos.verdict import (
     ClaimInterval,
     Completion,
     Evidence,

@@ -7,8 +7,8 @@ import pytest
 from celeriac import Celeriac
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.memory.store import discard_memory_store, get_memory_store
-from celeriac.contrib.testing.clock import SandboxClock
 from celeriac.core.engine.effects import ReleasePermits, RequestPermits
+from celeriac.testing.clock import SandboxClock
 from celeriac.worker.node.permits import LimitKeys, PermitStore
 
 LEASE_S = 6.0

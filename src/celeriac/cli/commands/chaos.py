@@ -16,14 +16,14 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from celeriac.chaos.runner import SUPPORTED_SCHEMES, ChaosOutcome, ChaosPlan, ChaosProgress, as_json, run
+from celeriac.chaos.tasks import TASKS_OF_POOL
+from celeriac.chaos.workers import COMMAND, ChaosError
 from celeriac.cli.command import CliCommand, DeferredRun
 from celeriac.cli.failure import EXIT_FAILED, EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, load_app, notice
 from celeriac.model.urls import parse_url
 from celeriac.settings.adapters import broker_url
-from celeriac.testing.chaos import SUPPORTED_SCHEMES, ChaosOutcome, ChaosPlan, ChaosProgress, as_json, run
-from celeriac.testing.chaos.tasks import TASKS_OF_POOL
-from celeriac.testing.chaos.workers import COMMAND, ChaosError
 
 if TYPE_CHECKING:
     from rich.console import Console

@@ -1,1 +1,1 @@
-"""Tools for testing applications that use Celeriac: a sandbox and an in-process worker."""
+"""Celery's import paths for the tools in `celeriac.testing`; re-exports only."""

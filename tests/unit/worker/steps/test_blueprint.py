@@ -8,8 +8,8 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac.bootsteps import TERMINATE, Blueprint, StartStopStep, Step
-from celeriac.contrib.testing.worker import start_worker
 from celeriac.exceptions import ImproperlyConfigured
+from celeriac.testing import start_worker
 
 
 class Service:

@@ -11,7 +11,7 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac.bootsteps import ConsumerStep, MessageConsumer, StartStopStep
-from celeriac.contrib.testing.worker import start_worker
+from celeriac.testing import start_worker
 from celeriac.worker.steps.hub import NOTIFICATIONS_MAX, Hub
 from waiting import eventually
 

@@ -1,9 +1,9 @@
-"""`celeriac.contrib.testing.app`, with a `TestApp` that is a `celery.Celery`."""
+"""`celeriac.testing.app`, with a `TestApp` that is a `celery.Celery`."""
 
 from typing import Any
 
-from celeriac.contrib.testing import app as _native
-from celeriac.contrib.testing.app import *  # noqa: F403
+from celeriac.testing import app as _native
+from celeriac.testing.app import *  # noqa: F403
 from celery.app.base import Celery
 from celery.app.log import Logging
 

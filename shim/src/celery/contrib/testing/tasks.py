@@ -1,3 +1,3 @@
-"""An alias of `celeriac.contrib.testing.tasks`."""
+"""An alias of `celeriac.testing.tasks`."""
 
-from celeriac.contrib.testing.tasks import *  # noqa: F403
+from celeriac.testing.tasks import *  # noqa: F403

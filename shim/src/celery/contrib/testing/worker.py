@@ -1,4 +1,4 @@
-"""`celeriac.contrib.testing.worker`, and the worker class of Celery's module."""
+"""`celeriac.testing.worker`, and the worker class of Celery's module."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ import threading
 from typing import Any
 
 from celeriac.app.worker import AppWorker
-from celeriac.contrib.testing.worker import *  # noqa: F403
-from celeriac.contrib.testing.worker import test_worker_started
+from celeriac.testing.worker import *  # noqa: F403
+from celeriac.testing.worker import test_worker_started
 
 WORKER_LOGLEVEL = os.environ.get("WORKER_LOGLEVEL", "error")
 _START_TIMEOUT_S = 60.0

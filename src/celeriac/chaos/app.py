@@ -1,0 +1,21 @@
+"""The app that chaos test workers run: ``celeriac -A celeriac.chaos.app worker``."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+
+from celeriac.chaos.tasks import CONFIG_VARIABLE, make_app
+from celeriac.runtime.system import die_with_parent
+
+_CHILD_COMMAND = "worker-child"
+"""Appears in the command line of a child started by exec, whose parent is the worker's main process."""
+
+_config = json.loads(os.environ[CONFIG_VARIABLE])
+if _CHILD_COMMAND not in sys.argv:
+    # This is the main process, and its children exit with it. Tying it to the chaos process means that killing the
+    # test leaves no workers behind, not even one that was still starting.
+    die_with_parent(_config["parent"])
+
+app = make_app(_config["url"], _config["queue"], _config["folder"], _config["settings"])

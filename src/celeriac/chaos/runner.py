@@ -1,0 +1,399 @@
+"""The chaos test: run many tasks on several workers while killing their processes at random.
+
+`run` sends tasks to a dedicated queue. Until all tasks are done, it repeatedly kills a process of a random worker with
+SIGKILL and restarts dead workers. Then `celeriac.chaos.verdict` compares the results that a client reads, the
+store's audit log and the tasks' own run logs.
+
+- *Lost*: an accepted task that has no final state once all activity has stopped, or that was given up without having
+  been killed three times.
+- *Completed twice*: a task for which more than one final record was committed. The store keeps only one, so the audit
+  log counts them as they are written, using SQLite triggers or the server's own reports.
+- *Silently repeated*: a task that was restarted more often than the workers logged.
+- *Recovery*: the time from the kill of a process until every task that it held is running again or done; see
+  `celeriac.chaos.verdict.recoveries`.
+"""
+
+from __future__ import annotations
+
+import json
+import random
+import secrets
+import shutil
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any
+
+from msgspec import Struct
+
+from celeriac.adapters.base.audit import AuditLog, RecordEntry
+from celeriac.adapters.sqlite.audit import SqliteAuditLog
+from celeriac.adapters.sqlite.connection import database_path
+from celeriac.adapters.table import AMQP_SCHEMES, broker_row
+from celeriac.app.base import Celeriac
+from celeriac.chaos.tasks import TASKS_OF_POOL, make_app, read_run_logs
+from celeriac.chaos.verdict import ChaosReport, ClaimInterval, Completion, Evidence, FinalResult, judge
+from celeriac.chaos.workers import COMMAND, ChaosCluster, ChaosError, ChaosWorkerConfig
+from celeriac.model.errors import CeleriacError
+from celeriac.model.message import Record
+from celeriac.model.states import READY_STATES
+from celeriac.wire.records import decode_record
+
+_REDIS = frozenset({"redis", "rediss", "valkey", "valkeys", "redis+socket", "unix"})
+_MYSQL_DRIVERS = ("", "+pymysql", "+mysqldb")
+_DRIVERS = {"postgresql": ("", "+psycopg", "+psycopg2"), "mysql": _MYSQL_DRIVERS, "mariadb": _MYSQL_DRIVERS}
+_SQL = frozenset(
+    f"{prefix}{name}{driver}"
+    for prefix in ("", "sqla+", "sqlalchemy+")
+    for name, drivers in _DRIVERS.items()
+    for driver in drivers
+)
+SUPPORTED_SCHEMES = frozenset({"sqlite"}) | _SQL | _REDIS | frozenset(AMQP_SCHEMES)
+"""URL schemes of the stores that have an audit log, which the chaos test needs."""
+_BATCH = 500
+"""Tasks per `app.batch()`, typical of a busy client."""
+_READ = 500
+_POLL_S = 0.05
+_COUNT_EACH_S = 0.25
+_STALLED_S = 2.0
+"""After this long without a completion, check whether any messages are left."""
+_LINGER_S = 0.5
+"""How long workers keep running after all tasks are done, so that late duplicates are detected."""
+_HELD_S = 8.0
+"""On RabbitMQ, how long to wait after the last kill.
+
+Messages in a dead worker's hold queue are redelivered even if their tasks have finished by then.
+"""
+_JITTER = (0.5, 1.5)
+
+
+class ChaosPlan(Struct, frozen=True):
+    """Parameters of a chaos test.
+
+    Attributes:
+        url: The store to use; the test creates its own queue there. If empty, a SQLite file in a temporary folder.
+        patience_s: After this many seconds without a completion, the unfinished tasks count as lost.
+    """
+
+    tasks: int = 50_000
+    workers: int = 8
+    concurrency: int = 2
+    pool: str = "prefork"
+    kill_each_s: float = 1.0
+    task_s: float = 0.01
+    """Mean task duration in seconds. Durations are uniform between zero and twice this value."""
+    backlog: int | None = None
+    """Maximum number of sent but unfinished tasks. None sends all tasks at once."""
+    recovery_max_s: float = 10.0
+    patience_s: float = 60.0
+    seed: int = 0
+    url: str = ""
+    command: tuple[str, ...] = COMMAND
+    """The part of the worker command that precedes ``-A ... worker``."""
+    settings: Mapping[str, Any] = {}
+    """Additional app settings."""
+    keep: bool = False
+    """Keep the folder with the logs and the SQLite database, if any. It is always kept after a failure."""
+
+
+class ChaosProgress(Struct, frozen=True):
+    """Progress of a running chaos test."""
+
+    sent: int
+    done: int
+    tasks: int
+    kills: int
+    elapsed_s: float
+
+
+class ChaosOutcome(Struct, frozen=True):
+    """The report of a chaos test and, if it was kept, the folder with its logs."""
+
+    report: ChaosReport
+    folder: str = ""
+
+
+def run(plan: ChaosPlan, watch: Callable[[ChaosProgress], object] = lambda _progress: None) -> ChaosOutcome:
+    """Run a chaos test in the calling thread.
+
+    Worker processes are always cleaned up. Files are deleted unless the report shows a failure or `plan.keep` is set.
+
+    Args:
+        plan: The test parameters.
+        watch: Progress callback, called several times a second.
+
+    Raises:
+        ChaosError: The test cannot be run.
+    """
+    folder = tempfile.mkdtemp(prefix="celeriac-chaos-")
+    keep = False
+    try:
+        report = _ChaosRun(plan, folder, watch).run()
+        keep = plan.keep or not report.passed
+    finally:
+        if not keep:
+            shutil.rmtree(folder, ignore_errors=True)
+    return ChaosOutcome(report, folder if keep else "")
+
+
+class _ChaosRun:
+    def __init__(self, plan: ChaosPlan, folder: str, watch: Callable[[ChaosProgress], object]) -> None:
+        self._plan = plan
+        self._folder = folder
+        self._watch = watch
+        self._rng = random.Random(plan.seed)
+        # Not derived from the seed, because two tests may share a store.
+        mark = f"chaos-{secrets.token_hex(4)}"
+        self._mark = f"{mark}-"
+        self._ids = [f"{self._mark}{number:08d}" for number in range(plan.tasks)]
+        url, self._audit_log = _make_audit_log(plan.url or f"sqlite:///{folder}/chaos.db", self._mark, self._ids)
+        self._config = ChaosWorkerConfig(
+            url=url,
+            queue=mark,
+            folder=folder,
+            options=_worker_options(plan),
+            command=plan.command,
+            settings=plan.settings,
+        )
+        self._began_at = time.monotonic()
+        # Audit log timestamps use the wall clock.
+        self._wall_s = time.time() - self._began_at
+
+    def run(self) -> ChaosReport:
+        """Run the test from an empty queue to the report."""
+        config = self._config
+        with ExitStack() as stack:
+            app = make_app(config.url, config.queue, config.folder, config.settings)
+            stack.callback(app.close)
+            # Opening a broker creates the store. The SQLite audit log needs its tables.
+            broker = app.make_broker()
+            broker.open()
+            broker.close()
+            self._audit_log.open()
+            stack.callback(self._close_audit_log)
+            cluster = ChaosCluster(config, self._plan.workers)
+            stack.callback(cluster.kill_all)
+            cluster.await_ready()
+            self._began_at = time.monotonic()
+            producer = _Producer(app, self._ids, self._plan, self._rng.random(), self._audit_log.reply_to)
+            stack.callback(producer.stop)
+            self._kill_until_done(cluster, producer)
+            duration_s = time.monotonic() - self._began_at
+            problems: list[str] = []
+            if down := cluster.await_up():
+                problems.append(f"{down} workers did not restart")
+            held_s = (
+                cluster.kills[-1].at + _HELD_S - time.monotonic()
+                if cluster.kills and broker_row(config.url).name == "amqp"
+                else 0.0
+            )
+            _sleep(max(_LINGER_S, held_s))
+            if left_behind := cluster.stop():
+                problems.append(f"{left_behind} worker processes were left behind")
+            if cluster.unexpected_exits:
+                problems.append(f"{cluster.unexpected_exits} workers exited without being killed")
+            return judge(self._evidence(app, cluster, duration_s, problems), self._plan.recovery_max_s)
+
+    def _close_audit_log(self) -> None:
+        # If the store itself failed, that error has already been reported.
+        with suppress(CeleriacError):
+            if self._plan.url:
+                self._audit_log.erase(self._config.queue)
+            self._audit_log.close()
+
+    def _kill_until_done(self, cluster: ChaosCluster, producer: _Producer) -> None:
+        """Kill processes until all tasks are done or progress stops. Raises ChaosError, also if sending failed."""
+        plan = self._plan
+        kill_at = time.monotonic() + self._next_kill_s()
+        moved_at = counted_at = 0.0
+        done = -1
+        while True:
+            now = time.monotonic()
+            if now >= kill_at:
+                cluster.kill_one(self._rng)
+                kill_at = now + self._next_kill_s()
+            cluster.restart_dead()
+            if now - counted_at >= _COUNT_EACH_S:
+                counted_at = now
+                before, done = done, self._audit_log.completed()
+                if done != before or moved_at == 0.0:
+                    moved_at = now
+                self._watch(ChaosProgress(producer.sent, done, plan.tasks, len(cluster.kills), now - self._began_at))
+                still_s = now - moved_at
+                # Lost tasks never finish, and must not fill the backlog and block the remaining sends.
+                producer.done = max(
+                    producer.done, producer.sent if still_s > _STALLED_S and not self._audit_log.waiting() else done
+                )
+                if (
+                    producer.finished()
+                    and (done >= plan.tasks or still_s > _STALLED_S)
+                    and self._audit_log.waiting() == 0
+                ):
+                    return
+                if still_s > plan.patience_s:
+                    return
+            _sleep(_POLL_S)
+
+    def _next_kill_s(self) -> float:
+        return self._plan.kill_each_s * self._rng.uniform(*_JITTER)
+
+    def _evidence(self, app: Celeriac, cluster: ChaosCluster, duration_s: float, problems: list[str]) -> Evidence:
+        if damage := self._audit_log.damage():
+            problems.append(f"the store is damaged: {damage}")
+        return Evidence(
+            ids=self._ids,
+            finals=_final_results_from_replies(self._audit_log.records())
+            if self._audit_log.reply_to
+            else _read_final_results(app, self._ids),
+            runs=list(read_run_logs(self._folder)),
+            kills=cluster.kills,
+            claims=self._claims(),
+            completions=[
+                Completion(entry.id, entry.state, entry.at - self._wall_s)
+                for entry in self._audit_log.records()
+                if entry.state in READY_STATES
+            ],
+            duration_s=duration_s,
+            waiting=self._audit_log.waiting(),
+            problems=tuple(problems),
+            may_repeat=bool(self._audit_log.reply_to),
+            warned=cluster.warned(),
+        )
+
+    def _claims(self) -> list[ClaimInterval]:
+        held: dict[str, ClaimInterval] = {}
+        found: list[ClaimInterval] = []
+        for entry in self._audit_log.claims():
+            at = entry.at - self._wall_s
+            before = held.pop(entry.id, None)
+            if before is not None:
+                found.append(ClaimInterval(before.id, before.node, before.from_at, at))
+            if entry.node is not None:
+                held[entry.id] = ClaimInterval(entry.id, entry.node, at)
+        return found + list(held.values())
+
+
+def _make_audit_log(url: str, mark: str, ids: Sequence[str]) -> tuple[str, AuditLog]:
+    """Return the URL for the workers, which run in another directory, and the store's audit log."""
+    scheme = url.partition(":")[0]
+    id_length = len(ids[0]) if ids else 0
+    if scheme == "sqlite":
+        path = str(Path(database_path(url)).absolute())
+        return f"sqlite:///{path}", SqliteAuditLog(path, mark, id_length)
+    if scheme in _SQL:
+        from celeriac.adapters.sql.audit import SqlAuditLog  # loads SQLAlchemy
+
+        return url, SqlAuditLog(url, mark)
+    if scheme in _REDIS:
+        from celeriac.adapters.redis.audit import RedisAuditLog  # loads the driver
+
+        return url, RedisAuditLog(url, mark, id_length)
+    if scheme in AMQP_SCHEMES:
+        from celeriac.adapters.amqp.audit import AmqpAuditLog  # loads the codec
+
+        return url, AmqpAuditLog(url, mark, len(ids))
+    raise ChaosError(
+        f"chaos cannot detect duplicate completions on {scheme}; use SQLite, PostgreSQL, MySQL, Redis or RabbitMQ"
+    )
+
+
+def _worker_options(plan: ChaosPlan) -> tuple[str, ...]:
+    """Return worker options that give every pool the same concurrency."""
+    pools = "prefork,asyncio" if plan.pool == "mixed" else plan.pool
+    slots = ("--async-slots", str(plan.concurrency)) if "asyncio" in pools else ()
+    return ("-P", pools, "-c", str(plan.concurrency), *slots)
+
+
+def _sleep(seconds: float) -> None:
+    threading.Event().wait(seconds)
+
+
+def _read_final_results(app: Celeriac, ids: Sequence[str]) -> dict[str, FinalResult]:
+    """Read the final results of the finished tasks from the backend, as a client would."""
+    backend = app.make_backend()
+    assert backend is not None, "the chaos app has a result backend"
+    finals: dict[str, FinalResult] = {}
+    backend.open()
+    try:
+        for start in range(0, len(ids), _READ):
+            for record in backend.read(ids[start : start + _READ]):
+                if record is not None and record.state in READY_STATES:
+                    result = decode_record(record).result
+                    finals[record.id] = FinalResult(record.state, result if isinstance(result, str) else "")
+    finally:
+        backend.close()
+    return finals
+
+
+def _final_results_from_replies(records: Sequence[RecordEntry]) -> dict[str, FinalResult]:
+    """Return the first final result of each task, for backends that send results to the caller."""
+    finals: dict[str, FinalResult] = {}
+    for entry in records:
+        if entry.state in READY_STATES and entry.id not in finals:
+            result = decode_record(Record(entry.id, entry.state, entry.payload)).result
+            finals[entry.id] = FinalResult(entry.state, result if isinstance(result, str) else "")
+    return finals
+
+
+class _Producer(threading.Thread):
+    """Thread that sends all tasks while the workers run."""
+
+    def __init__(self, app: Celeriac, ids: Sequence[str], plan: ChaosPlan, seed: float, reply_to: str) -> None:
+        super().__init__(name="chaos-sender", daemon=True)
+        self._app = app
+        self._ids = ids
+        self._reply_to = reply_to or None
+        self._task_s = plan.task_s
+        self._names = TASKS_OF_POOL[plan.pool]
+        self._rng = random.Random(seed)
+        self._stopping = threading.Event()
+        self._error: BaseException | None = None
+        self._backlog = plan.backlog or len(ids)
+        self.sent = 0
+        self.done = 0
+        """Number of tasks that no longer count towards the backlog."""
+        self.start()
+
+    def run(self) -> None:
+        """Send tasks until all are sent or `stop` is called."""
+        try:
+            tasks = [self._app.tasks[name] for name in self._names]
+            while self.sent < len(self._ids) and not self._stopping.is_set():
+                end = min(self.sent + _BATCH, self.done + self._backlog, len(self._ids))
+                if end == self.sent:
+                    self._stopping.wait(_POLL_S)
+                with self._app.batch():
+                    for number, task_id in enumerate(self._ids[self.sent : end], self.sent):
+                        seconds = round(self._rng.uniform(0.0, 2 * self._task_s), 6)
+                        tasks[number % len(tasks)].apply_async((seconds,), task_id=task_id, reply_to=self._reply_to)
+                self.sent = end
+        except BaseException as exc:  # noqa: BLE001 - raised again in the main thread
+            self._error = exc
+
+    def finished(self) -> bool:
+        """Return whether all tasks are sent. Raises ChaosError if sending failed."""
+        if self._error is not None:
+            raise ChaosError(f"sending failed: {self._error}") from self._error
+        return self.sent == len(self._ids)
+
+    def stop(self) -> None:
+        """Stop before the next batch. Idempotent."""
+        self._stopping.set()
+        self.join(30.0)
+
+
+def as_json(outcome: ChaosOutcome, plan: ChaosPlan) -> str:
+    """Return the report, the seed and the folder as one JSON object."""
+    report = outcome.report
+    return json.dumps(
+        {
+            "passed": report.passed,
+            **{name: getattr(report, name) for name in report.__struct_fields__},
+            "seed": plan.seed,
+            "folder": outcome.folder,
+        },
+        indent=2,
+    )

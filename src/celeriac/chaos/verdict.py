@@ -1,0 +1,291 @@
+"""Evaluation of a chaos test. Pure functions without I/O.
+
+Three independent sources are used. The results that a client reads show whether a task is done. The store's audit log
+shows how often its completion was recorded. The tasks' own run logs show what ran and when. The test also fails if
+these sources contradict each other.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Literal
+
+from msgspec import Struct
+
+from celeriac.chaos.tasks import ChaosTaskRun
+from celeriac.model.states import READY_STATES, SUCCESS
+
+KillKind = Literal["main", "node", "child"]
+CRASHES_MAX = 3
+"""Default number of crashes after which a task is dead-lettered. A task given up earlier counts as lost."""
+_SHOWN = 5
+_NEVER = math.inf
+
+
+class ProcessKill(Struct, frozen=True):
+    """The kill of one process."""
+
+    at: float
+    kind: KillKind
+    pid: int
+    main: int
+    """Process id of the worker's main process."""
+
+
+class ClaimInterval(Struct, frozen=True):
+    """The period during which a node had a task claimed. `until_at` is infinite if the claim never ended."""
+
+    id: str
+    node: int
+    from_at: float
+    until_at: float = _NEVER
+
+
+class Completion(Struct, frozen=True):
+    """The commit of a final record."""
+
+    id: str
+    state: str
+    at: float
+
+
+class FinalResult(Struct, frozen=True):
+    """A finished task as a client reads it: its state and the name of the run that produced the result."""
+
+    state: str
+    run: str = ""
+
+
+class Evidence(Struct, frozen=True):
+    """All observations of a chaos test. All timestamps use the same clock."""
+
+    ids: Sequence[str]
+    finals: Mapping[str, FinalResult]
+    runs: Sequence[ChaosTaskRun]
+    kills: Sequence[ProcessKill]
+    claims: Sequence[ClaimInterval]
+    completions: Sequence[Completion]
+    duration_s: float
+    waiting: int = 0
+    """Number of messages left in the queue after progress stopped."""
+    problems: tuple[str, ...] = ()
+    """Problems unrelated to individual tasks, such as leftover processes or a damaged database."""
+    may_repeat: bool = False
+    """Whether repeated completions are allowed, because results are not committed with the acknowledgement."""
+    warned: Mapping[str, int] | None = None
+    """How often the workers' logs name each task as repeated, or possibly repeated. None if they were not read."""
+
+
+class Recovery(Struct, frozen=True):
+    """The number of tasks that a kill affected, and the time until all of them had restarted or finished."""
+
+    kill: ProcessKill
+    tasks: int
+    took_s: float
+
+
+class ChaosReport(Struct, frozen=True):
+    """The result of a chaos test."""
+
+    sent: int
+    succeeded: int
+    lost: int
+    doubled: int
+    given_up: int
+    """Tasks dead-lettered after being killed three times. This is a correct final state."""
+    may_repeat: bool
+    """Whether `doubled` is acceptable, because results and messages are not in the same store."""
+    repeated: int
+    """Tasks that started more than once, as tasks interrupted by a kill do."""
+    runs_more: int
+    kills: dict[str, int]
+    kills_felt: int
+    """Kills of a process that had unfinished tasks."""
+    recovery_p50_s: float | None
+    recovery_p99_s: float | None
+    recovery_worst_s: float | None
+    duration_s: float
+    problems: tuple[str, ...]
+    """The reasons for failure. Empty if the test passed."""
+
+    @property
+    def passed(self) -> bool:
+        """Whether the guarantees held and at least one kill affected a task."""
+        return not self.problems
+
+
+def judge(evidence: Evidence, recovery_max_s: float) -> ChaosReport:
+    """Evaluate the evidence. The test fails as inconclusive if no killed process had unfinished tasks."""
+    begun = _count(run.id for run in evidence.runs)
+    completed = _count(one.id for one in evidence.completions)
+    lost = [each for each in evidence.ids if _is_lost(evidence.finals.get(each), begun.get(each, 0))]
+    doubled = [each for each in evidence.ids if completed.get(each, 0) > 1]
+    succeeded = sum(final.state == SUCCESS for final in evidence.finals.values())
+    took = recoveries(evidence)
+    times = sorted(one.took_s for one in took)
+    p99 = _percentile(times, 0.99)
+    problems = [
+        *_format_problem("lost", lost),
+        *([] if evidence.may_repeat else _format_problem("completed twice", doubled)),
+        *_format_problem("started again without a warning in the log", _silent_repeats(evidence, begun)),
+        *_contradictions(evidence, completed),
+        *evidence.problems,
+    ]
+    if evidence.waiting:
+        problems.append(f"{evidence.waiting} messages are left in the queue")
+    if not took:
+        problems.append("nothing is proven: no process that had work was killed; send more tasks, or kill more often")
+    if p99 is not None and p99 >= recovery_max_s:
+        problems.append(f"recovery p99 is {p99:.2f} s, not below {recovery_max_s:g} s")
+    return ChaosReport(
+        sent=len(evidence.ids),
+        succeeded=succeeded,
+        lost=len(lost),
+        doubled=len(doubled),
+        given_up=len(evidence.finals) - succeeded - sum(each in evidence.finals for each in lost),
+        may_repeat=evidence.may_repeat,
+        repeated=sum(count > 1 for count in begun.values()),
+        runs_more=sum(begun.values()) - len(begun),
+        kills=_count(kill.kind for kill in evidence.kills),
+        kills_felt=len(took),
+        recovery_p50_s=_percentile(times, 0.5),
+        recovery_p99_s=p99,
+        recovery_worst_s=times[-1] if times else None,
+        duration_s=evidence.duration_s,
+        problems=tuple(problems),
+    )
+
+
+def _count(keys: Iterable[str]) -> dict[str, int]:
+    counts: dict[str, int] = {}
+    for key in keys:
+        counts[key] = counts.get(key, 0) + 1
+    return counts
+
+
+def _format_problem(what: str, ids: Sequence[str]) -> list[str]:
+    more = f" and {len(ids) - _SHOWN} more" if len(ids) > _SHOWN else ""
+    return [f"{what}: {', '.join(ids[:_SHOWN])}{more}"] if ids else []
+
+
+def _is_lost(final: FinalResult | None, begun: int) -> bool:
+    """Return whether a task has no final result, or was given up after fewer than `CRASHES_MAX` starts."""
+    return final is None or final.state not in READY_STATES or (final.state != SUCCESS and begun < CRASHES_MAX)
+
+
+def _silent_repeats(evidence: Evidence, begun: Mapping[str, int]) -> list[str]:
+    """Return the tasks that were started again more often than the logs say."""
+    warned = evidence.warned
+    return [] if warned is None else [each for each, count in begun.items() if count - 1 > warned.get(each, 0)]
+
+
+def _contradictions(evidence: Evidence, completed: Mapping[str, int]) -> list[str]:
+    """Describe disagreements between the sources, which mean that the measurement or the store is wrong."""
+    ended: dict[str, set[str]] = defaultdict(set)
+    for run in evidence.runs:
+        if run.ended_at is not None:
+            ended[run.id].add(run.name)
+    unfounded = [
+        task_id
+        for task_id, final in evidence.finals.items()
+        if final.state == SUCCESS and final.run not in ended.get(task_id, ())
+    ]
+    unseen = [task_id for task_id in evidence.finals if task_id not in completed]
+    return [
+        *_format_problem("a result that no run has returned", unfounded),
+        *_format_problem("a result whose record is missing from the audit log", unseen),
+    ]
+
+
+def _percentile(ordered: Sequence[float], part: float) -> float | None:
+    """Return the nearest-rank percentile: always an observed value, and the maximum for small samples."""
+    return ordered[max(0, math.ceil(part * len(ordered)) - 1)] if ordered else None
+
+
+def recoveries(evidence: Evidence) -> list[Recovery]:
+    """Return the recovery time for each kill of a process that had unfinished tasks.
+
+    The recovery time is the longest gap, over those tasks, between the kill and the task's next start or final commit.
+
+    A killed child affects the tasks that it had started. A killed node or main process affects all tasks that the
+    worker had started or claimed. Two cases are ambiguous and are resolved conservatively, which can only lengthen a
+    gap:
+
+    - A claimed task with no logged start may have been queued in the killed child, so a child's kill counts all such
+      tasks of its worker.
+    - A node that never started a task cannot be attributed to a worker, so its claims count for every kill.
+    """
+    moments = _Timeline(evidence)
+    owners = _owners(evidence)
+    found: list[Recovery] = []
+    for kill in evidence.kills:
+        had = moments.running(kill) | {
+            claim.id
+            for claim in evidence.claims
+            if claim.from_at <= kill.at < claim.until_at and owners.get(claim.node, kill.main) == kill.main
+        }
+        had -= moments.running_elsewhere(kill)
+        gaps = [gap for task_id in had if (gap := moments.gap_s(task_id, kill.at)) is not None]
+        if gaps:
+            found.append(Recovery(kill, len(gaps), max(gaps)))
+    return found
+
+
+def _owners(evidence: Evidence) -> dict[int, int]:
+    """Map each node to its worker's main process, using the runs that started while the node had their task claimed."""
+    claims: dict[str, list[ClaimInterval]] = defaultdict(list)
+    for claim in evidence.claims:
+        claims[claim.id].append(claim)
+    owners: dict[int, int] = {}
+    for run in evidence.runs:
+        for claim in claims.get(run.id, ()):
+            if claim.from_at <= run.begun_at < claim.until_at:
+                owners.setdefault(claim.node, run.main)
+    return owners
+
+
+class _Timeline:
+    """Index of when each task started and finished, and in which process it ran."""
+
+    def __init__(self, evidence: Evidence) -> None:
+        self._begun: dict[str, list[float]] = defaultdict(list)
+        self._runs_of_main: dict[int, list[ChaosTaskRun]] = defaultdict(list)
+        for run in evidence.runs:
+            self._begun[run.id].append(run.begun_at)
+            self._runs_of_main[run.main].append(run)
+        for moments in self._begun.values():
+            moments.sort()
+        self._done: dict[str, float] = {}
+        for one in evidence.completions:
+            self._done.setdefault(one.id, one.at)
+        self._died = {kill.pid: kill.at for kill in reversed(evidence.kills)}
+
+    def running(self, kill: ProcessKill) -> set[str]:
+        """Return the tasks running in the killed child, or in any child if the node or main process was killed."""
+        return {run.id for run in self._open(kill) if kill.kind != "child" or run.pid == kill.pid}
+
+    def running_elsewhere(self, kill: ProcessKill) -> set[str]:
+        """Return the tasks running in other children of the same worker, which the kill did not affect."""
+        if kill.kind != "child":
+            return set()
+        return {run.id for run in self._open(kill) if run.pid != kill.pid and self._died.get(run.pid, _NEVER) > kill.at}
+
+    def _open(self, kill: ProcessKill) -> list[ChaosTaskRun]:
+        return [
+            run
+            for run in self._runs_of_main.get(kill.main, ())
+            if run.begun_at <= kill.at and (run.ended_at is None or run.ended_at > kill.at)
+        ]
+
+    def gap_s(self, task_id: str, at: float) -> float | None:
+        """Return the seconds from `at` to the task's next start or completion, or None if it was already done."""
+        done_at = self._done.get(task_id, _NEVER)
+        if done_at <= at:
+            return None
+        begun = self._begun.get(task_id, [])
+        index = bisect_left(begun, at)
+        again_at = begun[index] if index < len(begun) else _NEVER
+        return min(done_at, again_at) - at

@@ -1,1 +1,0 @@
-"""Parts of `celeriac.testing.backend_suite`."""

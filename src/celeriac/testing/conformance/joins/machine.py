@@ -1,0 +1,73 @@
+"""Hypothesis state machine that applies the same operations to a chord store and a model, and compares them."""
+
+from __future__ import annotations
+
+from typing import Any, ClassVar
+
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, precondition, rule
+
+from celeriac.model.chords import Header, Whole
+from celeriac.testing.conformance.joins.base import HOUR_S, JoinsTestBase, entries_of
+from celeriac.testing.conformance.joins.loops import part
+
+_GROUPS = ("g", "h")
+_INDEXES = {"a": 0, "b": 1, "c": 2, "d": None}
+_a_group = st.sampled_from(_GROUPS)
+_a_task = st.sampled_from(tuple(_INDEXES))
+
+
+class _Model:
+    def __init__(self) -> None:
+        self.size: int | None = None
+        self.more: set[str] = set()
+        self.counted: set[str] = set()
+        self.completed_by = ""
+
+
+class JoinsMachine(RuleBasedStateMachine):
+    """One random operation sequence on a fresh store."""
+
+    suite: ClassVar[JoinsTestBase]
+    """The suite instance that creates the stores."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.joins: Any = self.suite.make_joins(self.suite.fresh_url())
+        self.joins.open()
+        self.model = {group: _Model() for group in _GROUPS}
+
+    def teardown(self) -> None:
+        """Close the store."""
+        self.joins.close()
+
+    @rule(groups=st.lists(_a_group, min_size=1, unique=True))
+    def expect(self, groups: list[str]) -> None:
+        """Register chords, always with the same size."""
+        self.joins.expect([Header(group, 3, group.encode(), HOUR_S) for group in groups])
+        for group in groups:
+            self.model[group].size = 3
+
+    @rule(group=_a_group, task=_a_task)
+    def enlarge(self, group: str, task: str) -> None:
+        """Enlarge a chord. Each task id counts once."""
+        self.joins.enlarge(group, task, HOUR_S)
+        self.model[group].more.add(task)
+
+    @rule(group=_a_group, task=_a_task)
+    def join(self, group: str, task: str) -> None:
+        """Record a header result. Only the task that completes the chord receives all results."""
+        model = self.model[group]
+        if not model.completed_by:
+            model.counted.add(task)
+            if model.size is not None and len(model.counted) >= model.size + len(model.more):
+                model.completed_by = task
+        expected = Whole(entries_of(sorted(model.counted)), group.encode()) if model.completed_by == task else None
+        assert self.joins.join(part(group, task, _INDEXES[task])) == expected
+
+    @precondition(lambda self: self.joins.facts.durability != "none")
+    @rule()
+    def reopen(self) -> None:
+        """Close and reopen the store."""
+        self.joins.close()
+        self.joins.open()

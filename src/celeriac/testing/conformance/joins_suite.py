@@ -1,0 +1,27 @@
+"""The conformance suite for chord stores: backends that implement `Joins`.
+
+::
+
+    class TestMyJoins(JoinsSuite):
+        adapter = MyBackend  # constructed as MyBackend(url, options); also a Backend
+
+        def new_url(self, folder: Path) -> str:
+            return f"mine://localhost/{folder.name}"
+
+The notes in `celeriac.testing.conformance.broker_suite` on facts, time scaling, assertions and levels also apply here.
+"""
+
+from __future__ import annotations
+
+from celeriac.testing.conformance import requirements as _needed  # first: its error names what to install
+from celeriac.testing.conformance.joins.concurrency import JoinsConcurrencyTests
+from celeriac.testing.conformance.joins.costs import JoinsCostTests
+from celeriac.testing.conformance.joins.counting import JoinsCountingTests
+from celeriac.testing.conformance.joins.histories import JoinsModelTests
+
+
+class JoinsSuite(JoinsCountingTests, JoinsConcurrencyTests, JoinsModelTests, JoinsCostTests):
+    """All chord store tests: contract, model, concurrency, crashes and costs."""
+
+    pytest_version = _needed.PYTEST
+    """The version of pytest that runs the suite."""

@@ -1,0 +1,28 @@
+"""The conformance suite for key-value stores: backends that implement `Kv` and, optionally, `KvAtomic`.
+
+::
+
+    class TestMyKv(KvSuite):
+        adapter = MyBackend  # constructed as MyBackend(url, options); also a Backend
+
+        def new_url(self, folder: Path) -> str:
+            return f"mine://localhost/{folder.name}"
+
+The notes in `celeriac.testing.conformance.broker_suite` on facts, time scaling, assertions and levels also apply here. Tests of
+atomic operations are skipped for a backend that implements only `Kv`.
+"""
+
+from __future__ import annotations
+
+from celeriac.testing.conformance import requirements as _needed  # first: its error names what to install
+from celeriac.testing.conformance.kv.atomic import KvAtomicTests, KvConcurrencyTests
+from celeriac.testing.conformance.kv.costs import KvCostTests
+from celeriac.testing.conformance.kv.histories import KvModelTests
+from celeriac.testing.conformance.kv.storage import KvStorageTests
+
+
+class KvSuite(KvStorageTests, KvAtomicTests, KvConcurrencyTests, KvModelTests, KvCostTests):
+    """All key-value tests: contract, model, concurrency, crashes and costs."""
+
+    pytest_version = _needed.PYTEST
+    """The version of pytest that runs the suite."""

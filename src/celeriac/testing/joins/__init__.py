@@ -1,1 +1,0 @@
-"""Parts of `celeriac.testing.joins_suite`."""

@@ -1,0 +1,328 @@
+"""The sandbox's worker: a node and its children on one thread, advanced one step at a time.
+
+Messages go through the production code for taking, deciding (`celeriac.core.engine`), executing
+(`celeriac.worker.child.execute`) and committing. Only processes, sockets and waiting are simulated: a child is a slot on the
+caller's thread, and its death is an exception.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from contextvars import Context
+from typing import Any, NamedTuple, cast
+
+from msgspec import Struct, field
+from msgspec.structs import astuple, replace
+
+from celeriac.core.engine import effects as fx
+from celeriac.core.engine import events as ev
+from celeriac.core.engine.step import new_state, start, step
+from celeriac.execution.failures import final_record
+from celeriac.logs.errors import log_server_error
+from celeriac.model.errors import SoftTimeLimitExceeded
+from celeriac.model.message import Delivery, Message, Receipt, Settlement
+from celeriac.model.ports import Backend, Clock, KvAtomic
+from celeriac.model.run import Runnable
+from celeriac.testing.crashes import CrashInjector, Point, SandboxKill
+from celeriac.wire.ipc import JobFrame
+from celeriac.wire.protocol2 import decode_head
+from celeriac.worker.child.execute import JobSlot
+from celeriac.worker.child.main import make_env
+from celeriac.worker.config import WorkerConfig
+from celeriac.worker.control.revoked import RevokedTasks, StampsRevoked
+from celeriac.worker.embedded import LivePolicies
+from celeriac.worker.node.consumer import Committer
+from celeriac.worker.node.permits import LimitKeys, PermitStore
+
+CRASHED = "CRASHED"
+"""The state of a run during which the process died."""
+
+
+class SandboxRun(Struct, frozen=True):
+    """One run of a task."""
+
+    task: str
+    id: str
+    state: str
+    """SUCCESS, FAILURE, RETRY, IGNORED, REJECTED, or CRASHED if the process died during the run."""
+    at: float
+    """When it ended, on the sandbox's clock."""
+
+
+class SandboxResources(NamedTuple):
+    """The broker, backend, clock and queues that a sandbox node uses."""
+
+    broker: Any
+    backend: Backend
+    clock: Clock
+    queues: Callable[[], Sequence[str]]
+    """Returns the current names of the queues to consume from."""
+
+
+class _Child(Struct, eq=False):
+    """A simulated child process that runs one job at a time."""
+
+    id: int
+    slot: JobSlot
+    jobs: deque[fx.Job] = field(default_factory=deque[fx.Job])
+    context: Context = field(default_factory=Context)
+    """The context variables that its jobs share, as those of a prefork child do."""
+    running: int = 0
+    """Sequence number of the running job, or 0 if idle."""
+    began_at: float = 0.0
+    start_reported: bool = False
+    """Whether the engine has received the start event of the running job."""
+    pending_interrupt: BaseException | None = None
+    """The exception that the engine wants raised in the running job."""
+
+
+class SandboxNode:
+    """The worker node of a sandbox.
+
+    Args:
+        config: The worker configuration.
+        tasks: The registered tasks, by name.
+        resources: The broker, backend, clock and queues.
+        crashes: The crashes that the test requested.
+        on_ran: Called after each run.
+    """
+
+    def __init__(
+        self,
+        config: WorkerConfig,
+        tasks: Mapping[str, Runnable],
+        resources: SandboxResources,
+        crashes: CrashInjector,
+        on_ran: Callable[[SandboxRun], object],
+    ) -> None:
+        self._config = config
+        self._tasks = tasks
+        self._resources = resources
+        self._broker, self._backend, self._clock = resources.broker, resources.backend, resources.clock
+        self._crashes = crashes
+        self._on_ran = on_ran
+        self._committer = Committer(self._broker, self._backend, log_server_error)
+        self._state = new_state(config.policy, LivePolicies(tasks))
+        self._state.limits.key_of = LimitKeys(config.results.accept)
+        self._permits = PermitStore(cast("KvAtomic", self._backend), config.lease_s, self._clock)
+        self._children: dict[int, _Child] = {}
+        self._events: list[ev.Event] = []
+        self._held: dict[Receipt, Message] = {}
+        self._demand = 0
+        self._revoked = RevokedTasks(keeps_ids=False)
+        self.is_dead = False
+        """True after the node itself has crashed. The sandbox must then replace it."""
+        self._apply_effects(start(self._state, self._now()))
+
+    # ------------------------------------------------------------ public interface
+
+    def turn(self) -> bool:
+        """Perform the next step that is possible now. Return False if there is none."""
+        if not self._events:
+            for child in self._children.values():
+                if child.jobs and not child.running:
+                    self._run(child, child.jobs.popleft())
+                    return True
+        events, self._events = self._events, []
+        due_at = self._state.wake_at
+        if due_at is not None and due_at <= self._clock.monotonic():
+            events += [*self._started_events(), ev.Tick()]
+        if not events and self._demand:
+            deliveries = self._broker.take(self._resources.queues(), self._demand, 0.0)
+            if deliveries:
+                self._demand = 0
+                events.append(ev.Delivered(tuple(self._arrived(one) for one in deliveries)))
+        if events:
+            self._apply_effects(step(self._state, events, self._now()))
+        return bool(events)
+
+    def next_at(self) -> float | None:
+        """Return the monotonic time of the next timer or due message, or None if there is none."""
+        at = self._state.wake_at
+        due_at = self._broker.next_due_at(self._resources.queues())
+        if due_at is not None:
+            due_at = self._clock.monotonic() + max(0.0, due_at - self._clock.wall())
+        return min((moment for moment in (at, due_at) if moment is not None), default=None)
+
+    def raise_pending_interrupt(self) -> None:
+        """Interrupt the innermost running task if it has exceeded a time limit. Called after the clock advances."""
+        child = max((one for one in self._children.values() if one.running), key=lambda one: one.running, default=None)
+        if child is not None and child.pending_interrupt is not None:
+            error, child.pending_interrupt = child.pending_interrupt, None
+            child.slot.break_in(error)
+
+    def revoke_stamps(self, revoked: StampsRevoked) -> None:
+        """Revoke the tasks with these stamps, now and for the life of this node."""
+        self._events.append(self._revoked.note(revoked, self._state))
+
+    def close(self) -> None:
+        """Close the children's event loops."""
+        for child in self._children.values():
+            child.slot.close()
+
+    # ------------------------------------------------------------ events
+
+    def _now(self) -> ev.Now:
+        return ev.Now(self._clock.monotonic(), self._clock.wall())
+
+    def _started_events(self) -> list[ev.Event]:
+        seen: list[ev.Event] = []
+        for child in self._children.values():
+            if child.running and not child.start_reported:
+                child.start_reported = True
+                seen.append(ev.JobStarted(child.id, child.running, child.began_at))
+        return seen
+
+    def _arrived(self, delivery: Delivery) -> ev.Arrival:
+        self._held[delivery.receipt] = delivery.message
+        if self._revoked.covers(delivery.message):
+            delivery = replace(delivery, cancelled=True)
+        try:
+            return ev.Arrival(delivery, decode_head(delivery.message, self._config.results.accept))
+        except Exception as exc:  # noqa: BLE001 - as in every node: a message that cannot be read becomes a dead letter
+            return ev.Arrival(delivery, None, str(exc))
+
+    def _run(self, child: _Child, job: fx.Job) -> None:
+        """Run one job until it finishes or its simulated process dies."""
+        delivery, final = job.arrival.delivery, job.conclude
+        message = delivery.message
+        frame = JobFrame(
+            job.seq,
+            0,
+            message,
+            delivery.receipt.attempt,
+            delivery.history or 0,
+            bool(delivery.history),
+            None if final is None else astuple(final),
+        )
+        child.running, child.start_reported, child.began_at = job.seq, False, self._clock.monotonic()
+        died = final is None and self._crashes.should_crash("before_body", message)
+        performed = None
+        if not died:
+            try:
+                with self._crashes.inside(message if final is None else None):
+                    performed = child.context.run(child.slot.perform, frame)
+            except SandboxKill:
+                died = True
+                self._crashes.pop_killed()
+            died = died or self._crashes.pop_killed()
+            died = died or (final is None and self._crashes.should_crash("after_body", message))
+        child.running = 0
+        if self.is_dead:
+            return  # the child died with its node
+        if died or performed is None:
+            self._died(child, (job.seq,), "killed in the sandbox")
+            state = CRASHED
+        else:
+            state = performed.state
+            self._events.append(
+                ev.JobFinished(
+                    child.id,
+                    job.seq,
+                    state,
+                    performed.verdict,
+                    performed.runtime_s,
+                    performed.records,
+                    performed.follow_ups,
+                    passed=performed.passed,
+                )
+            )
+        if final is None:
+            self._on_ran(SandboxRun(message.task, message.id, state, self._clock.wall()))
+
+    def _died(self, child: _Child, running: tuple[int, ...], reason: str) -> None:
+        if self._children.pop(child.id, None) is not None:
+            child.slot.close()
+            self._events.append(ev.ChildDied(child.id, running, reason))
+
+    @contextmanager
+    def _waiting(self, child: _Child) -> Iterator[None]:
+        """Free the child's slot while its job waits for another task."""
+        seq = child.running
+        self._events += [*self._started_events(), ev.JobWaiting(child.id, seq)]
+        try:
+            yield
+        finally:
+            self._events.append(ev.JobResumed(child.id, seq))
+
+    # ------------------------------------------------------------ effects
+
+    def _apply_effects(self, effects: Sequence[fx.Effect]) -> None:
+        for effect in effects:
+            if self.is_dead:
+                return
+            if isinstance(effect, fx.RunJobs):
+                self._children[effect.child].jobs.extend(effect.jobs)
+            elif isinstance(effect, fx.Settle):
+                self._settle(effect)
+            elif isinstance(effect, fx.RequestMessages):
+                self._demand = effect.limit
+            elif isinstance(effect, fx.RequestPermits):
+                self._events.append(self._permits.request(effect))
+            elif isinstance(effect, fx.ReleasePermits):
+                self._permits.release(effect)
+                self._permits.flush()
+            elif isinstance(effect, fx.SpawnChild):
+                self._spawn(effect.child)
+            elif isinstance(effect, fx.RecallJobs):
+                self._recall(effect)
+            elif isinstance(effect, fx.InterruptJob):
+                self._interrupt(effect)
+            elif isinstance(effect, (fx.KillChild, fx.RetireChild)):
+                child = self._children[effect.child]
+                if child.running:
+                    child.pending_interrupt = SandboxKill()
+                else:
+                    self._died(child, (), "ended")
+            # Other effects are ignored: log notes are not needed, and a sandbox node is never asked to exit.
+
+    def _spawn(self, number: int) -> None:
+        def waiting() -> AbstractContextManager[None]:
+            return self._waiting(child)
+
+        env = make_env(self._config, self._tasks, lambda: False, self._clock)
+        env.on_started = lambda record: self._backend.write((record,))
+        env.propagates = (SandboxKill, KeyboardInterrupt)  # Ctrl-C must stop the test
+        child = self._children[number] = _Child(number, JobSlot(self._tasks, env, waiting=waiting))
+        self._events.append(ev.ChildUp(number, 1))
+
+    def _recall(self, effect: fx.RecallJobs) -> None:
+        child = self._children[effect.child]
+        back = tuple(job.seq for job in child.jobs if job.seq in effect.seqs)
+        child.jobs = deque(job for job in child.jobs if job.seq not in back)
+        self._events.append(ev.JobsReturned(child.id, back))
+
+    def _interrupt(self, effect: fx.InterruptJob) -> None:
+        child = self._children[effect.child]
+        if child.running == effect.seq:
+            child.pending_interrupt = SoftTimeLimitExceeded() if effect.how == "soft" else SandboxKill()
+
+    def _settle(self, effect: fx.Settle) -> None:
+        settlements: list[Settlement] = []
+        confirm: list[Receipt] = []
+        for item in effect.items:
+            records = item.records
+            if item.final is not None and item.head is not None:
+                final = final_record(item.final, item.head, item.reply_to, self._config.results, self._clock.wall())
+                records = (*records, final)
+            if item.confirm and item.receipt is not None:
+                confirm.append(item.receipt)
+            settlements.append(Settlement(item.receipt, item.verdict, records, item.follow_ups, item.passed))
+        messages = [
+            self._held.pop(one.receipt) for one in settlements if one.receipt is not None and one.receipt in self._held
+        ]
+        if self._dies("before_commit", messages):
+            return
+        settled = self._committer.commit(settlements, None).settled
+        if self._dies("after_commit", messages):
+            return
+        if confirm or settled.stale:
+            done = tuple(receipt for receipt in confirm if receipt not in settled.stale)
+            self._events.append(ev.Confirmed(done, settled.stale))
+
+    def _dies(self, point: Point, messages: Sequence[Message]) -> bool:
+        """Return whether the node, together with its children, crashes at this point."""
+        self.is_dead = self.is_dead or any(self._crashes.should_crash(point, message) for message in messages)
+        return self.is_dead

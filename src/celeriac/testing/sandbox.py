@@ -1,0 +1,404 @@
+"""`Sandbox`: run an app's tasks inside a test, with the production engine, an in-memory store and a virtual clock."""
+
+from __future__ import annotations
+
+import itertools
+import sys
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager
+from contextvars import copy_context
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+
+from celeriac._state import use_as_current
+from celeriac.adapters.memory.broker import MemoryBroker
+from celeriac.adapters.memory.store import discard_memory_store, get_memory_store
+from celeriac.client.control import make_control_channel
+from celeriac.client.producer import MessageProducer
+from celeriac.client.results import ResultConsumer
+from celeriac.client.state import StateConnection
+from celeriac.control.messages import control_topic, decode_request
+from celeriac.model.clock import AppClock
+from celeriac.model.message import DeadLetter, Message
+from celeriac.testing.clock import Duration, SandboxClock, seconds_of
+from celeriac.testing.crashes import CrashInjector, Point, SandboxKill
+from celeriac.testing.node import SandboxNode, SandboxResources, SandboxRun
+from celeriac.testing.sent import MessageMatcher, SentMessage
+from celeriac.testing.waiting import SandboxBackend, SandboxResultConsumer, WaitMode
+from celeriac.worker.control.revoked import StampsRevoked
+from celeriac.worker.node.startup import revive_known
+from celeriac.worker.node.threads import cancelled_by
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+_RUNS_MAX = 10_000
+"""Maximum runs in one `drain`. More indicate a task that keeps sending itself."""
+_SOON_S = 0.001
+"""Events due this soon after a time count as due at that time. This absorbs rounding errors."""
+_OTHERS_S = 0.005
+"""Real time that other coroutines get to send a task before the sandbox polls again."""
+_LEASE_S = 1e12
+"""Effectively infinite, so that advancing the clock never expires the worker's lease."""
+
+_names = itertools.count(1)
+
+
+class _SavedAppState(NamedTuple):
+    """The app state that the sandbox replaces and restores on exit."""
+
+    producer: MessageProducer
+    result_consumer: ResultConsumer
+    state_store: StateConnection
+    times: AppClock
+    always_eager: Any
+    current: AbstractContextManager[None]
+
+
+class _SandboxBroker(MemoryBroker):
+    """The memory broker of a sandbox. Its node has no listener thread, so control messages are passed to it directly."""
+
+    def __init__(self, url: str, on_topic: Callable[[str, bytes], None]) -> None:
+        super().__init__(url, {})
+        self._on_topic = on_topic
+
+    def publish_topic(self, topic: str, data: bytes) -> int:
+        self._on_topic(topic, data)
+        return super().publish_topic(topic, data)
+
+
+class Sandbox:
+    """Runs the tasks of an app inside a test: ``with Sandbox(app) as sandbox:``.
+
+    Inside the block, all messages stay in memory, regardless of the app's settings and the environment. Tasks run only
+    on
+    request: `drain` runs the ready tasks, `advance` moves the clock, and `result.get()` runs tasks until the result is
+    available.
+
+    Args:
+        app: The app under test.
+        **worker: Worker options, as for `app.worker_config`.
+    """
+
+    def __init__(self, app: Celeriac, **worker: Any) -> None:
+        self.app = app
+        self.clock = SandboxClock()
+        self.sent: list[SentMessage] = []
+        """All messages that the broker received, in order: calls, workflow steps and retries."""
+        self.ran: list[SandboxRun] = []
+        """All runs, in order."""
+        self._worker = worker
+        self._url = f"memory://sandbox-{next(_names)}"
+        self._store = get_memory_store(self._url.partition("://")[2], self.clock)
+        self._store.on_messages = self._record_sent
+        self._crashes = CrashInjector()
+        self._lock = threading.RLock()
+        self._depth = 0
+        """The number of task bodies in progress. They nest when a task waits for another."""
+        self._broker: MemoryBroker | None = None
+        self._node: SandboxNode | None = None
+        self._before: _SavedAppState | None = None
+
+    # ------------------------------------------------------------ context manager
+
+    def __enter__(self) -> Sandbox:  # noqa: PYI034 - typing.Self needs Python 3.11
+        if self._before is not None:
+            raise RuntimeError("this sandbox is open already")
+        app = self.app
+        current = use_as_current(app)
+        current.__enter__()
+        eager = app.conf.changes.get("task_always_eager")
+        self._before = _SavedAppState(app.producer, app.result_consumer, app.state_store, app.times, eager, current)
+        app.producer = MessageProducer(lambda: _SandboxBroker(self._url, self._on_control))
+        app.result_consumer = SandboxResultConsumer(lambda: SandboxBackend(self._url, self), self.clock)
+        app.state_store = StateConnection(lambda _: SandboxBackend(self._url, self))
+        app.times = self.clock
+        # Changing a setting also clears the resolved options that were cached for the previous producer.
+        app.conf["task_always_eager"] = False
+        return self
+
+    def __exit__(self, kind: object, error: object, trace: object) -> None:
+        """Restore the app.
+
+        Raises:
+            AssertionError: A `crash_at` point was never reached, so the test did not exercise it.
+        """
+        if self._before is None:
+            return
+        unreached = self._crashes.unreached()
+        app = self.app
+        app.producer.close()
+        app.result_consumer.close()
+        app.state_store.close()
+        before, self._before = self._before, None
+        app.state_store = before.state_store
+        app.producer, app.result_consumer, app.times = before.producer, before.result_consumer, before.times
+        del app.conf["task_always_eager"]
+        if before.always_eager is not None:
+            app.conf["task_always_eager"] = before.always_eager
+        before.current.__exit__(None, None, None)
+        self._crashes.clear()
+        if self._node is not None:
+            self._node.close()
+        discard_memory_store(self._store.name)
+        if unreached and error is None:
+            raise AssertionError(f"no run reached the requested crash point: {', '.join(unreached)}")
+
+    # ------------------------------------------------------------ running
+
+    def drain(self) -> list[SandboxRun]:
+        """Run all ready tasks, and the tasks that they send, until none is ready.
+
+        Returns:
+            The runs, in order.
+
+        Raises:
+            RuntimeError: Tasks are still ready after 10,000 runs.
+        """
+        return self._call_outside_loop(self._drain)
+
+    def _drain(self) -> list[SandboxRun]:
+        with self._lock:
+            first = len(self.ran)
+            while self._turn():
+                if len(self.ran) - first > _RUNS_MAX:
+                    raise RuntimeError(
+                        f"more than {_RUNS_MAX} runs in one drain; the last was {self.ran[-1].task}. If it sends itself "
+                        "on every run, give that call a countdown and use advance()"
+                    )
+            return self.ran[first:]
+
+    def advance(self, duration: Duration) -> list[SandboxRun]:
+        """Advance the virtual clock, running each task at the time when it becomes due.
+
+        When called inside a task, it simulates the task taking that long, and the task's time limits apply.
+
+        Args:
+            duration: Seconds, a timedelta, or text such as ``"3 days"``.
+
+        Returns:
+            The runs, in order.
+        """
+        seconds = seconds_of(duration)
+        return self._call_outside_loop(lambda: self._advance(seconds))
+
+    def _advance(self, seconds: float) -> list[SandboxRun]:
+        with self._lock:
+            first = len(self.ran)
+            until = self.clock.monotonic() + seconds
+            while True:
+                self._drain()
+                if self._depth:
+                    self._worker_node().raise_pending_interrupt()
+                at = self._next_at()
+                if at is None or at > until + _SOON_S:
+                    break
+                self.clock.move_to(at)
+            self.clock.move_to(until)
+            return self.ran[first:]
+
+    def crash_at(
+        self, point: Point, task: Any = None, *, calling: str | None = None, times: int = 1, after: int = 0
+    ) -> None:
+        """Simulate `kill -9` at a point of an upcoming run.
+
+        The worker handles the crash as in production: the task runs again, or is dead-lettered after too many crashes.
+
+        Args:
+            point: ``before_body``, ``in_body``, ``after_body``, ``before_commit`` or ``after_commit``.
+            task: The task, or its name. None matches any task.
+            calling: For ``in_body``, the dotted name of the function whose call triggers the crash.
+            times: The number of runs to crash.
+            after: The number of runs that pass the point before the first crash.
+
+        Raises:
+            ValueError: `point` is unknown, or `calling` is missing, not applicable or cannot be resolved.
+        """
+        self._crashes.add_rule(point, _name_of(task), times, calling, after)
+
+    def kill(self, *_args: Any, **_kwargs: Any) -> None:
+        """Simulate `kill -9` of the calling task. Accepts any arguments, so that it can replace any function."""
+        self._crashes.kill()
+
+    # ------------------------------------------------------------ inspection
+
+    def dead(self, queue: str | None = None) -> Sequence[DeadLetter]:
+        """Return the dead letters, including messages parked because their task is unknown, newest first."""
+        return self._worker_broker().dead(queue, _RUNS_MAX)
+
+    def sent_of(self, task: Any) -> list[SentMessage]:
+        """Return the sent messages of one task, given as a task or a name."""
+        name = _name_of(task)
+        return [one for one in self.sent if one.task == name]
+
+    def assert_sent(
+        self,
+        task: Any = None,
+        args: Sequence[Any] | None = None,
+        kwargs: Mapping[str, Any] | None = None,
+        *,
+        times: int | None = None,
+        **options: Any,
+    ) -> SentMessage:
+        """Assert that a matching message was sent. Only the given criteria are compared.
+
+        Args:
+            task: The task, or its name.
+            args: The positional arguments. They may contain matchers such as `mock.ANY`.
+            kwargs: The keyword arguments. They may contain matchers too.
+            times: The exact number of matching messages. By default, at least one.
+            **options: Options of `apply_async`, such as queue, countdown, eta, expires, priority, headers or task_id.
+
+        Returns:
+            The first matching message.
+        """
+        wanted = MessageMatcher(_name_of(task), args, kwargs, options)
+        found = [one for one in self.sent if not wanted.differences(one)]
+        if times is not None and times < 1:
+            raise ValueError("times must be at least 1; use assert_not_sent() to expect no message")
+        if not found:
+            raise AssertionError(f"{wanted} was not sent. {wanted.describe_sent(self.sent)}")
+        if times is not None and len(found) != times:
+            raise AssertionError(
+                f"{wanted} was sent {len(found)} times, not {times}. {wanted.describe_sent(self.sent)}"
+            )
+        return found[0]
+
+    def assert_not_sent(
+        self,
+        task: Any = None,
+        args: Sequence[Any] | None = None,
+        kwargs: Mapping[str, Any] | None = None,
+        **options: Any,
+    ) -> None:
+        """Assert that no matching message was sent (see `assert_sent`). Without arguments, any message matches."""
+        wanted = MessageMatcher(_name_of(task), args, kwargs, options)
+        found = [one for one in self.sent if not wanted.differences(one)]
+        if found:
+            listed = "\n".join(f"  {one!r}" for one in found)
+            raise AssertionError(f"{wanted} was sent:\n{listed}")
+
+    # ------------------------------------------------------------ waiting for results
+
+    def run_until(self, poll: Callable[[], Sequence[T]], wait_s: float, mode: WaitMode) -> Sequence[T]:
+        """Run tasks and advance the clock until `poll` returns something, for at most `wait_s` virtual seconds.
+
+        Raises:
+            RuntimeError: The wait has no timeout and no message is left that could end it.
+        """
+        return self._call_outside_loop(lambda: self._run_until(poll, wait_s, mode))
+
+    def _run_until(self, poll: Callable[[], Sequence[T]], wait_s: float, mode: WaitMode) -> Sequence[T]:
+        with self._lock:
+            ends_at = self.clock.monotonic() + wait_s
+            while True:
+                found = poll()
+                if found or wait_s <= 0:
+                    return found
+                if self._turn():
+                    continue
+                at = self._next_at()
+                if at is not None and (at <= ends_at or mode is WaitMode.SHARED):
+                    self.clock.move_to(at)
+                    continue
+                if at is None and mode is WaitMode.NO_TIMEOUT:
+                    raise RuntimeError(
+                        "this wait would never end: no message is left that could produce the result. Check sandbox.sent, "
+                        "sandbox.ran and sandbox.dead(), or give the wait a timeout"
+                    )
+                if mode is not WaitMode.SHARED:
+                    self.clock.move_to(ends_at)
+                    return ()
+                break
+        time.sleep(_OTHERS_S)
+        return ()
+
+    # ------------------------------------------------------------ internals
+
+    def _call_outside_loop(self, call: Callable[[], R]) -> R:
+        """Return `call()`, running it on another thread if this thread has a running event loop.
+
+        Tasks may need their own event loops, and a thread can run only one at a time.
+        """
+        asyncio = sys.modules.get("asyncio")
+        if asyncio is None or asyncio._get_running_loop() is None:  # noqa: SLF001 - the public function raises
+            return call()
+        with ThreadPoolExecutor(1) as pool:
+            return pool.submit(copy_context().run, call).result()
+
+    def _record_sent(self, messages: Sequence[Message]) -> None:
+        accept = frozenset(self.app.conf["accept_content"])
+        self.sent += [SentMessage(message, self.clock.wall(), accept) for message in messages]
+
+    def _turn(self) -> bool:
+        node = self._worker_node()
+        self._depth += 1
+        try:
+            moved = node.turn()
+        finally:
+            self._depth -= 1
+        if node.is_dead:
+            self._discard_node(node)
+            if self._depth:
+                raise SandboxKill("killed in the sandbox, with the worker that ran it")
+        return moved
+
+    def _discard_node(self, node: SandboxNode) -> None:
+        """Discard a crashed node and end its lease, so that the next node receives its messages."""
+        if self._node is node:
+            self._node = None
+            node.close()
+            self._store.end_lease(self._worker_broker().owner)
+            self._broker = None
+
+    def _next_at(self) -> float | None:
+        """Return the monotonic time of the next timed event, always in the future, or None if there is none."""
+        at = self._worker_node().next_at()
+        return None if at is None else max(at, self.clock.monotonic() + _SOON_S)
+
+    def _worker_broker(self) -> MemoryBroker:
+        if self._broker is None:
+            self._broker = MemoryBroker(self._url, {"lease_s": _LEASE_S})
+            self._broker.open()
+        return self._broker
+
+    def _on_control(self, topic: str, data: bytes) -> None:
+        """Apply a revoke by stamps. The sandbox obeys no other remote command."""
+        voice = make_control_channel(self.app, self._worker_broker())
+        if topic == control_topic(voice.name):
+            revoked = cancelled_by(decode_request(data, voice.accept))
+            if isinstance(revoked, StampsRevoked):
+                with self._lock:
+                    self._worker_node().revoke_stamps(revoked)
+
+    def _worker_node(self) -> SandboxNode:
+        if self._before is None:
+            raise RuntimeError("this sandbox is not open: use it as `with Sandbox(app) as sandbox:`")
+        if self._node is None:
+            app = self.app
+            tasks = app.load_tasks()
+            options = {"hostname": "celery@sandbox", "pool": "prefork", "concurrency": 1, "prefetch_multiplier": 1}
+            config = app.worker_config(**{**options, **self._worker})
+            queues = config.queues if "queues" in self._worker else None
+            broker = self._worker_broker()
+            revive_known(broker, tasks)
+            resources = SandboxResources(
+                broker,
+                app.result_consumer.backend(),
+                self.clock,
+                lambda: tuple(self._store.queues_by_name) if queues is None else queues,
+            )
+            self._node = SandboxNode(config, tasks, resources, self._crashes, self.ran.append)
+        return self._node
+
+
+def _name_of(task: Any) -> str | None:
+    name = task if task is None or isinstance(task, str) else getattr(task, "name", None) or getattr(task, "task", None)
+    if name is not None and not isinstance(name, str):
+        raise TypeError(f"{task!r} is neither a task nor a task name")
+    return name

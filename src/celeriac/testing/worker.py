@@ -1,0 +1,115 @@
+"""A worker that runs inside the test process. Compatible with Celery's module of the same name."""
+
+from __future__ import annotations
+
+import importlib
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from celeriac._state import use_as_current
+from celeriac.app.base import Celeriac
+from celeriac.result.in_tasks import allow_join_result
+from celeriac.runtime.dispatch import Signal
+from celeriac.runtime.signals import worker_init, worker_process_init
+from celeriac.worker.embedded import EmbeddedWorker
+from celeriac.worker.steps.controller import WorkController
+
+test_worker_starting = Signal(name="test_worker_starting")
+"""A test worker is about to be created. The sender of all three signals is the app."""
+test_worker_started = Signal(name="test_worker_started", providing_args=["worker", "consumer"])
+"""A test worker has started. Both arguments are that worker."""
+test_worker_stopped = Signal(name="test_worker_stopped", providing_args=["worker"])
+"""A test worker has stopped."""
+
+_GRACE_PART = 0.8
+"""Fraction of the shutdown timeout during which running tasks may finish."""
+
+_WITHOUT = ("without_mingle", "without_gossip")
+"""Celery worker options that are ignored, because this worker does not use the features they disable."""
+
+
+@contextmanager
+def start_worker(
+    app: Celeriac,
+    concurrency: int = 1,
+    pool: str = "solo",  # noqa: ARG001 - tasks always run on threads
+    loglevel: str | int | None = None,
+    logfile: str | None = None,
+    perform_ping_check: bool = True,
+    ping_task_timeout: float = 10.0,
+    shutdown_timeout: float = 10.0,
+    **worker: Any,
+) -> Iterator[EmbeddedWorker]:
+    """Context manager that runs a worker on threads of this process and makes `app` the current app.
+
+    Args:
+        app: The app whose tasks to run.
+        concurrency: The number of tasks that run at once.
+        pool: Ignored; tasks always run on threads.
+        loglevel: The level of the ``celeriac`` logger, unless the app has logging disabled.
+        logfile: Passed to `app.worker_config`.
+        perform_ping_check: Wait until the worker has run the ``celery.ping`` task.
+        ping_task_timeout: Seconds to wait for the ping.
+        shutdown_timeout: Seconds to wait for the worker to stop.
+        **worker: Further options, as for `app.worker_config`. `WorkController` is a subclass of ``app.Worker``, which
+            is created with these options. Its hooks for creation and readiness are called; its `start` is not.
+
+    Raises:
+        TimeoutError: The worker did not answer the ping in time (`celeriac.exceptions.TimeoutError`).
+        RuntimeError: The worker failed, or did not stop in time.
+    """
+    importlib.import_module("celeriac.testing.tasks")
+    for name in _WITHOUT:
+        worker.pop(name, None)
+    worker.setdefault("grace_s", shutdown_timeout * _GRACE_PART)
+    worker.setdefault("without_heartbeat", True)
+    worker.setdefault("hostname", app.producer.origin)
+    with use_as_current(app), _logging(app, loglevel):
+        test_worker_starting.send(app)
+        app.load_tasks()
+        worker.update(pool="solo", logfile=logfile, startup_outage_max_s=0.0)
+        own_class = worker.pop("WorkController", None)
+        own = own_class and own_class(app=app, **worker)  # it sends the signals itself
+        config = own.config if own else app.worker_config(**worker)
+        embedded = EmbeddedWorker(own or WorkController(app, config.hostname), config, concurrency)
+        if not own:
+            worker_init.send(embedded)
+        worker_process_init.send(config.hostname)
+        embedded.start()
+        try:
+            if perform_ping_check:
+                _check(app, config.queues[0], ping_task_timeout)
+            if not own:
+                test_worker_started.send(app, worker=embedded, consumer=embedded)
+            yield embedded
+        finally:
+            ended = embedded.stop(shutdown_timeout)
+            test_worker_stopped.send(app, worker=embedded)
+        if embedded.error is not None:
+            raise RuntimeError("the test worker failed") from embedded.error
+        if not ended:
+            raise RuntimeError(
+                f"the worker did not stop within {shutdown_timeout:g} s: a task is still running. Let it finish, or raise "
+                "shutdown_timeout"
+            )
+
+
+def _check(app: Celeriac, queue: str, timeout_s: float) -> None:
+    with allow_join_result():
+        answer = app.tasks["celery.ping"].apply_async(queue=queue).get(timeout=timeout_s)
+    assert answer == "pong"
+
+
+@contextmanager
+def _logging(app: Celeriac, loglevel: str | int | None) -> Iterator[None]:
+    """Set the worker's log level temporarily, if the app has logging enabled. Handlers are left to the test."""
+    log = logging.getLogger("celeriac")
+    before = log.level
+    if loglevel is not None and getattr(app, "enable_logging", True):
+        log.setLevel(loglevel.upper() if isinstance(loglevel, str) else loglevel)
+    try:
+        yield
+    finally:
+        log.setLevel(before)
