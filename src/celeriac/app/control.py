@@ -16,6 +16,7 @@ from celeriac.client.results import ResultConsumer
 from celeriac.client.unique import purge_queue
 from celeriac.control.client import NO_REPLY_TTL_S, ControlChannel, ControlReplies, request_replies, send_request
 from celeriac.control.messages import Reply, Request
+from celeriac.control.revocation import can_revoke_waiting, unclaimed_unfinished_ids
 from celeriac.model import states
 from celeriac.model.errors import TaskRevokedError
 from celeriac.model.ids import one_or_many
@@ -23,7 +24,6 @@ from celeriac.model.ports import Broker, BrokerAdmin, Bus
 from celeriac.model.process_signals import signal_number
 from celeriac.result.backend import make_record_head
 from celeriac.wire.records import encode_failure
-from celeriac.worker.control.revoked import can_revoke_waiting, unclaimed_unfinished_ids
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
 from celeriac.control.commands import BadArguments
+from celeriac.control.revocation import can_revoke_waiting, unclaimed_unfinished_ids
 from celeriac.core.engine.effects import FinalState
 from celeriac.core.engine.events import RateLimitChanged, TasksCancelled, TimeLimitsChanged
 from celeriac.core.limits import rate_interval_s
@@ -28,13 +29,7 @@ from celeriac.wire.protocol2 import decode_head, decode_request
 from celeriac.worker.autoreload import Reloader
 from celeriac.worker.autoscale import PoolScaling
 from celeriac.worker.config import WorkerApp, WorkerConfig
-from celeriac.worker.control.revoked import (
-    RevokedStamps,
-    SetQueues,
-    can_revoke_waiting,
-    stamps_of,
-    unclaimed_unfinished_ids,
-)
+from celeriac.worker.control.revoked import RevokedStamps, SetQueues, stamps_of
 from celeriac.worker.control.snapshot import (
     SHOWN_MAX,
     NodeSnapshot,
