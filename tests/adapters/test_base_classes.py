@@ -11,7 +11,7 @@ from celeriac.adapters.base.broker import BaseBroker
 from celeriac.adapters.base.kv_chords import PolledChords
 from celeriac.adapters.filesystem.backend import FileBackend
 from celeriac.adapters.filesystem.broker import FileBroker
-from celeriac.model.chords import Header, Part, Whole
+from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Message, Record
 from celeriac.model.ports import Bus
@@ -49,14 +49,17 @@ def test_a_broker_without_a_state_store_says_what_is_missing(tmp_path):
 
 def test_a_polled_chord_is_completed_by_one_task_which_gets_the_results_again(tmp_path):
     with opened(FileBackend(tmp_path.as_uri(), {})) as store:
-        chords, parts = PolledChords(store, store.formats), [Part("g", f"t{n}", n, b"%d" % n) for n in range(20)]
-        chords.expect(Header("g", 20))
-        assert not any(map(chords.join, parts[1:]))
-        whole = Whole(tuple(part.entry for part in parts))
-        assert chords.join(parts[0]) == whole
-        assert [chords.join(part) for part in parts[:2]] == [whole, None]
-        eventually(lambda: chords.join(Part("g", "t0", 0, b"0", 0.001)) == Whole(()))
-        assert chords.join(parts[1]) is None
+        chords, parts = (
+            PolledChords(store, store.formats),
+            [HeaderResult("g", f"t{n}", n, b"%d" % n) for n in range(20)],
+        )
+        chords.register_chords(ChordHeader("g", 20))
+        assert not any(map(chords.add_result, parts[1:]))
+        whole = CompletedHeader(tuple(part.entry for part in parts))
+        assert chords.add_result(parts[0]) == whole
+        assert [chords.add_result(part) for part in parts[:2]] == [whole, None]
+        eventually(lambda: chords.add_result(HeaderResult("g", "t0", 0, b"0", 0.001)) == CompletedHeader(()))
+        assert chords.add_result(parts[1]) is None
 
 
 def test_workflows_run_on_a_store_without_atomic_operations(tmp_path, monkeypatch):

@@ -12,7 +12,7 @@ from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.adapters.sqlite.broker import SqliteBroker
-from celeriac.model.message import Receipt, Release, Settled, Settlement
+from celeriac.model.message import Receipt, Release, Settlement, SettleResult
 from celeriac.runtime.system import anonymous_file
 
 MUTANTS = []
@@ -312,7 +312,7 @@ class SettlesBatchesInPart(Broker):
         stale = []
         for each in settlements:
             stale.extend(super().settle([each]).stale)
-        return Settled(tuple(stale), super().settle([], then_take).deliveries)
+        return SettleResult(tuple(stale), super().settle([], then_take).deliveries)
 
 
 @caught_by(
@@ -533,7 +533,7 @@ for changes, tests in (
         ],
     ),
     (
-        {"returns_crashed": "last"},
+        {"crash_requeue_position": "last"},
         [
             "test_what_came_back_with_a_crash_stands_where_it_is_declared_to",
             "test_random_histories_agree_with_the_reference",
@@ -544,7 +544,7 @@ for changes, tests in (
     ({"claims_in_settle": False}, ["test_then_take_claims_in_the_same_step_or_is_ignored"]),
     ({"counts_crashes": False}, ["test_crashes_are_counted_by_releases_that_say_so_and_by_no_others"]),
     (
-        {"sees_inside": False},
+        {"admin_sees_all": False},
         ["test_depth_counts_messages_by_what_they_wait_for", "test_what_others_hold_is_counted_where_tools_see_inside"],
     ),
     ({"pauses": False}, ["test_a_queue_can_be_paused_or_that_is_refused"]),
@@ -825,8 +825,8 @@ class CountsEveryDeathAsACrash(SqliteBroker):
 
 @caught_by("test_the_death_of_a_known_holder_is_seen_at_once_and_counts_only_what_ran")
 class HandsOutMarksNobodyReads(SqliteBroker):
-    def join(self, marks_bytes):
-        super().join(marks_bytes)
+    def register_owner(self, slot_table_bytes):
+        super().register_owner(slot_table_bytes)
         return anonymous_file("marks")
 
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from celeriac.adapters.sqlite.broker import SqliteBroker
 from celeriac.model.errors import BrokerRejected, CeleriacError
-from celeriac.model.message import Ack, Bury, Depth, Receipt, Release, Settled, Settlement
+from celeriac.model.message import Ack, Bury, Depth, Receipt, Release, Settlement, SettleResult
 from conformance.mutants import Broker, caught_by
 
 
@@ -235,7 +235,7 @@ class GivesUpABatchWithAStaleOne(Broker):
     def settle(self, settlements, then_take=None):
         held = [each for each in settlements if self._store.holds(self.owner, each.receipt)]
         if len(held) < len(settlements):
-            return Settled(tuple(each.receipt for each in settlements if each not in held))
+            return SettleResult(tuple(each.receipt for each in settlements if each not in held))
         return super().settle(settlements, then_take)
 
 
@@ -250,7 +250,7 @@ class OverwritesSuccessInSettle(Broker):
 class SettlesNothingWhilePaused(Broker):
     def settle(self, settlements, then_take=None):
         if any(line.paused for line in self._store.queues_by_name.values()):
-            return Settled(tuple(each.receipt for each in settlements))
+            return SettleResult(tuple(each.receipt for each in settlements))
         return super().settle(settlements, then_take)
 
 
@@ -323,7 +323,7 @@ class SweepsAndSaysNothing(OnFile):
 
 @caught_by("test_a_holder_that_joined_is_seen_by_itself_too")
 class NeverSeesItself(OnFile):
-    def is_joined(self):
+    def is_registered(self):
         return False
 
 
@@ -350,6 +350,12 @@ class SaysNothingWhenAsked(Broker):
 
 @caught_by("test_a_queue_that_is_used_or_may_be_is_not_refused")
 class RefusesQueuesThatHaveBegun(Broker):
+    def queue_declaration(self, queue):
+        raise NotImplementedError
+
+    def bind_queue(self, queue, exchange, routing_key):
+        raise NotImplementedError
+
     def check_queue(self, queue):
         if self.depth([queue]):
             raise BrokerRejected(f"queue {queue!r} is a key of another kind")
@@ -357,7 +363,7 @@ class RefusesQueuesThatHaveBegun(Broker):
 
 @caught_by("test_the_death_of_a_holder_counts_only_what_it_said_was_running")
 class ForgetsWhatRuns(OnFile):
-    def note_running(self, keys):
+    def report_running(self, keys):
         pass
 
 
@@ -504,7 +510,7 @@ class RevivesTheDeadByCancelling(Broker):
 
 @caught_by("test_a_listener_hears_a_publish_and_is_quiet_after_looking")
 class RingsOn(Broker):
-    def heard(self):
+    def drain_wakeups(self):
         return True
 
 
@@ -533,13 +539,13 @@ class RingsOnlyForItself(_RingsNobody):
 
 @caught_by("test_changed_sees_each_change_by_others_once")
 class ChangesAllTheTime(Broker):
-    def changed(self):
+    def has_changed(self):
         return True
 
 
 @caught_by("test_changed_sees_each_change_by_others_once")
 class SeesNoChange(OnFile):
-    def changed(self):
+    def has_changed(self):
         return False
 
 

@@ -6,7 +6,7 @@ from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.adapters.sqlite.broker import SqliteBroker
-from celeriac.model.message import Release, Settled
+from celeriac.model.message import Release, SettleResult
 from conformance.mutants import Bus, SqliteBus, caught_by
 from conformance.mutants_kv import Kv, SqliteKv
 
@@ -67,7 +67,7 @@ class PublishesQueueByQueue:
 class SettlesOneByOne:
     def settle(self, settlements, then_take=None):
         stale = [receipt for each in settlements for receipt in super(SettlesOneByOne, self).settle([each]).stale]
-        return Settled(tuple(stale), super().settle([], then_take).deliveries)
+        return SettleResult(tuple(stale), super().settle([], then_take).deliveries)
 
 
 @brokers("test_settling_a_batch_is_one_round_trip_whatever_the_verdicts")
@@ -77,14 +77,14 @@ class SettlesVerdictByVerdict:
         rest = [each for each in settlements if isinstance(each.verdict, Release)]
         stale = super().settle(acks).stale if rest else ()
         settled = super().settle(rest or acks, then_take)
-        return Settled((*stale, *settled.stale), settled.deliveries)
+        return SettleResult((*stale, *settled.stale), settled.deliveries)
 
 
 @brokers("test_settling_and_claiming_what_comes_next_is_one_round_trip")
 class SettlesThenClaims:
     def settle(self, settlements, then_take=None):
         stale = super().settle(settlements).stale
-        return Settled(stale, tuple(self.take(then_take.queues, then_take.limit, 0.0)) if then_take else ())
+        return SettleResult(stale, tuple(self.take(then_take.queues, then_take.limit, 0.0)) if then_take else ())
 
 
 @brokers("test_records_and_follow_ups_are_in_the_round_trip_of_their_verdicts")

@@ -6,163 +6,165 @@ from msgspec.structs import replace
 
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.sqlite.backend import SqliteBackend
-from celeriac.model.chords import Whole
+from celeriac.model.chords import CompletedHeader
 from conformance.mutants import caught_by
 
 
-class Joins(MemoryBackend):
+class MemoryChordStoreMutant(MemoryBackend):
     """Marks mutants that are run by the suite of stores that count parts."""
 
     @property
     def chords(self):
-        return self._store.joins._chords
+        return self._store.chord_store._chords
 
 
-class SqliteJoins(SqliteBackend):
+class SqliteChordStore(SqliteBackend):
     """The same, shared between processes."""
 
 
 @caught_by("test_who_tells_the_last_part_gets_all_in_the_order_of_the_header")
-class KeepsTheOrderOfEnding(Joins):
-    def join(self, part):
-        return super().join(replace(part, index=0, task_id=f"{time.monotonic():020.9f}{part.task_id}"))
+class KeepsTheOrderOfEnding(MemoryChordStoreMutant):
+    def add_result(self, part):
+        return super().add_result(replace(part, index=0, task_id=f"{time.monotonic():020.9f}{part.task_id}"))
 
 
 @caught_by("test_who_tells_the_last_part_gets_all_in_the_order_of_the_header")
-class OrdersPlacesAsText(Joins):
-    def join(self, part):
-        whole = super().join(part)
-        return whole and Whole(tuple(sorted(whole.entries)), whole.saved)
+class OrdersPlacesAsText(MemoryChordStoreMutant):
+    def add_result(self, part):
+        whole = super().add_result(part)
+        return whole and CompletedHeader(tuple(sorted(whole.entries)), whole.saved)
 
 
 @caught_by("test_a_part_told_twice_counts_once", "test_random_histories_agree_with_the_reference")
-class CountsRepeatedParts(Joins):
+class CountsRepeatedParts(MemoryChordStoreMutant):
     count = 0
 
-    def join(self, part):
+    def add_result(self, part):
         self.count += 1
-        return super().join(replace(part, task_id=f"{part.task_id}{self.count:05}"))
+        return super().add_result(replace(part, task_id=f"{part.task_id}{self.count:05}"))
 
 
 @caught_by("test_what_a_part_said_first_stands")
-class TakesTheLastWord(Joins):
-    def join(self, part):
+class TakesTheLastWord(MemoryChordStoreMutant):
+    def add_result(self, part):
         chord = self.chords.get(part.group_id)
         if chord is not None and part.task_id in chord.parts:
             chord.parts[part.task_id] = part
-        return super().join(part)
+        return super().add_result(part)
 
 
 @caught_by(
     "test_who_got_all_gets_them_again_and_nobody_else_ever_does",
     "test_after_the_death_of_one_who_told_parts_each_chord_is_whole_for_one_part_when_they_are_told_again",
 )
-class GivesAllOnce(SqliteJoins):
-    def join(self, part):
+class GivesAllOnce(SqliteChordStore):
+    def add_result(self, part):
         conn = self._store.main
         taken = conn.read(
             lambda c: c.execute("select taker is not null from chord where id=?", (part.group_id,)).fetchone()
         )
-        return None if taken and taken[0] else super().join(part)
+        return None if taken and taken[0] else super().add_result(part)
 
 
 @caught_by(
     "test_who_got_all_gets_them_again_and_nobody_else_ever_does",
     "test_of_many_threads_that_tell_the_same_parts_one_part_gets_all",
 )
-class GivesAllToWhoeverAsks(Joins):
-    def join(self, part):
+class GivesAllToWhoeverAsks(MemoryChordStoreMutant):
+    def add_result(self, part):
         chord = self.chords.get(part.group_id)
         if chord is not None and chord.taken_by:
             chord.taken_by = part.task_id
-        return super().join(part)
+        return super().add_result(part)
 
 
 @caught_by("test_a_chord_of_one_part_is_whole_at_once")
-class WaitsForASecondPart(Joins):
-    def expect(self, headers):
-        super().expect([replace(header, size=max(2, header.size)) for header in headers])
+class WaitsForASecondPart(MemoryChordStoreMutant):
+    def register_chords(self, headers):
+        super().register_chords([replace(header, size=max(2, header.size)) for header in headers])
 
 
 @caught_by("test_parts_without_a_place_stand_behind_the_others")
-class TakesNoPlaceForTheFirst(Joins):
-    def join(self, part):
-        return super().join(replace(part, index=part.index or 0))
+class TakesNoPlaceForTheFirst(MemoryChordStoreMutant):
+    def add_result(self, part):
+        return super().add_result(replace(part, index=part.index or 0))
 
 
 @caught_by("test_chords_are_kept_apart_whatever_their_ids")
-class ForgetsOddCharacters(Joins):
-    def expect(self, headers):
-        super().expect([replace(one, group_id=one.group_id.encode("ascii", "ignore").decode()) for one in headers])
+class ForgetsOddCharacters(MemoryChordStoreMutant):
+    def register_chords(self, headers):
+        super().register_chords(
+            [replace(one, group_id=one.group_id.encode("ascii", "ignore").decode()) for one in headers]
+        )
 
-    def join(self, part):
-        return super().join(replace(part, group_id=part.group_id.encode("ascii", "ignore").decode()))
+    def add_result(self, part):
+        return super().add_result(replace(part, group_id=part.group_id.encode("ascii", "ignore").decode()))
 
 
 @caught_by("test_expecting_again_changes_nothing", "test_random_histories_agree_with_the_reference")
-class BeginsAnewWhenExpected(Joins):
-    def expect(self, headers):
+class BeginsAnewWhenExpected(MemoryChordStoreMutant):
+    def register_chords(self, headers):
         for header in headers:
             self.chords.pop(header.group_id, None)
-        super().expect(headers)
+        super().register_chords(headers)
 
 
 @caught_by("test_parts_that_come_before_the_size_is_known_are_counted")
-class DropsWhatComesEarly(Joins):
-    def join(self, part):
-        return super().join(part) if part.group_id in self.chords else None
+class DropsWhatComesEarly(MemoryChordStoreMutant):
+    def add_result(self, part):
+        return super().add_result(part) if part.group_id in self.chords else None
 
 
 @caught_by("test_a_chord_that_was_enlarged_waits_for_each_added_part_once")
-class EnlargesAgainAndAgain(Joins):
-    def enlarge(self, group_id, task_id, expires_s):
-        super().enlarge(group_id, f"{task_id}{time.monotonic()}", expires_s)
+class EnlargesAgainAndAgain(MemoryChordStoreMutant):
+    def add_header_task(self, group_id, task_id, expires_s):
+        super().add_header_task(group_id, f"{task_id}{time.monotonic()}", expires_s)
 
 
 @caught_by("test_a_chord_that_was_enlarged_waits_for_each_added_part_once")
-class EnlargesNothing(Joins):
-    def enlarge(self, group_id, task_id, expires_s):
+class EnlargesNothing(MemoryChordStoreMutant):
+    def add_header_task(self, group_id, task_id, expires_s):
         pass
 
 
 @caught_by("test_a_chord_is_forgotten_after_its_lifetime_and_its_id_is_free")
-class CountsForEver(Joins):
-    def expect(self, headers):
-        super().expect([replace(header, expires_s=None) for header in headers])
+class CountsForEver(MemoryChordStoreMutant):
+    def register_chords(self, headers):
+        super().register_chords([replace(header, expires_s=None) for header in headers])
 
-    def join(self, part):
-        return super().join(replace(part, expires_s=None))
-
-
-@caught_by("test_each_part_renews_the_lifetime_of_its_chord_and_none_shortens_it")
-class KeepsTheFirstLifetimeOfAChord(Joins):
-    def join(self, part):
-        return super().join(replace(part, expires_s=None))
+    def add_result(self, part):
+        return super().add_result(replace(part, expires_s=None))
 
 
 @caught_by("test_each_part_renews_the_lifetime_of_its_chord_and_none_shortens_it")
-class TakesTheLifetimeOfTheLastPart(Joins):
-    def join(self, part):
+class KeepsTheFirstLifetimeOfAChord(MemoryChordStoreMutant):
+    def add_result(self, part):
+        return super().add_result(replace(part, expires_s=None))
+
+
+@caught_by("test_each_part_renews_the_lifetime_of_its_chord_and_none_shortens_it")
+class TakesTheLifetimeOfTheLastPart(MemoryChordStoreMutant):
+    def add_result(self, part):
         chord = self.chords.get(part.group_id)
         if chord is not None and chord.until is not None and chord.until > time.monotonic():
             chord.until = None
-        return super().join(part)
+        return super().add_result(part)
 
 
 @caught_by("test_the_results_of_a_completed_chord_expire_and_no_repeated_part_completes_it_again")
-class KeepsResultsAsLongAsTheChord(Joins):
-    def join(self, part):
-        return super().join(replace(part, expires_s=3600.0))
+class KeepsResultsAsLongAsTheChord(MemoryChordStoreMutant):
+    def add_result(self, part):
+        return super().add_result(replace(part, expires_s=3600.0))
 
 
 @caught_by("test_two_objects_of_one_store_count_together_and_two_stores_do_not")
-class CountsByItself(Joins):
+class CountsByItself(MemoryChordStoreMutant):
     def __init__(self, url, options):
         super().__init__(f"memory://own-{id(self)}", options)
 
 
 @caught_by("test_a_count_survives_closing_and_opening_if_the_store_is_durable")
-class ForgetsCountsWhenClosed(SqliteJoins):
+class ForgetsCountsWhenClosed(SqliteChordStore):
     def close(self):
         if self._is_open:
             self._store.main.write(lambda conn: conn.execute("delete from chord_part"))
@@ -170,34 +172,34 @@ class ForgetsCountsWhenClosed(SqliteJoins):
 
 
 @caught_by("test_after_close_counting_works_or_raises_our_own_error")
-class RaisesForeignErrorsOfJoins(Joins):
-    def enlarge(self, group_id, task_id, expires_s):
+class RaisesForeignErrorsOfJoins(MemoryChordStoreMutant):
+    def add_header_task(self, group_id, task_id, expires_s):
         if not self._is_open:
             raise ValueError("closed")
-        super().enlarge(group_id, task_id, expires_s)
+        super().add_header_task(group_id, task_id, expires_s)
 
 
 @caught_by("test_of_many_processes_that_tell_the_same_parts_one_part_gets_all")
-class KnowsOnlyItsOwnTaker(SqliteJoins):
-    def join(self, part):
+class KnowsOnlyItsOwnTaker(SqliteChordStore):
+    def add_result(self, part):
         def free(conn):
             conn.execute("update chord set taker=null where id=?", (part.group_id,))
 
-        whole = super().join(part)
+        whole = super().add_result(part)
         if whole is not None:
             self._store.main.write(free)
         return whole
 
 
 @caught_by("test_noting_many_chords_is_one_round_trip")
-class NotesOneByOne(Joins):
-    def expect(self, headers):
+class NotesOneByOne(MemoryChordStoreMutant):
+    def register_chords(self, headers):
         for header in headers:
-            super().expect([header])
+            super().register_chords([header])
 
 
 @caught_by("test_each_part_is_one_round_trip_however_many_there_are_and_reading_all_one_more_at_most")
-class LooksBeforeItCountsAPart(Joins):
-    def join(self, part):
-        self.enlarge("other", part.task_id, 60.0)
-        return super().join(part)
+class LooksBeforeItCountsAPart(MemoryChordStoreMutant):
+    def add_result(self, part):
+        self.add_header_task("other", part.task_id, 60.0)
+        return super().add_result(part)

@@ -95,7 +95,7 @@ class MemoryProbe:
         store.woken = threading.Condition(self._lock)
         store.results._arrived = threading.Condition(self._lock)
         store.topics._arrived = threading.Condition(self._lock)
-        store.kv._lock = store.joins._lock = self._lock
+        store.kv._lock = store.chord_store._lock = self._lock
 
     def count(self):
         return self._lock.count

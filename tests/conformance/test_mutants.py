@@ -17,7 +17,7 @@ from celeriac.testing.conformance.kv_suite import KvSuite
 from celeriac.testing.conformance.mutation import names_of_tests, run_test
 from conformance import mutants_backends, mutants_brokers, mutants_costs, mutants_others  # noqa: F401 - they plant more
 from conformance.mutants import MUTANTS, Bus, SqliteBus
-from conformance.mutants_joins import Joins, SqliteJoins
+from conformance.mutants_joins import MemoryChordStoreMutant, SqliteChordStore
 from conformance.mutants_kv import Kv, SqliteKv
 from conformance.probes import MemoryProbe, SqliteProbe
 
@@ -35,7 +35,7 @@ def suite_for(adapter):
     kinds = (
         ((Bus, SqliteBus), BusSuite),
         ((Kv, SqliteKv), KvSuite),
-        ((Joins, SqliteJoins), JoinsSuite),
+        ((MemoryChordStoreMutant, SqliteChordStore), JoinsSuite),
         ((MemoryBackend, SqliteBackend), BackendSuite),
     )
     kind = next((suite for classes, suite in kinds if issubclass(adapter, classes)), BrokerSuite)
@@ -122,7 +122,7 @@ HONEST = [
         ((Bus, SqliteBus), ("test_a_message_costs_the_same_however_many_listen",)),
         ((Kv, SqliteKv), ("test_each_atomic_verb_is_one_round_trip_whether_it_changes_anything_or_not",)),
         (
-            (Joins, SqliteJoins),
+            (MemoryChordStoreMutant, SqliteChordStore),
             (
                 "test_noting_many_chords_is_one_round_trip",
                 "test_each_part_is_one_round_trip_however_many_there_are_and_reading_all_one_more_at_most",

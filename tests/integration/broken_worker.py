@@ -13,7 +13,7 @@ from celeriac.adapters.sqlite import settle as sqlite_settle
 from celeriac.adapters.sqlite.leases import SqliteLeaseOwner
 from celeriac.adapters.sqlite.store import SqliteStore
 from celeriac.adapters.sqlite.sweep import SqliteSweeper
-from celeriac.model.message import Ack, Claim, Receipt, Record, Settled, Settlement
+from celeriac.model.message import Ack, Claim, Receipt, Record, Settlement, SettleResult
 
 _EACH = 10
 """So many tasks there are for one that meets the fault. Which ones does not depend on how long a process lives."""
@@ -54,7 +54,7 @@ def stores_before_it_acknowledges() -> None:
 
     def settle(
         self: SqliteStore, owner: SqliteLeaseOwner, settlements: Sequence[Settlement], then_take: Claim | None
-    ) -> Settled:
+    ) -> SettleResult:
         records = [record for one in settlements for record in one.records]
         if records:
             self.write_records(records)
@@ -75,7 +75,7 @@ def forgets_results_on_redis() -> None:
 
     whole = RedisBroker.settle
 
-    def settle(self: RedisBroker, settlements: Sequence[Settlement], then_take: Claim | None = None) -> Settled:
+    def settle(self: RedisBroker, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
         return whole(self, [structs.replace(one, records=_kept(one.records)) for one in settlements], then_take)
 
     RedisBroker.settle = settle  # type: ignore[method-assign]
@@ -87,7 +87,7 @@ def stores_before_it_acknowledges_on_redis() -> None:
 
     whole = RedisBroker.settle
 
-    def settle(self: RedisBroker, settlements: Sequence[Settlement], then_take: Claim | None = None) -> Settled:
+    def settle(self: RedisBroker, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
         kept = [Settlement(None, Ack(), one.records) for one in settlements if one.records]
         if kept:
             whole(self, kept, None)

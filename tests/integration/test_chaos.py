@@ -89,13 +89,13 @@ def test_kills_lose_nothing_and_repeat_no_completion(chaos: Chaos, pool: str, ta
     assert chaos.processes() == []
 
 
-_ALL_DONE = ("--patience", f"{10 * SCALE}s")
+_ALL_DONE = ("--stall-timeout", f"{10 * SCALE}s")
 """For faults that let every task end: it is only waited so long where one does not."""
 
 
 def _with_fault(chaos: Chaos, fault: str, *words: str, settings: tuple[str, ...] = ()) -> dict[str, Any]:
     command = shlex.join([sys.executable, str(_BROKEN), fault, *settings])
-    code, report = chaos.prove("--tasks", "150", "--patience", "3s", "--worker-command", command, *words)
+    code, report = chaos.prove("--tasks", "150", "--stall-timeout", "3s", "--worker-command", command, *words)
     assert code == 1
     assert not report["passed"]
     assert report["problems"]
@@ -275,7 +275,7 @@ def test_broken_workers_are_found_out_on_redis(tmp_path: Path, make_redis: Calla
 
     def found(fault: str, what: str) -> bool:
         command = shlex.join([sys.executable, str(_BROKEN), fault])
-        words = ("--tasks", "150", "--patience", "3s", "--worker-command", command)
+        words = ("--tasks", "150", "--stall-timeout", "3s", "--worker-command", command)
         code, report = Chaos(tmp_path).prove(*words, globals_=("-b", url))
         return code == 1 and bool(report[what])
 

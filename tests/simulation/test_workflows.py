@@ -56,24 +56,24 @@ def test_wherever_its_worker_is_killed_each_task_is_done_once(point):
 
 
 def counts_runs_not_parts(patch):
-    original, runs = MemoryChordStore.join, itertools.count()
+    original, runs = MemoryChordStore.add_result, itertools.count()
 
-    def join(joins, part):
-        return original(joins, replace(part, task_id=f"{part.task_id}/{next(runs)}"))
+    def add_result(chord_store, part):
+        return original(chord_store, replace(part, task_id=f"{part.task_id}/{next(runs)}"))
 
-    patch.setattr(MemoryChordStore, "join", join)
+    patch.setattr(MemoryChordStore, "add_result", add_result)
 
 
 def begins_a_body_for_the_first_who_asks_alone(patch):
-    original, told = MemoryChordStore.join, set()
+    original, told = MemoryChordStore.add_result, set()
 
-    def join(joins, part):
-        whole = None if part.group_id in told else original(joins, part)
+    def add_result(chord_store, part):
+        whole = None if part.group_id in told else original(chord_store, part)
         if whole is not None:
             told.add(part.group_id)
         return whole
 
-    patch.setattr(MemoryChordStore, "join", join)
+    patch.setattr(MemoryChordStore, "add_result", add_result)
 
 
 def forgets_the_chord_of_a_chain_that_has_failed(patch):

@@ -45,7 +45,7 @@ class SampleTask:
     def after_return(self, status, retval, task_id, args, kwargs, einfo):
         self.calls.append(("after_return", status, einfo))
 
-    def can_join(self):
+    def has_chord_store(self):
         return False
 
     def plans(self):

@@ -25,7 +25,7 @@ _TRAITS = Traits(
     message_bytes_max=64 * 1024,
     detects_lost_leases=True,
     poll_s=1.0,
-    counts_all=False,
+    depth_counts_all=False,
 )
 
 

@@ -36,7 +36,7 @@ _TRAITS = Traits(
     connection_lease=True,
     detects_lost_leases=True,
     long_polls=True,
-    counts_all=False,
+    depth_counts_all=False,
 )
 _COUNT_MAX = 10_000
 _WINDOW = 200

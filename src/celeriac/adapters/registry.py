@@ -12,7 +12,7 @@ from urllib.parse import quote
 
 from celeriac.adapters.base.options import refuse_tls_options
 from celeriac.adapters.table import BACKENDS, BROKERS, Adapter, backend_row, broker_row, find_row
-from celeriac.model.blobs import Shelf
+from celeriac.model.blobs import BlobStore
 from celeriac.model.errors import BackendMisconfigured, BrokerMisconfigured, ImproperlyConfigured
 from celeriac.model.ports import Backend, Broker, Clock
 from celeriac.model.urls import mask_url, parse_url
@@ -130,7 +130,7 @@ def open_served_store(path: Path, options: Mapping[str, Any]) -> tuple[Any, Any]
     return broker, backend
 
 
-def open_blob_folder(path: str, clock: Clock) -> Shelf:
+def open_blob_folder(path: str, clock: Clock) -> BlobStore:
     """Return a blob store that keeps large bodies in a directory."""
     from celeriac.adapters.base.blob_folder import BlobFolder  # imported lazily: rarely needed
 

@@ -27,7 +27,9 @@ _POP_S = 10
 """How long a popped message stays hidden, which must suffice to replace a batch by copies."""
 _EXPIRATION_S = 7 * 86400
 _COUNT = "celeriac_deliveries"
-_TRAITS = Traits("slmq", "replicas", delay_max_s=3600.0, message_bytes_max=64 * 1024, poll_s=1.0, counts_all=False)
+_TRAITS = Traits(
+    "slmq", "replicas", delay_max_s=3600.0, message_bytes_max=64 * 1024, poll_s=1.0, depth_counts_all=False
+)
 
 
 class SlmqBroker(SimpleBroker):

@@ -38,7 +38,7 @@ _TRAITS = Traits(
     detects_lost_leases=True,
     long_polls=True,
     poll_s=0.05,  # a poll only reads what the server has pushed
-    counts_all=False,
+    depth_counts_all=False,
 )
 _FREE_SLOTS_MAX = 32
 _IDLE_S = 1.0

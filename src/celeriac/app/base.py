@@ -704,7 +704,7 @@ class Celeriac(MissingAttributeHints):
     def decode_result(self, record: Record) -> ResultMeta:
         """Decode a stored result record, accepting only the formats in `result_accept_content`."""
         if record.content_type == BLOB:
-            record = self.conf.derived(make_blobs).record_back(record)
+            record = self.conf.derived(make_blobs).restore_record(record)
         version, accept = self._accepted
         if version != self.conf.version:
             accept = result_formats(self.conf).accepted
@@ -719,7 +719,7 @@ class Celeriac(MissingAttributeHints):
         return make_backend(self.conf)
 
     def make_state_store(self, needed_by: str) -> Backend:
-        """Return a new, unopened store for state that all processes share. It is also a `KvAtomic`.
+        """Return a new, unopened store for state that all processes share. It is also a `AtomicKvStore`.
 
         Args:
             needed_by: The feature that needs the store, for the error message.

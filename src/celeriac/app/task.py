@@ -43,9 +43,9 @@ from celeriac.client.resolved import ResolvedOptions
 from celeriac.core.options import TASK_OPTIONS
 from celeriac.core.prepare import ArgumentCheck
 from celeriac.core.retry import Attempt, BackoffPolicy, GiveUp, automatic_delay_s, decide_retry, retries_automatically
-from celeriac.model.blobs import LargeBodies
+from celeriac.model.blobs import BodyOffloader
 from celeriac.model.canvas import Leaf
-from celeriac.model.chords import Header, Part, Whole
+from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.context import (
     Context,
     Run,
@@ -58,9 +58,9 @@ from celeriac.model.context import (
 )
 from celeriac.model.errors import BackendUnavailable, Retry
 from celeriac.model.ids import as_text
-from celeriac.model.kv import KvAtomic
+from celeriac.model.kv import AtomicKvStore
 from celeriac.model.message import Message, Record
-from celeriac.model.plans import PlanBuilder, Plans
+from celeriac.model.plans import PlanBuilder, PlanStore
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.progress import Progress, is_amount
 from celeriac.model.states import READY_STATES
@@ -626,11 +626,11 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         """Write a record to the app's result backend."""
         self.app.result_consumer.backend().write([record])
 
-    def open_state_store(self, needed_by: str) -> KvAtomic:
+    def open_state_store(self, needed_by: str) -> AtomicKvStore:
         """Return the app's state store. Raises ImproperlyConfigured, naming `needed_by`, if there is none."""
         return self.app.state_store.open(needed_by)
 
-    def large_bodies(self) -> LargeBodies:
+    def large_bodies(self) -> BodyOffloader:
         """Return the app's blob storage, with which the worker offloads and restores large bodies."""
         return self.app.conf.derived(make_blobs)
 
@@ -693,23 +693,23 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         """
         return takes_errors(self.run, errback)
 
-    def can_join(self) -> bool:
+    def has_chord_store(self) -> bool:
         """Return True if the app's result backend supports chords."""
-        return self.app.result_consumer.can_join()
+        return self.app.result_consumer.has_chord_store()
 
-    def expect(self, headers: Sequence[Header]) -> None:
+    def register_chords(self, headers: Sequence[ChordHeader]) -> None:
         """Record the header size of each chord, before its tasks are sent."""
-        self.app.result_consumer.expect(headers)
+        self.app.result_consumer.register_chords(headers)
 
-    def join(self, part: Part) -> Whole | None:
+    def add_result(self, part: HeaderResult) -> CompletedHeader | None:
         """Record one finished header task. Return all header results if it completed the chord, else None."""
-        return self.app.result_consumer.join(part)
+        return self.app.result_consumer.add_result(part)
 
-    def add_results(self, parts: Sequence[Part]) -> Sequence[str]:
+    def add_results(self, parts: Sequence[HeaderResult]) -> Sequence[str]:
         """Record finished header tasks of one chord, without completing it."""
         return self.app.result_consumer.add_results(parts)
 
-    def plans(self) -> Plans:
+    def plans(self) -> PlanStore:
         """Return the store of workflow plans in the app's result backend."""
         return self.app.result_consumer.plans
 

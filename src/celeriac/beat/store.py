@@ -20,7 +20,7 @@ from celeriac.adapters.registry import open_backend_class
 from celeriac.client.state import StateConnection
 from celeriac.core.schedule.cron import as_bits
 from celeriac.model.errors import BackendRejected, BackendUnavailable, EncodeError, ImproperlyConfigured, SignatureError
-from celeriac.model.ports import KvAtomic
+from celeriac.model.ports import AtomicKvStore
 from celeriac.schedules import clocked, crontab, schedule, solar
 from celeriac.schedules.entries import InvalidEntry, PeriodicEntry
 from celeriac.schedules.zones import get_zone
@@ -80,7 +80,7 @@ def bucket_of(name: str) -> int:
 class BucketTable(Generic[_Row]):
     """Rows by name in `BUCKETS` keys. All methods raise the errors of the store."""
 
-    def __init__(self, kv: Callable[[], KvAtomic], prefix: str, row: type[_Row]) -> None:
+    def __init__(self, kv: Callable[[], AtomicKvStore], prefix: str, row: type[_Row]) -> None:
         self._kv = kv
         self._prefix = prefix
         self._decoder = msgspec.msgpack.Decoder(dict[str, row])  # type: ignore[valid-type]
@@ -153,7 +153,7 @@ class ScheduleStore:
         self.entries = BucketTable(self.kv, self.key("entries:"), StoredEntry)
         self.runs = BucketTable(self.kv, self.key("runs:"), RunRecord)
 
-    def kv(self) -> KvAtomic:
+    def kv(self) -> AtomicKvStore:
         """Return the open store. Raises BackendUnavailable."""
         connection: StateConnection = self._local or self.app.state_store
         return connection.open("beat")

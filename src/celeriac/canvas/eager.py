@@ -24,7 +24,7 @@ from celeriac.execution.signals import RunSignals
 from celeriac.execution.workflow import Workflow, read_workflow
 from celeriac.model import states
 from celeriac.model.call import Call, RequestFields
-from celeriac.model.chords import Header, Part, Whole
+from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.clock import SystemClock
 from celeriac.model.context import LINKS, Run, RunEnvironment, amend_fields, context_of
 from celeriac.model.errors import EncodeError, Replaced
@@ -79,14 +79,14 @@ def arguments_as_sent(
 
 
 def run_all_eagerly(
-    app: AppLike, messages: Sequence[Message], headers: Sequence[Header], throw: bool | None
+    app: AppLike, messages: Sequence[Message], headers: Sequence[ChordHeader], throw: bool | None
 ) -> Mapping[str, ResultMeta]:
     """Run the tasks in `messages` and all later steps in order, and return the outcome of each task by id.
 
     `headers` describes the chords that start with these messages. Raises the same errors as `run_eagerly`.
     """
     session = _EagerSession(app)
-    session.counter.expect(headers)
+    session.counter.register_chords(headers)
     session.run(messages)
     session.raise_if(throw)
     return session.metas
@@ -96,25 +96,25 @@ class _ChordCounter:
     """An in-memory chord store for eager workflows, where each header task is reported exactly once."""
 
     def __init__(self) -> None:
-        self._headers: dict[str, Header] = {}
-        self._parts: dict[str, list[Part]] = {}
+        self._headers: dict[str, ChordHeader] = {}
+        self._parts: dict[str, list[HeaderResult]] = {}
         self.values: dict[str, Any] = {}
         """The results of the header tasks by id, if they are not serialized."""
 
-    def can_join(self) -> bool:
+    def has_chord_store(self) -> bool:
         """Return True, because eager mode always supports chords."""
         return True
 
-    def expect(self, headers: Sequence[Header]) -> None:
+    def register_chords(self, headers: Sequence[ChordHeader]) -> None:
         """Record the header size of each chord."""
         self._headers.update((header.group_id, header) for header in headers)
 
-    def enlarge(self, group_id: str) -> None:
+    def add_header_task(self, group_id: str) -> None:
         """Add one to the header size of a chord."""
         header = self._headers[group_id]
         self._headers[group_id] = structs.replace(header, size=header.size + 1)
 
-    def join(self, part: Part) -> Whole | None:
+    def add_result(self, part: HeaderResult) -> CompletedHeader | None:
         """Record one finished header task. Return all header results if it completed the chord, else None."""
         parts = self._parts.setdefault(part.group_id, [])
         parts.append(part)
@@ -122,7 +122,7 @@ class _ChordCounter:
         if header is None or len(parts) != header.size:
             return None
         parts.sort(key=lambda each: each.index or 0)
-        return Whole(tuple(each.entry for each in parts), header.saved)
+        return CompletedHeader(tuple(each.entry for each in parts), header.saved)
 
 
 _counter: ContextVar[_ChordCounter | None] = ContextVar("celeriac_eager_chords", default=None)
@@ -133,7 +133,7 @@ def enlarge_eager_chord(group_id: str) -> None:
     """Add one to the header size of a chord in the running eager workflow."""
     counter = _counter.get()
     assert counter is not None
-    counter.enlarge(group_id)
+    counter.add_header_task(group_id)
 
 
 class _EagerSession:
@@ -194,7 +194,7 @@ class _EagerSession:
                 break
             fields = self.fields_of(run.retry_calls[-1])
         if isinstance(outcome.raised, Replaced):
-            self.counter.expect(outcome.raised.headers)
+            self.counter.register_chords(outcome.raised.headers)
             return outcome.raised.messages
         _store(task, resolved, fields, outcome)
         self.metas[fields.id] = _meta(task, fields, run, outcome)
@@ -234,7 +234,7 @@ class _EagerSession:
             if workflow is not None and outcome.state != states.SUCCESS:
                 workflow.end(outcome)  # after the hooks, because a hook that retries keeps the workflow going
             if workflow is not None and not isinstance(outcome.raised, Replaced):
-                workflow.join(outcome)
+                workflow.count_in_chord(outcome)
         except BaseException:
             signals.postrun(None)
             raise

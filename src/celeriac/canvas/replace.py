@@ -82,5 +82,7 @@ def add_to_chord(task: TaskLike, sig: Any, lazy: bool) -> Any:
             enlarge_eager_chord(fields.group)
         return made if lazy else made.apply(throw=False)
     for task_id in part_ids(node):
-        task.app.result_consumer.enlarge(fields.group, task_id, chord_life_s(task.app.conf.seconds("result_expires")))
+        task.app.result_consumer.add_header_task(
+            fields.group, task_id, chord_life_s(task.app.conf.seconds("result_expires"))
+        )
     return made if lazy else made.delay()

@@ -33,7 +33,7 @@ from celeriac.model.canvas import (
     merge_node_options,
     parts_of,
 )
-from celeriac.model.chords import Header
+from celeriac.model.chords import ChordHeader
 from celeriac.model.context import get_worker_run
 from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.errors import CeleriacWarning, EncodeError
@@ -115,7 +115,7 @@ class _PreparedWorkflow(Struct, frozen=True):
     result: Any
     sends: Sequence[SendCall]
     pages: Mapping[str, PlanPage]
-    headers: Sequence[Header]
+    headers: Sequence[ChordHeader]
     is_chain: bool
 
     def write_metadata(self, app: AppLike) -> None:
@@ -123,7 +123,7 @@ class _PreparedWorkflow(Struct, frozen=True):
         if self.pages:  # before any message that refers to them
             app.result_consumer.plans.write(self.pages)
         if self.headers:  # a worker needs the header size to count a finished task
-            app.result_consumer.expect(self.headers)
+            app.result_consumer.register_chords(self.headers)
 
     def send(self, app: AppLike, options: Mapping[str, Any]) -> Any:
         """Send the first calls in one batch and return the workflow's result."""
@@ -164,19 +164,19 @@ def _prepare_workflow(
     return _PreparedWorkflow(result, sends, pages, headers, isinstance(node, Chain))
 
 
-def split_start_actions(app: AppLike, actions: Iterable[StartAction]) -> tuple[list[SendCall], list[Header]]:
+def split_start_actions(app: AppLike, actions: Iterable[StartAction]) -> tuple[list[SendCall], list[ChordHeader]]:
     """Split start actions into the calls to send and the chord headers to record in the result backend."""
     sends: list[SendCall] = []
-    joins: list[BeginChord] = []
+    chord_store: list[BeginChord] = []
     for start in actions:
         if isinstance(start, SendCall):
             sends.append(start)
         else:
-            joins.append(start)
-    if not joins:
+            chord_store.append(start)
+    if not chord_store:
         return sends, []
     serializer, expires_s = serializer_named(app.conf["result_serializer"]), app.conf.seconds("result_expires")
-    return sends, [header_of(join, serializer, expires_s) for join in joins]
+    return sends, [header_of(join, serializer, expires_s) for join in chord_store]
 
 
 async def aapply_node(

@@ -28,7 +28,7 @@ from celeriac.client.protocols import AppLike
 from celeriac.core.workflow.build import flatten, split_chord
 from celeriac.core.workflow.start import StartAction, freeze_members, streamed_starts
 from celeriac.model.canvas import Chord, Leaf, Node, apply_partial
-from celeriac.model.chords import Header
+from celeriac.model.chords import ChordHeader
 from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.ids import new_id
 from celeriac.model.plans import PlanBuilder, PlanPage
@@ -80,7 +80,7 @@ class _Outbox:
         self._lock = threading.Lock()
         """Guards the pages and headers, and keeps flushes in order."""
         self._pages: dict[str, PlanPage] = {}
-        self._headers: dict[str, Header] = {}
+        self._headers: dict[str, ChordHeader] = {}
         self._error: Exception | None = None
         self._done = threading.Event()
 
@@ -134,7 +134,7 @@ class _Outbox:
                 if pages:
                     self._app.result_consumer.plans.write(pages)
                 if headers:
-                    self._app.result_consumer.expect(list(headers.values()))
+                    self._app.result_consumer.register_chords(list(headers.values()))
                 self._app.producer.send_many(messages, self._batch.retries, on_published)
             except Exception as error:
                 self._error = error

@@ -75,7 +75,7 @@ class ChaosPlan(Struct, frozen=True):
 
     Attributes:
         url: The store to use; the test creates its own queue there. If empty, a SQLite file in a temporary folder.
-        patience_s: After this many seconds without a completion, the unfinished tasks count as lost.
+        stall_timeout_s: After this many seconds without a completion, the unfinished tasks count as lost.
     """
 
     tasks: int = 50_000
@@ -88,7 +88,7 @@ class ChaosPlan(Struct, frozen=True):
     backlog: int | None = None
     """Maximum number of sent but unfinished tasks. None sends all tasks at once."""
     recovery_max_s: float = 10.0
-    patience_s: float = 60.0
+    stall_timeout_s: float = 60.0
     seed: int = 0
     url: str = ""
     command: tuple[str, ...] = COMMAND
@@ -233,7 +233,7 @@ class _ChaosRun:
                     and self._audit_log.waiting() == 0
                 ):
                     return
-                if still_s > plan.patience_s:
+                if still_s > plan.stall_timeout_s:
                     return
             _sleep(_POLL_S)
 

@@ -17,7 +17,7 @@ from contextlib import suppress
 
 from celeriac.client.loops import copy_error
 from celeriac.client.retry_policy import RETRY_CUTOFF_FRACTION, PublishRetries
-from celeriac.model.blobs import Outlet
+from celeriac.model.blobs import PublishTarget
 from celeriac.model.errors import BrokerRejected, BrokerUnavailable
 from celeriac.model.message import Message
 
@@ -142,7 +142,9 @@ class AsyncProducer:
     """
 
     def __init__(
-        self, open_broker: Callable[[], Outlet], on_sent: Callable[[Sequence[Message]], None] = lambda _messages: None
+        self,
+        open_broker: Callable[[], PublishTarget],
+        on_sent: Callable[[Sequence[Message]], None] = lambda _messages: None,
     ) -> None:
         self._open_broker = open_broker
         self._on_sent = on_sent

@@ -17,11 +17,11 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.adapters.registry import open_blob_folder
-from celeriac.model.blobs import BLOB, Shelf
+from celeriac.model.blobs import BLOB, BlobStore
 from celeriac.model.clock import SystemClock
 from celeriac.model.errors import DecodeError, ImproperlyConfigured
 from celeriac.model.message import Message, Record
-from celeriac.model.ports import Clock, Kv
+from celeriac.model.ports import Clock, KvStore
 from celeriac.model.urls import mask_url
 from celeriac.settings import Settings
 from celeriac.settings.adapters import make_store
@@ -58,7 +58,7 @@ def _hash(data: bytes) -> str:
 class KvBlobStore:
     """A blob store on top of a key-value store."""
 
-    def __init__(self, kv: Kv) -> None:
+    def __init__(self, kv: KvStore) -> None:
         self._kv = kv
 
     def put(self, key: str, data: bytes, keep_s: float | None) -> None:
@@ -71,7 +71,7 @@ class KvBlobStore:
 
 
 class BlobOffloader:
-    """An implementation of `LargeBodies` on a blob store, which each process opens on first use.
+    """An implementation of `BodyOffloader` on a blob store, which each process opens on first use.
 
     Args:
         open_store: Opens the blob store.
@@ -80,21 +80,21 @@ class BlobOffloader:
         clock: The clock for expiry times.
     """
 
-    def __init__(self, open_store: Callable[[], Shelf], bytes_min: int, keep_s: float, clock: Clock) -> None:
+    def __init__(self, open_store: Callable[[], BlobStore], bytes_min: int, keep_s: float, clock: Clock) -> None:
         self._open_store = open_store
         self._bytes_min = bytes_min
         self._keep_s = max(1, math.ceil(keep_s))
         self._clock = clock
-        self._opened: tuple[int, Shelf] | None = None
+        self._opened: tuple[int, BlobStore] | None = None
 
-    def _store(self) -> Shelf:
+    def _store(self) -> BlobStore:
         opened, pid = self._opened, os.getpid()
         if opened is None or opened[0] != pid:
             # Two threads may both open a store at first; the later one is kept.
             opened = self._opened = (pid, self._open_store())
         return opened[1]
 
-    def away(self, messages: Sequence[Message]) -> Sequence[Message]:
+    def offload_messages(self, messages: Sequence[Message]) -> Sequence[Message]:
         """Store the large bodies and return the messages with references in their place."""
         if all(len(message.body) < self._bytes_min for message in messages):
             return messages
@@ -110,7 +110,7 @@ class BlobOffloader:
         body = self._put(message.body, message.content_type, message.content_encoding, keep_s)
         return replace(message, body=body, content_type=BLOB, content_encoding="utf-8")
 
-    def back(self, message: Message) -> Message:
+    def restore_message(self, message: Message) -> Message:
         """Return the message with its original body."""
         if message.content_type != BLOB:
             return message
@@ -118,7 +118,7 @@ class BlobOffloader:
         kind, charset = reference.content_type, reference.content_encoding
         return replace(message, body=body, content_type=kind, content_encoding=charset)
 
-    def record_away(self, record: Record) -> Record:
+    def offload_record(self, record: Record) -> Record:
         """Store the payload if it is large, and return the record to write to the backend."""
         if len(record.payload) < self._bytes_min or record.content_type == BLOB:
             return record
@@ -127,7 +127,7 @@ class BlobOffloader:
             record, payload=self._put(record.payload, record.content_type, "binary", keep_s), content_type=BLOB
         )
 
-    def record_back(self, record: Record) -> Record:
+    def restore_record(self, record: Record) -> Record:
         """Return the record with its original payload."""
         if record.content_type != BLOB:
             return record
@@ -185,7 +185,7 @@ def blob_bytes_min(conf: Settings) -> int | None:
 
 def make_body_offloader(conf: Settings) -> Callable[[Sequence[Message]], Sequence[Message]] | None:
     """Return the function that moves large message bodies to the blob store, or None if offloading is off."""
-    return None if blob_bytes_min(conf) is None else conf.derived(make_blobs).away
+    return None if blob_bytes_min(conf) is None else conf.derived(make_blobs).offload_messages
 
 
 def _store_location(conf: Settings) -> str:
@@ -202,11 +202,11 @@ def make_blobs(conf: Settings) -> BlobOffloader:
     location, clock = _store_location(conf), SystemClock()
     keep_s = conf.seconds("task_blob_expires_s") or 1.0
 
-    def open_store() -> Shelf:
+    def open_store() -> BlobStore:
         if "://" not in location or location.startswith(_FOLDER):
             return open_blob_folder(conf.resolve_path(location.removeprefix(_FOLDER)), clock)
         backend = make_store(conf, location)
-        if backend is None or not isinstance(backend, Kv):
+        if backend is None or not isinstance(backend, KvStore):
             raise ImproperlyConfigured(
                 f"task_blob_store: {mask_url(location)!r} is not a key-value store; use a directory, Redis, SQLite or S3"
             )

@@ -15,7 +15,7 @@ from celeriac.model.errors import BackendUnavailable
 from celeriac.model.message import Record
 from celeriac.model.shield import shield
 from celeriac.model.states import PENDING, READY_STATES
-from celeriac.model.watch import Watch
+from celeriac.model.watch import ResultWatch
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
@@ -59,13 +59,13 @@ class ResultListener:
         open_watch: Returns a watch on the open backend. May block.
     """
 
-    def __init__(self, open_watch: Callable[[], Watch]) -> None:
+    def __init__(self, open_watch: Callable[[], ResultWatch]) -> None:
         self._open_watch = open_watch
         self._lock = threading.Lock()
         self._subscriptions: dict[str, list[ResultSubscription]] = {}
         self._last: dict[str, Record] = {}
         """The latest record of each subscribed id, for subscriptions that are added later."""
-        self._watch: Watch | None = None
+        self._watch: ResultWatch | None = None
         self._thread: threading.Thread | None = None
 
     def __len__(self) -> int:
@@ -144,7 +144,7 @@ class ResultListener:
             thread.join(_END_S)
 
     def _run(self) -> None:
-        watch: Watch | None = None
+        watch: ResultWatch | None = None
         try:
             watch = self._open_watch()
             with self._lock:
@@ -164,7 +164,7 @@ class ResultListener:
             if watch is not None:
                 watch.close()
 
-    def _dispatch_once(self, watch: Watch) -> bool:
+    def _dispatch_once(self, watch: ResultWatch) -> bool:
         """Wait once and deliver the records that arrived. Return False if the thread should exit."""
         records = watch.wait(_WAIT_S)
         calls_due: list[tuple[AbstractEventLoop | None, DeferredCall]] = []

@@ -11,8 +11,7 @@ from celeriac.client.producer import MessageProducer
 from celeriac.model.entities import Binding, Exchange, Queue, exchange_of, queue_of
 from celeriac.model.ids import new_id
 from celeriac.model.message import Message
-from celeriac.model.ports import Broker, Naming
-from celeriac.model.server import Exchanges
+from celeriac.model.ports import Broker, SupportsTopology
 from celeriac.settings import Settings
 from celeriac.settings.adapters import make_entities
 from celeriac.wire.headers import encode_mapping
@@ -25,7 +24,7 @@ def declare_queue(conf: Settings, broker: Broker, given: Any) -> Queue:
     # Explicit bindings keep the default exchange of tasks from being filled in, which would copy tasks to this queue.
     bindings = [Binding(*binding) for binding in queue.all_bindings] or [Binding(Exchange(queue.name), queue.name)]
     queue = conf.derived(make_entities).add(replace(queue, exchange=None, bindings=tuple(bindings)))
-    if isinstance(broker, Naming):
+    if isinstance(broker, SupportsTopology):
         broker.check_queue(queue.name)
     return queue
 
@@ -84,7 +83,7 @@ class Producer:
         if target.name:
             entities.add_exchange(target)
             bound = entities.bound(target.name, routing_key)
-            queue = bound.name if bound else target.name if isinstance(broker, Exchanges) else ""
+            queue = bound.name if bound else target.name if isinstance(broker, SupportsTopology) else ""
         if not queue:
             raise ValueError(
                 f"no queue is known for exchange={target.name!r} and routing_key={routing_key!r}; pass the queue in "
@@ -102,6 +101,6 @@ class Producer:
             priority,
             reply_to=reply_to,
         )
-        if target.name and isinstance(broker, Exchanges):
+        if target.name and isinstance(broker, SupportsTopology):
             message = replace(message, exchange=target.name, routing_key=routing_key)
         broker.publish([message])

@@ -15,8 +15,8 @@ from msgspec.structs import replace
 
 from celeriac.model.derived_ids import ids_between
 from celeriac.model.errors import DecodeError
-from celeriac.model.plans import Following, NextStep, PlanPage, RemainingSteps
-from celeriac.model.ports import Kv
+from celeriac.model.plans import FollowingSteps, NextStep, PlanPage, RemainingSteps
+from celeriac.model.ports import KvStore
 from celeriac.wire.plans import Bookmark, advance_bookmark, bookmark_of, decode_page
 
 _PAGES_KEPT = 16
@@ -25,13 +25,13 @@ _RENEWED_AT_ONCE = 16
 
 
 class StoredPlans:
-    """An implementation of `Plans` on a key-value store.
+    """An implementation of `PlanStore` on a key-value store.
 
     Args:
         keys: Returns the open store, or raises NotImplementedError if there is none.
     """
 
-    def __init__(self, keys: Callable[[], Kv]) -> None:
+    def __init__(self, keys: Callable[[], KvStore]) -> None:
         self._keys = keys
         self._pages: dict[str, Sequence[Any]] = {}
         self._until: dict[str, int] = {}
@@ -44,7 +44,7 @@ class StoredPlans:
         for key, page in pages.items():
             keys.set(key, page.data, page.keep_s)
 
-    def turn(self, following: Following, accept: frozenset[str], now: float) -> NextStep:
+    def next_step(self, following: FollowingSteps, accept: frozenset[str], now: float) -> NextStep:
         """Return the next step of `following`, reading its page if it is behind a bookmark."""
         passed: tuple[str, ...] = ()
         while True:
@@ -65,7 +65,7 @@ class StoredPlans:
                 )
             following = (*before, now_at)
 
-    def behind(self, following: Following, accept: frozenset[str]) -> RemainingSteps:
+    def remaining_steps(self, following: FollowingSteps, accept: frozenset[str]) -> RemainingSteps:
         """Return all remaining steps and the keys of the pages that they were read from."""
         found: list[Any] = []
         keys: list[str] = []
@@ -83,14 +83,14 @@ class StoredPlans:
                     found.extend(_placeholder_signatures(bookmark))
                     break
                 keys.append(bookmark.key)
-                inner = self.behind(lines, accept)
+                inner = self.remaining_steps(lines, accept)
                 found += inner.signatures
                 keys += inner.pages
                 page = bookmark.page + 1
                 bookmark = None if page == bookmark.pages else advance_bookmark(bookmark, lines[-1], page, 0)
         return RemainingSteps(found, tuple(keys))
 
-    def renew(self, following: Following, now: float) -> Following:
+    def renew(self, following: FollowingSteps, now: float) -> FollowingSteps:
         """Extend the lifetime of the next bookmark's pages if half of it has passed."""
         bookmark = bookmark_of(following[-1]) if following else None
         return following if bookmark is None else (*following[:-1], self._renew_bookmark(bookmark, now).to_signature())

@@ -17,12 +17,12 @@ from typing import TYPE_CHECKING, TypeVar
 
 from celeriac.client.opening import OpenAttempts
 from celeriac.client.retry_policy import NO_RETRIES, RETRY_CUTOFF_FRACTION, PublishRetries
-from celeriac.model.blobs import Outlet
+from celeriac.model.blobs import PublishTarget
 from celeriac.model.context import TASK_SCOPED
 from celeriac.model.errors import BrokerRejected
 from celeriac.model.message import Message
 from celeriac.model.ports import Broker
-from celeriac.model.server import ImplicitTransactions, Transactional
+from celeriac.model.server import ImplicitTransactions, SupportsTransactions
 from celeriac.model.shield import shield
 from celeriac.runtime.fork import after_fork, after_fork_each
 from celeriac.runtime.system import retain_heap
@@ -415,7 +415,7 @@ class MessageProducer:
     def _publish_in(self, transaction: object, messages: Sequence[Message]) -> None:
         """Store messages in the caller's transaction. There are no retries, because an error aborts a transaction."""
         broker = self.broker()
-        if not isinstance(broker, Transactional):
+        if not isinstance(broker, SupportsTransactions):
             raise BrokerRejected(
                 f"transaction: the {broker.facts.name} broker cannot join a database transaction; set broker_url to "
                 "your PostgreSQL or MySQL database, or send the task after the commit"
@@ -435,7 +435,7 @@ class MessageProducer:
             guard.leave()
         self._notify_sent(messages)
 
-    def _prepare_outlet(self) -> Outlet:
+    def _prepare_outlet(self) -> PublishTarget:
         """Open the broker, run `on_sending` and return the publish target.
 
         Raises as `broker` does, or BackendUnavailable.

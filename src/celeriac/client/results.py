@@ -17,16 +17,16 @@ from typing import Any, cast
 from celeriac.client.listener import ResultListener
 from celeriac.client.opening import OpenAttempts
 from celeriac.client.plans import StoredPlans
-from celeriac.model.chords import BatchJoins, Header, Joins, Part, Whole
+from celeriac.model.chords import BatchChordStore, ChordHeader, ChordStore, CompletedHeader, HeaderResult
 from celeriac.model.clock import SystemClock
 from celeriac.model.context import get_current_run, peek_run, uncommitted_record
 from celeriac.model.errors import TimeoutError  # noqa: A004 - Celery's public name
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
-from celeriac.model.plans import Plans
-from celeriac.model.ports import Backend, Clock, Kv, Reachable, Waiter
+from celeriac.model.plans import PlanStore
+from celeriac.model.ports import Backend, Clock, KvStore, SupportsReplyQueue, SupportsWait
 from celeriac.model.states import READY_STATES
-from celeriac.model.watch import Watch
+from celeriac.model.watch import ResultWatch
 from celeriac.runtime.fork import after_fork_each
 
 _PAUSE_S_MIN = 0.002
@@ -41,7 +41,7 @@ _IDLE_S = 5.0
 
 
 class PolledWatch:
-    """A `Watch` that polls a backend by calling `read`."""
+    """A `ResultWatch` that polls a backend by calling `read`."""
 
     def __init__(self, read: Callable[[Sequence[str]], Sequence[Record | None]]) -> None:
         self._read = read
@@ -134,12 +134,12 @@ class ResultConsumer:
         self._attempts = OpenAttempts()
         self._backend: Backend | None = None
         self._is_waiter = self._is_reachable = self._is_chord_store = self._is_kv = False
-        """Whether the backend is a `Waiter`, `Reachable`, `Joins` and `Kv`. Cached: the checks take longer than a read.
+        """Whether the backend is a `SupportsWait`, `SupportsReplyQueue`, `ChordStore` and `KvStore`. Cached: the checks take longer than a read.
         """
         self._is_open = False
         self.listener = ResultListener(self.watch)
         """The listener for callers that cannot block."""
-        self.plans: Plans = StoredPlans(self.keys)
+        self.plans: PlanStore = StoredPlans(self.keys)
         """The workflow plans stored in the backend."""
 
     def backend(self) -> Backend:
@@ -183,7 +183,7 @@ class ResultConsumer:
 
     def _reach(self) -> None:
         backend: Any = self._backend if self._is_open and self._backend is not None else self.backend()
-        backend.reach()
+        backend.declare_reply_queue()
 
     def facts(self) -> BackendFacts | None:
         """Return the backend's facts, or None if results are disabled. Does not connect."""
@@ -196,8 +196,11 @@ class ResultConsumer:
     def _ensure_backend(self) -> Backend:
         if self._backend is None:
             backend = self._make_backend()
-            self._is_waiter, self._is_reachable = isinstance(backend, Waiter), isinstance(backend, Reachable)
-            self._is_chord_store, self._is_kv = isinstance(backend, Joins), isinstance(backend, Kv)
+            self._is_waiter, self._is_reachable = (
+                isinstance(backend, SupportsWait),
+                isinstance(backend, SupportsReplyQueue),
+            )
+            self._is_chord_store, self._is_kv = isinstance(backend, ChordStore), isinstance(backend, KvStore)
             self._backend = backend  # assigned last because it is read without the lock
         if self._backend is None:
             raise NotImplementedError(
@@ -221,16 +224,16 @@ class ResultConsumer:
         backend: Any = self._backend if self.keeps_results() else None
         return backend.user_backend if hasattr(type(backend), "user_backend") else None
 
-    def can_join(self) -> bool:
+    def has_chord_store(self) -> bool:
         """Return whether the backend can count the header results of chords. Does not connect."""
         return self.keeps_results() and self._is_chord_store
 
     def require_chords(self) -> None:
         """Raise NotImplementedError, naming the setting to change, unless the backend supports chords."""
-        if not self.can_join():
-            self.joins()
+        if not self.has_chord_store():
+            self.chord_store()
 
-    def joins(self) -> Joins:
+    def chord_store(self) -> ChordStore:
         """Return the open backend as a chord store.
 
         Raises as `backend` does, and NotImplementedError if the backend does not support chords.
@@ -241,13 +244,13 @@ class ResultConsumer:
                 f"chords need a result store that can count header results, and result_backend={backend.facts.name}:// "
                 "cannot; set result_backend to one that can, for instance redis://"
             )
-        return cast("Joins", backend)
+        return cast("ChordStore", backend)
 
     def keeps_keys(self) -> bool:
         """Return whether the backend is also a key-value store. Does not connect."""
         return self.keeps_results() and self._is_kv
 
-    def keys(self) -> Kv:
+    def keys(self) -> KvStore:
         """Return the open backend as a key-value store.
 
         Raises as `backend` does, and NotImplementedError if the backend is not a key-value store.
@@ -258,23 +261,23 @@ class ResultConsumer:
                 f"the rest of this task's workflow is in a result store, but result_backend={backend.facts.name}:// "
                 "cannot store workflows; all clients and workers need the same result_backend"
             )
-        return cast("Kv", backend)
+        return cast("KvStore", backend)
 
-    def expect(self, headers: Sequence[Header]) -> None:
-        """Call `Joins.expect` on the backend. Also raises as `joins` does."""
-        self.joins().expect(headers)
+    def register_chords(self, headers: Sequence[ChordHeader]) -> None:
+        """Call `ChordStore.register_chords` on the backend. Also raises as `chord_store` does."""
+        self.chord_store().register_chords(headers)
 
-    def enlarge(self, group_id: str, task_id: str, expires_s: float | None) -> None:
-        """Call `Joins.enlarge` on the backend. Also raises as `joins` does."""
-        self.joins().enlarge(group_id, task_id, expires_s)
+    def add_header_task(self, group_id: str, task_id: str, expires_s: float | None) -> None:
+        """Call `ChordStore.add_header_task` on the backend. Also raises as `chord_store` does."""
+        self.chord_store().add_header_task(group_id, task_id, expires_s)
 
-    def join(self, part: Part) -> Whole | None:
-        """Call `Joins.join` on the backend. Also raises as `joins` does."""
-        return self.joins().join(part)
+    def add_result(self, part: HeaderResult) -> CompletedHeader | None:
+        """Call `ChordStore.add_result` on the backend. Also raises as `chord_store` does."""
+        return self.chord_store().add_result(part)
 
-    def add_results(self, parts: Sequence[Part]) -> Sequence[str]:
-        """Call `BatchJoins.add_results` on a backend that has it. Also raises as `joins` does."""
-        return cast("BatchJoins", self.joins()).add_results(parts)
+    def add_results(self, parts: Sequence[HeaderResult]) -> Sequence[str]:
+        """Call `BatchChordStore.add_results` on a backend that has it. Also raises as `chord_store` does."""
+        return cast("BatchChordStore", self.chord_store()).add_results(parts)
 
     def read(self, task_id: str, timeout_s: float | None = None) -> Record | None:
         """Return a task's current record, or None if it is unknown or has expired.
@@ -314,7 +317,7 @@ class ResultConsumer:
             raise TimeoutError(f"no result of {ids[0]}: the result store has not answered for {limit_s:g} s")
         return future.result()
 
-    def watch(self, deadline: float | None = None) -> Watch:
+    def watch(self, deadline: float | None = None) -> ResultWatch:
         """Return a watch on the backend, which polls if the backend cannot push. The caller must close it.
 
         Args:
@@ -322,7 +325,7 @@ class ResultConsumer:
         """
         backend = self.backend()
         if self._is_waiter:
-            return cast("Waiter", backend).watch()
+            return cast("SupportsWait", backend).watch()
         if deadline is None or get_current_run() is not None:
             return PolledWatch(backend.read)
 

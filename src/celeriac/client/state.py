@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from celeriac.client.opening import OpenAttempts
-from celeriac.model.ports import KvAtomic
+from celeriac.model.ports import AtomicKvStore
 from celeriac.runtime.fork import after_fork_each
 
 
@@ -29,7 +29,7 @@ class StateConnection:
         self._attempts = OpenAttempts()
         self._store: Any = None
 
-    def open(self, needed_by: str) -> KvAtomic:
+    def open(self, needed_by: str) -> AtomicKvStore:
         """Return the open store.
 
         Args:
@@ -45,7 +45,7 @@ class StateConnection:
                 store = self._make_store(needed_by)
                 self._attempts.run(store.open, called_at)
                 self._store = store
-            opened: KvAtomic = self._store
+            opened: AtomicKvStore = self._store
             return opened
 
     def close(self) -> None:

@@ -23,7 +23,7 @@ from celeriac.model.ids import random_id
 from celeriac.model.introspection import signature_of
 from celeriac.model.message import Message
 from celeriac.model.policy import Uniqueness
-from celeriac.model.ports import BrokerAdmin, KvAtomic
+from celeriac.model.ports import AtomicKvStore, BrokerAdmin
 from celeriac.model.shield import shield
 from celeriac.model.states import PENDING, RETRY
 from celeriac.runtime.backoff import Backoff
@@ -106,7 +106,9 @@ def send_once(app: AppLike, key: str, for_s: float, message: Message, publish: C
     raise BackendUnavailable(f"other senders of the same call ({key}) have not finished in {_WAIT_MAX_S:.0f} s")
 
 
-def _publish_claimed(store: KvAtomic, key: str, for_s: float, message: Message, publish: Callable[[], object]) -> None:
+def _publish_claimed(
+    store: AtomicKvStore, key: str, for_s: float, message: Message, publish: Callable[[], object]
+) -> None:
     task_id = message.id
     # If the store fails from here on, the claim expires, and an equal call is sent once more.
     try:
@@ -121,14 +123,14 @@ def _publish_claimed(store: KvAtomic, key: str, for_s: float, message: Message, 
         store.set(key, _SENT + task_id.encode(), for_s)
 
 
-def _last_purge(store: KvAtomic, queue: str) -> list[str]:
+def _last_purge(store: AtomicKvStore, queue: str) -> list[str]:
     """Return the name of a queue's last purge, or "", followed by the ids that workers held then."""
     (value,) = store.get_many([_PURGE_KEY + queue])
     purge: list[str] = json.loads(value or b'[""]')
     return purge
 
 
-def _still_counts(app: AppLike, store: KvAtomic, task_id: str) -> bool:
+def _still_counts(app: AppLike, store: AtomicKvStore, task_id: str) -> bool:
     """Return False if a call that was sent has since been forgotten, or may have been purged."""
     (call,) = store.get_many([_CALL_KEY + task_id])
     if call is None:
@@ -146,7 +148,7 @@ def _still_counts(app: AppLike, store: KvAtomic, task_id: str) -> bool:
 def purge_queue(app: AppLike, broker: BrokerAdmin, queue: str) -> int:
     """Delete the waiting messages of a queue and return their number. Calls that equal theirs are sent again."""
 
-    def record(store: KvAtomic) -> None:
+    def record(store: AtomicKvStore) -> None:
         survivors = [one.message.id for one in broker.peek(queue, _SURVIVORS_MAX, "claimed")]
         store.set(_PURGE_KEY + queue, json.dumps([random_id(), *survivors]).encode(), _PURGE_KEEP_S)
 
@@ -160,7 +162,7 @@ def forget_calls(app: AppLike, task_ids: Sequence[str]) -> None:
     _update(app, lambda store: store.delete_many([_CALL_KEY + task_id for task_id in task_ids]))
 
 
-def _update(app: AppLike, change: Callable[[KvAtomic], object]) -> None:
+def _update(app: AppLike, change: Callable[[AtomicKvStore], object]) -> None:
     """Change the state store, if there is one. A failure is only logged, because the app may have no unique task."""
     shield.mine.enter()
     try:

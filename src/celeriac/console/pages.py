@@ -37,7 +37,7 @@ def describe_app(cluster: Cluster) -> dict[str, Any]:
         "broker": facts.name,
         "broker_url": mask_url(facts.store_id.partition("#")[0]),
         "can_pause": facts.pauses,
-        "can_peek": facts.sees_inside and facts.peeks,
+        "can_peek": facts.admin_sees_all and facts.peeks,
         "task_names": sorted(name for name in app.tasks if not name.startswith(("celery.", "celeriac."))),
     }
 
@@ -75,7 +75,7 @@ def queues(cluster: Cluster, params: NoParams) -> dict[str, Any]:  # noqa: ARG00
 def messages(cluster: Cluster, params: MessagesParams) -> dict[str, Any]:
     """Return the next messages of a queue."""
     facts = cluster.app.producer.broker().facts
-    if not facts.sees_inside:  # on RabbitMQ, looking at a message would mark it as redelivered
+    if not facts.admin_sees_all:  # on RabbitMQ, looking at a message would mark it as redelivered
         raise NotImplementedError(f"the messages in a queue of the {facts.name} broker cannot be listed")
     views = cluster.admin().peek(params.queue, params.limit, params.state)
     return {"messages": [{**describe_message(view.message), "due_at": view.due_at} for view in views]}

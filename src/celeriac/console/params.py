@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
-from celeriac.model.message import WaitingState
+from celeriac.model.message import MessageState
 
 Name = Annotated[str, Meta(min_length=1, max_length=1000, pattern=r"^[^\x00]*$")]
 Time = Annotated[float, Meta(ge=0, le=1e12)]
@@ -33,7 +33,7 @@ class QueueParams(NoParams, frozen=True):
 class MessagesParams(QueueParams, frozen=True):
     """The first messages of a queue that are in one state."""
 
-    state: WaitingState = "ready"
+    state: MessageState = "ready"
     limit: Limit = 50
 
 

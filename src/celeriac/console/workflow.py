@@ -119,7 +119,7 @@ class _Collector:
         for depth in admin.depth():
             if (
                 depth.ready or depth.delayed or depth.claimed
-            ) and self._cluster.app.producer.broker().facts.sees_inside:
+            ) and self._cluster.app.producer.broker().facts.admin_sees_all:
                 for state in ("delayed", "ready", "claimed"):
                     views = admin.peek(depth.queue, _MESSAGES_MAX, state)
                     yield from ((view.message, _MESSAGE_STATES[state]) for view in views)

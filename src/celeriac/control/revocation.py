@@ -17,7 +17,7 @@ def can_revoke_waiting(broker: Broker) -> bool:
 
     Otherwise the REVOKED result is written only when a node takes the task.
     """
-    return broker.facts.cancels and broker.facts.sees_inside
+    return broker.facts.cancels and broker.facts.admin_sees_all
 
 
 def unclaimed_unfinished_ids(broker: BrokerAdmin, backend: Backend, ids: Sequence[str]) -> list[str]:

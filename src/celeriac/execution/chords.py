@@ -23,11 +23,11 @@ from celeriac.core.workflow.start import BeginChord, Handle, StartAction
 from celeriac.logs.errors import log_server_error
 from celeriac.model import states
 from celeriac.model.canvas import NODES, Node
-from celeriac.model.chords import Header, Part, Whole
+from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.errors import BackendError, BackendUnavailable, ChordError, EncodeError, SchemaTooNew
 from celeriac.model.message import Message, Record
-from celeriac.model.plans import Following, NextStep, PlanBuilder
+from celeriac.model.plans import FollowingSteps, NextStep, PlanBuilder
 from celeriac.model.ports import Clock, Serializer
 from celeriac.model.run import ChordCounter, ResultPolicy, WorkflowTask
 from celeriac.wire.chords import (
@@ -69,12 +69,12 @@ class DeferredParts:
         hand_over: Attaches a result to the current job's outcome if the next job allows it, and returns whether it did.
     """
 
-    def __init__(self, hand_over: Callable[[Part], bool]) -> None:
+    def __init__(self, hand_over: Callable[[HeaderResult], bool]) -> None:
         self._hand_over = hand_over
-        self._parts: list[Part] = []
+        self._parts: list[HeaderResult] = []
         self._size_bytes = 0
 
-    def defer(self, part: Part) -> bool:
+    def defer(self, part: HeaderResult) -> bool:
         """Leave the result of the current job to the node if that is possible, and return whether it is."""
         is_same_chord = bool(self._parts) and self._parts[0].group_id == part.group_id
         size_bytes = len(part.entry) + (self._size_bytes if is_same_chord else 0)
@@ -145,7 +145,7 @@ class ChordWorkflow(Protocol):
         """The settings shared with other workflows."""
         ...
 
-    def count(self, part: Part) -> Whole | None:
+    def count(self, part: HeaderResult) -> CompletedHeader | None:
         """Record a finished header task. Return all header results if it completed the chord."""
         ...
 
@@ -153,11 +153,11 @@ class ChordWorkflow(Protocol):
         """Return a builder for stored plans, or None if all remaining steps are sent in the message."""
         ...
 
-    def open(self, following: Following) -> FollowingStep:
+    def open(self, following: FollowingSteps) -> FollowingStep:
         """Return the next step. Raises DecodeError or BackendUnavailable."""
         ...
 
-    def behind(self, following: Following) -> Sequence[Any]:
+    def remaining_steps(self, following: FollowingSteps) -> Sequence[Any]:
         """Return the signatures of all remaining steps, as far as they can be read."""
         ...
 
@@ -176,7 +176,7 @@ class ChordPosition(Struct, frozen=True):
     task_id: str
     group_id: str
     index: int | None
-    following: Following
+    following: FollowingSteps
     """The body and all steps after it, in reverse order."""
     reply_to: str = ""
 
@@ -185,7 +185,7 @@ class FollowingStep(Struct, frozen=True):
     """The next step of a workflow and the steps after it."""
 
     node: Node
-    rest: Following
+    rest: FollowingSteps
     passed: tuple[str, ...] = ()
     """The plan pages that are obsolete once the step is sent."""
 
@@ -194,12 +194,12 @@ class HeaderOutcome(Struct, frozen=True, gc=False):
     """The encoded outcome of one task in a chord header."""
 
     position: ChordPosition
-    part: Part
+    part: HeaderResult
 
 
 def chord_position(task_id: str, group_id: str, index: object, chord: Any, reply_to: str = "") -> ChordPosition:
     """Return the chord position given by a message or signature. Raises DecodeError if the body is invalid."""
-    following: Following = (chord,)
+    following: FollowingSteps = (chord,)
     if bookmark_of(chord) is None:  # a stored body is read only by the last header task
         body = node_of(chord)
         following = (body,)
@@ -210,7 +210,7 @@ def chord_position(task_id: str, group_id: str, index: object, chord: Any, reply
     return ChordPosition(task_id, group_id, index if isinstance(index, int) else None, following, reply_to)
 
 
-def resolve_next_step(following: Following, turn: Callable[[Following], NextStep]) -> FollowingStep:
+def resolve_next_step(following: FollowingSteps, turn: Callable[[FollowingSteps], NextStep]) -> FollowingStep:
     """Return the next step. A step that ends in a group is merged with its successor, which joins the group.
 
     Other clients may not have merged them. Raises DecodeError, and any exception of `turn`.
@@ -274,11 +274,11 @@ def join_chords(workflow: ChordWorkflow, ends: Iterable[HeaderOutcome]) -> Itera
                 continue
         yield from workflow.body_failed(position, error)
         # The body may itself be in the header of an outer chord, which would otherwise wait forever.
-        outer = skipped_positions(workflow.behind(position.following), position.reply_to)
+        outer = skipped_positions(workflow.remaining_steps(position.following), position.reply_to)
         waiting.extend(header_outcome(workflow.env, position, states.FAILURE, error) for position in outer)
 
 
-def _count(workflow: ChordWorkflow, end: HeaderOutcome) -> Whole | None:
+def _count(workflow: ChordWorkflow, end: HeaderOutcome) -> CompletedHeader | None:
     """Count a header outcome, or a failure in its place if the store refuses it. Raises BackendError."""
     try:
         return retry_backend_call(partial(workflow.count, end.part))
@@ -318,11 +318,11 @@ def header_outcome(
         entry = encode_part(task_id, states.FAILURE, reported, env.serializer)
     entry = sign_part(position.group_id, entry)
     return HeaderOutcome(
-        position, Part(position.group_id, position.task_id, position.index, entry, env.results.expires_s)
+        position, HeaderResult(position.group_id, position.task_id, position.index, entry, env.results.expires_s)
     )
 
 
-def _decode_results(workflow: ChordWorkflow, group_id: str, whole: Whole) -> list[Any]:
+def _decode_results(workflow: ChordWorkflow, group_id: str, whole: CompletedHeader) -> list[Any]:
     if not whole.entries:
         raise ChordError("the header results have expired (result_expires) or were evicted from the result store")
     written = workflow.env.serializer.name
@@ -338,10 +338,10 @@ def chord_life_s(expires_s: float | None) -> float | None:
     return None if expires_s is None else max(expires_s, _CHORD_S_MIN)
 
 
-def header_of(join: BeginChord, serializer: Serializer, expires_s: float | None) -> Header:
+def header_of(join: BeginChord, serializer: Serializer, expires_s: float | None) -> ChordHeader:
     """Build the header that registers a new chord in the result store."""
     saved = b"" if join.header is None else encode_saved_group(_tree_of(join.header), serializer)
-    return Header(join.group_id, join.size, saved, chord_life_s(expires_s))
+    return ChordHeader(join.group_id, join.size, saved, chord_life_s(expires_s))
 
 
 def _tree_of(handle: Handle) -> tuple[Any, Any]:

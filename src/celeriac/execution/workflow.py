@@ -37,12 +37,12 @@ from celeriac.logs import tasks as log_tasks
 from celeriac.model import states
 from celeriac.model.call import RequestFields
 from celeriac.model.canvas import Leaf, Node
-from celeriac.model.chords import Header, Part, Whole
+from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.context import Context, Run, enter_run, leave_run
 from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.errors import CeleriacError, DecodeError, EncodeError
 from celeriac.model.message import Message, Record
-from celeriac.model.plans import Following, NextStep, PlanBuilder, PlanPage
+from celeriac.model.plans import FollowingSteps, NextStep, PlanBuilder, PlanPage
 from celeriac.model.result_handle import tuple_if_handle
 from celeriac.model.run import ChordCounter, Outcome, Runnable
 from celeriac.wire.exceptions import format_exception
@@ -78,14 +78,14 @@ class Workflow(Struct, eq=False):
     """The task's position in a chord header, if any."""
     children: list[Any] = []
     """The results of successors that were added to the run's children."""
-    headers: list[Header] = []
+    headers: list[ChordHeader] = []
     """The headers of the chords that these messages start."""
     binders: list[PlanBuilder] = []
     """The builders of the plans that these messages refer to."""
     passed: tuple[str, ...] = ()
     """The plan pages that are obsolete once the outcome is committed."""
-    known_behind: tuple[Following, Sequence[Any]] | None = None
-    """The last argument and result of `behind`, as a cache."""
+    known_behind: tuple[FollowingSteps, Sequence[Any]] | None = None
+    """The last argument and result of `remaining_steps`, as a cache."""
 
     def succeed(self, value: Any) -> None:
         """Encode the successors of a successful run. Any error fails the task, so no step is silently skipped.
@@ -143,7 +143,9 @@ class Workflow(Struct, eq=False):
             return
         if run.ended_by is not None:  # the node determines the final state and concludes it in another run
             return
-        self.records = tuple(self._ended(self.behind(self.fields.chain or ()), state, error, outcome.traceback))
+        self.records = tuple(
+            self._ended(self.remaining_steps(self.fields.chain or ()), state, error, outcome.traceback)
+        )
         if state == states.FAILURE:
             token = enter_run(run)
             try:
@@ -153,7 +155,7 @@ class Workflow(Struct, eq=False):
             finally:
                 leave_run(token)
 
-    def join(self, outcome: Outcome) -> None:
+    def count_in_chord(self, outcome: Outcome) -> None:
         """Count this task and its skipped successors in their chords, then store new plans and register new chords.
 
         Call it last. Raises BackendError if the result store fails.
@@ -173,7 +175,7 @@ class Workflow(Struct, eq=False):
             if self.binders and (pages := self.pages()):
                 retry_backend_call(partial(self.run.task.plans().write, pages))
             if self.headers:
-                retry_backend_call(partial(self._counter().expect, self.headers))
+                retry_backend_call(partial(self._counter().register_chords, self.headers))
         finally:
             leave_run(token)
 
@@ -195,7 +197,7 @@ class Workflow(Struct, eq=False):
         if error is None or outcome.state == states.RETRY or self.run.ended_by is not None:  # the last as in `end`
             return ()
         state = states.REVOKED if outcome.state == states.REVOKED else states.FAILURE
-        skipped = skipped_positions(self.behind(self.fields.chain or ()), self.fields.reply_to)
+        skipped = skipped_positions(self.remaining_steps(self.fields.chain or ()), self.fields.reply_to)
         ends = [header_outcome(env, position, states.FAILURE, error, self.fields.id) for position in skipped]
         return ends if own is None else [header_outcome(env, own, state, error), *ends]
 
@@ -204,11 +206,11 @@ class Workflow(Struct, eq=False):
     def _counter(self) -> ChordCounter:
         return self.run.task if self.env.counter is None else self.env.counter
 
-    def count(self, part: Part) -> Whole | None:
+    def count(self, part: HeaderResult) -> CompletedHeader | None:
         """Record a finished header task. Return all header results if it completed the chord."""
         if self.env.deferred is not None:
             self.env.deferred.record(self.run.task, part.group_id)
-        return self._counter().join(part)
+        return self._counter().add_result(part)
 
     def binder(self, end: str) -> PlanBuilder | None:
         """Return a plan builder for the steps after the outcome `end`, or None if plans are not stored."""
@@ -224,17 +226,17 @@ class Workflow(Struct, eq=False):
         """Return the plan pages that must be written before the outcome is committed."""
         return {key: page for binder in self.binders for key, page in binder.pages.items()}
 
-    def open(self, following: Following) -> FollowingStep:
+    def open(self, following: FollowingSteps) -> FollowingStep:
         """Return the next step after a chord header."""
         opened = resolve_next_step(following, partial(_read_step, self.env, self.run.task, retries_backend=True))
         self.passed += opened.passed
         return opened
 
-    def behind(self, following: Following) -> Sequence[Any]:
+    def remaining_steps(self, following: FollowingSteps) -> Sequence[Any]:
         """Return the signatures of all remaining steps. They will not run, so their plan pages are marked obsolete."""
         known = self.known_behind
         if known is None or known[0] is not following:
-            found = retry_backend_call(partial(self.run.task.plans().behind, following, self.env.accept))
+            found = retry_backend_call(partial(self.run.task.plans().remaining_steps, following, self.env.accept))
             known = self.known_behind = (following, [plain(each) for each in found.signatures])
             self.passed += found.pages
         return known[1]
@@ -242,7 +244,7 @@ class Workflow(Struct, eq=False):
     def body_failed(self, position: ChordPosition, error: BaseException) -> Iterator[Record | Message]:
         """Yield the failure records and error callback messages of a chord body that will not run."""
         reported = f"{type(error).__name__}: {error}\n"
-        yield from self._ended(self.behind(position.following), states.FAILURE, error, reported)
+        yield from self._ended(self.remaining_steps(position.following), states.FAILURE, error, reported)
         try:
             body = self.open(position.following).node
         except DecodeError:  # the body is unreadable, so its error callbacks are unknown
@@ -258,10 +260,10 @@ class Workflow(Struct, eq=False):
         Raises CeleriacError or NotImplementedError.
         """
         messages: list[Message] = []
-        headers: list[Header] = []
+        headers: list[ChordHeader] = []
         for start in begun:
             if isinstance(start, BeginChord):
-                if not self._counter().can_join():
+                if not self._counter().has_chord_store():
                     raise NotImplementedError(E_CANNOT_JOIN)
                 headers.append(header_of(start, self.env.serializer, self.env.results.expires_s))
             else:
@@ -385,7 +387,7 @@ def read_workflow(
         following = resolve_next_step(chain, partial(_read_step, env, run.task, retries_backend=retries_backend))
         links = Links(callbacks, errbacks, (following.node,), following.rest, following.passed, fields.reply_to)
     if fields.chord:
-        if not (run.task if env.counter is None else env.counter).can_join():
+        if not (run.task if env.counter is None else env.counter).has_chord_store():
             raise NotImplementedError(
                 "the message belongs to a chord, but this result store does not support chords; "
                 "revive it on a worker whose result store does"
@@ -397,8 +399,8 @@ def read_workflow(
     return Workflow(env, tasks, run, fields, links, position=position)
 
 
-def _read_step(env: WorkflowEnv, task: Runnable, following: Following, *, retries_backend: bool) -> NextStep:
-    turn = partial(task.plans().turn, following, env.accept, env.clock.wall())
+def _read_step(env: WorkflowEnv, task: Runnable, following: FollowingSteps, *, retries_backend: bool) -> NextStep:
+    turn = partial(task.plans().next_step, following, env.accept, env.clock.wall())
     return retry_backend_call(turn) if retries_backend else turn()
 
 

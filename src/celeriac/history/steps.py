@@ -8,12 +8,12 @@ from typing import Any
 from celeriac.history.runs import WorkflowStep
 from celeriac.model.call import RequestFields
 from celeriac.model.canvas import Chain, Chord, Leaf, Node
-from celeriac.model.plans import Plans
+from celeriac.model.plans import PlanStore
 from celeriac.wire.plans import bookmark_of
 from celeriac.wire.signatures import node_of
 
 
-def following_steps(request: RequestFields, plans: Plans | None, accept: Collection[str]) -> list[WorkflowStep]:
+def following_steps(request: RequestFields, plans: PlanStore | None, accept: Collection[str]) -> list[WorkflowStep]:
     """Return the tasks that follow a request if all succeed. Those that have no id yet are left out.
 
     Args:
@@ -29,7 +29,7 @@ def following_steps(request: RequestFields, plans: Plans | None, accept: Collect
     def expand(signature: Any) -> Sequence[Any]:
         if bookmark_of(signature) is None:
             return [signature]
-        return [] if plans is None else plans.behind([signature], frozenset(accept)).signatures
+        return [] if plans is None else plans.remaining_steps([signature], frozenset(accept)).signatures
 
     walk = _Walk(expand)
     for callback in request.callbacks or ():

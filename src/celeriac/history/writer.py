@@ -26,7 +26,7 @@ from celeriac.history.layout import (
 )
 from celeriac.history.runs import Activity, TaskRun
 from celeriac.history.search import as_history_store
-from celeriac.model.kv import KvAtomic
+from celeriac.model.kv import AtomicKvStore
 
 _TOTAL_KEY = "history:runs"
 _TRIM_KEY = "history:trimming"
@@ -46,7 +46,7 @@ class HistoryWriter:
 
     def __init__(self, store: Any) -> None:
         self._store = as_history_store(store)
-        self._kv: KvAtomic = store
+        self._kv: AtomicKvStore = store
         self._id = os.urandom(6)
         self._unwritten: dict[bytes, bytes] = {}
         self._uncounted = 0

@@ -11,7 +11,7 @@ BLOB = "application/x-celeriac-blob"
 """The content type of a body or record that is only a reference to a blob."""
 
 
-class Shelf(Protocol):
+class BlobStore(Protocol):
     """A blob store: large values with a lifetime."""
 
     def put(self, key: str, data: bytes, keep_s: float | None) -> None:
@@ -37,7 +37,7 @@ class Shelf(Protocol):
         ...
 
 
-class Outlet(Protocol):
+class PublishTarget(Protocol):
     """A target for publishing: a broker or a wrapper around one."""
 
     def publish(self, messages: Sequence[Message]) -> None:
@@ -45,7 +45,7 @@ class Outlet(Protocol):
         ...
 
 
-class LargeBodies(Protocol):
+class BodyOffloader(Protocol):
     """A converter that moves large bodies of messages and records to the blob store, and restores them.
 
     Raises:
@@ -53,11 +53,11 @@ class LargeBodies(Protocol):
         BackendRejected: From any method, if the blob store refuses the request.
     """
 
-    def away(self, messages: Sequence[Message]) -> Sequence[Message]:
+    def offload_messages(self, messages: Sequence[Message]) -> Sequence[Message]:
         """Store the large bodies and return the messages with references in their place."""
         ...
 
-    def back(self, message: Message) -> Message:
+    def restore_message(self, message: Message) -> Message:
         """Return the message with its original body.
 
         Raises:
@@ -65,11 +65,11 @@ class LargeBodies(Protocol):
         """
         ...
 
-    def record_away(self, record: Record) -> Record:
+    def offload_record(self, record: Record) -> Record:
         """Store the payload if it is large, and return the record to write to the backend."""
         ...
 
-    def record_back(self, record: Record) -> Record:
+    def restore_record(self, record: Record) -> Record:
         """Return the record with its original payload.
 
         Raises:

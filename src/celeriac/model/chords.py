@@ -8,7 +8,7 @@ from typing import Protocol, runtime_checkable
 from msgspec import Struct
 
 
-class Header(Struct, frozen=True):
+class ChordHeader(Struct, frozen=True):
     """The description of a chord header, stored before its tasks are sent."""
 
     group_id: str
@@ -20,7 +20,7 @@ class Header(Struct, frozen=True):
     """The chord's lifetime in seconds from now, or None for no expiry."""
 
 
-class Part(Struct, frozen=True, gc=False, array_like=True):
+class HeaderResult(Struct, frozen=True, gc=False, array_like=True):
     """The result of one finished header task."""
 
     group_id: str
@@ -36,24 +36,24 @@ class Part(Struct, frozen=True, gc=False, array_like=True):
     """
 
 
-class Whole(Struct, frozen=True):
+class CompletedHeader(Struct, frozen=True):
     """All results of a chord header."""
 
     entries: tuple[bytes, ...]
-    """The `Part.entry` of each task, in header order. Empty if the store no longer has all of them."""
+    """The `HeaderResult.entry` of each task, in header order. Empty if the store no longer has all of them."""
     saved: bytes = b""
-    """The `Header.saved` of the chord."""
+    """The `ChordHeader.saved` of the chord."""
 
 
 @runtime_checkable
-class Joins(Protocol):
+class ChordStore(Protocol):
     """A backend that counts the header results of chords. Optional.
 
     Each method is atomic for all users of the store and must be idempotent: after `BackendUnavailable` the caller
     cannot know whether the call took effect, and repeats it.
     """
 
-    def expect(self, headers: Sequence[Header]) -> None:
+    def register_chords(self, headers: Sequence[ChordHeader]) -> None:
         """Record the sizes of chord headers.
 
         Call this before sending the first header task. A result that arrives earlier is counted but cannot complete the
@@ -67,7 +67,7 @@ class Joins(Protocol):
         """
         ...
 
-    def enlarge(self, group_id: str, task_id: str, expires_s: float | None) -> None:
+    def add_header_task(self, group_id: str, task_id: str, expires_s: float | None) -> None:
         """Add one task to a chord header.
 
         Call this while at least one header task is still uncounted, ideally from that task.
@@ -82,7 +82,7 @@ class Joins(Protocol):
         """
         ...
 
-    def join(self, part: Part) -> Whole | None:
+    def add_result(self, part: HeaderResult) -> CompletedHeader | None:
         """Record one finished header task. Repeated calls count it once.
 
         Args:
@@ -99,17 +99,17 @@ class Joins(Protocol):
 
 
 @runtime_checkable
-class BatchJoins(Protocol):
-    """A `Joins` backend that also records many header results in one request. Optional."""
+class BatchChordStore(Protocol):
+    """A `ChordStore` backend that also records many header results in one request. Optional."""
 
-    def add_results(self, parts: Sequence[Part]) -> Sequence[str]:
-        """Record finished header tasks of one chord like `Joins.join`, but never complete the chord. Idempotent.
+    def add_results(self, parts: Sequence[HeaderResult]) -> Sequence[str]:
+        """Record finished header tasks of one chord like `ChordStore.add_result`, but never complete the chord. Idempotent.
 
         Args:
             parts: At least one result. All have the same `group_id` and `expires_s`.
 
         Returns:
-            The ids of the tasks for which `Joins.join` would return the header's results. These are not recorded.
+            The ids of the tasks for which `ChordStore.add_result` would return the header's results. These are not recorded.
 
         Raises:
             BackendUnavailable: Some results may have been recorded; retry.

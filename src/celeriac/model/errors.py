@@ -11,7 +11,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from celeriac.model.chords import Header
+    from celeriac.model.chords import ChordHeader
     from celeriac.model.message import Message
 
 
@@ -210,7 +210,7 @@ class Replaced(Ignore):
         headers: The headers of the chords that these messages start.
     """
 
-    def __init__(self, messages: Sequence[Message] = (), headers: Sequence[Header] = ()) -> None:
+    def __init__(self, messages: Sequence[Message] = (), headers: Sequence[ChordHeader] = ()) -> None:
         super().__init__("replaced by another task")
         self.messages = messages
         self.headers = headers

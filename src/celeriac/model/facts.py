@@ -63,9 +63,9 @@ class BrokerFacts(Struct, frozen=True):
 
     Messages that are returned together keep the order in which they were taken.
     """
-    returns_crashed: Returns | None = None
+    crash_requeue_position: Returns | None = None
     """The same as `returns` for messages that are returned after a crash, or None if there is no difference."""
-    sees_inside: bool = True
+    admin_sees_all: bool = True
     """Whether the admin methods see every message.
 
     If False, `depth`, `peek` and `purge` cover only ready messages and those that this object has claimed, not delayed
@@ -76,10 +76,10 @@ class BrokerFacts(Struct, frozen=True):
     """False if there is no store for queue pauses; `pause` then raises BrokerRejected."""
     atomic_follow_ups: bool = False
     """True if `settle` commits verdicts and follow-ups as one transaction even without `atomic_commit`."""
-    counts_all: bool = False
-    """True if `depth` counts delayed messages and the claims of others even without `sees_inside`."""
+    depth_counts_all: bool = False
+    """True if `depth` counts delayed messages and the claims of others even without `admin_sees_all`."""
     purges_delayed: bool = False
-    """True if `purge` deletes delayed messages even without `sees_inside`."""
+    """True if `purge` deletes delayed messages even without `admin_sees_all`."""
     peeks: bool = True
     """False if `peek` cannot list ready messages."""
     prefetch_scale: float = 1.0

@@ -7,7 +7,7 @@ from typing import Protocol, runtime_checkable
 
 
 @runtime_checkable
-class Kv(Protocol):
+class KvStore(Protocol):
     """A key-value store with expiry, sufficient to build a backend on. One thread-safe object per process.
 
     Keys are non-empty strings and values are bytes. A lifetime (`ttl_s`) starts at the call and is measured on the
@@ -58,7 +58,7 @@ class Kv(Protocol):
 
 
 @runtime_checkable
-class KvAtomic(Kv, Protocol):
+class AtomicKvStore(KvStore, Protocol):
     """A key-value store with atomic operations, sufficient for chords, locks, leader leases, tokens and flags.
 
     Each method reads and writes in one atomic step across all threads and processes. A call that raised

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Literal, NamedTuple, Union
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from celeriac.model.history import CAUSES, Cause
 
@@ -93,10 +93,10 @@ class Delivery(Struct, frozen=True, gc=False):
     """Whether the message was delivered before, even if only to be put aside. Tasks see `history_of` instead."""
     cancelled: bool = False
     """Whether the task was cancelled and must not run."""
-    unsecured: bool = False
+    needs_start_record: bool = field(default=False, name="unsecured")
     """Whether the message may have crashed a worker, and the broker would not notice another crash.
 
-    If so, it must be secured (`Securing.secure`) once it has a slot, before its body runs.
+    If so, call `SupportsRedeliveryGuard.record_start` once it has a slot, before its body runs.
     """
     history: int | None = None
     """Earlier starts of the task (see `celeriac.model.history`). None if the broker keeps no history: then every earlier delivery
@@ -186,7 +186,7 @@ class Settlement(Struct, frozen=True, gc=False):
     """The task whose outcome this is, for the log. Brokers ignore it."""
 
 
-class Settled(Struct, frozen=True, gc=False):
+class SettleResult(Struct, frozen=True, gc=False):
     """The return value of `Broker.settle`."""
 
     stale: tuple[Receipt, ...] = ()
@@ -224,14 +224,14 @@ class DeadLetter(Struct, frozen=True, gc=False):
     parked: bool = False
 
 
-WaitingState = Literal["ready", "delayed", "claimed"]
+MessageState = Literal["ready", "delayed", "claimed"]
 
 
-class Waiting(Struct, frozen=True, gc=False):
+class PeekedMessage(Struct, frozen=True, gc=False):
     """A message as `BrokerAdmin.peek` returns it, without claiming it."""
 
     message: Message
-    state: WaitingState
+    state: MessageState
     due_at: float | None = None
     attempt: int = 0
     crashes: int = 0

@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from celeriac.model.canvas import Node
 
-Following = Sequence[Any]
+FollowingSteps = Sequence[Any]
 """The steps after a task, in reverse order. An item is a node, a signature, or a bookmark for many steps."""
 
 
@@ -29,7 +29,7 @@ class NextStep(Struct, frozen=True):
     """The next step of a workflow and the steps after it."""
 
     step: Mapping[str, Any] | Node
-    rest: Following
+    rest: FollowingSteps
     passed: tuple[str, ...] = ()
     """The keys of the pages that are obsolete once this step is sent."""
 
@@ -50,7 +50,7 @@ class PlanBuilder(Protocol):
     pages: dict[str, PlanPage]
     """The pages built so far, by key."""
 
-    def bind(self, following: Following, first: Node) -> Following:
+    def bind(self, following: FollowingSteps, first: Node) -> FollowingSteps:
         """Return a bookmark that replaces `following`, the steps after `first`.
 
         Raises:
@@ -59,7 +59,7 @@ class PlanBuilder(Protocol):
         ...
 
 
-class Plans(Protocol):
+class PlanStore(Protocol):
     """A reader and writer of plans. Steps without a bookmark need no store access.
 
     Raises:
@@ -70,7 +70,7 @@ class Plans(Protocol):
         """Store pages under their keys."""
         ...
 
-    def turn(self, following: Following, accept: frozenset[str], now: float) -> NextStep:
+    def next_step(self, following: FollowingSteps, accept: frozenset[str], now: float) -> NextStep:
         """Return the next step of `following`, which must not be empty.
 
         Raises:
@@ -78,13 +78,13 @@ class Plans(Protocol):
         """
         ...
 
-    def behind(self, following: Following, accept: frozenset[str]) -> RemainingSteps:
+    def remaining_steps(self, following: FollowingSteps, accept: frozenset[str]) -> RemainingSteps:
         """Return all remaining steps.
 
         For missing or unreadable pages, return what the bookmarks contain: task ids and chord membership.
         """
         ...
 
-    def renew(self, following: Following, now: float) -> Following:
+    def renew(self, following: FollowingSteps, now: float) -> FollowingSteps:
         """Extend the lifetime of pages that have gone unused for half of it."""
         ...

@@ -13,48 +13,48 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Protocol, runtime_checkable
 
-from celeriac.model.chords import Joins
+from celeriac.model.chords import ChordStore
 from celeriac.model.facts import BackendFacts, BrokerFacts
-from celeriac.model.kv import Kv, KvAtomic
+from celeriac.model.kv import AtomicKvStore, KvStore
 from celeriac.model.message import (
     Claim,
     DeadLetter,
     Delivery,
     Depth,
     Message,
+    MessageState,
+    PeekedMessage,
     Receipt,
     Record,
-    Settled,
     Settlement,
-    Waiting,
-    WaitingState,
+    SettleResult,
 )
 from celeriac.model.policy import InterruptKind
-from celeriac.model.server import CountsConsumers, Naming, Noticed
-from celeriac.model.watch import Watch
+from celeriac.model.server import SupportsConsumerCount, SupportsNotices, SupportsTopology
+from celeriac.model.watch import ResultWatch
 
 __all__ = [
+    "AtomicKvStore",
     "Backend",
     "Broker",
     "BrokerAdmin",
     "Bus",
+    "ChordStore",
     "Clock",
-    "CountsConsumers",
-    "Joins",
-    "Kv",
-    "KvAtomic",
-    "Naming",
-    "Nodes",
-    "Noticed",
-    "Pollable",
+    "KvStore",
     "Pool",
-    "Reachable",
-    "Running",
     "Serializer",
     "StoreOptions",
     "Subscription",
-    "Swept",
-    "Waiter",
+    "SupportsConsumerCount",
+    "SupportsLiveness",
+    "SupportsNotices",
+    "SupportsReplyQueue",
+    "SupportsRunTracking",
+    "SupportsSweep",
+    "SupportsTopology",
+    "SupportsWait",
+    "SupportsWakeup",
 ]
 
 
@@ -118,7 +118,7 @@ class Broker(Protocol):
         """
         ...
 
-    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> Settled:
+    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
         """Commit verdicts together with their records and follow-up messages.
 
         With `facts.atomic_commit` this is one transaction, and records go to the backend with the same `store_id`. With
@@ -168,7 +168,7 @@ class BrokerAdmin(Protocol):
         """
         ...
 
-    def peek(self, queue: str, limit: int, state: WaitingState | None = None) -> Sequence[Waiting]:
+    def peek(self, queue: str, limit: int, state: MessageState | None = None) -> Sequence[PeekedMessage]:
         """List the next messages of a queue without claiming them.
 
         Args:
@@ -245,7 +245,7 @@ class BrokerAdmin(Protocol):
 
 
 @runtime_checkable
-class Pollable(Protocol):
+class SupportsWakeup(Protocol):
     """A broker that a node waits for by polling a file descriptor, without a thread. Optional.
 
     The operations of such a broker must be short and local, because they run on the node's own thread.
@@ -263,7 +263,7 @@ class Pollable(Protocol):
         """
         ...
 
-    def heard(self) -> bool:
+    def drain_wakeups(self) -> bool:
         """Drain the wakeup descriptor. Call this before checking for messages.
 
         Returns:
@@ -271,7 +271,7 @@ class Pollable(Protocol):
         """
         ...
 
-    def changed(self) -> bool:
+    def has_changed(self) -> bool:
         """Return whether the store has changed since the last call, cheaply and without claiming.
 
         This is the fallback for publishers that cannot send a wakeup.
@@ -282,13 +282,13 @@ class Pollable(Protocol):
         """Return when the next delayed message of `queues` is due, in POSIX seconds, or None if there is none."""
         ...
 
-    def ring(self, queue: str) -> None:
+    def wake_listener(self, queue: str) -> None:
         """Wake another listener of `queue`, because it has messages that this listener cannot take."""
         ...
 
 
 @runtime_checkable
-class Swept(Protocol):
+class SupportsSweep(Protocol):
     """A broker that needs periodic maintenance. Optional."""
 
     def sweep(self) -> int:
@@ -301,10 +301,10 @@ class Swept(Protocol):
 
 
 @runtime_checkable
-class Running(Protocol):
+class SupportsRunTracking(Protocol):
     """A broker that cannot see which claimed messages are running and must be informed. Optional."""
 
-    def note_running(self, keys: Sequence[int]) -> None:
+    def report_running(self, keys: Sequence[int]) -> None:
         """Record which messages this lease owner is running. If the owner dies, each of them counts a crash.
 
         Args:
@@ -317,23 +317,23 @@ class Running(Protocol):
 
 
 @runtime_checkable
-class Nodes(Swept, Protocol):
+class SupportsLiveness(SupportsSweep, Protocol):
     """A broker that tracks each lease owner and so detects its death immediately. Optional."""
 
-    def join(self, marks_bytes: int) -> int | None:
+    def register_owner(self, slot_table_bytes: int) -> int | None:
         """Register this process as a lease owner whose death other processes can detect.
 
         Args:
-            marks_bytes: The size in bytes of the slot table (see `celeriac.pools.slot_table`).
+            slot_table_bytes: The size in bytes of the slot table (see `celeriac.pools.slot_table`).
 
         Returns:
             A file descriptor of shared memory for the slot table that outlives the process, or None. The table starts
-                at the broker's `marks_offset` attribute. The broker owns the descriptor and closes it.
+                at the broker's `slot_table_offset` attribute. The broker owns the descriptor and closes it.
         """
         ...
 
-    def is_joined(self) -> bool:
-        """Return whether other processes can still see that this lease owner is alive. True before `join`.
+    def is_registered(self) -> bool:
+        """Return whether other processes can still see that this lease owner is alive. True before `register_owner`.
 
         False means that its files were removed or replaced. Other processes then treat its claims as lost, so it must
         stop and join again.
@@ -341,7 +341,7 @@ class Nodes(Swept, Protocol):
         ...
 
     def sweep(self) -> int:
-        """Sweep as `Swept.sweep` does. Only messages that the slot table shows as running count a crash."""
+        """Sweep as `SupportsSweep.sweep` does. Only messages that the slot table shows as running count a crash."""
         ...
 
 
@@ -447,7 +447,7 @@ class Backend(Protocol):
 
 
 @runtime_checkable
-class Waiter(Protocol):
+class SupportsWait(Protocol):
     """A backend that can block until records arrive. Optional; other backends are polled with backoff."""
 
     @property
@@ -468,16 +468,16 @@ class Waiter(Protocol):
         """
         ...
 
-    def watch(self) -> Watch:
-        """Return a new `Watch`, which follows many records as they change and needs no thread of its own."""
+    def watch(self) -> ResultWatch:
+        """Return a new `ResultWatch`, which follows many records as they change and needs no thread of its own."""
         ...
 
 
 @runtime_checkable
-class Reachable(Protocol):
-    """A `Waiter` backend that needs a destination to exist before results are sent to it. Optional."""
+class SupportsReplyQueue(Protocol):
+    """A `SupportsWait` backend that needs a destination to exist before results are sent to it. Optional."""
 
-    def reach(self) -> None:
+    def declare_reply_queue(self) -> None:
         """Ensure that results of messages whose `reply_to` is `address` can arrive from now on.
 
         Call this before every publish of such a message. It is cheap.
@@ -528,7 +528,7 @@ class Pool(Protocol):
         """Kill a child immediately, even if it is running jobs."""
         ...
 
-    def begun(self) -> Sequence[tuple[int, int, float]]:
+    def newly_started(self) -> Sequence[tuple[int, int, float]]:
         """Return (child, job, monotonic start time) for each job that is newly observed to be running."""
         ...
 

@@ -8,12 +8,12 @@ from typing import Any, Protocol
 
 from msgspec import Struct
 
-from celeriac.model.blobs import LargeBodies
+from celeriac.model.blobs import BodyOffloader
 from celeriac.model.canvas import Leaf
-from celeriac.model.chords import Header, Part, Whole
-from celeriac.model.kv import KvAtomic
+from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
+from celeriac.model.kv import AtomicKvStore
 from celeriac.model.message import Message, Record, Verdict
-from celeriac.model.plans import PlanBuilder, Plans
+from celeriac.model.plans import PlanBuilder, PlanStore
 from celeriac.model.policy import TaskPolicy
 
 
@@ -135,16 +135,16 @@ class JobResult(Struct, frozen=True, gc=False):
 class ChordCounter(Protocol):
     """The access to the chord store that a workflow needs."""
 
-    def can_join(self) -> bool:
+    def has_chord_store(self) -> bool:
         """Return whether a chord store is available."""
         ...
 
-    def expect(self, headers: Sequence[Header]) -> None:
-        """Record the sizes of chord headers. See `celeriac.model.chords.Joins`."""
+    def register_chords(self, headers: Sequence[ChordHeader]) -> None:
+        """Record the sizes of chord headers. See `celeriac.model.chords.ChordStore`."""
         ...
 
-    def join(self, part: Part) -> Whole | None:
-        """Record one finished header task. See `celeriac.model.chords.Joins`."""
+    def add_result(self, part: HeaderResult) -> CompletedHeader | None:
+        """Record one finished header task. See `celeriac.model.chords.ChordStore`."""
         ...
 
 
@@ -154,8 +154,8 @@ class WorkflowTask(ChordCounter, Protocol):
     Header results are counted by the result backend of the task's app, which is opened on demand.
     """
 
-    def add_results(self, parts: Sequence[Part]) -> Sequence[str]:
-        """Record finished header tasks of one chord. See `celeriac.model.chords.BatchJoins`."""
+    def add_results(self, parts: Sequence[HeaderResult]) -> Sequence[str]:
+        """Record finished header tasks of one chord. See `celeriac.model.chords.BatchChordStore`."""
         ...
 
     def takes_errors(self, errback: Leaf) -> bool:
@@ -175,7 +175,7 @@ class WorkflowTask(ChordCounter, Protocol):
         """
         ...
 
-    def plans(self) -> Plans:
+    def plans(self) -> PlanStore:
         """Return the app's reader and writer of plans."""
         ...
 
@@ -183,7 +183,7 @@ class WorkflowTask(ChordCounter, Protocol):
         """Return a plan builder that uses `new_id`, or None if messages carry the whole workflow."""
         ...
 
-    def large_bodies(self) -> LargeBodies:
+    def large_bodies(self) -> BodyOffloader:
         """Return the app's converter of large bodies.
 
         Raises:
@@ -226,7 +226,7 @@ class Runnable(WorkflowTask, Protocol):
         """Write a record to the app's result backend."""
         ...
 
-    def open_state_store(self, needed_by: str) -> KvAtomic:
+    def open_state_store(self, needed_by: str) -> AtomicKvStore:
         """Return the app's state store. Raises ImproperlyConfigured, naming `needed_by`, if there is none."""
         ...
 

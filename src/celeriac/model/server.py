@@ -13,7 +13,7 @@ T = TypeVar("T")
 
 
 @runtime_checkable
-class Noticed(Protocol):
+class SupportsNotices(Protocol):
     """A broker or result store that reports on the configuration of its server. Optional."""
 
     def notices(self) -> Sequence[str]:
@@ -27,7 +27,7 @@ class Noticed(Protocol):
 
 
 @runtime_checkable
-class Parks(Protocol):
+class SupportsParkedHint(Protocol):
     """A broker whose sweeps detect parked messages, so that workers need not query for them. Optional."""
 
     def may_have_parked(self) -> bool:
@@ -39,17 +39,17 @@ class Parks(Protocol):
 
 
 @runtime_checkable
-class CountsConsumers(Protocol):
+class SupportsConsumerCount(Protocol):
     """A broker whose server knows how many consumers a queue has. Optional."""
 
-    def consumers(self, queue: str) -> int:
+    def count_consumers(self, queue: str) -> int:
         """Return the number of consumers, 0 for a queue that does not exist. Raises BrokerUnavailable."""
         ...
 
 
 @runtime_checkable
-class Naming(Protocol):
-    """A broker on which a queue name can collide with other data. Optional."""
+class SupportsTopology(Protocol):
+    """A broker that declares queues, and binds them to exchanges. Optional."""
 
     def check_queue(self, queue: str) -> None:
         """Check that a name can be used for a queue. Call this after `open`.
@@ -60,12 +60,7 @@ class Naming(Protocol):
         """
         ...
 
-
-@runtime_checkable
-class Exchanges(Protocol):
-    """A broker that supports exchanges and bindings. Optional."""
-
-    def entity(self, queue: str) -> Queue:
+    def queue_declaration(self, queue: str) -> Queue:
         """Return the declaration of the queue with this name."""
         ...
 
@@ -86,52 +81,50 @@ class Exchanges(Protocol):
 
 
 @runtime_checkable
-class ListsBindings(Protocol):
+class SupportsBindingList(Protocol):
     """A broker that can list the bindings on its server. Optional."""
 
-    def bindings(self) -> Sequence[tuple[str, str, str]]:
+    def list_bindings(self) -> Sequence[tuple[str, str, str]]:
         """Return (queue, exchange, routing key) for each binding of a task queue, sorted. Raises BrokerUnavailable."""
         ...
 
 
 @runtime_checkable
-class Rearming(Protocol):
-    """A `Pollable` broker that must renew its wait after each delivery. Optional."""
+class SupportsRearm(Protocol):
+    """A `SupportsWakeup` broker that must renew its wait after each delivery. Optional."""
 
     def rearm(self) -> None:
         """Renew the wait if that is due. Never raises.
 
         A caller that calls this once must call it each time before it waits for the descriptor. For other callers, the
-        broker makes the descriptor readable and renews the wait in `heard`.
+        broker makes the descriptor readable and renews the wait in `drain_wakeups`.
         """
         ...
 
 
 @runtime_checkable
-class Securing(Protocol):
-    """A broker whose deliveries may be `unsecured`. Optional."""
+class SupportsRedeliveryGuard(Protocol):
+    """A broker whose server redelivers a message without knowing what its last run has done. Optional.
 
-    def secure(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
+    These methods keep a repeated run from going uncounted, and from sending its follow-ups twice.
+    """
+
+    def record_start(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
         """Record that deliveries are about to run, so that the death of this lease owner counts a crash for each.
 
         Never raises. If the server cannot record a delivery now, the task runs without this protection.
 
         Args:
-            receipts: The unsecured deliveries.
+            receipts: The deliveries that have `needs_start_record`.
 
         Returns:
             The receipts that are no longer held. Their tasks must not run.
         """
         ...
 
-    def flush(self) -> None:
+    def flush_acks(self) -> None:
         """Wait until the server has received every acknowledgement, or the connection is lost. Never raises."""
         ...
-
-
-@runtime_checkable
-class Deduplicating(Protocol):
-    """A broker that cannot commit follow-ups with an acknowledgement, but can recognise their duplicates. Optional."""
 
     def publish_follow_ups(self, receipt: Receipt, messages: Sequence[Message]) -> None:
         """Publish the messages that follow from a delivery, marked so that those of a repeated run are recognised.
@@ -142,7 +135,7 @@ class Deduplicating(Protocol):
 
 
 @runtime_checkable
-class Transactional(Protocol):
+class SupportsTransactions(Protocol):
     """A broker in a database that callers also use for their own data. Optional."""
 
     def publish_in(self, transaction: Any, messages: Sequence[Message]) -> None:
@@ -179,9 +172,9 @@ class ImplicitTransactions(Protocol):
 
 
 @runtime_checkable
-class Fenced(Protocol):
+class SupportsFencing(Protocol):
     """A broker without `atomic_commit` that knows, without a round trip, which claims it has lost. Optional."""
 
-    def stale(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
+    def stale_receipts(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
         """Return those of `receipts` that are no longer held. The caller then writes nothing for them."""
         ...

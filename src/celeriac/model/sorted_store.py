@@ -11,7 +11,7 @@ KeyRange = tuple[bytes, bytes]
 
 @runtime_checkable
 class SortedStore(Protocol):
-    """Entries in the bytewise order of their keys, apart from those of `Kv`. They do not expire. Thread-safe.
+    """Entries in the bytewise order of their keys, apart from those of `KvStore`. They do not expire. Thread-safe.
 
     Keys have 1 to 500 bytes. Values may be empty.
 

@@ -1,4 +1,4 @@
-"""The port for following many result records at once, returned by `Waiter.watch`."""
+"""The port for following many result records at once, returned by `SupportsWait.watch`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Protocol
 from celeriac.model.message import Record
 
 
-class Watch(Protocol):
+class ResultWatch(Protocol):
     """A long-lived wait for result records. One thread calls `wait`, and any thread may call the other methods."""
 
     def add(self, ids: Sequence[str]) -> None:

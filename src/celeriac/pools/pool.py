@@ -341,7 +341,7 @@ class HostedPool(Pool):
             child, exited.pid, jobs, exited.status, tuple(unread_frames), connection is not None and connection.broken
         )
 
-    def begun(self) -> list[tuple[int, int, float]]:
+    def newly_started(self) -> list[tuple[int, int, float]]:
         """Return (child, job number, monotonic start time) for each running job not reported before."""
         started: list[tuple[int, int, float]] = []
         for child in self._connections:

@@ -20,7 +20,7 @@ from typing import NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.model.chords import Part
+from celeriac.model.chords import HeaderResult
 from celeriac.model.errors import SoftTimeLimitExceeded
 from celeriac.model.message import Bury, Record
 from celeriac.model.run import JobResult
@@ -41,7 +41,7 @@ from celeriac.wire.ipc import (
     ReturnedFrame,
     pack,
 )
-from celeriac.wire.ipc import WaitingFrame as Waiting
+from celeriac.wire.ipc import WaitingFrame as PeekedMessage
 
 _WAIT_MS = 1000
 _PART_WAIT_S = 1.0
@@ -108,11 +108,11 @@ class PreforkHost:
         self._pid = os.getpid()
         self._seq = 0
         self._group: str | None = None
-        self._part: Part | None = None
+        self._part: HeaderResult | None = None
         self._part_lock = threading.Lock()
         """Held while `_part` is unsent."""
         self._count = 0
-        self._waits = BlockedJobs(lambda seq: self._send(Waiting(seq)), lambda seq: self._send(ResumedFrame(seq)))
+        self._waits = BlockedJobs(lambda seq: self._send(PeekedMessage(seq)), lambda seq: self._send(ResumedFrame(seq)))
         self._poller = select.poll()
         self._poller.register(self._data, select.POLLIN)
 
@@ -207,7 +207,7 @@ class PreforkHost:
             self._part_lock.release()
         return retiring
 
-    def defer_count(self, part: Part) -> bool:
+    def defer_count(self, part: HeaderResult) -> bool:
         """Send the current job's chord result with its outcome if the next job is in the same chord. Return if so."""
         if part.group_id != self._group or self._part is not None:
             return False

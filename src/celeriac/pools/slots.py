@@ -16,7 +16,7 @@ from celeriac.pools.prefork import ChildLimits
 from celeriac.pools.slot_table import SlotTable
 from celeriac.runtime.system import resident_bytes
 from celeriac.wire.ipc import ResumedFrame
-from celeriac.wire.ipc import WaitingFrame as Waiting
+from celeriac.wire.ipc import WaitingFrame as PeekedMessage
 
 log = logging.getLogger("celeriac.worker")
 
@@ -164,7 +164,7 @@ class SlotRegistry:
                 return
             self._waiting.add(seq)
             self.busy -= 1
-        self._channel.send_frame(Waiting(seq))
+        self._channel.send_frame(PeekedMessage(seq))
         self._on_wait(seq, True)
 
     def _on_resume(self, seq: int) -> None:

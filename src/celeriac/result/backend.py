@@ -145,7 +145,7 @@ class ResultStore(MissingAttributeHints):
 
     def ensure_chords_allowed(self) -> None:
         """Raise NotImplementedError, naming the setting to change, if the backend does not support chords."""
-        self.app.result_consumer.joins()
+        self.app.result_consumer.chord_store()
 
     # reading
 

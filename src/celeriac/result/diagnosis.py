@@ -20,8 +20,8 @@ from msgspec import Struct
 from celeriac.client.protocols import AppLike
 from celeriac.client.results import ResultConsumer
 from celeriac.model.errors import CeleriacError
-from celeriac.model.message import DeadLetter, Depth, Message, Waiting, WaitingState
-from celeriac.model.ports import Broker, BrokerAdmin, Bus, CountsConsumers
+from celeriac.model.message import DeadLetter, Depth, Message, MessageState, PeekedMessage
+from celeriac.model.ports import Broker, BrokerAdmin, Bus, SupportsConsumerCount
 from celeriac.model.states import FAILURE, READY_STATES
 from celeriac.model.urls import mask_url
 from celeriac.wire.protocol2 import decode_head, decode_request
@@ -89,7 +89,7 @@ def why(app: AppLike, task_id: str, results: ResultConsumer) -> Reason:
     if reason.text:
         return Reason(reason.kind, f"its message is not among those that could be searched, but {reason.text}")
     text = "it has no result, and its message was not found: the id is wrong, or its result is ignored or has expired"
-    if not (isinstance(broker, BrokerAdmin) and broker.facts.sees_inside):
+    if not (isinstance(broker, BrokerAdmin) and broker.facts.admin_sees_all):
         text += f", or it is in a queue, which cannot be searched on the {broker.facts.name} broker"
     return Reason("not_found", text)
 
@@ -132,7 +132,9 @@ def unconsumed(
 ) -> list[str] | None:
     """Return the queues that no worker consumes, or None if that cannot be known."""
     # No consumer proves nothing: a worker without a free slot may have cancelled its consumer.
-    unsure = [queue for queue in queues if not (isinstance(broker, CountsConsumers) and broker.consumers(queue))]
+    unsure = [
+        queue for queue in queues if not (isinstance(broker, SupportsConsumerCount) and broker.count_consumers(queue))
+    ]
     if not unsure:
         return []
     answers, is_complete = ask_workers(app, broker, "active_queues", {}, timeout_s)
@@ -247,10 +249,10 @@ class _Explainer:
             return found
         if eta_at is not None and eta_at > time.time():
             return Reason("not_due", f"it is not due until {_format_timestamp(eta_at)}")
-        sees_inside = self._broker.facts.sees_inside
-        if self._is_thorough and not sees_inside and (node := self._node_running(self._ids)[0]):
+        admin_sees_all = self._broker.facts.admin_sees_all
+        if self._is_thorough and not admin_sees_all and (node := self._node_running(self._ids)[0]):
             return Reason("running", f"it is running on {node}")
-        unsearched = [depth for depth in self._depths if not sees_inside or depth.ready > self._messages_max]
+        unsearched = [depth for depth in self._depths if not admin_sees_all or depth.ready > self._messages_max]
         if queue:
             sent = f"it was sent to queue {queue!r}, which has {self._depths[0].ready} ready messages"
             return self._obstacle(unsearched) or Reason("queued", sent)
@@ -270,9 +272,9 @@ class _Explainer:
         used = [each for each in self._depths if each.ready or each.delayed or each.claimed or each.parked or each.dead]
         for depth in used[: self._queues_max]:
             # In the order in which a message passes through them, so that one that moves on meanwhile is still found.
-            states: tuple[WaitingState, ...] = ("delayed", "ready", "claimed")
+            states: tuple[MessageState, ...] = ("delayed", "ready", "claimed")
             # On RabbitMQ, looking at a message would mark it as redelivered.
-            for state in states if self._broker.facts.sees_inside else ():
+            for state in states if self._broker.facts.admin_sees_all else ():
                 for view in self._admin.peek(depth.queue, self._messages_max, state):
                     yield view.message, partial(self._describe, depth, view)
             for letter in self._admin.dead(depth.queue, self._messages_max) if depth.parked or depth.dead else ():
@@ -295,7 +297,7 @@ class _Explainer:
         subject = "it" if len(self._ids) == 1 else f"task {message.id}"
         return Reason(reason.kind, f"{subject} {reason.text}", message)
 
-    def _describe(self, depth: Depth, found: Waiting) -> Reason:
+    def _describe(self, depth: Depth, found: PeekedMessage) -> Reason:
         if found.state == "claimed":
             return self._describe_claimed(depth.queue, found.message)
         if found.state == "delayed" and found.due_at is not None:

@@ -10,7 +10,7 @@ from celeriac.adapters.registry import can_keep_results, open_backend_class, ope
 from celeriac.adapters.table import Adapter, backend_row, broker_row
 from celeriac.model.entities import Entities, Exchange, Queue, queue_of
 from celeriac.model.errors import BackendMisconfigured, BrokerMisconfigured, ImproperlyConfigured
-from celeriac.model.ports import Backend, Broker, KvAtomic
+from celeriac.model.ports import AtomicKvStore, Backend, Broker
 from celeriac.model.server import ImplicitTransactions
 from celeriac.model.tls import find_tls_options
 from celeriac.model.urls import parse_url
@@ -144,7 +144,7 @@ def make_store(conf: Settings, url: Any) -> Backend | None:
 
 
 def make_state(conf: Settings) -> Backend | None:
-    """Return a new, unopened `KvAtomic` store for the state that a broker cannot keep, or None.
+    """Return a new, unopened `AtomicKvStore` store for the state that a broker cannot keep, or None.
 
     Without `state_backend`, the result backend is used if it is suitable.
 
@@ -170,7 +170,7 @@ def make_state(conf: Settings) -> Backend | None:
 
 
 def make_state_store(conf: Settings, needed_by: str) -> Backend:
-    """Return a new, unopened `KvAtomic` store: `state_backend`, else the result backend, else the broker's own store.
+    """Return a new, unopened `AtomicKvStore` store: `state_backend`, else the result backend, else the broker's own store.
 
     Raises:
         ImproperlyConfigured: None of them is suitable. The message starts with `needed_by`.
@@ -179,7 +179,7 @@ def make_state_store(conf: Settings, needed_by: str) -> Backend:
     if store is None and conf["state_backend"] is None and can_keep_results(url):
         store = make_backend(conf) if backend_url(conf) == url else open_backend_class(url, _own_options(conf), {})
     kv: object = store
-    if store is None or not isinstance(kv, KvAtomic):
+    if store is None or not isinstance(kv, AtomicKvStore):
         raise ImproperlyConfigured(
             f"{needed_by} needs a store that all workers share, and none is configured; "
             "set state_backend or result_backend to a Redis or SQLite URL"
@@ -226,7 +226,7 @@ def _backend_tls(conf: Settings) -> dict[str, Any]:
 
 
 def _keeps_state(backend: Any) -> bool:
-    return isinstance(backend, KvAtomic) and backend.facts.shared  # type: ignore[attr-defined]
+    return isinstance(backend, AtomicKvStore) and backend.facts.shared  # type: ignore[attr-defined]
 
 
 _CONNECTION_OPTIONS = (

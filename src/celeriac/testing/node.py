@@ -23,7 +23,7 @@ from celeriac.execution.failures import final_record
 from celeriac.logs.errors import log_server_error
 from celeriac.model.errors import SoftTimeLimitExceeded
 from celeriac.model.message import Delivery, Message, Receipt, Settlement
-from celeriac.model.ports import Backend, Clock, KvAtomic
+from celeriac.model.ports import AtomicKvStore, Backend, Clock
 from celeriac.model.run import Runnable
 from celeriac.testing.crashes import CrashInjector, Point, SandboxKill
 from celeriac.wire.ipc import JobFrame
@@ -106,7 +106,7 @@ class SandboxNode:
         self._committer = Committer(self._broker, self._backend, log_server_error)
         self._state = new_state(config.policy, LivePolicies(tasks))
         self._state.limits.key_of = LimitKeys(config.results.accept)
-        self._permits = PermitStore(cast("KvAtomic", self._backend), config.lease_s, self._clock)
+        self._permits = PermitStore(cast("AtomicKvStore", self._backend), config.lease_s, self._clock)
         self._children: dict[int, _Child] = {}
         self._events: list[ev.Event] = []
         self._held: dict[Receipt, Message] = {}

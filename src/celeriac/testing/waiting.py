@@ -11,7 +11,7 @@ from typing import Any, Protocol, TypeVar
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.client.results import ResultConsumer
 from celeriac.model.message import Record
-from celeriac.model.watch import Watch
+from celeriac.model.watch import ResultWatch
 
 T = TypeVar("T")
 
@@ -77,7 +77,7 @@ class SandboxBackend(MemoryBackend):
         poll = super().wait
         return self._driver.run_until(lambda: poll(ids, 0.0, final), wait_s, _wait_mode.get())
 
-    def watch(self) -> Watch:
+    def watch(self) -> ResultWatch:
         """Return a watch whose waits also run the sandbox."""
         return _SandboxWatch(super().watch(), self._driver)
 
@@ -85,7 +85,7 @@ class SandboxBackend(MemoryBackend):
 class _SandboxWatch:
     """A watch whose `wait` runs the sandbox instead of blocking."""
 
-    def __init__(self, watch: Watch, driver: SandboxDriver) -> None:
+    def __init__(self, watch: ResultWatch, driver: SandboxDriver) -> None:
         self._watch = watch
         self._driver = driver
         self._ids: set[str] = set()

@@ -121,7 +121,7 @@ def _make_consumer(conf: Settings) -> ResultConsumer:
 def decode_without_pickle(app: Celeriac, record: Record) -> ResultMeta:
     """Decode a record like `app.decode_result`, but raise ContentDisallowed for pickle even if the app accepts it."""
     if record.content_type == BLOB:
-        record = app.conf.derived(make_blobs).record_back(record)
+        record = app.conf.derived(make_blobs).restore_record(record)
     return decode_record(record, result_formats(app.conf).accepted - RUNS_CODE)
 
 

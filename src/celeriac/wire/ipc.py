@@ -14,7 +14,7 @@ from typing import Any, Union
 import msgspec
 from msgspec import Struct
 
-from celeriac.model.chords import Part
+from celeriac.model.chords import HeaderResult
 from celeriac.model.errors import DecodeError
 from celeriac.model.message import Message, Record, Verdict
 from celeriac.model.policy import InterruptKind
@@ -99,7 +99,7 @@ class DoneFrame(Struct, frozen=True, gc=False, array_like=True, tag="done"):
     retiring: bool = False
     said: OutcomeSummary | None = None
     passed: tuple[str, ...] = ()
-    part: Part | None = None
+    part: HeaderResult | None = None
     """The task's result for its chord, which the node must count before it commits the outcome."""
 
 

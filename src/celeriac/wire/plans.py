@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from celeriac.model.canvas import Node
 from celeriac.model.derived_ids import in_same_block, is_derived
 from celeriac.model.errors import DecodeError
-from celeriac.model.plans import Following, PlanPage
+from celeriac.model.plans import FollowingSteps, PlanPage
 from celeriac.model.ports import Serializer
 from celeriac.wire.headers import aware
 from celeriac.wire.serialization.serializers import load_body
@@ -118,7 +118,7 @@ class PlanBinder:
         self.steps_min = steps_min
         self.pages: dict[str, PlanPage] = {}
 
-    def bind(self, following: Following, first: Node) -> Following:
+    def bind(self, following: FollowingSteps, first: Node) -> FollowingSteps:
         """Replace the following steps with a bookmark, and add their pages to `pages` for the caller to store."""
         if len(following) == 1 and bookmark_of(following[0]) is not None:
             return following

@@ -218,5 +218,5 @@ class WorkerApp(Protocol):
         ...
 
     def make_state_store(self, needed_by: str) -> Backend:
-        """Return a new, unopened `KvAtomic` store. Raises ImproperlyConfigured, naming `needed_by`, if there is none."""
+        """Return a new, unopened `AtomicKvStore` store. Raises ImproperlyConfigured, naming `needed_by`, if there is none."""
         ...

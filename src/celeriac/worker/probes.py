@@ -125,7 +125,9 @@ class ProbeServer:
         try:
             depths = admin.depth(queues) if queues else ()
             # Where the broker has no view inside a queue, as on RabbitMQ, peeking would redeliver messages.
-            for depth in depths if self.metrics is not None and broker.facts.sees_inside and broker.facts.peeks else ():
+            for depth in (
+                depths if self.metrics is not None and broker.facts.admin_sees_all and broker.facts.peeks else ()
+            ):
                 fronts[depth.queue] = admin.peek(depth.queue, _FRONT_MESSAGES, "ready") if depth.ready else ()
         except Exception as exc:  # noqa: BLE001 - the next sample may work, whatever the error
             self._is_broker_away = isinstance(exc, BrokerUnavailable)

@@ -91,7 +91,7 @@ def test_the_task_of_a_dead_child_passes_the_backlog(opened: Opened, after_s: fl
 
 def test_the_task_of_a_dead_node_passes_the_backlog(opened: Opened) -> None:
     node, got = busy_with_a_backlog(opened)
-    assert not node.secure([got.receipt])
+    assert not node.record_start([got.receipt])
     die(node)
     assert found_before_the_end(opened(), "first").crashes == 1
 
@@ -118,8 +118,8 @@ def test_of_suspects_that_a_node_dies_with_only_the_one_that_ran_is_counted(open
     taken(first, 3)
     die(first)
     ran, *_ = suspects = taken(second, 3)
-    assert all(each.unsecured for each in suspects)
-    assert not second.secure([ran.receipt])
+    assert all(each.needs_start_record for each in suspects)
+    assert not second.record_start([ran.receipt])
     die(second)
     assert {each.message.id: each.crashes for each in taken(opened(), 3) if each.crashes} == {ran.message.id: 1}
 
@@ -131,7 +131,7 @@ def test_a_suspect_that_was_handed_back_is_one_still(opened: Opened) -> None:
     die(first)
     second.settle([Settlement(each.receipt, Release()) for each in taken(second)])
     eventually(lambda: second.depth(["q"])[0].ready == 1, 15)
-    assert [(each.unsecured, each.crashes) for each in taken(second)] == [(True, 0)]
+    assert [(each.needs_start_record, each.crashes) for each in taken(second)] == [(True, 0)]
 
 
 def test_surplus_stays_while_others_have_work_and_no_longer(opened: Opened, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -197,7 +197,7 @@ def test_what_only_waited_in_one_dying_node_after_another_outlasts_the_delivery_
     for _ in range(13):
         node = opened()
         assert [(each.message.id, each.crashes) for each in taken(node)] == [("a", 0)]
-        node.secure([])  # as before the body of another one
+        node.record_start([])  # as before the body of another one
         die(node)
 
 
@@ -219,7 +219,7 @@ def test_a_task_whose_headers_fill_a_frame_is_counted_and_buried_as_any_other(op
         node = opened(amqp_hold_ttl_s=1.0 * SCALE)
         (got,) = taken(node)
         assert (got.message.id, got.crashes) == ("full", crashes)
-        assert not node.secure([got.receipt])
+        assert not node.record_start([got.receipt])
     node.settle([Settlement(got.receipt, Bury("it kills", crashed=True))])
     (letter,) = eventually(lambda: node.dead("q", 10), 15)
     assert (letter.message.id, letter.message.body, letter.reason) == ("full", got.message.body, "it kills")

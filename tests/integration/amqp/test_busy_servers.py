@@ -48,11 +48,11 @@ def heard(broker: AmqpBroker, count: int, eventually: Eventually, queues: Sequen
         got.extend(broker.take(queues, count, 0.0))
         if len(got) < count:
             select.select([bell], [], [], 0.1)
-            broker.heard()
+            broker.drain_wakeups()
         return len(got) >= count
 
     eventually(enough, 10, f"{count} are heard")
-    assert not broker.secure([each.receipt for each in got if each.unsecured])
+    assert not broker.record_start([each.receipt for each in got if each.needs_start_record])
     return got
 
 

@@ -50,7 +50,7 @@ def test_a_worker_that_keeps_its_promises_passes_and_leaves_nothing_of_the_proof
 @pytest.mark.proof
 def test_a_worker_that_forgets_results_is_found_out(tmp_path: Path, rabbit_url: str):
     command = shlex.join([sys.executable, str(_BROKEN), "forgets_results_on_rabbitmq"])
-    words = ("--tasks", "150", "--patience", "3s", "--worker-command", command)
+    words = ("--tasks", "150", "--stall-timeout", "3s", "--worker-command", command)
     code, report = prove(tmp_path, rabbit_url, *words)
     assert code == 1
     assert report["lost"] > 5

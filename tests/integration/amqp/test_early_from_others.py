@@ -45,12 +45,12 @@ def taken(broker, listens, count):
 
     def enough():
         got = broker.take(["q"], 10, 0.0 if listens else 0.1)
-        assert not broker.secure([each.receipt for each in got if each.unsecured])
+        assert not broker.record_start([each.receipt for each in got if each.needs_start_record])
         came.update({each.message.id: time.time() for each in got})
         broker.settle([Settlement(each.receipt, Ack()) for each in got])
         if listens and len(came) < count:
             select.select([bell], [], [], 0.1)
-            broker.heard()
+            broker.drain_wakeups()
         return len(came) >= count
 
     wait_until(enough, BOUND_S * scale(), lambda: f"{count} come; {sorted(came)} came")

@@ -46,7 +46,7 @@ def heard(broker: AmqpBroker, wait_s: float = 0.1) -> list[str]:
     got = broker.take(["q"], 100, 0.0)
     if not got:
         select.select([bell], [], [], wait_s)
-        broker.heard()
+        broker.drain_wakeups()
     broker.settle([Settlement(each.receipt, Ack()) for each in got])
     return [each.message.id for each in got]
 
@@ -375,7 +375,7 @@ def test_nothing_is_used_that_rabbitmq_4_has_removed(rabbit_vhost: Vhost) -> Non
         app.send_task("t.now", queue="q")
         app.send_task("t.later", queue="q", countdown=60)
         (held,) = wait_until(lambda: broker.listen(["q"]) and broker.take(["q"], 1, 1.0), BOUND_S * scale(), "it comes")
-        broker.note_running([held.receipt.key])
+        broker.report_running([held.receipt.key])
         ears = [
             broker.subscribe([topic]) for topic in ("celery.pidbox", "reply.celery.pidbox/a", "celeryev/#", "other")
         ]

@@ -65,7 +65,7 @@ def relayed(broker: AmqpBroker, vhost: Vhost) -> list[Delivery]:
             return all(held.consumer.feed.is_hold for held in table.held.values())
 
     def have_come() -> bool:
-        broker.heard()
+        broker.drain_wakeups()
         return are_there()
 
     wait_until(have_come, BOUND_S * scale(), "the copies are here")

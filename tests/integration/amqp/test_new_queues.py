@@ -72,7 +72,7 @@ def test_the_first_task_of_a_hold_queue_survives(server: RabbitServer, opened: O
     node = opened()
     node.publish([MESSAGE])
     node.listen(["q"])
-    assert not node.secure([taken(node).receipt])
+    assert not node.record_start([taken(node).receipt])
     kill_both(server, node)
     other = opened()
     # The original may be there as well, if the server has not stored its acknowledgement.

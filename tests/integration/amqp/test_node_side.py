@@ -69,7 +69,7 @@ def heard(broker, count, limit=100, queues=("q",)):
         got.extend(broker.take(list(queues), limit, 0.0))
         if len(got) < count:
             select.select([bell], [], [], 0.1)
-            broker.heard()
+            broker.drain_wakeups()
         return len(got) >= count
 
     wait_until(enough, BOUND_S * scale(), lambda: f"{count} are heard; {[each.message.id for each in got]} came")
@@ -87,7 +87,7 @@ def cut_off(broker, vhost, receipt):
     """
 
     def is_lost():
-        broker.heard()
+        broker.drain_wakeups()
         if list(broker.extend([receipt], 1.0)) == [receipt]:
             return True
         vhost.close_connections()
@@ -130,7 +130,7 @@ def test_what_a_dead_node_was_running_counts_one_crash_and_what_only_waited_none
     held = {}
     while len(held) < 2:
         held.update({each.message.id: each.receipt for each in client.call("take", ["q"], 2, 2.0)})
-    client.call("note_running", [held["ran"].key])
+    client.call("report_running", [held["ran"].key])
     wait_until(lambda: rabbit_vhost.queue("q").get("messages") == 1, BOUND_S * scale(), "its copy alone is left")
     client.kill()
     back = {each.message.id: each.crashes for each in heard(broker, 2)}
@@ -144,9 +144,9 @@ def test_a_suspect_is_safe_in_a_hold_queue_before_it_runs_and_no_sooner(opened, 
     assert client.call("take", ["q"], 1, 2.0)
     client.kill()
     (got,) = heard(broker, 1)
-    assert (got.crashes, got.redelivered, got.unsecured) == (0, True, True)
+    assert (got.crashes, got.redelivered, got.needs_start_record) == (0, True, True)
     assert not holds(rabbit_vhost)
-    assert not broker.secure([got.receipt])
+    assert not broker.record_start([got.receipt])
     assert len(holds(rabbit_vhost)) == 1
     assert broker._table.held[got.receipt.key].is_running
     assert not broker.settle([Settlement(got.receipt, Ack())]).stale
@@ -292,7 +292,7 @@ def test_a_flood_is_taken_and_settled_whole_and_once(opened, count):
         held += got
         if not got:
             select.select([bell], [], [], 0.1)
-            broker.heard()
+            broker.drain_wakeups()
         broker.settle([Settlement(each.receipt, Ack()) for each in held])
         held = []
     assert sorted(seen) == sorted(names)
@@ -345,9 +345,11 @@ def test_a_node_that_only_lost_its_connection_while_it_ran_a_task_has_not_crashe
     first = opened(amqp_relay_s=60.0, amqp_hold_ttl_s=BOUND_S * scale())
     first.publish([message("a")])
     (got,) = heard(first, 1)
-    first.note_running([got.receipt.key])
+    first.report_running([got.receipt.key])
     table = first._table
-    wait_until(lambda: (first.heard(), table.held[got.receipt.key].is_running)[1], BOUND_S * scale(), "it is marked so")
+    wait_until(
+        lambda: (first.drain_wakeups(), table.held[got.receipt.key].is_running)[1], BOUND_S * scale(), "it is marked so"
+    )
     assert holds(rabbit_vhost)
     second = opened(amqp_relay_s=60.0)
     second.listen(["q"])
@@ -443,7 +445,7 @@ def test_who_has_room_looks_again_when_his_consumer_has_brought_all_that_it_may(
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message("a"), message("b")])
     heard(broker, 1, limit=1)
-    assert broker.changed()
+    assert broker.has_changed()
 
 
 def test_what_has_come_is_taken_without_a_word_from_the_server(rabbit_vhost, rabbit_server, open_broker):
@@ -451,7 +453,7 @@ def test_what_has_come_is_taken_without_a_word_from_the_server(rabbit_vhost, rab
         broker = open_broker(rabbit_vhost.url(port=proxy.port), timeout_s=3 * BOUND_S)
         broker.publish([message("a"), message("b")])
         broker.listen(["q"])
-        wait_until(broker.heard, BOUND_S * scale(), "the first one is here")
+        wait_until(broker.drain_wakeups, BOUND_S * scale(), "the first one is here")
         proxy.stall("to_client")
         began = time.monotonic()
         assert [each.message.id for each in broker.take(["q"], 5, 0.0)] == ["a"]
@@ -486,7 +488,7 @@ def test_of_a_queue_full_of_suspects_a_node_takes_in_little_more_than_it_asks_fo
     held = broker._table.held
     for _ in range(50):
         receipts = [each.receipt for each in heard(broker, 1, limit=2)]
-        assert not broker.secure(receipts)
+        assert not broker.record_start(receipts)
         broker.settle([Settlement(receipt, Ack()) for receipt in receipts])
         time.sleep(0.01)  # its tasks take longer than a copy does
         here = list(held.values())
@@ -510,7 +512,7 @@ def test_a_hold_queue_gives_its_node_more_than_the_two_thousand_that_no_limit_me
     broker.publish([message(f"m{number}") for number in range(2100)])
     heard(broker, 2100, limit=2100)
     broker._relay.move(list(broker._table.held.values()), is_running=True)
-    wait_until(lambda: (broker.heard(), not broker._table.copies)[1], BOUND_S * scale(), "all copies are here")
+    wait_until(lambda: (broker.drain_wakeups(), not broker._table.copies)[1], BOUND_S * scale(), "all copies are here")
 
 
 def test_a_suspect_whose_copy_never_comes_runs_all_the_same(opened, rabbit_vhost):
@@ -518,7 +520,7 @@ def test_a_suspect_whose_copy_never_comes_runs_all_the_same(opened, rabbit_vhost
     broker = opened(amqp_relay_s=600.0, amqp_hold_ttl_s=600.0)
     broker._relay.holds._consume = lambda feed, inbound: None  # as if the server were long in beginning
     (got,) = heard(broker, 1)
-    assert not broker.secure([got.receipt])
+    assert not broker.record_start([got.receipt])
     (hold,) = holds(rabbit_vhost)
     wait_until(lambda: rabbit_vhost.take(hold), BOUND_S * scale(), "somebody else has the copy")
     assert not broker.settle([Settlement(got.receipt, Ack())]).stale

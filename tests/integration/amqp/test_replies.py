@@ -76,7 +76,7 @@ def success(task_id: str, reply_to: str) -> Record:
 
 def waiting(backend: RpcBackend, *ids: str) -> BackgroundCall[Sequence[Record]]:
     # What is sent to a queue that is not there yet is lost, and who has sent a task has seen to that.
-    backend.reach()
+    backend.declare_reply_queue()
     call: BackgroundCall[Sequence[Record]] = BackgroundCall(lambda: backend.wait(ids, WAIT_S, True))
     call.allow_to_block()
     assert call.running
@@ -105,7 +105,7 @@ def test_the_queue_is_there_before_a_message_names_it_and_nobody_reads_it_before
 
 
 def test_a_result_is_there_for_who_waits_only_later(backend: RpcBackend, writer: RpcBackend) -> None:
-    backend.reach()
+    backend.declare_reply_queue()
     writer.write([success("a", backend.address)])
     assert [record.id for record in backend.wait(["a"], WAIT_S)] == ["a"]
 
@@ -160,7 +160,7 @@ def test_a_forked_child_has_a_queue_of_its_own_and_leaves_its_parents_alone(
 
 
 def test_somebody_who_is_gone_is_no_error_for_who_writes(writer: RpcBackend, backend: RpcBackend) -> None:
-    backend.reach()
+    backend.declare_reply_queue()
     writer.write([success("a", "nobody"), success("b", backend.address), success("c", ""), success("d", "x" * 300)])
     assert [record.id for record in backend.wait(["b"], WAIT_S)] == ["b"]
 
@@ -170,7 +170,7 @@ def test_results_leave_over_the_connection_of_the_broker(
 ) -> None:
     broker = AmqpBroker(rabbit_vhost.url(), {})
     broker.open()
-    backend.reach()
+    backend.declare_reply_queue()
     writer.write([success("a", backend.address)])
     assert writer._store._own is None
     broker.close()
@@ -224,7 +224,7 @@ def test_who_waits_hears_again_when_another_thread_was_the_first_to_connect_afte
 
 def reached(backend: RpcBackend) -> bool:
     with suppress(BackendUnavailable):
-        backend.reach()
+        backend.declare_reply_queue()
         return True
     return False
 
@@ -255,18 +255,18 @@ def test_a_server_that_comes_back_without_the_queue_has_it_again_before_the_next
     proxied: RpcBackend, proxy: FaultyProxy, rabbit_vhost: Vhost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rpc_listener, "_POLL_S", 0.0)
-    proxied.reach()
+    proxied.declare_reply_queue()
     rabbit_vhost.delete(proxied.address)
     proxy.reset()
     assert select.select([proxied._store.mailbox.listener.connection.fileno()], [], [], WAIT_S)[0], "the end has come"
-    proxied.reach()
+    proxied.declare_reply_queue()
     assert proxied.address in rabbit_vhost.names()
 
 
 def test_a_look_at_a_server_that_does_not_answer_is_told_within_the_bound(
     proxied: RpcBackend, writer: RpcBackend, proxy: FaultyProxy
 ) -> None:
-    proxied.reach()
+    proxied.declare_reply_queue()
     assert not proxied.wait(["never"], 0.05)
     proxy.stall()
     began = time.monotonic()
@@ -363,7 +363,7 @@ def test_a_queue_that_refuses_results_holds_up_those_of_others_for_moments_only(
 ) -> None:
     """A worker acknowledges nothing until its results are written."""
     rabbit_vhost.declare("full", x_max_length=0, x_overflow="reject-publish")
-    backend.reach()
+    backend.declare_reply_queue()
     records = [success("refused", "full"), success("a", backend.address)]
     with pytest.raises(BackendUnavailable, match="queue 'full'"):
         writer.write(records)
@@ -395,7 +395,7 @@ def test_the_queue_is_replicated_on_a_cluster_unless_told_otherwise(
 ) -> None:
     urls = [rabbit_vhost.url(port=port) for port in range(servers)]
     with closing(made("rpc://", broker={"url": urls, "options": PATIENT}, reply_queue_type=chosen)) as backend:
-        backend.reach()
+        backend.declare_reply_queue()
         assert rabbit_vhost.queue(backend.address)["type"] == kind
         # More than a quorum queue sends without an acknowledgement.
         ids = [str(number) for number in range(2500)]

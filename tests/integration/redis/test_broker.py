@@ -172,8 +172,8 @@ class TestClaims:
         owner, other = make(lease_s=0.5), make()
         owner.publish([message("ran"), message("waited"), message("rested")])
         by_id = {each.message.id: each.receipt.key for each in take(owner, 3)}
-        owner.note_running([by_id["ran"], by_id["rested"]])
-        owner.note_running([by_id["ran"]])
+        owner.report_running([by_id["ran"], by_id["rested"]])
+        owner.report_running([by_id["ran"]])
         back = {each.message.id: each.crashes for each in take(other, 3)}
         assert back == {"ran": 1, "waited": 0, "rested": 0}
 
@@ -220,7 +220,7 @@ class TestClaims:
         other.publish([message("a")])
         eventually(lambda: outside.exists("unacked"))
         eventually(lambda: other.sweep() and not outside.exists("unacked"))
-        assert owner.heard()
+        assert owner.drain_wakeups()
         got = owner.settle([], Claim(("q",), 10)).deliveries
         assert ids(got) == ["a"]
         assert not owner.settle([Settlement(got[0].receipt, Ack())], None).stale
@@ -392,10 +392,10 @@ class TestWaiting:
         for name in (queues[0], queues[-1]):
             time.sleep(1.1)  # senders look each second who wants to be rung for
             sender.publish([message("warm", "elsewhere")])
-            taker.heard()
+            taker.drain_wakeups()
             sender.publish([message("a", name)])
             assert select.select([bell], [], [], SOON_S)[0], f"nothing rang for {name}"
-            assert taker.heard()
+            assert taker.drain_wakeups()
             assert ids(taker.take(queues, 1, 0.0)) == ["a"]
 
     def test_lists_that_are_too_many_to_wait_for_are_looked_at_since_others_ring_no_bell(self, make, outside):
@@ -405,7 +405,7 @@ class TestWaiting:
         taker.listen(queues)
         assert waits(outside) - before == 4
         outside.lpush("q19\x06\x169", foreign("a"))
-        wait_until(taker.changed, SOON_S, lambda: "it is time to look")
+        wait_until(taker.has_changed, SOON_S, lambda: "it is time to look")
         assert ids(taker.take(queues, 1, 0.0)) == ["a"]
 
     def test_a_message_of_a_queue_that_is_paused_meanwhile_stays_and_comes_when_it_is_resumed(self, make, outside):
@@ -414,11 +414,11 @@ class TestWaiting:
         tool.pause("q", True)
         tool.publish([message("a")])
         assert select.select([bell], [], [], SOON_S)[0]
-        taker.heard()
+        taker.drain_wakeups()
         assert not taker.take(["q"], 1, 0.0)
         assert outside.llen("q") == 1
         tool.pause("q", False)
-        wait_until(lambda: taker.changed() or taker.heard(), SOON_S, "it looks again")
+        wait_until(lambda: taker.has_changed() or taker.drain_wakeups(), SOON_S, "it looks again")
         assert ids(take(taker, 1)) == ["a"]
 
     def test_what_comes_while_a_lease_is_over_is_had_soon_after_it_is_renewed(self, make, outside):
@@ -430,12 +430,12 @@ class TestWaiting:
         outside.zadd("celeriac:1:nodes", {name: time.time() - 1})
         taker.publish([message("a")])
         assert select.select([bell], [], [], SOON_S)[0]
-        taker.heard()
+        taker.drain_wakeups()
         assert not taker.extend([held.receipt], 30.0)
         got: list[Delivery] = []
 
         def came() -> bool:
-            if taker.heard() or taker.changed():
+            if taker.drain_wakeups() or taker.has_changed():
                 got.extend(taker.take(["q"], 1, 0.0))
             return bool(got)
 
@@ -447,7 +447,7 @@ class TestWaiting:
         bell = taker.listen(["q"])
         other.publish([message("a"), message("b")])
         assert select.select([bell], [], [], SOON_S)[0]
-        assert taker.heard()
+        assert taker.drain_wakeups()
         taker.listen(())
         assert not outside.exists("unacked")
         assert [(each.message.id, each.redelivered) for each in take(other, 2)] == [("a", False), ("b", False)]
@@ -472,7 +472,7 @@ class TestWaiting:
         got: list[str] = []
 
         def came() -> bool:
-            if far.changed() or far.heard():
+            if far.has_changed() or far.drain_wakeups():
                 try:
                     got.extend(ids(far.take(["q"], 1, 0.0)))
                 except BrokerUnavailable:
@@ -583,7 +583,7 @@ class TestUnanswered:
         (got,) = far.take(["q"], 1, 0.0)
         bell = far.listen(["q"])
         assert select.select([bell], [], [], SOON_S)[0]
-        assert far.heard()
+        assert far.drain_wakeups()
         batch = [Settlement(got.receipt, Ack())]
         assert isinstance(self.cut(proxy, "to_client", lambda: far.settle(batch)), BrokerUnavailable)
         far.listen(())
@@ -610,7 +610,7 @@ class TestUnanswered:
         wait_until(lambda: outside.hlen("unacked") == 1, SOON_S, "the server has claimed it for who waits")
         proxy.reset()
         proxy.heal()
-        wait_until(lambda: far.changed() or far.heard(), SOON_S, "it notices")
+        wait_until(lambda: far.has_changed() or far.drain_wakeups(), SOON_S, "it notices")
         got: list[Delivery] = []
 
         def came() -> bool:

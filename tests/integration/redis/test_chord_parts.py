@@ -12,7 +12,7 @@ from celeriac.adapters.redis.backend import result_store
 from celeriac.adapters.redis.results import RecordLayout
 from celeriac.core.engine.effects import FinalState
 from celeriac.execution import chords
-from celeriac.model.chords import Part
+from celeriac.model.chords import HeaderResult
 from celeriac.model.context import RunEnvironment
 from celeriac.model.errors import BackendUnavailable, ChordError
 from celeriac.model.message import Ack, Release
@@ -361,7 +361,7 @@ def test_of_many_parts_that_end_at_once_exactly_one_gets_all(redis_url, outsider
     def end_parts(numbers):
         store = result_store(RecordLayout.of(redis_url, {"client_name": str(numbers[0])}))
         for number in numbers:
-            whole = store.joins.join(Part("g", f"id-{number}", number, b"[]%d" % number, 100.0))
+            whole = store.chord_store.add_result(HeaderResult("g", f"id-{number}", number, b"[]%d" % number, 100.0))
             if whole is not None:
                 with lock:
                     got.append(whole)
@@ -386,7 +386,7 @@ def test_a_part_that_cannot_be_counted_goes_back_to_its_queue_for_a_while_and_le
         raise BackendUnavailable("away")
 
     with monkeypatch.context() as patch:
-        patch.setattr(app.result_consumer, "join", away)
+        patch.setattr(app.result_consumer, "add_result", away)
         (ended,) = perform_next()
     assert isinstance(ended.verdict, Release)
     assert ended.verdict.after_s > 0

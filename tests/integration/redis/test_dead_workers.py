@@ -76,7 +76,7 @@ def test_what_a_killed_worker_reported_as_running_counts_a_crash_and_the_rest_do
     broker, worker = opened(), client()
     broker.publish([message("ran"), message("waited")])
     held = {each.message.id: each.receipt for each in worker.call("take", ["q"], 10, 2.0)}
-    worker.call("note_running", [held["ran"].key])
+    worker.call("report_running", [held["ran"].key])
     worker.kill()
     got = {each.message.id: (each.crashes, each.redelivered) for each in gathered(broker, 2, eventually)}
     assert got == {"ran": (1, True), "waited": (0, True)}

@@ -74,7 +74,9 @@ def refusals(client: Any) -> int:
 
 def received(broker: Any, queues: list[str], *, polls: bool = False) -> list[str]:
     """Take and acknowledge the next message as a node does. Without `polls`, only a wakeup leads to it."""
-    got = eventually(lambda: (broker.heard() or (polls and broker.changed())) and broker.take(queues, 1, 0.0), 10)
+    got = eventually(
+        lambda: (broker.drain_wakeups() or (polls and broker.has_changed())) and broker.take(queues, 1, 0.0), 10
+    )
     broker.settle([Settlement(each.receipt, Ack()) for each in got])
     return [each.message.id for each in got]
 
@@ -82,7 +84,7 @@ def received(broker: Any, queues: list[str], *, polls: bool = False) -> list[str
 def subscribe(broker: Any, queues: list[str]) -> None:
     """Listen, and consume the wakeup that confirms the subscription."""
     broker.listen(queues)
-    eventually(broker.heard, 10)
+    eventually(broker.drain_wakeups, 10)
 
 
 @pytest.mark.parametrize(
@@ -141,10 +143,10 @@ def test_an_idle_consumer_keeps_its_lists_registered_for_wakeups(open_broker, ou
     outside.delete("celeriac:1:listed")
 
     def is_registered() -> bool:
-        if taker.changed():
+        if taker.has_changed():
             taker.take(["q"], 1, 0.0)
         if select.select([wakeup], [], [], 0)[0]:
-            taker.heard()
+            taker.drain_wakeups()
         return outside.sismember("celeriac:1:listed", "q")
 
     eventually(is_registered, 10)

@@ -15,7 +15,7 @@ from celeriac.adapters.redis.chords import RedisChordStore
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.url import RedisAddress
 from celeriac.adapters.redis.results import RecordLayout
-from celeriac.model.chords import Part
+from celeriac.model.chords import HeaderResult
 from celeriac.model.errors import BrokerMisconfigured, BrokerRejected, ImproperlyConfigured, OperationalError
 from celeriac.model.message import Ack, Bury, Claim, Message, Release, Settlement
 from celeriac.wire.envelope import encode_envelope
@@ -408,7 +408,7 @@ def test_a_part_of_a_chord_whose_keys_are_something_else_is_refused_and_changes_
     line = SharedRedisConnection(RedisAddress.parse(redis_url, {}))
     try:
         with pytest.raises(StoreRejected):
-            RedisChordStore(line, layout, True).join(Part("g", "i", 0, b"[]", None))
+            RedisChordStore(line, layout, True).add_result(HeaderResult("g", "i", 0, b"[]", None))
     finally:
         line.close()
     assert {key: client.dump(key) for key in client.scan_iter()} == before
@@ -429,12 +429,12 @@ def test_a_user_who_may_not_for_a_while_loses_nothing_and_goes_on_afterwards(red
             made.publish([message("m")])
             for _ in range(4):
                 with contextlib.suppress(OperationalError, ImproperlyConfigured):
-                    got += made.take(["q"], 1, 0.0) if made.heard() or made.changed() else ()
+                    got += made.take(["q"], 1, 0.0) if made.drain_wakeups() or made.has_changed() else ()
                 time.sleep(0.05)
         finally:
             client.execute_command("ACL", "SETUSER", "default", f"+{command}")
         for _ in range(100):
-            if made.heard() or made.changed():
+            if made.drain_wakeups() or made.has_changed():
                 got += made.take(["q"], 1, 0.0)
             if got:
                 break

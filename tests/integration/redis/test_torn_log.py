@@ -52,7 +52,7 @@ def _takes(broker: RedisBroker) -> None:
 
 def _waits(broker: RedisBroker) -> None:
     broker.listen(_QUEUE)
-    eventually(broker.heard, 20)
+    eventually(broker.drain_wakeups, 20)
 
 
 def _takes_what_is_due(broker: RedisBroker) -> None:

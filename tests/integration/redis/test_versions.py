@@ -16,7 +16,7 @@ from celeriac.adapters.redis.client.connection import RedisConnection
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.url import RedisAddress
-from celeriac.model.chords import Header, Part
+from celeriac.model.chords import ChordHeader, HeaderResult
 from celeriac.model.errors import BackendUnavailable, BrokerUnavailable
 from celeriac.model.message import Ack, Message, Settlement
 from opening import opened
@@ -121,11 +121,11 @@ def test_moving_the_slot_of_a_busy_app_creates_no_key_twice_and_loses_nothing(cl
                 broker.settle([Settlement(each.receipt, Ack()) for each in deliveries[1:]])
             return len(taken) >= len(confirmed)
 
-        store.expect([Header("g", 2)])
+        store.register_chords([ChordHeader("g", 2)])
         for _ in range(3):  # the last move returns to the first node, which has the scripts already
             send(10)
             work(3)
-            store.join(Part("g", "a", 0, b"a"))
+            store.add_result(HeaderResult("g", "a", 0, b"a"))
             for _ in cluster.move_slot(prefix):
                 before = len(confirmed)
                 send(1)
@@ -133,7 +133,7 @@ def test_moving_the_slot_of_a_busy_app_creates_no_key_twice_and_loses_nothing(cl
                 send(2)
                 work(2)
                 with suppress(BackendUnavailable):
-                    store.join(Part("g", "a", 0, b"a"))
+                    store.add_result(HeaderResult("g", "a", 0, b"a"))
         eventually(lambda: work(100))
         assert sorted(taken) == sorted(confirmed)
-        assert store.join(Part("g", "b", 1, b"b")).entries == (b"a", b"b")
+        assert store.add_result(HeaderResult("g", "b", 1, b"b")).entries == (b"a", b"b")

@@ -12,7 +12,7 @@ from celeriac.adapters.sql import schema
 from celeriac.adapters.sql.audit import SqlAuditLog
 from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.exceptions import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
-from celeriac.model.chords import Header, Part
+from celeriac.model.chords import ChordHeader, HeaderResult
 from celeriac.model.message import Ack, Bury, Claim, Message, Record, Settlement
 from integration.sql.conftest import WAIT_S, new_url, variants
 from servers.process import free_port
@@ -164,8 +164,8 @@ def test_expired_rows_are_deleted_from_every_table(url, opened):
     broker.subscribe(["topic"])
     broker.publish_topic("topic", b"")
     backend.set("key", b"", 60)
-    backend.expect([Header("group", 2, expires_s=60)])
-    backend.join(Part("group", "task", 0, b""))
+    backend.register_chords([ChordHeader("group", 2, expires_s=60)])
+    backend.add_result(HeaderResult("group", "task", 0, b""))
     tables = [table for table in schema.METADATA.tables.values() if "expires_at" in table.c]
     for table in tables:
         sql(url, f"UPDATE {table.name} SET expires_at = 1")

@@ -11,7 +11,7 @@ from sqlalchemy.dialects import oracle
 from celeriac.adapters.sql import chords, kv, results, schema
 from celeriac.adapters.sql.database import Database
 from celeriac.exceptions import BackendRejected, ContentDisallowed
-from celeriac.model.chords import Header, Part
+from celeriac.model.chords import ChordHeader, HeaderResult
 from celeriac.model.context import Context
 from celeriac.model.message import Record
 from integration.sql.conftest import new_url, variants
@@ -159,8 +159,8 @@ def test_every_statement_of_the_backend_compiles_for_oracle(tmp_path):
         (kv.get_many, ["k"]),
         (kv.scan_after, "k", None),
         (kv.delete_expired,),
-        (chords.expect, [Header("g", 1), Header("old", 1, expires_s=-1)]),
-        (chords.join, Part("g", "a", 0, b"")),
+        (chords.register_chords, [ChordHeader("g", 1), ChordHeader("old", 1, expires_s=-1)]),
+        (chords.add_result, HeaderResult("g", "a", 0, b"")),
         (chords.read_results, "g"),
         (chords.delete_expired,),
     ]

@@ -15,7 +15,7 @@ from celeriac.adapters.sqlite.connection import SqliteConnection
 from celeriac.adapters.sqlite.schema import MIGRATIONS, MigrationStep
 from celeriac.cli.program import run
 from celeriac.exceptions import BackendMisconfigured, BrokerMisconfigured, ImproperlyConfigured
-from celeriac.model.chords import Header
+from celeriac.model.chords import ChordHeader
 from integration.sql.conftest import WAIT_S, new_url, variants, working
 from integration.worker.conftest import Worker, lines
 from servers.sql import sql
@@ -93,7 +93,7 @@ def test_plain_tasks_need_only_celerys_tables(postgres_server, make_app, tmp_pat
         assert make_app(broker, limited).send_task("add", (1, 2)).get(WAIT_S) == 3
         backend.open()
         with pytest.raises(BackendMisconfigured, match=r"permission denied.*celeriac schema upgrade"):
-            backend.expect([Header("group", 1)])
+            backend.register_chords([ChordHeader("group", 1)])
 
 
 @pytest.mark.parametrize("kind", variants("mariadb", "mysql", first="schema"))

@@ -178,7 +178,7 @@ def test_a_listening_consumer_polls_at_the_polling_interval(postgres_server):
         assert broker.listen(["q"]) is not None
         with psycopg.connect(postgres_server.root) as connection:
             broker.publish_in(connection, [Message("a", "add", "q", b"{}", b"")])
-        assert [broker.changed() for _ in range(3)] == [True] * 3
+        assert [broker.has_changed() for _ in range(3)] == [True] * 3
         assert len(broker.take(["q"], 1, 0)) == 1
 
 

@@ -22,9 +22,9 @@ Eventually = Callable[..., None]
 HOLDER = """
     import mmap, struct
     broker = opened(lease_s=float(sys.argv[2]))
-    fd = broker.join(65536)
+    fd = broker.register_owner(65536)
     taken = broker.take(["q"], 3, 5)
-    marks = mmap.mmap(fd, 65536, offset=broker.marks_offset)
+    marks = mmap.mmap(fd, 65536, offset=broker.slot_table_offset)
     # Two children: the first one runs the second message, the other is idle.
     marks[64:72] = struct.pack("=Q", taken[1].receipt.key)
     say(*[one.message.id for one in taken])
@@ -102,8 +102,8 @@ def test_a_holder_that_hangs_loses_its_claims_with_its_lease_and_learns_it(
 
 def test_a_region_is_used_again_after_its_owner_is_gone(broker: SqliteBroker, program: Program, path: Path) -> None:
     broker.publish([message("a"), message("b"), message("c")])
-    assert broker.join(64) is not None
-    assert broker.marks_offset == 0
+    assert broker.register_owner(64) is not None
+    assert broker.slot_table_offset == 0
     for _ in range(3):
         holder = program(HOLDER, 3600)
         assert holder.stdout is not None
@@ -121,7 +121,7 @@ def test_marks_of_a_dead_holder_are_safe_until_they_are_swept(broker: SqliteBrok
     holder.stdout.readline()
     holder.kill()
     holder.wait()
-    broker.join(64)
+    broker.register_owner(64)
     assert broker.sweep() == 3
     assert crashes(list(broker.take(["q"], 9, 0))) == {"a": 0, "b": 1, "c": 0}
 
@@ -208,7 +208,7 @@ PRODUCER = """
 """
 TAKER = """
     broker = opened(lease_s=3600)
-    broker.join(64)
+    broker.register_owner(64)
     taken = broker.take(["q"], 16, 5)
     while True:
         # Said before it is settled: what is settled was said, what was said may come again.

@@ -231,7 +231,7 @@ def test_a_body_beyond_what_a_database_holds_is_rejected(broker: SqliteBroker) -
 
 def test_the_last_one_out_leaves_a_single_sound_file(broker: SqliteBroker, backend: SqliteBackend, path: Path) -> None:
     broker.publish([message("a")])
-    broker.join(64)
+    broker.register_owner(64)
     broker.close()
     backend.close()
     assert {found.name for found in path.parent.iterdir()} == {"store.db", "store.db-gate", "store.db-nodes"}

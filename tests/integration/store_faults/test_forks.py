@@ -45,7 +45,7 @@ backend = SqliteBackend(url, {})
 backend.open()
 broker.publish([message("a")])
 broker.take(["q"], 1, 0)
-broker.join(64)
+broker.register_owner(64)
 broker.extend([], 6.0)
 broker.listen(["q"])
 backend.wait(["nothing"], 0.01)
@@ -70,7 +70,7 @@ def test_the_parent_keeps_its_claims_and_the_child_has_its_own(output: Output) -
         OPEN_FILES
         + """
 broker = opened(lease_s=3600)
-broker.join(64)
+broker.register_owner(64)
 broker.publish([message("a"), message("b")])
 (mine,) = broker.take(["q"], 1, 0)
 

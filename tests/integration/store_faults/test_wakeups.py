@@ -51,7 +51,7 @@ def test_the_last_one_out_removes_the_directory_and_the_next_one_makes_it_again(
         broker.publish([message("a")])
         broker.close()
     """)
-    assert broker.heard(), "another process that leaves takes nothing away"
+    assert broker.drain_wakeups(), "another process that leaves takes nothing away"
     broker.close()
     backend.close()
     assert not folder.exists()
@@ -135,11 +135,11 @@ def test_everything_works_without_a_runtime_directory(
 def test_a_ring_lasts_until_it_is_heard_and_says_who_was_faster(broker: SqliteBroker) -> None:
     bell = broker.listen(["q"])
     assert bell is not None
-    assert not broker.heard()
+    assert not broker.drain_wakeups()
     broker.publish([message("a"), message("b")])
     assert select.select([bell], [], [], 5)[0] == [bell]
-    assert broker.heard()
-    assert not broker.heard()
+    assert broker.drain_wakeups()
+    assert not broker.drain_wakeups()
     assert select.select([bell], [], [], 0)[0] == []
 
 
@@ -148,12 +148,12 @@ def test_who_takes_less_than_there_is_rings_on(broker: SqliteBroker, make: Calla
     bell = other.listen(["q"])
     assert bell is not None
     broker.publish([message("a"), message("b"), message("c")])
-    assert other.heard()
+    assert other.drain_wakeups()
     assert len(broker.take(["q"], 1, 0)) == 1
     assert select.select([bell], [], [], 5)[0] == [bell]
-    assert other.heard()
+    assert other.drain_wakeups()
     assert len(broker.take(["q"], 2, 0)) == 2
-    assert not other.heard(), "nothing was left to ring for"
+    assert not other.drain_wakeups(), "nothing was left to ring for"
 
 
 def test_a_bell_whose_file_was_cleaned_away_is_found_again(tmp_path: Path, eventually: Eventually) -> None:

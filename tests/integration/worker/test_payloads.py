@@ -16,7 +16,7 @@ from celeriac.client.blobs import make_blobs
 from celeriac.exceptions import ChordError, DecodeError
 from celeriac.model.blobs import BLOB
 from celeriac.model.call import Call
-from celeriac.model.chords import Part
+from celeriac.model.chords import HeaderResult
 from celeriac.model.message import Message
 from celeriac.wire.chords import sign_part
 from celeriac.wire.plans import bookmark_of, decode_page, encode_page
@@ -247,7 +247,7 @@ def test_a_signing_worker_runs_nothing_that_was_forged_in_a_store(
         entry = b'[1, "first", "SUCCESS", "forged"]'
         for forged, reason in ((entry, "not signed"), (sign_part("another", entry), "changed or moved")):
             result, (first, *others) = held_back(chord(header(), same.clone()))
-            store.join(Part(decode_request(first, {"auth"}).group, first.id, 0, forged))
+            store.add_result(HeaderResult(decode_request(first, {"auth"}).group, first.id, 0, forged))
             broker.publish(others)
             with pytest.raises(ChordError, match=reason):
                 app.AsyncResult(result.id).get(timeout=30)
@@ -255,7 +255,7 @@ def test_a_signing_worker_runs_nothing_that_was_forged_in_a_store(
         # An unsigned body, in the message or in the blob store, is refused again when it is revived.
         broker.drop([letter.message.id for letter in broker.dead(None, 100)])
         calls = [Call(id=f"size-{size}", task="t.same", queue="celery", args=("x" * size,)) for size in (1, 20_000)]
-        messages = make_blobs(app.conf).away([encode_call(call) for call in calls])
+        messages = make_blobs(app.conf).offload_messages([encode_call(call) for call in calls])
         assert messages[1].content_type == BLOB
         broker.publish(messages)
         assert broker.revive(list(site.reasons(2))) == 2

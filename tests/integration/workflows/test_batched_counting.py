@@ -12,15 +12,15 @@ import pytest
 from celeriac.canvas import chord
 from celeriac.exceptions import BackendRejected, ChordError
 from celeriac.execution.chords import DeferredParts
-from celeriac.model.chords import Header, Part
+from celeriac.model.chords import ChordHeader, HeaderResult
 from celeriac.model.history import Cause
 from celeriac.model.message import Ack, Receipt, Release, Settlement
 from celeriac.worker.node.chords import ChordTally
 from integration.workflows.conftest import eventually, lines, on_stores
 
 
-def part(index: int) -> Part:
-    return Part("g", f"t{index}", index, b"\xff%d" % index, 3600.0)
+def part(index: int) -> HeaderResult:
+    return HeaderResult("g", f"t{index}", index, b"\xff%d" % index, 3600.0)
 
 
 def entries(size: int) -> tuple[bytes, ...]:
@@ -34,13 +34,13 @@ def store(flows):
 
 @on_stores
 def test_a_batch_is_counted_once_and_leaves_the_last_result_to_join(store):
-    store.expect([Header("g", 1200, b"", 3600.0)])
+    store.register_chords([ChordHeader("g", 1200, b"", 3600.0)])
     parts = [part(index) for index in reversed(range(1200))]
     assert not store.add_results([*parts[:3], parts[0]])
     for _ in range(2):
         assert list(store.add_results(parts)) == ["t0"]
-    assert store.join(part(5)) is None
-    assert store.join(part(0)).entries == entries(1200)
+    assert store.add_result(part(5)) is None
+    assert store.add_result(part(0)).entries == entries(1200)
     assert not store.add_results([part(1)])
     assert list(store.add_results([part(1), part(0)])) == ["t0"], "its run may not have started the body"
 
@@ -48,25 +48,25 @@ def test_a_batch_is_counted_once_and_leaves_the_last_result_to_join(store):
 @on_stores
 def test_a_batch_respects_a_late_size_and_added_tasks(store):
     assert not store.add_results([part(0)])
-    store.expect([Header("g", 2, b"", 3600.0)])
-    store.enlarge("g", "t2", 3600.0)
+    store.register_chords([ChordHeader("g", 2, b"", 3600.0)])
+    store.add_header_task("g", "t2", 3600.0)
     assert list(store.add_results([part(1), part(2)])) == ["t2"]
-    assert store.join(part(2)).entries == entries(3)
+    assert store.add_result(part(2)).entries == entries(3)
 
 
 @on_stores
 def test_a_child_completes_the_chord_although_its_node_has_not_counted_yet(flows, store):
-    store.expect([Header("g", 3, b"", 3600.0)])
+    store.register_chords([ChordHeader("g", 3, b"", 3600.0)])
     tally = ChordTally(store, lambda _action, text: pytest.fail(text))
 
-    def hand_over(one: Part) -> bool:
+    def hand_over(one: HeaderResult) -> bool:
         tally.add(Receipt(one.task_id, 1), one)
         return True
 
     deferred = DeferredParts(hand_over)
     assert all(deferred.defer(part(index)) for index in range(2))
     deferred.record(flows.add, "g")
-    assert store.join(part(2)).entries == entries(3)
+    assert store.add_result(part(2)).entries == entries(3)
     settlements = [Settlement(Receipt(f"t{index}", 1), Ack()) for index in range(3)]
     tally.before_commit(settlements)
     assert [one.verdict for one in settlements] == [Ack()] * 3
@@ -74,7 +74,7 @@ def test_a_child_completes_the_chord_although_its_node_has_not_counted_yet(flows
 
 @on_stores
 def test_a_deferred_result_that_turns_out_to_be_the_last_is_run_again(store):
-    store.expect([Header("g", 2, b"", 3600.0)])
+    store.register_chords([ChordHeader("g", 2, b"", 3600.0)])
     tally = ChordTally(store, lambda _action, text: pytest.fail(text))
     for index in range(2):
         tally.add(Receipt(index, 1), part(index))
@@ -93,7 +93,7 @@ def refuse(folder, *events: str) -> None:
 
 
 def test_a_batch_that_the_store_refuses_is_run_again(flows, store, folder):
-    store.expect([Header("g", 3, b"", 3600.0)])
+    store.register_chords([ChordHeader("g", 3, b"", 3600.0)])
     refuse(folder, "insert on chord_part when new.task_id = 't0'")
     reported = []
     tally, deferred = ChordTally(store, lambda action, _text: reported.append(action)), DeferredParts(lambda _: True)

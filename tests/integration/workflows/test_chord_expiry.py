@@ -6,12 +6,12 @@ from contextlib import closing
 from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.adapters.sqlite.broker import SqliteBroker
-from celeriac.model.chords import Header, Part, Whole
+from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.message import Record
 from opening import opened
 from waiting import eventually
 
-LAST = Part("g", "t", 0, b"result", 0.001)
+LAST = HeaderResult("g", "t", 0, b"result", 0.001)
 
 
 def rows(path, table):
@@ -22,10 +22,10 @@ def rows(path, table):
 def test_a_sweep_deletes_them_on_sqlite(tmp_path):
     url = f"sqlite:///{tmp_path}/q.db"
     with opened(SqliteBackend(url, {})) as store, opened(SqliteBroker(url, {})) as broker:
-        store.expect([Header("g", 1)])
-        store.join(LAST)
+        store.register_chords([ChordHeader("g", 1)])
+        store.add_result(LAST)
         eventually(lambda: broker.sweep() == 0 and not rows(tmp_path / "q.db", "chord_part"))
-        assert store.join(LAST) == Whole(())
+        assert store.add_result(LAST) == CompletedHeader(())
 
 
 def test_they_are_deleted_with_the_expired_results_of_a_sql_database(tmp_path):
@@ -37,7 +37,7 @@ def test_they_are_deleted_with_the_expired_results_of_a_sql_database(tmp_path):
         return not rows(tmp_path / "r.db", "celeriac_chord_part")
 
     with opened(SqlBackend(url, {})) as store:
-        store.expect([Header("g", 1)])
-        store.join(LAST)
+        store.register_chords([ChordHeader("g", 1)])
+        store.add_result(LAST)
         eventually(are_deleted)
-        assert store.join(LAST) == Whole(())
+        assert store.add_result(LAST) == CompletedHeader(())

@@ -117,8 +117,8 @@ class Promptness:
         neighbours_s = 0.0 if world.plan.pool_of(plan).kills else 5.0
         # Only a task that ignores the signal uses up the time that a process of its own gets to unwind.
         unwinds = plan.stubborn and not neighbours_s
-        patience_s = more_s + (policy.unwind_wait_s if unwinds else policy.interrupt_wait_s + neighbours_s)
-        if fact.at > terminated_at + patience_s:
+        stall_timeout_s = more_s + (policy.unwind_wait_s if unwinds else policy.interrupt_wait_s + neighbours_s)
+        if fact.at > terminated_at + stall_timeout_s:
             world.violation(f"{fact.task} ran for {fact.at - terminated_at:.2f} s after it was to be terminated")
         if plan.hard_s is not None:
             bound_s = plan.hard_s + more_s + policy.interrupt_wait_s + neighbours_s
@@ -250,8 +250,8 @@ class Promptness:
             if number != node.id or world.plan.pool_of(world.tasks[row.message.id]) is not pool:
                 continue
             patient = receipt in self._crashed or suspected(world, row) or world.tasks[row.message.id].linked
-            patience_s = CONCLUDE_WAIT_S if patient else RESERVED_WAIT_S
-            if world.now - max(at, since, self._down_at) > patience_s + 2 * more_s:
+            stall_timeout_s = CONCLUDE_WAIT_S if patient else RESERVED_WAIT_S
+            if world.now - max(at, since, self._down_at) > stall_timeout_s + 2 * more_s:
                 self._complain(world, f"node {node.id} sits on {receipt} since {at:.3f} s while a slot is idle")
 
     def _judge_stop(self, world: World, node: SimNode) -> None:

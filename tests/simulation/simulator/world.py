@@ -112,7 +112,7 @@ class World:
     def _ready_at(self, when: float) -> None:
         self.at(when + self.lag(0.0005), self.ring)
 
-    def ring(self) -> None:
+    def wake_listener(self) -> None:
         """Something is there: whoever is hungry may claim."""
         if self.takers is not None:
             self.takers()

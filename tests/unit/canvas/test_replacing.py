@@ -142,7 +142,7 @@ def test_the_exception_of_a_replacement_is_an_ignore():
 def test_a_replacement_whose_parts_nobody_could_count_fails_the_task_and_names_the_setting(app, t, drain, monkeypatch):
     t.by = lambda x: group(t.add.s(x, 1), t.add.s(x, 2))
     result = t.swap.delay(1)
-    assert app.result_consumer.can_join()
+    assert app.result_consumer.has_chord_store()
     monkeypatch.setattr(app.result_consumer, "_is_chord_store", False)
     drain(app)
     with pytest.raises(NotImplementedError, match="result_backend"):
@@ -155,7 +155,7 @@ def test_a_replacement_whose_chord_the_store_refuses_fails_the_task(app, t, drai
 
     t.by = lambda x: group(t.add.s(x, 1), t.add.s(x, 2))
     result = (t.swap.s(1) | t.same.s()).delay()
-    monkeypatch.setattr(app.result_consumer, "expect", refuse)
+    monkeypatch.setattr(app.result_consumer, "register_chords", refuse)
     drain(app)
     with pytest.raises(BackendRejected, match="no room"):
         result.get(timeout=1)

@@ -289,7 +289,7 @@ def test_a_task_whose_workflow_the_store_refuses_to_give_is_a_dead_letter(app, t
         raise BackendRejected("that key is a list")
 
     result = chain(tasks.add.s(1, step) for step in range(4)).delay()
-    monkeypatch.setattr(app.result_consumer.plans, "turn", refuse)
+    monkeypatch.setattr(app.result_consumer.plans, "next_step", refuse)
     ((_, ended),) = work()
     assert isinstance(ended.verdict, Bury)
     with pytest.raises(CeleriacError, match="a list"):

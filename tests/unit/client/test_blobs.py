@@ -60,64 +60,64 @@ def message(size, **fields):
 
 def test_a_large_body_comes_back_and_a_small_one_stays(blobs):
     small, large = message(99), message(100)
-    sent = blobs.away([small, large])
+    sent = blobs.offload_messages([small, large])
     assert sent[0] is small
     assert sent[1].content_type == BLOB
     assert b"x" * 10 not in sent[1].body
     assert (sent[1].headers, sent[1].queue) == (large.headers, large.queue)
-    assert [blobs.back(one) for one in sent] == [small, large]
+    assert [blobs.restore_message(one) for one in sent] == [small, large]
     only_small = [small]
-    assert blobs.away(only_small) is only_small
+    assert blobs.offload_messages(only_small) is only_small
 
 
 def test_what_is_put_away_once_is_not_put_away_again(blobs):
-    sent = blobs.away([replace(message(200), body=bytes(range(200)))])
-    again = BlobOffloader(blobs._open_store, 1, DAY_S, blobs._clock).away(sent)
+    sent = blobs.offload_messages([replace(message(200), body=bytes(range(200)))])
+    again = BlobOffloader(blobs._open_store, 1, DAY_S, blobs._clock).offload_messages(sent)
     assert list(again) == list(sent)
 
 
 def test_messages_whose_body_says_what_task_it_is_stay_whole(blobs):
     old = replace(message(200), headers=b"{}")
-    assert blobs.away([old]) == [old]
+    assert blobs.offload_messages([old]) == [old]
 
 
 def test_a_result_comes_back(blobs):
     record = Record("1", "SUCCESS", b"r" * 200, DAY_S, "", "application/json")
-    kept = blobs.record_away(record)
+    kept = blobs.offload_record(record)
     assert (kept.content_type, kept.state, len(kept.payload) < 250) == (BLOB, "SUCCESS", True)
-    assert blobs.record_back(kept) == record
+    assert blobs.restore_record(kept) == record
 
 
 def test_a_body_is_gone_after_its_lifetime_and_names_the_settings(blobs, clock):
-    (sent,) = blobs.away([message(200)])
+    (sent,) = blobs.offload_messages([message(200)])
     clock.now += DAY_S - 1
-    assert blobs.back(sent).content_type == "application/x-mine"
+    assert blobs.restore_message(sent).content_type == "application/x-mine"
     clock.now += DAY_S + 1
     with pytest.raises(
         DecodeError, match=r"arguments \(200 bytes\) cannot be found .*task_blob_store.*task_blob_expires_s"
     ):
-        blobs.back(sent)
+        blobs.restore_message(sent)
 
 
 def test_use_begins_the_lifetime_anew(blobs, clock):
-    (sent,) = blobs.away([message(200)])
+    (sent,) = blobs.offload_messages([message(200)])
     for _ in range(5):
         clock.now += DAY_S * 0.7
-        blobs.back(sent)
+        blobs.restore_message(sent)
     clock.now += DAY_S * 0.7
-    blobs.away([message(200)])
+    blobs.offload_messages([message(200)])
     clock.now += DAY_S * 0.7
-    assert len(blobs.back(sent).body) == 200
+    assert len(blobs.restore_message(sent).body) == 200
 
 
 def test_a_task_that_waits_for_long_keeps_its_body_whatever_others_do(blobs, clock):
-    (late,) = blobs.away([message(200, eta_at=clock.now + 5 * DAY_S)])
-    (soon,) = blobs.away([message(200)])
+    (late,) = blobs.offload_messages([message(200, eta_at=clock.now + 5 * DAY_S)])
+    (soon,) = blobs.offload_messages([message(200)])
     assert late.body != soon.body
     clock.now += 6 * DAY_S
-    assert len(blobs.back(late).body) == 200
+    assert len(blobs.restore_message(late).body) == 200
     with pytest.raises(DecodeError):
-        blobs.back(soon)
+        blobs.restore_message(soon)
 
 
 @pytest.mark.parametrize(
@@ -125,15 +125,15 @@ def test_a_task_that_waits_for_long_keeps_its_body_whatever_others_do(blobs, clo
 )
 def test_a_reference_that_is_none_is_refused(blobs, told):
     with pytest.raises(DecodeError, match="reference"):
-        blobs.back(replace(message(1), body=told, content_type=BLOB))
+        blobs.restore_message(replace(message(1), body=told, content_type=BLOB))
 
 
 def test_a_body_that_was_changed_in_its_store_is_refused(blobs, shelf):
-    (sent,) = blobs.away([message(200)])
+    (sent,) = blobs.offload_messages([message(200)])
     told = msgspec.json.decode(sent.body)
     shelf.put(f"{told['blob']}-{told['keep_s']}", b"something else", DAY_S)
     with pytest.raises(DecodeError, match="was changed"):
-        blobs.back(sent)
+        blobs.restore_message(sent)
 
 
 # ---------------------------------------------------------------- the folder

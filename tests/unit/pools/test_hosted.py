@@ -113,11 +113,11 @@ def test_what_has_begun_is_told_once_with_the_time_of_its_beginning(made):
     first = spawner.spawned[0][2]
     for slot in range(0, 1000, 3):
         marks.begin(first + slot, 1, 5000 + slot, 7_000_000_000)
-    assert pool.begun() == [(1, 5000 + slot, 7.0) for slot in range(0, 1000, 3)]
-    assert pool.begun() == []
+    assert pool.newly_started() == [(1, 5000 + slot, 7.0) for slot in range(0, 1000, 3)]
+    assert pool.newly_started() == []
     marks.begin(first + 3, 1, 9000, 8_000_000_000)
     marks.clear(first + 6)
-    assert pool.begun() == [(1, 9000, 8.0)]
+    assert pool.newly_started() == [(1, 9000, 8.0)]
 
 
 def test_one_of_many_slots_is_broken_into_by_an_order_and_a_process_by_a_signal(made):

@@ -51,9 +51,9 @@ def test_marks_show_what_runs_and_nothing_when_all_is_done(host, mode):
     assert not hosting.running()
     seqs = hosting.jobs(mode.slots, "hold")
     hosting.begun(*seqs)
-    told = hosting.pool.begun()
+    told = hosting.pool.newly_started()
     assert {(child, seq) for child, seq, _ in told} == {(CHILD, seq) for seq in seqs}
-    assert not hosting.pool.begun()
+    assert not hosting.pool.newly_started()
     hosting.go()
     hosting.ended(*seqs)
     hosting.until(lambda: not hosting.running())
@@ -406,7 +406,7 @@ def test_many_coroutines_sleep_at_once(host):
     hosting = host(Mode("asyncio", "async", 1000))
     seqs = hosting.jobs(1000, "hold")
     hosting.begun(*seqs)
-    assert len(hosting.pool.begun()) == 1000
+    assert len(hosting.pool.newly_started()) == 1000
     hosting.go()
     assert hosting.ended(*seqs) == seqs
 

@@ -27,7 +27,7 @@ from celeriac.adapters.amqp.dead_letters import (
 )
 from celeriac.adapters.amqp.topology import Topology
 from celeriac.adapters.base.state import BrokerState
-from celeriac.model.message import DeadLetter, Depth, Message, Waiting, WaitingState
+from celeriac.model.message import DeadLetter, Depth, Message, MessageState, PeekedMessage
 
 log = logging.getLogger("celeriac.amqp")
 
@@ -55,7 +55,7 @@ class BrokerComponents(Protocol):
         """Return the queues that this broker object has used."""
         ...
 
-    def held(self, queue: str | None = None) -> Sequence[Waiting]:
+    def held(self, queue: str | None = None) -> Sequence[PeekedMessage]:
         """Return the unsettled deliveries of this broker object."""
         ...
 
@@ -127,16 +127,16 @@ class AmqpAdmin:
             )
         return found
 
-    def peek(self, queue: str, limit: int, state: WaitingState | None = None) -> list[Waiting]:
+    def peek(self, queue: str, limit: int, state: MessageState | None = None) -> list[PeekedMessage]:
         """Return the next messages in delivery order, optionally only those in `state`.
 
         Ready messages are unavailable to consumers during the call, and the server marks them as redelivered.
         """
-        views: list[Waiting] = []
+        views: list[PeekedMessage] = []
         if limit > 0 and state in {None, "ready"}:
             self._broker.sync_acks()
             for message, marks, _, _ in self._browser.waiting(self._server_name(queue), limit):
-                views.append(Waiting(message, "ready", None, marks.attempts, marks.crashes))
+                views.append(PeekedMessage(message, "ready", None, marks.attempts, marks.crashes))
         if limit > len(views) and state in {None, "claimed"}:
             views += self._broker.held(queue)[: limit - len(views)]
         return views
@@ -151,7 +151,7 @@ class AmqpAdmin:
             self._browser.visit(dead_queue_name, listed.make_collector(server_name))
         return listed.letters()
 
-    def consumers(self, queue: str) -> int:
+    def count_consumers(self, queue: str) -> int:
         """Return the number of consumers of a queue, 0 if it does not exist."""
         return sum(count.consumers for count in self._browser.counts([self._server_name(queue)]).values())
 

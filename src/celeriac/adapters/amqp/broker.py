@@ -45,11 +45,11 @@ from celeriac.model.message import (
     Delivery,
     Depth,
     Message,
+    MessageState,
+    PeekedMessage,
     Receipt,
-    Settled,
     Settlement,
-    Waiting,
-    WaitingState,
+    SettleResult,
 )
 from celeriac.model.ports import Subscription
 from celeriac.model.shield import shielded
@@ -74,8 +74,7 @@ _NUMBERS_MAX = 9
 class AmqpBroker:
     """A broker on RabbitMQ, with its connections, consumers and unacknowledged deliveries. Thread-safe.
 
-    Implements `Broker`, `BrokerAdmin`, `Bus`, `Pollable`, `Running`, `Securing`, `Deduplicating`, `Fenced`, `Swept`,
-    `Noticed`, `Naming` and `Exchanges`.
+    The guide "Write a broker" lists the ports that it implements.
 
     Args:
         url: The broker URL. Separate the nodes of a cluster with semicolons.
@@ -84,7 +83,7 @@ class AmqpBroker:
             - ``amqp_relay_s``, ``amqp_relay_running_s``, ``amqp_hold_ttl_s``: the timing of hold queues, in seconds.
             - ``queue_type`` ("classic" or "quorum"), ``queue_max_priority``: for queues that the app does not declare.
             - ``entities``: the app's queues and exchanges.
-            - ``state``: a `KvAtomic` adapter for cancellations, pauses and deduplication.
+            - ``state``: a `AtomicKvStore` adapter for cancellations, pauses and deduplication.
 
     Raises:
         StoreMisconfigured: The URL or an option is invalid.
@@ -131,10 +130,10 @@ class AmqpBroker:
             counts_crashes=True,
             cancels=self.state.has_store,
             store_id=address.store_id,
-            sees_inside=False,
+            admin_sees_all=False,
             pauses=self.state.has_store,
             returns="last" if kind == "quorum" else "place",
-            returns_crashed="last",
+            crash_requeue_position="last",
         )
 
     def _reset_consumers(self) -> None:
@@ -331,11 +330,11 @@ class AmqpBroker:
         finally:
             self.consume_connection.has_reader = has_reader
 
-    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> Settled:
+    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
         """Apply the verdicts of `settlements`. `then_take` is ignored."""
         self._check_open()
         if not settlements:
-            return Settled()
+            return SettleResult()
         self._process_closed_channels()
         return self._settler.settle(settlements)
 
@@ -352,7 +351,7 @@ class AmqpBroker:
 
     def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
         """Return the receipts that are no longer held. The others stay held while the connection is open."""
-        return self.stale(receipts)
+        return self.stale_receipts(receipts)
 
     # ---------------------------------------------------------------- BrokerAdmin
 
@@ -360,13 +359,13 @@ class AmqpBroker:
         """Return each queue's ready, dead and parked counts and this object's claims, sorted by name."""
         return self.admin.depth(queues)
 
-    def peek(self, queue: str, limit: int, state: WaitingState | None = None) -> Sequence[Waiting]:
+    def peek(self, queue: str, limit: int, state: MessageState | None = None) -> Sequence[PeekedMessage]:
         """Return the next messages in delivery order, optionally only those in `state`."""
         return self.admin.peek(queue, limit, state)
 
-    def consumers(self, queue: str) -> int:
+    def count_consumers(self, queue: str) -> int:
         """Return the number of consumers of a queue."""
-        return self.admin.consumers(queue)
+        return self.admin.count_consumers(queue)
 
     def purge(self, queue: str) -> int:
         """Delete the ready messages of a queue and return their number."""
@@ -394,11 +393,11 @@ class AmqpBroker:
 
     # ---------------------------------------------------------------- used by AmqpAdmin
 
-    def held(self, queue: str | None = None) -> Sequence[Waiting]:
+    def held(self, queue: str | None = None) -> Sequence[PeekedMessage]:
         """Return the unsettled deliveries that this object has handed out, in the form that `peek` reports."""
         with self._table.lock:
             return [
-                Waiting(one.message, "claimed", None, one.attempt, one.crashes)
+                PeekedMessage(one.message, "claimed", None, one.attempt, one.crashes)
                 for one in self._table.held.values()
                 if one.is_handed_out and queue in (None, one.message.queue)
             ]
@@ -433,18 +432,18 @@ class AmqpBroker:
         """Subscribe to messages published to `topics` from now on."""
         return self._bus.subscribe(topics)
 
-    # ---------------------------------------------------------------- Pollable
+    # ---------------------------------------------------------------- SupportsWakeup
 
     def listen(self, queues: Sequence[str]) -> int | None:
         """Start push delivery and return the descriptor to wait on. An empty `queues` suspends listening."""
         self._check_open()
         return self._node.listen(queues)
 
-    def heard(self) -> bool:
+    def drain_wakeups(self) -> bool:
         """Read pending input and return whether `take` should be called."""
-        return self._node.heard()
+        return self._node.drain_wakeups()
 
-    def changed(self) -> bool:
+    def has_changed(self) -> bool:
         """Return whether `take` should be called even though the descriptor is not readable."""
         if self._node.is_listening:
             return self._push.is_waiting or self._push.needs_demand(self._node.queues)
@@ -461,12 +460,12 @@ class AmqpBroker:
             return there if here is None else here
         return min(here, there)
 
-    def ring(self, queue: str) -> None:
+    def wake_listener(self, queue: str) -> None:
         """Wake the threads that wait on this object. Raises BrokerUnavailable if it is closed."""
         self._check_open()
         self.wake_waiters()
 
-    # ---------------------------------------------------------------- Naming, Exchanges
+    # ---------------------------------------------------------------- SupportsTopology
 
     def check_queue(self, queue: str) -> None:
         """Declare a queue and its bindings, so that published messages reach it. Raises BrokerRejected."""
@@ -475,7 +474,7 @@ class AmqpBroker:
         except StoreMisconfigured as exc:
             raise StoreRejected(str(exc)) from exc
 
-    def entity(self, queue: str) -> Queue:
+    def queue_declaration(self, queue: str) -> Queue:
         """Return the queue definition that is declared for this name."""
         return self.consume_topology.entities.queue(queue)
 
@@ -483,14 +482,14 @@ class AmqpBroker:
         """Bind `queue` to `exchange` with `routing_key`."""
         self.consume_topology.bind(queue, exchange, routing_key)
 
-    # ---------------------------------------------------------------- Running, Securing, Fenced, Swept, Noticed
+    # ---------------------------------------------------------------- Crash counting and maintenance
 
-    def note_running(self, keys: Sequence[int]) -> None:
+    def report_running(self, keys: Sequence[int]) -> None:
         """Record the running deliveries, so that each counts a crash if this process dies."""
         self._check_open()
-        self._node.note_running(keys)
+        self._node.report_running(keys)
 
-    def secure(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
+    def record_start(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
         """Mark suspects as running before they start, so that each counts a crash if this process dies.
 
         Returns:
@@ -499,10 +498,10 @@ class AmqpBroker:
         self._process_closed_channels()
         with self._table.lock:
             suspects = [held for held in map(self._table.find, receipts) if held is not None]
-        self._node.secure(suspects)
-        return self.stale(receipts)
+        self._node.record_start(suspects)
+        return self.stale_receipts(receipts)
 
-    def flush(self) -> None:
+    def flush_acks(self) -> None:
         """Wait until the server has received every acknowledgement, or the connection is lost."""
         has_reader, self.consume_connection.has_reader = self.consume_connection.has_reader, False
         try:
@@ -513,7 +512,7 @@ class AmqpBroker:
         # Deliveries may have been read while waiting.
         self.consume_connection.notify()
 
-    def stale(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
+    def stale_receipts(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
         """Return the receipts that are no longer held."""
         self._check_open()
         self._process_closed_channels()

@@ -36,7 +36,7 @@ from celeriac.adapters.amqp.messages.headers import normalize_header_order
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.base.state import StateStore
 from celeriac.model.message import Message
-from celeriac.model.ports import KvAtomic
+from celeriac.model.ports import AtomicKvStore
 
 _VALUE = re.compile(rb"([0-9]{1,10}):([A-Za-z0-9._-]*):([A-Za-z0-9._-]*)")
 _KEEP_S = 86400.0
@@ -194,7 +194,7 @@ class Deduplicator:
                     token = kv.get_many([f"{key}:lineage"])[0] or token
         return sha256(key.encode("utf-8", "surrogatepass") + token).hexdigest()[:_LINEAGE_CHARS]
 
-    def _try_claim(self, kv: KvAtomic, key: str, copy: CopyId) -> bool:
+    def _try_claim(self, kv: AtomicKvStore, key: str, copy: CopyId) -> bool:
         claim = self._claim(copy)
         # The common case: no claim is recorded.
         if kv.add_if_absent(key, claim.value(), _KEEP_S):
@@ -207,7 +207,7 @@ class Deduplicator:
                 return True
         raise _contention_error(key)
 
-    def _claim_for_copy(self, kv: KvAtomic, key: str, copy: CopyId) -> str | None:
+    def _claim_for_copy(self, kv: AtomicKvStore, key: str, copy: CopyId) -> str | None:
         claim = self._claim(copy)
         for _ in range(_TRIES_MAX):
             value, recorded = _load_claim(kv, key)
@@ -250,7 +250,7 @@ def _key(store: StateStore, message: Message, copy: CopyId) -> str:
     return store.key("copies", f"{message.queue}:{run}:{root}")
 
 
-def _load_claim(kv: KvAtomic, key: str) -> tuple[bytes | None, CopyClaim | None]:
+def _load_claim(kv: AtomicKvStore, key: str) -> tuple[bytes | None, CopyClaim | None]:
     """Return the stored value and the claim parsed from it. A malformed value yields no claim and is overwritten."""
     (value,) = kv.get_many([key])
     found = None if value is None else _VALUE.fullmatch(value)

@@ -23,7 +23,7 @@ class BaseBroker(BaseAdapter):
 
     Args:
         url: The broker URL.
-        options: ``state`` is an unopened `KvAtomic` backend, its URL, or None. ``state_polling_interval`` is the time
+        options: ``state`` is an unopened `AtomicKvStore` backend, its URL, or None. ``state_polling_interval`` is the time
             in seconds between polls for remote control messages and events.
         store_id: The identity of the queues, without secrets. It must be equal in all processes that share them.
         state_namespace: The part of the state's keys that identifies the queues. Defaults to `store_id`.

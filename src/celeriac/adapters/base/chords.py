@@ -9,7 +9,7 @@ task may run again.
 
 
 def results_ttl_s(expires_s: float | None) -> float:
-    """Return how long a completed chord keeps its header results, given the `Part.expires_s` of the last one."""
+    """Return how long a completed chord keeps its header results, given the `HeaderResult.expires_s` of the last one."""
     return COMPLETED_CHORD_TTL_S if expires_s is None else min(expires_s, COMPLETED_CHORD_TTL_S)
 
 

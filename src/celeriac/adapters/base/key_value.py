@@ -1,6 +1,6 @@
 """Result backends on key-value stores, with Celery's keys and values.
 
-Results are stored as ``celery-task-meta-ID`` and groups as ``celery-taskset-meta-ID``. The keys of the `Kv` port, which
+Results are stored as ``celery-task-meta-ID`` and groups as ``celery-taskset-meta-ID``. The keys of the `KvStore` port, which
 hold chords, stored workflows and the state of brokers, start with ``celeriac-kv-``. Their values start with the expiry
 time, so that they expire precisely on any store. That time is read from the clocks of the clients.
 """
@@ -21,7 +21,7 @@ from celeriac.adapters.base.errors import StoreRejected, StoreUnavailable
 from celeriac.adapters.base.kv import add_to_counter, check_entry, check_key, check_swap, check_ttl
 from celeriac.adapters.base.kv_chords import CountedChords, PolledChords, rejection
 from celeriac.adapters.base.records import record_of, value_of
-from celeriac.model.chords import Header, Part, Whole
+from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
 from celeriac.model.states import FAILURE, READY_STATES, SUCCESS
@@ -47,7 +47,7 @@ class Stored(NamedTuple):
 
 
 class KeyValueBackend(BaseAdapter):
-    """A result backend on a store without a conditional write. Implements `Backend`, `Joins` and `Kv`.
+    """A result backend on a store without a conditional write. Implements `Backend`, `ChordStore` and `KvStore`.
 
     A subclass sets `facts` and implements `_connect`, `_get`, `_set` and `_delete`. Prefer `AtomicKeyValueBackend`:
     here a write that races with a SUCCESS can replace it, and chords are polled.
@@ -89,7 +89,7 @@ class KeyValueBackend(BaseAdapter):
         raise NotImplementedError(f"{self.facts.name} cannot list its keys")
 
     def _escape(self, name: str) -> str:
-        """Return a task id or `Kv` key as printable ASCII without spaces and slashes, and of a limited length."""
+        """Return a task id or `KvStore` key as printable ASCII without spaces and slashes, and of a limited length."""
         escaped = quote(name, safe=":@+=,", errors="surrogatepass")
         if len(escaped) <= _NAME_CHARS_MAX:
             return escaped
@@ -170,7 +170,7 @@ class KeyValueBackend(BaseAdapter):
                 self._set(key, *new)
         return new is not None
 
-    # ---------------------------------------------------------------- Kv
+    # ---------------------------------------------------------------- KvStore
 
     def get_many(self, keys: Sequence[str]) -> Sequence[bytes | None]:
         """Return the values in the order of `keys`, with None for missing keys."""
@@ -202,32 +202,32 @@ class KeyValueBackend(BaseAdapter):
         return f"{self.prefix}{KV_PREFIX}{self._escape(key)}"
 
     def _wrap(self, key: str, value: bytes, ttl_s: float | None) -> tuple[bytes, float | None]:
-        """Return the bytes and the lifetime to store for a `Kv` value."""
+        """Return the bytes and the lifetime to store for a `KvStore` value."""
         wrapped = b"%.3f %b" % (math.inf if ttl_s is None else time.time() + ttl_s, value)
         self._check_size(f"the value of {key!r}", wrapped)
         return wrapped, None if ttl_s == math.inf else ttl_s
 
-    # ---------------------------------------------------------------- Joins
+    # ---------------------------------------------------------------- ChordStore
 
     def _chords(self) -> CountedChords | PolledChords:
         return PolledChords(self, self.formats)
 
-    def expect(self, headers: Sequence[Header]) -> None:
+    def register_chords(self, headers: Sequence[ChordHeader]) -> None:
         """Record the sizes of these chords."""
         for header in headers:
-            self._chords().expect(header)
+            self._chords().register_chords(header)
 
-    def enlarge(self, group_id: str, task_id: str, expires_s: float | None) -> None:
+    def add_header_task(self, group_id: str, task_id: str, expires_s: float | None) -> None:
         """Add one task to the header of a chord."""
-        self._chords().enlarge(group_id, task_id, expires_s)
+        self._chords().add_header_task(group_id, task_id, expires_s)
 
-    def join(self, part: Part) -> Whole | None:
+    def add_result(self, part: HeaderResult) -> CompletedHeader | None:
         """Record a header result. Return all header results if this task completed the chord, else None."""
-        return self._chords().join(part)
+        return self._chords().add_result(part)
 
 
 class AtomicKeyValueBackend(KeyValueBackend):
-    """A result backend on a store with a conditional write, `_set_if`. Also implements `KvAtomic`.
+    """A result backend on a store with a conditional write, `_set_if`. Also implements `AtomicKvStore`.
 
     A SUCCESS is final under any race, chords are counted, and the store can be a ``state_backend``.
     """
@@ -297,7 +297,7 @@ def _is_expired(stored: Stored) -> bool:
 
 
 def _unwrap(stored: Stored) -> Stored:
-    """Split a `Kv` value into its content and its expiry. A damaged value counts as expired."""
+    """Split a `KvStore` value into its content and its expiry. A damaged value counts as expired."""
     expiry, _, value = stored.value.partition(b" ")
     try:
         return Stored(value, stored.version, float(expiry))

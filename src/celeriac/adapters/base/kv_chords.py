@@ -19,8 +19,8 @@ from msgspec.structs import replace
 
 from celeriac.adapters.base.chords import header_sort_key, results_ttl_s
 from celeriac.adapters.base.errors import StoreRejected, StoreUnavailable
-from celeriac.model.chords import Header, Part, Whole
-from celeriac.model.ports import Kv, KvAtomic
+from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
+from celeriac.model.ports import AtomicKvStore, KvStore
 from celeriac.model.states import FAILURE
 from celeriac.wire.chords import decode_saved_group
 from celeriac.wire.result_formats import ResultFormats
@@ -76,7 +76,9 @@ def _ttl_s(until: float) -> float | None:
     return None if until == math.inf else max(0.001, until - time.time())
 
 
-def _take_results(kv: Kv, values: Mapping[str, bytes | None], saved: bytes, expires_s: float | None) -> Whole:
+def _take_results(
+    kv: KvStore, values: Mapping[str, bytes | None], saved: bytes, expires_s: float | None
+) -> CompletedHeader:
     """Shorten the lifetime of a completed chord's header results, given by key, and return them in order."""
     results = []
     for key, value in values.items():
@@ -85,9 +87,9 @@ def _take_results(kv: Kv, values: Mapping[str, bytes | None], saved: bytes, expi
                 kv.set(key, value, results_ttl_s(expires_s))
             results.append(_decode_result(value))
     if len(results) < len(values):
-        return Whole(())
+        return CompletedHeader(())
     results.sort(key=lambda result: header_sort_key(result.index, result.task_id))
-    return Whole(tuple(result.entry for result in results), saved)
+    return CompletedHeader(tuple(result.entry for result in results), saved)
 
 
 def _store_result(store: Callable[[bytes], object], result: _Result) -> None:
@@ -113,25 +115,25 @@ class CountedChords:
         saved_group: Returns the saved group with an id. For chords that a Celery client began, it gives the size.
     """
 
-    def __init__(self, kv: KvAtomic, saved_group: Callable[[str], bytes | None]) -> None:
+    def __init__(self, kv: AtomicKvStore, saved_group: Callable[[str], bytes | None]) -> None:
         self._kv = kv
         self._saved_group = saved_group
 
-    def expect(self, header: Header) -> None:
+    def register_chords(self, header: ChordHeader) -> None:
         """Record the size of a chord."""
         until = _until(header.expires_s)
         self._change(
             header.group_id, lambda old: replace(old, size=header.size, saved=header.saved, until=max(old.until, until))
         )
 
-    def enlarge(self, group_id: str, task_id: str, expires_s: float | None) -> None:
+    def add_header_task(self, group_id: str, task_id: str, expires_s: float | None) -> None:
         """Add one task to the header. Idempotent."""
         until = _until(expires_s)
         self._change(
             group_id, lambda old: replace(old, added=tuple(sorted({*old.added, task_id})), until=max(old.until, until))
         )
 
-    def join(self, part: Part) -> Whole | None:
+    def add_result(self, part: HeaderResult) -> CompletedHeader | None:
         """Count a header result. Return all header results if this task completed the chord, else None."""
         group_id, until = part.group_id, _until(part.expires_s)
         chord = self._change(
@@ -158,11 +160,11 @@ class CountedChords:
         """Take the size from the group that a Celery client saves on stores where it counts, if that is JSON."""
         saved = self._saved_group(group_id) or b""
         with suppress(ValueError, LookupError, TypeError):
-            self.expect(Header(group_id, len(_leaves(json.loads(saved)["result"])), saved, _EARLY_PART_S))
+            self.register_chords(ChordHeader(group_id, len(_leaves(json.loads(saved)["result"])), saved, _EARLY_PART_S))
             return self._change(group_id, lambda old: old)
         return None
 
-    def _take_slot(self, part: Part, ttl_s: float | None) -> int:
+    def _take_slot(self, part: HeaderResult, ttl_s: float | None) -> int:
         kv, group_id, me = self._kv, part.group_id, part.task_id.encode()
         key, next_key = _key(group_id, "result", part.task_id), _key(group_id, "next")
         for _ in range(_SWAPS_MAX):
@@ -200,20 +202,20 @@ class PolledChords:
     the chord. If such a write takes longer than the wait, the body is sent twice.
     """
 
-    def __init__(self, kv: Kv, formats: ResultFormats) -> None:
+    def __init__(self, kv: KvStore, formats: ResultFormats) -> None:
         self._formats = ResultFormats(formats.written, formats.accepted | {formats.written})
         self._kv = kv
 
-    def expect(self, header: Header) -> None:
+    def register_chords(self, header: ChordHeader) -> None:
         """Record the size of a chord."""
         chord = _Chord(header.size, header.saved, _until(header.expires_s))
         self._kv.set(_key(header.group_id, "chord"), _encode(chord), header.expires_s)
 
-    def enlarge(self, group_id: str, task_id: str, expires_s: float | None) -> None:
+    def add_header_task(self, group_id: str, task_id: str, expires_s: float | None) -> None:
         """Raise StoreRejected, because concurrent additions would overwrite each other."""
         raise StoreRejected("add_to_chord needs a result_backend with atomic operations, such as Redis")
 
-    def join(self, part: Part) -> Whole | None:
+    def add_result(self, part: HeaderResult) -> CompletedHeader | None:
         """Store a header result. Return all header results if this task completed the chord, else None."""
         kv, group_id = self._kv, part.group_id
         elected, me = _key(group_id, "completed_by"), part.task_id.encode()

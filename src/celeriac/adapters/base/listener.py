@@ -365,7 +365,7 @@ _mailboxes = after_fork_each(ResultMailbox[Any].reset_after_fork)
 
 
 class MailboxWatch:
-    """A `Watch` on a mailbox. If it is garbage collected without being closed, the next wait cleans it up."""
+    """A `ResultWatch` on a mailbox. If it is garbage collected without being closed, the next wait cleans it up."""
 
     def __init__(self, mailbox: ResultMailbox[Any]) -> None:
         self._mailbox = mailbox

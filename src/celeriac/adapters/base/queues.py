@@ -33,7 +33,7 @@ class Traits(NamedTuple):
     """Whether `_receive` can wait for a message."""
     poll_s: float = 0.25
     """The longest pause between polls of idle queues, unless the option ``polling_interval`` is set."""
-    counts_all: bool = True
+    depth_counts_all: bool = True
     """Whether `_count` also counts delayed and claimed messages."""
     prefetch_scale: float = 1.0
     """As in `BrokerFacts`."""

@@ -38,12 +38,12 @@ from celeriac.model.message import (
     Delivery,
     Depth,
     Message,
+    MessageState,
+    PeekedMessage,
     Receipt,
     Release,
-    Settled,
     Settlement,
-    Waiting,
-    WaitingState,
+    SettleResult,
 )
 from celeriac.runtime.backoff import Backoff
 from celeriac.wire.envelope import Envelope, decode_envelope, encode_envelope, with_counters
@@ -131,9 +131,9 @@ class SimpleBroker(QueueHooks):
             store_id=store_id,
             body_bytes_max=None if limit is None else (limit - _HEADERS_BYTES) // 4 * 3,
             returns="last",
-            sees_inside=False,
+            admin_sees_all=False,
             pauses=self.state.has_store,
-            counts_all=traits.counts_all,
+            depth_counts_all=traits.depth_counts_all,
             prefetch_scale=traits.prefetch_scale,
             # Without native delays, a delayed message is an ordinary one until a worker receives it.
             purges_delayed=kind._purge is not QueueHooks._purge or not traits.delay_max_s,  # noqa: SLF001 - our own class
@@ -331,7 +331,7 @@ class SimpleBroker(QueueHooks):
         assert self._store is not None
         return self._store.key("runs", sha256(claim.received.data).hexdigest()[:32])
 
-    def note_running(self, keys: Sequence[int]) -> None:
+    def report_running(self, keys: Sequence[int]) -> None:
         """Record in the state store which messages are running, so that only they count a crash if this process dies."""
         for key in self._running.symmetric_difference(keys):
             if (claim := self._claims.get(key)) is not None:
@@ -411,13 +411,13 @@ class SimpleBroker(QueueHooks):
         held_s = time.monotonic() - claim.claimed_at
         return held_s > HOLD_S_MAX or min(held_s, time.time() - claim.due_at) > unwanted_s
 
-    def stale(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
+    def stale_receipts(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
         """Return those of `receipts` that are known to be no longer held."""
         with self._calling():
             self._still_held([claim for claim in map(self._claim_of, receipts) if claim is not None])
         return [receipt for receipt in receipts if self._claim_of(receipt) is None]
 
-    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> Settled:
+    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
         """Apply verdicts. Records and follow-ups are rejected: the caller writes them first."""
         if any(each.records or each.follow_ups for each in settlements):
             raise StoreRejected(f"{self.facts.name} cannot commit records or follow-ups together with a verdict")
@@ -442,7 +442,7 @@ class SimpleBroker(QueueHooks):
             acked = [claim for claim in held if isinstance(verdicts[claim.receipt], Ack)]
             done |= {claim.receipt for claim in acked} - {claim.receipt for claim in self._apply(acked, self._ack)}
             self._drop(acked)
-        return Settled((*stale, *(receipt for receipt in verdicts if receipt not in done)))
+        return SettleResult((*stale, *(receipt for receipt in verdicts if receipt not in done)))
 
     def _return(self, claim: HeldMessage, verdict: Release) -> bool:
         old = claim.envelope
@@ -472,7 +472,9 @@ class SimpleBroker(QueueHooks):
             for queue in sorted(set(queues)):
                 counts = [self._count(source) for source in self._sources(queue)]
                 ready, delayed = sum(each.ready for each in counts), sum(each.delayed for each in counts)
-                claimed = sum(each.claimed for each in counts) if self.traits.counts_all else len(self._own(queue))
+                claimed = (
+                    sum(each.claimed for each in counts) if self.traits.depth_counts_all else len(self._own(queue))
+                )
                 parked = [letter.parked for letter in letters if letter.message.queue == queue]
                 depths.append(Depth(queue, ready, delayed, claimed, parked.count(False), sum(parked), queue in paused))
         return depths
@@ -481,16 +483,16 @@ class SimpleBroker(QueueHooks):
         with self._lock:
             return [claim for claim in self._claims.values() if claim.envelope.message.queue == queue]
 
-    def peek(self, queue: str, limit: int, state: WaitingState | None = None) -> Sequence[Waiting]:
+    def peek(self, queue: str, limit: int, state: MessageState | None = None) -> Sequence[PeekedMessage]:
         """List the ready messages, if `facts.peeks`, and those that this object has claimed."""
-        found: list[Waiting] = []
+        found: list[PeekedMessage] = []
         with self._calling():
             for source in self._sources(queue) if state in {None, "ready"} else ():
                 envelopes = [decode_envelope(data, queue) for data in self._peek(source, limit) or ()]
-                found += [Waiting(each.message, "ready", None, each.attempts, each.crashes) for each in envelopes]
+                found += [PeekedMessage(each.message, "ready", None, each.attempts, each.crashes) for each in envelopes]
         if state in {None, "claimed"}:
             envelopes = [claim.envelope for claim in self._own(queue)]
-            found += [Waiting(each.message, "claimed", None, each.attempts, each.crashes) for each in envelopes]
+            found += [PeekedMessage(each.message, "claimed", None, each.attempts, each.crashes) for each in envelopes]
         return found[:limit]
 
     def purge(self, queue: str) -> int:

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.model.errors import BackendMisconfigured, BackendRejected, BackendUnavailable
-from celeriac.model.ports import KvAtomic
+from celeriac.model.ports import AtomicKvStore
 
 CANCEL_KEEP_S = 366 * 86400.0
 """How long a cancellation is kept. A message may be delayed that long, and the server cannot be asked about it."""
@@ -46,7 +46,7 @@ class StateStore:
     Its errors are re-raised as broker errors that name the store.
 
     Args:
-        kv: The adapter, a `KvAtomic`.
+        kv: The adapter, a `AtomicKvStore`.
         namespace: Returns the part of each key that identifies the cluster and virtual host. Called on first use.
         prefix: The start of each key.
     """
@@ -74,7 +74,7 @@ class StateStore:
         return f"{self._prefix}:{self._namespace}:{kind}:{name}"
 
     @contextmanager
-    def session(self) -> Iterator[KvAtomic]:
+    def session(self) -> Iterator[AtomicKvStore]:
         """Yield the opened store. Raises StoreUnavailable, StoreRejected or StoreMisconfigured."""
         try:
             with self._opening:
@@ -212,7 +212,7 @@ class BrokerState:
         self._note_paused((queue,), (b"1" if paused else None,))
 
 
-def _shorten_ttl(kv: KvAtomic, name: str, value: bytes | None) -> None:
+def _shorten_ttl(kv: AtomicKvStore, name: str, value: bytes | None) -> None:
     """Shorten the retention of a cancellation once its message has been delivered."""
     try:
         keep_s = float(value or b"")

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Sequence
 
 from celeriac.adapters.memory.store import BuriedMessage, CancelFlag, MemoryStore, StoredMessage
-from celeriac.model.message import DeadLetter, Depth, Waiting, WaitingState
+from celeriac.model.message import DeadLetter, Depth, MessageState, PeekedMessage
 from celeriac.runtime.wakeup import Wakeup
 
 
@@ -35,7 +35,7 @@ def depth(store: MemoryStore, queues: Sequence[str]) -> list[Depth]:
         return counts
 
 
-def peek(store: MemoryStore, queue: str, limit: int, state: WaitingState | None = None) -> list[Waiting]:
+def peek(store: MemoryStore, queue: str, limit: int, state: MessageState | None = None) -> list[PeekedMessage]:
     """Return the next messages in delivery order, optionally only those in `state`."""
     with store.lock:
         store.return_expired()
@@ -45,13 +45,15 @@ def peek(store: MemoryStore, queue: str, limit: int, state: WaitingState | None 
         store.promote(queue_state)
         held = [store.waiting[key] for _, key in sorted(queue_state.ready) + sorted(queue_state.delayed)]
         views = [
-            Waiting(one.message, "ready" if one.due_at is None else "delayed", one.due_at, one.attempt, one.crashes)
+            PeekedMessage(
+                one.message, "ready" if one.due_at is None else "delayed", one.due_at, one.attempt, one.crashes
+            )
             for one in held
         ]
         for key in sorted(store.claimed):
             one = store.claimed[key][0]
             if one.message.queue == queue:
-                views.append(Waiting(one.message, "claimed", None, one.attempt, one.crashes))
+                views.append(PeekedMessage(one.message, "claimed", None, one.attempt, one.crashes))
         wanted = views if state is None else [view for view in views if view.state == state]
         return wanted[: max(limit, 0)]
 

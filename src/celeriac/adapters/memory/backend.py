@@ -6,17 +6,17 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from celeriac.adapters.memory.store import get_memory_store
-from celeriac.model.chords import Header, Part, Whole
+from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.errors import BackendUnavailable
 from celeriac.model.facts import BackendFacts
 from celeriac.model.ids import random_id
 from celeriac.model.message import Record
 from celeriac.model.urls import parse_url
-from celeriac.model.watch import Watch
+from celeriac.model.watch import ResultWatch
 
 
 class MemoryBackend:
-    """The in-memory result backend. Implements `Backend`, `Waiter`, `Joins` and `KvAtomic`.
+    """The in-memory result backend. Implements `Backend`, `SupportsWait`, `ChordStore` and `AtomicKvStore`.
 
     Args:
         url: A ``memory://`` URL, whose host names the store.
@@ -79,22 +79,22 @@ class MemoryBackend:
             self._check_open()
         return self._store.results.wait(ids, wait_s, final)
 
-    def expect(self, headers: Sequence[Header]) -> None:
+    def register_chords(self, headers: Sequence[ChordHeader]) -> None:
         """Record the sizes of these chords."""
         self._check_open()
-        self._store.joins.expect(headers)
+        self._store.chord_store.register_chords(headers)
 
-    def enlarge(self, group_id: str, task_id: str, expires_s: float | None) -> None:
+    def add_header_task(self, group_id: str, task_id: str, expires_s: float | None) -> None:
         """Add one task to the header of a chord."""
         self._check_open()
-        self._store.joins.enlarge(group_id, task_id, expires_s)
+        self._store.chord_store.add_header_task(group_id, task_id, expires_s)
 
-    def join(self, part: Part) -> Whole | None:
+    def add_result(self, part: HeaderResult) -> CompletedHeader | None:
         """Count a header result. Return all header results if this task completed the chord, else None."""
         self._check_open()
-        return self._store.joins.join(part)
+        return self._store.chord_store.add_result(part)
 
-    # ---------------------------------------------------------------- KvAtomic
+    # ---------------------------------------------------------------- AtomicKvStore
 
     def get_many(self, keys: Sequence[str]) -> Sequence[bytes | None]:
         """Return the values in the order of `keys`, with None for missing keys."""
@@ -131,7 +131,7 @@ class MemoryBackend:
         self._check_open()
         return self._store.kv.compare_and_set(key, old, new, ttl_s)
 
-    def watch(self) -> Watch:
+    def watch(self) -> ResultWatch:
         """Return a new watch, a long-lived wait for many results."""
         if not self._is_open:
             self._check_open()

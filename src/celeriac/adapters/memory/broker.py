@@ -14,11 +14,11 @@ from celeriac.model.message import (
     Delivery,
     Depth,
     Message,
+    MessageState,
+    PeekedMessage,
     Receipt,
-    Settled,
     Settlement,
-    Waiting,
-    WaitingState,
+    SettleResult,
 )
 from celeriac.model.ports import Subscription
 from celeriac.model.urls import parse_url
@@ -28,7 +28,7 @@ DEFAULT_LEASE_S = 6.0
 
 
 class MemoryBroker:
-    """The in-memory broker. Implements `Broker`, `BrokerAdmin`, `Bus` and `Pollable`.
+    """The in-memory broker. Implements `Broker`, `BrokerAdmin`, `Bus` and `SupportsWakeup`.
 
     Args:
         url: A ``memory://`` URL, whose host names the store.
@@ -84,7 +84,7 @@ class MemoryBroker:
         """Claim up to `limit` messages. Return as soon as there is one, or nothing after about `wait_s`."""
         return self._store.take(self.owner, Claim(tuple(queues), limit), wait_s)
 
-    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> Settled:
+    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
         """Apply verdicts, write records, publish follow-ups and make the next claim, atomically."""
         return self._store.settle(self.owner, settlements, then_take)
 
@@ -96,7 +96,7 @@ class MemoryBroker:
         """Return the message counts per queue, sorted by name."""
         return admin.depth(self._store, queues)
 
-    def peek(self, queue: str, limit: int, state: WaitingState | None = None) -> Sequence[Waiting]:
+    def peek(self, queue: str, limit: int, state: MessageState | None = None) -> Sequence[PeekedMessage]:
         """Return the next messages in delivery order, optionally only those in `state`."""
         return admin.peek(self._store, queue, limit, state)
 
@@ -144,11 +144,11 @@ class MemoryBroker:
         self._wakeup = admin.listen(self._store, queues)
         return self._wakeup.fileno()
 
-    def heard(self) -> bool:
+    def drain_wakeups(self) -> bool:
         """Consume pending wakeups and return whether there were any. Call this before `take`."""
         return self._wakeup is not None and self._wakeup.drain()
 
-    def changed(self) -> bool:
+    def has_changed(self) -> bool:
         """Return whether a message may have become available since the last call."""
         version = admin.version(self._store)
         changed = version != self._seen_version
@@ -159,6 +159,6 @@ class MemoryBroker:
         """Return the wall-clock time at which the next delayed message is due, or None."""
         return admin.next_due_at(self._store, queues)
 
-    def ring(self, queue: str) -> None:
+    def wake_listener(self, queue: str) -> None:
         """Wake another listener of this queue."""
         admin.notify_queue(self._store, queue)

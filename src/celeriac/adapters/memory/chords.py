@@ -7,7 +7,7 @@ import threading
 from collections.abc import Sequence
 
 from celeriac.adapters.base.chords import COMPLETED_CHORD_TTL_S, header_sort_key, results_ttl_s
-from celeriac.model.chords import Header, Part, Whole
+from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.ports import Clock
 
 _SWEEP_EACH_CHORDS = 100
@@ -22,8 +22,8 @@ class _Chord:
         self.size: int | None = None
         self.saved = b""
         self.expected: set[str] = set()
-        """Ids of the tasks added by `enlarge`."""
-        self.parts: dict[str, Part] = {}
+        """Ids of the tasks added by `add_header_task`."""
+        self.parts: dict[str, HeaderResult] = {}
         self.parts_until = math.inf
         self.taken_by = ""
         self.until: float | None = None
@@ -34,7 +34,7 @@ class _Chord:
 
 
 class MemoryChordStore:
-    """An implementation of `Joins` on a dictionary."""
+    """An implementation of `ChordStore` on a dictionary."""
 
     def __init__(self, lock: threading.RLock, clock: Clock) -> None:
         self._lock = lock
@@ -42,19 +42,19 @@ class MemoryChordStore:
         self._chords: dict[str, _Chord] = {}
         self._new_until_sweep = _SWEEP_EACH_CHORDS
 
-    def expect(self, headers: Sequence[Header]) -> None:
+    def register_chords(self, headers: Sequence[ChordHeader]) -> None:
         """Record the sizes of these chords."""
         with self._lock:
             for header in headers:
                 chord = self._chord(header.group_id, header.expires_s)
                 chord.size, chord.saved = header.size, header.saved
 
-    def enlarge(self, group_id: str, task_id: str, expires_s: float | None) -> None:
+    def add_header_task(self, group_id: str, task_id: str, expires_s: float | None) -> None:
         """Add one task to the header of a chord. Idempotent."""
         with self._lock:
             self._chord(group_id, expires_s).expected.add(task_id)
 
-    def join(self, part: Part) -> Whole | None:
+    def add_result(self, part: HeaderResult) -> CompletedHeader | None:
         """Count a header result. Return all header results if this task completed the chord, else None."""
         with self._lock:
             chord = self._chord(part.group_id, part.expires_s)
@@ -67,7 +67,7 @@ class MemoryChordStore:
             if chord.taken_by != part.task_id:
                 return None
             parts = sorted(chord.parts.values(), key=lambda one: header_sort_key(one.index, one.task_id))
-            return Whole(tuple(one.entry for one in parts), chord.saved)
+            return CompletedHeader(tuple(one.entry for one in parts), chord.saved)
 
     def _chord(self, group_id: str, expires_s: float | None) -> _Chord:
         now = self._clock.monotonic()

@@ -13,7 +13,7 @@ _SWEEP_EACH_WRITES = 1000
 
 
 class MemoryKv:
-    """An implementation of `KvAtomic` on a dictionary."""
+    """An implementation of `AtomicKvStore` on a dictionary."""
 
     def __init__(self, lock: threading.RLock, clock: Clock) -> None:
         self._lock = lock

@@ -20,7 +20,7 @@ from celeriac.adapters.memory.results import MemoryResults
 from celeriac.model.clock import SystemClock
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.history import Cause, after
-from celeriac.model.message import Ack, Bury, Claim, Delivery, Message, Receipt, Release, Settled, Settlement
+from celeriac.model.message import Ack, Bury, Claim, Delivery, Message, Receipt, Release, Settlement, SettleResult
 from celeriac.model.ports import Clock
 from celeriac.runtime.fork import after_fork
 from celeriac.runtime.wakeup import Wakeup
@@ -101,7 +101,7 @@ class MemoryStore:
         self.results = MemoryResults(self.lock, self.clock)
         self.topics = MemoryTopics(self.lock)
         self.kv = MemoryKv(self.lock, self.clock)
-        self.joins = MemoryChordStore(self.lock, self.clock)
+        self.chord_store = MemoryChordStore(self.lock, self.clock)
         self.version = 0
         """Incremented by every change that could make a message available."""
         self.on_messages: Callable[[Sequence[Message]], object] | None = None
@@ -221,7 +221,9 @@ class MemoryStore:
         """Return whether a cancellation covers this message, that is, had not expired when it was published."""
         return held.key <= flag.upto or held.published_at < flag.until_at
 
-    def settle(self, owner: MemoryLeaseOwner, settlements: Sequence[Settlement], then_take: Claim | None) -> Settled:
+    def settle(
+        self, owner: MemoryLeaseOwner, settlements: Sequence[Settlement], then_take: Claim | None
+    ) -> SettleResult:
         """Apply all settlements that are not stale, then claim, atomically.
 
         Raises:
@@ -241,7 +243,7 @@ class MemoryStore:
             # A node also receives its own wakeups, so send none for acks, which make no message available.
             if any(one.follow_ups or isinstance(one.verdict, Release) for one in settlements):
                 self.wake()
-        return Settled(tuple(stale), tuple(deliveries))
+        return SettleResult(tuple(stale), tuple(deliveries))
 
     def _apply_verdict(self, owner: MemoryLeaseOwner, receipt: Receipt, settlement: Settlement) -> bool:
         """Apply a verdict. Return False if the receipt is no longer held."""

@@ -17,7 +17,7 @@ from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.dead_letters import FailureKeys, RedisDeadLetters
 from celeriac.adapters.redis.exchanges import RedisBindings
 from celeriac.adapters.redis.keys import RedisKeys
-from celeriac.model.message import DeadLetter, Depth, Waiting, WaitingState
+from celeriac.model.message import DeadLetter, Depth, MessageState, PeekedMessage
 from celeriac.wire.envelope import decode_envelope
 
 SCANNED_MAX = 10_000
@@ -89,9 +89,9 @@ class RedisAdmin:
             )
         return found
 
-    def peek(self, queue: str, limit: int, state: WaitingState | None = None) -> list[Waiting]:
+    def peek(self, queue: str, limit: int, state: MessageState | None = None) -> list[PeekedMessage]:
         """Return the next messages in delivery order, optionally only those in `state`."""
-        views: list[Waiting] = []
+        views: list[PeekedMessage] = []
         if limit > 0 and state in {None, "ready"}:
             views += self._ready(queue, limit)
         if limit > len(views) and state in {None, "delayed"}:
@@ -164,9 +164,9 @@ class RedisAdmin:
 
     def _known_queues(self) -> list[str]:
         """Return the queues that Celeriac has used, plus those bound by Celery that a time-limited SCAN finds."""
-        return sorted({*self._own_queues(), *(queue for queue, _, _ in self.bindings(_SCAN_FOR_S))})
+        return sorted({*self._own_queues(), *(queue for queue, _, _ in self.list_bindings(_SCAN_FOR_S))})
 
-    def bindings(self, scan_s: float = _FULL_SCAN_S) -> list[tuple[str, str, str]]:
+    def list_bindings(self, scan_s: float = _FULL_SCAN_S) -> list[tuple[str, str, str]]:
         """Return (queue, exchange, routing key) for the bindings of task queues that a SCAN finds in `scan_s` seconds."""
         found: set[tuple[str, str, str]] = set()
         begin = self._keys.binding("")
@@ -222,11 +222,11 @@ class RedisAdmin:
             found[kind] = bindings.queues_of(exchange, key) if separator else [key]
         return found
 
-    def _ready(self, queue: str, limit: int) -> list[Waiting]:
+    def _ready(self, queue: str, limit: int) -> list[PeekedMessage]:
         """Return the next `limit` ready messages. Within a priority step, delayed messages that are due come first."""
         keys, now = self._keys, self._now()
         due = list(self._read_due_set(queue, 0, min(limit, self._due_by(queue, now))))
-        views: list[Waiting] = []
+        views: list[PeekedMessage] = []
         for step in keys.steps:
             views += [_view(raw, queue, "ready") for at_step, raw, _ in due if at_step == step]
             last = -1
@@ -258,7 +258,7 @@ class RedisAdmin:
             if not response:
                 return
 
-    def _delayed(self, queue: str, limit: int) -> list[Waiting]:
+    def _delayed(self, queue: str, limit: int) -> list[PeekedMessage]:
         """Return the first `limit` delayed messages, from both the due set and the lists."""
         keys, now = self._keys, self._now()
         views = [
@@ -285,21 +285,21 @@ def _index_ranges(length: int, count_max: int) -> Iterable[tuple[int, int]]:
         yield first, min(first + _LIST_CHUNK - 1, -1)
 
 
-def _view(raw: bytes, queue: str, state: WaitingState, due_at: float | None = None) -> Waiting:
+def _view(raw: bytes, queue: str, state: MessageState, due_at: float | None = None) -> PeekedMessage:
     envelope = decode_envelope(raw, queue)
     if state == "delayed" and due_at is None:
         due_at = envelope.message.eta_at
-    return Waiting(envelope.message, state, due_at, envelope.attempts, envelope.crashes)
+    return PeekedMessage(envelope.message, state, due_at, envelope.attempts, envelope.crashes)
 
 
-def _claimed(queue: str, value: bytes) -> Waiting:
+def _claimed(queue: str, value: bytes) -> PeekedMessage:
     """Decode a claim from Celery's registry, which is a JSON list of envelope, exchange and routing key."""
     try:
         raw = bytes(_decode_claim(value)[0])
     except (msgspec.MsgspecError, UnicodeDecodeError):
         raw = value
     view = _view(raw, queue, "claimed")
-    return Waiting(view.message, "claimed", None, view.attempt + 1, view.crashes)
+    return PeekedMessage(view.message, "claimed", None, view.attempt + 1, view.crashes)
 
 
 def _text(data: bytes) -> str:

@@ -21,13 +21,13 @@ from celeriac.adapters.redis.kv import RedisKv
 from celeriac.adapters.redis.listener import RedisResultListener
 from celeriac.adapters.redis.results import RecordLayout, RedisResults
 from celeriac.adapters.redis.sorted_keys import RedisSortedKeys
-from celeriac.model.chords import Header, Part, Whole
+from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.errors import BackendUnavailable
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
 from celeriac.model.sorted_store import KeyRange
 from celeriac.model.states import READY_STATES
-from celeriac.model.watch import Watch
+from celeriac.model.watch import ResultWatch
 
 
 class RedisResultStore:
@@ -44,7 +44,7 @@ class RedisResultStore:
         self.kv = RedisKv(self.shared, layout.prefix)
         self.sorted_keys = RedisSortedKeys(self.shared, layout.prefix)
         self.mailbox = ResultMailbox(lambda wanted, on_record: RedisResultListener(layout, wanted, on_record))
-        self.joins = RedisChordStore(self.shared, layout, layout.ordered_chords)
+        self.chord_store = RedisChordStore(self.shared, layout, layout.ordered_chords)
         self._users: set[int] = set()
 
     def open(self, user: int) -> None:
@@ -83,7 +83,7 @@ def _close_connections(shared: SharedRedisConnection, mailbox: ResultMailbox[Red
 
 
 class RedisBackend:
-    """A result backend on one Redis server. Implements `Backend`, `Waiter`, `KvAtomic`, `SortedStore` and `Joins`.
+    """A result backend on one Redis server. Implements `Backend`, `SupportsWait`, `AtomicKvStore`, `SortedStore` and `ChordStore`.
 
     Args:
         url: The backend URL.
@@ -162,30 +162,30 @@ class RedisBackend:
         found = [record for record in self._store.results.read(ids) if record is not None]
         return [record for record in found if record.state in READY_STATES] if final else found
 
-    def watch(self) -> Watch:
+    def watch(self) -> ResultWatch:
         """Create a long-lived wait for many records."""
         self._check_open()
         return MailboxWatch(self._store.mailbox)
 
-    def expect(self, headers: Sequence[Header]) -> None:
+    def register_chords(self, headers: Sequence[ChordHeader]) -> None:
         """Record the header size of each chord."""
         self._check_open()
-        self._store.joins.expect(headers)
+        self._store.chord_store.register_chords(headers)
 
-    def enlarge(self, group_id: str, task_id: str, expires_s: float | None) -> None:
+    def add_header_task(self, group_id: str, task_id: str, expires_s: float | None) -> None:
         """Add one task to a chord's header. Idempotent per task."""
         self._check_open()
-        self._store.joins.enlarge(group_id, task_id, expires_s)
+        self._store.chord_store.add_header_task(group_id, task_id, expires_s)
 
-    def join(self, part: Part) -> Whole | None:
+    def add_result(self, part: HeaderResult) -> CompletedHeader | None:
         """Record one header result. Return all results if it completed the chord, otherwise None."""
         self._check_open()
-        return self._store.joins.join(part)
+        return self._store.chord_store.add_result(part)
 
-    def add_results(self, parts: Sequence[Part]) -> Sequence[str]:
+    def add_results(self, parts: Sequence[HeaderResult]) -> Sequence[str]:
         """Record header results of one chord. Return the ids of those that would complete it, without recording them."""
         self._check_open()
-        return self._store.joins.add_results(parts)
+        return self._store.chord_store.add_results(parts)
 
     # ---------------------------------------------------------------- SortedStore
 
@@ -204,7 +204,7 @@ class RedisBackend:
         self._check_open()
         return self._store.sorted_keys.scan(span, limit, reverse)
 
-    # ---------------------------------------------------------------- KvAtomic
+    # ---------------------------------------------------------------- AtomicKvStore
 
     def get_many(self, keys: Sequence[str]) -> Sequence[bytes | None]:
         """Return the values of `keys` in order, with None for missing ones."""

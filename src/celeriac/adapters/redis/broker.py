@@ -45,11 +45,11 @@ from celeriac.model.message import (
     Delivery,
     Depth,
     Message,
+    MessageState,
+    PeekedMessage,
     Receipt,
-    Settled,
     Settlement,
-    Waiting,
-    WaitingState,
+    SettleResult,
 )
 from celeriac.model.ports import Subscription
 
@@ -67,8 +67,7 @@ _IDLE_LISTENERS_MAX = 4
 class RedisBroker:
     """A broker on one Redis server.
 
-    Implements `Broker`, `BrokerAdmin`, `Bus`, `Pollable`, `Swept`, `Parks`, `Running`, `Noticed`, `Naming` and
-    `Exchanges`.
+    The guide "Write a broker" lists the ports that it implements.
 
     Args:
         url: The broker URL.
@@ -214,12 +213,12 @@ class RedisBroker:
         self._rearm(limit - len(got))
         return got
 
-    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> Settled:
+    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
         """Commit verdicts, result records and follow-ups, and claim the next messages, in one atomic step."""
         if not self._is_open:
             self._check_open()
         if then_take is None:
-            return self._claims.step(settlements, NO_DEMAND) if settlements else Settled()
+            return self._claims.step(settlements, NO_DEMAND) if settlements else SettleResult()
         buffered = self._take_buffered(then_take.queues, then_take.limit)
         try:
             settled = self._step(settlements, then_take.queues, then_take.limit - len(buffered))
@@ -233,14 +232,14 @@ class RedisBroker:
             held = self._claims.owner.held
             buffered = [one for one in buffered if one.receipt.key in held]
         self._rearm(then_take.limit - len(buffered) - len(settled.deliveries))
-        return Settled(settled.stale, (*buffered, *settled.deliveries)) if buffered else settled
+        return SettleResult(settled.stale, (*buffered, *settled.deliveries)) if buffered else settled
 
     def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
         """Renew the lease on all claims and return the receipts that are no longer held."""
         self._check_open()
         return self._leases.extend(receipts, lease_s)
 
-    def _step(self, settlements: Sequence[Settlement], queues: Sequence[str], limit: int) -> Settled:
+    def _step(self, settlements: Sequence[Settlement], queues: Sequence[str], limit: int) -> SettleResult:
         claims = self._claims
         now = time.time()
         if len(queues) > 1:
@@ -339,7 +338,7 @@ class RedisBroker:
         if self._listener is not None:
             self._listener.request_poll()
 
-    # ---------------------------------------------------------------- Pollable
+    # ---------------------------------------------------------------- SupportsWakeup
 
     def listen(self, queues: Sequence[str]) -> int | None:
         """Start listening on `queues` and return a descriptor. With no queues, stop and return buffered messages."""
@@ -357,7 +356,7 @@ class RedisBroker:
             listener.arm(self._demand)
         return listener.fileno()
 
-    def heard(self) -> bool:
+    def drain_wakeups(self) -> bool:
         """Buffer the messages that have arrived, and return whether the caller should call `take`."""
         listener = self._listener
         if listener is None:
@@ -372,7 +371,7 @@ class RedisBroker:
         return is_requested or bool(self._buffered)
 
     def rearm(self) -> None:
-        """Block again on the lists that have delivered. See `celeriac.model.server.Rearming`."""
+        """Block again on the lists that have delivered. See `celeriac.model.server.SupportsRearm`."""
         self._caller_rearms = True
         if self._is_rearm_due and self._listener is not None:
             self._is_rearm_due = False
@@ -402,7 +401,7 @@ class RedisBroker:
             with self._lock:
                 self._buffered += got
 
-    def changed(self) -> bool:
+    def has_changed(self) -> bool:
         """Return whether it is time to poll even though the descriptor is not readable."""
         if self._listener is not None and self._listener.is_listening:
             return self._listener.needs_poll() or self._claims.has_pending_work
@@ -416,7 +415,7 @@ class RedisBroker:
         """Return the earliest known due time of a delayed message (wall clock), or None."""
         return self._publisher.next_due_at(queues)
 
-    def ring(self, queue: str) -> None:
+    def wake_listener(self, queue: str) -> None:
         """Return this queue's buffered messages to the server and wake the local waiters."""
         self._check_open()
         with self._lock:
@@ -461,12 +460,12 @@ class RedisBroker:
         self._check_open()
         return self._admin.depth(queues)
 
-    def bindings(self) -> Sequence[tuple[str, str, str]]:
+    def list_bindings(self) -> Sequence[tuple[str, str, str]]:
         """Return (queue, exchange, routing key) for each binding of a task queue, sorted."""
         self._check_open()
-        return self._admin.bindings()
+        return self._admin.list_bindings()
 
-    def peek(self, queue: str, limit: int, state: WaitingState | None = None) -> Sequence[Waiting]:
+    def peek(self, queue: str, limit: int, state: MessageState | None = None) -> Sequence[PeekedMessage]:
         """Return the next messages in delivery order, optionally only those in `state`."""
         self._check_open()
         return self._admin.peek(queue, limit, state)
@@ -514,7 +513,7 @@ class RedisBroker:
         self._check_open()
         return self._bus.subscribe(topics)
 
-    # ---------------------------------------------------------------- Swept, Parks, Running, Noticed
+    # ---------------------------------------------------------------- Crash counting and maintenance
 
     def sweep(self) -> int:
         """Requeue the claims of dead workers and remove expired data, unless another process is the janitor.
@@ -530,17 +529,17 @@ class RedisBroker:
         """Return False if the last sweep saw no parked messages, so that the caller can skip querying them."""
         return self._janitor.saw_parked
 
-    def note_running(self, keys: Sequence[int]) -> None:
+    def report_running(self, keys: Sequence[int]) -> None:
         """Record which claims are running. If this process dies, each of them counts one crash."""
         self._check_open()
-        self._leases.note_running(keys)
+        self._leases.report_running(keys)
 
     def notices(self) -> Sequence[str]:
         """Return warnings about the server's durability and topology, to be logged at worker startup."""
         self._check_open()
         return fetch_notices(self._maintenance, self._replicas)
 
-    # ---------------------------------------------------------------- Naming, Exchanges
+    # ---------------------------------------------------------------- SupportsTopology
 
     def check_queue(self, queue: str) -> None:
         """Validate a queue and bind it to its exchanges.
@@ -556,9 +555,9 @@ class RedisBroker:
             # A permission error on this queue must not stop the worker from consuming the others.
             raise StoreRejected(str(exc)) from exc
 
-    def entity(self, queue: str) -> Queue:
+    def queue_declaration(self, queue: str) -> Queue:
         """Return the declaration of a queue."""
-        return self._exchanges.entity(queue)
+        return self._exchanges.queue_declaration(queue)
 
     def bind_queue(self, queue: str, exchange: Exchange, routing_key: str) -> None:
         """Bind a queue to an exchange with a routing key."""

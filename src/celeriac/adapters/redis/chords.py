@@ -15,7 +15,7 @@ from celeriac.adapters.redis.client.connection import Argument, Command
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.results import RecordLayout, milliseconds, run_repeatable, set_command
-from celeriac.model.chords import Header, Part, Whole
+from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 
 _TTL_S_MAX = 10**9
 _PARTS_PER_SCRIPT = 500
@@ -26,7 +26,7 @@ _LAST = ".celeriac:1:last:"
 
 
 class RedisChordStore:
-    """The `Joins` operations over a shared connection.
+    """The `ChordStore` operations over a shared connection.
 
     Args:
         ordered: Whether a chord that has no results yet keeps its header order (``result_chord_ordered``).
@@ -37,7 +37,7 @@ class RedisChordStore:
         self._layout = layout
         self._ordered = ordered
 
-    def expect(self, headers: Sequence[Header]) -> None:
+    def register_chords(self, headers: Sequence[ChordHeader]) -> None:
         """Store the group and size of each header as a Celery client does, so that Celery workers can count too."""
         commands: list[Command] = []
         for header in headers:
@@ -48,13 +48,13 @@ class RedisChordStore:
         if commands:
             run_repeatable(self._shared, commands)
 
-    def enlarge(self, group_id: str, task_id: str, expires_s: float | None) -> None:
+    def add_header_task(self, group_id: str, task_id: str, expires_s: float | None) -> None:
         """Increase a chord's size by one task. Idempotent per task."""
         base = self._layout.group_key(group_id)
         keys = [f"{base}.t", f"{base}.celeriac:1:more"]
         self._shared.eval(script("chord_more"), keys, [task_id, _seconds(expires_s), int(COMPLETED_CHORD_TTL_S)])
 
-    def join(self, part: Part) -> Whole | None:
+    def add_result(self, part: HeaderResult) -> CompletedHeader | None:
         """Record one header result. Return all results if it completed the chord, otherwise None."""
         base = self._layout.group_key(part.group_id)
         score = _score(part)
@@ -73,9 +73,9 @@ class RedisChordStore:
         if status != 1:
             return None
         entries, saved = rest
-        return Whole(tuple(entries), saved)
+        return CompletedHeader(tuple(entries), saved)
 
-    def add_results(self, parts: Sequence[Part]) -> list[str]:
+    def add_results(self, parts: Sequence[HeaderResult]) -> list[str]:
         """Record header results of one chord. Return the ids of those that would complete it, without recording them."""
         base = self._layout.group_key(parts[0].group_id)
         keys, ttl_s = [base + end for end in _SUFFIXES], _seconds(parts[0].expires_s)
@@ -89,7 +89,7 @@ class RedisChordStore:
         return [task_id.decode() for task_id in refused]
 
 
-def _score(part: Part) -> str:
+def _score(part: HeaderResult) -> str:
     return "+inf" if part.index is None else str(part.index)
 
 

@@ -28,7 +28,7 @@ from celeriac.adapters.redis.step import (
     parse_step_reply,
 )
 from celeriac.model.history import after
-from celeriac.model.message import Ack, Bury, Delivery, Message, Receipt, Record, Release, Settled, Settlement
+from celeriac.model.message import Ack, Bury, Delivery, Message, Receipt, Record, Release, Settlement, SettleResult
 from celeriac.wire.envelope import decode_envelope
 
 STEP_S = 2.0
@@ -119,12 +119,12 @@ class RedisClaims:
             if self.has_pending_work:
                 self.step((), NO_DEMAND)
             owner = self.owner
-            if owner.is_joined and not owner.held and self._unconfirmed is None:
+            if owner.is_registered and not owner.held and self._unconfirmed is None:
                 self._shared.run(
                     (("ZREM", self._keys.nodes, owner.name), ("UNLINK", self._keys.node(owner.name))),
                     self.step_timeout_s,
                 )
-                owner.is_joined = False
+                owner.is_registered = False
 
     @property
     def step_timeout_s(self) -> float:
@@ -156,7 +156,7 @@ class RedisClaims:
 
     # ---------------------------------------------------------------- steps
 
-    def step(self, settlements: Sequence[Settlement], demand: ClaimDemand) -> Settled:
+    def step(self, settlements: Sequence[Settlement], demand: ClaimDemand) -> SettleResult:
         """Settle messages and claim new ones in one atomic script.
 
         Raises:
@@ -193,7 +193,7 @@ class RedisClaims:
                     self.note_due(demand.queues, answer)
                 if batch.broadcasts:
                     self._publisher.exchanges.send_broadcasts(batch.broadcasts)
-                return Settled(tuple(stale), tuple(got))
+                return SettleResult(tuple(stale), tuple(got))
             raise StoreUnavailable(
                 f"{self._shared.conn.where} lost the lease of this process {_STEP_ATTEMPTS_MAX} times in a row"
             )
@@ -260,7 +260,7 @@ class RedisClaims:
             raise translate_error(reply, self._shared.conn.where)
         if reply == LOST:
             return None
-        owner.is_joined = True
+        owner.is_registered = True
         return parse_step_reply(reply)
 
     def _resolve(self, unsure: _UnconfirmedStep) -> None:
@@ -273,7 +273,7 @@ class RedisClaims:
                 self._done[receipt] = at in stale
             self._done_without_receipt += unsure.without_receipt
             self._forget_settled(unsure.owner, unsure.receipts, unsure.batch)
-        if not unsure.owner.is_joined:
+        if not unsure.owner.is_registered:
             # The request may still be in transit. It would register an owner that did not exist when the recovery ran,
             # and so was not fenced. With a new owner, that lease is never renewed and its claims are returned.
             self.replace_owner(unsure.owner)

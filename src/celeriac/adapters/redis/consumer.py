@@ -297,7 +297,7 @@ class RedisQueueListener:
     def _prepare(self, waiter: _ListWaiter) -> None:
         """Connect and register the inbox for the current owner, after returning the unread claims of earlier waits."""
         claims = self._claims
-        if not claims.owner.is_joined or claims.has_pending_work:
+        if not claims.owner.is_registered or claims.has_pending_work:
             claims.step((), ClaimDemand((), 0))
         conn = waiter.conn
         if not conn.is_open:

@@ -182,7 +182,7 @@ class RedisExchanges:
         Raises a store error. If the server only refuses the bindings of a named (non-broadcast) queue, that is logged
         instead.
         """
-        queue = self.entity(name)
+        queue = self.queue_declaration(name)
         if queue.is_broadcast:
             self._own[queue.name] = queue
             self._transient.add(queue.name)
@@ -190,7 +190,7 @@ class RedisExchanges:
         else:
             self._write(c for exchange, key, _ in queue.all_bindings for c in self._bind(exchange, key, queue.name))
 
-    def entity(self, name: str) -> Queue:
+    def queue_declaration(self, name: str) -> Queue:
         """Return the configured declaration of a queue, or the default one if the settings do not name it."""
         return self._entities().queue(name)
 

@@ -24,7 +24,7 @@ _GLOB = str.maketrans({sign: f"\\{sign}" for sign in "*?[]\\^"})
 
 
 class RedisKv:
-    """The `KvAtomic` operations over a shared connection."""
+    """The `AtomicKvStore` operations over a shared connection."""
 
     def __init__(self, shared: SharedRedisConnection, prefix: str) -> None:
         self._shared = shared

@@ -57,7 +57,7 @@ class RedisLeases:
         now = time.monotonic()
         must_check = self._must_check(now)
         # A check for unknown claims must not request the idle lease, because the script may then return early.
-        is_idle = not held and owner.is_joined and not claims.has_pending_work and not must_check
+        is_idle = not held and owner.is_registered and not claims.has_pending_work and not must_check
         if is_idle and now < self._idle_until:
             # If this connection is dead, the blocked connections are too.
             if now - self._maintenance.answered_at >= self._alive_s:
@@ -79,7 +79,7 @@ class RedisLeases:
         if reply == LOST:
             claims.replace_owner(owner)
             return list(receipts)
-        owner.is_joined = True
+        owner.is_registered = True
         if reply == SHORT:
             self._idle_until = 0.0
             return lost
@@ -96,11 +96,11 @@ class RedisLeases:
                 claims.step((), NO_DEMAND)
         return lost
 
-    def note_running(self, keys: Sequence[int]) -> None:
+    def report_running(self, keys: Sequence[int]) -> None:
         """Record on the server which claims are running. Raises `StoreUnavailable`."""
         claims = self._claims
         owner = claims.owner
-        if owner.is_joined:
+        if owner.is_registered:
             command = self._keys.even_when_full("HSET", self._keys.node(owner.name), "r", " ".join(map(str, keys)))
             self._maintenance.call(*command, timeout_s=claims.step_timeout_s)
 

@@ -225,7 +225,7 @@ class RedisLeaseOwner:
         name: A random, unique name.
     """
 
-    __slots__ = ("base", "held", "is_joined", "janitor_id", "lease_s", "name")
+    __slots__ = ("base", "held", "is_registered", "janitor_id", "lease_s", "name")
 
     def __init__(self, name: str, base: int, lease_s: float, janitor_id: str) -> None:
         self.name = name
@@ -236,14 +236,14 @@ class RedisLeaseOwner:
         self.lease_s = lease_s
         self.janitor_id = janitor_id
         """The id that this process uses when it is the janitor."""
-        self.is_joined = False
+        self.is_registered = False
         """Whether the server has registered this owner. From then on, being unknown there means the lease is lost."""
         self.held: dict[int | str, HeldClaim] = {}
 
     @property
     def join_state(self) -> int:
         """0 if registered and holding claims, 1 if registered without claims, 2 if not yet registered."""
-        return 2 if not self.is_joined else 0 if self.held else 1
+        return 2 if not self.is_registered else 0 if self.held else 1
 
 
 def parse_step_reply(reply: Any) -> StepReply:

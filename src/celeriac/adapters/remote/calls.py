@@ -17,7 +17,15 @@ import msgspec
 
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.model.message import Receipt
-from celeriac.model.ports import Backend, Broker, BrokerAdmin, Joins, KvAtomic, Running, Swept
+from celeriac.model.ports import (
+    AtomicKvStore,
+    Backend,
+    Broker,
+    BrokerAdmin,
+    ChordStore,
+    SupportsRunTracking,
+    SupportsSweep,
+)
 from celeriac.model.urls import mask_url, netloc, parse_url
 
 VERSION = 1
@@ -162,15 +170,23 @@ _PORTS: tuple[tuple[Target, type, str], ...] = (
     ("broker", Broker, "publish take settle"),
     ("broker", BrokerAdmin, "depth peek purge dead revive drop pause cancel"),
     ("broker", Leases, "renew"),
-    ("broker", Running, "note_running"),
-    ("broker", Swept, "sweep"),
+    ("broker", SupportsRunTracking, "report_running"),
+    ("broker", SupportsSweep, "sweep"),
     ("backend", Backend, "write read forget"),
-    ("backend", Joins, "expect enlarge join"),
-    ("backend", KvAtomic, "get_many set delete_many add_if_absent incr compare_and_set"),
+    ("backend", ChordStore, "register_chords add_header_task add_result"),
+    ("backend", AtomicKvStore, "get_many set delete_many add_if_absent incr compare_and_set"),
     ("session", SessionCalls, "ping broadcast subscribe receive unsubscribe keys"),
 )
 METHODS = {name: (target, port) for target, port, names in _PORTS for name in names.split()}
 """The only methods that a client can call."""
+WIRE_NAMES = {
+    "report_running": "note_running",
+    "register_chords": "expect",
+    "add_header_task": "enlarge",
+    "add_result": "join",
+}
+"""The methods that have another name in a request, which clients and servers of one `VERSION` must agree on."""
+METHOD_OF_WIRE_NAME = {WIRE_NAMES.get(name, name): name for name in METHODS}
 
 
 class CallSignature(NamedTuple):

@@ -18,7 +18,7 @@ from celeriac.adapters.base.kv import check_entry, check_swap
 from celeriac.adapters.base.options import parse_seconds_option
 from celeriac.adapters.base.priorities import validate_message
 from celeriac.adapters.remote import calls
-from celeriac.model.chords import Header, Part, Whole
+from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.facts import BackendFacts, BrokerFacts
 from celeriac.model.message import (
     Bury,
@@ -27,13 +27,13 @@ from celeriac.model.message import (
     Delivery,
     Depth,
     Message,
+    MessageState,
+    PeekedMessage,
     Receipt,
     Record,
     Release,
-    Settled,
     Settlement,
-    Waiting,
-    WaitingState,
+    SettleResult,
 )
 from celeriac.model.urls import mask_url
 
@@ -90,7 +90,8 @@ class RemoteStore(BaseAdapter):
 
     def _request(self, method: str, arguments: tuple[Any, ...]) -> Any:
         try:
-            request = calls.RemoteRequest(calls.VERSION, self._session, method, calls.to_raw(arguments))
+            wire_name = calls.WIRE_NAMES.get(method, method)
+            request = calls.RemoteRequest(calls.VERSION, self._session, wire_name, calls.to_raw(arguments))
         except (TypeError, ValueError, OverflowError) as exc:
             raise StoreRejected(f"the arguments of {method} cannot be sent: {exc}") from exc
         connection = self._connection()
@@ -121,7 +122,7 @@ class RemoteStore(BaseAdapter):
 
 
 class RemoteBroker(RemoteStore):
-    """Implements `Broker`, `BrokerAdmin`, `Bus`, `Running` and `Swept` with the guarantees of the SQLite broker."""
+    """Implements `Broker`, `BrokerAdmin`, `Bus`, `SupportsRunTracking` and `SupportsSweep` with the guarantees of the SQLite broker."""
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         super().__init__(url, options)
@@ -183,10 +184,10 @@ class RemoteBroker(RemoteStore):
 
         return self._wait(take_once, wait_s, lambda: False)
 
-    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> Settled:
+    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
         """Commit verdicts, records and follow-ups and make the next claim, in one transaction."""
         with self._receiving():
-            settled: Settled = self._call("settle", [_for_sending(each) for each in settlements], then_take)
+            settled: SettleResult = self._call("settle", [_for_sending(each) for each in settlements], then_take)
             self._hold(settled.deliveries)
         with self._lock:
             self._held.difference_update(each.receipt for each in settlements)
@@ -207,9 +208,9 @@ class RemoteBroker(RemoteStore):
             self._call("settle", [Settlement(receipt, Release()) for receipt in sorted(strays)], None)
         return [receipt for receipt in receipts if receipt not in claims]
 
-    def note_running(self, keys: Sequence[int]) -> None:
+    def report_running(self, keys: Sequence[int]) -> None:
         """Record which messages count a crash if this process dies."""
-        self._call("note_running", list(keys))
+        self._call("report_running", list(keys))
 
     def sweep(self) -> int:
         """Requeue the claims of dead lease owners and return their number."""
@@ -219,7 +220,7 @@ class RemoteBroker(RemoteStore):
         """Return the message counts per queue, sorted by name."""
         return list(self._call("depth", list(queues)))
 
-    def peek(self, queue: str, limit: int, state: WaitingState | None = None) -> Sequence[Waiting]:
+    def peek(self, queue: str, limit: int, state: MessageState | None = None) -> Sequence[PeekedMessage]:
         """Return the next messages in delivery order, optionally only those in `state`."""
         return list(self._call("peek", queue, limit, state))
 
@@ -290,7 +291,7 @@ class RemoteSubscription:
 
 
 class RemoteBackend(RemoteStore):
-    """Implements `Backend`, `Joins` and `KvAtomic`. Clients poll for results."""
+    """Implements `Backend`, `ChordStore` and `AtomicKvStore`. Clients poll for results."""
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         super().__init__(url, options)
@@ -310,17 +311,17 @@ class RemoteBackend(RemoteStore):
         """Delete records; unknown ids are ignored."""
         self._call("forget", list(ids))
 
-    def expect(self, headers: Sequence[Header]) -> None:
+    def register_chords(self, headers: Sequence[ChordHeader]) -> None:
         """Record the sizes of these chords."""
-        self._call("expect", list(headers))
+        self._call("register_chords", list(headers))
 
-    def enlarge(self, group_id: str, task_id: str, expires_s: float | None) -> None:
+    def add_header_task(self, group_id: str, task_id: str, expires_s: float | None) -> None:
         """Add one task to the header of a chord."""
-        self._call("enlarge", group_id, task_id, expires_s)
+        self._call("add_header_task", group_id, task_id, expires_s)
 
-    def join(self, part: Part) -> Whole | None:
+    def add_result(self, part: HeaderResult) -> CompletedHeader | None:
         """Count a header result. Return all header results if this task completed the chord, else None."""
-        return cast("Whole | None", self._call("join", part))
+        return cast("CompletedHeader | None", self._call("add_result", part))
 
     def get_many(self, keys: Sequence[str]) -> Sequence[bytes | None]:
         """Return the values in the order of `keys`, with None for missing keys."""

@@ -138,9 +138,10 @@ class StoreServer:
             request = _decode_request(data)
         except (msgspec.DecodeError, UnicodeDecodeError):
             request = None
-        if request is None or request.version != calls.VERSION or request.method not in calls.METHODS:
+        if request is None or request.version != calls.VERSION or request.method not in calls.METHOD_OF_WIRE_NAME:
             raise StoreMisconfigured("the server does not know this request; use the same version of Celeriac for both")
-        signature = calls.signature_of(request.method)
+        method = calls.METHOD_OF_WIRE_NAME[request.method]
+        signature = calls.signature_of(method)
         try:
             arguments = dict(zip(signature.names, signature.decode_arguments(request.arguments), strict=True))
         except (msgspec.DecodeError, UnicodeDecodeError) as exc:
@@ -149,7 +150,7 @@ class StoreServer:
             arguments["wait_s"] = min(calls.WAIT_S_MAX, arguments["wait_s"])
         with self._using(request.session) as session:
             targets = {"broker": session.broker, "backend": session.backend, "session": session}
-            return getattr(targets[calls.METHODS[request.method][0]], request.method)(**arguments)
+            return getattr(targets[calls.METHODS[method][0]], method)(**arguments)
 
     @contextmanager
     def _using(self, wanted: calls.Session) -> Iterator[_Session]:

@@ -22,7 +22,7 @@ from celeriac.adapters.sql.schema import (
     message,
     paused_queue,
 )
-from celeriac.model.message import DeadLetter, Depth, Waiting, WaitingState
+from celeriac.model.message import DeadLetter, Depth, MessageState, PeekedMessage
 
 _IS_DUE = in_state(DELAYED) & (m.due_at <= NOW)
 """Such a message counts as ready, although only a consumer changes its state."""
@@ -30,7 +30,7 @@ _IS_PARKED = in_state(PARKED) & m.due_at.is_not(None)
 _IS_BURIED = m.state.in_((DEAD, PARKED)) & m.due_at.is_not(None)
 """Such messages always have a ``due_at``. Saying so lets PostgreSQL use the index on it."""
 _LISTED = sa.select(m.data, m.due_at, m.attempt, m.crashes)
-_VIEWS: dict[WaitingState, Any] = {
+_VIEWS: dict[MessageState, Any] = {
     "ready": _LISTED.where(in_state(READY) | _IS_DUE).order_by(m.precedence, POSITION),
     "delayed": _LISTED.where(in_state(DELAYED), ~_IS_DUE).order_by(m.due_at, m.id),
     "claimed": _LISTED.where(in_state(CLAIMED)).order_by(m.id),
@@ -55,15 +55,15 @@ def depth(conn: sa.Connection, queues: Sequence[str]) -> list[Depth]:
     ]
 
 
-def peek(conn: sa.Connection, queue: str, limit: int, state: WaitingState | None) -> list[Waiting]:
+def peek(conn: sa.Connection, queue: str, limit: int, state: MessageState | None) -> list[PeekedMessage]:
     """Return the next messages in delivery order, optionally only those in `state`."""
-    found: list[Waiting] = []
+    found: list[PeekedMessage] = []
     for name, view in _VIEWS.items():
         if state in {None, name} and len(found) < limit:
             rows: Any = conn.execute(view.where(m.queue == queue).limit(limit - len(found)))
             for data, due_at, attempt, crashes in rows:
                 found.append(
-                    Waiting(decode_message(data), name, due_at if name == "delayed" else None, attempt, crashes)
+                    PeekedMessage(decode_message(data), name, due_at if name == "delayed" else None, attempt, crashes)
                 )
     return found
 

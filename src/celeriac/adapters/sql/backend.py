@@ -19,13 +19,13 @@ from celeriac.adapters.sql.dialects import POSTGRESQL, STALL_S
 from celeriac.adapters.sql.listener import Listener
 from celeriac.adapters.sql.results import Results, result_channel
 from celeriac.adapters.sql.watch import SqlWatch
-from celeriac.model.chords import Header, Part, Whole
+from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.facts import BackendFacts
 from celeriac.model.ids import random_id
 from celeriac.model.message import Record
 from celeriac.model.sorted_store import KeyRange
 from celeriac.model.states import READY_STATES
-from celeriac.model.watch import Watch
+from celeriac.model.watch import ResultWatch
 from celeriac.runtime.fork import after_fork_each
 
 T = TypeVar("T")
@@ -54,7 +54,7 @@ def backend_database(url: str, options: Mapping[str, Any]) -> tuple[Database, di
 
 
 class SqlBackend:
-    """The SQL result backend. Implements `Backend`, `Waiter`, `Joins`, `KvAtomic` and `SortedStore`.
+    """The SQL result backend. Implements `Backend`, `SupportsWait`, `ChordStore`, `AtomicKvStore` and `SortedStore`.
 
     Args:
         url: A SQLAlchemy URL, optionally after ``db+``.
@@ -166,7 +166,7 @@ class SqlBackend:
                 if found or time.monotonic() >= deadline:
                     return found
 
-    def watch(self) -> Watch:
+    def watch(self) -> ResultWatch:
         """Return a new watch, a long-lived wait for many results."""
         self.database.check_open()
         return SqlWatch(self._read_while_waiting, self._listener)
@@ -187,19 +187,19 @@ class SqlBackend:
                     self._clean_at = now
         return result
 
-    # ---------------------------------------------------------------- Joins
+    # ---------------------------------------------------------------- ChordStore
 
-    def expect(self, headers: Sequence[Header]) -> None:
+    def register_chords(self, headers: Sequence[ChordHeader]) -> None:
         """Record the sizes of these chords."""
-        self._write(chords.expect, headers)
+        self._write(chords.register_chords, headers)
 
-    def enlarge(self, group_id: str, task_id: str, expires_s: float | None) -> None:
+    def add_header_task(self, group_id: str, task_id: str, expires_s: float | None) -> None:
         """Add one task to the header of a chord."""
-        self._write(chords.enlarge, group_id, task_id, expires_s)
+        self._write(chords.add_header_task, group_id, task_id, expires_s)
 
-    def join(self, part: Part) -> Whole | None:
+    def add_result(self, part: HeaderResult) -> CompletedHeader | None:
         """Count a header result. Return all header results if this task completed the chord, else None."""
-        return self.database.read(chords.read_results, part.group_id) if self._write(chords.join, part) else None
+        return self.database.read(chords.read_results, part.group_id) if self._write(chords.add_result, part) else None
 
     # ---------------------------------------------------------------- SortedStore
 
@@ -224,7 +224,7 @@ class SqlBackend:
         self.prepare_history()
         return self.database.read(sorted_keys.scan, span, limit, reverse)
 
-    # ---------------------------------------------------------------- KvAtomic
+    # ---------------------------------------------------------------- AtomicKvStore
 
     def get_many(self, keys: Sequence[str]) -> Sequence[bytes | None]:
         """Return the values in the order of `keys`, with None for missing keys."""

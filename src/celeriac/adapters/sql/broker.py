@@ -43,12 +43,12 @@ from celeriac.model.message import (
     Delivery,
     Depth,
     Message,
+    MessageState,
+    PeekedMessage,
     Receipt,
     Release,
-    Settled,
     Settlement,
-    Waiting,
-    WaitingState,
+    SettleResult,
 )
 from celeriac.model.ports import Subscription
 from celeriac.runtime.fork import after_fork_each
@@ -72,7 +72,7 @@ class _StaleReceiptError(Exception):
 
 
 class SqlBroker:
-    """The SQL broker. Implements `Broker`, `BrokerAdmin`, `Bus`, `Pollable`, `Swept`, `Running` and `Transactional`.
+    """The SQL broker. Implements `Broker`, `BrokerAdmin`, `Bus`, `SupportsWakeup`, `SupportsSweep`, `SupportsRunTracking` and `SupportsTransactions`.
 
     Args:
         url: A SQLAlchemy URL, optionally after ``sqla+`` or ``sqlalchemy+``.
@@ -248,7 +248,7 @@ class SqlBroker:
         if due_s is not None:
             self._check_due_at = min(self._check_due_at, time.monotonic() + due_s)
 
-    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> Settled:
+    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
         """Apply verdicts, write records, publish follow-ups and make the next claim, in one transaction."""
         if self._results is None and any(each.records for each in settlements):
             raise StoreRejected("the result backend is not in the broker's database, so results cannot be committed")
@@ -279,7 +279,7 @@ class SqlBroker:
             self._results.clean_if_due()  # sweeps alone would not keep up with a busy worker
         return settled
 
-    def _settle_one(self, statement: SingleAck, settlement: Settlement, claim: Claim | None) -> Settled:
+    def _settle_one(self, statement: SingleAck, settlement: Settlement, claim: Claim | None) -> SettleResult:
         arguments = (self._owner, self._lease_s, settlement)
         try:
             return self.database.execute(statement, *arguments, claim)
@@ -298,7 +298,7 @@ class SqlBroker:
         follow_ups: Sequence[list[Row]],
         claim: Claim | None,
         only_acks: bool,
-    ) -> Settled:
+    ) -> SettleResult:
         verdicts = [(each.receipt, each.verdict) for each in settlements if each.receipt is not None]
         if not only_acks:
             were_held = self._messages.apply(conn, self._owner, verdicts)
@@ -316,7 +316,7 @@ class SqlBroker:
             claim = Claim(self._messages.ready_queues(conn, claim.queues), claim.limit)
         deliveries = () if claim is None else self._messages.claim(conn, self._owner, self._lease_s, claim)
         stale = [receipt for (receipt, _), was_held in zip(verdicts, were_held, strict=True) if not was_held]
-        return Settled(tuple(stale), tuple(deliveries))
+        return SettleResult(tuple(stale), tuple(deliveries))
 
     def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
         """Renew the lease on all of this broker's claims and return the receipts that it no longer holds."""
@@ -328,10 +328,10 @@ class SqlBroker:
         self._held.difference_update(lost)
         return lost
 
-    def note_running(self, keys: Sequence[int]) -> None:
+    def report_running(self, keys: Sequence[int]) -> None:
         """Record which messages are running, so that only those count a crash if this process dies."""
         with self._outages.request():
-            self.database.write(leases.note_running, self._owner, keys, timeout=self._lease_timeout)
+            self.database.write(leases.report_running, self._owner, keys, timeout=self._lease_timeout)
 
     def sweep(self) -> int:
         """Requeue the claims of dead owners and delete expired rows. Return the number of messages requeued."""
@@ -352,7 +352,7 @@ class SqlBroker:
             self._results.clean_if_due()
         return count
 
-    # ---------------------------------------------------------------- Pollable
+    # ---------------------------------------------------------------- SupportsWakeup
 
     def listen(self, queues: Sequence[str]) -> int | None:
         """Return a descriptor that is readable after a publish to `queues`, or None if there are no notifications."""
@@ -369,11 +369,11 @@ class SqlBroker:
         self._listener.add(self._listening)
         return self._wakeup.fileno()
 
-    def heard(self) -> bool:
+    def drain_wakeups(self) -> bool:
         """Drain the descriptor and return whether a notification was pending."""
         return self._wakeup is not None and self._wakeup.drain()
 
-    def changed(self) -> bool:
+    def has_changed(self) -> bool:
         """Return True once per polling interval, also while listening: `publish_in` sends no notification."""
         now = time.monotonic()
         if now < self._poll_at:
@@ -391,7 +391,7 @@ class SqlBroker:
             known[key] = self.database.read(next_due_at, key, self._bounds.due_from)
         return known[key]
 
-    def ring(self, queue: str) -> None:
+    def wake_listener(self, queue: str) -> None:
         """Wake this broker's own listener. All others have received the same notification."""
         if self._listening is not None:
             self._listening(queue_payload(queue))
@@ -402,7 +402,7 @@ class SqlBroker:
         """Return the message counts per queue, sorted by name."""
         return self.database.read(admin.depth, queues, timeout=BULK)
 
-    def peek(self, queue: str, limit: int, state: WaitingState | None = None) -> Sequence[Waiting]:
+    def peek(self, queue: str, limit: int, state: MessageState | None = None) -> Sequence[PeekedMessage]:
         """Return the next messages in delivery order, optionally only those in `state`."""
         return self.database.read(admin.peek, queue, limit, state, timeout=BULK)
 

@@ -14,7 +14,7 @@ from celeriac.adapters.base.chords import COMPLETED_CHORD_TTL_S, header_sort_key
 from celeriac.adapters.sql.database import BATCH_ROWS
 from celeriac.adapters.sql.dialects import NEVER, NOW, expiry
 from celeriac.adapters.sql.schema import chord, chord_part
-from celeriac.model.chords import Header, Part, Whole
+from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 
 
 class _Chord(NamedTuple):
@@ -35,21 +35,21 @@ _UPDATE = chord.update().where(chord.c.id == sa.bindparam("group_id"))
 _HAS_PART = sa.select(1).where(*(column == sa.bindparam(column.name) for column in chord_part.primary_key))
 
 
-def expect(conn: sa.Connection, headers: Sequence[Header]) -> None:
+def register_chords(conn: sa.Connection, headers: Sequence[ChordHeader]) -> None:
     """Record the sizes of chord headers."""
     for header in sorted(headers, key=lambda each: each.group_id):
         state = _lock(conn, header.group_id)
         _update(conn, header.group_id, state, header.expires_s, expected=header.size, saved=header.saved)
 
 
-def enlarge(conn: sa.Connection, group_id: str, task_id: str, expires_s: float | None) -> None:
+def add_header_task(conn: sa.Connection, group_id: str, task_id: str, expires_s: float | None) -> None:
     """Add one task to a chord header. Idempotent."""
     state = _lock(conn, group_id)
     is_new = _add_part(conn, chord_id=group_id, task_id=task_id, is_result=0)
     _update(conn, group_id, state, expires_s, added=state.added + is_new)
 
 
-def join(conn: sa.Connection, part: Part) -> bool:
+def add_result(conn: sa.Connection, part: HeaderResult) -> bool:
     """Count a header result once, and return whether this task is the one that completed the chord."""
     group_id = part.group_id
     state = _lock(conn, group_id)
@@ -65,14 +65,14 @@ def join(conn: sa.Connection, part: Part) -> bool:
     return True
 
 
-def read_results(conn: sa.Connection, group_id: str) -> Whole:
+def read_results(conn: sa.Connection, group_id: str) -> CompletedHeader:
     """Return all header results of a completed chord."""
     # Only the row of the task that completed the chord carries `saved`, which can be large.
     is_last = (chord.c.id == chord_part.c.chord_id) & (chord.c.completed_by == chord_part.c.task_id)
     query = sa.select(chord_part, chord.c.saved).outerjoin(chord, is_last)
     rows = conn.execute(query.where(chord_part.c.chord_id == group_id, chord_part.c.is_result == 1)).all()
     entries = [row.entry or b"" for row in sorted(rows, key=lambda row: header_sort_key(row.place, row.task_id))]
-    return Whole(tuple(entries), next((row.saved for row in rows if row.saved), b""))
+    return CompletedHeader(tuple(entries), next((row.saved for row in rows if row.saved), b""))
 
 
 def delete_expired(conn: sa.Connection) -> int:

@@ -12,7 +12,7 @@ from celeriac.adapters.base.errors import StoreRejected
 from celeriac.adapters.sql.database import Database, batches
 from celeriac.adapters.sql.schema import has_table
 from celeriac.model.facts import BrokerFacts
-from celeriac.model.message import Ack, Claim, Delivery, Message, Receipt, Settled, Settlement
+from celeriac.model.message import Ack, Claim, Delivery, Message, Receipt, Settlement, SettleResult
 from celeriac.wire.envelope import decode_envelope
 
 
@@ -88,13 +88,13 @@ class KombuTables:
         self._last_id = rows[-1].id
         return [Delivery(decode_envelope(row.payload.encode(), row.name).message, Receipt(row.id, 1)) for row in rows]
 
-    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> Settled:
+    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
         """Delete the acknowledged messages. The others stay as they are."""
         for ids in batches(
             [each.receipt.key for each in settlements if each.receipt and isinstance(each.verdict, Ack)]
         ):
             self._db.write(sa.engine.Connection.execute, self._message.delete().where(self._message.c.id.in_(ids)))
-        return Settled()
+        return SettleResult()
 
     def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
         """Return no receipts, because there are no leases to lose."""

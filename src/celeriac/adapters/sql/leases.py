@@ -47,7 +47,7 @@ def renew(
     return set(claims).difference(unknown)
 
 
-def note_running(conn: sa.Connection, owner: str, keys: Sequence[int]) -> None:
+def report_running(conn: sa.Connection, owner: str, keys: Sequence[int]) -> None:
     """Record which messages an owner is running."""
     put(conn, lease.c.owner, owner, running=json.dumps(list(keys)).encode())
 

@@ -14,7 +14,7 @@ from celeriac.adapters.sql.dialects import STALL_S
 from celeriac.adapters.sql.messages import Messages, deliveries_of, m
 from celeriac.adapters.sql.results import Results
 from celeriac.adapters.sql.schema import message
-from celeriac.model.message import Ack, Claim, Settled, Settlement
+from celeriac.model.message import Ack, Claim, Settlement, SettleResult
 from celeriac.wire.records import SAVED_GROUP
 
 _BOUND_LOCK_WAITS = sa.text(f"set_config('lock_timeout', '{STALL_S}s', true) IS NOT NULL")
@@ -47,7 +47,7 @@ class SingleAck:
 
     def __call__(
         self, conn: sa.Connection, owner: str, lease_s: float, settlement: Settlement, claim: Claim | None
-    ) -> Settled:
+    ) -> SettleResult:
         """Run the statement. If the receipt is stale, the result is not stored, but the claim is made."""
         receipt = settlement.receipt
         assert receipt is not None, "is_single_ack has checked it"
@@ -59,4 +59,4 @@ class SingleAck:
             statements, values = self._with_result, values | self._results.parameters_of(settlement.records[0])
         rows = conn.execute(statements[bool(spans)], values | spans).all()
         stale = () if rows and rows[0].acked is not None else (receipt,)
-        return Settled(stale, tuple(deliveries_of(row[1:] for row in rows if row.id is not None)))
+        return SettleResult(stale, tuple(deliveries_of(row[1:] for row in rows if row.id is not None)))

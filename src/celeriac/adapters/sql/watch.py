@@ -19,7 +19,7 @@ _PAUSE_PER_READ = 3
 
 
 class SqlWatch:
-    """A `Watch` that looks up each id that it is notified of, and all of its ids at a growing interval.
+    """A `ResultWatch` that looks up each id that it is notified of, and all of its ids at a growing interval.
 
     Args:
         read: Takes ids and the seconds that the wait has left. Returns their records, or None if it failed.

@@ -10,7 +10,7 @@ import time
 from collections.abc import Iterable, Sequence
 
 from celeriac.adapters.sqlite import messages as messages_sql
-from celeriac.model.message import DeadLetter, Depth, Message, Waiting, WaitingState
+from celeriac.model.message import DeadLetter, Depth, Message, MessageState, PeekedMessage
 
 _DEPTH = """
 select q.name, q.paused,
@@ -53,15 +53,15 @@ def _decode_or_placeholder(key: int, data: bytes) -> Message:
         return messages_sql.damaged_message(key, data)
 
 
-def peek(conn: sqlite3.Connection, queue: str, limit: int, wanted: WaitingState | None = None) -> list[Waiting]:
+def peek(conn: sqlite3.Connection, queue: str, limit: int, wanted: MessageState | None = None) -> list[PeekedMessage]:
     """Return the next messages in delivery order, optionally only those in the state `wanted`."""
     now = time.time()
     row = conn.execute("select id from queue where name=?", (queue,)).fetchone()
     if row is None or limit <= 0:
         return []
-    views: list[Waiting] = []
+    views: list[PeekedMessage] = []
     # A message that is due but not yet promoted is listed as ready, in its delivery position.
-    sources: tuple[tuple[str, WaitingState], ...] = (
+    sources: tuple[tuple[str, MessageState], ...] = (
         (
             """select rank, key, attempt, crashes, null as due_at from ready where queue=:queue union all
             select rank, key, attempt, crashes, null from due where queue=:queue and due_at<=:now order by rank, key""",
@@ -82,7 +82,7 @@ def peek(conn: sqlite3.Connection, queue: str, limit: int, wanted: WaitingState 
         for _, key, attempt, crashes, due_at in rows:
             body = conn.execute("select data from message where key=?", (key,)).fetchone()
             if body is not None:
-                views.append(Waiting(_decode_or_placeholder(key, body[0]), state, due_at, attempt, crashes))
+                views.append(PeekedMessage(_decode_or_placeholder(key, body[0]), state, due_at, attempt, crashes))
     return views
 
 

@@ -9,19 +9,19 @@ from celeriac.adapters.base.kv import check_entry, check_key, check_swap, check_
 from celeriac.adapters.sqlite import chords, kv, results, sorted_keys
 from celeriac.adapters.sqlite.connection import database_path
 from celeriac.adapters.sqlite.store import get_sqlite_store
-from celeriac.model.chords import Header, Part, Whole
+from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.errors import BackendMisconfigured, BackendUnavailable
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
 from celeriac.model.sorted_store import KeyRange
-from celeriac.model.watch import Watch
+from celeriac.model.watch import ResultWatch
 
 DEFAULT_TIMEOUT_S = 4.0
 _DURABILITIES = ("process", "power")
 
 
 class SqliteBackend:
-    """The SQLite result backend. Implements `Backend`, `Waiter`, `Joins`, `KvAtomic` and `SortedStore` on one file.
+    """The SQLite result backend. Implements `Backend`, `SupportsWait`, `ChordStore`, `AtomicKvStore` and `SortedStore` on one file.
 
     Args:
         url: A ``sqlite:///`` URL.
@@ -93,26 +93,26 @@ class SqliteBackend:
             self._check_open()
         return self._store.result_listener.wait(self._store.oid, ids, wait_s, final)
 
-    # ---------------------------------------------------------------- Joins
+    # ---------------------------------------------------------------- ChordStore
 
-    def expect(self, headers: Sequence[Header]) -> None:
+    def register_chords(self, headers: Sequence[ChordHeader]) -> None:
         """Record the sizes of these chords."""
         self._check_open()
-        self._store.main.write(chords.expect, headers)
+        self._store.main.write(chords.register_chords, headers)
 
-    def enlarge(self, group_id: str, task_id: str, expires_s: float | None) -> None:
+    def add_header_task(self, group_id: str, task_id: str, expires_s: float | None) -> None:
         """Add one task to the header of a chord."""
         self._check_open()
-        self._store.main.write(chords.enlarge, group_id, task_id, expires_s)
+        self._store.main.write(chords.add_header_task, group_id, task_id, expires_s)
 
-    def join(self, part: Part) -> Whole | None:
+    def add_result(self, part: HeaderResult) -> CompletedHeader | None:
         """Count a header result. Return all header results if this task completed the chord, else None."""
         self._check_open()
-        key = self._store.main.write(chords.join, part)
+        key = self._store.main.write(chords.add_result, part)
         # Read outside the write transaction: there may be many results, and they no longer change.
         return None if key is None else self._store.main.read(chords.read_results, key)
 
-    def add_results(self, parts: Sequence[Part]) -> Sequence[str]:
+    def add_results(self, parts: Sequence[HeaderResult]) -> Sequence[str]:
         """Count header results of one chord. Return the ids of those that would complete it, without counting them."""
         self._check_open()
         return self._store.main.write(chords.add_results, parts)
@@ -134,7 +134,7 @@ class SqliteBackend:
         self._check_open()
         return self._store.main.read(sorted_keys.scan, span, limit, reverse)
 
-    # ---------------------------------------------------------------- KvAtomic
+    # ---------------------------------------------------------------- AtomicKvStore
 
     def get_many(self, keys: Sequence[str]) -> Sequence[bytes | None]:
         """Return the values in the order of `keys`, with None for missing keys."""
@@ -183,7 +183,7 @@ class SqliteBackend:
         check_swap(key, new, ttl_s)
         return self._store.main.write(kv.compare_and_set, key, old, new, ttl_s)
 
-    def watch(self) -> Watch:
+    def watch(self) -> ResultWatch:
         """Return a new watch, a long-lived wait for many results."""
         if not self._is_open:
             self._check_open()

@@ -25,11 +25,11 @@ from celeriac.model.message import (
     Delivery,
     Depth,
     Message,
+    MessageState,
+    PeekedMessage,
     Receipt,
-    Settled,
     Settlement,
-    Waiting,
-    WaitingState,
+    SettleResult,
 )
 from celeriac.model.ports import Subscription
 
@@ -40,7 +40,7 @@ _DURABILITIES = ("process", "power")
 
 
 class SqliteBroker:
-    """The SQLite broker. Implements `Broker`, `BrokerAdmin`, `Bus`, `Pollable` and `Nodes` on one file.
+    """The SQLite broker. Implements `Broker`, `BrokerAdmin`, `Bus`, `SupportsWakeup` and `SupportsLiveness` on one file.
 
     Args:
         url: A ``sqlite:///`` URL.
@@ -128,7 +128,7 @@ class SqliteBroker:
                 return got
         return self._store.take_waiting(self._owner, request, wait_s, self._sweeper.sweep_if_due)
 
-    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> Settled:
+    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
         """Apply verdicts, write records, publish follow-ups and make the next claim, in one transaction."""
         if not self._owner.is_open:
             self._check_open()
@@ -146,7 +146,7 @@ class SqliteBroker:
         self._check_open()
         return self._store.main.read(lambda conn: admin.depth(conn, queues))
 
-    def peek(self, queue: str, limit: int, state: WaitingState | None = None) -> Sequence[Waiting]:
+    def peek(self, queue: str, limit: int, state: MessageState | None = None) -> Sequence[PeekedMessage]:
         """Return the next messages in delivery order, optionally only those in `state`."""
         self._check_open()
         return self._store.main.read(lambda conn: admin.peek(conn, queue, limit, state))
@@ -171,7 +171,7 @@ class SqliteBroker:
             return 0
         queues = self._store.main.write(lambda conn: admin.revive(conn, ids, parked_tasks))
         for queue in set(queues):
-            self.ring(queue)
+            self.wake_listener(queue)
         return len(queues)
 
     def drop(self, ids: Sequence[str]) -> int:
@@ -183,14 +183,14 @@ class SqliteBroker:
         """Pause or resume deliveries from a queue."""
         self._check_open()
         self._store.main.write(lambda conn: admin.pause(conn, queue, paused))
-        self.ring(queue)
+        self.wake_listener(queue)
 
     def cancel(self, ids: Sequence[str], keep_s: float = _DAY_S) -> None:
         """Flag tasks as cancelled and requeue their parked messages."""
         self._check_open()
         queues = self._store.main.write(lambda conn: admin.cancel(conn, ids, keep_s))
         for queue in set(queues):
-            self.ring(queue)
+            self.wake_listener(queue)
 
     # ---------------------------------------------------------------- Bus
 
@@ -204,7 +204,7 @@ class SqliteBroker:
         self._check_open()
         return SqliteSubscription(self._store, topics)
 
-    # ---------------------------------------------------------------- Pollable
+    # ---------------------------------------------------------------- SupportsWakeup
 
     def listen(self, queues: Sequence[str]) -> int | None:
         """Return a descriptor that becomes readable on a wakeup for one of `queues`. With no queues, stop listening."""
@@ -215,12 +215,12 @@ class SqliteBroker:
             self._listener = self._store.wakeups.listen([queue_fifo_name(name) for name in queues])
         return None if self._listener is None else self._listener.fileno()
 
-    def heard(self) -> bool:
+    def drain_wakeups(self) -> bool:
         """Consume pending wakeups; call this before `take`. Return False if another listener consumed them first."""
         self._notified = self._listener is not None and self._listener.drain()
         return self._notified
 
-    def changed(self) -> bool:
+    def has_changed(self) -> bool:
         """Return whether another connection has committed since the last call."""
         version = self._store.data_version()
         changed = version != self._seen_version
@@ -231,30 +231,30 @@ class SqliteBroker:
         """Return the wall-clock time at which the next delayed message is due, or None."""
         return self._store.main.read(lambda conn: admin.next_due_at(conn, queues))
 
-    def ring(self, queue: str) -> None:
+    def wake_listener(self, queue: str) -> None:
         """Wake another listener of this queue."""
         self._store.wakeups.notify(queue_fifo_name(queue))
 
-    # ---------------------------------------------------------------- Nodes
+    # ---------------------------------------------------------------- SupportsLiveness
 
     @property
-    def marks_offset(self) -> int:
-        """Offset of the slot table in the file returned by `join`, a multiple of the page size."""
+    def slot_table_offset(self) -> int:
+        """Offset of the slot table in the file returned by `register_owner`, a multiple of the page size."""
         return max(self._owner.region, 0) * UNIT_BYTES
 
-    def join(self, marks_bytes: int) -> int | None:
+    def register_owner(self, slot_table_bytes: int) -> int | None:
         """Register as a lease owner whose death other processes detect immediately.
 
         Returns:
-            A descriptor of the file that holds the slot table at `marks_offset`. The broker owns the descriptor: map
+            A descriptor of the file that holds the slot table at `slot_table_offset`. The broker owns the descriptor: map
                 it, but do not close it.
         """
         self._check_open()
-        return self._store.main.write(lambda conn: self._owner.join(conn, marks_bytes))
+        return self._store.main.write(lambda conn: self._owner.register_owner(conn, slot_table_bytes))
 
-    def is_joined(self) -> bool:
+    def is_registered(self) -> bool:
         """Return False if the nodes file was replaced, so that other processes no longer see this owner as alive."""
-        return self._owner.is_joined()
+        return self._owner.is_registered()
 
     def sweep(self) -> int:
         """Requeue the claims of dead owners and remove expired rows. Return the number of messages requeued."""

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 
 from celeriac.adapters.base.chords import COMPLETED_CHORD_TTL_S, results_ttl_s
 from celeriac.adapters.sqlite.kv import ALIVE, Clocks, clocks
-from celeriac.model.chords import Header, Part, Whole
+from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 
 # More than one write can add, so that expired rows never accumulate.
 _REMOVE_WITH_EACH_WRITE = 4
@@ -68,7 +68,7 @@ class _Row:
         self.taker = taker
 
 
-def expect(conn: sqlite3.Connection, headers: Sequence[Header]) -> None:
+def register_chords(conn: sqlite3.Connection, headers: Sequence[ChordHeader]) -> None:
     """Record the sizes of these chords."""
     now = clocks()
     for header in headers:
@@ -79,14 +79,14 @@ def expect(conn: sqlite3.Connection, headers: Sequence[Header]) -> None:
     remove_expired(conn, now)
 
 
-def enlarge(conn: sqlite3.Connection, group_id: str, task_id: str, expires_s: float | None) -> None:
+def add_header_task(conn: sqlite3.Connection, group_id: str, task_id: str, expires_s: float | None) -> None:
     """Add one task to the header of a chord. Idempotent."""
     row = _get_or_create(conn, group_id, expires_s, clocks())
     if conn.execute(_ANNOUNCE, {"key": row.key, "task": task_id}).rowcount:
         conn.execute(_MORE, {"key": row.key})
 
 
-def join(conn: sqlite3.Connection, part: Part) -> int | None:
+def add_result(conn: sqlite3.Connection, part: HeaderResult) -> int | None:
     """Count a header result. If this task completed the chord, return the key to pass to `read_results`."""
     now, results_id = clocks(), f"{part.group_id}\nresults"
     row = _get_or_create(conn, part.group_id, part.expires_s, now)
@@ -108,7 +108,7 @@ def join(conn: sqlite3.Connection, part: Part) -> int | None:
     return row.key
 
 
-def add_results(conn: sqlite3.Connection, parts: Sequence[Part]) -> list[str]:
+def add_results(conn: sqlite3.Connection, parts: Sequence[HeaderResult]) -> list[str]:
     """Count header results of one chord. Return the ids of those that would complete it, without counting them."""
     now = clocks()
     row = _get_or_create(conn, parts[0].group_id, parts[0].expires_s, now)
@@ -126,11 +126,11 @@ def add_results(conn: sqlite3.Connection, parts: Sequence[Part]) -> list[str]:
     return refused
 
 
-def read_results(conn: sqlite3.Connection, key: int) -> Whole:
+def read_results(conn: sqlite3.Connection, key: int) -> CompletedHeader:
     """Return all header results of a completed chord."""
     rows = conn.execute(_READ_RESULTS, {"key": key}).fetchall()
     saved = rows.pop(0)[0] if rows and rows[0][1] == 0 else b""
-    return Whole(tuple([row[0] for row in rows]), saved)
+    return CompletedHeader(tuple([row[0] for row in rows]), saved)
 
 
 def _get_or_create(conn: sqlite3.Connection, group_id: str, expires_s: float | None, now: Clocks) -> _Row:

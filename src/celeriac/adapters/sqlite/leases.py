@@ -104,10 +104,10 @@ class SqliteLeaseOwner:
             self._register(conn, now)
         return bool(done)
 
-    def join(self, conn: sqlite3.Connection, marks_bytes: int) -> int:
-        """Lock and zero a free region of at least `marks_bytes`. Return a descriptor of the file that holds no lock."""
+    def register_owner(self, conn: sqlite3.Connection, slot_table_bytes: int) -> int:
+        """Lock and zero a free region of at least `slot_table_bytes`. Return a descriptor of the file that holds no lock."""
         if self._lock_fd < 0:
-            units = max(1, -(-marks_bytes // UNIT_BYTES))
+            units = max(1, -(-slot_table_bytes // UNIT_BYTES))
             lock_fd = open_nodes(self._path)
             try:
                 region = self._free_region(conn, lock_fd, units)
@@ -123,7 +123,7 @@ class SqliteLeaseOwner:
         conn.execute("update node set region=?, units=? where id=?", (self.region, self.units, self.node))
         return self._slot_table_fd
 
-    def is_joined(self) -> bool:
+    def is_registered(self) -> bool:
         """Return False if the nodes file was replaced, so that other processes no longer see this owner's lock.
 
         A missing file counts as joined: it either returns with its directory or is recreated by the next process that

@@ -18,7 +18,7 @@ _RUNNING_S = 30 * 86400.0
 
 
 class ServedBroker(SqliteBroker):
-    """A broker that holds the claims of one client. Implements `Running`.
+    """A broker that holds the claims of one client. Implements `SupportsRunTracking`.
 
     Args:
         url: A ``sqlite:///`` URL.
@@ -40,7 +40,7 @@ class ServedBroker(SqliteBroker):
         self._check_open()
         return [Receipt(*claim) for claim in self._store.renew(self._owner, lease_s)]
 
-    def note_running(self, keys: Sequence[int]) -> None:
+    def report_running(self, keys: Sequence[int]) -> None:
         """Record which messages count a crash if the lease ends."""
 
         def work(conn: sqlite3.Connection) -> None:

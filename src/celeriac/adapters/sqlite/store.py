@@ -37,7 +37,7 @@ from celeriac.adapters.sqlite.results import read_records, write_records
 from celeriac.adapters.sqlite.settle import SettleTransaction
 from celeriac.adapters.sqlite.wakeup import FifoListener, FifoWakeups, clean_runtime_dir, queue_fifo_name, runtime_dir
 from celeriac.model.ids import random_id
-from celeriac.model.message import Claim, Delivery, Message, Receipt, Record, Settled, Settlement
+from celeriac.model.message import Claim, Delivery, Message, Receipt, Record, Settlement, SettleResult
 
 # Maximum number of messages in a group commit, so that no thread waits for a huge transaction.
 _GROUP_COMMIT_MAX = 4096
@@ -273,7 +273,9 @@ class SqliteStore:
             self.wakeups.notify(queue_fifo_name(queue))
         return good
 
-    def settle(self, owner: SqliteLeaseOwner, settlements: Sequence[Settlement], then_take: Claim | None) -> Settled:
+    def settle(
+        self, owner: SqliteLeaseOwner, settlements: Sequence[Settlement], then_take: Claim | None
+    ) -> SettleResult:
         """Apply verdicts, write records, publish follow-ups and make the next claim, in one transaction."""
         self._rotation += 1
         transaction = SettleTransaction(owner, self.queues, settlements, then_take, self._rotation)
@@ -289,7 +291,7 @@ class SqliteStore:
         for queue in transaction.touched:
             self.wakeups.notify(queue_fifo_name(queue))
         got = self._decode_claimed(owner, transaction.claimed_rows) if transaction.claimed_rows.rows else ()
-        return Settled(tuple(transaction.stale), tuple(got))
+        return SettleResult(tuple(transaction.stale), tuple(got))
 
     def extend(self, owner: SqliteLeaseOwner, receipts: Sequence[Receipt], lease_s: float) -> list[Receipt]:
         """Renew the owner's lease and return the receipts it no longer holds."""

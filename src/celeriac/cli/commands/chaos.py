@@ -125,8 +125,8 @@ _COUNT = click.IntRange(min=1)
     help="Maximum allowed p99 recovery time.",
 )
 @click.option(
-    "--patience",
-    "patience_s",
+    "--stall-timeout",
+    "stall_timeout_s",
     type=_DURATION_TYPE,
     default="60s",
     show_default=True,

@@ -8,7 +8,7 @@ import click
 
 from celeriac.cli.command import CliCommand
 from celeriac.cli.invocation import Invocation, load_app
-from celeriac.model.server import ListsBindings
+from celeriac.model.server import SupportsBindingList
 from celeriac.settings.adapters import make_entities
 
 _EPILOG = """
@@ -27,10 +27,10 @@ def list(invocation: Invocation, /) -> int:  # noqa: A001 - a command has the na
     """List the queue, exchange and routing key of each binding."""
     app = load_app(invocation)
     broker = app.make_broker()
-    if isinstance(broker, ListsBindings):
+    if isinstance(broker, SupportsBindingList):
         with closing(broker):
             broker.open()
-            rows = broker.bindings()
+            rows = broker.list_bindings()
     else:
         entities = make_entities(app.conf)
         rows = [

@@ -7,7 +7,7 @@ from datetime import datetime
 from typing import Any
 
 from celeriac.app.dead_letters import format_arguments
-from celeriac.model.message import DeadLetter, Depth, Waiting
+from celeriac.model.message import DeadLetter, Depth, PeekedMessage
 
 
 def dump(value: Any) -> str:
@@ -28,7 +28,7 @@ def depth_to_dict(depth: Depth) -> dict[str, Any]:
     }
 
 
-def message_to_dict(one: Waiting) -> dict[str, Any]:
+def message_to_dict(one: PeekedMessage) -> dict[str, Any]:
     """Return a queued message as a dict."""
     return {
         "id": one.message.id,

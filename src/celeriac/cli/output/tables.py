@@ -13,7 +13,7 @@ from rich.text import Text
 
 from celeriac.app.dead_letters import format_arguments
 from celeriac.cli.invocation import Invocation
-from celeriac.model.message import DeadLetter, Depth, Message, Waiting
+from celeriac.model.message import DeadLetter, Depth, Message, PeekedMessage
 
 _MINUTE_S = 60
 _HOUR_S = 3600
@@ -83,7 +83,7 @@ def shorten(name: str) -> str:
     return name if len(name) <= _NAME_MAX else f"{name[: _NAME_MAX - 3]}..."
 
 
-def show_waiting(display: Display, waiting: Sequence[Waiting]) -> None:
+def show_waiting(display: Display, waiting: Sequence[PeekedMessage]) -> None:
     """Print queued messages in delivery order."""
     rows = table(("id", False), ("task", False), ("state", False), ("prio", True), ("tries", True))
     for one in waiting:
@@ -106,7 +106,7 @@ def _call(message: Message) -> str:
     return f"{message.task}{text}"
 
 
-def _state(one: Waiting, now: float) -> str:
+def _state(one: PeekedMessage, now: float) -> str:
     if one.state == "delayed" and one.due_at is not None:
         return f"due in {format_duration(one.due_at - now)}" if one.due_at > now else "due"
     return {"ready": "ready", "delayed": "delayed", "claimed": "running"}[one.state]

@@ -64,8 +64,8 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput
             continue
         job = InFlightJob(seq, arrival, head, task, task.acks_late is False, release_at=release_at)
         seq += 1
-        if job.once or delivery.unsecured:
-            job.unsecured = not job.once
+        if job.once or delivery.needs_start_record:
+            job.needs_start_record = not job.once
             once += task.limits is None
         if task.limits is not None:
             limited.append(job)
@@ -84,7 +84,7 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput
 
 
 def _learn_once_mixed(state: EngineState, pool: PoolState, first: int) -> None:
-    new = [job.once or job.unsecured for job in pool.backlog if job.seq >= first]
+    new = [job.once or job.needs_start_record for job in pool.backlog if job.seq >= first]
     once = sum(new)
     if once or (new and pool.once_share):
         _learn_once(state, pool, once, len(new), first)
@@ -124,7 +124,7 @@ def _handle_special(
         _unknown(state, arrival, head, now, out)
     else:
         job = InFlightJob(state.take_seq(), arrival, head, task, task.acks_late is False, release_at=release_at)
-        job.unsecured = arrival.delivery.unsecured and not job.once
+        job.needs_start_record = arrival.delivery.needs_start_record and not job.once
         if arrival.delivery.crashes >= state.policy.crash_limit:
             _poison(state, job, now, out)
         elif task.limits is not None:

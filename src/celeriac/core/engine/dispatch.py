@@ -28,7 +28,7 @@ def dispatch_backlog(state: EngineState, pool: PoolState, now: Now, out: StepOut
         while open_ and backlog:
             some_full = False
             for child in open_:
-                if not backlog or (deep and (backlog[0].once or backlog[0].unsecured)):
+                if not backlog or (deep and (backlog[0].once or backlog[0].needs_start_record)):
                     open_ = []
                     break
                 held = backlog.popleft()
@@ -41,7 +41,7 @@ def dispatch_backlog(state: EngineState, pool: PoolState, now: Now, out: StepOut
                 if check_at < child.check_at:  # noqa: PLR1730 - once per job: no call
                     child.check_at = check_at
                 some_full |= len(in_flight) >= (child.depth if deep else child.slots)
-                if held.unsecured or (held.once and not held.acked):
+                if held.needs_start_record or (held.once and not held.acked):
                     _request_confirmation(state, child, held, out)
                     continue
                 job = Job(held.seq, held.arrival, held.final if held.verdict is not None else None)
@@ -64,7 +64,7 @@ def dispatch_to_idle(state: EngineState, child: ChildState, held: InFlightJob, n
     child.blocked = False
     child.check_at = min(child.check_at, now.monotonic + state.policy.overrun_s)
     child.in_flight[held.seq] = held
-    if held.unsecured or (held.once and not held.acked):
+    if held.needs_start_record or (held.once and not held.acked):
         _request_confirmation(state, child, held, out)
     else:
         out.effects.append(RunJobs(child.id, (Job(held.seq, held.arrival),)))
@@ -82,7 +82,7 @@ def _request_confirmation(state: EngineState, child: ChildState, held: InFlightJ
     receipt = held.arrival.delivery.receipt
     assert receipt not in state.confirming, "a message must not await two confirmations"
     state.confirming[receipt] = held
-    if held.unsecured:
+    if held.needs_start_record:
         out.effects.append(SecureDelivery(receipt))
     else:
         out.items.append(SettleItem(receipt, ACK, confirm=True))
@@ -98,7 +98,7 @@ def on_confirmed(state: EngineState, event: Confirmed, now: Now, out: StepOutput
         held = state.confirming.pop(receipt, None)
         if held is None:
             continue
-        held.acked, held.unsecured = held.once, False
+        held.acked, held.needs_start_record = held.once, False
         runs = held.cancel is None and not (state.over if held.acked else state.stopping)
         child = _stop_awaiting(state, held, keep=runs)
         if held.cancel is not None:

@@ -77,7 +77,7 @@ class InFlightJob(Struct, gc=False):
     """Whether the job runs at most once, and so is acknowledged before it starts."""
     acked: bool = False
     """Whether the message is already acknowledged, so that only the result remains to be committed."""
-    unsecured: bool = False
+    needs_start_record: bool = False
     """Whether the message may have crashed a worker. It is secured in the broker once it has a slot, not earlier."""
     confirming: bool = False
     sent_at: float = 0.0
@@ -267,7 +267,7 @@ class PoolState:
         self.is_reserved = False
         """Whether the idle slots are kept for limited jobs whose permits are about to arrive."""
         self.once_share = 0.0
-        """The moving average of the share of arrivals that need an idle slot (at-most-once or unsecured)."""
+        """The moving average of the share of arrivals that need an idle slot (at-most-once or unrecorded)."""
         self.noted_at = -inf
         """When the node last warned that more jobs are waiting than can be replaced."""
 

@@ -19,7 +19,7 @@ from msgspec import Struct
 
 from celeriac.core.workflow.start import Handle, NewId, StartAction, freeze, handle_of, starts
 from celeriac.model.canvas import Chain, Group, Node
-from celeriac.model.plans import Following, PlanBuilder
+from celeriac.model.plans import FollowingSteps, PlanBuilder
 
 
 class Links(Struct, frozen=True):
@@ -29,7 +29,7 @@ class Links(Struct, frozen=True):
     errbacks: tuple[Node, ...] = ()
     next_step: tuple[Node, ...] = ()
     """The next step of the chain. Empty if the task is the last step or not in a chain."""
-    rest: Following | None = None
+    rest: FollowingSteps | None = None
     """The steps after the next one, in reverse order, as they were received."""
     passed: tuple[str, ...] = ()
     """The keys of plan pages that are obsolete once the next step is sent."""
@@ -53,7 +53,7 @@ def after_success(links: Links, value: Any, new_id: NewId, binder: PlanBuilder |
     begun: list[StartAction] = []
     children: list[Handle] = []
 
-    def begin(node: Node, rest: Following | None = None) -> None:
+    def begin(node: Node, rest: FollowingSteps | None = None) -> None:
         frozen = freeze(node, new_id, None, links.reply_to)
         begun.extend(starts(frozen, (value,), rest=rest, binder=binder))
         # The later steps of a chain are reachable from its first step.

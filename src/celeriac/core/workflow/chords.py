@@ -16,7 +16,7 @@ from msgspec import Struct
 from celeriac.core.workflow.start import NewId, StartAction, freeze, starts
 from celeriac.model.canvas import Chain, Chord, Leaf, Node, parts_of
 from celeriac.model.errors import ChordError, DecodeError
-from celeriac.model.plans import Following, PlanBuilder
+from celeriac.model.plans import FollowingSteps, PlanBuilder
 from celeriac.model.states import PROPAGATE_STATES
 
 
@@ -68,7 +68,7 @@ def body_starts(
     results: list[Any],
     new_id: NewId,
     reply_to: str,
-    rest: Following | None,
+    rest: FollowingSteps | None,
     binder: PlanBuilder | None = None,
 ) -> tuple[StartAction, ...]:
     """Return the actions that start a chord's body, followed by `rest`."""

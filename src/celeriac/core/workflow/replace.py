@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from celeriac.core.workflow.build import concatenate, ends_in_group
 from celeriac.core.workflow.start import NewId, StartAction, as_part, freeze, starts
 from celeriac.model.canvas import Leaf, Node, add_error_link, add_link, is_empty, with_tasks
-from celeriac.model.plans import Following, PlanBuilder
+from celeriac.model.plans import FollowingSteps, PlanBuilder
 
 E_EMPTY = "a task cannot be replaced by an empty chain: nothing would give its result; return it instead"
 
@@ -24,7 +24,7 @@ class ReplacedTask(Struct, frozen=True):
     """The number of earlier replacements."""
     callbacks: tuple[Node, ...] = ()
     errbacks: tuple[Node, ...] = ()
-    rest: Following | None = None
+    rest: FollowingSteps | None = None
     """The remaining chain steps in reverse order."""
     place: Mapping[str, Any] = field(default_factory=dict[str, Any])
     """The task's group id, its index in the group, and the body of its chord."""

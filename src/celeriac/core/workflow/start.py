@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from celeriac.core.workflow.build import chain_of, flat_members, flatten, split_chord, strip_empty_group
 from celeriac.model.canvas import Chain, Chord, Group, Leaf, Node, apply_partial, is_empty
-from celeriac.model.plans import Following, PlanBuilder
+from celeriac.model.plans import FollowingSteps, PlanBuilder
 
 NewId = Callable[[], str]
 
@@ -23,7 +23,7 @@ class SendCall(Struct, frozen=True):
     """The action of sending one call."""
 
     leaf: Leaf
-    rest: Following | None = None
+    rest: FollowingSteps | None = None
     """The remaining chain steps in reverse order, or None outside a chain."""
 
 
@@ -158,7 +158,7 @@ def starts(
     args: Sequence[Any] = (),
     kwargs: Mapping[str, Any] | None = None,
     options: Mapping[str, Any] | None = None,
-    rest: Following | None = None,
+    rest: FollowingSteps | None = None,
     binder: PlanBuilder | None = None,
 ) -> Iterator[StartAction]:
     """Yield the actions that start a frozen node.
@@ -192,7 +192,7 @@ def starts(
             yield from starts(part, binder=binder)
 
 
-def _begin_chord(chord: Chord, rest: Following | None, binder: PlanBuilder | None) -> Iterator[StartAction]:
+def _begin_chord(chord: Chord, rest: FollowingSteps | None, binder: PlanBuilder | None) -> Iterator[StartAction]:
     """Start a chord. Every header task carries the body and its successors, and the last to finish sends it."""
     header, body = split_chord(chord)
     members = flat_members(header)
@@ -240,7 +240,7 @@ def _join_of(group_id: str, members: Sequence[Node]) -> BeginChord:
 
 
 def _header_place(
-    join: BeginChord, body: Node, rest: Following | None, first: Node, binder: PlanBuilder | None
+    join: BeginChord, body: Node, rest: FollowingSteps | None, first: Node, binder: PlanBuilder | None
 ) -> dict[str, Any]:
     """Return the options that make a task a part of this chord."""
     if not _is_part(body):
@@ -248,7 +248,7 @@ def _header_place(
     return {"group_id": join.group_id, "chord": _behind_header(body, rest, first, join.size, binder)}
 
 
-def _behind_header(body: Node, rest: Following | None, first: Node, size: int, binder: PlanBuilder | None) -> Any:
+def _behind_header(body: Node, rest: FollowingSteps | None, first: Node, size: int, binder: PlanBuilder | None) -> Any:
     """Return the chord reference for header tasks: the body with its successors, or a bookmark for both."""
     head, *later = chain_of((body,)).steps if isinstance(body, (Chain, Chord)) else (body,)
     behind = (*(rest or ()), *reversed(later))

@@ -17,10 +17,10 @@ from typing import IO, Any
 
 import msgspec
 
-from celeriac.model.chords import Header
+from celeriac.model.chords import ChordHeader
 from celeriac.model.errors import CeleriacError
 from celeriac.model.message import Ack, Message, Receipt, Record, Release, Settlement
-from celeriac.model.ports import Reachable
+from celeriac.model.ports import SupportsReplyQueue
 from celeriac.pools.slot_table import RECORD_BYTES
 from celeriac.testing.conformance.joins import loops
 from celeriac.testing.conformance.kv import loops as kv_loops
@@ -54,7 +54,7 @@ _ARGUMENTS: Mapping[str, Any] = {
     "settle": tuple[list[Settlement]],
     "extend": tuple[list[Receipt], float],
     "write": tuple[list[Record]],
-    "expect": tuple[list[Header]],
+    "register_chords": tuple[list[ChordHeader]],
     "timed_write": tuple[list[Record]],
     "publish_topic": tuple[str, bytes],
     "timed_publish_topic": tuple[str, bytes],
@@ -70,7 +70,7 @@ class _CommandHandler:
         self._output = output
         self._slot_table_fd: int | None = None
         self._own: Mapping[str, Callable[..., object]] = {
-            "join": self._join,
+            "register_owner": self._register_owner,
             "mark": self._mark,
             "churn": self._churn,
             "publish_on": self._publish_on,
@@ -106,19 +106,19 @@ class _CommandHandler:
         """Return this process's reply address, once it can receive results."""
         adapter = self._adapter
         address = str(adapter.address)
-        if isinstance(adapter, Reachable):
-            adapter.reach()
+        if isinstance(adapter, SupportsReplyQueue):
+            adapter.declare_reply_queue()
         return address
 
-    def _join(self, slot_table_bytes: int) -> bool:
-        self._slot_table_fd = self._adapter.join(slot_table_bytes)
+    def _register_owner(self, slot_table_bytes: int) -> bool:
+        self._slot_table_fd = self._adapter.register_owner(slot_table_bytes)
         return self._slot_table_fd is not None
 
     def _mark(self, slot: int, key: int) -> None:
         """Record in the slot table that `slot` runs the message `key`, as a child does before the task body."""
         if self._slot_table_fd is None:
-            raise CeleriacError("this client has no slot table: send it the join command first")
-        offset = int(getattr(self._adapter, "marks_offset", 0)) + RECORD_BYTES * slot
+            raise CeleriacError("this client has no slot table: send it the register_owner command first")
+        offset = int(getattr(self._adapter, "slot_table_offset", 0)) + RECORD_BYTES * slot
         os.pwrite(self._slot_table_fd, struct.pack("=Q", key), offset)
 
     def _churn(self, queues: Sequence[str], idle_s: float) -> list[tuple[str, int]]:

@@ -18,7 +18,7 @@ from typing import Any, Generic, TypeVar, Union
 
 import msgspec
 
-from celeriac.model.message import Delivery, Depth, Receipt, Record, Settled
+from celeriac.model.message import Delivery, Depth, Receipt, Record, SettleResult
 from celeriac.testing.conformance.client_program import HEADER, AdapterSpec, ClientReply
 
 T = TypeVar("T")
@@ -131,7 +131,7 @@ def adapter_path(adapter: Any) -> str:
 
 _REPLY_TYPES: Mapping[str, Any] = {
     "take": list[Delivery],
-    "settle": Settled,
+    "settle": SettleResult,
     "extend": list[Receipt],
     "depth": list[Depth],
     "churn": list[tuple[str, int]],

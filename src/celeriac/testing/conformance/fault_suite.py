@@ -36,7 +36,7 @@ from celeriac.model.errors import (
     BrokerUnavailable,
 )
 from celeriac.model.message import Ack, Delivery, Record, Settlement
-from celeriac.model.ports import Broker, Reachable, Swept, Waiter
+from celeriac.model.ports import Broker, SupportsReplyQueue, SupportsSweep, SupportsWait
 from celeriac.testing.conformance.backend.base import BackendTestBase
 from celeriac.testing.conformance.base import LONG_LEASE_S, LONG_WAIT_S, NEVER_S, StoreTestBase
 from celeriac.testing.conformance.broker.base import BrokerTestBase, ids_of
@@ -274,7 +274,7 @@ class BrokerFaultSuite(FaultTestBase, BrokerTestBase):
 
 def _work_once(broker: Broker, lease_s: float) -> list[Delivery]:
     """Sweep, take and renew, as a worker does."""
-    if isinstance(broker, Swept):
+    if isinstance(broker, SupportsSweep):
         broker.sweep()
     taken = list(broker.take(["q"], 1, 0.0))
     broker.extend([each.receipt for each in taken], lease_s)
@@ -300,8 +300,8 @@ def _working(broker: Broker, lease_s: float, taken: list[Delivery]) -> Iterator[
 
 
 def _reach(backend: object) -> None:
-    if isinstance(backend, Reachable):
-        _retried(backend.reach)
+    if isinstance(backend, SupportsReplyQueue):
+        _retried(backend.declare_reply_queue)
 
 
 class BackendFaultSuite(FaultTestBase, BackendTestBase):
@@ -320,7 +320,9 @@ class BackendFaultSuite(FaultTestBase, BackendTestBase):
         return backend, records
 
     def _assert_arrives(self, backend: Any, name: str) -> None:
-        look = partial(backend.wait, [name], 0.2) if isinstance(backend, Waiter) else partial(backend.read, [name])
+        look = (
+            partial(backend.wait, [name], 0.2) if isinstance(backend, SupportsWait) else partial(backend.read, [name])
+        )
         wait_until(lambda: any(_retried(look)), LONG_WAIT_S * scale(), f"the record {name!r} arrives")
 
     def _assert_outlasts(self, fault: AbstractContextManager[object], error: type[Exception], reset: bool) -> None:
@@ -354,7 +356,7 @@ class BackendFaultSuite(FaultTestBase, BackendTestBase):
         _retried(lambda: backend.write(records("after")))
 
     def test_a_wait_on_a_silent_server_keeps_its_own_timeout(self) -> None:
-        self.needs(isinstance(self.backend, Waiter), "cannot wait")
+        self.needs(isinstance(self.backend, SupportsWait), "cannot wait")
         backend, records = self._connected(timeout_s=NEVER_S)
         with self.silence():
             for _ in range(2):

@@ -1,4 +1,4 @@
-"""The conformance suite for chord stores: backends that implement `Joins`.
+"""The conformance suite for chord stores: backends that implement `ChordStore`.
 
 ::
 

@@ -1,4 +1,4 @@
-"""The conformance suite for key-value stores: backends that implement `Kv` and, optionally, `KvAtomic`.
+"""The conformance suite for key-value stores: backends that implement `KvStore` and, optionally, `AtomicKvStore`.
 
 ::
 
@@ -9,7 +9,7 @@
             return f"mine://localhost/{folder.name}"
 
 The notes in `celeriac.testing.conformance.broker_suite` on facts, time scaling, assertions and levels also apply here. Tests of
-atomic operations are skipped for a backend that implements only `Kv`.
+atomic operations are skipped for a backend that implements only `KvStore`.
 """
 
 from __future__ import annotations

@@ -354,7 +354,7 @@ def _with_body(tasks: Mapping[str, Runnable], message: Message) -> Message:
     """Restore the message body from the blob store, which any task of the app can provide."""
     task = next(iter(tasks.values()), None)
     try:
-        return message if task is None else task.large_bodies().back(message)
+        return message if task is None else task.large_bodies().restore_message(message)
     except BackendUnavailable:  # also a bad certificate or password, which may be renewed
         raise
     except (ImproperlyConfigured, BackendRejected) as error:
@@ -431,7 +431,7 @@ def _conclude_unknown(
     outcome = _outcome_of(final)
     try:
         workflow.end(outcome)
-        workflow.join(outcome)
+        workflow.count_in_chord(outcome)
     except BackendError as error:
         log_tasks.chord_update_failed(fields, error)
         if isinstance(error, BackendUnavailable):
@@ -448,7 +448,7 @@ def _refuse(builder: OutcomeBuilder, error: Exception) -> JobResult:
         try:
             builder.workflow.end(outcome)
             if not isinstance(error, NotImplementedError):  # the result store does not support chords
-                builder.workflow.join(outcome)
+                builder.workflow.count_in_chord(outcome)
         except BackendError as backend_error:
             log_tasks.chord_update_failed(builder.fields, backend_error)
     log_tasks.message_refused(builder.fields, refused)

@@ -278,9 +278,9 @@ class ChildSpec(Struct, frozen=True):
     parent_pid: int
     data_fd: int
     control_fd: int
-    marks_fd: int
-    marks_offset: int
-    marks_bytes: int
+    slot_table_fd: int
+    slot_table_offset: int
+    slot_table_bytes: int
 
 
 class _ExecPayload(Struct, frozen=True):
@@ -291,7 +291,7 @@ class _ExecPayload(Struct, frozen=True):
 def exec_child(config: WorkerConfig, spec: ChildSpec) -> NoReturn:
     """Replace this forked process with a fresh interpreter that runs the child. Never returns."""
     try:
-        for fd in (spec.data_fd, spec.control_fd, spec.marks_fd):
+        for fd in (spec.data_fd, spec.control_fd, spec.slot_table_fd):
             os.set_inheritable(fd, True)
         environment = dict(os.environ)
         environment[_ENVIRONMENT] = msgspec.json.encode(_ExecPayload(spec, config)).decode()
@@ -315,8 +315,8 @@ def run_exec_child(home: WorkerApp) -> int:
     post = spec.post
     tasks = home.load_tasks()  # first, because task modules may connect to the logging signals
     setup_logs(config.log_options(name_in_log(post.pool, post.place), post.place + 1))
-    slot_table = map_slot_table(spec.marks_fd, spec.marks_offset, spec.marks_bytes)
-    os.close(spec.marks_fd)
+    slot_table = map_slot_table(spec.slot_table_fd, spec.slot_table_offset, spec.slot_table_bytes)
+    os.close(spec.slot_table_fd)
     sockets = Sockets(socket.socket(fileno=spec.data_fd), socket.socket(fileno=spec.control_fd))
     run_child(post, spec.parent_pid, sockets, slot_table, tasks, config)
     return 0

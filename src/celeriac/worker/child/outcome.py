@@ -165,7 +165,7 @@ class OutcomeBuilder(Struct, eq=False):
         if replaced.headers:
             token = enter_run(self.run)
             try:
-                retry_backend_call(partial((self.env.counter or self.run.task).expect, replaced.headers))
+                retry_backend_call(partial((self.env.counter or self.run.task).register_chords, replaced.headers))
             except BackendUnavailable as error:
                 log_tasks.chord_update_failed(self.fields, error)
                 if self.policy.acks_late is not False:
@@ -189,7 +189,7 @@ class OutcomeBuilder(Struct, eq=False):
         try:
             if outcome.state != states.SUCCESS:
                 workflow.end(outcome)
-            workflow.join(outcome)
+            workflow.count_in_chord(outcome)
         except BackendError as error:
             log_tasks.chord_update_failed(self.fields, error)
             # A permanent error would recur, and requeueing would rerun the body forever.
@@ -343,7 +343,7 @@ class OutcomeBuilder(Struct, eq=False):
         """Move large payloads to the blob store. If that fails, keep them inline so that the task is not run again."""
         try:
             large = self.run.task.large_bodies()
-            return tuple(map(large.record_away, records)), tuple(large.away(messages))
+            return tuple(map(large.offload_record, records)), tuple(large.offload_messages(messages))
         except (BackendError, ImproperlyConfigured) as error:
             log_tasks.blob_offload_failed(self.fields, error)
             return records, messages

@@ -13,7 +13,7 @@ from celeriac.logs import tasks as log_tasks
 from celeriac.model import states
 from celeriac.model.errors import BackendError, BackendUnavailable, ImproperlyConfigured
 from celeriac.model.message import Ack, Release
-from celeriac.model.ports import KvAtomic
+from celeriac.model.ports import AtomicKvStore
 from celeriac.model.run import JobResult, Runnable
 from celeriac.model.ticks import TICK_HEADER, TickMark
 from celeriac.wire.ipc import JobFrame
@@ -60,7 +60,7 @@ class TickGuard:
         self._task = tasks.get(message.task)
         self._headers = _headers_of(job)
         self._lock = overlap_lock(job)
-        self._held_in: KvAtomic | None = None
+        self._held_in: AtomicKvStore | None = None
 
     def admit(self, conclude: FinalState | None) -> JobResult | FinalState | None:
         """Return None to run the task, a final state to record instead, or the result of a job that is already over.
@@ -103,7 +103,7 @@ class TickGuard:
                 self._held_in.compare_and_set(*self._lock, None, None)
 
 
-def _claim(kv: KvAtomic, key: str, value: bytes, ttl_s: float) -> bool:
+def _claim(kv: AtomicKvStore, key: str, value: bytes, ttl_s: float) -> bool:
     """Set a key unless its value begins with another word, and return whether it has this value now."""
     if kv.add_if_absent(key, value, ttl_s):
         return True

@@ -20,10 +20,9 @@ from celeriac.execution.failures import final_record
 from celeriac.model.entities import Exchange, Queue
 from celeriac.model.errors import CeleriacError
 from celeriac.model.message import Head, Message
-from celeriac.model.ports import Backend, BrokerAdmin, Naming
+from celeriac.model.ports import Backend, BrokerAdmin, SupportsTopology
 from celeriac.model.process_signals import signal_number
 from celeriac.model.run import Runnable
-from celeriac.model.server import Exchanges
 from celeriac.model.states import REVOKED
 from celeriac.wire.protocol2 import decode_head, decode_request
 from celeriac.worker.autoreload import Reloader
@@ -319,7 +318,7 @@ class CommandHandlers:
         if not queue or len(queue) > _QUEUE_CHARS_MAX or not queue.isprintable():
             raise BadArguments(f"add_consumer: queue={queue[:80]!r} is not a valid queue name")
         bound = any(arguments[name] not in {None, "", queue} for name in ("exchange", "routing_key"))
-        if bound and not isinstance(self._broker, Exchanges):
+        if bound and not isinstance(self._broker, SupportsTopology):
             given = arguments["exchange"] or arguments["routing_key"]
             return {"error": f"{_CANNOT}its broker does not support exchange bindings; leave out {given[:80]!r}"}
         if queue not in self.queues and len(self.queues) >= _QUEUES_MAX:
@@ -328,14 +327,16 @@ class CommandHandlers:
             exchange = Exchange(arguments["exchange"] or queue, arguments["exchange_type"] or "direct")
             self._broker.bind_queue(queue, exchange, arguments["routing_key"] or queue)
         if queue not in self.queues:
-            if isinstance(self._broker, Naming):
+            if isinstance(self._broker, SupportsTopology):
                 self._broker.check_queue(queue)
             self._take_from((*self.queues, queue))
         return {"ok": f"add consumer {queue}"}
 
     def _entity(self, queue: str) -> Queue:
         return (
-            self._broker.entity(queue) if isinstance(self._broker, Exchanges) else Queue(queue, Exchange(queue), queue)
+            self._broker.queue_declaration(queue)
+            if isinstance(self._broker, SupportsTopology)
+            else Queue(queue, Exchange(queue), queue)
         )
 
     def _cancel_consumer(self, arguments: Arguments, _snapshot: NodeSnapshot) -> dict[str, str]:

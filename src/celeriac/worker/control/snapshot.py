@@ -17,7 +17,7 @@ from msgspec import Struct
 from celeriac.core.engine.events import Now
 from celeriac.core.engine.state import EngineState, InFlightJob
 from celeriac.model.entities import Exchange, Queue
-from celeriac.model.message import Delivery, Head, Message, Waiting, history_of
+from celeriac.model.message import Delivery, Head, Message, PeekedMessage, history_of
 from celeriac.model.policy import EnginePolicy
 from celeriac.model.urls import parse_url
 
@@ -127,7 +127,7 @@ def _delivery_info(message: Message, redelivered: bool) -> dict[str, Any]:
     }
 
 
-def scheduled_info(waiting: Waiting, head: Head, node: str) -> dict[str, Any]:
+def scheduled_info(waiting: PeekedMessage, head: Head, node: str) -> dict[str, Any]:
     """Format a delayed message for `scheduled`."""
     due_at = waiting.due_at or 0.0
     return {

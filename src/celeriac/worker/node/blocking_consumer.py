@@ -1,4 +1,4 @@
-"""The consumer for brokers that are not `Pollable`, in which a thread blocks in `take` on behalf of the node.
+"""The consumer for brokers that are not `SupportsWakeup`, in which a thread blocks in `take` on behalf of the node.
 
 With only the six basic broker methods, the only way to wait for a message is to claim it. The thread claims one message
 while the node has demand and wakes the node, which takes it along with any others available. A message that arrives
@@ -28,7 +28,7 @@ _END_S = 2.0
 
 
 class PollableAdapter:
-    """An adapter that makes any broker `Pollable` by blocking in `take` on a background thread."""
+    """An adapter that makes any broker `SupportsWakeup` by blocking in `take` on a background thread."""
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
@@ -61,7 +61,7 @@ class PollableAdapter:
                 return got  # these are already claimed; the next call raises the error
             raise
 
-    # ---------------------------------------------------------------- Pollable
+    # ---------------------------------------------------------------- SupportsWakeup
 
     def listen(self, queues: Sequence[str]) -> int | None:
         """Return a descriptor that is readable when a message is buffered. With no queues, stop claiming."""
@@ -73,11 +73,11 @@ class PollableAdapter:
             self._state.notify_all()
         return self._wakeup.fileno() if queues else None
 
-    def heard(self) -> bool:
+    def drain_wakeups(self) -> bool:
         """Drain the descriptor and return whether a notification was pending."""
         return self._wakeup.drain()
 
-    def changed(self) -> bool:
+    def has_changed(self) -> bool:
         """Return whether a message is buffered."""
         return bool(self._buffer)
 
@@ -85,7 +85,7 @@ class PollableAdapter:
         """Return None, because the broker's blocking `take` handles due times."""
         return None
 
-    def ring(self, queue: str) -> None:
+    def wake_listener(self, queue: str) -> None:
         """Do nothing, because the broker itself wakes other blocked consumers."""
 
     def close(self) -> None:
@@ -153,7 +153,7 @@ class PollableAdapter:
 
 
 class BlockingConsumer(BrokerConsumer):
-    """A consumer for a broker that is not `Pollable`."""
+    """A consumer for a broker that is not `SupportsWakeup`."""
 
     def __init__(
         self,
@@ -175,7 +175,7 @@ class BlockingConsumer(BrokerConsumer):
     def step(self) -> list[ConsumerEvent]:
         """Commit pending settlements, take the wanted messages, and return the resulting events."""
         # Claiming in the commit would overtake the messages that the thread has already buffered.
-        self._claims_in_commit = self._committer.claims and not self._taker.changed()
+        self._claims_in_commit = self._committer.claims and not self._taker.has_changed()
         news = super().step()
         self._taker.set_demand(self._want)
         return news

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 
-from celeriac.model.chords import BatchJoins, Part
+from celeriac.model.chords import BatchChordStore, HeaderResult
 from celeriac.model.errors import BackendError, BackendUnavailable
 from celeriac.model.history import Cause
 from celeriac.model.message import Receipt, Release, Settlement
@@ -21,15 +21,15 @@ class ChordTally:
         report: Logs a text under a stable identifier.
     """
 
-    def __init__(self, store: BatchJoins, report: Callable[[str, str], object]) -> None:
+    def __init__(self, store: BatchChordStore, report: Callable[[str, str], object]) -> None:
         self._store = store
         self._report = report
         self.is_due = False
         """Whether `before_commit` has anything to do."""
-        self._uncounted: dict[str, list[tuple[Receipt | None, Part]]] = {}
+        self._uncounted: dict[str, list[tuple[Receipt | None, HeaderResult]]] = {}
         self._refused: set[Receipt | None] = set()
 
-    def add(self, receipt: Receipt | None, part: Part) -> None:
+    def add(self, receipt: Receipt | None, part: HeaderResult) -> None:
         """Queue the result of the delivery with this receipt."""
         self._uncounted.setdefault(part.group_id, []).append((receipt, part))
         self.is_due = True

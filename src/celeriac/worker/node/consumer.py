@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from celeriac.core.engine.effects import FinalState
 from celeriac.logs import tasks
-from celeriac.model.chords import BatchJoins
+from celeriac.model.chords import BatchChordStore
 from celeriac.model.errors import (
     BackendRejected,
     BrokerMisconfigured,
@@ -29,9 +29,20 @@ from celeriac.model.errors import (
     SchemaTooNew,
 )
 from celeriac.model.history import Cause
-from celeriac.model.message import Ack, Bury, Claim, Delivery, Message, Receipt, Record, Release, Settled, Settlement
-from celeriac.model.ports import Backend, Broker, Clock, Kv
-from celeriac.model.server import Deduplicating, Fenced, Rearming, Securing
+from celeriac.model.message import (
+    Ack,
+    Bury,
+    Claim,
+    Delivery,
+    Message,
+    Receipt,
+    Record,
+    Release,
+    Settlement,
+    SettleResult,
+)
+from celeriac.model.ports import Backend, Broker, Clock, KvStore
+from celeriac.model.server import SupportsFencing, SupportsRearm, SupportsRedeliveryGuard
 from celeriac.model.states import FAILURE, READY_STATES, SUCCESS
 from celeriac.runtime.backoff import Backoff
 from celeriac.worker.health import ConsumerStatus
@@ -65,7 +76,7 @@ class ErrorReporter(Protocol):
 class Commit(Struct, frozen=True, gc=False):
     """The result of committing a batch of settlements."""
 
-    settled: Settled
+    settled: SettleResult
     left: tuple[Settlement, ...] = ()
     """Settlements that were not committed and must be retried."""
     error: Exception | None = None
@@ -121,12 +132,12 @@ class Committer:
         self._backend = backend
         self._report = report
         facts = broker.facts
-        self._fenced = broker if isinstance(broker, Fenced) and not facts.atomic_commit else None
+        self._fenced = broker if isinstance(broker, SupportsFencing) and not facts.atomic_commit else None
         self._one_step = facts.atomic_commit and (backend is None or backend.facts.store_id == facts.store_id)
         self._sends_with_ack = facts.atomic_commit or facts.atomic_follow_ups
-        self._deduplicating = broker if isinstance(broker, Deduplicating) else None
+        self._deduplicating = broker if isinstance(broker, SupportsRedeliveryGuard) else None
         store: object = backend
-        self.chords = ChordTally(store, report) if isinstance(store, BatchJoins) else None
+        self.chords = ChordTally(store, report) if isinstance(store, BatchChordStore) else None
         self.claims = facts.claims_in_settle
         self.pushes = facts.lease == "connection"
         self._published: dict[int, tuple[Settlement, Sequence[Message]]] = {}
@@ -156,12 +167,12 @@ class Committer:
             self._forget(passing, settled)
         return Commit(settled)
 
-    def _forget(self, passing: Sequence[Settlement], settled: Settled) -> None:
+    def _forget(self, passing: Sequence[Settlement], settled: SettleResult) -> None:
         """Delete the `passed` keys of acknowledged settlements. If this fails or never runs, the keys expire."""
         acked = [one for one in passing if type(one.verdict) is Ack and one.receipt not in settled.stale]
         keys = [key for one in acked for key in one.passed]
         store: object = self._backend
-        if keys and isinstance(store, Kv):
+        if keys and isinstance(store, KvStore):
             with suppress(*UNAVAILABLE_ERRORS):
                 store.delete_many(keys)
 
@@ -175,19 +186,21 @@ class Committer:
                 done = self.commit((settlement,), None)
             except UNAVAILABLE_ERRORS as exc:
                 # Report the progress so far. A committed settlement would look stale if it were retried.
-                return Commit(Settled(tuple(stale)), (*refused, *settlements[at:]), exc, is_unavailable=True)
+                return Commit(SettleResult(tuple(stale)), (*refused, *settlements[at:]), exc, is_unavailable=True)
             if done.is_unavailable:
-                return replace(done, settled=Settled(tuple(stale)), left=(*refused, *done.left, *settlements[at + 1 :]))
+                return replace(
+                    done, settled=SettleResult(tuple(stale)), left=(*refused, *done.left, *settlements[at + 1 :])
+                )
             stale.extend(done.settled.stale)
             refused.extend(done.left)
             error = done.error or error
         try:
             deliveries = () if claim is None else self._broker.settle((), claim).deliveries
         except UNAVAILABLE_ERRORS as exc:
-            return Commit(Settled(tuple(stale)), tuple(refused), exc, is_unavailable=True)
-        return Commit(Settled(tuple(stale), deliveries), tuple(refused), error)
+            return Commit(SettleResult(tuple(stale)), tuple(refused), exc, is_unavailable=True)
+        return Commit(SettleResult(tuple(stale), deliveries), tuple(refused), error)
 
-    def _in_order(self, settlements: Sequence[Settlement], claim: Claim | None) -> Settled:
+    def _in_order(self, settlements: Sequence[Settlement], claim: Claim | None) -> SettleResult:
         """Commit in several steps, of which the acknowledgement is the last."""
         lost = self._lost(settlements)
         if lost:
@@ -218,7 +231,7 @@ class Committer:
         settled = self._broker.settle(bare, claim)
         for settlement in settlements:
             self._published.pop(id(settlement), None)
-        return Settled((*lost, *settled.stale), settled.deliveries) if lost else settled
+        return SettleResult((*lost, *settled.stale), settled.deliveries) if lost else settled
 
     def _write(self, records: Sequence[Record]) -> None:
         if records and self._backend is not None:
@@ -243,19 +256,19 @@ class Committer:
                 self._report("settlement_refused", f"{label}: {final.args[0]}")
             if needs_child and self.conclude is not None:
                 if self.conclude(settlement, final):
-                    return Commit(Settled())
+                    return Commit(SettleResult())
                 verdict = Release(cause=Cause.NOT_STORED)
             elif isinstance(verdict, Ack):
                 verdict = Bury(final.args[0])
         if receipt is None:
-            return Commit(Settled())
+            return Commit(SettleResult())
         bare = Settlement(receipt, verdict, head=head)
         try:
             return Commit(self._broker.settle([bare]))
         except BrokerRejected as still:
-            return Commit(Settled(), (bare if has_payload else settlement,), still)
+            return Commit(SettleResult(), (bare if has_payload else settlement,), still)
         except UNAVAILABLE_ERRORS as away:
-            return Commit(Settled(), (bare,), away, is_unavailable=True)
+            return Commit(SettleResult(), (bare,), away, is_unavailable=True)
 
     def _commit_parts(self, settlement: Settlement) -> tuple[FinalState | None, bool]:
         """Write each record and publish each follow-up by itself.
@@ -293,11 +306,11 @@ class Committer:
         fenced = self._fenced
         if fenced is None or not any(one.records or one.follow_ups for one in settlements):
             return ()
-        return tuple(fenced.stale([one.receipt for one in settlements if one.receipt is not None]))
+        return tuple(fenced.stale_receipts([one.receipt for one in settlements if one.receipt is not None]))
 
 
 class BrokerConsumer:
-    """A consumer for a `Pollable` broker. It runs entirely on the node's main thread.
+    """A consumer for a `SupportsWakeup` broker. It runs entirely on the node's main thread.
 
     Args:
         selector: The node's selector. The broker's wakeup descriptor is registered with ``data=("wakeup", 0)``.
@@ -313,8 +326,8 @@ class BrokerConsumer:
         report: ErrorReporter,
     ) -> None:
         self._broker = broker
-        self._securing = broker if isinstance(broker, Securing) else None
-        self.rearming = broker if isinstance(broker, Rearming) else None
+        self._securing = broker if isinstance(broker, SupportsRedeliveryGuard) else None
+        self.rearming = broker if isinstance(broker, SupportsRearm) else None
         self._committer = committer
         self.chords = committer.chords
         self._claims_in_commit = committer.claims
@@ -327,7 +340,7 @@ class BrokerConsumer:
         """Settlements that the store rejects. Their messages stay leased."""
         self._rejected_retry_at = inf
         self._confirm: set[Receipt] = set()
-        self.unsecured: list[Receipt] = []
+        self.pending_start_records: list[Receipt] = []
         """Receipts of jobs that wait in their slots for `secured`."""
         self._want = 0
         self._take_max = sys.maxsize
@@ -388,16 +401,16 @@ class BrokerConsumer:
         self._confirm.update(confirm)
         self.due_at = self._retry_at
 
-    def secure(self, receipt: Receipt) -> None:
+    def record_start(self, receipt: Receipt) -> None:
         """Queue a receipt to be secured after the next step."""
-        self.unsecured.append(receipt)
+        self.pending_start_records.append(receipt)
         self.due_at = self._retry_at
 
     def secured(self) -> Committed:
-        """Secure all receipts in `unsecured`, and return which of them may run."""
-        asked, self.unsecured = self.unsecured, []
-        broker: Securing = self._broker
-        stale = tuple(broker.secure(asked))
+        """Record the start of all `pending_start_records`, and return which of them may run."""
+        asked, self.pending_start_records = self.pending_start_records, []
+        broker: SupportsRedeliveryGuard = self._broker
+        stale = tuple(broker.record_start(asked))
         return Committed(tuple(receipt for receipt in asked if receipt not in stale), stale)
 
     def drop_confirmable(self) -> None:
@@ -422,7 +435,7 @@ class BrokerConsumer:
 
     def on_wakeup(self) -> None:
         """Handle a readable wakeup descriptor."""
-        if not self._broker.heard():
+        if not self._broker.drain_wakeups():
             return
         self._drained = False
         self.due_at = self._retry_at
@@ -431,7 +444,7 @@ class BrokerConsumer:
             if self._listening:
                 self._listen(False)
             for queue in self._queues:
-                self._broker.ring(queue)
+                self._broker.wake_listener(queue)
 
     def step(self) -> list[ConsumerEvent]:
         """Commit pending settlements, take the wanted messages, and return the resulting events.
@@ -509,7 +522,7 @@ class BrokerConsumer:
         done = tuple(r for r in self._confirm if r not in stale and r not in left)
         self._confirm = {r for r in self._confirm if r in left}
         if done and self._securing is not None:
-            self._securing.flush()
+            self._securing.flush_acks()
         return Committed(done, stale)
 
     def _keep_uncommitted(self, commit: Commit, error: Exception, now: float) -> bool:
@@ -530,7 +543,7 @@ class BrokerConsumer:
     def _is_worth_a_take(self, now: float) -> bool:
         """Return whether anything changed or became due without a wakeup. May raise one of `UNAVAILABLE_ERRORS`."""
         due_at = self._broker.next_due_at(self._queues)
-        changed = self._broker.changed()
+        changed = self._broker.has_changed()
         wall = self._clock.wall()
         if changed or (due_at is not None and due_at <= wall):
             return True

@@ -31,7 +31,7 @@ from celeriac.logs.errors import log_server_error
 from celeriac.model.errors import SchemaTooNew
 from celeriac.model.message import Delivery, Head, Receipt, Record, Release, Settlement, history_of
 from celeriac.model.policy import TaskPolicy
-from celeriac.model.ports import Backend, Clock, Pollable
+from celeriac.model.ports import Backend, Clock, SupportsWakeup
 from celeriac.pools.pool import HostedPool
 from celeriac.pools.spawner import Exited, Spawned
 from celeriac.wire.ipc import (
@@ -131,7 +131,7 @@ class Node:
         self._received = log_tasks.ReceivedTracker()
         self._mailbox = Mailbox()
         consumer_class: Callable[..., BrokerConsumer] = (
-            BrokerConsumer if isinstance(broker, Pollable) else BlockingConsumer
+            BrokerConsumer if isinstance(broker, SupportsWakeup) else BlockingConsumer
         )
         committer = Committer(self._broker, backend, log_server_error)
         committer.conclude, committer.encode_failure = self._conclude_refused, self._encode_failure
@@ -289,7 +289,7 @@ class Node:
                 results = consumer.step()
                 if self._refused:
                     events, self._refused = self._refused, []
-                if consumer.unsecured:
+                if consumer.pending_start_records:
                     # Secure after the commit, so that finished jobs are not charged a crash if one of these kills the
                     # node.
                     results.append(consumer.secured())
@@ -326,7 +326,7 @@ class Node:
 
     def _poll_started(self) -> list[ev.Event]:
         """Poll the slot table for jobs that have started. Children do not report starts."""
-        seen = self._pool.begun()
+        seen = self._pool.newly_started()
         if self._task_events is not None:
             self._task_events.on_started(seen)
         if self._notifies is not None and self._notifies.hooked and seen:
@@ -524,7 +524,7 @@ class Node:
                 self._notifies.on_interrupted(self._state, effect)
             self._pool.interrupt(effect.child, effect.seq, effect.how, effect.signal)
         elif isinstance(effect, fx.SecureDelivery):
-            self._consumer.secure(effect.receipt)
+            self._consumer.record_start(effect.receipt)
         elif isinstance(effect, (fx.RequestPermits, fx.ReleasePermits)):
             assert self._permits is not None, "a node that runs limited tasks needs set_state_store"
             self._permits.submit(effect)

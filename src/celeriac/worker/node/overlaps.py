@@ -17,7 +17,7 @@ from msgspec import Struct
 
 from celeriac.core.engine.state import EngineState
 from celeriac.model.errors import BackendError, ImproperlyConfigured
-from celeriac.model.ports import Backend, KvAtomic
+from celeriac.model.ports import AtomicKvStore, Backend
 from celeriac.wire.ipc import JobFrame
 from celeriac.worker.child.ticks import OVERLAP_LEASE_S, overlap_lock
 
@@ -88,10 +88,10 @@ class OverlapKeeper:
         )
         hold.may_have_lapsed = False
 
-    def _kv(self) -> KvAtomic:
+    def _kv(self) -> AtomicKvStore:
         if self._store is None:
             store = self._make_store("periodic tasks")
             store.open()
             self._store = store
-        kv: KvAtomic = self._store
+        kv: AtomicKvStore = self._store
         return kv

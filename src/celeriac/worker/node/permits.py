@@ -24,7 +24,7 @@ from celeriac.model.blobs import BLOB
 from celeriac.model.ids import new_id
 from celeriac.model.message import Message
 from celeriac.model.policy import TaskLimits
-from celeriac.model.ports import Clock, KvAtomic
+from celeriac.model.ports import AtomicKvStore, Clock
 from celeriac.model.run import Runnable
 from celeriac.runtime.throttle import LogOnce
 from celeriac.wire.protocol2 import decode_request
@@ -70,9 +70,9 @@ class LimitKeys:
 
 
 class PermitStore:
-    """One node's access to the cluster-wide limits. Not thread-safe; methods raise the errors of `KvAtomic`."""
+    """One node's access to the cluster-wide limits. Not thread-safe; methods raise the errors of `AtomicKvStore`."""
 
-    def __init__(self, kv: KvAtomic, lease_s: float, clock: Clock) -> None:
+    def __init__(self, kv: AtomicKvStore, lease_s: float, clock: Clock) -> None:
         self._kv = kv
         self._lease_s = lease_s
         self._clock = clock

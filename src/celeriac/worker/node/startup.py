@@ -8,8 +8,8 @@ from collections.abc import Callable, Collection
 from typing import Any, TypeVar
 
 from celeriac.model.errors import BrokerRejected, LoginRefused, OperationalError, SchemaTooNew
-from celeriac.model.ports import Backend, Broker, BrokerAdmin, Naming, Nodes, Noticed
-from celeriac.model.server import Parks
+from celeriac.model.ports import Backend, Broker, BrokerAdmin, SupportsLiveness, SupportsNotices, SupportsTopology
+from celeriac.model.server import SupportsParkedHint
 from celeriac.runtime.backoff import Backoff
 
 T = TypeVar("T")
@@ -52,12 +52,12 @@ def slot_table_descriptor(broker: Any, size: int) -> tuple[int, int] | None:
 
     Other nodes can read that table after this one dies. Return None if the broker does not provide one.
     """
-    if not isinstance(broker, Nodes):
+    if not isinstance(broker, SupportsLiveness):
         return None
-    fd = broker.join(size)
+    fd = broker.register_owner(size)
     if fd is None:
         return None
-    return fd, int(getattr(broker, "marks_offset", 0))
+    return fd, int(getattr(broker, "slot_table_offset", 0))
 
 
 def log_broker_notices(broker: Any, queues: Collection[str]) -> None:
@@ -66,10 +66,10 @@ def log_broker_notices(broker: Any, queues: Collection[str]) -> None:
     Raises:
         OperationalError: The broker is unavailable.
     """
-    if isinstance(broker, Noticed):
+    if isinstance(broker, SupportsNotices):
         for notice in broker.notices():
             log.warning("%s", notice, extra={"action": "broker_notice"})
-    if isinstance(broker, Naming):
+    if isinstance(broker, SupportsTopology):
         for queue in queues:
             try:
                 broker.check_queue(queue)
@@ -83,7 +83,7 @@ def revive_known(broker: Any, tasks: Collection[str]) -> None:
     Raises:
         OperationalError: The broker is unavailable.
     """
-    if not isinstance(broker, BrokerAdmin) or (isinstance(broker, Parks) and not broker.may_have_parked()):
+    if not isinstance(broker, BrokerAdmin) or (isinstance(broker, SupportsParkedHint) and not broker.may_have_parked()):
         return
     revived = broker.revive(parked_tasks=tuple(tasks))
     if revived:

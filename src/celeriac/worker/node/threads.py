@@ -19,7 +19,7 @@ from celeriac.control.messages import MalformedMessage, Request, control_topic, 
 from celeriac.core.engine.events import LeaseLost, TasksCancelled
 from celeriac.model.errors import SchemaTooNew
 from celeriac.model.message import Receipt
-from celeriac.model.ports import Clock, Nodes, Running, Subscription, Swept
+from celeriac.model.ports import Clock, Subscription, SupportsLiveness, SupportsRunTracking, SupportsSweep
 from celeriac.model.process_signals import signal_number
 from celeriac.runtime.backoff import Backoff
 from celeriac.runtime.throttle import LogOnce
@@ -104,9 +104,9 @@ class LeaseRenewer(threading.Thread):
         self._clock = clock
         self._report = LogOnce(report)
         self._stopping = threading.Event()
-        self._is_node = isinstance(broker, Nodes)
-        self._is_swept = isinstance(broker, Swept)
-        self._reports_running = isinstance(broker, Running)
+        self._is_node = isinstance(broker, SupportsLiveness)
+        self._is_swept = isinstance(broker, SupportsSweep)
+        self._reports_running = isinstance(broker, SupportsRunTracking)
         self._reported: tuple[int, ...] = ()
         self._sweep_at = self._unpark_at = 0.0
         self._unpark_backoff = Backoff(2 * _SWEEP_S, _UNPARK_MAX_S)
@@ -150,7 +150,7 @@ class LeaseRenewer(threading.Thread):
                 "node_stalled", "the node's main thread is stuck; ending the node so that its tasks are redelivered"
             )
             self.give_up()
-        if self._is_node and not self._broker.is_joined():
+        if self._is_node and not self._broker.is_registered():
             self._report(
                 "node_displaced",
                 "the file that marks this node as alive was removed or replaced; a new node takes over",
@@ -172,7 +172,7 @@ class LeaseRenewer(threading.Thread):
         if running == self._reported:
             return
         try:
-            self._broker.note_running(running)
+            self._broker.report_running(running)
         except UNAVAILABLE_ERRORS as exc:
             self._report("running_not_told", f"could not report the running tasks to the broker, trying again: {exc}")
         else:

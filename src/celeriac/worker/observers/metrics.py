@@ -12,7 +12,7 @@ from celeriac.core.engine.effects import SettleItem
 from celeriac.core.engine.state import EngineState, InFlightJob
 from celeriac.model.errors import DecodeError
 from celeriac.model.ids import created_at
-from celeriac.model.message import Depth, Head, Message, Waiting, history_of
+from celeriac.model.message import Depth, Head, Message, PeekedMessage, history_of
 from celeriac.model.states import FAILURE, RETRY
 from celeriac.wire.ipc import DoneFrame
 from celeriac.wire.protocol2 import decode_head
@@ -92,7 +92,7 @@ class WorkerMetrics:
     def _count(self, task: str, state: str) -> None:
         self._outcomes.labels(task if task in self._tasks else "unregistered", state).inc()
 
-    def note_fronts(self, fronts: Mapping[str, Sequence[Waiting]]) -> None:
+    def note_fronts(self, fronts: Mapping[str, Sequence[PeekedMessage]]) -> None:
         """Remember the first ready messages of each queue. One without a known time is aged from now on."""
         now, found = time.time(), {}
         for queue, views in fronts.items():
@@ -119,7 +119,7 @@ class WorkerMetrics:
         return generate_latest(self._registry)
 
 
-def _since(view: Waiting, now: float) -> float:
+def _since(view: PeekedMessage, now: float) -> float:
     with suppress(DecodeError):  # the node reports a malformed message when it arrives
         return ready_at(view.message, decode_head(view.message, ("json",))) or now
     return now

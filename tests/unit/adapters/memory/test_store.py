@@ -12,8 +12,8 @@ from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.model.clock import ManualClock
 from celeriac.model.errors import BackendUnavailable, BrokerRejected, BrokerUnavailable
-from celeriac.model.message import Ack, Bury, Claim, Message, Record, Release, Settled, Settlement
-from celeriac.model.ports import Backend, Broker, BrokerAdmin, Bus, Waiter
+from celeriac.model.message import Ack, Bury, Claim, Message, Record, Release, Settlement, SettleResult
+from celeriac.model.ports import Backend, Broker, BrokerAdmin, Bus, SupportsWait
 
 
 def message(task_id: str, **fields: object) -> Message:
@@ -50,7 +50,7 @@ def test_the_classes_have_all_methods_of_their_ports(broker: MemoryBroker, backe
     assert isinstance(broker, BrokerAdmin)
     assert isinstance(broker, Bus)
     assert isinstance(backend, Backend)
-    assert isinstance(backend, Waiter)
+    assert isinstance(backend, SupportsWait)
 
 
 def test_brokers_of_one_name_share_their_queues(broker: MemoryBroker, url: str) -> None:
@@ -94,7 +94,7 @@ def test_a_stale_settlement_is_dropped_whole(broker: MemoryBroker, backend: Memo
     clock.advance(7)
     (again,) = broker.take(["q"], 1, 0)
     late = Settlement(held.receipt, Ack(), (Record("a", "SUCCESS", b"1"),), (message("next"),))
-    assert broker.settle([late], Claim(("q",), 9)) == Settled((held.receipt,), ())
+    assert broker.settle([late], Claim(("q",), 9)) == SettleResult((held.receipt,), ())
     assert backend.read(["a"]) == [None]
     assert broker.settle([Settlement(again.receipt, Ack())]).stale == ()
 

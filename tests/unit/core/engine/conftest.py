@@ -56,11 +56,13 @@ class Desk:
     def up(self, *children, slots=1):
         return self.step(*(ChildUp(child, slots) for child in children or (1,)))
 
-    def arrival(self, task="late", crashes=0, cancelled=False, decode_error=None, unsecured=False, **head):
+    def arrival(self, task="late", crashes=0, cancelled=False, decode_error=None, needs_start_record=False, **head):
         self.keys += 1
         name = f"id{self.keys}"
         message = Message(name, task, "q", b"{}", b"", reply_to="me")
-        delivery = Delivery(message, Receipt(self.keys, 1), crashes, cancelled=cancelled, unsecured=unsecured)
+        delivery = Delivery(
+            message, Receipt(self.keys, 1), crashes, cancelled=cancelled, needs_start_record=needs_start_record
+        )
         return Arrival(delivery, None if decode_error else Head(name, task, **head), decode_error)
 
     def deliver(self, *tasks, **options):

@@ -67,7 +67,7 @@ def test_every_claim_is_in_one_place_and_settled_once(desk, history, multiplier)
         if isinstance(happening, tuple) and happening[0] == "wait":
             node.tick(happening[1])
         elif isinstance(happening, tuple):
-            arrivals = tuple(node.arrival(task, unsecured=happening[2]) for task in happening[1])
+            arrivals = tuple(node.arrival(task, needs_start_record=happening[2]) for task in happening[1])
             delivered.update(arrival.delivery.receipt for arrival in arrivals)
             node.step(Delivered(arrivals))
         else:

@@ -11,7 +11,7 @@ from celeriac.model.message import Ack, Release
 def test_it_runs_when_it_is_secured_and_is_acknowledged_after_its_run(desk, crashes):
     node = desk()
     node.up()
-    assert not node.deliver("late", unsecured=True, crashes=crashes)
+    assert not node.deliver("late", needs_start_record=True, crashes=crashes)
     (asked,) = node.of(SecureDelivery)
     assert not node.items()
     node.step(Confirmed((asked.receipt,), ()))
@@ -23,7 +23,7 @@ def test_it_runs_when_it_is_secured_and_is_acknowledged_after_its_run(desk, cras
 def test_what_is_only_reserved_is_not_secured(desk):
     node = desk(prefetch_multiplier=8)
     node.up()
-    node.deliver("late", "late", "late", unsecured=True)
+    node.deliver("late", "late", "late", needs_start_record=True)
     for _ in range(3):
         (asked,) = node.of(SecureDelivery)
         node.step(Confirmed((asked.receipt,), ()))
@@ -36,7 +36,7 @@ def test_what_is_only_reserved_is_not_secured(desk):
 def test_what_is_found_to_be_another_s_does_not_run(desk):
     node = desk()
     node.up()
-    node.deliver("late", unsecured=True)
+    node.deliver("late", needs_start_record=True)
     node.step(Confirmed((), (node.of(SecureDelivery)[0].receipt,)))
     assert not node.jobs()
     assert node.state.idle()
@@ -48,7 +48,7 @@ def test_what_is_found_to_be_another_s_does_not_run(desk):
 def test_what_loses_its_slot_meanwhile_goes_back_without_a_crash(desk, meanwhile):
     node = desk()
     node.up()
-    node.deliver("late", unsecured=True)
+    node.deliver("late", needs_start_record=True)
     (asked,) = node.of(SecureDelivery)
     node.step(meanwhile, Confirmed((asked.receipt,), ()))
     assert not node.jobs()
@@ -58,6 +58,6 @@ def test_what_loses_its_slot_meanwhile_goes_back_without_a_crash(desk, meanwhile
 def test_what_runs_at_most_once_needs_no_count(desk):
     node = desk()
     node.up()
-    node.deliver("once", unsecured=True)
+    node.deliver("once", needs_start_record=True)
     assert not node.of(SecureDelivery)
     assert node.item().confirm

@@ -21,7 +21,7 @@ SCALE = float(os.environ.get("CELERIAC_TEST_SCALE", "1"))
 
 
 class Air:
-    """A bus that only carries; while `away` it fails."""
+    """A bus that only carries; while `offload_messages` it fails."""
 
     def __init__(self) -> None:
         self.letters: list[tuple[str, bytes]] = []

@@ -13,7 +13,7 @@ from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.model.clock import SystemClock
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Ack, Message, Settlement
-from celeriac.model.ports import Broker, Pollable
+from celeriac.model.ports import Broker, SupportsWakeup
 from celeriac.worker.node.blocking_consumer import BlockingConsumer, PollableAdapter
 from celeriac.worker.node.consumer import Arrived, Committer
 from celeriac.worker.node.threads import Mailbox
@@ -97,8 +97,8 @@ def claimed(broker):
 
 def test_it_needs_no_more_than_a_broker(broker):
     assert isinstance(broker, Broker)
-    assert not isinstance(broker, Pollable)
-    assert isinstance(PollableAdapter(broker), Pollable)
+    assert not isinstance(broker, SupportsWakeup)
+    assert isinstance(PollableAdapter(broker), SupportsWakeup)
 
 
 def test_what_is_there_comes_at_once_and_what_is_published_later_rings(broker, link):
@@ -209,10 +209,10 @@ def test_what_the_thread_has_claimed_arrives_with_a_commit_that_could_claim_itse
     (ended,) = broker.take(["q"], 1, 0.0)
     link.want(2)
     assert link.step() == []
-    assert not link._taker.changed()
+    assert not link._taker.has_changed()
     broker.publish([Message("rung for", "t", "q", b"{}", b"[]")])
     assert link.selector.select(30)
     link.on_wakeup()
-    assert link._taker.changed()
+    assert link._taker.has_changed()
     link.settle([Settlement(ended.receipt, Ack())], [])
     assert [each.message.id for news in link.step() for each in news.deliveries] == ["rung for"]

@@ -25,7 +25,11 @@ class Picky:
         self.open, self.close, self.publish = self._inner.open, self._inner.close, self._inner.publish
         self.take, self.depth = self._inner.take, self._inner.depth
         self.is_deaf = False
-        self.heard, self.changed, self.ring = self._inner.heard, self._inner.changed, self._inner.ring
+        self.drain_wakeups, self.has_changed, self.wake_listener = (
+            self._inner.drain_wakeups,
+            self._inner.has_changed,
+            self._inner.wake_listener,
+        )
         self.next_due_at = self._inner.next_due_at
 
     def listen(self, queues):
@@ -181,7 +185,7 @@ def test_what_is_kept_is_not_told_as_done_when_something_else_is(broker, link, h
 def test_who_got_all_that_he_wished_for_finds_more_though_nothing_changed_since(broker, link):
     # As where senders cannot ring, and what a node does itself is no change.
     changes = [True]
-    broker.changed = lambda: bool(changes and changes.pop())
+    broker.has_changed = lambda: bool(changes and changes.pop())
     link.want(1)
     # Once more after it began to listen.
     assert not link.step()
@@ -220,7 +224,7 @@ class Fencing(Picky):
         super().__init__(name)
         self.lost = set()
 
-    def stale(self, receipts):
+    def stale_receipts(self, receipts):
         return [receipt for receipt in receipts if receipt in self.lost]
 
 

@@ -110,7 +110,7 @@ _UNSECURED_S = 5.0
 class NodeConsumer:
     """The consuming state of a listening worker node.
 
-    `listen`, `heard`, `take` and `secure` run on the node's thread. The other methods may run on any thread.
+    `listen`, `drain_wakeups`, `take` and `record_start` run on the node's thread. The other methods may run on any thread.
     """
 
     def __init__(
@@ -174,7 +174,7 @@ class NodeConsumer:
         feeds = self._push.feeds
         return not any(queue in feeds and feeds[queue].consumer is not None for queue in self.queues)
 
-    def heard(self) -> bool:
+    def drain_wakeups(self) -> bool:
         """Read pending input and return whether `take` should be called."""
         with suppress(*STORE_ERRORS):
             self._connection.poll_events(0.0, is_reader=True)
@@ -222,7 +222,7 @@ class NodeConsumer:
             if not self.is_listening:
                 self._idle_at = time.monotonic()
 
-    def secure(self, suspects: Sequence[UnackedDelivery]) -> None:
+    def record_start(self, suspects: Sequence[UnackedDelivery]) -> None:
         """Mark suspects as running on the server.
 
         If the server accepts no copies they run unsecured, because draining the queues is what ends a resource alarm.
@@ -231,7 +231,7 @@ class NodeConsumer:
             return
         has_reader, self._connection.has_reader = self._connection.has_reader, False
         try:
-            self._relay.secure(suspects)
+            self._relay.record_start(suspects)
             self._push.flush_acks()
         except (OperationalError, ImproperlyConfigured) as exc:
             if self._connection.is_open:
@@ -245,7 +245,7 @@ class NodeConsumer:
 
     # ---------------------------------------------------------------- the lease renewer's thread
 
-    def note_running(self, keys: Sequence[int]) -> None:
+    def report_running(self, keys: Sequence[int]) -> None:
         """Record that exactly these deliveries are running. Raises a store error.
 
         Those in a hold queue or older than `running_s` are marked as running on the server, and stopped ones are

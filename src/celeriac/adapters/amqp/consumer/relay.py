@@ -162,7 +162,7 @@ class HoldRelay:
 
     # ---------------------------------------------------------------- relays
 
-    def secure(self, suspects: Sequence[UnackedDelivery]) -> None:
+    def record_start(self, suspects: Sequence[UnackedDelivery]) -> None:
         """Copy suspects to the hold queue, marked as running, and wait for the copies where possible. Raises
         a store error.
 

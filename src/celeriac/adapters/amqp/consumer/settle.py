@@ -21,7 +21,7 @@ from celeriac.adapters.amqp.topology import DelaysRefused
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreRejected
 from celeriac.model.errors import BackendUnavailable, BrokerUnavailable
 from celeriac.model.history import after
-from celeriac.model.message import Ack, Bury, Receipt, Release, Settled, Settlement, Verdict
+from celeriac.model.message import Ack, Bury, Receipt, Release, Settlement, SettleResult, Verdict
 
 log = logging.getLogger("celeriac.amqp")
 
@@ -39,7 +39,7 @@ class AmqpSettler:
         self.wake_maintenance: Callable[[], object] = lambda: None
         """The callback that requests a maintenance round."""
 
-    def settle(self, settlements: Sequence[Settlement]) -> Settled:
+    def settle(self, settlements: Sequence[Settlement]) -> SettleResult:
         """Apply verdicts, and report the receipts that are no longer held as stale.
 
         After StoreUnavailable or StoreRejected, all deliveries are held as before, unless their connection was lost.
@@ -95,7 +95,7 @@ class AmqpSettler:
             with table.lock:
                 self._dispatcher.release_next_isolated()
             self.wake_maintenance()
-        return Settled(tuple(stale)) if stale else _SETTLED
+        return SettleResult(tuple(stale)) if stale else _SETTLED
 
     def _await_copies(self, settlements: Sequence[Settlement]) -> None:
         """Wait for in-flight copies, which would otherwise be redelivered after their originals are settled."""
@@ -186,7 +186,7 @@ class AmqpSettler:
         acknowledge([(held.inbound, held.tag) for held in done])
 
 
-_SETTLED = Settled()
+_SETTLED = SettleResult()
 _NOT_COPIED = {"action": "amqp_not_copied"}
 _UNSTARTED = Release()
 _LATER = Release()

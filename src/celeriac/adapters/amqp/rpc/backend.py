@@ -30,7 +30,7 @@ from celeriac.model.message import Record
 from celeriac.model.states import READY_STATES, SUCCESS
 from celeriac.model.tls import find_tls_options
 from celeriac.model.urls import mask_url, parse_url
-from celeriac.model.watch import Watch
+from celeriac.model.watch import ResultWatch
 from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
 
 log = logging.getLogger("celeriac.amqp")
@@ -129,7 +129,7 @@ class ReplyStore:
             if not reply_to or len(reply_to.encode("utf-8", "replace")) > _NAME_BYTES_MAX:
                 continue
             if reply_to == self.mailbox.listener.queue:
-                self.mailbox.listener.reach()
+                self.mailbox.listener.declare_reply_queue()
             items.append(
                 Outgoing("", reply_to, *encode_reply(record, persistent, self.layout.formats), mandatory=False)
             )
@@ -225,7 +225,7 @@ def _close_quietly(mailbox: ResultMailbox[RpcResultListener]) -> None:
 class RpcBackend:
     """A backend whose results are available only in the process that sent the task.
 
-    Implements Backend, Waiter and Reachable.
+    Implements Backend, SupportsWait and SupportsReplyQueue.
 
     Args:
         url: ``rpc://`` to use the broker's server, or a URL with its own host.
@@ -263,9 +263,9 @@ class RpcBackend:
         """The name of the process's result queue, shared by its threads. A forked child gets a new one."""
         return self._store.mailbox.listener.queue
 
-    def reach(self) -> None:
+    def declare_reply_queue(self) -> None:
         """Make sure that the result queue exists before a message names it. Cheap if it does."""
-        self._store.mailbox.listener.reach()
+        self._store.mailbox.listener.declare_reply_queue()
 
     def open(self) -> None:
         """Open the backend. Connections are made on the first send or wait. Idempotent."""
@@ -311,7 +311,7 @@ class RpcBackend:
         found = [record for record in self._store.read(ids) if record is not None]
         return [record for record in found if record.state in READY_STATES] if final else found
 
-    def watch(self) -> Watch:
+    def watch(self) -> ResultWatch:
         """Return a watch, which waits for many records over repeated calls."""
         self._check_open()
         return MailboxWatch(self._store.mailbox)

@@ -1,6 +1,6 @@
 """The listener for ``rpc://`` results: one queue per process, consumed over one connection while a caller waits.
 
-Task messages name the queue, so it is declared before the first task is sent (`RpcResultListener.reach`). Results stay
+Task messages name the queue, so it is declared before the first task is sent (`RpcResultListener.declare_reply_queue`). Results stay
 in it until a caller waits; from then on the server pushes them into a bounded cache, which holds their only copy. The
 queue outlives the connection. Results in flight during a connection loss are unacknowledged and are redelivered, and
 duplicates are harmless.
@@ -170,7 +170,7 @@ _CLOSE_S = 1.0
 
 
 class RpcResultListener:
-    """The result listener for reply queues. All methods but `connect` and `reach` run under its owner's lock.
+    """The result listener for reply queues. All methods but `connect` and `declare_reply_queue` run under its owner's lock.
 
     Args:
         address: The server to connect to.
@@ -211,7 +211,7 @@ class RpcResultListener:
         self._reaching = threading.Lock()
         self._channel: AmqpChannel | None = None
         self._consumer_channel: AmqpChannel | None = None
-        """The channel that receives results. `reach` may have opened a newer one since."""
+        """The channel that receives results. `declare_reply_queue` may have opened a newer one since."""
         self._consumes = False
         self._events: deque[tuple[int, ChannelEvent]] = deque()
         """Events read by any thread, each with its subscription number."""
@@ -236,7 +236,7 @@ class RpcResultListener:
         """Whether the queue has been declared."""
         return self._reached_until > 0.0
 
-    def reach(self) -> None:
+    def declare_reply_queue(self) -> None:
         """Make sure that the queue exists before a message names it. Cheap if it does. Thread-safe.
 
         Raises StoreUnavailable, StoreMisconfigured.

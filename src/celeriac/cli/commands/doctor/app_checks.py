@@ -27,7 +27,7 @@ from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app
 from celeriac.core.options import ADDRESS, nearest, override_route
 from celeriac.model.errors import BackendUnavailable, BrokerRejected, BrokerUnavailable, CeleriacError
-from celeriac.model.ports import BrokerAdmin, Naming, Noticed
+from celeriac.model.ports import BrokerAdmin, SupportsNotices, SupportsTopology
 from celeriac.model.urls import mask_url
 from celeriac.result.diagnosis import unconsumed
 from celeriac.settings.adapters import backend_url, broker_url, is_same_server
@@ -173,7 +173,7 @@ def _about(url: Any, text: str) -> str:
 
 
 def _notices(store: object, url: Any) -> list[Finding]:
-    notices = store.notices() if isinstance(store, Noticed) else ()
+    notices = store.notices() if isinstance(store, SupportsNotices) else ()
     return [Finding("warning", "server", _about(url, notice)) for notice in notices]
 
 
@@ -197,7 +197,7 @@ def _check_broker(app: Celeriac, tasks: Mapping[str, Any], source: Source, timeo
         yield from _notices(broker, broker_url(app.conf))
         for queue, place in list(queues.items()):
             try:
-                if isinstance(broker, Naming):
+                if isinstance(broker, SupportsTopology):
                     broker.check_queue(queue)
             except BrokerRejected as exc:
                 yield Finding("error", "queue", f"the queue {queue} cannot be consumed: {exc}", place)

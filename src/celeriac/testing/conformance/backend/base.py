@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
-from celeriac.model.ports import Backend, Reachable, Waiter
+from celeriac.model.ports import Backend, SupportsReplyQueue, SupportsWait
 from celeriac.testing.conformance.base import LONG_WAIT_S, StoreTestBase, prompt_s
 from celeriac.testing.conformance.clients import BackgroundCall, scale, sleep_for
 
@@ -40,12 +40,12 @@ class BackendTestBase(StoreTestBase):
         return self.backend.facts
 
     @property
-    def waiter(self) -> Waiter:
-        """The backend as a `Waiter`. Skips the test if it cannot wait."""
-        if not isinstance(self.backend, Waiter):
+    def waiter(self) -> SupportsWait:
+        """The backend as a `SupportsWait`. Skips the test if it cannot wait."""
+        if not isinstance(self.backend, SupportsWait):
             pytest.skip(f"{self.facts.name} cannot wait")
-        if isinstance(self.backend, Reachable):
-            self.backend.reach()
+        if isinstance(self.backend, SupportsReplyQueue):
+            self.backend.declare_reply_queue()
         return self.backend
 
     def write(self, id: str, state: str = "SUCCESS", payload: bytes = b"1", **fields: Any) -> None:  # noqa: A002 - matches the field name
@@ -70,7 +70,7 @@ class BackendTestBase(StoreTestBase):
         found = self.backend.read([id])[0]
         return None if found is None else found.payload
 
-    def blocked_wait(self, *ids: str, backend: Waiter | None = None) -> BackgroundCall[Sequence[Record]]:
+    def blocked_wait(self, *ids: str, backend: SupportsWait | None = None) -> BackgroundCall[Sequence[Record]]:
         """Start a wait on another thread, with a timeout so long that only a wakeup ends it during the test."""
         waiter = backend or self.waiter
         call: BackgroundCall[Sequence[Record]] = BackgroundCall(lambda: waiter.wait(ids, LONG_WAIT_S * scale()))

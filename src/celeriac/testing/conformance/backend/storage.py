@@ -9,7 +9,7 @@ import pytest
 
 from celeriac.model.errors import BackendRejected, CeleriacError, OperationalError
 from celeriac.model.message import Record
-from celeriac.model.ports import Backend, Waiter
+from celeriac.model.ports import Backend, SupportsWait
 from celeriac.testing.conformance.backend.base import BackendTestBase
 from celeriac.testing.conformance.base import prompt_s
 from celeriac.testing.conformance.clients import sleep_for, wait_until
@@ -186,7 +186,7 @@ class BackendStorageTests(BackendTestBase):
     def test_closing_releases_descriptors_and_threads(self) -> None:
         def use(backend: Backend) -> None:
             backend.write([Record("a", "SUCCESS", b"1")])
-            if isinstance(backend, Waiter):
+            if isinstance(backend, SupportsWait):
                 backend.wait(["a", "b"], 0.01)
                 backend.wait(["b"], 0.01)
 

@@ -1,4 +1,4 @@
-"""Backend contract tests: waiting for final states, and long-lived watches (`Watch`)."""
+"""Backend contract tests: waiting for final states, and long-lived watches (`ResultWatch`)."""
 # ruff: noqa: D102 - the test names are descriptive
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from celeriac.model.errors import OperationalError
 from celeriac.model.message import Record
-from celeriac.model.watch import Watch
+from celeriac.model.watch import ResultWatch
 from celeriac.testing.conformance.backend.base import BackendTestBase
 from celeriac.testing.conformance.base import LONG_WAIT_S, PROMPT_S, held_resources, prompt_s
 from celeriac.testing.conformance.clients import BackgroundCall, scale, sleep_for, wait_until
@@ -21,14 +21,14 @@ _SHORT_WAIT_S = 0.25
 class BackendWatchTests(BackendTestBase):
     """Tests that a wait for final states ignores earlier states, and that a watch reports every change."""
 
-    def watch(self, *ids: str) -> Watch:
+    def watch(self, *ids: str) -> ResultWatch:
         """Return a watch on `ids` that is closed after the test."""
         watch = self.waiter.watch()
         self._stack.callback(watch.close)
         watch.add(ids)
         return watch
 
-    def collect_changes(self, watch: Watch, count: int) -> list[tuple[str, str]]:
+    def collect_changes(self, watch: ResultWatch, count: int) -> list[tuple[str, str]]:
         """Return the next `count` changes that the watch reports, as sorted (id, state) pairs."""
         found: list[tuple[str, str]] = []
         ends_at = time.monotonic() + LONG_WAIT_S * scale()
@@ -36,7 +36,7 @@ class BackendWatchTests(BackendTestBase):
             found += [(record.id, record.state) for record in watch.wait(PROMPT_S)]
         return sorted(found)
 
-    def blocked_watch(self, watch: Watch) -> BackgroundCall[Sequence[Record]]:
+    def blocked_watch(self, watch: ResultWatch) -> BackgroundCall[Sequence[Record]]:
         """Start `watch.wait` on another thread."""
         call: BackgroundCall[Sequence[Record]] = BackgroundCall(lambda: watch.wait(LONG_WAIT_S * scale()))
         call.allow_to_block()

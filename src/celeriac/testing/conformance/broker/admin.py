@@ -9,7 +9,7 @@ import pytest
 
 from celeriac.model.errors import BrokerRejected
 from celeriac.model.history import attempt_of
-from celeriac.model.message import Bury, Depth, Release, Settlement, Verdict, WaitingState
+from celeriac.model.message import Bury, Depth, MessageState, Release, Settlement, Verdict
 from celeriac.testing.conformance.broker.base import NEVER_S, PROMPT_S, BrokerTestBase, ids_of, record
 from celeriac.testing.conformance.clients import scale, sleep_for
 
@@ -31,11 +31,11 @@ class BrokerAdminTests(BrokerTestBase):
 
     @property
     def _counts_all(self) -> bool:
-        return self.facts.sees_inside or self.facts.counts_all
+        return self.facts.admin_sees_all or self.facts.depth_counts_all
 
     @property
     def _sees_delayed(self) -> bool:
-        return self.facts.delays and self.facts.sees_inside
+        return self.facts.delays and self.facts.admin_sees_all
 
     # ---------------------------------------------------------------- depth and peek
 
@@ -58,7 +58,7 @@ class BrokerAdminTests(BrokerTestBase):
         assert isinstance(other, kind)
         claimed = 1 if self._counts_all else 0
         assert list(other.depth(["q"])) == [Depth("q", ready=1, claimed=claimed)]
-        assert len(other.peek("q", 10, "claimed")) == int(self.facts.sees_inside)
+        assert len(other.peek("q", 10, "claimed")) == int(self.facts.admin_sees_all)
 
     def test_depth_follows_every_verdict(self) -> None:
         self.publish("ack", "release", "later", "bury")
@@ -106,7 +106,7 @@ class BrokerAdminTests(BrokerTestBase):
         if self.facts.delays:
             self.publish("soon", eta_at=time.time() + NEVER_S)
 
-        def names(state: WaitingState, limit: int = 100) -> list[str]:
+        def names(state: MessageState, limit: int = 100) -> list[str]:
             return sorted(each.message.id for each in self.admin.peek("q", limit, state))
 
         assert names("ready") == ["a", "b"]
@@ -325,7 +325,8 @@ class BrokerAdminTests(BrokerTestBase):
 
     def test_a_cancellation_of_an_absent_task_runs_out(self) -> None:
         self.needs(
-            self.facts.cancels and self.facts.sees_inside, "does not keep cancellations, or cannot detect absent tasks"
+            self.facts.cancels and self.facts.admin_sees_all,
+            "does not keep cancellations, or cannot detect absent tasks",
         )
         self.admin.cancel(["a"], 0.05)
         sleep_for(0.1)

@@ -9,8 +9,8 @@ from typing import Any, ClassVar, Literal, cast
 import pytest
 
 from celeriac.model.facts import BrokerFacts
-from celeriac.model.message import Ack, Delivery, Message, Receipt, Record, Settled, Settlement, Verdict
-from celeriac.model.ports import Backend, Broker, BrokerAdmin, Swept
+from celeriac.model.message import Ack, Delivery, Message, Receipt, Record, Settlement, SettleResult, Verdict
+from celeriac.model.ports import Backend, Broker, BrokerAdmin, SupportsSweep
 from celeriac.testing.conformance.base import LONG_LEASE_S, LONG_WAIT_S, NEVER_S, PROMPT_S, StoreTestBase, prompt_s
 from celeriac.testing.conformance.clients import BackgroundCall, scale, sleep_for, wait_until
 
@@ -105,7 +105,7 @@ class BrokerTestBase(StoreTestBase):
         """Take one delivery. Raises AssertionError if none arrives promptly."""
         return self.take_all(1, queue)[0]
 
-    def settle(self, receipt: Receipt | None, verdict: Verdict | None = None, **carried: Any) -> Settled:
+    def settle(self, receipt: Receipt | None, verdict: Verdict | None = None, **carried: Any) -> SettleResult:
         """Settle one delivery, by default with an ack."""
         return self.broker.settle([Settlement(receipt, verdict or Ack(), **carried)])
 
@@ -154,7 +154,7 @@ class BrokerTestBase(StoreTestBase):
 
     def sweep(self) -> int:
         """Requeue the messages of dead lease owners, if the broker has `sweep`. Other brokers do this in `take`."""
-        return self.broker.sweep() if isinstance(self.broker, Swept) else 0
+        return self.broker.sweep() if isinstance(self.broker, SupportsSweep) else 0
 
     def blocked_take(self, queue: str = "q", broker: Broker | None = None) -> BackgroundCall[Sequence[Delivery]]:
         """Start a take of one message on another thread, with a timeout so long that only a wakeup ends it."""

@@ -11,7 +11,7 @@ from functools import partial
 import pytest
 
 from celeriac.model.message import Ack, Delivery, Settlement
-from celeriac.model.ports import Nodes, Running
+from celeriac.model.ports import SupportsLiveness, SupportsRunTracking
 from celeriac.pools.slot_table import RECORD_BYTES
 from celeriac.testing.conformance.base import prompt_s
 from celeriac.testing.conformance.broker.base import LONG_LEASE_S, PROMPT_S, SHORT_LEASE_S, BrokerTestBase, ids_of
@@ -98,9 +98,11 @@ class BrokerCrashTests(BrokerTestBase):
         assert not client.call("settle", [Settlement(again.receipt, Ack())]).stale
 
     def test_the_death_of_a_known_holder_is_seen_at_once_and_counts_only_what_ran(self) -> None:
-        self.needs(isinstance(self.broker, Nodes) and self.facts.shared, "does not implement Nodes")
+        self.needs(
+            isinstance(self.broker, SupportsLiveness) and self.facts.shared, "does not implement SupportsLiveness"
+        )
         client = self.client(LONG_LEASE_S).ready()
-        assert client.call("join", 16 * RECORD_BYTES), "join() returned no slot table"
+        assert client.call("register_owner", 16 * RECORD_BYTES), "register_owner() returned no slot table"
         held = {each.message.id: each.receipt for each in self._claimed_by(client, "ran", "waited", "waited too")}
         client.call("mark", 2, held["ran"].key)
         self.sweep()
@@ -111,16 +113,18 @@ class BrokerCrashTests(BrokerTestBase):
 
     def test_a_holder_that_joined_is_seen_by_itself_too(self) -> None:
         broker = self.broker
-        if not isinstance(broker, Nodes):
-            pytest.skip(f"{self.facts.name} does not implement Nodes")
-        assert broker.is_joined(), "is_joined() must be true before join()"
-        self.needs(broker.join(16 * RECORD_BYTES) is not None, "has no shared slot table")
-        assert broker.is_joined()
+        if not isinstance(broker, SupportsLiveness):
+            pytest.skip(f"{self.facts.name} does not implement SupportsLiveness")
+        assert broker.is_registered(), "is_registered() must be true before register_owner()"
+        self.needs(broker.register_owner(16 * RECORD_BYTES) is not None, "has no shared slot table")
+        assert broker.is_registered()
 
     def test_a_mark_that_was_cleared_counts_no_crash(self) -> None:
-        self.needs(isinstance(self.broker, Nodes) and self.facts.shared, "does not implement Nodes")
+        self.needs(
+            isinstance(self.broker, SupportsLiveness) and self.facts.shared, "does not implement SupportsLiveness"
+        )
         client = self.client(LONG_LEASE_S).ready()
-        assert client.call("join", 16 * RECORD_BYTES), "join() returned no slot table"
+        assert client.call("register_owner", 16 * RECORD_BYTES), "register_owner() returned no slot table"
         (held,) = self._claimed_by(client, "a")
         client.call("mark", 0, held.receipt.key)
         client.call("mark", 0, 0)
@@ -129,12 +133,14 @@ class BrokerCrashTests(BrokerTestBase):
         assert back.crashes == 0
 
     def test_each_death_of_a_running_holder_counts_one_crash(self) -> None:
-        self.needs(isinstance(self.broker, Nodes) and self.facts.shared, "does not implement Nodes")
+        self.needs(
+            isinstance(self.broker, SupportsLiveness) and self.facts.shared, "does not implement SupportsLiveness"
+        )
         self.needs(self.facts.counts_crashes, "does not count crashes")
         self.publish("a")
         for crashes in range(2):
             client = self.client(LONG_LEASE_S).ready()
-            assert client.call("join", 16 * RECORD_BYTES), "join() returned no slot table"
+            assert client.call("register_owner", 16 * RECORD_BYTES), "register_owner() returned no slot table"
             (held,) = client.call("take", ["q"], 1, _RETURN_S + PROMPT_S)
             assert held.crashes == crashes
             client.call("mark", 0, held.receipt.key)
@@ -143,11 +149,13 @@ class BrokerCrashTests(BrokerTestBase):
         assert self.take(wait_s=prompt_s())[0].crashes == 2
 
     def test_the_death_of_a_holder_counts_only_what_it_said_was_running(self) -> None:
-        self.needs(isinstance(self.broker, Running) and self.facts.shared, "does not track running messages")
+        self.needs(
+            isinstance(self.broker, SupportsRunTracking) and self.facts.shared, "does not track running messages"
+        )
         client = self.client(SHORT_LEASE_S * scale()).ready()
         held = {each.message.id: each.receipt for each in self._claimed_by(client, "ran", "over", "waited")}
-        client.call("note_running", [held["ran"].key, held["over"].key])
-        client.call("note_running", [held["ran"].key])
+        client.call("report_running", [held["ran"].key, held["over"].key])
+        client.call("report_running", [held["ran"].key])
         client.kill()
         back = {each.message.id: each.crashes for each in self._returned(3, (SHORT_LEASE_S + _RETURN_S) * scale())}
         assert back == {"ran": 1 if self.facts.counts_crashes else 0, "over": 0, "waited": 0}

@@ -114,7 +114,9 @@ class BrokerDeliveryTests(BrokerTestBase):
         assert self._order_after(Release()) == _ORDERS[self.facts.returns]
 
     def test_what_came_back_with_a_crash_stands_where_it_is_declared_to(self) -> None:
-        assert self._order_after(Release(crashed=True)) == _ORDERS[self.facts.returns_crashed or self.facts.returns]
+        assert (
+            self._order_after(Release(crashed=True)) == _ORDERS[self.facts.crash_requeue_position or self.facts.returns]
+        )
 
     def _order_after(self, verdict: Verdict) -> list[str]:
         self.needs(self.facts.ordered, "does not keep publishing order")

@@ -13,7 +13,7 @@ import pytest
 
 from celeriac.model.errors import BrokerRejected
 from celeriac.model.message import Bury, Receipt, Release
-from celeriac.model.ports import BrokerAdmin, Naming, Noticed
+from celeriac.model.ports import BrokerAdmin, SupportsNotices, SupportsTopology
 from celeriac.testing.conformance.base import prompt_s
 from celeriac.testing.conformance.broker.base import LONG_WAIT_S, NEVER_S, PROMPT_S, BrokerTestBase, ids_of
 
@@ -67,7 +67,7 @@ class BrokerFactTests(BrokerTestBase):
         client.kill()
         self.broker = self.open_broker()
         assert ids_of(self.take_all(1)) == ["a"]
-        if isinstance(self.broker, BrokerAdmin) and self.facts.sees_inside:
+        if isinstance(self.broker, BrokerAdmin) and self.facts.admin_sees_all:
             assert self.broker.peek("q", 10)[0].message.id == "far"
 
     def test_everything_is_there_after_closing_and_opening_if_the_broker_is_durable(self) -> None:
@@ -139,14 +139,14 @@ class BrokerFactTests(BrokerTestBase):
 
     def test_notices_are_sentences_to_read(self) -> None:
         broker: object = self.broker
-        if not isinstance(broker, Noticed):
+        if not isinstance(broker, SupportsNotices):
             pytest.skip(f"{self.facts.name} reports no server notices")
         for notice in broker.notices():
             assert len(notice.split()) > 1, f"{notice!r} is not a sentence"
 
     def test_a_queue_that_is_used_or_may_be_is_not_refused(self) -> None:
         broker: object = self.broker
-        if not isinstance(broker, Naming):
+        if not isinstance(broker, SupportsTopology):
             pytest.skip(f"{self.facts.name} accepts every queue name")
         broker.check_queue("q")
         self.publish("m1")

@@ -153,7 +153,7 @@ class ReferenceBroker:
                 entry.position, entry.unordered = self._last_position, False
 
     def _returns(self, entry: ReferenceMessage) -> str:
-        crashed = self.facts.returns_crashed
+        crashed = self.facts.crash_requeue_position
         return crashed if crashed is not None and entry.just_crashed else self.facts.returns
 
     def _conclude(self, entry: ReferenceMessage, settlement: Settlement) -> None:
@@ -183,7 +183,7 @@ class ReferenceBroker:
 
     def purge(self, queue: str) -> int:
         """Delete the waiting messages of `queue` and return their number."""
-        purged = ("ready", "delayed") if self.facts.sees_inside or self.facts.purges_delayed else ("ready",)
+        purged = ("ready", "delayed") if self.facts.admin_sees_all or self.facts.purges_delayed else ("ready",)
         gone = [name for name, each in self.entries.items() if each.message.queue == queue and each.state in purged]
         for name in gone:
             del self.entries[name]
@@ -220,7 +220,7 @@ class ReferenceBroker:
         return Depth(
             queue,
             ready=states.count("ready"),
-            delayed=states.count("delayed") if self.facts.sees_inside or self.facts.counts_all else 0,
+            delayed=states.count("delayed") if self.facts.admin_sees_all or self.facts.depth_counts_all else 0,
             claimed=states.count("claimed"),
             dead=states.count("dead"),
             parked=states.count("parked"),

@@ -11,7 +11,7 @@ import pytest
 
 from celeriac.model.errors import OperationalError
 from celeriac.model.message import Bury, Release, Settlement
-from celeriac.model.ports import Pollable
+from celeriac.model.ports import SupportsWakeup
 from celeriac.testing.conformance.base import prompt_s
 from celeriac.testing.conformance.broker.base import LONG_WAIT_S, NEVER_S, BrokerTestBase, ids_of
 from celeriac.testing.conformance.clients import BackgroundCall, scale, wait_until
@@ -156,9 +156,9 @@ class BrokerWaitTests(BrokerTestBase):
         assert not _readable(wakeup_fd, 0.0)
         self.publish("a")
         assert _readable(wakeup_fd, prompt_s())
-        assert broker.heard(), "heard() missed the publish"
+        assert broker.drain_wakeups(), "heard() missed the publish"
         self.take_one()
-        assert not broker.heard(), "nothing was published since"
+        assert not broker.drain_wakeups(), "nothing was published since"
         assert not _readable(wakeup_fd, 0.0), "the wakeup descriptor is still readable after heard()"
 
     def test_a_listener_hears_others_of_the_same_store(self) -> None:
@@ -180,31 +180,31 @@ class BrokerWaitTests(BrokerTestBase):
 
         def resume() -> None:
             if not self.facts.pauses:
-                broker.ring("q")
+                broker.wake_listener("q")
                 return
             admin.pause("q", True)
-            broker.heard()
+            broker.drain_wakeups()
             admin.pause("q", False)
 
         steps: tuple[tuple[str, Callable[[], object]], ...] = (
             ("a release", lambda: self.broker.settle([Settlement(receipt, Release())])),
             ("a delayed publish", lambda: self.publish("b", eta_at=time.time() + NEVER_S)),
             ("a pause that ends", resume),
-            ("ring", lambda: broker.ring("q")),
+            ("wake_listener", lambda: broker.wake_listener("q")),
         )
         for name, step in steps:
-            broker.heard()
+            broker.drain_wakeups()
             step()
             assert _readable(wakeup_fd, prompt_s()), f"{name} did not make the wakeup descriptor readable"
 
     def test_changed_sees_each_change_by_others_once(self) -> None:
         broker = self._pollable()
-        broker.changed()
-        assert not broker.changed(), "changed() is true although nothing changed"
+        broker.has_changed()
+        assert not broker.has_changed(), "has_changed() is true although nothing changed"
         self.needs(self.facts.shared, "no other process can change it")
         client = self.client().ready()
         client.call("publish", [self.message("a")])
-        wait_until(broker.changed, prompt_s(), "the change of another process is seen")
+        wait_until(broker.has_changed, prompt_s(), "the change of another process is seen")
 
     def test_next_due_at_is_that_of_the_next_delayed_message(self) -> None:
         broker = self._pollable()
@@ -217,9 +217,9 @@ class BrokerWaitTests(BrokerTestBase):
         assert due_at is not None
         assert abs(due_at - soon) < 0.01
 
-    def _pollable(self) -> Pollable:
+    def _pollable(self) -> SupportsWakeup:
         broker: object = self.broker
-        if isinstance(broker, Pollable):
+        if isinstance(broker, SupportsWakeup):
             return broker
         return pytest.skip(f"{self.facts.name} cannot be polled")
 

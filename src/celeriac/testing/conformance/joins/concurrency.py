@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from functools import partial
 
-from celeriac.model.chords import Header
+from celeriac.model.chords import ChordHeader
 from celeriac.testing.conformance.base import LONG_WAIT_S
 from celeriac.testing.conformance.clients import BackgroundCall, scale, sleep_for
 from celeriac.testing.conformance.joins.base import HOUR_S, JoinsTestBase
@@ -28,7 +28,7 @@ class JoinsConcurrencyTests(JoinsTestBase):
     def begin(self, prefix: str) -> list[str]:
         """Register chords whose ids start with `prefix` and return the ids."""
         groups = [f"{prefix}{number}" for number in range(self.sized(_CHORDS, least=2))]
-        self.joins.expect([Header(group, _SIZE, b"", HOUR_S) for group in groups])
+        self.joins.register_chords([ChordHeader(group, _SIZE, b"", HOUR_S) for group in groups])
         return groups
 
     def test_of_many_threads_that_tell_the_same_parts_one_part_gets_all(self) -> None:

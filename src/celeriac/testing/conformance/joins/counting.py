@@ -6,7 +6,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from celeriac.model.chords import Header, Part, Whole
+from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.errors import OperationalError
 from celeriac.testing.conformance.clients import growing_durations, sleep_for
 from celeriac.testing.conformance.joins.base import HOUR_S, JoinsTestBase, entries_of
@@ -22,128 +22,130 @@ class JoinsCountingTests(JoinsTestBase):
     """Tests that each header result counts once and that exactly one task receives all results."""
 
     def test_who_tells_the_last_part_gets_all_in_the_order_of_the_header(self) -> None:
-        self.expect("g", 12)
+        self.register_chords("g", 12)
         results = [self.add_part("g", f"t{index}", index) for index in (11, 3, 0, 7, 1, 9, 2, 8, 4, 10, 5, 6)]
         assert results[:-1] == [None] * 11
-        assert results[-1] == Whole(entries_of([f"t{index}" for index in range(12)]))
+        assert results[-1] == CompletedHeader(entries_of([f"t{index}" for index in range(12)]))
 
     def test_a_part_told_twice_counts_once(self) -> None:
-        self.expect("g", 3)
+        self.register_chords("g", 3)
         assert [self.add_part("g", "a", 0) for _ in range(3)] == [None] * 3
         assert [self.add_part("g", "b", 1) for _ in range(2)] == [None] * 2
-        assert self.add_part("g", "c", 2) == Whole(entries_of("abc"))
+        assert self.add_part("g", "c", 2) == CompletedHeader(entries_of("abc"))
 
     def test_what_a_part_said_first_stands(self) -> None:
-        self.expect("g", 2)
+        self.register_chords("g", 2)
         self.add_part("g", "a", 0)
-        self.joins.join(Part("g", "a", 0, b'[1, "a", "FAILURE", null]', HOUR_S))
-        assert self.add_part("g", "b", 1) == Whole(entries_of("ab"))
+        self.joins.add_result(HeaderResult("g", "a", 0, b'[1, "a", "FAILURE", null]', HOUR_S))
+        assert self.add_part("g", "b", 1) == CompletedHeader(entries_of("ab"))
 
     def test_who_got_all_gets_them_again_and_nobody_else_ever_does(self) -> None:
-        self.expect("g", 3, b'{"result": []}')
+        self.register_chords("g", 3, b'{"result": []}')
         for index, task in enumerate("ab"):
             self.add_part("g", task, index)
         first = self.add_part("g", "c", 2)
-        assert first == Whole(entries_of("abc"), b'{"result": []}')
+        assert first == CompletedHeader(entries_of("abc"), b'{"result": []}')
         assert [self.add_part("g", task, index) for index, task in enumerate("ab")] == [None, None]
         assert self.add_part("g", "c", 2) == first
         assert self.add_part("g", "stranger", 3) is None
 
     def test_a_chord_of_one_part_is_whole_at_once(self) -> None:
-        self.expect("g", 1)
-        assert self.add_part("g", "a", 0) == Whole(entries_of("a"))
+        self.register_chords("g", 1)
+        assert self.add_part("g", "a", 0) == CompletedHeader(entries_of("a"))
 
     def test_parts_without_a_place_stand_behind_the_others(self) -> None:
-        self.expect("g", 3)
+        self.register_chords("g", 3)
         self.add_part("g", "a", None)
         self.add_part("g", "b", 1)
-        assert self.add_part("g", "c", 0) == Whole(entries_of("cba"))
+        assert self.add_part("g", "c", 0) == CompletedHeader(entries_of("cba"))
 
     def test_chords_are_kept_apart_whatever_their_ids(self) -> None:
-        self.joins.expect([Header(group, 2, group.encode(), HOUR_S) for group in _ODD])
+        self.joins.register_chords([ChordHeader(group, 2, group.encode(), HOUR_S) for group in _ODD])
         for group in _ODD:
             assert self.add_part(group, f"{group}0", 0) is None
         for group in _ODD:
-            assert self.add_part(group, f"{group}1", 1) == Whole(entries_of([f"{group}0", f"{group}1"]), group.encode())
+            assert self.add_part(group, f"{group}1", 1) == CompletedHeader(
+                entries_of([f"{group}0", f"{group}1"]), group.encode()
+            )
 
     def test_expecting_again_changes_nothing(self) -> None:
         results = None
         for index, task in enumerate("abc"):
-            self.expect("g", 3, b"saved")
+            self.register_chords("g", 3, b"saved")
             results = self.add_part("g", task, index)
-        assert results == Whole(entries_of("abc"), b"saved")
-        self.expect("g", 3, b"saved")
+        assert results == CompletedHeader(entries_of("abc"), b"saved")
+        self.register_chords("g", 3, b"saved")
         assert self.add_part("g", "b", 1) is None
         assert self.add_part("g", "c", 2) == results
 
     def test_parts_that_come_before_the_size_is_known_are_counted(self) -> None:
         assert self.add_part("g", "a", 0) is None
         assert self.add_part("g", "b", 1) is None
-        self.expect("g", 3)
-        assert self.add_part("g", "c", 2) == Whole(entries_of("abc"))
+        self.register_chords("g", 3)
+        assert self.add_part("g", "c", 2) == CompletedHeader(entries_of("abc"))
 
     def test_a_chord_that_was_enlarged_waits_for_each_added_part_once(self) -> None:
-        self.expect("g", 2)
+        self.register_chords("g", 2)
         self.add_part("g", "a", 0)
         for _ in range(2):  # the task that enlarges the chord may run twice
-            self.joins.enlarge("g", "more", HOUR_S)
-        self.joins.enlarge("g", "yet more", HOUR_S)
+            self.joins.add_header_task("g", "more", HOUR_S)
+        self.joins.add_header_task("g", "yet more", HOUR_S)
         assert self.add_part("g", "more", None) is None
-        self.joins.enlarge("g", "more", HOUR_S)
+        self.joins.add_header_task("g", "more", HOUR_S)
         assert self.add_part("g", "b", 1) is None
-        assert self.add_part("g", "yet more", None) == Whole(entries_of(["a", "b", "more", "yet more"]))
+        assert self.add_part("g", "yet more", None) == CompletedHeader(entries_of(["a", "b", "more", "yet more"]))
 
     # ---------------------------------------------------------------- expiry
 
     def test_a_chord_is_forgotten_after_its_lifetime_and_its_id_is_free(self) -> None:
-        self.expect("g", 2, b"old", _SHORT_S)
+        self.register_chords("g", 2, b"old", _SHORT_S)
         self.add_part("g", "a", 0, _SHORT_S)
         sleep_for(_SHORT_S * 1.3)
         assert self.add_part("g", "b", 1) is None
-        self.expect("g", 2)
-        assert self.add_part("g", "c", 2) == Whole(entries_of("bc"))
+        self.register_chords("g", 2)
+        assert self.add_part("g", "c", 2) == CompletedHeader(entries_of("bc"))
 
     def test_the_results_of_a_completed_chord_expire_and_no_repeated_part_completes_it_again(self) -> None:
-        self.expect("g", 2)
+        self.register_chords("g", 2)
         self.add_part("g", "a", 0, _SHORT_S)
         assert self.add_part("g", "b", 1, _SHORT_S) is not None
         sleep_for(_SHORT_S * 1.3)
         for _ in range(2):
-            self.expect("g", 2)
+            self.register_chords("g", 2)
             assert self.add_part("g", "a", 0) is None
             whole = self.add_part("g", "b", 1)
             assert whole is not None, "the task that completed the chord must learn that its results are gone"
             assert whole.entries == ()
 
     def test_each_part_renews_the_lifetime_of_its_chord_and_none_shortens_it(self) -> None:
-        self.expect("long", 2, b"saved")
+        self.register_chords("long", 2, b"saved")
         self.add_part("long", "a", 0, _SHORT_S)
         for life_s in growing_durations(_SHORT_S, "a chord is registered and a header result recorded"):
             began, group = time.monotonic(), f"for-{life_s:g}"
-            self.expect(group, 2, b"saved", life_s)
+            self.register_chords(group, 2, b"saved", life_s)
             self.add_part(group, "a", 0)
             if time.monotonic() - began < life_s:
                 sleep_for(life_s * 1.3)
-                assert self.add_part(group, "b", 1) == Whole(entries_of("ab"), b"saved")
+                assert self.add_part(group, "b", 1) == CompletedHeader(entries_of("ab"), b"saved")
                 break
-        assert self.add_part("long", "b", 1) == Whole(entries_of("ab"), b"saved")
+        assert self.add_part("long", "b", 1) == CompletedHeader(entries_of("ab"), b"saved")
 
     # ---------------------------------------------------------------- lifecycle
 
     def test_two_objects_of_one_store_count_together_and_two_stores_do_not(self) -> None:
-        self.expect("g", 2)
+        self.register_chords("g", 2)
         self.add_part("g", "a", 0)
-        assert self.open_joins(self.fresh_url()).join(part("g", "b", 1)) is None
-        assert self.open_joins().join(part("g", "b", 1)) == Whole(entries_of("ab"))
+        assert self.open_joins(self.fresh_url()).add_result(part("g", "b", 1)) is None
+        assert self.open_joins().add_result(part("g", "b", 1)) == CompletedHeader(entries_of("ab"))
 
     def test_a_count_survives_closing_and_opening_if_the_store_is_durable(self) -> None:
         self.needs(self.facts.durability != "none", "is not durable")
-        self.expect("g", 2)
+        self.register_chords("g", 2)
         self.add_part("g", "a", 0)
         self.close(self.joins)
         self.joins = self.open_joins()
         whole = self.add_part("g", "b", 1)
-        assert whole == Whole(entries_of("ab"))
+        assert whole == CompletedHeader(entries_of("ab"))
         self.close(self.joins)
         self.joins = self.open_joins()
         assert self.add_part("g", "b", 1) == whole
@@ -152,9 +154,9 @@ class JoinsCountingTests(JoinsTestBase):
         joins = self.open_joins()
         self.close(joins)
         calls: tuple[Callable[[], object], ...] = (
-            lambda: joins.expect([Header("g", 2)]),
-            lambda: joins.enlarge("g", "a", None),
-            lambda: joins.join(part("g", "a", 0)),
+            lambda: joins.register_chords([ChordHeader("g", 2)]),
+            lambda: joins.add_header_task("g", "a", None),
+            lambda: joins.add_result(part("g", "a", 0)),
         )
         for call in calls:
             try:

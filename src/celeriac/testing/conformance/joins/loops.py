@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from celeriac.model.chords import Joins, Part
+from celeriac.model.chords import ChordStore, HeaderResult
 
 _HOUR_S = 3600.0
 
 
-def part(group: str, task: str, index: int | None, expires_s: float | None = _HOUR_S) -> Part:
+def part(group: str, task: str, index: int | None, expires_s: float | None = _HOUR_S) -> HeaderResult:
     """Build a header result whose entry identifies its task."""
-    return Part(group, task, index, entry_of(task), expires_s)
+    return HeaderResult(group, task, index, entry_of(task), expires_s)
 
 
 def entry_of(task: str) -> bytes:
@@ -19,7 +19,7 @@ def entry_of(task: str) -> bytes:
     return f'[1, "{task}", "SUCCESS", null]'.encode()
 
 
-def tell_on(joins: Joins, groups: Sequence[str], first: int, size: int, step: int) -> list[tuple[str, str, int]]:
+def tell_on(joins: ChordStore, groups: Sequence[str], first: int, size: int, step: int) -> list[tuple[str, str, int]]:
     """Record every header result of each chord, starting at index `first` and advancing by `step`.
 
     Concurrent callers with different starting points record each result several times.
@@ -31,7 +31,7 @@ def tell_on(joins: Joins, groups: Sequence[str], first: int, size: int, step: in
     for group in groups:
         for number in range(size):
             index = (first + number * step) % size
-            whole = joins.join(part(group, f"{group}-{index}", index))
+            whole = joins.add_result(part(group, f"{group}-{index}", index))
             if whole is not None:
                 got.append((group, f"{group}-{index}", len(set(whole.entries))))
     return got

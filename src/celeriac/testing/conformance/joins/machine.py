@@ -7,7 +7,7 @@ from typing import Any, ClassVar
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, precondition, rule
 
-from celeriac.model.chords import Header, Whole
+from celeriac.model.chords import ChordHeader, CompletedHeader
 from celeriac.testing.conformance.joins.base import HOUR_S, JoinsTestBase, entries_of
 from celeriac.testing.conformance.joins.loops import part
 
@@ -42,28 +42,30 @@ class JoinsMachine(RuleBasedStateMachine):
         self.joins.close()
 
     @rule(groups=st.lists(_a_group, min_size=1, unique=True))
-    def expect(self, groups: list[str]) -> None:
+    def register_chords(self, groups: list[str]) -> None:
         """Register chords, always with the same size."""
-        self.joins.expect([Header(group, 3, group.encode(), HOUR_S) for group in groups])
+        self.joins.register_chords([ChordHeader(group, 3, group.encode(), HOUR_S) for group in groups])
         for group in groups:
             self.model[group].size = 3
 
     @rule(group=_a_group, task=_a_task)
-    def enlarge(self, group: str, task: str) -> None:
+    def add_header_task(self, group: str, task: str) -> None:
         """Enlarge a chord. Each task id counts once."""
-        self.joins.enlarge(group, task, HOUR_S)
+        self.joins.add_header_task(group, task, HOUR_S)
         self.model[group].more.add(task)
 
     @rule(group=_a_group, task=_a_task)
-    def join(self, group: str, task: str) -> None:
+    def add_result(self, group: str, task: str) -> None:
         """Record a header result. Only the task that completes the chord receives all results."""
         model = self.model[group]
         if not model.completed_by:
             model.counted.add(task)
             if model.size is not None and len(model.counted) >= model.size + len(model.more):
                 model.completed_by = task
-        expected = Whole(entries_of(sorted(model.counted)), group.encode()) if model.completed_by == task else None
-        assert self.joins.join(part(group, task, _INDEXES[task])) == expected
+        expected = (
+            CompletedHeader(entries_of(sorted(model.counted)), group.encode()) if model.completed_by == task else None
+        )
+        assert self.joins.add_result(part(group, task, _INDEXES[task])) == expected
 
     @precondition(lambda self: self.joins.facts.durability != "none")
     @rule()

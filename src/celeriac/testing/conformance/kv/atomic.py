@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from celeriac.model.errors import BackendRejected, OperationalError
-from celeriac.model.ports import KvAtomic
+from celeriac.model.ports import AtomicKvStore
 from celeriac.testing.conformance.base import LONG_WAIT_S, PROMPT_S, prompt_s
 from celeriac.testing.conformance.clients import BackgroundCall, growing_durations, scale, wait_until
 from celeriac.testing.conformance.kv.base import KvTestBase
@@ -192,9 +192,9 @@ class KvAtomicTests(KvTestBase):
         assert list(self.scan("")) == []
 
     def test_after_close_atomic_verbs_work_or_raise_our_own_error(self) -> None:
-        assert isinstance(self.atomic, KvAtomic)
+        assert isinstance(self.atomic, AtomicKvStore)
         kv = self.open_kv()
-        assert isinstance(kv, KvAtomic)
+        assert isinstance(kv, AtomicKvStore)
         self.close(kv)
         calls: tuple[Callable[[], object], ...] = (
             lambda: kv.add_if_absent("a", b"1", None),

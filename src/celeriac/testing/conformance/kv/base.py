@@ -8,29 +8,29 @@ from typing import Any, cast
 import pytest
 
 from celeriac.model.facts import BackendFacts
-from celeriac.model.ports import Backend, Kv, KvAtomic
+from celeriac.model.ports import AtomicKvStore, Backend, KvStore
 from celeriac.testing.conformance.base import StoreTestBase
 
 
 class KvTestBase(StoreTestBase):
-    """Test base class that opens a backend implementing `Kv` on a fresh store."""
+    """Test base class that opens a backend implementing `KvStore` on a fresh store."""
 
     def setup_method(self) -> None:
         """Open a key-value store on a fresh store."""
         super().setup_method()
         self.kv = self.open_kv()
 
-    def open_kv(self, url: str | None = None) -> Kv:
+    def open_kv(self, url: str | None = None) -> KvStore:
         """Return another open instance that is closed after the test."""
-        return cast("Kv", self.open_adapter(self.adapter, url or self.url))
+        return cast("KvStore", self.open_adapter(self.adapter, url or self.url))
 
     def make_kv(self, url: str) -> Any:
-        """Return an instance that is not open yet. It implements both `Kv` and `Backend`."""
+        """Return an instance that is not open yet. It implements both `KvStore` and `Backend`."""
         return self.adapter(url, self.options_with(30.0, url))
 
     @staticmethod
-    def close(kv: Kv) -> None:
-        """Close a key-value store. Every `Kv` under test is also a `Backend`."""
+    def close(kv: KvStore) -> None:
+        """Close a key-value store. Every `KvStore` under test is also a `Backend`."""
         cast("Backend", kv).close()
 
     @property
@@ -39,10 +39,10 @@ class KvTestBase(StoreTestBase):
         return cast("Backend", self.kv).facts
 
     @property
-    def atomic(self) -> KvAtomic:
-        """The store as a `KvAtomic`. Skips the test if it does not implement that protocol."""
-        if not isinstance(self.kv, KvAtomic):
-            pytest.skip(f"{self.adapter.__name__}: does not implement KvAtomic")
+    def atomic(self) -> AtomicKvStore:
+        """The store as a `AtomicKvStore`. Skips the test if it does not implement that protocol."""
+        if not isinstance(self.kv, AtomicKvStore):
+            pytest.skip(f"{self.adapter.__name__}: does not implement AtomicKvStore")
         return self.kv
 
     def scan(self, prefix: str) -> Iterator[str]:

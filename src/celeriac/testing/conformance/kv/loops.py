@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from celeriac.model.ports import KvAtomic
+from celeriac.model.ports import AtomicKvStore
 
 _BOUND_S = 60.0
 """Time limit after which a contended operation counts as starved."""
@@ -13,12 +13,12 @@ _HELD_S = 30.0
 """Expiry of a lock, much longer than its owner needs."""
 
 
-def add_on(kv: KvAtomic, key: str, times: int) -> list[int]:
+def add_on(kv: AtomicKvStore, key: str, times: int) -> list[int]:
     """Increment `key` `times` times and return each new value."""
     return [kv.incr(key, 1, None) for _ in range(times)]
 
 
-def swap_on(kv: KvAtomic, key: str, times: int) -> int:
+def swap_on(kv: AtomicKvStore, key: str, times: int) -> int:
     """Increment `key` `times` times with compare-and-set, and return the number of failed attempts.
 
     Raises:
@@ -37,7 +37,7 @@ def swap_on(kv: KvAtomic, key: str, times: int) -> int:
     return refused
 
 
-def lock_on(kv: KvAtomic, name: str, own: str, times: int) -> None:
+def lock_on(kv: AtomicKvStore, name: str, own: str, times: int) -> None:
     """Increment a value `times` times, each time under a lock.
 
     Raises:
@@ -56,7 +56,7 @@ def lock_on(kv: KvAtomic, name: str, own: str, times: int) -> None:
             raise AssertionError(f"{own} lost the lock it held")
 
 
-def win_on(kv: KvAtomic, prefix: str, own: str, count: int) -> list[str]:
+def win_on(kv: AtomicKvStore, prefix: str, own: str, count: int) -> list[str]:
     """Try to add each of `count` keys and return those that this caller added."""
     return [
         key for key in (f"{prefix}{number}" for number in range(count)) if kv.add_if_absent(key, own.encode(), None)

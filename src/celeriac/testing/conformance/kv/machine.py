@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from celeriac.model.ports import KvAtomic
+from celeriac.model.ports import AtomicKvStore
 from celeriac.testing.conformance.clients import sleep_for
 from celeriac.testing.conformance.kv.base import KvTestBase
 
@@ -21,7 +21,7 @@ _no_value_too = st.one_of(st.none(), _a_value)
 
 
 def _is_atomic(machine: KvMachine) -> bool:
-    return isinstance(machine.kv, KvAtomic)
+    return isinstance(machine.kv, AtomicKvStore)
 
 
 class KvMachine(RuleBasedStateMachine):
@@ -32,7 +32,7 @@ class KvMachine(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        # Typed as Any: it is a `Backend`, and also a `KvAtomic` in the rules that require it.
+        # Typed as Any: it is a `Backend`, and also a `AtomicKvStore` in the rules that require it.
         self.kv: Any = self.suite.make_kv(self.suite.fresh_url())
         self.kv.open()
         self.model: dict[str, bytes] = {}
