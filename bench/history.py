@@ -28,8 +28,8 @@ from celeriac import Celeriac  # noqa: E402
 from celeriac.history import TaskRun  # noqa: E402
 from celeriac.history.writer import HistoryWriter  # noqa: E402
 from celeriac.model.ids import new_id, random_id  # noqa: E402
-from servers.redis import RedisServer  # noqa: E402
-from servers.sql import PostgresServer  # noqa: E402
+from support.servers.redis import RedisServer  # noqa: E402
+from support.servers.sql import PostgresServer  # noqa: E402
 
 ROUNDS = 3
 WORKER = [sys.executable, "-m", "celeriac", "-A", "bench.celeriac_tasks", "worker", "-c", "1"]

@@ -21,7 +21,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 
 from adapters import harness
-from servers import catalog
+from support.servers import catalog
 
 
 def requests_so_far(system):

@@ -21,8 +21,8 @@ sys.path[:0] = [str(ROOT), str(ROOT / "tests")]
 
 from bench.stamp import Stamp  # noqa: E402 - after the path
 from celeriac import Celeriac  # noqa: E402
-from servers.redis import RedisServer  # noqa: E402
-from servers.sql import PostgresServer  # noqa: E402
+from support.servers.redis import RedisServer  # noqa: E402
+from support.servers.sql import PostgresServer  # noqa: E402
 
 ROUNDS = 3
 FOLDER = Path(tempfile.mkdtemp(prefix="celeriac-bench-"))

@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, settings
 
-from proof_only import is_proof_only
+from support.proof_only import is_proof_only
 
 # Fixtures; each makes its servers when a test first asks for one.
-from servers.fixtures import (
+from support.servers.fixtures import (
     authority,
     cluster,
     make_rabbit,
@@ -33,7 +33,7 @@ from servers.fixtures import (
     redis_url,
     sentinels,
 )
-from waiting import SCALE, eventually
+from support.waiting import SCALE, eventually
 
 __all__ = [
     "authority",
@@ -62,7 +62,9 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 os.environ["C_FORCE_ROOT"] = "1"
 
 # Before the first test helper that imports it: the suites that others may run are in there.
-pytest.register_assert_rewrite("celeriac.testing.conformance")
+pytest.register_assert_rewrite(
+    "celeriac.testing.conformance", "support.doctor", "support.interrupts", "support.workers"
+)
 
 # Deadlines of single examples measure the machine, not the code. The default draws the same examples each time, so
 # that who changes something else is not told of an old fault; the full form searches on.

@@ -33,8 +33,8 @@ from celeriac.testing.conformance.broker_suite import BrokerSuite
 from celeriac.testing.conformance.bus_suite import BusSuite
 from celeriac.testing.conformance.joins_suite import JoinsSuite
 from celeriac.testing.conformance.kv_suite import KvSuite
-from servers import catalog
-from waiting import SCALE, eventually
+from support.servers import catalog
+from support.waiting import SCALE, eventually
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
@@ -59,7 +59,7 @@ class System:
     settings: Callable[[Place], dict[str, Any]]
     """Returns the Celery settings, as JSON values, for a fresh store. It must not need the server."""
     server: str = ""
-    """A module of `servers.catalog`; empty if there is no server."""
+    """A module of `support.servers.catalog`; empty if there is no server."""
     driver: str = ""
     """The module without which the tests are skipped."""
     prepare: Callable[[Place], object] = lambda place: None

@@ -19,8 +19,8 @@ from celeriac.adapters.remote import calls
 from celeriac.adapters.table import backend_row
 from celeriac.model.errors import BrokerMisconfigured, BrokerUnavailable
 from celeriac.model.message import Ack, Message, Settlement
-from servers import catalog
-from waiting import eventually
+from support.servers import catalog
+from support.waiting import eventually
 
 PASSWORD = "0123456789abcdef"
 

@@ -16,8 +16,8 @@ from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Message, Record
 from celeriac.model.ports import Bus
 from celeriac.testing.proxy import FaultyProxy
-from opening import opened
-from waiting import eventually
+from support.brokers import opened
+from support.waiting import eventually
 
 PLAIN_STORE = """
 from celeriac.adapters.base.key_value import KeyValueBackend

@@ -16,9 +16,9 @@ from celeriac.model.errors import BrokerMisconfigured, BrokerUnavailable
 from celeriac.model.message import Ack, Message, Settlement
 from celeriac.model.urls import parse_url
 from celeriac.testing.proxy import FaultyProxy
-from servers.catalog import free_port
-from servers.tls import Authority
-from waiting import SCALE, eventually
+from support.servers.catalog import free_port
+from support.servers.tls import Authority
+from support.waiting import SCALE, eventually
 
 each_system = pytest.mark.parametrize("system", [test_stomp.SYSTEM, test_qpid.SYSTEM], ids=["stomp", "qpid"])
 

@@ -22,7 +22,7 @@ SYSTEM = harness.System(
 )
 globals().update(harness.tests_of(SYSTEM))
 
-CLIENTS = str(harness.ROOT / "tests/servers/stand_ins/clients")
+CLIENTS = str(harness.ROOT / "tests/support/servers/stand_ins/clients")
 if Path(sys.prefix).name == "adapters":  # the environment of `make test-adapters`
     sys.path.insert(0, CLIENTS)
 

@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 
 from celeriac.model.message import Record
-from waiting import eventually
+from support.waiting import eventually
 
 
 @pytest.mark.parametrize(

@@ -12,8 +12,8 @@ import pytest
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.base.http import HttpClient
 from celeriac.adapters.registry import open_backend_class
-from servers.tls import Authority
-from waiting import eventually
+from support.servers.tls import Authority
+from support.waiting import eventually
 
 DRIVERS = {"consul": "httpx", "couchdb": "httpx", "elasticsearch": "elastic_transport"}
 

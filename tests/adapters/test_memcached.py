@@ -6,8 +6,8 @@ from adapters import harness
 from celeriac.model.errors import BackendRejected, BackendUnavailable
 from celeriac.model.message import Record
 from celeriac.testing.proxy import FaultyProxy
-from servers import catalog
-from waiting import SCALE, eventually
+from support.servers import catalog
+from support.waiting import SCALE, eventually
 
 
 def settings(place):

@@ -16,8 +16,8 @@ from celeriac.exceptions import OperationalError
 from celeriac.model.message import Ack, Message, Record, Settlement
 from celeriac.testing.conformance import fault_suite
 from celeriac.testing.proxy import FaultyProxy
-from servers import catalog
-from waiting import SCALE, eventually, limit_s
+from support.servers import catalog
+from support.waiting import SCALE, eventually, limit_s
 
 pymongo = pytest.importorskip("pymongo")
 TEST_COMMANDS = "--setParameter=enableTestCommands=1"

@@ -11,7 +11,7 @@ from celeriac.model.history import Cause
 from celeriac.model.message import Ack, Bury, Message, Release, Settlement
 from celeriac.settings.adapters import worker_lease_s
 from celeriac.testing.proxy import FaultyProxy
-from waiting import eventually
+from support.waiting import eventually
 
 
 def settings(place):

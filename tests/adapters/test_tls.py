@@ -20,12 +20,12 @@ from celeriac.adapters.base.tls import TlsOptions, parse_tls_options
 from celeriac.adapters.table import BACKENDS, BROKERS, backend_row, broker_row
 from celeriac.model.errors import BackendMisconfigured, BrokerMisconfigured
 from celeriac.settings.adapters import make_backend, make_broker, make_state
-from integration.sql.conftest import WAIT_S, working
-from servers.catalog import HOME
-from servers.process import Process, free_port
-from servers.sql import MariaDbServer, PostgresServer, sql
-from servers.tls import Authority
-from waiting import eventually
+from support.databases import WAIT_S, working
+from support.servers.catalog import HOME
+from support.servers.process import Process, free_port
+from support.servers.sql import MariaDbServer, PostgresServer, sql
+from support.servers.tls import Authority
+from support.waiting import eventually
 
 MISCONFIGURED = (BrokerMisconfigured, BackendMisconfigured)
 TLS_1_2, TLS_1_3 = ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3

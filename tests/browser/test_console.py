@@ -17,8 +17,8 @@ from starlette.routing import Mount
 
 from celeriac import Celeriac, chord
 from celeriac.console import Access, cluster, console_app
-from integration.console.conftest import NODE, WAIT_S, runs_of, serving, shop_on
-from waiting import eventually
+from support.console import NODE, WAIT_S, runs_of, serving, shop_on
+from support.waiting import eventually
 
 playwright = pytest.importorskip("playwright.sync_api", reason="needs Playwright; run `make test-console`")
 expect = playwright.expect

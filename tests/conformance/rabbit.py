@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from servers.vhosts import vhosts_of
+from support.servers.vhosts import vhosts_of
 
 
 class OnRabbit:

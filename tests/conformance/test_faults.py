@@ -11,7 +11,7 @@ from celeriac.adapters.sql.broker import SqlBroker
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.adapters.sqlite.broker import SqliteBroker
 from celeriac.testing.conformance import fault_suite
-from servers import faults
+from support.servers import faults
 
 pytestmark = pytest.mark.filterwarnings("ignore:queue .* has no priorities")
 

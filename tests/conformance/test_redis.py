@@ -7,7 +7,7 @@ from celeriac.adapters.redis.backend import RedisBackend
 from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.testing.conformance.broker_suite import BrokerSuite
 from conformance.probes import RedisBrokerProbe
-from servers.redis import KVROCKS
+from support.servers.redis import KVROCKS
 
 
 class TestRedisBroker(BrokerSuite):

@@ -8,7 +8,7 @@ from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.rpc.backend import RpcBackend
 from celeriac.adapters.amqp.rpc.listener import RpcResultListener
 from celeriac.testing.conformance.backend_suite import BackendSuite
-from servers.vhosts import vhosts_of
+from support.servers.vhosts import vhosts_of
 
 _STORES = 6
 

@@ -11,7 +11,7 @@ from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.adapters.sql.broker import SqlBroker
 from celeriac.testing.conformance import backend_suite, broker_suite, bus_suite, joins_suite, kv_suite
 from conformance.probes import SqlProbe
-from servers.sql import sql
+from support.servers.sql import sql
 
 _EMPTY = """
 DO $$ DECLARE name text; BEGIN

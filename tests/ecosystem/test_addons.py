@@ -7,7 +7,7 @@ import signal
 import pytest
 
 from ecosystem.conftest import PROJECTS, ROOT, install_python
-from sites import Site
+from support.sites import Site
 
 PINS = (
     "celery-batches==0.11",

@@ -11,8 +11,8 @@ import msgspec
 import pytest
 
 from ecosystem.conftest import PROJECTS, install_python, install_with_shim
-from sites import Site
-from waiting import SCALE
+from support.sites import Site
+from support.waiting import SCALE
 
 SENTRY, OPENTELEMETRY = "sentry-sdk==3.1.0", "opentelemetry-sdk==1.45.3"
 OTHERS = ("opentelemetry-instrumentation-celery==0.66b3", "ddtrace==4.16.1", "newrelic==14.1.0")

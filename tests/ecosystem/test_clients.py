@@ -9,8 +9,8 @@ import pytest
 
 from celeriac import Celeriac
 from ecosystem.conftest import PROJECTS, ROOT, install_npm, require_program, unavailable
-from sites import Site
-from waiting import SCALE
+from support.sites import Site
+from support.waiting import SCALE
 
 GUIDE = (ROOT / "docs/guides/other-languages.md").read_text(encoding="utf-8")
 PROGRAMS = {

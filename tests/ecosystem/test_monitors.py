@@ -8,9 +8,9 @@ import pytest
 
 from celeriac import Celeriac
 from ecosystem.conftest import PROJECTS, install_with_shim
-from servers.process import free_port
-from sites import Site
-from waiting import SCALE, limit_s
+from support.servers.process import free_port
+from support.sites import Site
+from support.waiting import SCALE, limit_s
 
 
 @pytest.fixture

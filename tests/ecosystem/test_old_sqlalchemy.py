@@ -3,7 +3,7 @@
 import pytest
 
 from ecosystem.conftest import PROJECTS, install_with_shim
-from sites import Site
+from support.sites import Site
 
 
 @pytest.mark.parametrize("server", [None, "postgres_server", "mariadb_server"])

@@ -7,9 +7,9 @@ import zipfile
 import pytest
 
 from ecosystem.conftest import PROJECTS, install_python, install_with_shim
-from servers.process import free_port
-from sites import Site
-from waiting import SCALE, eventually
+from support.servers.process import free_port
+from support.sites import Site
+from support.waiting import SCALE, eventually
 
 pytestmark = pytest.mark.timeout(1200 * SCALE)
 

@@ -1,7 +1,7 @@
 import pytest
 
 from ecosystem.conftest import PROJECTS, install_python
-from sites import Site
+from support.sites import Site
 
 
 @pytest.mark.parametrize("version", ["8.1.3", "9.0.4"])

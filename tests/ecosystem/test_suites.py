@@ -7,8 +7,8 @@ from typing import NamedTuple
 import pytest
 
 from ecosystem.conftest import PROJECTS, download_source, install_python, install_with_shim
-from sites import Site
-from waiting import SCALE
+from support.sites import Site
+from support.waiting import SCALE
 
 pytestmark = pytest.mark.timeout(1200 * SCALE)
 

@@ -5,9 +5,9 @@ import json
 import pytest
 
 from ecosystem.conftest import PROJECTS, install_python, install_with_shim
-from servers.sql import sql
-from sites import Site
-from waiting import SCALE
+from support.servers.sql import sql
+from support.sites import Site
+from support.waiting import SCALE
 
 pytestmark = pytest.mark.timeout(1200 * SCALE)
 

@@ -1,7 +1,7 @@
 """The test suite of tenant-schemas-celery, which is part of its package, on PostgreSQL and a real worker."""
 
 from ecosystem.conftest import PROJECTS, install_with_shim
-from sites import Site
+from support.sites import Site
 
 PINS = (
     "tenant-schemas-celery==5.0.0",

@@ -6,7 +6,7 @@ import datetime as dt
 import pytest
 
 from ecosystem.conftest import PROJECTS, install_python
-from sites import Site
+from support.sites import Site
 
 PASSWORD = "a password for tests"
 

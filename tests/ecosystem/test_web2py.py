@@ -3,7 +3,7 @@
 import pytest
 
 from ecosystem.conftest import PROJECTS, install_python
-from sites import Site
+from support.sites import Site
 
 
 @pytest.fixture(scope="module")

@@ -22,7 +22,7 @@ from celeriac.adapters.amqp.messages.tasks import copy_properties, decode_messag
 from celeriac.wire import protocol2
 from celeriac.wire.broadcast import decode_broadcast_envelope
 from celeriac.wire.headers import UNREADABLE, aware
-from golden import vector
+from support import vectors
 
 ACCEPT = frozenset({"json", "yaml", "msgpack", "pickle"})
 QUICK_SHARE_MIN = 0.7
@@ -42,8 +42,8 @@ def parts_of(value, *keys):
 
 def captured(kind):
     """(name, message as captured, message as told) of all messages of a vector's list of that name."""
-    for path in sorted(vector.FOLDER.glob("*.amqp.json")):
-        whole = vector.load(path.name)
+    for path in sorted(vectors.FOLDER.glob("*.amqp.json")):
+        whole = vectors.load(path.name)
         sent = list(parts_of(whole["raw"], "header_frame_payload"))
         told = list(parts_of(whole["decoded"], "properties", "exchange", "body"))
         assert len(sent) in (0, len(told)), path.name
@@ -70,8 +70,8 @@ LETTERS = [case for kind in ("requests", "replies", "events") for case in cases(
 
 
 def bytes_of(raw):
-    header = vector.raw_bytes(raw["header_frame_payload"])
-    return header, vector.raw_bytes(raw["body"])
+    header = vectors.raw_bytes(raw["header_frame_payload"])
+    return header, vectors.raw_bytes(raw["body"])
 
 
 def content_of(header_end):
@@ -101,7 +101,7 @@ def test_a_captured_content_header_is_read_as_it_was_meant_and_written_to_the_by
 def test_our_frames_of_a_captured_message_are_those_that_celery_sent(name, raw, told):
     header, body = bytes_of(raw)
     frames = publish_frames(5, raw["exchange"], raw["routing_key"], header[12:], body, FRAME_MAX_DEFAULT, False)
-    method = vector.raw_bytes(raw["method_frame_payload"])
+    method = vectors.raw_bytes(raw["method_frame_payload"])
     expected = b""
     for kind, payload in ((1, method), (2, header), (3, body)):
         expected += bytes((kind, 0, 5)) + len(payload).to_bytes(4, "big") + payload + b"\xce"
@@ -190,8 +190,8 @@ def test_a_captured_letter_is_heard_as_it_was_meant_and_said_again_to_the_byte(n
 
 
 def dialogues():
-    for path in sorted(vector.FOLDER.glob("*.amqp.json")):
-        frames = list(parts_of(vector.load(path.name)["raw"], "raw", "frame"))
+    for path in sorted(vectors.FOLDER.glob("*.amqp.json")):
+        frames = list(parts_of(vectors.load(path.name)["raw"], "raw", "frame"))
         if frames:
             yield path.name, frames
 

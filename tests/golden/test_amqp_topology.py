@@ -15,7 +15,7 @@ from celeriac.adapters.amqp.delays import (
     queue_bindings,
 )
 from celeriac.model.entities import Entities, Exchange, Queue
-from golden.vector import load
+from support.vectors import load
 
 
 def told(declared):

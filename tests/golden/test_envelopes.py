@@ -12,7 +12,7 @@ from celeriac.wire import protocol2
 from celeriac.wire.broadcast import decode_broadcast_envelope, encode_broadcast_envelope
 from celeriac.wire.envelope import MARK, decode_envelope, encode_envelope, priority_step
 from celeriac.wire.headers import aware
-from golden import vector
+from support import vectors
 
 ACCEPT = frozenset({"json", "yaml", "msgpack", "pickle"})
 SEP = "\x06\x16"
@@ -21,11 +21,11 @@ STEPS = (0, 3, 6, 9)
 
 def pushed():
     """(name of the vector, list, envelope) of everything that was pushed onto a queue."""
-    for path in sorted(vector.FOLDER.glob("*.redis.json")):
-        raw = vector.load(path.name)["raw"]
+    for path in sorted(vectors.FOLDER.glob("*.redis.json")):
+        raw = vectors.load(path.name)["raw"]
         for message in raw.get("messages", ()):
             if message["command"] in {"LPUSH", "RPUSH"}:
-                yield path.name, message["key"].partition(SEP)[0], vector.raw_bytes(message["value"])
+                yield path.name, message["key"].partition(SEP)[0], vectors.raw_bytes(message["value"])
 
 
 PUSHED = list(pushed())
@@ -125,7 +125,7 @@ def test_every_kind_of_message_was_there():
 
 
 def test_what_is_written_down_as_unacknowledged_holds_the_envelope():
-    entries = vector.load("redis-unacked.redis.json")["raw"]["keys"]["unacked"]["value"]
+    entries = vectors.load("redis-unacked.redis.json")["raw"]["keys"]["unacked"]["value"]
     assert entries
     for tag, value in entries.items():
         envelope, exchange, key = json.loads(value["text"])
@@ -139,7 +139,7 @@ def test_what_is_written_down_as_unacknowledged_holds_the_envelope():
 @pytest.mark.parametrize("name", ["redis-shutdown-restore", "redis-visibility-restore"])
 def test_a_restored_envelope_counts_as_delivered_before(name):
     seen = 0
-    for step in vector.load(f"{name}.redis.json")["raw"]["dialogue"]:
+    for step in vectors.load(f"{name}.redis.json")["raw"]["dialogue"]:
         command = step.get(">", [""])
         if command[0] in {"RPUSH", "LPUSH"} and "redelivered" in command[2]:
             found = decode_envelope(command[2].encode(), command[1])
@@ -150,23 +150,23 @@ def test_a_restored_envelope_counts_as_delivered_before(name):
     assert seen
 
 
-@pytest.mark.parametrize("name", vector.names("version"))
+@pytest.mark.parametrize("name", vectors.names("version"))
 def test_envelopes_of_older_releases_are_read(name):
-    told = vector.load(name)["raw"]["redis_message"]
-    message = decode_envelope(vector.raw_bytes(told["value"]), told["key"]).message
+    told = vectors.load(name)["raw"]["redis_message"]
+    message = decode_envelope(vectors.raw_bytes(told["value"]), told["key"]).message
     assert protocol2.decode_request(message).id == message.id
 
 
 # ---------------------------------------------------------------- places
 
 
-@pytest.mark.parametrize("name", [name for name in vector.names("task") if "priority" in name and "redis" in name])
+@pytest.mark.parametrize("name", [name for name in vectors.names("task") if "priority" in name and "redis" in name])
 def test_a_priority_stands_in_the_list_in_which_celery_puts_it(name):
-    described = vector.load(name)
+    described = vectors.load(name)
     options = (described.get("settings") or {}).get("broker_transport_options", {})
     for raw in described["raw"]["messages"]:
         queue, _, step = raw["key"].partition(options.get("sep", SEP))
-        priority = decode_envelope(vector.raw_bytes(raw["value"]), queue).message.priority
+        priority = decode_envelope(vectors.raw_bytes(raw["value"]), queue).message.priority
         assert priority_step(priority, options.get("priority_steps", STEPS)) == int(step or 0)
 
 
@@ -174,11 +174,11 @@ def test_a_priority_stands_in_the_list_in_which_celery_puts_it(name):
 
 
 def letters():
-    for name in vector.names("control", "event", "mingle"):
-        raw = vector.load(name)["raw"]
+    for name in vectors.names("control", "event", "mingle"):
+        raw = vectors.load(name)["raw"]
         if ".redis." in name:
             for message in [one for kind in ("messages", "requests", "replies") for one in raw.get(kind, ())]:
-                yield pytest.param(vector.raw_bytes(message["value"]), id=name)
+                yield pytest.param(vectors.raw_bytes(message["value"]), id=name)
 
 
 @pytest.mark.parametrize("raw", [*letters()])

@@ -13,7 +13,7 @@ from celeriac.wire import protocol1, protocol2
 from celeriac.wire.headers import aware
 from celeriac.wire.saferepr import saferepr
 from celeriac.wire.serialization.json import encode_text
-from golden import vector
+from support import vectors
 
 ACCEPT = frozenset({"json", "yaml", "msgpack", "pickle"})
 SAME_NAMES = (
@@ -27,13 +27,13 @@ SAME_NAMES = (
     "compression",
 )
 EMPTY_WHEN_ABSENT = {"argsrepr": "", "kwargsrepr": "", "origin": "", "lang": "", "stamps": {}}
-REFUSED = frozenset(vector.names("serializer")) & {
+REFUSED = frozenset(vectors.names("serializer")) & {
     f"serializer-{kind}.{transport}.json" for kind in ("auth", "raw") for transport in ("amqp", "redis")
 }
 
 TASKS = [
     name
-    for name in vector.names(
+    for name in vectors.names(
         "body",
         "chain",
         "chord",
@@ -58,17 +58,17 @@ TASKS = [
 ]
 WRITTEN = [
     name
-    for name in vector.names(
+    for name in vectors.names(
         "task", "compression", "link", "stamped", "chain", "chord", "chunks", "group", "immutable", "map", "starmap"
     )
     if name not in REFUSED
 ]
-VERSIONS = vector.names("version")
+VERSIONS = vectors.names("version")
 
 
 def normal(value, content_type="application/json"):
     """A value as the vectors tell it: by JSON where it came as JSON, else with bytes as base64."""
-    return json.loads(encode_text(value)) if content_type == "application/json" else vector.plain(value)
+    return json.loads(encode_text(value)) if content_type == "application/json" else vectors.plain(value)
 
 
 def check_request(request, head, headers):
@@ -96,7 +96,7 @@ def check_request(request, head, headers):
 @pytest.mark.parametrize("name", TASKS)
 def test_a_captured_message_is_read_as_it_was_meant(name):
     seen = 0
-    for message, headers, body in vector.messages_of(vector.load(name)):
+    for message, headers, body in vectors.messages_of(vectors.load(name)):
         if not headers.get("task"):
             continue  # protocol 1, tested below
         seen += 1
@@ -114,14 +114,14 @@ def test_a_captured_message_is_read_as_it_was_meant(name):
 
 @pytest.mark.parametrize("name", sorted(REFUSED))
 def test_a_body_of_raw_data_is_refused_unless_listed(name):
-    for message, _, _ in vector.messages_of(vector.load(name)):
+    for message, _, _ in vectors.messages_of(vectors.load(name)):
         with pytest.raises(ContentDisallowed, match="application/data"):
             protocol2.decode_request(message, ACCEPT)
 
 
-@pytest.mark.parametrize("name", [name for name in vector.names("foreign") if "gocelery" in name or "node" in name])
+@pytest.mark.parametrize("name", [name for name in vectors.names("foreign") if "gocelery" in name or "node" in name])
 def test_foreign_clients_ask_for_two_plus_three(name):
-    ((message, _, _),) = vector.messages_of(vector.load(name))
+    ((message, _, _),) = vectors.messages_of(vectors.load(name))
     head, request = protocol2.decode_head(message), protocol2.decode_request(message)
     assert (head.task, head.id) == (request.task, request.id)
     assert request.task == "t.add"
@@ -130,15 +130,15 @@ def test_foreign_clients_ask_for_two_plus_three(name):
 
 
 def test_a_hybrid_takes_its_arguments_from_the_mapping():
-    ((message, _, _),) = vector.messages_of(vector.load("foreign-hybrid.redis.json"))
+    ((message, _, _),) = vectors.messages_of(vectors.load("foreign-hybrid.redis.json"))
     request = protocol2.decode_request(message)
     assert (request.args, request.kwargs, request.callbacks) == ([2, 3], {}, None)
 
 
-@pytest.mark.parametrize("name", vector.names("proto1"))
+@pytest.mark.parametrize("name", vectors.names("proto1"))
 def test_protocol_1_is_read_and_written_as_celery_does(name):
     seen = 0
-    for message, headers, body in vector.messages_of(vector.load(name)):
+    for message, headers, body in vectors.messages_of(vectors.load(name)):
         if headers:
             continue
         seen += 1
@@ -165,7 +165,7 @@ def call_from_request(request, **changes):
 
 @pytest.mark.parametrize("name", WRITTEN)
 def test_what_we_write_for_the_same_call_is_what_celery_wrote(name):
-    for message, headers, body in vector.messages_of(vector.load(name)):
+    for message, headers, body in vectors.messages_of(vectors.load(name)):
         if not headers.get("task") or message.content_type != "application/json":
             continue
         request = protocol2.decode_request(message)
@@ -187,9 +187,9 @@ def test_what_we_write_for_the_same_call_is_what_celery_wrote(name):
         assert body is not None
 
 
-@pytest.mark.parametrize("name", vector.names("task"))
+@pytest.mark.parametrize("name", vectors.names("task"))
 def test_the_text_of_simple_arguments_is_pythons(name):
-    for message, headers, body in vector.messages_of(vector.load(name)):
+    for message, headers, body in vectors.messages_of(vectors.load(name)):
         told = headers.get("argsrepr", "")
         if not told or len(told) > 1000 or "__type__" in message.body.decode() or name.startswith("task-argsrepr"):
             continue
@@ -200,9 +200,9 @@ def test_the_text_of_simple_arguments_is_pythons(name):
 
 @pytest.mark.parametrize("name", VERSIONS)
 def test_messages_of_older_releases_are_read(name):
-    version = vector.load(name)
+    version = vectors.load(name)
     for kind in ("redis_message", "amqp_message"):
-        message, headers, body = vector.from_capture(version["raw"][kind], version["decoded"][kind])
+        message, headers, body = vectors.from_capture(version["raw"][kind], version["decoded"][kind])
         request = protocol2.decode_request(message)
         check_request(request, protocol2.decode_head(message), headers)
         assert [request.args, request.kwargs] == body[:2]
@@ -210,6 +210,6 @@ def test_messages_of_older_releases_are_read(name):
 
 def test_families_without_a_golden_test_are_named_with_their_reason(capsys):
     with capsys.disabled():
-        for families, reason in vector.NOT_COVERED.items():
+        for families, reason in vectors.NOT_COVERED.items():
             print(f"\n  not read here: {families}: {reason}", end="")
-    assert all(vector.NOT_COVERED.values())
+    assert all(vectors.NOT_COVERED.values())

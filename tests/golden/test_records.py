@@ -13,7 +13,7 @@ from celeriac.model.states import EXCEPTION_STATES, SUCCESS
 from celeriac.wire import records
 from celeriac.wire.headers import aware
 from celeriac.wire.serialization.json import encode_text
-from golden import vector
+from support import vectors
 
 ACCEPT = frozenset({"json", "yaml", "msgpack", "pickle"})
 CONTENT_TYPES = {
@@ -30,14 +30,14 @@ JSON = "application/json"
 
 
 def records_of(name):
-    raw = vector.load(name)["raw"]
+    raw = vectors.load(name)["raw"]
     content_type = CONTENT_TYPES.get(name, JSON)
     values = [write["value"] for write in raw.get("result_writes", ()) if "celery-task-meta-" in write["key"]]
     values += [message["body"] for message in raw.get("result_messages", ())]
-    return [Record("", "", vector.raw_bytes(value), None, "", content_type) for value in values]
+    return [Record("", "", vectors.raw_bytes(value), None, "", content_type) for value in values]
 
 
-NAMES = vector.names("result")
+NAMES = vectors.names("result")
 
 
 @pytest.mark.parametrize("name", NAMES)
@@ -119,8 +119,10 @@ def test_an_exception_whose_module_is_not_loaded_keeps_its_name_and_arguments():
     assert meta.result.args == ("custom trouble",)
 
 
-@pytest.mark.parametrize("name", vector.names("version"))
+@pytest.mark.parametrize("name", vectors.names("version"))
 def test_records_of_older_releases_are_read(name):
-    results = vector.load(name)["raw"]["redis_results"]
-    found = [records.decode_record(Record(key, "", vector.raw_bytes(entry["value"]))) for key, entry in results.items()]
+    results = vectors.load(name)["raw"]["redis_results"]
+    found = [
+        records.decode_record(Record(key, "", vectors.raw_bytes(entry["value"]))) for key, entry in results.items()
+    ]
     assert {meta.status for meta in found} >= {"SUCCESS", "FAILURE"}

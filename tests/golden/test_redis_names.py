@@ -11,7 +11,7 @@ from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.url import RedisAddress
 from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.wire.bindings import encode_binding
-from golden import vector
+from support import vectors
 
 URL = "redis://localhost/2"
 """The database in which all was captured."""
@@ -20,7 +20,7 @@ TOPICS = ("celery.pidbox", "celeryev/worker.*", "celeryev/worker.online", "celer
 
 @pytest.mark.parametrize("name", ["no-patterns", "no-prefix", "own-prefix"])
 def test_broadcasts_are_said_and_heard_on_the_channels_of_celery(name):
-    captured = vector.load(f"redis-fanout-{name}.redis.json")
+    captured = vectors.load(f"redis-fanout-{name}.redis.json")
     options = ast.literal_eval(captured["how"].removeprefix("channel names with "))
     address = RedisAddress.parse(URL, options)
     keys = RedisKeys(address.prefix)
@@ -30,7 +30,7 @@ def test_broadcasts_are_said_and_heard_on_the_channels_of_celery(name):
 
 
 def test_a_queue_is_bound_as_by_a_worker_of_celery():
-    keys, captured = RedisKeys(), vector.load("topology-worker.redis.json")["decoded"]["keys"]
+    keys, captured = RedisKeys(), vectors.load("topology-worker.redis.json")["decoded"]["keys"]
     for place in (keys.binding("celery"), keys.binding_permanent("celery")):
         assert captured[place]["members"] == [keys.bound("celery")] == [encode_binding("celery", "celery", keys.sep)]
     assert keys.binding_deadlines in captured
@@ -38,6 +38,6 @@ def test_a_queue_is_bound_as_by_a_worker_of_celery():
 
 def test_lists_are_those_from_which_celery_takes_in_its_order():
     keys = RedisKeys()
-    for _, *lists, _ in vector.load("redis-brpop-order.redis.json")["decoded"]["brpop"]:
+    for _, *lists, _ in vectors.load("redis-brpop-order.redis.json")["decoded"]["brpop"]:
         queues = lists[:3]
         assert lists == [keys.list_of(queue, step) for step in keys.steps for queue in queues]

@@ -14,7 +14,7 @@ from celeriac.model.message import Ack, Settlement
 from celeriac.wire.signatures import mapping_of, node_of
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.execute import perform
-from golden import vector
+from support import vectors
 
 _numbers = itertools.count()
 
@@ -101,7 +101,7 @@ def sorted_keys(value):
 
 
 def of_vector(name):
-    return [(headers, body) for _, headers, body in vector.messages_of(vector.load(f"{name}.redis.json"))]
+    return [(headers, body) for _, headers, body in vectors.messages_of(vectors.load(f"{name}.redis.json"))]
 
 
 def of_messages(messages):
@@ -130,7 +130,7 @@ def test_groups_in_groups_are_numbered_through(app):
 @pytest.mark.parametrize("name", ["result-chain", "result-link", "result-link-error", "result-chain-failure"])
 def test_a_worker_goes_on_as_celery_does(app, name):
     t = Tasks(app)
-    captured = vector.messages_of(vector.load(f"{name}.redis.json"))
+    captured = vectors.messages_of(vectors.load(f"{name}.redis.json"))
     broker = app.producer.broker()
     broker.publish([captured[0][0]])
     seat = ExecutionSlot(ProcessEnv(RunEnvironment("n"), app.worker_config().results))
@@ -144,7 +144,7 @@ def test_a_worker_goes_on_as_celery_does(app, name):
     assert t.add.name == "t.add"
     theirs = [(headers, body) for _, headers, body in captured]
     assert told([theirs[0], *of_messages(followed)]) == told(theirs)
-    for write in vector.load(f"{name}.redis.json")["decoded"]["result_writes"]:
+    for write in vectors.load(f"{name}.redis.json")["decoded"]["result_writes"]:
         value, known = write["value"], {delivery["id"] for delivery, _ in theirs[:1]}
         if value["task_id"] in known or name == "result-chain":
             meta = app.decode_result(app.result_consumer.backend().read((value["task_id"],))[0])
@@ -155,7 +155,7 @@ def test_a_worker_goes_on_as_celery_does(app, name):
 @pytest.mark.parametrize("transport", ["redis", "amqp"])
 def test_a_chain_of_protocol_1_is_callbacks_in_callbacks(app, transport):
     Tasks(app)
-    ((message, _, _),) = vector.messages_of(vector.load(f"proto1-chain.{transport}.json"))
+    ((message, _, _),) = vectors.messages_of(vectors.load(f"proto1-chain.{transport}.json"))
     broker = app.producer.broker()
     broker.publish([message])
     seat = ExecutionSlot(ProcessEnv(RunEnvironment("n"), app.worker_config().results))

@@ -20,7 +20,7 @@ import pytest
 from celeriac import Celeriac
 from celeriac.exceptions import OperationalError
 from celeriac.result import ResultSet
-from waiting import SCALE, eventually
+from support.waiting import SCALE, eventually
 
 SOURCE = str(Path(__file__).resolve().parents[2] / "src")
 JOBS = """

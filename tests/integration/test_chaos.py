@@ -19,12 +19,12 @@ import pytest
 
 from celeriac.chaos.runner import ChaosPlan, ChaosProgress, run
 from celeriac.chaos.workers import ChaosCluster, ChaosWorkerConfig
-from integration.worker.conftest import SCALE, eventually
-from servers.redis import RedisServer
+from support.servers.redis import RedisServer
+from support.waiting import SCALE, eventually
 
 _SMALL = ("--workers", "2", "--kill-each", "0.3s", "--task-time", "30ms")
 _RECOVERY_MAX_S = 10 * SCALE
-_BROKEN = Path(__file__).with_name("broken_worker.py")
+_BROKEN = Path(__file__).parents[1] / "support" / "broken_worker.py"
 
 
 class Chaos:

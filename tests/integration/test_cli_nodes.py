@@ -16,8 +16,8 @@ from typing import Any
 
 import pytest
 
-from integration.worker.conftest import sleeps, stop_between_writes
-from waiting import limit_s
+from support.waiting import limit_s
+from support.workers import sleeps, stop_between_writes
 
 ROOT = Path(__file__).resolve().parents[2]
 SCALE = float(os.environ.get("CELERIAC_TEST_SCALE", "1"))

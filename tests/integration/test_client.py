@@ -19,7 +19,7 @@ from celeriac.model.context import RunEnvironment
 from celeriac.model.message import Settlement
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.execute import perform
-from waiting import limit_s
+from support.waiting import limit_s
 
 SOURCE = str(Path(__file__).resolve().parents[2] / "src")
 SCALE = float(os.environ.get("CELERIAC_TEST_SCALE", "1"))

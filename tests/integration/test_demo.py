@@ -10,7 +10,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from waiting import eventually
+from support.waiting import eventually
 
 ROOT = Path(__file__).resolve().parents[2]
 DEMO = ROOT / "examples" / "demo.py"

@@ -2,22 +2,20 @@
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import subprocess
 import sys
 from pathlib import Path
-from textwrap import dedent
 from typing import Any
 
 import pytest
 
-from interop.stage import celery_python
-from waiting import eventually
+from support.doctor import ENVIRONMENT, assert_marked_lines, doctor, messages, write
+from support.paths import celery_python
+from support.waiting import eventually
 
 ROOT = Path(__file__).parents[2]
-ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("CELERY_")}
 
 # A comment "# LEVEL: WORDS" marks a line that must be reported. No other line may be.
 HABITS = """
@@ -80,46 +78,6 @@ def mail(): ...
 @app.task(queue="reports")
 def report(): ...
 """
-
-
-def write(folder: Path, **modules: str) -> None:
-    for name, text in modules.items():
-        (folder / f"{name}.py").write_text(dedent(text))
-
-
-def doctor(folder: Path, line: str, code: int = 0, python: Any = sys.executable, **variables: str) -> Any:
-    """Run the command line, and return its findings if it asks for JSON, else its output."""
-    done = subprocess.run(
-        [python, "-m", "celeriac", *line.split()],
-        cwd=folder,
-        env={**ENVIRONMENT, **variables},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert done.returncode == code, done.stdout + done.stderr
-    if "--json" not in line:
-        return done.stdout
-    answer = json.loads(done.stdout)
-    assert answer["ok"] == (code == 0)
-    return answer["findings"]
-
-
-def assert_marked_lines(folder: Path, findings: list[dict[str, Any]]) -> None:
-    marked = [
-        (str(file.relative_to(folder)), number, *mark.groups())
-        for file in sorted(folder.rglob("*.py"))
-        for number, line in enumerate(file.read_text().splitlines(), 1)
-        if (mark := re.search(r"# (error|warning|note): (.*)", line))
-    ]
-    found = sorted((one["file"], one["line"], one["level"], one["message"]) for one in findings if one["file"])
-    assert [one[:3] for one in found] == [one[:3] for one in marked], found
-    for (*_, message), (*_, words) in zip(found, marked, strict=True):
-        assert words in message
-
-
-def messages(findings: list[dict[str, Any]], check: str) -> str:
-    return "\n".join(f"{one['level']}: {one['message']}" for one in findings if one["check"] == check)
 
 
 def test_habits_are_found_without_importing_the_project_and_similar_code_is_left_alone(tmp_path):

@@ -11,7 +11,7 @@ from celeriac import Celeriac, Exchange, Queue
 from celeriac.cli import main
 from celeriac.contrib import migrate
 from celeriac.testing import start_worker
-from waiting import SCALE
+from support.waiting import SCALE
 
 QUICK = {"timeout": 0}
 

@@ -12,10 +12,11 @@ from typing import Any
 import pytest
 import redis
 
-from interop.stage import BOTH, OURS, REDIS, RPC, THEIRS, Client, Stage, celery_python
+from interop.stage import BOTH, OURS, REDIS, RPC, THEIRS, Client, Stage
 from interop.worlds import ALONE, SHARED, WORLDS, World, is_in_full_only, is_run_in
-from servers.rabbit import Rabbit, is_installed
-from servers.redis import RedisServer
+from support.paths import celery_python
+from support.servers.rabbit import Rabbit, is_installed
+from support.servers.redis import RedisServer
 
 HERE = Path(__file__).parent
 

@@ -17,25 +17,18 @@ from typing import Any
 
 import pytest
 
-import waiting
-from servers.rabbit import Vhost
-from waiting import SCALE
+from support import waiting
+from support.paths import ROOT, celery_python
+from support.servers.rabbit import Vhost
+from support.waiting import SCALE
 
 HERE = Path(__file__).parent
 PROGRAMS = HERE / "programs"
-ROOT = HERE.parent.parent
 OURS, THEIRS = "ours", "theirs"
 REDIS, RPC, BOTH = "redis", "rabbitmq-rpc", "rabbitmq-redis"
 """The worlds: Redis for all; RabbitMQ, where results are messages, too; RabbitMQ with results on Redis."""
 STAND_IN = os.environ.get("INTEROP_STAND_IN") == "1"
 """Celery plays both sides: whether the tests ask for what Celery itself gives."""
-
-
-def celery_python() -> Path | None:
-    """The interpreter of the environment with the real Celery, or None. `.ci/celery-venv` makes one."""
-    folder = Path(os.environ.get("CELERIAC_CELERY_VENV", ROOT / ".venvs" / "celery"))
-    python = folder / "bin" / "python"
-    return python if python.exists() else None
 
 
 def is_celery(side: str) -> bool:

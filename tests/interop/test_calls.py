@@ -8,7 +8,7 @@ import pytest
 
 from interop.stage import BOTH, OURS, REDIS, RPC, THEIRS, Client, Stage, eventually
 from interop.worlds import on
-from waiting import limit_s
+from support.waiting import limit_s
 
 LIBRARIES = {"zstd": "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd", "brotli": "brotli"}
 

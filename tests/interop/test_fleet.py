@@ -11,7 +11,7 @@ import pytest
 
 from interop.stage import BOTH, OURS, REDIS, RPC, SCALE, THEIRS, Client, Place, Stage, Worker, eventually
 from interop.worlds import left, on
-from waiting import limit_s
+from support.waiting import limit_s
 
 pytestmark = [pytest.mark.delays, on(REDIS, RPC)]
 

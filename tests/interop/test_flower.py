@@ -14,7 +14,7 @@ import pytest
 
 from interop.stage import OURS, REDIS, RPC, SCALE, THEIRS, Process, Stage, eventually
 from interop.worlds import on
-from servers.process import free_port
+from support.servers.process import free_port
 
 pytestmark = [on(REDIS, RPC)]
 

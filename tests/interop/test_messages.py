@@ -12,9 +12,9 @@ import redis
 
 from interop.stage import BOTH, OURS, REDIS, RPC, THEIRS, Client, Place, Stage, eventually
 from interop.worlds import on
-from mutations import examples, mutated, mutated_json
-from servers.redis import RedisServer
-from waiting import limit_s
+from support.mutations import examples, mutated, mutated_json
+from support.servers.redis import RedisServer
+from support.waiting import limit_s
 
 pytestmark = [on(REDIS)]
 

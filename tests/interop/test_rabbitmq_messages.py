@@ -11,8 +11,8 @@ import pytest
 
 from interop.stage import BOTH, OURS, RPC, THEIRS, Client, Stage, eventually
 from interop.worlds import left, on
-from mutations import examples, mutated, mutated_json
-from servers.rabbit import Message, Vhost
+from support.mutations import examples, mutated, mutated_json
+from support.servers.rabbit import Message, Vhost
 
 pytestmark = [on(RPC)]
 

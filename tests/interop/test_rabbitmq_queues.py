@@ -12,8 +12,8 @@ import pytest
 
 from interop.stage import OURS, RPC, SCALE, THEIRS, Client, Stage, eventually
 from interop.worlds import ALONE, World, left, on
-from servers.rabbit import Vhost
-from waiting import limit_s
+from support.servers.rabbit import Vhost
+from support.waiting import limit_s
 
 pytestmark = [pytest.mark.delays, on(RPC)]
 

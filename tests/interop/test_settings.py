@@ -9,7 +9,7 @@ from typing import Any
 
 from celeriac.settings.defaults import SETTINGS
 from celeriac.settings.upgrade import DIFFERENCES
-from interop.stage import celery_python
+from support.paths import celery_python
 
 SAME_BY_OTHER_WORDS = {
     "result_expires": "a day",

@@ -12,7 +12,7 @@ from interop.worlds import on
 
 pytest.importorskip("cryptography", reason="signed messages need cryptography")
 
-from signers import make_signer
+from support.signers import make_signer
 
 pytestmark = [pytest.mark.timeout(240), on(REDIS, BOTH)]
 

@@ -9,10 +9,11 @@ import pytest
 from celeriac import Celeriac
 from celeriac.contrib.migrate import migrate_tasks
 from celeriac.result import GroupResult
-from integration.sql.conftest import WAIT_S, new_url, variants, working
-from integration.worker.conftest import lines
-from interop.stage import PROGRAMS, celery_python
-from servers.sql import sql
+from interop.stage import PROGRAMS
+from support.databases import WAIT_S, new_url, variants, working
+from support.paths import celery_python
+from support.servers.sql import sql
+from support.workers import lines
 
 
 @pytest.mark.parametrize("database", variants("sqlite"))

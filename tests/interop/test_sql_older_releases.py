@@ -8,8 +8,8 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac.exceptions import ContentDisallowed
-from integration.sql.conftest import WAIT_S, new_url, working
-from interop.stage import ROOT
+from support.databases import WAIT_S, new_url, working
+from support.paths import ROOT
 
 pytestmark = [pytest.mark.proof, pytest.mark.timeout(1800)]
 

@@ -11,9 +11,9 @@ import pytest
 import redis
 
 from interop.stage import BOTH, REDIS, RPC, Place
-from servers.rabbit import Rabbit
-from servers.redis import RedisServer
-from servers.vhosts import vhosts_of
+from support.servers.rabbit import Rabbit
+from support.servers.redis import RedisServer
+from support.servers.vhosts import vhosts_of
 
 WORLDS = (REDIS, RPC, BOTH)
 SHARED, ALONE = 0, 1

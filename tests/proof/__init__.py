@@ -1,1 +1,1 @@
-"""Scenarios that prove the guarantees, and their full forms; the small forms are in ``tests/integration/worker``."""
+"""The scenarios of `support.scenarios` in full size; the small forms are in ``tests/integration``."""

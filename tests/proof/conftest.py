@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from integration.worker.conftest import folder, jobs
-
-from .stage import empty_stage, ledger
+from support.scenarios.stage import empty_stage, ledger
+from support.workers import folder, jobs
 
 __all__ = ["empty_stage", "folder", "jobs", "ledger"]

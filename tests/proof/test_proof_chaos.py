@@ -5,9 +5,8 @@ from __future__ import annotations
 import pytest
 
 from celeriac.chaos.runner import ChaosPlan, as_json, run
-from integration.worker.conftest import SCALE
-
-from .test_proof_workers import sized
+from proof.test_proof_workers import sized
+from support.waiting import SCALE
 
 pytestmark = [pytest.mark.proof, pytest.mark.timeout(3600)]
 

@@ -9,14 +9,13 @@ import pytest
 
 from celeriac.chaos.runner import ChaosPlan, as_json, run
 from celeriac.testing.proxy import FaultyProxy
-from integration.worker.conftest import SCALE
-from servers.rabbit import Vhost
-from servers.rabbit_cluster import cluster
-
-from . import clients, clusters, kills, leases, letters, links, promptness, stops, traces
-from .rabbit import RabbitLedger
-from .stage import Stage, on_rabbitmq, on_rabbitmq_with_redis
-from .test_proof_workers import sized
+from proof.test_proof_workers import sized
+from support.scenarios import clients, clusters, kills, leases, letters, links, promptness, stops, traces
+from support.scenarios.rabbit import RabbitLedger
+from support.scenarios.stage import Stage, on_rabbitmq, on_rabbitmq_with_redis
+from support.servers.rabbit import Vhost
+from support.servers.rabbit_cluster import cluster
+from support.waiting import SCALE
 
 pytestmark = [pytest.mark.proof, pytest.mark.timeout(7200)]
 

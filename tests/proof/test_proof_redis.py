@@ -8,11 +8,10 @@ from collections.abc import Iterator
 import pytest
 
 from celeriac.testing.proxy import FaultyProxy
-
-from . import links, traces
-from .ledgers import RedisLedger
-from .stage import Stage, on_redis
-from .test_proof_workers import sized
+from proof.test_proof_workers import sized
+from support.scenarios import links, traces
+from support.scenarios.ledgers import RedisLedger
+from support.scenarios.stage import Stage, on_redis
 
 pytestmark = [pytest.mark.proof, pytest.mark.timeout(7200), on_redis]
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from . import crowds, memory
-from .stage import Stage
-from .test_proof_workers import sized
+from proof.test_proof_workers import sized
+from support.scenarios import crowds, memory
+from support.scenarios.stage import Stage
 
 pytestmark = [pytest.mark.proof, pytest.mark.timeout(3600)]
 

@@ -7,10 +7,9 @@ import random
 
 import pytest
 
-from waiting import SCALE
-
-from . import clients, faults, kills, leases, letters, promptness, stops, weights
-from .stage import Stage, on_all_stores
+from support.scenarios import clients, faults, kills, leases, letters, promptness, stops, weights
+from support.scenarios.stage import Stage, on_all_stores
+from support.waiting import SCALE
 
 pytestmark = [pytest.mark.proof, pytest.mark.timeout(3600)]
 

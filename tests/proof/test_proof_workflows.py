@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from integration.workflows.conftest import flows, folder, on_stores, start
-
-from . import joins
-from .test_proof_workers import sized
+from proof.test_proof_workers import sized
+from support.scenarios import joins
+from support.workflows import flows, folder, on_stores, start
 
 __all__ = ["flows", "folder", "start"]
 

@@ -19,8 +19,8 @@ from celeriac.wire.envelope import MARK, decode_envelope, encode_envelope, prior
 from celeriac.wire.envelope_parts import RESERVED
 from celeriac.wire.headers import UNREADABLE, encode_mapping
 from celeriac.wire.serialization.serializers import JSON
-from mutations import mutated_json
 from property.test_wire import SAFE, any_texts, calls, keys, outcome_of, plain, texts, values
+from support.mutations import mutated_json
 
 tags = st.text(alphabet=string.ascii_letters + string.digits + "-", min_size=1, max_size=20)
 priorities = st.none() | st.integers(0, 9) | st.sampled_from(["high", "normal", "low"])

@@ -14,7 +14,7 @@ from celeriac.model.message import Message
 from celeriac.wire.protocol2 import decode_head, decode_request, encode_call
 from celeriac.wire.serialization.compression import decompress, encoders
 from celeriac.wire.serialization.serializers import SERIALIZERS, load_body
-from proof_only import examples
+from support.proof_only import examples
 
 READ = frozenset({"json", "msgpack", "yaml"})
 TYPES = st.sampled_from([SERIALIZERS[name].content_type for name in READ]) | st.text(max_size=8)

@@ -20,7 +20,7 @@ from celeriac.wire.exceptions import exception_from, exception_record
 from celeriac.wire.saferepr import CHARS_MAX, saferepr
 from celeriac.wire.serialization.compression import compress, decompress, encoders
 from celeriac.wire.serialization.serializers import ACCEPT_DEFAULT, JSON, SERIALIZERS
-from proof_only import examples
+from support.proof_only import examples
 
 SAFE = frozenset({"json", "yaml", "msgpack"})
 CONTENT_TYPES = [

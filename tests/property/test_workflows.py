@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from celeriac.wire.signatures import mapping_of, node_of
-from property.workflow_bench import CRASHES, Bench, Case
-from property.workflow_meaning import grown
+from support.workflow_bench import CRASHES, Bench, Case
+from support.workflow_meaning import grown
 
 SIZES = st.integers(1, 50)
 SEEDS = st.integers(0, 2**32)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from interop.stage import celery_python
+from support.paths import celery_python
 
 ROOT = Path(__file__).parents[2]
 PYTHON = ROOT / ".venvs" / "shim" / "bin" / "python"

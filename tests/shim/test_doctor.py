@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from integration.test_doctor import assert_marked_lines, doctor, messages, write
 from shim.conftest import PYTHON
+from support.doctor import assert_marked_lines, doctor, messages, write
 
 NAMES = """
 from typing import TYPE_CHECKING

@@ -7,8 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from interop.stage import celery_python
 from shim.conftest import PROJECTS, PYTHON, SCALE, Project
+from support.paths import celery_python
 
 
 def test_each_expression_has_the_value_that_it_has_in_celery(tmp_path, redis_url):

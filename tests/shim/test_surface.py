@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from interop.stage import celery_python
 from shim.conftest import PROJECTS, PYTHON, ROOT, SCALE, Project
 from shim.test_names import say
+from support.paths import celery_python
 
 TOOL = str(ROOT / "scripts" / "celery_surface.py")
 

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from celeriac.adapters.memory.chords import MemoryChordStore
 from celeriac.execution import workflow as child_workflow
-from property.workflow_bench import CRASHES, Case
-from property.workflow_meaning import Chain, Chord, Group, Leaf, leaves, numbered
+from support.workflow_bench import CRASHES, Case
+from support.workflow_meaning import Chain, Chord, Group, Leaf, leaves, numbered
 
 TASKS = 11
 CASES_MAX = 40

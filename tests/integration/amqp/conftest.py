@@ -11,10 +11,10 @@ import pytest
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.amqp.consumer import front_queues, hold_queues
 from celeriac.testing.proxy import FaultyProxy
-from opening import opener
-from servers.fixtures import OF_STAGES
-from servers.rabbit import PATIENT, Rabbit, RabbitServer, Vhost
-from waiting import SCALE
+from support.brokers import opener
+from support.servers.fixtures import OF_STAGES
+from support.servers.rabbit import PATIENT, Rabbit, RabbitServer, Vhost
+from support.waiting import SCALE
 
 
 @pytest.hookimpl(tryfirst=True)

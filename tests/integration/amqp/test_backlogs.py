@@ -17,8 +17,8 @@ from celeriac.adapters.amqp.codec.frames import FRAME_MAX_DEFAULT
 from celeriac.adapters.amqp.codec.properties import Properties, encode_properties
 from celeriac.adapters.amqp.consumer.front_queues import FRONT_S
 from celeriac.model.message import Ack, Bury, Delivery, Message, Release, Settlement
-from servers.rabbit import Vhost
-from waiting import SCALE, eventually
+from support.servers.rabbit import Vhost
+from support.waiting import SCALE, eventually
 
 pytestmark = pytest.mark.usefixtures("slow_holds")
 Opened = Callable[..., AmqpBroker]

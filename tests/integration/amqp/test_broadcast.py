@@ -21,8 +21,8 @@ from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.ports import Subscription
 from celeriac.testing.conformance.clients import BackgroundCall
 from celeriac.testing.proxy import FaultyProxy
-from servers.rabbit import PATIENT, Vhost
-from waiting import SCALE
+from support.servers.rabbit import PATIENT, Vhost
+from support.waiting import SCALE
 
 WAIT_S = 20.0
 Eventually = Callable[..., Any]

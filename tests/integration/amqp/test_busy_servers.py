@@ -17,8 +17,8 @@ from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.consumer.dispatch import HOLD_PREFIX, hold_queue_name
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.model.message import Ack, Delivery, Message, Settlement
-from servers.rabbit import PATIENT, RabbitServer, Vhost
-from waiting import SCALE
+from support.servers.rabbit import PATIENT, RabbitServer, Vhost
+from support.waiting import SCALE
 
 Eventually = Callable[..., None]
 OPTIONS = {"amqp_relay_running_s": 0.0, "amqp_hold_ttl_s": 1.0}

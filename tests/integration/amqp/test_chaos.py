@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
-from integration.worker.conftest import SCALE
-from servers.rabbit import Vhost
+from support.servers.rabbit import Vhost
+from support.waiting import SCALE
 
-_BROKEN = Path(__file__).parents[1] / "broken_worker.py"
+_BROKEN = Path(__file__).parents[2] / "support" / "broken_worker.py"
 
 
 def prove(folder: Path, url: str, *words: str) -> tuple[int, dict[str, Any]]:

@@ -8,10 +8,10 @@ import pytest
 
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.model.message import Message
-from integration.worker.conftest import folder, jobs
-from proof import clusters
-from proof.stage import Stage, empty_stage, ledger
-from servers.rabbit_cluster import cluster
+from support.scenarios import clusters
+from support.scenarios.stage import Stage, empty_stage, ledger
+from support.servers.rabbit_cluster import cluster
+from support.workers import folder, jobs
 
 __all__ = ["empty_stage", "folder", "jobs", "ledger"]
 

@@ -13,10 +13,11 @@ import pytest
 
 from celeriac.exceptions import CeleriacError, OperationalError
 from celeriac.testing.proxy import FaultyProxy
-from integration.worker.conftest import SCALE, eventually, folder, jobs
-from proof.rabbit import RabbitLedger
-from proof.stage import Background, Stage, empty_stage, ledger, on_rabbitmq_with_redis, on_rabbitmq_with_rpc
-from servers.rabbit import RabbitError, RabbitServer
+from support.scenarios.rabbit import RabbitLedger
+from support.scenarios.stage import Background, Stage, empty_stage, ledger, on_rabbitmq_with_redis, on_rabbitmq_with_rpc
+from support.servers.rabbit import RabbitError, RabbitServer
+from support.waiting import SCALE, eventually
+from support.workers import folder, jobs
 
 __all__ = ["empty_stage", "folder", "jobs", "ledger"]
 

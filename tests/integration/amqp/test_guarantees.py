@@ -7,10 +7,17 @@ from collections.abc import Iterator
 import pytest
 
 from celeriac.testing.proxy import FaultyProxy
-from integration.worker.conftest import folder, jobs
-from proof import links
-from proof.rabbit import RabbitLedger
-from proof.stage import Stage, empty_stage, ledger, on_rabbitmq, on_rabbitmq_with_redis, on_rabbitmq_with_rpc
+from support.scenarios import links
+from support.scenarios.rabbit import RabbitLedger
+from support.scenarios.stage import (
+    Stage,
+    empty_stage,
+    ledger,
+    on_rabbitmq,
+    on_rabbitmq_with_redis,
+    on_rabbitmq_with_rpc,
+)
+from support.workers import folder, jobs
 
 __all__ = ["empty_stage", "folder", "jobs", "ledger"]
 

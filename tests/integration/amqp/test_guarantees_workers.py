@@ -6,9 +6,16 @@ import random
 
 import pytest
 
-from integration.worker.conftest import folder, jobs
-from proof import clients, kills, leases, letters, promptness, stops
-from proof.stage import Stage, empty_stage, ledger, on_rabbitmq, on_rabbitmq_with_redis, on_rabbitmq_with_rpc
+from support.scenarios import clients, kills, leases, letters, promptness, stops
+from support.scenarios.stage import (
+    Stage,
+    empty_stage,
+    ledger,
+    on_rabbitmq,
+    on_rabbitmq_with_redis,
+    on_rabbitmq_with_rpc,
+)
+from support.workers import folder, jobs
 
 __all__ = ["empty_stage", "folder", "jobs", "ledger"]
 

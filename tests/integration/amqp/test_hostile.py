@@ -27,9 +27,9 @@ from celeriac.adapters.amqp.delays import level_declarations
 from celeriac.model.errors import BrokerMisconfigured, BrokerRejected, ImproperlyConfigured, OperationalError
 from celeriac.model.message import Ack, Message, Release, Settlement
 from celeriac.testing.conformance.clients import scale, wait_until
-from mutations import examples, mutated
-from servers.rabbit import PATIENT, Vhost
-from waiting import limit_s
+from support.mutations import examples, mutated
+from support.servers.rabbit import PATIENT, Vhost
+from support.waiting import limit_s
 
 BOUND_S = 10.0
 TYPED = (OperationalError, ImproperlyConfigured)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from proof import idlers
-from servers.rabbit import Vhost
+from support.scenarios import idlers
+from support.servers.rabbit import Vhost
 
 
 @pytest.mark.proof

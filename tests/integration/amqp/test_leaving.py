@@ -13,7 +13,7 @@ import pytest
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.model.message import Ack, Delivery, Message, Settlement
 from celeriac.testing.conformance.clients import scale, wait_until
-from servers.rabbit import RabbitServer, Vhost
+from support.servers.rabbit import RabbitServer, Vhost
 
 BOUND_S = 15.0
 TTL_S = 1.0 * scale()

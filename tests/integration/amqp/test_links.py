@@ -26,9 +26,9 @@ from celeriac.adapters.amqp.codec.publishing import publish_frames
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.model.shield import shield
 from celeriac.testing.proxy import FaultyProxy
-from forking import in_child
-from servers.rabbit import PATIENT, Rabbit, Vhost
-from waiting import SCALE
+from support.forking import in_child
+from support.servers.rabbit import PATIENT, Rabbit, Vhost
+from support.waiting import SCALE
 
 BEAT_S = max(1, round(SCALE))
 """The shortest interval of signs of life that a busy machine can keep."""

@@ -5,8 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 from celeriac import Celeriac
-from integration.worker.conftest import Worker, eventually, lines
-from servers.rabbit import Vhost
+from support.servers.rabbit import Vhost
+from support.waiting import eventually
+from support.workers import Worker, lines
 
 RIGHTS = r"^(celery|amq\.default|celeryev.*|.*\.pidbox)$"
 JOBS = """

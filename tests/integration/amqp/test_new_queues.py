@@ -10,8 +10,8 @@ import pytest
 
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.model.message import Bury, Delivery, Message, Settlement
-from servers.rabbit import RabbitServer, Vhost
-from waiting import SCALE, eventually
+from support.servers.rabbit import RabbitServer, Vhost
+from support.waiting import SCALE, eventually
 
 pytestmark = pytest.mark.usefixtures("slow_holds")
 Opened = Callable[..., AmqpBroker]

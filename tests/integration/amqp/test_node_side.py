@@ -17,8 +17,8 @@ from celeriac.model.history import Cause, after
 from celeriac.model.message import Ack, Bury, Message, Release, Settlement
 from celeriac.testing.conformance.clients import AdapterSpec, ClientProcess, adapter_path, scale, wait_until
 from celeriac.testing.proxy import FaultyProxy
-from servers.rabbit import PATIENT
-from waiting import limit_s
+from support.servers.rabbit import PATIENT
+from support.waiting import limit_s
 
 pytestmark = [pytest.mark.delays, pytest.mark.usefixtures("slow_holds")]
 

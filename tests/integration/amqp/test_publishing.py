@@ -28,7 +28,7 @@ from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, Sto
 from celeriac.exceptions import BrokerRejected
 from celeriac.testing.conformance.clients import scale
 from celeriac.testing.proxy import FaultyProxy
-from servers.rabbit import PATIENT, Rabbit, RabbitServer, Vhost
+from support.servers.rabbit import PATIENT, Rabbit, RabbitServer, Vhost
 
 BOUND_S = 2.0 * scale()
 """A server that lives answers within this."""

@@ -10,11 +10,12 @@ from types import ModuleType
 
 import pytest
 
-from integration.worker.conftest import SCALE, eventually, folder, jobs
-from proof.rabbit import RabbitLedger
-from proof.stage import Stage, noted
-from servers.rabbit import RabbitServer
-from servers.vhosts import vhosts_of
+from support.scenarios.rabbit import RabbitLedger
+from support.scenarios.stage import Stage, noted
+from support.servers.rabbit import RabbitServer
+from support.servers.vhosts import vhosts_of
+from support.waiting import SCALE, eventually
+from support.workers import folder, jobs
 
 __all__ = ["folder", "jobs"]
 

@@ -29,8 +29,8 @@ from celeriac.testing.proxy import FaultyProxy
 from celeriac.wire.records import RecordHead, encode_success
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.execute import perform
-from servers.rabbit import PATIENT, Vhost
-from waiting import SCALE, limit_s
+from support.servers.rabbit import PATIENT, Vhost
+from support.waiting import SCALE, limit_s
 
 WAIT_S = 20.0 * SCALE
 SHORT_S = 2.0 * SCALE

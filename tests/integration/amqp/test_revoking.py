@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from celeriac.exceptions import TaskRevokedError
-from integration.worker.conftest import SCALE, eventually, folder, jobs
-from proof.stage import Stage, empty_stage, ledger, noted
+from support.scenarios.stage import Stage, empty_stage, ledger, noted
+from support.waiting import SCALE, eventually
+from support.workers import folder, jobs
 
 __all__ = ["empty_stage", "folder", "jobs", "ledger"]
 

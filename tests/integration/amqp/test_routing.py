@@ -20,7 +20,7 @@ from celeriac.worker.control.handlers import CommandHandlers
 from celeriac.worker.control.revoked import SetQueues
 from celeriac.worker.control.snapshot import take_snapshot
 from celeriac.worker.node.startup import log_broker_notices
-from servers.rabbit import Vhost
+from support.servers.rabbit import Vhost
 
 VECTORS = Path(__file__).parents[2] / "golden" / "vectors"
 TASKS = Exchange("tasks", "topic")

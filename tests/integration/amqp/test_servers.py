@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from servers.rabbit import Rabbit, RabbitServer, Vhost, is_installed
-from servers.tls import Authority
+from support.servers.rabbit import Rabbit, RabbitServer, Vhost, is_installed
+from support.servers.tls import Authority
 
 
 def test_a_virtual_host_begins_empty_and_is_seen_from_outside(rabbit_vhost: Vhost) -> None:
@@ -54,7 +54,7 @@ def test_the_server_of_all_is_one(rabbit_server: Rabbit, rabbit_url: str) -> Non
 _USER = """
 import sys
 from pathlib import Path
-from servers.shared import of_all
+from support.servers.shared import of_all
 with of_all(Path(sys.argv[1])) as server:
     print(server.port, server.management_port, flush=True)
     sys.stdin.read()

@@ -18,7 +18,7 @@ from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.exceptions import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
 from celeriac.model.message import Ack, Bury, Delivery, Message, Release, Settlement, Verdict
-from servers.rabbit import Vhost
+from support.servers.rabbit import Vhost
 
 WAIT_S = 30.0
 Open = Callable[..., AmqpBroker]

@@ -21,8 +21,8 @@ from celeriac.adapters.amqp.topology import KnownQueue, Route, Topology
 from celeriac.exceptions import BrokerMisconfigured, BrokerRejected, CeleriacWarning
 from celeriac.model.entities import Entities
 from celeriac.model.message import Message
-from servers.rabbit import PATIENT, Vhost
-from waiting import SCALE
+from support.servers.rabbit import PATIENT, Vhost
+from support.waiting import SCALE
 
 TASKS = Exchange("tasks", "topic")
 QUORUM = {"x-queue-type": "quorum"}

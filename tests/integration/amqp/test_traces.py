@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from integration.worker.conftest import folder, jobs
-from proof import traces
-from proof.stage import Stage, empty_stage, ledger
+from support.scenarios import traces
+from support.scenarios.stage import Stage, empty_stage, ledger
+from support.workers import folder, jobs
 
 __all__ = ["empty_stage", "folder", "jobs", "ledger"]
 

@@ -12,9 +12,10 @@ from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.exceptions import BrokerRejected
 from celeriac.model.entities import Entities
 from celeriac.model.message import Message
-from integration.worker.conftest import Worker, eventually, lines
-from opening import opened
-from servers.rabbit import PATIENT, Rabbit, Vhost
+from support.brokers import opened
+from support.servers.rabbit import PATIENT, Rabbit, Vhost
+from support.waiting import eventually
+from support.workers import Worker, lines
 
 JOBS = """
 from pathlib import Path

@@ -19,10 +19,10 @@ from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.codec.properties import Properties, encode_properties
 from celeriac.adapters.amqp.codec.publishing import publish_frames
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
-from servers.process import free_port
-from servers.rabbit import PATIENT, Rabbit, RabbitServer, Vhost
-from servers.tls import Authority
-from waiting import SCALE
+from support.servers.process import free_port
+from support.servers.rabbit import PATIENT, Rabbit, RabbitServer, Vhost
+from support.servers.tls import Authority
+from support.waiting import SCALE
 
 
 def opened(url: str, **options: Any) -> SharedAmqpConnection:

@@ -10,8 +10,9 @@ from types import ModuleType
 
 import pytest
 
-from integration.worker.conftest import Worker, eventually, lines
-from servers.rabbit import Vhost
+from support.servers.rabbit import Vhost
+from support.waiting import eventually
+from support.workers import Worker, lines
 
 APP = """
 import os

@@ -20,8 +20,8 @@ from celeriac.beat.store import ScheduleStore
 from celeriac.beat.ticks import overlap_key
 from celeriac.exceptions import TaskRevokedError
 from celeriac.worker.child.ticks import OVERLAP_LEASE_S
-from integration.worker.conftest import Worker, is_alive, lines
-from waiting import SCALE, eventually
+from support.waiting import SCALE, eventually
+from support.workers import Worker, is_alive, lines
 
 
 class Site:

@@ -13,10 +13,9 @@ from celeriac.cli import main
 from celeriac.history import TaskRun
 from celeriac.history.writer import HistoryWriter
 from celeriac.result.diagnosis import Reason, why
-from integration.worker.conftest import Worker
-from waiting import eventually
-
-from .conftest import NODE, WAIT_S, runs_of, shop_on
+from support.console import NODE, WAIT_S, runs_of, shop_on
+from support.waiting import eventually
+from support.workers import Worker
 
 
 def reason_of(app: Celeriac, task_id: str, kind: str) -> Reason:

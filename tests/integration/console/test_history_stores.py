@@ -14,7 +14,7 @@ from celeriac.exceptions import ImproperlyConfigured
 from celeriac.history import Activity, TaskRun, search
 from celeriac.history.writer import HistoryWriter
 from celeriac.model.ids import new_id
-from integration.sql.conftest import new_url
+from support.databases import new_url
 
 NOW = 1_800_000_000.0
 EVERYTHING = (b"", b"\xff")

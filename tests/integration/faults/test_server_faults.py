@@ -15,10 +15,10 @@ from celeriac import Celeriac, chord, group
 from celeriac.exceptions import BrokerUnavailable, OperationalError, TimeoutError  # noqa: A004 - Celery's name
 from celeriac.testing.conformance.clients import BackgroundCall
 from celeriac.testing.conformance.fault_suite import FaultTestBase
-from integration.worker.conftest import Worker, lines
-from servers import faults
-from servers.sql import sql
-from waiting import SCALE, eventually
+from support.servers import faults
+from support.servers.sql import sql
+from support.waiting import SCALE, eventually
+from support.workers import Worker, lines
 
 LEASE_S = 2 * SCALE
 TIMEOUT_S = 0.5 * SCALE

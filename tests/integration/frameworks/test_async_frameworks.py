@@ -11,8 +11,8 @@ from celeriac import Celeriac
 from celeriac._state import get_current_app
 from celeriac.contrib.starlette import lifespan
 from celeriac.exceptions import ImproperlyConfigured
-from sites import Site
-from waiting import SCALE, limit_s
+from support.sites import Site
+from support.waiting import SCALE, limit_s
 
 ORDER = {"item": "lamp", "count": 3}
 

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from sites import Site
-from waiting import eventually
+from support.sites import Site
+from support.waiting import eventually
 
 pytest.importorskip("django_tasks", reason="the task API needs django-tasks")
 

@@ -7,7 +7,7 @@ from celeriac import Celeriac, group
 from celeriac._state import use_as_current
 from celeriac.contrib.flask import init_app
 from celeriac.exceptions import ImproperlyConfigured
-from sites import Site
+from support.sites import Site
 
 
 @pytest.fixture(scope="module")

@@ -10,7 +10,7 @@ from celeriac.contrib.ini import read_sections
 from celeriac.contrib.pylons import init_app
 from celeriac.exceptions import ImproperlyConfigured
 from celeriac.schedules import crontab
-from sites import Site
+from support.sites import Site
 
 
 def test_a_bottle_view_sends_to_a_worker_that_is_configured_by_pylons_keys(tmp_path):

@@ -2,7 +2,7 @@ from pathlib import Path
 
 import pytest
 
-from sites import Site
+from support.sites import Site
 
 APP = "celeriac.contrib.pyramid"
 INI = ("--ini", "site.ini", "--ini-var", "store=celeriac.db")

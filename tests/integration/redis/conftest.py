@@ -9,7 +9,7 @@ import pytest
 
 from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.testing.proxy import FaultyProxy
-from opening import opener
+from support.brokers import opener
 
 
 @pytest.fixture

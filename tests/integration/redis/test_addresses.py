@@ -16,7 +16,7 @@ from celeriac.adapters.redis.client.url import RedisAddress
 from celeriac.adapters.redis.diagnostics import fetch_notices
 from celeriac.exceptions import BackendMisconfigured, BrokerMisconfigured, BrokerUnavailable
 from celeriac.model.message import Ack, Record, Settlement
-from servers.redis import Sentinel
+from support.servers.redis import Sentinel
 
 
 def app_at(url, **settings):

@@ -20,7 +20,7 @@ from celeriac.adapters.redis.sweep import RedisJanitor
 from celeriac.model.message import Depth, Message
 from celeriac.wire.envelope import encode_envelope, priority_step
 from celeriac.wire.records import COMPRESSED_MARK
-from mutations import unreadable_envelope
+from support.mutations import unreadable_envelope
 
 SEP = "\x06\x16"
 RESULTS_DB = 3

@@ -9,7 +9,7 @@ import pytest
 
 import celeriac
 from celeriac import Celeriac
-from unit.worker.test_interrupted_calls import LINES_MAX, broken_at, on_another_thread
+from support.interrupts import LINES_MAX, broken_at, on_another_thread
 
 
 @pytest.fixture

@@ -27,7 +27,7 @@ from celeriac.model.message import Ack, Claim, Delivery, Message, Record, Releas
 from celeriac.testing.conformance.clients import growing_durations, scale, wait_until
 from celeriac.testing.proxy import FaultyProxy
 from celeriac.wire.records import RecordHead, encode_state, encode_success
-from waiting import limit_s
+from support.waiting import limit_s
 
 SOON_S = 5.0 * scale()
 QUIET_S = 0.3

@@ -25,8 +25,8 @@ from celeriac.model.logical_clock import LogicalClock
 from celeriac.testing.proxy import FaultyProxy
 from celeriac.wire.broadcast import encode_broadcast_envelope
 from celeriac.worker.node.threads import ControlListener, Mailbox
-from servers.redis import RedisServer
-from waiting import SCALE
+from support.servers.redis import RedisServer
+from support.waiting import SCALE
 
 Open = Callable[..., RedisBus]
 SEP = "\x06\x16"

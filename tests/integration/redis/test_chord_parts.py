@@ -21,8 +21,8 @@ from celeriac.wire.protocol2 import decode_request
 from celeriac.wire.serialization.serializers import JSON
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.execute import perform
-from golden.vector import load
-from unit.app.conftest import drain, plain_environment
+from support.memory_app import drain, plain_environment
+from support.vectors import load
 
 __all__ = ["drain", "plain_environment"]
 

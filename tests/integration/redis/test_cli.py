@@ -12,9 +12,10 @@ from typing import Any
 
 import pytest
 
-from integration.worker.conftest import SCALE, Worker, folder
-from servers.redis import HOST, ClusterTrio, RedisServer, Sentinel
-from servers.tls import Authority
+from support.servers.redis import HOST, ClusterTrio, RedisServer, Sentinel
+from support.servers.tls import Authority
+from support.waiting import SCALE
+from support.workers import Worker, folder
 
 __all__ = ["folder"]
 

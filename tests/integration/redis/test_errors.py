@@ -18,7 +18,7 @@ from celeriac.adapters.redis.client.url import RedisAddress
 from celeriac.exceptions import BackendUnavailable, BrokerMisconfigured, BrokerRejected, BrokerUnavailable
 from celeriac.model.message import Ack, Record, Settlement
 from celeriac.wire.records import RecordHead, encode_state, encode_success
-from waiting import SCALE
+from support.waiting import SCALE
 
 RECORD = Record("some-task", "SUCCESS", b'{"status": "SUCCESS", "result": 5, "task_id": "some-task"}', 60.0)
 

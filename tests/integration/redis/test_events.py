@@ -19,9 +19,11 @@ from celeriac.model.clock import SystemClock
 from celeriac.model.logical_clock import LogicalClock
 from celeriac.worker.config import EventOptions
 from celeriac.worker.events.emitter import EventEmitter
-from integration.worker.conftest import HERE, Worker, eventually
-from integration.worker.watching import Listener
-from servers.redis import RedisServer
+from support.events import Listener
+from support.paths import APPS
+from support.servers.redis import RedisServer
+from support.waiting import eventually
+from support.workers import Worker
 
 VECTORS = Path(__file__).parents[2] / "golden" / "vectors"
 
@@ -89,7 +91,7 @@ def speak(app: Celeriac) -> Iterator[Callable[..., EventEmitter]]:
 
 @pytest.fixture
 def tasks(redis_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ModuleType]:
-    shutil.copy(HERE / "event_jobs.py", tmp_path / "event_jobs.py")
+    shutil.copy(APPS / "event_jobs.py", tmp_path / "event_jobs.py")
     monkeypatch.setenv("EVENT_STORE", redis_url)
     monkeypatch.syspath_prepend(str(tmp_path))
     sys.modules.pop("event_jobs", None)

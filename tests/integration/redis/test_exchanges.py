@@ -18,7 +18,7 @@ from celeriac.adapters.redis import diagnostics, exchanges
 from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.exceptions import BrokerRejected
 from celeriac.model.message import Ack, Message, Settlement
-from integration.worker.conftest import Worker, lines
+from support.workers import Worker, lines
 
 SEP = "\x06\x16"
 TASKS = Exchange("tasks", "topic")

@@ -14,8 +14,9 @@ import pytest
 
 from celeriac import chain, group
 from celeriac.exceptions import CeleriacError, OperationalError, TaskRevokedError
-from integration.worker.conftest import SCALE, Worker, eventually, folder, jobs, lines
-from servers.redis import ClusterTrio, RedisServer, SentinelTrio
+from support.servers.redis import ClusterTrio, RedisServer, SentinelTrio
+from support.waiting import SCALE, eventually
+from support.workers import Worker, folder, jobs, lines
 
 __all__ = ["folder", "jobs"]
 

@@ -8,10 +8,10 @@ from collections.abc import Iterator
 import pytest
 
 from celeriac.testing.proxy import FaultyProxy
-from integration.worker.conftest import folder, jobs
-from proof import links, traces
-from proof.ledgers import RedisLedger
-from proof.stage import Stage, empty_stage, ledger, on_redis
+from support.scenarios import links, traces
+from support.scenarios.ledgers import RedisLedger
+from support.scenarios.stage import Stage, empty_stage, ledger, on_redis
+from support.workers import folder, jobs
 
 __all__ = ["empty_stage", "folder", "jobs", "ledger"]
 

@@ -13,9 +13,9 @@ from celeriac import Celeriac
 from celeriac.adapters.redis import consumer
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Ack, Message, Settlement
-from integration.worker.conftest import Worker, lines
-from servers.process import free_port
-from waiting import SCALE, eventually
+from support.servers.process import free_port
+from support.waiting import SCALE, eventually
+from support.workers import Worker, lines
 
 WAIT_S = 20.0 * SCALE
 JOBS = """

@@ -19,7 +19,7 @@ from celeriac.model.chords import HeaderResult
 from celeriac.model.errors import BrokerMisconfigured, BrokerRejected, ImproperlyConfigured, OperationalError
 from celeriac.model.message import Ack, Bury, Claim, Message, Release, Settlement
 from celeriac.wire.envelope import encode_envelope
-from mutations import unreadable_envelope
+from support.mutations import unreadable_envelope
 
 OURS = "celeriac:1:"
 QUEUES = ("q", "other")

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from proof.idlers import cost_of_idle_workers
-from servers.redis import RedisServer
+from support.scenarios.idlers import cost_of_idle_workers
+from support.servers.redis import RedisServer
 
 _WORKERS = 20
 _ASKS_PER_WORKER_S = 0.6

@@ -19,8 +19,8 @@ from celeriac.adapters.redis.client.scripts import register_script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import RedisTransport, pack
 from celeriac.adapters.redis.client.url import RedisAddress
-from forking import in_child
-from integration.worker.conftest import SCALE
+from support.forking import in_child
+from support.waiting import SCALE
 
 ECHO = register_script("echo", "return {KEYS[1], ARGV[1]}")
 COUNT = register_script("count", "return redis.call('INCRBY', KEYS[1], ARGV[1])")

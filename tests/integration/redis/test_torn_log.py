@@ -14,9 +14,9 @@ import pytest
 
 from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.model.message import Message, Release, Settlement
-from opening import opener
-from servers.redis import RedisServer
-from waiting import eventually
+from support.brokers import opener
+from support.servers.redis import RedisServer
+from support.waiting import eventually
 
 _QUEUE = ("celery",)
 _COMMAND = re.compile(rb"\*\d+\r\n\$\d+\r\n([A-Za-z]+)\r\n")

@@ -11,8 +11,9 @@ import pytest
 
 from celeriac import chain
 from celeriac.testing.proxy import FaultyProxy
-from integration.worker.conftest import Worker, eventually, folder, jobs, lines
-from servers.redis import HOST, RedisServer
+from support.servers.redis import HOST, RedisServer
+from support.waiting import eventually
+from support.workers import Worker, folder, jobs, lines
 
 __all__ = ["folder", "jobs"]
 

@@ -19,10 +19,10 @@ from celeriac.adapters.redis.client.url import RedisAddress
 from celeriac.model.chords import ChordHeader, HeaderResult
 from celeriac.model.errors import BackendUnavailable, BrokerUnavailable
 from celeriac.model.message import Ack, Message, Settlement
-from opening import opened
-from servers.process import free_port
-from servers.redis import KVROCKS
-from waiting import eventually
+from support.brokers import opened
+from support.servers.process import free_port
+from support.servers.redis import KVROCKS
+from support.waiting import eventually
 
 needs_cluster = pytest.mark.skipif(bool(KVROCKS), reason="a Kvrocks cluster is not supported")
 

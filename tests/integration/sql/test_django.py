@@ -13,8 +13,8 @@ import psycopg
 import pytest
 import sqlalchemy as sa
 
-from integration.sql.conftest import new_url, variants
-from integration.worker.conftest import Worker
+from support.databases import new_url, variants
+from support.workers import Worker
 
 pytest.importorskip("django", reason="django:// needs Django")
 pytest.importorskip("django_tasks", reason="the task API needs django-tasks")

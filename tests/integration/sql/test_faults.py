@@ -14,10 +14,10 @@ from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.exceptions import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
 from celeriac.model.chords import ChordHeader, HeaderResult
 from celeriac.model.message import Ack, Bury, Claim, Message, Record, Settlement
-from integration.sql.conftest import WAIT_S, new_url, variants
-from servers.process import free_port
-from servers.sql import sql
-from waiting import eventually
+from support.databases import WAIT_S, new_url, variants
+from support.servers.process import free_port
+from support.servers.sql import sql
+from support.waiting import eventually
 
 
 def message(name="a"):

@@ -12,10 +12,10 @@ import pytest
 from celeriac import Celeriac
 from celeriac.adapters.sql.broker import SqlBroker
 from celeriac.model.message import Ack, Claim, Message, Record, Settlement
-from integration.sql.conftest import WAIT_S, new_url, working
-from integration.worker.conftest import lines
-from servers.sql import PostgresServer, sql
-from waiting import eventually
+from support.databases import WAIT_S, new_url, working
+from support.servers.sql import PostgresServer, sql
+from support.waiting import eventually
+from support.workers import lines
 
 pytestmark = pytest.mark.proof
 

@@ -12,8 +12,8 @@ import sqlalchemy as sa
 from celeriac.adapters.sql import bounds
 from celeriac.adapters.sql.broker import SqlBroker
 from celeriac.model.message import Ack, Bury, Claim, Message, Record, Release, Settlement
-from integration.sql.conftest import new_url, variants
-from servers.sql import sql
+from support.databases import new_url, variants
+from support.servers.sql import sql
 
 ROWS = 1000
 

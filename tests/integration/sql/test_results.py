@@ -14,8 +14,8 @@ from celeriac.exceptions import BackendRejected, ContentDisallowed
 from celeriac.model.chords import ChordHeader, HeaderResult
 from celeriac.model.context import Context
 from celeriac.model.message import Record
-from integration.sql.conftest import new_url, variants
-from servers.sql import sql
+from support.databases import new_url, variants
+from support.servers.sql import sql
 
 
 @pytest.fixture(params=variants("postgres", "mariadb", "mysql", first="sqlite"))

@@ -16,10 +16,10 @@ from celeriac.adapters.sqlite.schema import MIGRATIONS, MigrationStep
 from celeriac.cli.program import run
 from celeriac.exceptions import BackendMisconfigured, BrokerMisconfigured, ImproperlyConfigured
 from celeriac.model.chords import ChordHeader
-from integration.sql.conftest import WAIT_S, new_url, variants, working
-from integration.worker.conftest import Worker, lines
-from servers.sql import sql
-from waiting import eventually
+from support.databases import WAIT_S, new_url, variants, working
+from support.servers.sql import sql
+from support.waiting import eventually
+from support.workers import Worker, lines
 
 CELERYS_TABLES = {"celery_taskmeta", "celery_tasksetmeta"}
 ALL_TABLES = {*schema.METADATA.tables, *CELERYS_TABLES}

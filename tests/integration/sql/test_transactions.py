@@ -18,8 +18,8 @@ from celeriac.adapters.sql.broker import SqlBroker
 from celeriac.adapters.sql.dialects import parse_database_url
 from celeriac.exceptions import BrokerRejected
 from celeriac.model.message import Message
-from integration.sql.conftest import new_url, variants
-from servers.sql import sql
+from support.databases import new_url, variants
+from support.servers.sql import sql
 
 
 def engine_of(url):

@@ -13,10 +13,10 @@ import pytest
 from celeriac import Celeriac, chord, group
 from celeriac.exceptions import BackendRejected, TaskRevokedError
 from celeriac.result import GroupResult
-from integration.sql.conftest import WAIT_S, new_url, variants, working
-from integration.worker.conftest import lines
-from servers.sql import PostgresServer, sql
-from waiting import SCALE, eventually
+from support.databases import WAIT_S, new_url, variants, working
+from support.servers.sql import PostgresServer, sql
+from support.waiting import SCALE, eventually
+from support.workers import lines
 
 
 @pytest.fixture(scope="module", params=variants("mariadb", "mysql", "pgbouncer", "psycopg2"))

@@ -14,8 +14,8 @@ import pytest
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.adapters.sqlite.broker import SqliteBroker
 from celeriac.model.message import Message
-from opening import opener
-from waiting import SCALE
+from support.brokers import opener
+from support.waiting import SCALE
 
 PRELUDE = """
 import os, sys, time

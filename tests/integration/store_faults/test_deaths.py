@@ -14,7 +14,7 @@ import pytest
 
 from celeriac.adapters.sqlite.broker import SqliteBroker
 from celeriac.model.message import Ack, Delivery, Message, Release, Settlement
-from integration.worker.conftest import SCALE
+from support.waiting import SCALE
 
 Program = Callable[..., "subprocess.Popen[str]"]
 Eventually = Callable[..., None]

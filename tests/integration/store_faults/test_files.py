@@ -21,8 +21,7 @@ from celeriac.model.errors import (
     BrokerUnavailable,
 )
 from celeriac.model.message import Ack, Message, Record, Settlement
-from integration.worker.conftest import SCALE
-from waiting import limit_s
+from support.waiting import SCALE, limit_s
 
 Output = Callable[..., str]
 

@@ -17,7 +17,7 @@ from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.adapters.sqlite.broker import SqliteBroker
 from celeriac.adapters.sqlite.wakeup import FifoWakeups, remove_orphaned_dirs, runtime_dir
 from celeriac.model.message import Ack, Claim, Message, Record, Settlement
-from integration.worker.conftest import SCALE
+from support.waiting import SCALE
 
 Output = Callable[..., str]
 Eventually = Callable[..., None]

@@ -18,8 +18,8 @@ from celeriac.exceptions import ContentDisallowed, DecodeError, EncodeError
 from celeriac.serialization import unregister
 from celeriac.testing import start_worker
 from integration.values.jobs import CUSTOM, EXAMPLES, SERIALIZERS, describe, make_app, register_custom
-from integration.worker.conftest import Worker
-from waiting import SCALE, eventually
+from support.waiting import SCALE, eventually
+from support.workers import Worker
 
 WAIT_S = 60 * SCALE
 TESTS = Path(__file__).parents[2]

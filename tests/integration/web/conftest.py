@@ -18,8 +18,8 @@ import httpx
 import pytest
 
 from celeriac import Celeriac
-from integration.worker.conftest import Worker
-from waiting import eventually, limit_s
+from support.waiting import eventually, limit_s
+from support.workers import Worker
 
 WAIT_S = limit_s(10)
 ANSWERS = {

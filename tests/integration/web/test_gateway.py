@@ -19,7 +19,7 @@ from celeriac.exceptions import ImproperlyConfigured
 from celeriac.web.gateway import exposed_tasks, gateway_app
 from celeriac.web.security import Access
 from integration.web.conftest import WAIT_S, probed_worker
-from waiting import eventually
+from support.waiting import eventually
 
 TOKEN = "test-token"
 WAIT = {"wait": min(WAIT_S, 300)}

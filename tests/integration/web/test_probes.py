@@ -8,8 +8,8 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from integration.web.conftest import WAIT_S, probed_worker
-from integration.worker.conftest import Worker
-from waiting import eventually
+from support.waiting import eventually
+from support.workers import Worker
 
 
 def metric(site, name, **labels):

@@ -19,7 +19,7 @@ from celeriac.web.asgi import status_app
 from celeriac.web.flask import status_blueprint
 from celeriac.web.status import read_status
 from integration.web.conftest import WAIT_S
-from waiting import eventually
+from support.waiting import eventually
 
 PACKING = {"done": 1, "total": 4, "percent": 25.0, "message": "packing"}
 DJANGO_SITE = """

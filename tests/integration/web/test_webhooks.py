@@ -13,7 +13,7 @@ import pytest
 from celeriac import Celeriac
 from celeriac.exceptions import SecurityError
 from integration.web.conftest import WAIT_S
-from waiting import eventually
+from support.waiting import eventually
 
 
 @pytest.fixture(scope="module")

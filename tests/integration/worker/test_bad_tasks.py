@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from celeriac.control.messages import CONTROL_TOPIC, Request, encode_request
 from celeriac.exceptions import EncodeError, SoftTimeLimitExceeded, TimeLimitExceeded, WorkerLostError
 from celeriac.model.message import Message
-
-from .conftest import Worker, eventually, lines
+from support.waiting import eventually
+from support.workers import Worker, lines
 
 Start = Callable[..., Worker]
 

@@ -10,8 +10,8 @@ import pytest
 
 from celeriac import Celeriac, chain
 from celeriac.exceptions import ContentDisallowed
-
-from .conftest import Worker, eventually
+from support.waiting import eventually
+from support.workers import Worker
 
 PROGRAM = """
 from celeriac import Celeriac

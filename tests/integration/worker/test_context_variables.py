@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from celeriac import Celeriac
-
-from .conftest import SCALE, running
+from support.waiting import SCALE
+from support.workers import running
 
 
 @pytest.fixture(scope="module", params=["prefork", "solo"])

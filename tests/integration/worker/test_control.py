@@ -19,9 +19,8 @@ import pytest
 from celeriac.app.control import Control
 from celeriac.canvas import group, signature
 from celeriac.exceptions import SoftTimeLimitExceeded, TaskRevokedError, TimeLimitExceeded
-from waiting import limit_s
-
-from .conftest import SCALE, Stage, Worker, children_of, eventually, is_alive, lines, name_of, stop_between_writes
+from support.waiting import SCALE, eventually, limit_s
+from support.workers import Stage, Worker, children_of, is_alive, lines, name_of, stop_between_writes
 
 Start = Callable[..., Worker]
 Pair = tuple[Worker, Worker]

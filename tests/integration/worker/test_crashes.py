@@ -15,9 +15,8 @@ from types import ModuleType
 import pytest
 
 from celeriac.exceptions import WorkerLostError
-from waiting import limit_s
-
-from .conftest import SCALE, Worker, eventually, is_alive, lines, stop_between_writes
+from support.waiting import SCALE, eventually, limit_s
+from support.workers import Worker, is_alive, lines, stop_between_writes
 
 Start = Callable[..., Worker]
 

@@ -18,8 +18,9 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac.exceptions import TaskRevokedError
-
-from .conftest import HERE, SCALE, eventually, is_alive, lines, running
+from support.paths import APPS
+from support.waiting import SCALE, eventually
+from support.workers import is_alive, lines, running
 
 WAIT_S = 30 * SCALE
 
@@ -29,7 +30,7 @@ KEEP_ACCESS = "\nctypes.CDLL(None).prctl(28, 4, 0, 0, 0)\n"
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Iterator[Path]:
-    shutil.copy(HERE / "process_jobs.py", tmp_path)
+    shutil.copy(APPS / "process_jobs.py", tmp_path)
     yield tmp_path
     for pidfile in tmp_path.rglob("*.pid"):
         with suppress(ProcessLookupError):

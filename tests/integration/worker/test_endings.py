@@ -23,10 +23,10 @@ from msgspec import Struct
 from msgspec.structs import asdict, astuple, replace
 
 from celeriac import AsyncResult, Celeriac, chord
-from interop.stage import ROOT, celery_python
-from servers.redis import RedisServer
-
-from .conftest import HERE, SCALE, Worker, eventually, lines
+from support.paths import APPS, ROOT, celery_python
+from support.servers.redis import RedisServer
+from support.waiting import SCALE, eventually
+from support.workers import Worker, lines
 
 pytestmark = pytest.mark.filterwarnings("ignore:expires=.* is in the past")
 
@@ -188,7 +188,7 @@ class Site:
     """A client and at most one worker, which serves cell after cell until one ends it or needs other options."""
 
     def __init__(self, folder: Path, server: RedisServer, python: str, package: str) -> None:
-        shutil.copy(HERE / "ending_jobs.py", folder)
+        shutil.copy(APPS / "ending_jobs.py", folder)
         self.folder, self.server, self.python, self.package = folder, server, python, package
         self.app = Celeriac("client", broker=server.url(), backend=server.url(), set_as_current=False)
         for name in ("def", "async", "def, early", "async, early"):  # it is the sender that detects equal calls

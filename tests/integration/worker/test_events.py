@@ -15,9 +15,10 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac.events.messages import encode_events
-
-from .conftest import HERE, Worker, eventually
-from .watching import Listener
+from support.events import Listener
+from support.paths import APPS
+from support.waiting import eventually
+from support.workers import Worker
 
 Start = Callable[..., Worker]
 
@@ -25,7 +26,7 @@ Start = Callable[..., Worker]
 @pytest.fixture
 def tasks(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ModuleType]:
     """The tasks, as their client sees them."""
-    shutil.copy(HERE / "event_jobs.py", folder / "event_jobs.py")
+    shutil.copy(APPS / "event_jobs.py", folder / "event_jobs.py")
     monkeypatch.syspath_prepend(str(folder))
     sys.modules.pop("event_jobs", None)
     import event_jobs as module

@@ -19,8 +19,8 @@ from types import ModuleType
 import pytest
 
 from celeriac.control.messages import control_topic, decode_request
-
-from .conftest import HERE, eventually
+from support.paths import APPS
+from support.waiting import eventually
 
 Watch = Callable[..., "Watching"]
 
@@ -51,7 +51,7 @@ class Watching:
 
 @pytest.fixture
 def tasks(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ModuleType]:
-    shutil.copy(HERE / "event_jobs.py", folder / "event_jobs.py")
+    shutil.copy(APPS / "event_jobs.py", folder / "event_jobs.py")
     monkeypatch.syspath_prepend(str(folder))
     sys.modules.pop("event_jobs", None)
     import event_jobs as module

@@ -11,8 +11,8 @@ import pytest
 
 from celeriac import Celeriac, signature
 from celeriac.exceptions import CeleriacError, TaskError
-
-from .conftest import SCALE, Worker, eventually, lines, running
+from support.waiting import SCALE, eventually
+from support.workers import Worker, lines, running
 
 KINDS = ["SystemExit", "MemoryError", "KeyboardInterrupt", "GeneratorExit", "CancelledError", "RecursionError"]
 

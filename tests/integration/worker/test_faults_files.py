@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from proof import faults
-from proof.stage import Stage, empty_stage, ledger
+from support.scenarios import faults
+from support.scenarios.stage import Stage, empty_stage, ledger
 
 __all__ = ["empty_stage", "ledger"]
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from proof import faults
-from proof.stage import Stage, empty_stage, ledger
-from waiting import SCALE
+from support.scenarios import faults
+from support.scenarios.stage import Stage, empty_stage, ledger
+from support.waiting import SCALE
 
 __all__ = ["empty_stage", "ledger"]
 

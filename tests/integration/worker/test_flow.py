@@ -13,9 +13,8 @@ from types import ModuleType
 
 import pytest
 
-from waiting import limit_s
-
-from .conftest import SCALE, Worker, eventually, is_alive, lines
+from support.waiting import SCALE, eventually, limit_s
+from support.workers import Worker, is_alive, lines
 
 Start = Callable[..., Worker]
 

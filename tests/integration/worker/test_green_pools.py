@@ -16,8 +16,9 @@ import pytest
 
 from celeriac import Celeriac, maybe_patch_concurrency
 from celeriac.exceptions import TimeLimitExceeded
-
-from .conftest import HERE, SCALE, Worker, eventually, lines
+from support.paths import APPS
+from support.waiting import SCALE, eventually
+from support.workers import Worker, lines
 
 WAIT_S = 30 * SCALE
 POOLS = ["gevent", "eventlet"]
@@ -30,7 +31,7 @@ def require(pool: str) -> None:
 
 @contextmanager
 def green(folder: Path, *options: str, url: str = "", prelude: str = "") -> Iterator[tuple[Celeriac, Worker]]:
-    source = (HERE / "green_jobs.py").read_text().replace("from __future__ import annotations", prelude)
+    source = (APPS / "green_jobs.py").read_text().replace("from __future__ import annotations", prelude)
     (folder / "green_jobs.py").write_text(source)
     url = url or f"sqlite:///{folder}/celeriac.db"
     backend = "rpc://" if url.startswith("amqp") else url
@@ -181,7 +182,7 @@ def test_a_task_that_blocks_the_hub_keeps_its_lease(tmp_path, redis_url, pool):
 
 
 def test_a_missing_library_is_refused_with_the_extra_to_install(tmp_path):
-    shutil.copy(HERE / "green_jobs.py", tmp_path)
+    shutil.copy(APPS / "green_jobs.py", tmp_path)
     (tmp_path / "gevent.py").write_text("raise ImportError('No module named gevent')")
     command = [sys.executable, "-m", "celeriac", "-A", "green_jobs", "worker", "-P", "gevent"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=WAIT_S, check=False)

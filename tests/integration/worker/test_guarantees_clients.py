@@ -6,8 +6,8 @@ import random
 
 import pytest
 
-from proof import clients
-from proof.stage import Stage, empty_stage, ledger, on_all_stores
+from support.scenarios import clients
+from support.scenarios.stage import Stage, empty_stage, ledger, on_all_stores
 
 __all__ = ["empty_stage", "ledger"]
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from proof import crowds
-from proof.stage import Stage, empty_stage, ledger
+from support.scenarios import crowds
+from support.scenarios.stage import Stage, empty_stage, ledger
 
 __all__ = ["empty_stage", "ledger"]
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from proof import leases
-from proof.stage import Stage, empty_stage, ledger, on_all_stores
+from support.scenarios import leases
+from support.scenarios.stage import Stage, empty_stage, ledger, on_all_stores
 
 __all__ = ["empty_stage", "ledger"]
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from proof import memory
-from proof.stage import Stage, empty_stage, ledger
+from support.scenarios import memory
+from support.scenarios.stage import Stage, empty_stage, ledger
 
 __all__ = ["empty_stage", "ledger"]
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from proof import stops
-from proof.stage import Stage, empty_stage, ledger, on_all_stores
+from support.scenarios import stops
+from support.scenarios.stage import Stage, empty_stage, ledger, on_all_stores
 
 __all__ = ["empty_stage", "ledger"]
 

@@ -12,8 +12,9 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac.testing import start_worker
-
-from .conftest import HERE, SCALE, Worker, eventually, lines
+from support.paths import APPS
+from support.waiting import SCALE, eventually
+from support.workers import Worker, lines
 
 WAIT_S = 30 * SCALE
 
@@ -24,7 +25,7 @@ def cluster(broker_url, tmp_path, monkeypatch, request):
     backend = request.getfixturevalue("redis_url") if broker_url.startswith("amqp") else broker_url
     monkeypatch.setenv("CELERY_BROKER_URL", broker_url)
     monkeypatch.setenv("CELERY_RESULT_BACKEND", backend)
-    jobs = SimpleNamespace(**runpy.run_path(shutil.copy(HERE / "limit_jobs.py", tmp_path), run_name="limit_jobs"))
+    jobs = SimpleNamespace(**runpy.run_path(shutil.copy(APPS / "limit_jobs.py", tmp_path), run_name="limit_jobs"))
     workers = []
 
     def start(count, slots=2):
@@ -42,7 +43,7 @@ def cluster(broker_url, tmp_path, monkeypatch, request):
 def test_the_result_of_a_unique_call_is_kept_for_its_period(redis_url, redis_server, tmp_path, monkeypatch):
     monkeypatch.setenv("CELERY_BROKER_URL", redis_url)
     monkeypatch.setenv("CELERY_RESULT_BACKEND", redis_url)
-    jobs = SimpleNamespace(**runpy.run_path(shutil.copy(HERE / "limit_jobs.py", tmp_path), run_name="limit_jobs"))
+    jobs = SimpleNamespace(**runpy.run_path(shutil.copy(APPS / "limit_jobs.py", tmp_path), run_name="limit_jobs"))
     worker = Worker(tmp_path, "-c", "1", "--", "result_expires=600", app="limit_jobs")
     try:
         results = [jobs.unique.delay(1), jobs.free.delay()]
@@ -116,7 +117,7 @@ def test_a_redis_broker_is_the_state_store_when_results_are_disabled(redis_url):
 
 
 def test_a_worker_without_a_state_store_says_what_is_missing(tmp_path):
-    shutil.copy(HERE / "limit_jobs.py", tmp_path)
+    shutil.copy(APPS / "limit_jobs.py", tmp_path)
     worker = Worker(tmp_path, "-c", "1", app="limit_jobs", environment={"CELERY_BROKER_URL": "amqp://127.0.0.1:1"})
     try:
         assert worker.process.wait(WAIT_S) == 78

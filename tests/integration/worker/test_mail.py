@@ -18,9 +18,9 @@ from aiosmtpd.smtp import AuthResult
 
 from celeriac import Celeriac, uuid
 from celeriac.testing import start_worker
-from servers.tls import Authority
-
-from .conftest import SCALE, Worker, eventually
+from support.servers.tls import Authority
+from support.waiting import SCALE, eventually
+from support.workers import Worker
 
 WAIT_S = 20 * SCALE
 

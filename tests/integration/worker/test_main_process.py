@@ -18,8 +18,9 @@ import pytest
 from celeriac import Celeriac
 from celeriac.exceptions import TimeLimitExceeded, WorkerLostError
 from celeriac.runtime.system import is_running, read_proc
-
-from .conftest import HERE, SCALE, Worker, eventually, is_alive, lines, name_of
+from support.paths import APPS
+from support.waiting import SCALE, eventually
+from support.workers import Worker, is_alive, lines, name_of
 
 WAIT_S = 30 * SCALE
 START = ["import", "worker_init", "worker_process_init", "worker_ready"]
@@ -39,7 +40,7 @@ both_starts = pytest.mark.parametrize("is_program", [False, True], ids=["command
 @pytest.fixture
 def app(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Celeriac]:
     monkeypatch.chdir(tmp_path)
-    shutil.copy(HERE / "main_jobs.py", tmp_path)
+    shutil.copy(APPS / "main_jobs.py", tmp_path)
     with Celeriac("client", broker=f"sqlite:///{tmp_path}/celeriac.db", set_as_current=False) as client:
         yield client
 

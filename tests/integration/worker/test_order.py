@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from integration.worker.conftest import eventually, lines
 from integration.worker.test_repeats import WAIT_S, open_site, result_of
+from support.waiting import eventually
+from support.workers import lines
 
 
 @pytest.mark.parametrize("kind", ["redis", "sqlite", pytest.param("classic", marks=pytest.mark.proof)])

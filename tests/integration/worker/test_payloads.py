@@ -22,9 +22,9 @@ from celeriac.wire.chords import sign_part
 from celeriac.wire.plans import bookmark_of, decode_page, encode_page
 from celeriac.wire.protocol2 import decode_request, encode_call
 from celeriac.wire.serialization.serializers import SERIALIZERS
-from mutations import examples, mutated_json
-
-from .conftest import Worker, eventually
+from support.mutations import examples, mutated_json
+from support.waiting import eventually
+from support.workers import Worker
 
 pytestmark = [pytest.mark.timeout(180)]
 
@@ -183,7 +183,7 @@ def test_large_arguments_and_results_go_by_way_of_their_own_store(
 def test_what_a_stranger_signs_is_a_dead_letter(make_site: Callable[..., Site], tmp_path: Path) -> None:
     pytest.importorskip("cryptography", reason="signed messages need cryptography")
     from celeriac.wire.serialization.registry import enable_insecure_serializers, unregister
-    from signers import make_signer
+    from support.signers import make_signer
 
     friend, stranger = make_signer(tmp_path, "friend"), make_signer(tmp_path, "stranger")
     site = make_site(broker=f"sqlite:///{tmp_path}/celeriac.db", **friend.settings())
@@ -210,7 +210,7 @@ def test_a_signing_worker_runs_nothing_that_was_forged_in_a_store(
 ) -> None:
     pytest.importorskip("cryptography", reason="signed messages need cryptography")
     from celeriac.wire.serialization.registry import enable_insecure_serializers, unregister
-    from signers import make_signer
+    from support.signers import make_signer
 
     settings = make_signer(tmp_path, "friend").settings(security_signed_headers=True, workflow_stored_steps_min=2)
     blobs = {"task_blob_store": str(tmp_path / "blobs"), "task_blob_bytes_min": 10_000}

@@ -9,8 +9,8 @@ import signal
 import pytest
 
 from celeriac.exceptions import WorkerLostError
-
-from .conftest import SCALE, Stage, eventually, is_alive, lines
+from support.waiting import SCALE, eventually
+from support.workers import Stage, is_alive, lines
 
 WAIT_S = 30 * SCALE
 

@@ -16,9 +16,8 @@ from msgspec import Struct
 
 from celeriac import AsyncResult
 from celeriac.exceptions import SoftTimeLimitExceeded, TaskRevokedError, TimeLimitExceeded
-from waiting import limit_s
-
-from .conftest import SCALE, Stage, eventually, lines, staged
+from support.waiting import SCALE, eventually, limit_s
+from support.workers import Stage, lines, staged
 
 _ENFORCED_S = 15.0
 """A limit of a second, one more for a body that resists, five for its neighbours, and what a slow machine takes."""

@@ -8,8 +8,8 @@ import signal
 import pytest
 
 from celeriac.exceptions import SoftTimeLimitExceeded, TaskRevokedError, TimeLimitExceeded
-
-from .conftest import SCALE, Stage, eventually, lines
+from support.waiting import SCALE, eventually
+from support.workers import Stage, lines
 
 WAIT_S = 40 * SCALE
 ONE_SLOT = [("-P", "prefork", "-c", "1"), ("-P", "threads", "-c", "1"), ("-P", "asyncio", "-c", "1")]

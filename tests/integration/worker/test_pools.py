@@ -7,7 +7,8 @@ import signal
 
 import pytest
 
-from .conftest import SCALE, Stage, eventually, lines
+from support.waiting import SCALE, eventually
+from support.workers import Stage, lines
 
 WAIT_S = 20 * SCALE
 

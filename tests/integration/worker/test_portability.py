@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from .conftest import SCALE, eventually, is_alive, lines, running
+from support.waiting import SCALE, eventually
+from support.workers import is_alive, lines, running
 
 # CPython defines each of these only if the C headers that it was built against do.
 SITECUSTOMIZE = """

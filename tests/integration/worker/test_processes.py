@@ -14,8 +14,8 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac.exceptions import TaskRevokedError, TimeLimitExceeded
-
-from .conftest import SCALE, Worker, children_of, eventually, is_alive, lines, running
+from support.waiting import SCALE, eventually
+from support.workers import Worker, children_of, is_alive, lines, running
 
 WAIT_S = 20 * SCALE
 Running = tuple[Celeriac, Worker]

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from celeriac import Celeriac
-
-from .conftest import SCALE, Worker, eventually, lines
+from support.waiting import SCALE, eventually
+from support.workers import Worker, lines
 
 WAIT_S = 30 * SCALE
 

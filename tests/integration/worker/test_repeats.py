@@ -21,8 +21,10 @@ import pytest
 from celeriac import Celeriac, chord
 from celeriac.exceptions import WorkerLostError
 from celeriac.testing.proxy import FaultyProxy
-from integration.worker.conftest import HERE, SCALE, Worker, eventually, lines, stop_between_writes
-from servers.vhosts import vhosts_of
+from support.paths import APPS
+from support.servers.vhosts import vhosts_of
+from support.waiting import SCALE, eventually
+from support.workers import Worker, lines, stop_between_writes
 
 WAIT_S = 30
 
@@ -38,7 +40,7 @@ class Site:
         self.app.conf.task_default_queue_type = queue_type
         self.workers: list[Worker] = []
         self.proxy: Any = None
-        shutil.copy(HERE / "repeat_jobs.py", folder)
+        shutil.copy(APPS / "repeat_jobs.py", folder)
 
     def start(self, *options: str, **environment: str) -> Worker:
         options = options or ("-c", "2")

@@ -12,7 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from .conftest import HERE, SCALE, eventually, lines, running
+from support.paths import APPS
+from support.waiting import SCALE, eventually
+from support.workers import lines, running
 
 WAIT_S = 20 * SCALE
 
@@ -43,7 +45,7 @@ def test_hup_lets_the_running_task_finish_and_loads_the_new_code(tmp_path: Path,
 
 
 def test_a_worker_whose_terminal_is_closed_stops(tmp_path: Path) -> None:
-    shutil.copy(HERE / "process_jobs.py", tmp_path)
+    shutil.copy(APPS / "process_jobs.py", tmp_path)
     log = tmp_path / "worker.log"
     ours, theirs = pty.openpty()
     # A session leader that opens a terminal makes it its controlling terminal.

@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 from celeriac.exceptions import MaxRetriesExceededError, TaskRevokedError, WorkerLostError
-
-from .conftest import SCALE, Worker, eventually, lines
+from support.waiting import SCALE, eventually
+from support.workers import Worker, lines
 
 Start = Callable[..., Worker]
 

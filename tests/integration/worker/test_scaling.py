@@ -12,8 +12,9 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac.exceptions import ImproperlyConfigured
-
-from .conftest import HERE, SCALE, Worker, eventually, lines
+from support.paths import APPS
+from support.waiting import SCALE, eventually
+from support.workers import Worker, lines
 
 WAIT_S = 30 * SCALE
 
@@ -44,7 +45,7 @@ class Scaled:
 
 @contextmanager
 def scaled(folder: Path, *options: str, url: str = "", **environment: str) -> Iterator[Scaled]:
-    shutil.copy(HERE / "scaling_jobs.py", folder)
+    shutil.copy(APPS / "scaling_jobs.py", folder)
     url = url or f"sqlite:///{folder}/celeriac.db"
     backend = "rpc://" if url.startswith("amqp") else url
     environment |= {"CELERY_BROKER_URL": url, "CELERY_RESULT_BACKEND": backend, "AUTOSCALE_KEEPALIVE": "0.3"}

@@ -9,8 +9,9 @@ import pytest
 
 from celeriac import chord
 from celeriac.exceptions import TimeLimitExceeded, WorkerLostError
-
-from .conftest import HERE, SCALE, Worker, eventually, lines
+from support.paths import APPS
+from support.waiting import SCALE, eventually
+from support.workers import Worker, lines
 
 WAIT_S = 30 * SCALE
 proof = pytest.mark.proof
@@ -26,7 +27,7 @@ POOLS = [
 
 @pytest.fixture
 def start(stage):
-    shutil.copy(HERE / "shutdown_jobs.py", stage.folder)
+    shutil.copy(APPS / "shutdown_jobs.py", stage.folder)
 
     def start_worker(pool, *options):
         slots = () if pool == "solo" else ("-c", "1")

@@ -12,8 +12,9 @@ from typing import Any
 import pytest
 
 from celeriac import Celeriac, chain, chord
-
-from .conftest import HERE, SCALE, Worker, lines
+from support.paths import APPS
+from support.waiting import SCALE
+from support.workers import Worker, lines
 
 WAIT_S = 20 * SCALE
 PUBLISH = "before_task_publish after_task_publish task_sent"
@@ -25,7 +26,7 @@ class Recorded:
     """A worker for `signal_jobs`, a client, and what the receivers have written."""
 
     def __init__(self, folder: Path, *options: str) -> None:
-        shutil.copy(HERE / "signal_jobs.py", folder)
+        shutil.copy(APPS / "signal_jobs.py", folder)
         self.folder = folder
         self.app = Celeriac("client", broker=f"sqlite:///{folder}/celeriac.db", set_as_current=False)
         self.worker = Worker(folder, "-n", "w@h", *options, app="signal_jobs")

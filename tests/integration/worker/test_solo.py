@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from .conftest import SCALE, eventually, lines, running
+from support.waiting import SCALE, eventually
+from support.workers import lines, running
 
 LEASE_S = 2.0 * SCALE
 HEARTBEAT_S = max(1, round(SCALE))

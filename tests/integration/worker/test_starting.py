@@ -11,7 +11,8 @@ from types import ModuleType
 
 import pytest
 
-from .conftest import SCALE, Worker, eventually, lines, sleeps
+from support.waiting import SCALE, eventually
+from support.workers import Worker, lines, sleeps
 
 Start = Callable[..., Worker]
 

@@ -17,8 +17,9 @@ import pytest
 
 from celeriac import Celeriac, Exchange, Queue
 from celeriac.exceptions import TimeLimitExceeded
-
-from .conftest import HERE, SCALE, Worker, eventually, lines
+from support.paths import APPS
+from support.waiting import SCALE, eventually
+from support.workers import Worker, lines
 
 WAIT_S = 20 * SCALE
 ORDERS = Queue("orders", Exchange("shop"), "order.new")
@@ -28,7 +29,7 @@ class Site:
     """A worker of `step_jobs` and a client."""
 
     def __init__(self, folder: Path, url: str, *options: str) -> None:
-        shutil.copy(HERE / "step_jobs.py", folder)
+        shutil.copy(APPS / "step_jobs.py", folder)
         backend = "rpc://" if url.startswith("amqp") else url
         self.folder = folder
         self.environment = {"CELERY_BROKER_URL": url, "CELERY_RESULT_BACKEND": backend}

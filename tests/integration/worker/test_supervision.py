@@ -16,7 +16,8 @@ from types import ModuleType
 
 import pytest
 
-from .conftest import SCALE, Worker, eventually
+from support.waiting import SCALE, eventually
+from support.workers import Worker
 
 Start = Callable[..., Worker]
 

@@ -12,9 +12,10 @@ import pytest
 
 from celeriac import AsyncResult, Celeriac
 from celeriac.exceptions import ImproperlyConfigured, SoftTimeLimitExceeded, TimeLimitExceeded
-
-from .conftest import HERE, SCALE, Worker, eventually, is_alive, lines
-from .test_green_pools import require
+from integration.worker.test_green_pools import require
+from support.paths import APPS
+from support.waiting import SCALE, eventually
+from support.workers import Worker, is_alive, lines
 
 WAIT_S = 30 * SCALE
 LIMIT_S = 0.25 * SCALE
@@ -31,7 +32,7 @@ class Project:
     def __init__(self, folder: Path, pool: str, slots: int, start_up: str) -> None:
         if pool in GREEN:
             require(pool)
-        shutil.copy(HERE / "state_jobs.py", folder)
+        shutil.copy(APPS / "state_jobs.py", folder)
         self.folder, self.pool = folder, pool
         url = f"sqlite:///{folder}/celeriac.db"
         environment = {"CELERY_BROKER_URL": url, "CELERY_RESULT_BACKEND": url, "START_UP": start_up}

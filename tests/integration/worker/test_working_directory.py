@@ -13,8 +13,8 @@ import pytest
 from celeriac import Celeriac
 from celeriac.cli import main
 from celeriac.settings.adapters import make_state
-
-from .conftest import Worker, eventually
+from support.waiting import eventually
+from support.workers import Worker
 
 WAIT_S = 60
 

@@ -13,8 +13,7 @@ from celeriac import Celeriac
 from celeriac.cli.commands.worker import _make_worker, worker
 from celeriac.cli.invocation import Invocation
 from celeriac.worker.config import WorkerConfig
-
-from .conftest import Worker
+from support.workers import Worker
 
 LIMITS = {
     "--time-limit": "task_time_limit",

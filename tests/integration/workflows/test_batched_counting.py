@@ -16,7 +16,9 @@ from celeriac.model.chords import ChordHeader, HeaderResult
 from celeriac.model.history import Cause
 from celeriac.model.message import Ack, Receipt, Release, Settlement
 from celeriac.worker.node.chords import ChordTally
-from integration.workflows.conftest import eventually, lines, on_stores
+from support.waiting import eventually
+from support.workers import lines
+from support.workflows import on_stores
 
 
 def part(index: int) -> HeaderResult:

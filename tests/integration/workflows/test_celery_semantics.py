@@ -12,8 +12,10 @@ import pytest
 
 from celeriac import chord, group
 from celeriac.exceptions import ChordError, TaskRevokedError
-from integration.workflows.conftest import HERE, SCALE, Worker, eventually, lines
-from servers.vhosts import vhosts_of
+from support.paths import APPS
+from support.servers.vhosts import vhosts_of
+from support.waiting import SCALE, eventually
+from support.workers import Worker, lines
 
 WAIT_S = 20 * SCALE
 
@@ -23,7 +25,7 @@ def flows(request, tmp_path_factory):
     """The module of tasks, with a running worker."""
     store, form = request.param.split()
     folder = tmp_path_factory.mktemp("semantics")
-    shutil.copy(HERE / "flows.py", folder / "flows.py")
+    shutil.copy(APPS / "flows.py", folder / "flows.py")
     with ExitStack() as stack:
         broker = results = f"sqlite:///{folder}/celeriac.db"
         if store != "sqlite":

@@ -8,8 +8,8 @@ from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.adapters.sqlite.broker import SqliteBroker
 from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.message import Record
-from opening import opened
-from waiting import eventually
+from support.brokers import opened
+from support.waiting import eventually
 
 LAST = HeaderResult("g", "t", 0, b"result", 0.001)
 

@@ -6,8 +6,8 @@ import pytest
 
 from celeriac.canvas import chain, chord, group
 from celeriac.exceptions import ChordError, TaskRevokedError, WorkerLostError
-from integration.workflows.conftest import on_stores
-from proof import joins
+from support.scenarios import joins
+from support.workflows import on_stores
 
 WAIT_S = 20
 

@@ -8,7 +8,8 @@ import pytest
 
 from celeriac.canvas import chain, group
 from celeriac.wire.plans import PREFIX
-from integration.workflows.conftest import eventually, in_both_forms
+from support.waiting import eventually
+from support.workflows import in_both_forms
 
 WAIT_S = 20
 

@@ -11,8 +11,9 @@ from contextlib import suppress
 import pytest
 
 from celeriac.canvas import group
-from integration.worker.conftest import SCALE, children_of, eventually, lines, stop_well
-from integration.workflows.conftest import on_stores
+from support.waiting import SCALE, eventually
+from support.workers import children_of, lines, stop_well
+from support.workflows import on_stores
 
 CHAINS = 80
 STEPS = 5

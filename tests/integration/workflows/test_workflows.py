@@ -8,7 +8,8 @@ import pytest
 
 from celeriac.canvas import chain, group
 from celeriac.exceptions import CeleriacWarning, TaskRevokedError, TimeLimitExceeded, WorkerLostError
-from integration.worker.conftest import eventually, lines
+from support.waiting import eventually
+from support.workers import lines
 
 WAIT_S = 20
 

@@ -20,7 +20,7 @@ from celeriac.model.errors import ContentDisallowed, DecodeError
 from celeriac.wire.protocol2 import decode_request, encode_call
 from celeriac.wire.serialization.registry import SERIALIZERS, enable_insecure_serializers, unregister
 from celeriac.wire.serialization.serializers import load_body
-from signers import make_signer
+from support.signers import make_signer
 
 
 @pytest.fixture(scope="module")

@@ -18,7 +18,7 @@ from celeriac.beat.store import BUCKETS, ScheduleStore, StoredEntry, bucket_of
 from celeriac.cli import main
 from celeriac.exceptions import ImproperlyConfigured
 from celeriac.wire.serialization.registry import enable_insecure_serializers, unregister
-from signers import make_signer
+from support.signers import make_signer
 
 FORGED = b'{"task": "note", "schedule": 1, "args": ["forged"]}'
 

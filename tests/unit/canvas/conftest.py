@@ -9,7 +9,7 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac.canvas.sending import long_chain_warner
-from unit.app.conftest import drain, peek, plain_environment
+from support.memory_app import drain, peek, plain_environment
 
 __all__ = ["drain", "peek", "plain_environment"]
 

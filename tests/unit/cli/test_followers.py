@@ -13,7 +13,7 @@ from celeriac.cli.followers import forget_failures
 from celeriac.exceptions import Reject
 from celeriac.model.call import Call
 from celeriac.wire.protocol2 import encode_call
-from unit.app.conftest import drain, plain_environment
+from support.memory_app import drain, plain_environment
 
 __all__ = ["drain", "plain_environment"]
 

@@ -20,7 +20,7 @@ from celeriac.exceptions import (
     UnknownOption,
 )
 from celeriac.wire.protocol2 import decode_head, decode_request
-from waiting import limit_s
+from support.waiting import limit_s
 
 
 @pytest.fixture

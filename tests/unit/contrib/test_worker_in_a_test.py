@@ -7,7 +7,7 @@ import os
 
 from celeriac import Celeriac
 from celeriac.testing import start_worker
-from waiting import eventually
+from support.waiting import eventually
 
 
 def test_a_worker_that_has_ended_leaves_no_file_open():

@@ -14,7 +14,7 @@ from celeriac.model.clock import ManualClock
 from celeriac.model.context import Context, Run, get_current_run
 from celeriac.model.errors import Ignore, Reject, Retry, SoftTimeLimitExceeded
 from celeriac.model.run import Outcome
-from unit.sample import SampleTask
+from support.sample_task import SampleTask
 
 
 class RootError(BaseException):

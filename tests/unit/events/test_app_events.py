@@ -18,7 +18,7 @@ from celeriac.events.snapshot import Polaroid
 from celeriac.events.state import State
 from celeriac.model.errors import BrokerUnavailable, EncodeError
 from celeriac.model.logical_clock import LogicalClock
-from waiting import eventually
+from support.waiting import eventually
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from celeriac.model.context import Context, Run, enter_run, leave_run
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.message import Head
 from celeriac.utils.log import TaskFormatter, get_logger, get_task_logger
-from unit.sample import SampleTask
+from support.sample_task import SampleTask
 
 
 @pytest.fixture

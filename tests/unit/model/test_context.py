@@ -19,7 +19,7 @@ from celeriac.model.context import (
     leave_run,
 )
 from celeriac.model.policy import TaskPolicy
-from unit.sample import SampleTask
+from support.sample_task import SampleTask
 
 ATTRIBUTES = [
     "id",

@@ -16,7 +16,7 @@ from celeriac.exceptions import BackendUnavailable, TimeoutError  # noqa: A004 -
 from celeriac.model.message import Record
 from celeriac.model.ports import SupportsWait
 from celeriac.result import ResultSet
-from waiting import eventually
+from support.waiting import eventually
 
 _numbers = itertools.count()
 

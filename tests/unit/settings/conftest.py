@@ -1,5 +1,5 @@
 """The fixtures of the app's tests."""
 
-from unit.app.conftest import app, drain, peek, plain_environment
+from support.memory_app import app, drain, peek, plain_environment
 
 __all__ = ["app", "drain", "peek", "plain_environment"]

@@ -21,7 +21,7 @@ from celeriac.model.message import Message
 from celeriac.wire import protocol1, protocol2
 from celeriac.wire.headers import aware
 from celeriac.wire.serialization.serializers import SERIALIZERS
-from mutations import mutated, mutated_json, values
+from support.mutations import mutated, mutated_json, values
 
 
 def call(**fields):

@@ -16,8 +16,8 @@ from celeriac.model.message import Record
 from celeriac.model.states import FAILURE
 from celeriac.wire.records import RecordHead, decode_record, encode_failure, encode_state, encode_success
 from celeriac.wire.serialization.serializers import serializer_named
-from golden.vector import FOLDER as VECTORS
-from golden.vector import raw_bytes
+from support.vectors import FOLDER as VECTORS
+from support.vectors import raw_bytes
 
 KINDS = {
     "json": "application/json",

@@ -32,7 +32,7 @@ from celeriac.model.result_handle import ResultHandle
 from celeriac.wire.protocol2 import decode_request
 from celeriac.wire.records import decode_record
 from celeriac.worker.child.execute import perform
-from unit.sample import SampleTask, message_of, run, seat_of
+from support.sample_task import SampleTask, message_of, run, seat_of
 
 
 class RootError(BaseException):

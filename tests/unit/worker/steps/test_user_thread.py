@@ -13,7 +13,7 @@ from celeriac import Celeriac
 from celeriac.bootsteps import ConsumerStep, MessageConsumer, StartStopStep
 from celeriac.testing import start_worker
 from celeriac.worker.steps.hub import NOTIFICATIONS_MAX, Hub
-from waiting import eventually
+from support.waiting import eventually
 
 
 @pytest.fixture

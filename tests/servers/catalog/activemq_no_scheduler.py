@@ -1,5 +1,0 @@
-from dataclasses import replace
-
-from servers.catalog import activemq
-
-SERVER = replace(activemq.SERVER, command=lambda run: activemq.command(run, scheduler="false"))

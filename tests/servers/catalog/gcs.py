@@ -1,8 +1,0 @@
-import sys
-from pathlib import Path
-
-from servers.catalog import Server
-
-_SCRIPT = Path(__file__).parents[1] / "stand_ins/http_stores.py"
-
-SERVER = Server("HTTP, in memory", "stand-in", lambda run: [sys.executable, _SCRIPT, "gcs", run.port])

@@ -1,0 +1,1 @@
+"""The apps that workers under test run."""

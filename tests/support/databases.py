@@ -1,0 +1,45 @@
+"""Empty SQL databases, and workers on them."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from support.paths import APPS
+from support.waiting import SCALE
+from support.workers import Worker
+
+WAIT_S = 30 * SCALE
+
+
+def variants(*in_proof: str, first: str = "postgres") -> list[Any]:
+    """Return the parameters of a test that `make test` runs on the first database only."""
+    return [first, *(pytest.param(name, marks=pytest.mark.proof) for name in in_proof)]
+
+
+def new_url(request: pytest.FixtureRequest, name: str, folder: Path) -> str:
+    """Return the URL of an empty database."""
+    if name == "sqlite":
+        return f"sqlite:///{folder}/results.db"
+    if name == "psycopg2":
+        pytest.importorskip("psycopg2", reason="test_sql_older_releases.py runs this test with psycopg2")
+        return new_url(request, "postgres", folder).replace("postgresql:", "postgresql+psycopg2:")
+    return request.getfixturevalue(f"{name}_server").new_database()
+
+
+@contextmanager
+def working(folder: Path, broker: str, backend: str = "") -> Iterator[Worker]:
+    """Run a worker for `sql_jobs`."""
+    shutil.copy(APPS / "sql_jobs.py", folder)
+    environment = {"CELERY_BROKER_URL": broker} | ({"CELERY_RESULT_BACKEND": backend} if backend else {})
+    worker = Worker(folder, "-c", "2", app="sql_jobs", environment=environment)
+    try:
+        yield worker.ready()
+    finally:
+        if worker.process.poll() is None:
+            worker.kill_all()

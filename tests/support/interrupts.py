@@ -1,0 +1,76 @@
+"""Interrupting a call at a chosen line, as a soft time limit would."""
+
+from __future__ import annotations
+
+import gc
+import sys
+import threading
+from collections.abc import Callable
+from pathlib import Path
+from types import CodeType, FrameType
+from typing import Any
+
+import celeriac
+from celeriac import exceptions
+from celeriac.model.errors import SoftTimeLimitExceeded
+from celeriac.model.shield import shield
+
+PACKAGE = Path(celeriac.__file__).parent
+ROOMS = (*(f"{PACKAGE}/{room}/" for room in ("adapters", "client", "runtime", "worker")), threading.__file__)
+LINES_MAX = 3000
+WAIT_S = 10
+
+
+class Breaker:
+    """Breaks into what this thread does, as the signal of a soft limit would, at the beginning of one line."""
+
+    def __init__(self, at: int) -> None:
+        self.lines = 0
+        self.at = at
+
+    def __call__(self, frame: FrameType, event: str, _arg: Any) -> Any:
+        if not frame.f_code.co_filename.startswith(ROOMS):
+            return None
+        if event == "line" and is_first_of_line(frame.f_code, frame.f_lineno, frame.f_lasti):
+            self.lines += 1
+            if self.lines == self.at:
+                if not shield.mine.inside:
+                    raise SoftTimeLimitExceeded
+                shield.mine.threat = SoftTimeLimitExceeded()
+        return self
+
+
+def is_first_of_line(code: CodeType, line: int, offset: int) -> bool:
+    """False where a ``with`` is left: a line begins there for a debugger, but the interpreter raises nothing."""
+    return offset == min(start for start, _, number in code.co_lines() if number == line)
+
+
+def broken_at(line: int, call: Callable[[], Any]) -> bool:
+    """Break into `call` at this line; False if it has no so many."""
+    breaker = Breaker(line)
+    before = sys.gettrace()
+    gc.disable()  # what other tests have left is finalized by whoever comes along, and no part of this call
+    sys.settrace(breaker)
+    try:
+        # A trace function that raises in an `except` clause leaves that exception as the one being handled, and later
+        # tests would see it as the context of theirs. A generator has an exception state of its own, which ends with it.
+        list(call() for _ in range(1))  # noqa: C400
+    except (SoftTimeLimitExceeded, exceptions.TimeoutError):
+        pass
+    finally:
+        sys.settrace(before)
+        gc.enable()
+    assert sys.exc_info() == (None, None, None)
+    assert shield.mine.inside == 0
+    shield.mine.close()
+    return breaker.lines >= line
+
+
+def on_another_thread(call: Callable[[], Any]) -> Any:
+    """What it returns; fails if it does not in time."""
+    found: list[Any] = []
+    thread = threading.Thread(target=lambda: found.append(call()), daemon=True)
+    thread.start()
+    thread.join(WAIT_S)
+    assert found, f"something is held for ever: {call}"
+    return found[0]

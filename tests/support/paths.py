@@ -1,0 +1,17 @@
+"""Where things are in the repository."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+APPS = ROOT / "tests" / "support" / "apps"
+"""The apps that workers under test run. A test copies one into the worker's directory."""
+
+
+def celery_python() -> Path | None:
+    """The interpreter of the environment with the real Celery, or None. `.ci/celery-venv` makes one."""
+    folder = Path(os.environ.get("CELERIAC_CELERY_VENV", ROOT / ".venvs" / "celery"))
+    python = folder / "bin" / "python"
+    return python if python.exists() else None

@@ -1,0 +1,1 @@
+"""Scenarios that check the guarantees. ``tests/integration`` runs them small, and ``tests/proof`` in full size."""

@@ -1,0 +1,78 @@
+"""A RabbitMQ of three servers, of which one after the other is away."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+
+from celeriac.exceptions import OperationalError
+from celeriac.exceptions import TimeoutError as ResultTimeout
+from support.scenarios.stage import Background, Stage
+from support.servers.rabbit_cluster import Member
+from support.waiting import SCALE, eventually
+
+_RESUME_S = 15.0
+"""The servers that are left choose new leaders for all queues."""
+
+
+def work_goes_on_without_each_server(
+    stage: Stage, members: Sequence[Member], *, losses: int, kills: bool, delay_s: float | None
+) -> None:
+    """On quorum queues, with results by rpc. While a server is away, the first being that which all were connected to: calls
+    are answered, also those with `delay_s`, and so are commands. What was confirmed at any time runs, and no worker ends."""
+    app, trace = stage.jobs.app, stage.jobs.trace
+    url = ";".join(member.url() for member in members)
+    options = {"amqp_relay_s": 1.0}
+    app.conf.update(broker_url=url, result_backend="rpc://", task_default_queue_type="quorum")
+    environment = {"CELERIAC_BROKER_URL": url, "CELERIAC_RESULT_BACKEND": "rpc://"}
+    settings = ["task_default_queue_type=quorum", f"broker_transport_options={json.dumps(options)}"]
+    for number in range(2):
+        stage.start("-c", "2", "-n", f"w{number}@here", settings=settings, environment=environment)
+    confirmed: list[str] = []
+
+    def send() -> None:
+        # Some are long enough to lie in a hold queue.
+        run_s, countdown = (0.01 if len(confirmed) % 30 else 3.0), (None if len(confirmed) % 7 else delay_s)
+        with suppress(OperationalError):
+            confirmed.append(trace.apply_async((run_s,), countdown=countdown, retry=False, ignore_result=True).id)
+
+    def is_answered(countdown: float | None = None) -> bool:
+        try:
+            trace.apply_async(countdown=countdown).get(timeout=(countdown or 0) + 2 * SCALE)
+        except (OperationalError, ResultTimeout) as exc:
+            print(repr(exc))
+            return False
+        return True
+
+    def are_heard() -> bool:
+        with suppress(OperationalError):
+            return len(app.control.ping(timeout=2 * SCALE, limit=2)) == 2
+        return False
+
+    eventually(lambda: is_answered(delay_s), 30)
+    background = Background(send, lambda: 0.1)
+    try:
+        for number in range(losses):
+            enough = len(confirmed) + 20
+            eventually(lambda count=enough: len(confirmed) > count, _RESUME_S)
+            member = members[number % len(members)]
+            under_way = trace.delay(0.5)
+            (member.kill if kills else member.stop)()
+            lost_at = time.monotonic()
+            eventually(is_answered, _RESUME_S)
+            print(f"work went on after {time.monotonic() - lost_at:.1f} s")
+            eventually(lambda: is_answered(delay_s), _RESUME_S)
+            assert under_way.get(timeout=_RESUME_S * SCALE)
+            eventually(are_heard, _RESUME_S)
+            if number + 1 < losses:
+                member.start()
+    finally:
+        background.stop()
+
+    def ended() -> set[str]:
+        return {task_id for task_id, runs in stage.runs().items() if any(run.ended_at for run in runs)}
+
+    eventually(lambda: set(confirmed) <= ended(), 30)
+    assert all(worker.process.poll() is None for worker in stage.workers)

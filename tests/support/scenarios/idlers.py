@@ -1,0 +1,96 @@
+"""Idle workers: what they ask of their server, and what that costs it."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from support.servers.rabbit import Vhost
+from support.servers.redis import RedisServer
+from support.waiting import eventually
+
+ROOT = Path(__file__).resolve().parents[3]
+_CROWD_MAX = 100
+"""So many idlers share a process."""
+_SETTLE_S = 5.0
+"""What each does at its start is over then."""
+_ASKING = ("evalsha", "publish", "ping", "blmove", "smembers", "get", "set", "hget", "mget", "subscribe", "script|load")
+
+
+@contextmanager
+def idle_workers(url: str, count: int, *options: str) -> Iterator[None]:
+    """So many workers wait for work there, with all the connections that each has, past what each does at its start.
+    `options` are those of `bench.crowd`."""
+    with ExitStack() as stack:
+        crowds: list[subprocess.Popen[str]] = []
+        for first in range(0, count, _CROWD_MAX):
+            crowd = subprocess.Popen(
+                [sys.executable, "-m", "bench.crowd", str(min(_CROWD_MAX, count - first)), *options],
+                cwd=ROOT,
+                env={**os.environ, "BENCH_STORE": url, "PYTHONPATH": os.pathsep.join([str(ROOT), str(ROOT / "src")])},
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                text=True,
+            )
+            stack.callback(crowd.communicate)
+            stack.callback(crowd.kill)
+            crowds.append(crowd)
+        for crowd in crowds:
+            assert crowd.stdout is not None
+            assert crowd.stdout.readline() == "ready\n"
+        threading.Event().wait(_SETTLE_S)
+        yield
+
+
+class Cost(NamedTuple):
+    """Of all idlers together."""
+
+    asks_per_s: float
+    """Requests of clients; each is a wake-up of the server."""
+    cpu: float
+    """Of one core."""
+
+
+def cost_of_idle_workers(server: RedisServer, url: str, *, workers: int, watched_s: float) -> Cost:
+    """What a Redis has to do for so many."""
+    with idle_workers(url, workers), server.client() as outsider:
+        before = _look(outsider)
+        threading.Event().wait(watched_s)
+        after = _look(outsider)
+    return Cost(*((now - then) / watched_s for now, then in zip(after, before, strict=True)))
+
+
+def _look(outsider: Any) -> tuple[float, float]:
+    """Requests so far, and seconds of work. What scripts do themselves (hashes, sorted sets, times) is no request."""
+    stats, used = outsider.info("commandstats"), outsider.info("cpu")
+    asked = sum(told["calls"] for name, told in stats.items() if name.removeprefix("cmdstat_") in _ASKING)
+    return asked, used["used_cpu_sys"] + used["used_cpu_user"]
+
+
+def idle_workers_say_next_to_nothing(vhost: Vhost, *, workers: int, watched_s: float, each_max_per_s: float) -> None:
+    """What a RabbitMQ receives from each of them, without events: a heartbeat now and then."""
+    with idle_workers(vhost.url(), workers, "--without-heartbeat"):
+
+        def is_calm() -> bool:
+            """What they said at their start is in the server's counts, which are a moment old."""
+            seen = _received(vhost)
+            threading.Event().wait(2.0)
+            return seen > 0 and _received(vhost) - seen < workers * 2.0 * each_max_per_s
+
+        eventually(is_calm, 30)
+        before = _received(vhost)
+        threading.Event().wait(watched_s)
+        said = _received(vhost) - before
+    print(f"{workers} idle workers: {said / watched_s / workers:.2f} packets a second from each")
+    assert before > 0, "nobody was there"
+    assert said < workers * watched_s * each_max_per_s
+
+
+def _received(vhost: Vhost) -> int:
+    return sum(int(each.get("recv_cnt", 0)) for each in vhost.connections())

@@ -1,0 +1,240 @@
+"""What a store shows to an outsider: where messages stand, and each result record as it was written."""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+import threading
+import time
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple, Protocol
+
+import redis
+
+from support.servers.redis import RedisServer
+from support.waiting import eventually
+
+FINAL = ("SUCCESS", "FAILURE", "REVOKED")
+
+
+class Entry(NamedTuple):
+    """A record as it was written: whose, which state, when (wall clock)."""
+
+    id: str
+    state: str
+    at: float
+
+
+class Counts(NamedTuple):
+    """Messages by what they wait for."""
+
+    ready: int = 0
+    due: int = 0
+    claimed: int = 0
+    dead: int = 0
+
+    @property
+    def waiting(self) -> int:
+        """Those that are not done with, dead ones apart."""
+        return self.ready + self.due + self.claimed
+
+
+class Ledger(Protocol):
+    """One store, seen from outside."""
+
+    has_book: bool
+    """False where records are seen by nobody but who waits for them."""
+    may_repeat: bool
+    """Whether a task whose worker is killed between its record and its acknowledgement is recorded again."""
+
+    def open_book(self) -> None:
+        """From now on every record that is written leaves an entry."""
+
+    def entries(self) -> list[Entry]:
+        """All entries, in order."""
+
+    def counts(self) -> Counts:
+        """Where the messages of the queue `celery` stand."""
+
+    def states(self) -> Counter[str]:
+        """How many results are in which state."""
+
+    def without_final(self, ids: Iterable[str]) -> set[str]:
+        """Those of these tasks that have no final record."""
+
+    def crashes_waiting(self) -> int:
+        """How many crashes are counted on messages that wait."""
+
+    def assert_sound(self) -> None:
+        """The store is whole."""
+
+    def close(self) -> None:
+        """Look no more."""
+
+
+_BOOK = """
+create table if not exists book(what text not null, id text not null, state text not null, at real not null);
+create trigger if not exists book_insert after insert on result begin
+  insert into book values('record', new.id, new.state, (julianday('now') - 2440587.5) * 86400); end;
+create trigger if not exists book_update after update on result begin
+  insert into book values('record', new.id, new.state, (julianday('now') - 2440587.5) * 86400); end;
+"""
+
+
+class SqliteLedger:
+    """A file."""
+
+    has_book = True
+    may_repeat = False
+
+    def __init__(self, database: Path) -> None:
+        self.database = database
+
+    @contextmanager
+    def look(self) -> Iterator[sqlite3.Connection]:
+        """A connection of our own."""
+        with closing(sqlite3.connect(self.database, timeout=20, isolation_level=None)) as connection:
+            yield connection
+
+    def open_book(self) -> None:
+        with self.look() as connection:
+            connection.executescript(_BOOK)
+
+    def entries(self) -> list[Entry]:
+        with self.look() as connection:
+            rows = connection.execute("select id, state, at from book where what='record' order by rowid")
+            return [Entry(*row) for row in rows]
+
+    def counts(self) -> Counts:
+        columns = ", ".join(f"(select count(*) from {table})" for table in Counts._fields)
+        with self.look() as connection:
+            return Counts(*connection.execute(f"select {columns}").fetchone())
+
+    def states(self) -> Counter[str]:
+        with self.look() as connection:
+            return Counter(dict(connection.execute("select state, count(*) from result group by state").fetchall()))
+
+    def without_final(self, ids: Iterable[str]) -> set[str]:
+        with self.look() as connection:
+            rows = connection.execute("select id from result where state in (?,?,?)", FINAL)
+            return set(ids) - {task_id for (task_id,) in rows}
+
+    def crashes_waiting(self) -> int:
+        with self.look() as connection:
+            rows = connection.execute("select crashes from ready union all select crashes from due").fetchall()
+            return sum(crashes for (crashes,) in rows)
+
+    def assert_sound(self) -> None:
+        with self.look() as connection:
+            assert connection.execute("pragma integrity_check").fetchone() == ("ok",)
+
+    def close(self) -> None:
+        """Nothing is kept open."""
+
+
+_RESULT = "celery-task-meta-"
+_MARK = "mark of a ledger "
+_LISTS = ("celery", *(f"celery\x06\x16{step}" for step in (3, 6, 9)))
+_OWN = "celeriac:1:"
+
+
+class RedisLedger:
+    """A server, with the queue `celery` and results in one database. Records are seen as they are told to waiters."""
+
+    has_book = True
+    may_repeat = False
+
+    def __init__(self, url: str, server: RedisServer) -> None:
+        self.server = server
+        """For what is done to servers."""
+        self._client = redis.Redis.from_url(url)
+        self._entries: list[Entry] = []
+        self._finals: set[str] = set()
+        self._heard = ""
+        """The last mark."""
+        self._stopping = threading.Event()
+        self._thread: threading.Thread | None = None
+
+    def urls(self, port: int = 0) -> tuple[str, str]:
+        """The addresses of broker and results; at the port of a proxy, if told."""
+        url = f"redis://127.0.0.1:{port}/0" if port else self.server.url()
+        return url, url
+
+    def open_book(self) -> None:
+        self._thread = threading.Thread(target=self._listen, args=(self._subscribed(),), daemon=True)
+        self._thread.start()
+
+    def _subscribed(self) -> redis.client.PubSub:
+        ear = self._client.pubsub(ignore_subscribe_messages=False)
+        ear.psubscribe(f"{_RESULT}*")
+        assert ear.get_message(timeout=5) is not None
+        return ear
+
+    def _listen(self, ear: redis.client.PubSub) -> None:
+        while not self._stopping.is_set():
+            try:
+                message = ear.get_message(timeout=0.2)
+            except redis.RedisError:
+                # The server was killed; what it says before it is heard again is missed.
+                with suppress(redis.RedisError, AssertionError):
+                    ear = self._subscribed()
+                self._stopping.wait(0.05)
+                continue
+            if message is not None and message["type"] == "pmessage":
+                task_id = message["channel"].decode().removeprefix(_RESULT)
+                if task_id.startswith(_MARK):
+                    self._heard = task_id
+                    continue
+                self._entries.append(Entry(task_id, json.loads(message["data"])["status"], time.time()))
+        ear.close()
+
+    def entries(self) -> list[Entry]:
+        if self._thread is not None:
+            # A record is there before we hear of it. What is said now is heard after all that was said before.
+            mark = f"{_MARK}{time.monotonic_ns()}"
+            eventually(lambda: self._client.publish(_RESULT + mark, "") and self._heard == mark)
+        return list(self._entries)
+
+    def counts(self) -> Counts:
+        with self._client.pipeline() as look:
+            for name in _LISTS:
+                look.llen(name)
+            # What a dead worker was handed while it waited.
+            look.zcard(f"{_OWN}due:celery")
+            look.zcard("unacked_index")
+            look.zcard(f"{_OWN}dead:celery")
+            answers = look.execute()
+        lent = sum(self._client.llen(key) for key in self._client.scan_iter(f"{_OWN}inbox:*", count=10_000))
+        *ready, due, claimed, dead = answers
+        return Counts(sum(ready), due, claimed + lent, dead)
+
+    def states(self) -> Counter[str]:
+        keys = list(self._client.scan_iter(f"{_RESULT}*", count=1000))
+        return Counter(json.loads(value)["status"] for value in (self._client.mget(keys) if keys else ()) if value)
+
+    def without_final(self, ids: Iterable[str]) -> set[str]:
+        left = [task_id for task_id in ids if task_id not in self._finals]
+        for start in range(0, len(left), 1000):
+            part = left[start : start + 1000]
+            for task_id, value in zip(part, self._client.mget([_RESULT + task_id for task_id in part]), strict=True):
+                if value is not None and json.loads(value)["status"] in FINAL:
+                    self._finals.add(task_id)
+        return {task_id for task_id in left if task_id not in self._finals}
+
+    def crashes_waiting(self) -> int:
+        found = [raw for name in _LISTS for raw in self._client.lrange(name, 0, -1)]
+        found += [member.split(b" ", 2)[2] for member in self._client.zrange(f"{_OWN}due:celery", 0, -1)]
+        marks = [json.loads(raw).get("celeriac") for raw in found]
+        return sum(mark[3] for mark in marks if mark)
+
+    def assert_sound(self) -> None:
+        assert self._client.hlen("unacked") == self._client.zcard("unacked_index")
+
+    def close(self) -> None:
+        self._stopping.set()
+        if self._thread is not None:
+            self._thread.join(10)
+        self._client.close()

@@ -1,0 +1,138 @@
+"""What RabbitMQ shows to an outsider, with results on a Redis beside it or in the hands of the client alone."""
+
+from __future__ import annotations
+
+import itertools
+import threading
+import time
+from collections import Counter
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any
+
+from celeriac.model.errors import BackendUnavailable
+from support.scenarios.ledgers import FINAL, Counts, Entry, RedisLedger
+from support.servers.rabbit import RabbitError, RabbitServer, Vhost
+
+_QUEUE = "celery"
+_HOLD = "celeriac.hold."
+_FRONT = f"celeriac.front.{_QUEUE}"
+_DELAYS = "celery_delayed_"
+_SETTLE_S = 0.5
+"""What was done so long ago is in the counts of a server of stages."""
+
+
+class RabbitLedger:
+    """The queue `celery` of a virtual host.
+
+    :param vhost: of a server that counts several times a second
+    :param kept: shows the results where Redis keeps them; without, only who sent a task hears of its end
+    """
+
+    may_repeat = True
+
+    def __init__(self, server: RabbitServer, vhost: Vhost, kept: RedisLedger | None = None) -> None:
+        self.server = server
+        """For what is done to servers."""
+        self.vhost = vhost
+        self.kept = kept
+        self.has_book = kept is not None
+        self.app: Any = None
+        """The client, which is asked for results where nobody else knows them."""
+        self._finals: set[str] = set()
+        self._asked: Counter[str] = Counter()
+
+    def urls(self, port: int = 0, **options: object) -> tuple[str, str]:
+        """The addresses of the broker, at the port of a proxy perhaps and with options, and of the results."""
+        return self.vhost.url(port=port, **options), self.kept.urls()[1] if self.kept else "rpc://"
+
+    def open_book(self) -> None:
+        if self.kept:
+            self.kept.open_book()
+
+    def entries(self) -> list[Entry]:
+        return self.kept.entries() if self.kept else []
+
+    def queues(self) -> dict[str, dict[str, Any]]:
+        """What the server says of each queue, by name: the counts of messages of a moment ago."""
+        found = self.server.http("GET", f"queues/{self.vhost.quoted}?disable_stats=true&enable_queue_totals=true")
+        return {each["name"]: each for each in found}
+
+    def counts(self) -> Counts:
+        # Counts of the server are those of a moment ago.
+        threading.Event().wait(_SETTLE_S)
+        ready = due = claimed = dead = 0
+        for name, told in self.queues().items():
+            lies, held = int(told.get("messages_ready", 0)), int(told.get("messages_unacknowledged", 0))
+            if name == _QUEUE:
+                ready, claimed = ready + lies, claimed + held
+            elif name.startswith((_HOLD, _FRONT)):
+                claimed += lies + held
+            elif name.startswith(_DELAYS):
+                due += lies + held
+            elif name == f"{_QUEUE}.dead":
+                dead += lies
+        return Counts(ready, due, claimed, dead)
+
+    def states(self) -> Counter[str]:
+        return self.kept.states() if self.kept else self._asked
+
+    def without_final(self, ids: Iterable[str]) -> set[str]:
+        if self.kept:
+            return self.kept.without_final(ids)
+        left = {task_id for task_id in ids if task_id not in self._finals}
+        for task_id in left:
+            try:
+                state = self.app.AsyncResult(task_id).state
+            except BackendUnavailable:
+                # A busy server, or one that has just started: whoever waits asks again.
+                break
+            if state in FINAL:
+                self._finals.add(task_id)
+                self._asked[state] += 1
+        return left - self._finals
+
+    def crashes_waiting(self) -> int:
+        """How many deaths of nodes the server itself has counted on messages that wait in their queue."""
+        looked = self.vhost.look(_QUEUE)
+        deaths = [each.properties.get("headers", {}).get("x-death", []) for each in looked]
+        return sum(int(death["count"]) for death in itertools.chain(*deaths) if death["queue"].startswith(_HOLD))
+
+    def assert_sound(self) -> None:
+        assert _QUEUE in self.queues()
+
+    def names_left(self) -> set[str]:
+        """The queues that are not there for ever: of nodes, of who asked, of who waits."""
+        return {
+            name
+            for name in self.vhost.names()
+            if name not in (_QUEUE, _FRONT) and not name.startswith((_DELAYS, f"{_QUEUE}."))
+        }
+
+    def channels(self) -> tuple[int, int]:
+        """How many connections and channels clients have."""
+        connections = self.vhost.connections()
+        return len(connections), sum(int(each.get("channels", 0)) for each in connections)
+
+    def close_channels(self) -> None:
+        """Have the server close every channel that consumes, with the error of a fault that its client made."""
+        self.server.evaluate(
+            '[C ! {channel_exit, N, rabbit_misc:amqp_error(precondition_failed, "forced by a test", [], none)} '
+            "|| P <- rabbit_channel:list(), [{_, C}, {_, N}, {_, V}, {_, K}] <- "
+            "[(catch rabbit_channel:info(P, [connection, number, vhost, consumer_count]))], "
+            f'V == <<"{self.vhost.name}">>, K > 0].'
+        )
+
+    def await_consumers(self, count: int, within_s: float) -> None:
+        """Wait until so many consumers are on `celery`, as the server sees it."""
+        ends_at = time.monotonic() + within_s
+        while True:
+            with suppress(RabbitError):
+                if int(self.vhost.queue(_QUEUE).get("consumers", 0)) >= count:
+                    return
+            assert time.monotonic() < ends_at, f"fewer than {count} consumers after {within_s} s"
+            threading.Event().wait(0.05)
+
+    def close(self) -> None:
+        if self.kept:
+            self.kept.close()

@@ -1,0 +1,201 @@
+"""What clients leave on a server: nothing that grows."""
+
+from __future__ import annotations
+
+import json
+import random
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable
+from contextlib import closing
+from typing import Any
+
+import redis
+
+from support.scenarios.ledgers import RedisLedger
+from support.scenarios.rabbit import RabbitLedger
+from support.scenarios.stage import Stage
+from support.waiting import SCALE, eventually
+
+_MARKER_S = 20.0
+"""Longer than a publisher's marker lives."""
+_CONSTANT = ("_kombu.binding", "celeriac:1:queues", "celeriac:1:nodes", "celeriac:1:node:", "celeriac:1:janitor")
+"""Keys of which there are as many as queues and workers."""
+
+
+def server_of(stage: Stage) -> redis.Redis:
+    """An outsider's connection to the stage's server."""
+    assert isinstance(stage.ledger, RedisLedger)
+    return stage.ledger.server.client()
+
+
+CALLER = """
+import json, os, resource, sys, threading, jobs
+calls, kept = int(sys.argv[1]), sys.argv[2] == "kept"
+task = jobs.add if kept else jobs.noop
+
+def call(count):
+    for _ in range(count // 1000):
+        with jobs.app.batch():
+            for _ in range(900):
+                task.delay(1, 1) if kept else task.delay()
+        for _ in range(100):
+            task.delay(1, 1) if kept else task.delay()
+
+def state():
+    with open("/proc/self/statm") as file:
+        rss_kib = int(file.read().split()[1]) * resource.getpagesize() // 1024
+    return {"rss_kib": rss_kib, "threads": threading.active_count(), "files": len(os.listdir("/proc/self/fd"))}
+
+call(10_000)
+print(json.dumps(state()), flush=True)
+sys.stdin.readline()
+call(calls)
+print(json.dumps(state()), flush=True)
+sys.stdin.readline()
+"""
+
+
+def calls_that_nobody_waits_for_leave_nothing(stage: Stage, *, calls: int, kept: bool, growth_kib_max: int) -> None:
+    """Many calls from one process whose results nobody reads: connections, channels, memory and threads of the client
+    stay, and no key is left without a lifetime; where results are ignored, no key at all."""
+    with closing(server_of(stage)) as server:
+        stage.start("-c", "2")
+        with subprocess.Popen(
+            [sys.executable, "-c", CALLER, str(calls), "kept" if kept else "ignored"],
+            cwd=stage.folder,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+        ) as client:
+            assert client.stdin is not None
+            assert client.stdout is not None
+            before: dict[str, Any] = json.loads(client.stdout.readline())
+            attached = _attached(server)
+            client.stdin.write("\n")
+            client.stdin.flush()
+            after: dict[str, Any] = json.loads(client.stdout.readline())
+            assert _attached(server) == attached
+            client.stdin.write("\n")
+        assert after["threads"] == before["threads"]
+        assert after["files"] == before["files"]
+        assert after["rss_kib"] - before["rss_kib"] < growth_kib_max, (before, after)
+        eventually(lambda: stage.waiting() == 0, calls / 500 + 30)
+        if not kept:
+            eventually(lambda: not _left(server), _MARKER_S)
+        left = _left(server)
+        with server.pipeline(transaction=False) as look:
+            for key in left:
+                look.ttl(key)
+            lives = look.execute()
+        for_ever = [key for key, life in zip(left, lives, strict=True) if life == -1]
+        assert not for_ever, for_ever[:10]
+
+
+def _left(server: redis.Redis) -> list[str]:
+    """The keys of calls."""
+    return [key.decode() for key in server.scan_iter("*", count=1000) if not key.decode().startswith(_CONSTANT)]
+
+
+def calls_leave_nothing_on_rabbitmq(stage: Stage, *, calls: int, kept: bool, growth_kib_max: int) -> None:
+    """Many calls from one process whose results nobody reads: its connections, channels, memory and threads stay, and
+    when it has ended so have its queues."""
+    ledger = stage.ledger
+    assert isinstance(ledger, RabbitLedger)
+    stage.start("-c", "2")
+    eventually(lambda: ledger.channels()[0] > 0, 10)
+    before_it = ledger.names_left()
+    with subprocess.Popen(
+        [sys.executable, "-c", CALLER, str(calls), "kept" if kept else "ignored"],
+        cwd=stage.folder,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+    ) as client:
+        assert client.stdin is not None
+        assert client.stdout is not None
+        before: dict[str, Any] = json.loads(client.stdout.readline())
+        queues, channels = ledger.names_left(), _steady(ledger.channels, 0.5)
+        client.stdin.write("\n")
+        client.stdin.flush()
+        after: dict[str, Any] = json.loads(client.stdout.readline())
+        assert _steady(ledger.channels, 0.5) == channels
+        assert ledger.names_left() == queues
+        client.stdin.write("\n")
+    print(f"{calls} calls: {before}, then {after}")
+    assert after["threads"] == before["threads"]
+    assert after["files"] == before["files"]
+    assert after["rss_kib"] - before["rss_kib"] < growth_kib_max, (before, after)
+    eventually(lambda: stage.waiting() == 0, calls / 500 + 60)
+    assert ledger.names_left() == before_it
+
+
+def _steady(look: Callable[[], tuple[int, int]], each_s: float) -> tuple[int, int]:
+    """Connections and channels, when those that were opened or lost lately are counted."""
+    seen: list[tuple[int, int]] = []
+
+    def is_steady() -> bool:
+        threading.Event().wait(each_s)
+        seen.append(look())
+        return len(seen) >= 8 and len(set(seen[-8:])) == 1
+
+    eventually(is_steady, 20)
+    return seen[-1]
+
+
+def _attached(server: redis.Redis) -> tuple[int, int]:
+    """Connections, and channels that somebody listens to."""
+
+    def look() -> tuple[int, int]:
+        return len(server.client_list()), len(server.pubsub_channels("*")) + int(server.pubsub_numpat())
+
+    return _steady(look, 0.05)
+
+
+def askers_that_die_leave_nothing(stage: Stage, *, askers: int, within_s: float, chance: random.Random) -> None:
+    """Programs that ask the workers are killed while they ask: when a while has passed, the server has the keys that
+    it had before, and the sets of bindings are as they were."""
+    worker = stage.start("-c", "1")
+    with closing(server_of(stage)) as server:
+        assert stage.command_json("inspect", "ping")
+        before = _weights(server)
+        running: list[subprocess.Popen[bytes]] = []
+        for number in range(askers):
+            words = [
+                sys.executable,
+                "-m",
+                "celeriac",
+                "-A",
+                "jobs",
+                "inspect",
+                "--timeout",
+                "5",
+                "stats",
+                "-d",
+                "nobody",
+            ]
+            running.append(subprocess.Popen(words, cwd=stage.folder, stdout=subprocess.DEVNULL))
+            if len(running) >= 8 or number == askers - 1:
+                # Some are killed before they have asked, most while they wait for an answer.
+                threading.Event().wait(chance.uniform(0.2, 0.9))
+                for each in running:
+                    each.kill()
+                    each.wait()
+                running.clear()
+        deadline = time.monotonic() + within_s * SCALE
+        while (after := _weights(server)) != before and time.monotonic() < deadline:
+            threading.Event().wait(0.2)
+        assert after == before
+        assert worker.process.poll() is None
+
+
+def _weights(server: redis.Redis) -> dict[str, int]:
+    """Every key, with how much is in a set."""
+    found: dict[str, int] = {}
+    for key in server.scan_iter("*", count=1000):
+        name = key.decode()
+        if not name.startswith("celeriac:1:sent:"):
+            found[name] = server.scard(key) if server.type(key) == b"set" else 1
+    return found

@@ -1,0 +1,191 @@
+"""The servers that adapters are tested on, one module each, and the code that installs, starts and stops them.
+
+A module defines ``SERVER``, and its name is the server's name. This package needs only the standard library.
+"""
+
+from __future__ import annotations
+
+import atexit
+import fcntl
+import functools
+import importlib
+import os
+import pkgutil
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass
+from http.client import HTTPConnection, HTTPException
+from pathlib import Path
+from typing import Literal
+
+HOME = Path(os.environ.get("CELERIAC_SERVERS_DIR") or Path(__file__).parents[4] / ".venvs" / "servers")
+_START_S = 180.0
+
+
+def free_port() -> int:
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return probe.getsockname()[1]
+
+
+@dataclass(frozen=True)
+class Run:
+    """Where a server runs."""
+
+    prefix: Path
+    """Its conda, pip or npm installation."""
+    folder: Path
+    """An empty folder for its data and configuration."""
+    port: int
+
+
+def accepts(run: Run) -> bool:
+    with suppress(OSError), socket.create_connection(("127.0.0.1", run.port), 1):
+        return True
+    return False
+
+
+def answers(path: str, *also: int) -> Callable[[Run], bool]:
+    """Return a check that an HTTP server answers a GET request with status 200 or one of `also`."""
+
+    def is_ready(run: Run) -> bool:
+        with suppress(OSError, HTTPException), closing(HTTPConnection("127.0.0.1", run.port, timeout=5)) as connection:
+            connection.request("GET", path)
+            return connection.getresponse().status in {200, *also}
+        return False
+
+    return is_ready
+
+
+@dataclass(frozen=True)
+class Server:
+    title: str
+    kind: Literal["real server", "emulator", "stand-in"]
+    command: Callable[[Run], Sequence[object]]
+    """Prepares the folder and returns a command that serves on loopback in the foreground. Use `env` for variables."""
+    program: str = ""
+    """What shows that it is installed: a command on the PATH, an absolute path, or a path below the prefix."""
+    apt: Sequence[str] = ()
+    conda: Sequence[str] = ()
+    pip: Sequence[str] = ()
+    npm: Sequence[str] = ()
+    is_ready: Callable[[Run], bool] = accepts
+
+
+def names() -> list[str]:
+    return sorted(module.name for module in pkgutil.iter_modules(__path__))
+
+
+def server(name: str) -> Server:
+    return importlib.import_module(f"{__name__}.{name}").SERVER
+
+
+def is_installed(name: str) -> bool:
+    program = server(name).program
+    return not program or bool(shutil.which(program)) or (HOME / name / program).exists()
+
+
+def install(name: str) -> None:
+    """Install a server unless it is there. Raises OSError or CalledProcessError."""
+    wanted, prefix = server(name), HOME / name
+    HOME.mkdir(parents=True, exist_ok=True)
+    with (HOME / f"{name}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if is_installed(name):
+            return
+        commands: list[list[object]] = []
+        if wanted.apt:
+            # RUNLEVEL: only the programs are wanted, not the packages' services.
+            apt = ["env", "RUNLEVEL=1", "DEBIAN_FRONTEND=noninteractive", "apt-get", "-qq"]
+            commands += [[*apt, "update"], [*apt, "install", "-y", "--no-install-recommends", *wanted.apt]]
+        if wanted.conda:
+            commands.append(["micromamba", "create", "-qy", "-p", prefix, "-c", "conda-forge", *wanted.conda])
+        if wanted.pip:
+            pip = [prefix / "bin/pip", "install", "-q", "--disable-pip-version-check", "--no-compile"]
+            commands += [[sys.executable, "-m", "venv", prefix], [*pip, *wanted.pip]]
+        if wanted.npm:
+            commands.append(["npm", "install", "--silent", "--prefix", prefix, *wanted.npm])
+        for command in commands:
+            subprocess.run(list(map(str, command)), check=True, stdout=subprocess.DEVNULL)
+
+
+def _launch(name: str, *options: str) -> tuple[subprocess.Popen[bytes], Run]:
+    wanted, run = server(name), Run(HOME / name, Path(tempfile.mkdtemp(prefix=f"celeriac-{name}-")), free_port())
+    command, log = [*map(str, wanted.command(run)), *options], run.folder / "server.log"
+    with log.open("wb") as output:
+        process = subprocess.Popen(
+            command, cwd=run.folder, stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True
+        )
+    deadline = time.monotonic() + _START_S
+    while not wanted.is_ready(run):
+        if process.poll() is not None or time.monotonic() > deadline:
+            text = log.read_text(errors="replace")[-3000:]
+            _end(process.pid, run.folder)
+            raise RuntimeError(f"{name} did not start:\n{text}")
+        time.sleep(0.1)
+    return process, run
+
+
+def _end(pid: int, folder: Path) -> None:
+    with suppress(ProcessLookupError):
+        os.killpg(pid, signal.SIGKILL)
+    shutil.rmtree(folder, ignore_errors=True)
+
+
+@contextmanager
+def private(name: str, *options: str) -> Iterator[tuple[subprocess.Popen[bytes], int]]:
+    """Run a server that a test may stop or kill, with further command line options. Yield its process and port."""
+    process, run = _launch(name, *options)
+    try:
+        yield process, run.port
+    finally:
+        _end(process.pid, run.folder)
+        process.wait()
+
+
+def _running(name: str) -> tuple[int, Run] | None:
+    """Return the server that `start` has started, if it still runs."""
+    with suppress(OSError):
+        pid, port, folder = (HOME / f"{name}.running").read_text().split(maxsplit=2)
+        run = Run(HOME / name, Path(folder), int(port))
+        if accepts(run):
+            return int(pid), run
+    return None
+
+
+def running_port(name: str) -> int | None:
+    found = _running(name)
+    return found[1].port if found else None
+
+
+def start(name: str) -> int:
+    """Start a server that outlives this process, unless it is running. Return its port."""
+    if port := running_port(name):
+        return port
+    process, run = _launch(name)
+    HOME.mkdir(parents=True, exist_ok=True)
+    (HOME / f"{name}.running").write_text(f"{process.pid} {run.port} {run.folder}")
+    return run.port
+
+
+def stop(name: str) -> None:
+    if found := _running(name):
+        _end(found[0], found[1].folder)
+    (HOME / f"{name}.running").unlink(missing_ok=True)
+
+
+@functools.cache
+def port_of(name: str) -> int:
+    """Return the port of the running server. If there is none, start one that ends with this process."""
+    if port := running_port(name):
+        return port
+    process, run = _launch(name)
+    atexit.register(lambda: (_end(process.pid, run.folder), process.wait()))
+    return run.port

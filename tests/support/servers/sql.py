@@ -1,0 +1,188 @@
+"""PostgreSQL, MariaDB, PgBouncer and Pgpool-II from the system's packages, and MySQL, on free ports."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+import tempfile
+import uuid
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import sqlalchemy as sa
+
+from support.servers.process import Process, free_port, needs
+from support.servers.tls import Authority
+
+_NOBODY = 65534
+_AS_NOBODY = ["setpriv", f"--reuid={_NOBODY}", f"--regid={_NOBODY}", "--clear-groups"] if os.getuid() == 0 else []
+"""These servers refuse to run as root."""
+
+
+def sql(url: str, statement: str, **parameters: Any) -> list[tuple[Any, ...]]:
+    """Run one statement on a connection of its own, commit it and return its rows."""
+    url = url.removeprefix("db+").removeprefix("sqla+")
+    url = url.replace("mysql:", "mysql+pymysql:", 1).replace("postgresql:", "postgresql+psycopg:", 1)
+    with sa.create_engine(url, poolclass=sa.NullPool, isolation_level="AUTOCOMMIT").connect() as conn:
+        result = conn.execute(sa.text(statement), parameters)
+        return [tuple(row) for row in result] if result.returns_rows else []
+
+
+def _program(name: str) -> str:
+    if chosen := shutil.which(name, path=os.environ.get("CELERIAC_TEST_POSTGRES_PATH", "")):
+        return chosen
+    found = sorted(Path("/usr/lib/postgresql").glob(f"*/bin/{name}")) or list(Path("/usr/sbin").glob(name))
+    return str(found[-1]) if found else needs(name)
+
+
+def _folder() -> Path:
+    """Return a folder that the server's user can reach, which those of pytest are not."""
+    folder = Path(tempfile.mkdtemp(prefix="celeriac-sql-"))
+    if _AS_NOBODY:
+        os.chown(folder, _NOBODY, _NOBODY)
+    return folder
+
+
+def _certificates(folder: Path, tls: Authority) -> list[Path]:
+    """Copy the server's certificate, its key and the authority's certificate to where the server can read them."""
+    copies = [Path(shutil.copy(each, folder)) for each in (*tls.certificate("server"), tls.cert)]
+    for each in copies:
+        os.chown(each, folder.stat().st_uid, -1)
+    return copies
+
+
+class SqlServer(Process):
+    """A database server. Use it as a context manager, which starts it and removes it with its files."""
+
+    root = ""
+    """The URL of a database that always exists, with all rights."""
+
+    def _set_up(self, folder: Path, name: str, command: Sequence[str], prepare: Sequence[str] = ()) -> None:
+        if prepare:
+            subprocess.run([*_AS_NOBODY, *prepare], cwd=folder, check=True, capture_output=True)
+        Process.__init__(self, folder, name, [*_AS_NOBODY, *command], lambda: sql(self.root, "SELECT 1"))
+
+    def __enter__(self):
+        self.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.kill()
+        shutil.rmtree(self.folder, ignore_errors=True)
+
+    def new_database(self) -> str:
+        """Create an empty database and return its URL."""
+        name = f"test_{uuid.uuid4().hex}"
+        sql(self.root, f"CREATE DATABASE {name}")
+        return f"{self.root.rpartition('/')[0]}/{name}"
+
+
+class PostgresServer(SqlServer):
+    """PostgreSQL. Only the users ``guarded`` and ``rotated`` need a password.
+
+    Args:
+        durable: Whether commits wait for the disk.
+        tls: Offer TLS, with a certificate of this authority. The user ``certified`` then needs one too.
+    """
+
+    def __init__(self, durable: bool = False, tls: Authority | None = None) -> None:
+        server, initdb = _program("postgres"), _program("initdb")
+        folder, self.port = _folder(), free_port()
+        self.root = f"postgresql://test@127.0.0.1:{self.port}/postgres"
+        (folder / "hba.conf").write_text("host all guarded,rotated all scram-sha-256\nhost all all all trust\n")
+        settings = [f"fsync={'on' if durable else 'off'}", f"hba_file={folder}/hba.conf", "unix_socket_directories="]
+        settings.append("max_prepared_transactions=2")
+        if tls is not None:
+            cert, key, ca = _certificates(folder, tls)
+            settings += ["ssl=on", f"ssl_cert_file={cert}", f"ssl_key_file={key}", f"ssl_ca_file={ca}"]
+            hba = folder / "hba.conf"
+            hba.write_text("hostssl all certified all cert\n" + hba.read_text())
+        self._set_up(
+            folder,
+            "postgres",
+            [server, "-D", "data", "-h", "127.0.0.1", "-p", str(self.port), *(f"--{each}" for each in settings)],
+            [initdb, "-D", "data", "-U", "test", "-E", "UTF8", "--no-locale", "--no-sync"],
+        )
+
+    def new_schema(self) -> str:
+        """Create an empty schema and return its URL. This is much cheaper than a database."""
+        name = f"test_{uuid.uuid4().hex}"
+        sql(self.root, f"CREATE SCHEMA {name}")
+        return f"{self.root}?schema={name}"
+
+    def kill(self) -> None:
+        """End it at once, as in a crash. SIGKILL would leave its other processes and shared memory behind."""
+        self._end(signal.SIGQUIT)
+
+
+class MariaDbServer(SqlServer):
+    """MariaDB, with its default limits. With `tls`, it offers TLS with a certificate of that authority."""
+
+    def __init__(self, tls: Authority | None = None) -> None:
+        server, install = _program("mariadbd"), _program("mariadb-install-db")
+        folder, self.port = _folder(), free_port()
+        self.root = f"mysql://root@127.0.0.1:{self.port}/mysql"
+        # A starting server deletes the temporary tables in its tmpdir, also those of another server.
+        shared = ["--no-defaults", f"--datadir={folder}/data", f"--tmpdir={folder}", "--innodb-log-file-size=64M"]
+        fast = ["--innodb-flush-log-at-trx-commit=2", "--innodb-file-per-table=0", "--debug-no-sync"]
+        if tls is not None:
+            fast += map("--ssl-{}={}".format, ("cert", "key", "ca"), _certificates(folder, tls))
+        self._set_up(
+            folder,
+            "mariadb",
+            [server, *shared, *fast, f"--port={self.port}", "--bind-address=127.0.0.1", f"--socket={folder}/socket"],
+            [install, *shared, "--auth-root-authentication-method=normal", "--skip-test-db"],
+        )
+
+
+class MySqlServer:
+    """MySQL from the catalog of servers, with its default limits."""
+
+    def __init__(self, port: int) -> None:
+        self.root = f"mysql://root@127.0.0.1:{port}/mysql"
+
+    new_database = SqlServer.new_database
+
+
+class PgBouncer(SqlServer):
+    """PgBouncer in transaction mode, in front of all databases of a server."""
+
+    def __init__(self, postgres: PostgresServer) -> None:
+        server = _program("pgbouncer")
+        folder, self.port, self.postgres = _folder(), free_port(), postgres
+        self.root = f"postgresql://test@127.0.0.1:{self.port}/postgres"
+        (folder / "users").write_text('"test" ""\n')
+        (folder / "pgbouncer.ini").write_text(
+            f"[databases]\n* = host=127.0.0.1 port={postgres.port}\n"
+            f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {self.port}\nunix_socket_dir =\n"
+            "pool_mode = transaction\nserver_round_robin = 1\nauth_type = trust\nauth_file = users\n"
+            "admin_users = test\n"
+        )
+        self._set_up(folder, "pgbouncer", [server, "pgbouncer.ini"])
+
+    def new_schema(self) -> str:
+        """Create an empty schema and return its URL."""
+        return self.postgres.new_schema().replace(self.postgres.root, self.root)
+
+
+class Pgpool(SqlServer):
+    """Pgpool-II with its default settings, in front of all databases of a server."""
+
+    def __init__(self, postgres: PostgresServer) -> None:
+        server = _program("pgpool")
+        folder, self.port = _folder(), free_port()
+        self.root = f"postgresql://test@127.0.0.1:{self.port}/postgres"
+        settings = {
+            "backend_hostname0": "127.0.0.1", "backend_port0": postgres.port, "backend_weight0": 1, "port": self.port,
+            "listen_addresses": "127.0.0.1", "pcp_listen_addresses": "127.0.0.1", "pcp_port": free_port(),
+            "socket_dir": folder, "pcp_socket_dir": folder, "logdir": folder, "pid_file_name": folder / "pid",
+            "pool_passwd": "", "sr_check_user": "test", "num_init_children": 12,
+        }  # fmt: skip
+        (folder / "pgpool.conf").write_text("".join(f"{name} = '{value}'\n" for name, value in settings.items()))
+        (folder / "pcp.conf").touch()
+        self._set_up(folder, "pgpool", [server, "-n", "-f", f"{folder}/pgpool.conf", "-F", f"{folder}/pcp.conf"])
+
+    kill = PostgresServer.kill

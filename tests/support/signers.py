@@ -1,0 +1,63 @@
+"""Keys and certificates for tests that sign messages."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import datetime, timedelta, timezone
+from pathlib import Path
+from typing import Any
+
+
+@dataclass(frozen=True)
+class Signer:
+    """Files of one who signs, and the folder of those he trusts."""
+
+    key: Path
+    certificate: Path
+    store: Path
+
+    def settings(self, **others: Any) -> dict[str, Any]:
+        """What an app that signs is configured with."""
+        return {
+            "task_serializer": "auth",
+            "accept_content": ["auth"],
+            "security_key": str(self.key),
+            "security_certificate": str(self.certificate),
+            "security_cert_store": str(self.store),
+            **others,
+        }
+
+    def trusts(self, other: Signer) -> None:
+        """Put the certificate of another one into the store."""
+        (self.store / f"{other.certificate.parent.name}.pem").write_bytes(other.certificate.read_bytes())
+
+
+def make_signer(folder: Path, name: str, days: float = 1, password: bytes | None = None) -> Signer:
+    """A new key with its own certificate, which ends in so many days, and a store that trusts it."""
+    from cryptography import x509
+    from cryptography.hazmat.primitives import hashes, serialization
+    from cryptography.hazmat.primitives.asymmetric import rsa
+
+    place = folder / name
+    (place / "trusted").mkdir(parents=True)
+    key = rsa.generate_private_key(public_exponent=65537, key_size=2048)
+    who = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
+    now = datetime.now(timezone.utc)
+    certificate = (
+        x509.CertificateBuilder()
+        .subject_name(who)
+        .issuer_name(who)
+        .public_key(key.public_key())
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(now - timedelta(days=10))
+        .not_valid_after(now + timedelta(days=days))
+        .sign(key, hashes.SHA256())
+    )
+    lock = serialization.BestAvailableEncryption(password) if password else serialization.NoEncryption()
+    made = Signer(place / "key.pem", place / "certificate.pem", place / "trusted")
+    made.key.write_bytes(
+        key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.TraditionalOpenSSL, lock)
+    )
+    made.certificate.write_bytes(certificate.public_bytes(serialization.Encoding.PEM))
+    made.trusts(made)
+    return made

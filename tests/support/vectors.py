@@ -1,0 +1,81 @@
+"""Captured messages and records of real Celery, as the model's values.
+
+What an adapter of AMQP would do (pick the parts of a message out of its frames) is done here.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+from pathlib import Path
+
+from celeriac.model.message import Message
+from celeriac.wire.envelope import decode_envelope
+
+FOLDER = Path(__file__).parents[1] / "golden" / "vectors"
+
+NOT_COVERED = {
+    "sequence (on Redis), flower, redis (dialogues of claims and replies)": "they are spoken live, in tests/interop",
+    "broadcast, topic-exchange-unbound": "Celery sends nothing there",
+    "sqs, broker": "the layout of another broker belongs to its adapter",
+    "backend": "the layout of another backend belongs to its adapter",
+    "oddities": "what goes wrong in a broker or a worker, not in a message",
+    "serializer-auth, serializer-raw": "read here only to see them refused: signing is not built yet, raw bodies hold no arguments",
+}
+"""Families of vectors that no golden test reads, and why."""
+
+
+def load(name):
+    return json.loads((FOLDER / name).read_text())
+
+
+def names(*families):
+    return sorted(path.name for path in FOLDER.glob("*.json") if path.name.split("-")[0].split(".")[0] in families)
+
+
+def raw_bytes(raw):
+    return raw["text"].encode() if "text" in raw else base64.b64decode(raw["base64"])
+
+
+def messages_of(vector):
+    """(message, decoded headers, decoded body) of each task message of a vector."""
+    raws = vector["raw"]["messages"]
+    decoded = vector["decoded"]
+    if isinstance(decoded, dict):
+        decoded = decoded["messages"] if "messages" in decoded else [decoded["message"]]
+    return [from_capture(raw, told) for raw, told in zip(raws, decoded, strict=True)]
+
+
+def from_capture(raw, told):
+    if "header_frame_payload" in raw:
+        properties = told["properties"]
+        return from_amqp(raw, properties), properties.get("headers") or {}, told["body"]
+    envelope = raw_bytes(raw["value"])
+    message = decode_envelope(envelope, raw.get("key", ""))[0]
+    return message, json.loads(envelope).get("headers") or {}, told.get("body")
+
+
+def from_amqp(raw, properties):
+    headers = properties.get("headers") or {}
+    return Message(
+        id=headers.get("id") or properties.get("correlation_id", ""),
+        task=headers.get("task", ""),
+        queue=raw["routing_key"],
+        headers=json.dumps(headers).encode(),
+        body=raw_bytes(raw["body"]),
+        content_type=properties["content_type"],
+        content_encoding=properties.get("content_encoding", ""),
+        priority=properties.get("priority"),
+        reply_to=properties.get("reply_to", ""),
+    )
+
+
+def plain(value):
+    """A value as the vectors tell it: tuples as lists, bytes as base64."""
+    if isinstance(value, bytes):
+        return {"bytes_base64": base64.b64encode(value).decode()}
+    if isinstance(value, dict):
+        return {key: plain(item) for key, item in value.items()}
+    if isinstance(value, (list, tuple)):
+        return [plain(item) for item in value]
+    return value

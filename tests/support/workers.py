@@ -1,0 +1,275 @@
+"""Real workers, started as users start them, in a directory of their own."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import pytest
+
+from celeriac import AsyncResult, Celeriac
+from support.paths import APPS
+from support.waiting import SCALE, eventually
+
+
+def lines(path: Path) -> list[str]:
+    """The lines that tasks have noted; not one that is just being written."""
+    text = path.read_text() if path.exists() else ""
+    return text[: text.rfind("\n") + 1].splitlines()
+
+
+def children_of(pid: int) -> list[int]:
+    """Process ids of the direct children."""
+    with suppress(OSError):
+        return [int(word) for word in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
+    return []
+
+
+def name_of(pid: int) -> str:
+    """The short name of a process; empty when it is gone."""
+    with suppress(OSError):
+        return Path(f"/proc/{pid}/comm").read_text().strip()
+    return ""
+
+
+def is_alive(pid: int) -> bool:
+    """True unless the process is gone or a zombie."""
+    with suppress(OSError):
+        return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] not in "ZX"
+    return False
+
+
+def _states_of_threads(pid: int) -> set[str]:
+    return {stat.read_text().rsplit(")", 1)[1].split()[0] for stat in Path(f"/proc/{pid}/task").glob("*/stat")}
+
+
+def stands_still(pid: int) -> bool:
+    """True if a process that was told to stop has: each of its threads ends first what it is at in the kernel."""
+    return _states_of_threads(pid) == {"T"}
+
+
+def sleeps(pid: int) -> bool:
+    """True if all threads of a process wait in the kernel."""
+    return _states_of_threads(pid) == {"S"}
+
+
+def stop_between_writes(pid: int, folder: Path) -> None:
+    """Stop a process, but not while it keeps the store of this folder to itself: then everybody would stand still."""
+
+    def stopped() -> bool:
+        os.kill(pid, signal.SIGSTOP)
+        eventually(lambda: stands_still(pid))
+        if not (folder / "celeriac.db-gate").exists():  # a server's store, which no client can keep to itself
+            return True
+        gate = os.open(folder / "celeriac.db-gate", os.O_RDWR)
+        try:
+            fcntl.flock(gate, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            os.kill(pid, signal.SIGCONT)
+            return False
+        finally:
+            os.close(gate)
+        return True
+
+    eventually(stopped)
+
+
+class Worker:
+    """One worker: main process, node, children."""
+
+    def __init__(
+        self,
+        folder: Path,
+        *options: str,
+        environment: dict[str, str] | None = None,
+        app: str = "jobs",
+        program: Sequence[str] | None = None,
+        python: str = sys.executable,
+    ) -> None:
+        self.folder = folder
+        self.log = folder / f"worker-{time.monotonic_ns()}.log"
+        with self.log.open("wb") as log:
+            self.process = subprocess.Popen(
+                [python, *(program or ("-m", "celeriac", "-A", app)), "worker", "-l", "info", *options],
+                cwd=folder,
+                stdout=log,
+                stderr=subprocess.STDOUT,
+                start_new_session=True,
+                env={**os.environ, **(environment or {})},
+            )
+
+    def ready(self) -> Worker:
+        """Wait until it takes work."""
+        eventually(lambda: " ready" in self.output() or self.process.poll() is not None, 20)
+        assert self.process.poll() is None, self.output()
+        return self
+
+    def output(self) -> str:
+        """All it has logged."""
+        return self.log.read_text(errors="replace")
+
+    @property
+    def node(self) -> int:
+        """Process id of the node."""
+        return next((pid for pid in self.tree() if name_of(pid) == "celeriac-node"), 0)
+
+    @property
+    def main(self) -> int:
+        """Id of the process that has imported the app."""
+        return next((pid for pid in self.tree() if name_of(pid) == "celeriac-main"), 0)
+
+    @property
+    def children(self) -> list[int]:
+        """Ids of the processes that run tasks, apart from the one that was started."""
+        return [pid for pid in self.tree()[1:] if name_of(pid) not in ("celeriac-node", "celeriac-super")]
+
+    def tree(self) -> list[int]:
+        """All its processes, without those that tasks have started."""
+        pids = [self.process.pid]
+        for pid in pids:
+            is_parent = pid == self.process.pid or name_of(pid) == "celeriac-super"
+            pids += [child for child in children_of(pid) if is_parent or name_of(child) == "celeriac-super"]
+        return pids
+
+    def stop(self, signum: int = signal.SIGTERM, within_s: float = 15.0) -> int:
+        """Ask it to end; its exit code."""
+        self.process.send_signal(signum)
+        return self.process.wait(within_s * SCALE)
+
+    def kill_all(self) -> None:
+        """End every process of it at once."""
+        for pid in self.tree():
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        self.process.wait(10)
+
+
+def stop_well(workers: Sequence[Worker]) -> None:
+    """Ask all to end, and see that they do as asked. One whose node was killed that very moment could not: so not before
+    each has a living one."""
+    eventually(lambda: all(is_alive(worker.node) for worker in workers))
+    codes = [worker.stop() for worker in workers]
+    assert not any(codes), f"workers ended with {codes}: " + "\n".join(worker.output()[-3000:] for worker in workers)
+
+
+class Stage:
+    """A directory with a database, the tasks of `pool_jobs`, and workers on both."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        shutil.copy(APPS / "pool_jobs.py", folder / "pool_jobs.py")
+        self.app = Celeriac("client", broker=f"sqlite:///{folder}/celeriac.db", set_as_current=False)
+        self.workers: list[Worker] = []
+
+    def start(self, *options: str) -> Worker:
+        """A worker that is ready."""
+        worker = Worker(self.folder, *options, app="pool_jobs")
+        self.workers.append(worker)
+        return worker.ready()
+
+    def send(self, task: str, *args: Any, **options: Any) -> AsyncResult[Any]:
+        """Send the task of `pool_jobs` with that name."""
+        return self.app.send_task(f"pool_jobs.{task}", args, **options)
+
+    def close(self) -> None:
+        """End all workers, close the client."""
+        for worker in self.workers:
+            if worker.process.poll() is None:
+                worker.kill_all()
+        self.app.close()
+
+
+@contextmanager
+def staged(folder: Path) -> Iterator[Stage]:
+    """A stage, cleared at the end."""
+    stage = Stage(folder)
+    try:
+        yield stage
+    finally:
+        stage.close()
+
+
+@pytest.fixture
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A working directory with the tasks in it."""
+    shutil.copy(APPS / "jobs.py", tmp_path / "jobs.py")
+    monkeypatch.chdir(tmp_path)
+    return tmp_path
+
+
+@pytest.fixture
+def start(folder: Path) -> Iterator[Callable[..., Worker]]:
+    """Starts workers and ends them all."""
+    workers: list[Worker] = []
+
+    def start_worker(*options: str, environment: dict[str, str] | None = None, is_awaited: bool = True) -> Worker:
+        worker = Worker(folder, *(options or ("-c", "2")), environment=environment)
+        workers.append(worker)
+        return worker.ready() if is_awaited else worker
+
+    yield start_worker
+    for worker in workers:
+        if worker.process.poll() is None:
+            worker.kill_all()
+
+
+@pytest.fixture
+def jobs(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ModuleType]:
+    """The tasks, as their client sees them."""
+    monkeypatch.syspath_prepend(str(folder))
+    sys.modules.pop("jobs", None)
+    import jobs as module
+
+    yield module
+    module.app.close()
+    sys.modules.pop("jobs", None)
+
+
+@pytest.fixture
+def stage(tmp_path: Path) -> Iterator[Stage]:
+    """For workers with pools of any kind."""
+    with staged(tmp_path) as made:
+        yield made
+
+
+@pytest.fixture(params=["sqlite", "redis", "rabbit"])
+def broker_url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
+    """The address of an empty broker of each kind that processes can share."""
+    if request.param == "sqlite":
+        return f"sqlite:///{tmp_path}/celeriac.db"
+    return request.getfixturevalue(f"{request.param}_url")
+
+
+@contextmanager
+def running(
+    folder: Path,
+    *options: str,
+    url: str = "",
+    environment: dict[str, str] | None = None,
+    program: Sequence[str] | None = None,
+) -> Iterator[tuple[Celeriac, Worker]]:
+    """Start a worker for the tasks of `process_jobs`, on SQLite unless `url` is given; yield a client and the worker."""
+    shutil.copy(APPS / "process_jobs.py", folder)
+    url = url or f"sqlite:///{folder}/celeriac.db"
+    backend = "rpc://" if url.startswith("amqp") else url
+    addresses = {"CELERY_BROKER_URL": url, "CELERY_RESULT_BACKEND": backend}
+    worker = Worker(
+        folder, *options, app="process_jobs", environment={**addresses, **(environment or {})}, program=program
+    )
+    app = Celeriac("client", broker=url, backend=backend, set_as_current=False)
+    try:
+        yield app, worker.ready()
+    finally:
+        if worker.process.poll() is None:
+            worker.kill_all()
+        app.close()

@@ -1,0 +1,67 @@
+"""Real workers on the tasks of `flows`."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from types import ModuleType
+
+import pytest
+
+from support.paths import APPS
+from support.workers import Worker
+
+on_stores = pytest.mark.parametrize("folder", ["sqlite", "redis"], indirect=True)
+"""A test that is run on each of these."""
+in_both_forms = pytest.mark.parametrize(
+    "folder",
+    [f"{store} {form}" for store in ("sqlite", "redis", "rabbitmq") for form in ("stored", "embedded")],
+    indirect=True,
+)
+"""A test that is run on each of these, in each form that what follows a task can have."""
+
+
+@pytest.fixture
+def folder(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A working directory with the tasks in it; they are on SQLite, unless the test asks for another store."""
+    store, _, form = getattr(request, "param", "sqlite").partition(" ")
+    if store == "redis":
+        monkeypatch.setenv("FLOWS_STORE", request.getfixturevalue("redis_url"))
+    elif store == "rabbitmq":
+        monkeypatch.setenv("FLOWS_STORE", request.getfixturevalue("rabbit_url"))
+        monkeypatch.setenv("FLOWS_RESULTS", request.getfixturevalue("redis_url"))
+    if form:
+        monkeypatch.setenv("FLOWS_FORM", form)
+    shutil.copy(APPS / "flows.py", tmp_path / "flows.py")
+    monkeypatch.chdir(tmp_path)
+    return tmp_path
+
+
+@pytest.fixture
+def start(folder: Path) -> Iterator[Callable[..., Worker]]:
+    """Starts workers and ends them all."""
+    workers: list[Worker] = []
+
+    def start_worker(*options: str) -> Worker:
+        worker = Worker(folder, *(options or ("-c", "2")), app="flows")
+        workers.append(worker)
+        return worker.ready()
+
+    yield start_worker
+    for worker in workers:
+        if worker.process.poll() is None:
+            worker.kill_all()
+
+
+@pytest.fixture
+def flows(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ModuleType]:
+    """The tasks, as their client sees them."""
+    monkeypatch.syspath_prepend(str(folder))
+    sys.modules.pop("flows", None)
+    import flows as module
+
+    yield module
+    module.app.close()
+    sys.modules.pop("flows", None)
