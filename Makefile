@@ -27,9 +27,10 @@ ON_MEMORY := tests/conformance/test_memory.py
 UNIT := tests/arch tests/unit tests/property tests/golden tests/typing $(ON_MEMORY)
 # The slowest come first, so that all processes finish at about the same time. No folder may contain another one
 # of them: pytest would collect that one in the outer folder's order.
-FIRST := tests/adapters/ tests/integration/amqp/ tests/interop/ tests/conformance/ tests/shim/ $(wildcard tests/integration/test_*.py) \
-	tests/integration/worker/
-INTEGRATION := $(FIRST) $(filter-out $(FIRST),$(wildcard tests/integration/[a-z]*/)) tests/simulation/ \
+FIRST := tests/adapters/ tests/integration/adapters/amqp/ tests/interop/ tests/conformance/ tests/shim/ \
+	tests/integration/cli/ tests/integration/docs/ tests/integration/chaos/ tests/integration/worker/
+FOLDERS := $(filter-out tests/integration/adapters/,$(wildcard tests/integration/[a-z]*/ tests/integration/adapters/[a-z]*/))
+INTEGRATION := $(FIRST) $(filter-out $(FIRST),$(FOLDERS)) tests/simulation/ \
 	--ignore $(ON_MEMORY)
 # Compiles the test modules once, instead of in every test process. The run that follows reports any error.
 compile = $(PYTEST) --collect-only $(1) >/dev/null || true

@@ -1,4 +1,4 @@
-"""The shipped proof in full size; the small form is ``tests/integration/test_chaos.py``."""
+"""The shipped proof in full size; the small form is ``tests/integration/chaos/test_chaos.py``."""
 
 from __future__ import annotations
 

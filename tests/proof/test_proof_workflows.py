@@ -1,4 +1,4 @@
-"""What is promised of workflows, in full size: `make proof`. The small forms are in ``tests/integration/workflows``."""
+"""What is promised of workflows, in full size: `make proof`. The small forms are in ``tests/integration/canvas``."""
 
 from __future__ import annotations
 

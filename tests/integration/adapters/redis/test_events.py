@@ -25,7 +25,7 @@ from support.servers.redis import RedisServer
 from support.waiting import eventually
 from support.workers import Worker
 
-VECTORS = Path(__file__).parents[2] / "golden" / "vectors"
+VECTORS = Path(__file__).parents[3] / "golden" / "vectors"
 
 
 class Outsider:

@@ -12,7 +12,7 @@ import pytest
 
 from support.waiting import eventually
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 DEMO = ROOT / "examples" / "demo.py"
 SCALE = float(os.environ.get("CELERIAC_TEST_SCALE", "1"))
 RUN_S = 50 * SCALE

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 SCALE = float(os.environ.get("CELERIAC_TEST_SCALE", "1"))
 RUN_S = 30 * SCALE
 

@@ -41,7 +41,7 @@ assert count_words.get_result(far.id).status == "READY"
 
 @pytest.mark.parametrize("backend", ["", "django-cache"])
 def test_the_site_runs_its_task_and_its_schedule(tmp_path, backend):
-    site = shutil.copytree(Path(__file__).parents[2] / "examples" / "django", tmp_path / "site")
+    site = shutil.copytree(Path(__file__).parents[3] / "examples" / "django", tmp_path / "site")
     environment = {**os.environ, "CELERY_RESULT_BACKEND": backend}
     command = [sys.executable, "-m", "celeriac", "-A", "mysite", "worker", "-B", "-c", "1"]
     with subprocess.Popen(command, cwd=site, env=environment) as worker:

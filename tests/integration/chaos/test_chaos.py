@@ -24,7 +24,7 @@ from support.waiting import SCALE, eventually
 
 _SMALL = ("--workers", "2", "--kill-each", "0.3s", "--task-time", "30ms")
 _RECOVERY_MAX_S = 10 * SCALE
-_BROKEN = Path(__file__).parents[1] / "support" / "broken_worker.py"
+_BROKEN = Path(__file__).parents[2] / "support" / "broken_worker.py"
 
 
 class Chaos:

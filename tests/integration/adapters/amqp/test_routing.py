@@ -22,7 +22,7 @@ from celeriac.worker.control.snapshot import take_snapshot
 from celeriac.worker.node.startup import log_broker_notices
 from support.servers.rabbit import Vhost
 
-VECTORS = Path(__file__).parents[2] / "golden" / "vectors"
+VECTORS = Path(__file__).parents[3] / "golden" / "vectors"
 TASKS = Exchange("tasks", "topic")
 WAIT_S = 30.0
 

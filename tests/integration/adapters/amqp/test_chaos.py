@@ -15,7 +15,7 @@ import pytest
 from support.servers.rabbit import Vhost
 from support.waiting import SCALE
 
-_BROKEN = Path(__file__).parents[2] / "support" / "broken_worker.py"
+_BROKEN = Path(__file__).parents[3] / "support" / "broken_worker.py"
 
 
 def prove(folder: Path, url: str, *words: str) -> tuple[int, dict[str, Any]]:

@@ -17,7 +17,7 @@ from celeriac import Celeriac, chord, group
 from celeriac.exceptions import ContentDisallowed, DecodeError, EncodeError
 from celeriac.serialization import unregister
 from celeriac.testing import start_worker
-from integration.values.jobs import CUSTOM, EXAMPLES, SERIALIZERS, describe, make_app, register_custom
+from integration.wire.jobs import CUSTOM, EXAMPLES, SERIALIZERS, describe, make_app, register_custom
 from support.waiting import SCALE, eventually
 from support.workers import Worker
 
@@ -45,7 +45,7 @@ def served(request: pytest.FixtureRequest, store: str, serializer: str, **more: 
             stack.enter_context(start_worker(app, perform_ping_check=False))
         else:
             environment = {"VALUES_APP": json.dumps(options), "PYTHONPATH": str(TESTS)}
-            worker = Worker(folder, "-c", "1", "-l", "warning", environment=environment, app="integration.values.jobs")
+            worker = Worker(folder, "-c", "1", "-l", "warning", environment=environment, app="integration.wire.jobs")
             stack.callback(worker.kill_all)
         yield app
 

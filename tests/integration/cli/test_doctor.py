@@ -15,7 +15,7 @@ from support.doctor import ENVIRONMENT, assert_marked_lines, doctor, messages, w
 from support.paths import celery_python
 from support.waiting import eventually
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 
 # A comment "# LEVEL: WORDS" marks a line that must be reported. No other line may be.
 HABITS = """

@@ -21,7 +21,7 @@ from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.execute import perform
 from support.waiting import limit_s
 
-SOURCE = str(Path(__file__).resolve().parents[2] / "src")
+SOURCE = str(Path(__file__).resolve().parents[3] / "src")
 SCALE = float(os.environ.get("CELERIAC_TEST_SCALE", "1"))
 
 

@@ -19,7 +19,7 @@ import pytest
 from support.waiting import limit_s
 from support.workers import sleeps, stop_between_writes
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 SCALE = float(os.environ.get("CELERIAC_TEST_SCALE", "1"))
 RUN_S = 30 * SCALE
 ANSWER_S = 20 * SCALE

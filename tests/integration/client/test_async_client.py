@@ -22,7 +22,7 @@ from celeriac.exceptions import OperationalError
 from celeriac.result import ResultSet
 from support.waiting import SCALE, eventually
 
-SOURCE = str(Path(__file__).resolve().parents[2] / "src")
+SOURCE = str(Path(__file__).resolve().parents[3] / "src")
 JOBS = """
 import time
 from pathlib import Path
