@@ -43,7 +43,16 @@ class IdleNode:
         )
         mailbox = Mailbox()
         self._renewer = LeaseRenewer(
-            self._broker, LEASE_S, tuple, self._clock.monotonic, mailbox, self._clock, _trouble
+            self._broker,
+            LEASE_S,
+            tuple,
+            self._clock.monotonic,
+            mailbox,
+            self._clock,
+            _trouble,
+            running=tuple,
+            unpark=tuple,
+            give_up=lambda: os._exit(1),
         )
         options = EventOptions(version="bench", heartbeat_s=None if "--without-heartbeat" in sys.argv else 2.0)
         self._emitter = EventEmitter(f"idle{number}@bench", options, self._broker, LogicalClock(), self._clock)

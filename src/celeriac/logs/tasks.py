@@ -60,36 +60,13 @@ _REPEATS = {
     Cause.SENT_TWICE: (LOG_MAYBE_REPEATED, "the task before it may have sent it twice, and no state_backend is set"),
 }
 
-_ASIDE_MAX = 65_536
-"""The maximum number of deferred messages that are remembered. Beyond it, some are logged as received twice."""
 
-
-def task_received(head: Head, eta_at: float | None = None) -> None:
+def task_received(head: Head) -> None:
     """Log that this node received a task message."""
     if logger.isEnabledFor(logging.INFO):
         name = head.shadow or head.task
-        data = {"id": head.id, "name": name, "args": head.argsrepr, "kwargs": head.kwargsrepr, "eta": eta_at}
+        data = {"id": head.id, "name": name, "args": head.argsrepr, "kwargs": head.kwargsrepr, "eta": None}
         _write(logging.INFO, "task.received", LOG_RECEIVED, data)
-
-
-class ReceivedTracker:
-    """A tracker that lets each message be logged as received once, however often the node defers and refetches it."""
-
-    def __init__(self) -> None:
-        self._aside: set[str] = set()
-
-    def is_new(self, task_id: str) -> bool:
-        """Register a delivery. Return False if the message was set aside earlier."""
-        if self._aside and task_id in self._aside:
-            self._aside.discard(task_id)
-            return False
-        return True
-
-    def set_aside(self, task_id: str) -> None:
-        """Remember that a message has not started and will be delivered again."""
-        if len(self._aside) >= _ASIDE_MAX:
-            self._aside.clear()
-        self._aside.add(task_id)
 
 
 def task_repeated(fields: RequestFields, attempt: int, cause: Cause) -> None:

@@ -371,6 +371,11 @@ class HostedPool(Pool):
         """Return information on a running or recently exited child, or None if it is unknown."""
         return self._child_info.get(child)
 
+    def pid_of(self, child: int) -> int | None:
+        """Return the process id of a child, or None if it has exited."""
+        connection = self._connections.get(child)
+        return None if connection is None else connection.pid
+
     def pids(self) -> dict[int, int]:
         """Return the process ids by child."""
         return {child: connection.pid for child, connection in self._connections.items()}

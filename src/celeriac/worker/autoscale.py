@@ -17,9 +17,9 @@ from typing import Any
 from celeriac.core.engine.events import ResizeRequested
 from celeriac.core.engine.state import PoolState
 from celeriac.model.errors import CeleriacError
+from celeriac.model.policy import PoolPolicy
 from celeriac.model.ports import BrokerAdmin
 from celeriac.runtime.throttle import LogThrottle
-from celeriac.worker.config import WorkerConfig
 
 log = logging.getLogger("celeriac.worker")
 
@@ -37,14 +37,16 @@ class PoolSize:
     Args:
         pool: The engine's state of the pool, which is only read.
         post: Posts an event to the node.
+        queues: Returns the queues that the node consumes from.
     """
 
-    def __init__(self, pool: PoolState, post: Callable[[Any], object], broker: object, queues: Sequence[str]) -> None:
+    def __init__(
+        self, pool: PoolState, post: Callable[[Any], object], broker: object, queues: Callable[[], Sequence[str]]
+    ) -> None:
         self._pool = pool
         self._post = post
         self._broker = broker
-        self.queues = queues
-        """The queues that the node consumes from."""
+        self._queues = queues
         self._lock = threading.Lock()
         policy = pool.policy
         self._size = policy.size if policy.size_min is None else policy.size_min
@@ -71,7 +73,7 @@ class PoolSize:
         """Return the number of tasks that are running, reserved, or ready in the worker's queues."""
         pool = self._pool
         held = len(pool.backlog) + sum(len(child.in_flight) - child.waits for child in tuple(pool.hosts))
-        queues = self.queues
+        queues = self._queues()
         if queues and isinstance(self._broker, BrokerAdmin):
             try:
                 return held + sum(depth.ready for depth in self._broker.depth(queues) if not depth.paused)
@@ -201,10 +203,10 @@ class Autoscaler:
 class PoolScaling:
     """The size of a node's default pool and, with ``--autoscale``, the thread that creates and calls the autoscaler."""
 
-    def __init__(self, pool: PoolState, post: Callable[[Any], object], broker: object, config: WorkerConfig) -> None:
-        self.pool = PoolSize(pool, post, broker, config.queues)
-        self._policy = pool.policy
-        self._class_path = config.autoscaler
+    def __init__(self, pool: PoolSize, policy: PoolPolicy, class_path: str | None) -> None:
+        self.pool = pool
+        self._policy = policy
+        self._class_path = class_path
         self._autoscaler: Autoscaler | None = None
         self._created = threading.Event()
 

@@ -61,8 +61,7 @@ from celeriac.worker.launcher import Rendezvous
 from celeriac.worker.log.configure import announce_ready, name_in_log
 from celeriac.worker.main_child import MainChild
 from celeriac.worker.main_signals import MainSignals
-from celeriac.worker.node.main import EXIT_FATAL, node_main
-from celeriac.worker.node.threads import EXIT_GIVEN_UP
+from celeriac.worker.node.main import EXIT_FATAL, EXIT_GIVEN_UP, node_main
 from celeriac.worker.process import thread_names
 from celeriac.worker.stacks import CHILD_STACKS_SIGNAL, log_stacks
 from celeriac.worker.steps.controller import WorkController

@@ -75,7 +75,12 @@ class EventControl(Protocol):
 
 
 class CommandHandlers:
-    """The remote command handlers of one node."""
+    """The remote command handlers of one node. Commands that need a part that is None reply with an error.
+
+    Args:
+        post: Posts an event to the node's mailbox.
+        state_file: Keeps the revoked ids across restarts.
+    """
 
     def __init__(
         self,
@@ -84,6 +89,12 @@ class CommandHandlers:
         tasks: Mapping[str, Runnable],
         broker: Any,
         backend: Backend | None,
+        post: Callable[[Any], object],
+        *,
+        emitter: EventControl | None = None,
+        scaling: PoolScaling | None = None,
+        reloader: Reloader | None = None,
+        state_file: StateFile | None = None,
     ) -> None:
         self._config = config
         self._home = home
@@ -92,17 +103,16 @@ class CommandHandlers:
         self._backend = backend
         self._began_at = time.monotonic()
         self._revoked: OrderedDict[str, None] = OrderedDict()
-        self.state_file: StateFile | None = None
+        self._state_file = state_file
         self._memory = MemoryUse()
         self.queues = config.queues
         """The queues that the node was last asked to consume from."""
-        self.defers_queues = False
+        self._defers_queues = False
         """Whether the node must take no task yet, because the receivers of `worker_ready` are running."""
-        self.emitter: EventControl | None = None
-        self.reloader: Reloader | None = None
-        self.scaling: PoolScaling | None = None
-        self.post: Callable[[Any], object] = lambda _: None
-        """Posts an event to the node's mailbox."""
+        self._emitter = emitter
+        self._reloader = reloader
+        self._scaling = scaling
+        self._post = post
         self._handlers: dict[str, Callable[[Arguments, NodeSnapshot], Any]] = {
             "ping": lambda _, __: {"ok": "pong"},
             "active": lambda arguments, snapshot: self._infos(arguments, snapshot, snapshot.running),
@@ -212,9 +222,9 @@ class CommandHandlers:
             "queues": list(self.queues),
             "rusage": usage(),
         }
-        if self.scaling is not None:
-            stats["pool"]["max-concurrency"] += self.scaling.growth
-            if (autoscaler := self.scaling.autoscaler) is not None:
+        if self._scaling is not None:
+            stats["pool"]["max-concurrency"] += self._scaling.growth
+            if (autoscaler := self._scaling.autoscaler) is not None:
                 stats["autoscaler"] = autoscaler.info()
         return stats
 
@@ -225,8 +235,8 @@ class CommandHandlers:
         signal_number(arguments["signal"])
         if not arguments["stored"]:
             self._cancel_in_store(ids, snapshot)
-            self.post(TasksCancelled(tuple(ids), arguments["terminate"], arguments["signal"]))
-        self.note_revoked(ids)
+            self._post(TasksCancelled(tuple(ids), arguments["terminate"], arguments["signal"]))
+        self._note_revoked(ids)
         if not arguments["terminate"]:
             return {"ok": f"tasks {set(ids)} flagged as revoked"}
         wanted = set(ids)
@@ -247,8 +257,7 @@ class CommandHandlers:
             broker = self._broker
             if isinstance(broker, BrokerAdmin):
                 broker.cancel(news)
-            self.post(TasksCancelled(tuple(news)))
-            self.note_revoked(news)
+            self.adopt_revoked(news)
         known = list(self._revoked)
         at = time.monotonic()
         revoked: Any = {task_id: [at, task_id] for task_id in known} if isinstance(received, Mapping) else known
@@ -269,7 +278,7 @@ class CommandHandlers:
         name = arguments["task_name"]
         if name not in self._tasks:
             return {"error": "unknown task"}
-        self.post(TimeLimitsChanged(name, arguments["soft"] or None, arguments["hard"] or None))
+        self._post(TimeLimitsChanged(name, arguments["soft"] or None, arguments["hard"] or None))
         return {"ok": "time limits set successfully"}
 
     def _rate_limit(self, arguments: Arguments, _snapshot: NodeSnapshot) -> dict[str, str]:
@@ -284,11 +293,11 @@ class CommandHandlers:
             return {"error": _CANNOT + "worker_disable_rate_limits is set"}
         task: Any = self._tasks[name]
         task.rate_limit = rate or 0  # `registered` shows it
-        self.post(RateLimitChanged(name, interval_s))
+        self._post(RateLimitChanged(name, interval_s))
         return {"ok": "new rate limit set successfully" if interval_s else "rate limit disabled successfully"}
 
     def _resize(self, verb: str, n: float) -> dict[str, str]:
-        scaling = self.scaling
+        scaling = self._scaling
         if scaling is None or self._config.is_solo:
             return {"error": _CANNOT + "its pool has a fixed size"}
         if scaling.autoscaler is not None:
@@ -299,13 +308,13 @@ class CommandHandlers:
         return {"ok": f"pool will {verb}"}
 
     def _pool_restart(self, arguments: Arguments, _snapshot: NodeSnapshot) -> dict[str, str]:
-        if self.reloader is None or not self._config.pool_restarts:
+        if self._reloader is None or not self._config.pool_restarts:
             return {"error": "ValueError('Pool restarts not enabled')"}
-        self.reloader.restart(arguments["modules"] or ())
+        self._reloader.restart(arguments["modules"] or ())
         return {"ok": "reload started"}
 
     def _autoscale(self, arguments: Arguments, _snapshot: NodeSnapshot) -> dict[str, str]:
-        autoscaler = None if self.scaling is None else self.scaling.autoscaler
+        autoscaler = None if self._scaling is None else self._scaling.autoscaler
         if autoscaler is None:
             return {"error": "ValueError('Autoscale not enabled')"}
         most, least = autoscaler.update(
@@ -347,16 +356,21 @@ class CommandHandlers:
 
     def _take_from(self, queues: tuple[str, ...]) -> None:
         self.queues = queues
-        if not self.defers_queues:
-            self.post(SetQueues(queues))
+        if not self._defers_queues:
+            self._post(SetQueues(queues))
+
+    def defer_consuming(self) -> None:
+        """Take the node's queues away until `start_consuming`."""
+        self._defers_queues = True
+        self._post(SetQueues(()))
 
     def start_consuming(self) -> None:
         """Give the node its queues, and every later change of them."""
-        self.defers_queues = False
-        self.post(SetQueues(self.queues))
+        self._defers_queues = False
+        self._post(SetQueues(self.queues))
 
     def _events(self, enable: bool) -> dict[str, str]:
-        emitter = self.emitter
+        emitter = self._emitter
         if emitter is None:
             return {"error": _CANNOT + "it sends no events"}
         status = "enabled" if enable else "disabled"
@@ -364,15 +378,21 @@ class CommandHandlers:
         return {"ok": f"task events {status}" if changed else f"task events already {status}"}
 
     def _heartbeat(self) -> dict[str, str] | None:
-        if self.emitter is None:
+        if self._emitter is None:
             return {"error": _CANNOT + "it sends no events"}
-        self.emitter.beat()
+        self._emitter.beat()
         return None
 
-    def note_revoked(self, ids: Sequence[str]) -> None:
+    def adopt_revoked(self, ids: Sequence[str]) -> None:
+        """Revoke, on this node, task ids that the state file or other nodes report as revoked."""
+        if ids:
+            self._post(TasksCancelled(tuple(ids)))
+            self._note_revoked(ids)
+
+    def _note_revoked(self, ids: Sequence[str]) -> None:
         """Remember task ids for the `revoked` and `hello` commands, and in the state file."""
-        if self.state_file is not None:
-            self.state_file.add([task_id for task_id in ids if task_id not in self._revoked])
+        if self._state_file is not None:
+            self._state_file.add([task_id for task_id in ids if task_id not in self._revoked])
         for task_id in ids:
             self._revoked[task_id] = None
             self._revoked.move_to_end(task_id)

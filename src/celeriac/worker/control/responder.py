@@ -71,6 +71,7 @@ class ControlResponder(threading.Thread):
         channel: The channel for replies.
         shut_down: Starts a warm shutdown of the worker.
         wall: Returns the POSIX time.
+        user_code: Runs custom commands.
     """
 
     def __init__(
@@ -80,11 +81,12 @@ class ControlResponder(threading.Thread):
         channel: ControlChannel,
         shut_down: Callable[[], object],
         wall: Callable[[], float],
+        user_code: UserCode | None = None,
     ) -> None:
-        super().__init__(name="desk", daemon=True)
+        super().__init__(name="control-responder", daemon=True)
         self._node = name
-        self.commands = commands
-        self.user_code: UserCode | None = None
+        self._commands = commands
+        self._user_code = user_code
         self._channel = channel
         self._shut_down = shut_down
         self._wall = wall
@@ -142,8 +144,8 @@ class ControlResponder(threading.Thread):
             # The request expired in the queue during a store outage.
             return
         custom = CUSTOM_COMMANDS.get(request.command)
-        if custom is not None and self.user_code is not None and not asked.refused:
-            self.user_code.run_custom(custom, partial(self._serve_custom, request))
+        if custom is not None and self._user_code is not None and not asked.refused:
+            self._user_code.run_custom(custom, partial(self._serve_custom, request))
             return
         ends = False
         try:
@@ -153,9 +155,9 @@ class ControlResponder(threading.Thread):
             if command is None:
                 raise KeyError(request.command[:_NAME_CHARS_MAX])
             arguments = checked_arguments(command, request.arguments)
-            answer = self.commands.answer(command.name, arguments, snapshot)
-            if command.name == "stats" and self.user_code is not None:
-                answer = {**answer, **self.user_code.step_info()}
+            answer = self._commands.answer(command.name, arguments, snapshot)
+            if command.name == "stats" and self._user_code is not None:
+                answer = {**answer, **self._user_code.step_info()}
             ends = command.name == "shutdown"
         except Exception as exc:  # noqa: BLE001 - the thread goes on
             answer = {"error": _error(exc)}

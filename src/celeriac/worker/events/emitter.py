@@ -13,7 +13,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Any, Protocol
+from typing import Any
 
 from celeriac.events.messages import Event, Origin, encode_events
 from celeriac.logs.errors import log_server_error
@@ -53,18 +53,6 @@ PendingEvent = tuple[str, float, Mapping[str, Any]]
 """The (type, POSIX time, fields) of an event that has not been encoded yet."""
 
 
-class EventListener(Protocol):
-    """A background listener that starts and stops with an emitter."""
-
-    def start(self) -> None:
-        """Start listening on a separate thread."""
-        ...
-
-    def stop(self) -> None:
-        """Ask the listener to stop, without waiting."""
-        ...
-
-
 class EventEmitter:
     """The event emitter of one node. It sends nothing before `start`.
 
@@ -74,23 +62,29 @@ class EventEmitter:
         bus: The node's broker. Its `publish_topic` must be callable from any thread.
         clock: The process's logical clock.
         time_of: The clock for timestamps.
+        count_tasks: Returns the numbers of running and of finished tasks. It is called on the emitter's thread.
+        on_heartbeat: Called at each heartbeat interval while the broker is reachable. It must not block.
     """
 
-    def __init__(self, hostname: str, options: EventOptions, bus: Bus, clock: LogicalClock, time_of: Clock) -> None:
+    def __init__(
+        self,
+        hostname: str,
+        options: EventOptions,
+        bus: Bus,
+        clock: LogicalClock,
+        time_of: Clock,
+        count_tasks: Callable[[], tuple[int, int]] = lambda: (0, 0),
+        on_heartbeat: Callable[[], object] = lambda: None,
+    ) -> None:
         self.task_events = options.task_events
         """Whether task events are enabled. The node checks this before it reports a task."""
         self.clock = clock
-        self.active: Callable[[], int] = lambda: 0
-        """Returns the number of running tasks. May be called from any thread."""
-        self.processed: Callable[[], int] = lambda: 0
-        self.on_heartbeat: Callable[[], object] = lambda: None
-        """Called at each heartbeat interval while the broker is reachable. It must not block."""
+        self._count_tasks = count_tasks
+        self._on_heartbeat = on_heartbeat
         self.dropped = 0
         """The number of events dropped so far."""
         self._has_subscribers = True
         """False if the broker reported that the last message had no subscribers."""
-        self.listener: EventListener | None = None
-        """An optional listener for other nodes' events, which runs from `start` to `stop`."""
         self._options = options
         self._bus = bus
         self._time = time_of
@@ -112,11 +106,9 @@ class EventEmitter:
     # Called by the node.
 
     def start(self) -> None:
-        """Start the emitter thread, which announces the node, and the listener."""
+        """Start the emitter thread, which announces the node."""
         self._thread = threading.Thread(target=self._run, name="emitter", daemon=True)
         self._thread.start()
-        if self.listener is not None:
-            self.listener.start()
 
     def note(self, kind: str, at: float, fields: Mapping[str, Any]) -> None:
         """Queue an event that happened at POSIX time `at`, to be sent on `flush`. Called on the node's thread."""
@@ -134,8 +126,6 @@ class EventEmitter:
 
     def stop(self) -> None:
         """Send the remaining events and ``worker-offline``, waiting at most `_STOP_S` seconds."""
-        if self.listener is not None:
-            self.listener.stop()
         self._stopping.set()
         self._wakeup.set()
         if self._thread is not None:
@@ -181,7 +171,7 @@ class EventEmitter:
             self._enqueue_worker_event("worker-online")
         self._send_pending()
         if beat_s:
-            self.on_heartbeat()
+            self._on_heartbeat()
         beat_at = time.monotonic() + beat_s
         skipped = 0
         while not self._stopping.is_set():
@@ -192,7 +182,7 @@ class EventEmitter:
                 beat_at = max(beat_at + beat_s, time.monotonic())
                 skipped = 0 if self._has_subscribers else (skipped + 1) % _IDLE_HEARTBEAT_STRIDE
                 if not self._outbox:
-                    self.on_heartbeat()
+                    self._on_heartbeat()
                 if not self._outbox and not skipped:  # in an outage, only the next heartbeat matters
                     self._enqueue_worker_event("worker-heartbeat")
             if self._notes and not self._stopping.is_set():
@@ -222,8 +212,7 @@ class EventEmitter:
     def _enqueue_worker_event(self, kind: str) -> None:
         fields: dict[str, Any] = {"freq": self._options.heartbeat_s or _FREQ_S}
         with suppress(RuntimeError):  # the node may change its state during the count
-            fields["active"] = self.active()
-            fields["processed"] = self.processed()
+            fields["active"], fields["processed"] = self._count_tasks()
         with suppress(OSError):
             fields["loadavg"] = [round(load, 2) for load in os.getloadavg()]
         self._enqueue_single(kind, {**fields, **self._software})

@@ -11,7 +11,6 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Collection
-from typing import Any
 
 from celeriac.control.client import ControlChannel, request_replies
 from celeriac.control.messages import Request
@@ -20,10 +19,10 @@ from celeriac.events.receiver import Receiver
 from celeriac.events.state import State, Worker
 from celeriac.model.errors import CeleriacError
 from celeriac.model.logical_clock import LogicalClock
-from celeriac.model.ports import BrokerAdmin, Bus, Clock
-from celeriac.worker.config import WorkerApp, WorkerConfig
-from celeriac.worker.control.service import ControlService
+from celeriac.model.ports import BrokerAdmin, Bus
+from celeriac.worker.config import WorkerConfig
 from celeriac.worker.events.emitter import EventEmitter
+from celeriac.worker.observers.base import NodeObserver
 
 log = logging.getLogger("celeriac.worker")
 
@@ -32,27 +31,6 @@ _REVOKED_MAX = 50_000
 """The maximum number of revoked ids adopted. A Celery worker remembers the same number."""
 _POLL_S = 5.0
 """How often to check for missed heartbeats."""
-
-
-def make_emitter(
-    config: WorkerConfig, home: WorkerApp, broker: Any, clock: Clock, service: ControlService | None
-) -> EventEmitter | None:
-    """Create the worker's event emitter, with gossip if enabled. Return None if the broker cannot broadcast.
-
-    With mingle enabled, wait one second for other nodes to reply and pass their revoked ids to `service`.
-    """
-    if not isinstance(broker, Bus):
-        return None
-    emitter = EventEmitter(config.hostname, config.events, broker, home.clock, clock)
-    if config.events.mingle and config.control_name is not None:
-        revoked_ids = mingle(
-            config, ControlChannel(broker, home.clock, config.control_name, frozenset(config.results.accept))
-        )
-        if revoked_ids and service is not None:
-            service.adopt_revoked(revoked_ids)
-    if config.events.gossip:
-        emitter.listener = Gossip(config, broker, home.clock, emitter)
-    return emitter
 
 
 def mingle(config: WorkerConfig, channel: ControlChannel) -> list[str]:
@@ -75,22 +53,31 @@ def mingle(config: WorkerConfig, channel: ControlChannel) -> list[str]:
     return revoked
 
 
-class Gossip:
+class Gossip(NodeObserver):
     """A listener that logs nodes joining and leaving, and acknowledges their elections.
 
     This node is never a candidate, but candidates wait for an acknowledgement from every node that they know.
+
+    Args:
+        notify: Called with ``node_join``, ``node_leave`` or ``node_lost``, and the worker concerned.
     """
 
     exchange: str
     accept: Collection[str]
 
-    def __init__(self, config: WorkerConfig, bus: Bus, clock: LogicalClock, emitter: EventEmitter) -> None:
+    def __init__(
+        self,
+        config: WorkerConfig,
+        bus: Bus,
+        clock: LogicalClock,
+        emitter: EventEmitter,
+        notify: Callable[[str, Worker], object],
+    ) -> None:
         self.clock = clock
         self.exchange = config.events.exchange
         self.accept = frozenset({"json", *config.results.accept})
         self.state = State(on_node_join=self._joined, on_node_leave=self._left)
-        self.notify: Callable[[str, Worker], object] = lambda _hook, _worker: None
-        """Called with ``node_join``, ``node_leave`` or ``node_lost``, and the worker concerned."""
+        self._notify = notify
         self._node = config.hostname
         self._bus = bus
         self._emitter = emitter
@@ -106,11 +93,15 @@ class Gossip:
     def ask_for_heartbeats(self) -> None:
         """Do nothing: nodes send a heartbeat every two seconds anyway."""
 
-    def start(self) -> None:
+    def watches_tasks(self) -> bool:
+        """Return False: gossip is about workers."""
+        return False
+
+    def on_node_start(self) -> None:
         """Start listening on a separate thread."""
         threading.Thread(target=self._listen, name="gossip", daemon=True).start()
 
-    def stop(self) -> None:
+    def on_node_stop(self) -> None:
         """Ask the listener to stop, without waiting."""
         self._receiver.stop()
 
@@ -138,12 +129,12 @@ class Gossip:
             if not worker.alive and worker.hostname not in self._missing:
                 self._missing.add(worker.hostname)
                 log.info("missed heartbeat from %s", worker.hostname, extra={"action": "node_missed"})
-                self.notify("node_lost", worker)
+                self._notify("node_lost", worker)
 
     def _joined(self, worker: Worker) -> None:
         log.info("%s joined", worker.hostname, extra={"action": "node_joined"})
-        self.notify("node_join", worker)
+        self._notify("node_join", worker)
 
     def _left(self, worker: Worker) -> None:
         log.info("%s left", worker.hostname, extra={"action": "node_left"})
-        self.notify("node_leave", worker)
+        self._notify("node_leave", worker)

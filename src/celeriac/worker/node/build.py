@@ -2,47 +2,67 @@
 
 from __future__ import annotations
 
+import logging
 import threading
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
+from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from celeriac.control.client import ControlChannel
+from celeriac.core.engine.step import new_state
+from celeriac.logs.errors import log_server_error
 from celeriac.model.clock import SystemClock
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.policy import TaskPolicy
+from celeriac.model.ports import Backend, Broker, Bus, SupportsWakeup
 from celeriac.model.run import Runnable
 from celeriac.pools.pool import HostedPool
+from celeriac.worker.autoscale import PoolScaling, PoolSize
 from celeriac.worker.config import UNREACHABLE, UNREACHABLE_HINT, ProbeOptions, WorkerConfig
 from celeriac.worker.control.handlers import CommandHandlers
-from celeriac.worker.control.service import make_control_service
-from celeriac.worker.events.gossip import make_emitter
-from celeriac.worker.node.loop import Node
-from celeriac.worker.node.permits import require_state_store
+from celeriac.worker.control.service import ControlService, open_state_file
+from celeriac.worker.events.emitter import EventEmitter
+from celeriac.worker.events.gossip import Gossip, mingle
+from celeriac.worker.node.blocking_consumer import BlockingConsumer
+from celeriac.worker.node.consumer import BrokerConsumer, Committer
+from celeriac.worker.node.context import NodeContext
+from celeriac.worker.node.loop import Node, NodeServices
+from celeriac.worker.node.overlaps import OverlapKeeper
+from celeriac.worker.node.permits import LimitKeys, PermitService, require_state_store
+from celeriac.worker.node.refusals import RefusedOutcomes
 from celeriac.worker.node.startup import log_broker_notices, open_stores, retry_until_available, revive_known
+from celeriac.worker.node.threads import LeaseRenewer
+from celeriac.worker.observers.base import NodeObserver
+from celeriac.worker.observers.events import EventObserver
 from celeriac.worker.observers.history import start_recorder
-from celeriac.worker.observers.mail import FailureMailer
+from celeriac.worker.observers.log import ReceivedLogger
+from celeriac.worker.observers.mail import make_mailer
+from celeriac.worker.observers.signals import SignalObserver
 from celeriac.worker.steps.controller import WorkController
 from celeriac.worker.steps.lifecycle import UserComponents
 
 if TYPE_CHECKING:
     from celeriac.worker.probes import ProbeServer
 
+log = logging.getLogger("celeriac.worker")
+
 
 class NodeHost(Struct, frozen=True):
     """What differs between the kinds of worker that run a node."""
 
-    make_pool: Callable[[Any], HostedPool]
+    make_pool: Callable[[Broker], HostedPool]
     """Returns the node's children, given the open broker."""
     policies: Mapping[str, TaskPolicy]
     """The policies of the registered tasks, by name."""
     end_worker: Callable[[], object]
     """Starts a warm shutdown of the whole worker."""
-    give_up: Callable[[], object] | None = None
-    """Ends a node that cannot continue. By default, its process exits."""
+    give_up: Callable[[], object]
+    """Ends a node that cannot continue, so that another takes over."""
     tell_main: Callable[[str, str, int], object] | None = None
     """If the main process sends the signals about the worker's life, passes it those of `worker_shutting_down`."""
 
@@ -61,7 +81,7 @@ def build_node(worker: WorkController, tasks: Mapping[str, Runnable], host: Node
     app, config = worker.app, worker.config
     attempt: Callable[[Callable[[], Any]], Any] = partial(retry_until_available, config.startup_outage_max_s)
     require_state_store(app, tasks)
-    broker: Any = app.make_broker()
+    broker = app.make_broker()
     backend = app.make_backend()
     if not (broker.facts.shared or config.is_solo):
         raise ImproperlyConfigured(f"{UNREACHABLE}. {UNREACHABLE_HINT}")
@@ -74,46 +94,136 @@ def build_node(worker: WorkController, tasks: Mapping[str, Runnable], host: Node
         pool: HostedPool = attempt(lambda: host.make_pool(broker))
         attempt(lambda: log_broker_notices(broker, config.queues))
         attempt(lambda: revive_known(broker, tasks))
-        clock = SystemClock()
-        commands = CommandHandlers(config, app, tasks, broker, backend)
-        control = make_control_service(config, app, commands, broker, clock, host.end_worker)
-        scaled = _with_prefetch_scale(config, broker.facts.prefetch_scale)
-        node = Node(scaled, broker, backend, host.policies, pool, clock, control)
-        commands.post, commands.scaling, commands.reloader = node.post, node.scaling, worker.reloader
-        node.set_state_store(app.make_state_store)
-        emitter = make_emitter(config, app, broker, clock, control)
-        node.set_emitter(emitter)
-        if config.mails_failures:
-            settings = app.conf.table(with_defaults=True, censored=False)
-            node.mailer = FailureMailer(config.hostname, tasks, settings)
-            stores.callback(node.mailer.close)
-        node.history = start_recorder(config, app)
-        if node.history is not None:
-            stores.callback(node.history.close)
-        if host.give_up is not None:
-            node.set_give_up(host.give_up)
-        components = UserComponents(worker, node, commands, emitter, host.end_worker, host.tell_main)
-        if control is not None:
-            control.set_user_code(components)
-        if probes is not None:
-            node.metrics = probes.metrics
-            probes.watch(node.status, broker)
-            stores.callback(probes.stop_watching)
-        stopping = threading.Event()
-        stores.callback(stopping.set)
-        node.scaling.start(worker, stopping)
-        if config.autoreload and worker.reloader is not None:
-            threading.Thread(target=worker.reloader.watch, args=(stopping,), name="autoreload", daemon=True).start()
-        user_code.callback(components.stop)
-        components.start()
-        yield node
+        context = _make_context(config, tasks, host, broker, backend, pool)
+        yield _assemble(worker, context, host, probes, stores, user_code)
 
 
-def _with_prefetch_scale(config: WorkerConfig, scale: float) -> WorkerConfig:
-    policy = config.policy
-    return replace(
-        config, policy=replace(policy, reserve_s=policy.reserve_s * scale, hand_back_s=policy.hand_back_s * scale)
+def _task_observers(
+    worker: WorkController, context: NodeContext, emitter: EventEmitter | None, probes: ProbeServer | None
+) -> Iterator[NodeObserver | None]:
+    """Yield the observers of the node's tasks, with None for each that is switched off. Add a new observer here."""
+    yield ReceivedLogger() if log.isEnabledFor(logging.INFO) else None
+    yield None if emitter is None else EventObserver(context, emitter)
+    yield make_mailer(context.config, worker.app, context.tasks)
+    yield start_recorder(context.config, worker.app)
+    yield None if probes is None else probes.metrics
+    yield SignalObserver(worker.notifier, worker.hub, context.state)
+
+
+def _make_context(
+    config: WorkerConfig,
+    tasks: Mapping[str, Runnable],
+    host: NodeHost,
+    broker: Broker,
+    backend: Backend | None,
+    pool: HostedPool,
+) -> NodeContext:
+    facts, policy = broker.facts, config.policy
+    scale = facts.prefetch_scale
+    scaled = replace(policy, reserve_s=policy.reserve_s * scale, hand_back_s=policy.hand_back_s * scale)
+    state = new_state(scaled, host.policies)
+    state.limits.defers_cheaply = facts.atomic_commit or facts.atomic_follow_ups
+    state.limits.key_of = LimitKeys(config.results.accept)
+    return NodeContext(config, tasks, broker, backend, pool, state, SystemClock())
+
+
+def _assemble(
+    worker: WorkController,
+    context: NodeContext,
+    host: NodeHost,
+    probes: ProbeServer | None,
+    stores: ExitStack,
+    user_code: ExitStack,
+) -> Node:
+    """Create the node and start what runs beside it. `stores` and then `user_code` undo this."""
+    app, config, broker, post = worker.app, context.config, context.broker, context.mailbox.post
+    refusals = RefusedOutcomes(context)
+    consumer = _make_consumer(context, refusals)
+    size = PoolSize(context.state.default_pool, post, broker, lambda: consumer.status().queues)
+    scaling = PoolScaling(size, context.state.default_pool.policy, config.autoscaler)
+    emitter, gossip, channel = _make_broadcasts(worker, context)
+    state_file = None if channel is None else open_state_file(config)
+    commands = CommandHandlers(
+        config,
+        app,
+        context.tasks,
+        broker,
+        context.backend,
+        post,
+        emitter=emitter,
+        scaling=scaling,
+        reloader=worker.reloader,
+        state_file=state_file,
     )
+    worker.node = components = UserComponents(
+        worker, context, scaling, commands, emitter, host.end_worker, host.tell_main
+    )
+    control = None
+    if channel is not None:
+        control = ControlService(context, channel, commands, components, host.end_worker)
+        commands.adopt_revoked(() if state_file is None else state_file.ids)
+        commands.adopt_revoked(mingle(config, channel) if config.events.mingle else ())
+    observers: list[NodeObserver] = []
+    for observer in filter(None, chain([components], _task_observers(worker, context, emitter, probes), [gossip])):
+        stores.callback(observer.close)
+        observers.append(observer)
+    permits = PermitService(app.make_state_store, config.lease_s, context.clock, post)
+    overlaps = OverlapKeeper(context.state, app.make_state_store)
+    services = NodeServices(consumer, refusals, _make_renewer(context, host), permits, overlaps, control)
+    node = Node(context, services, observers)
+
+    if probes is not None:
+        probes.watch(node.status, broker)
+        stores.callback(probes.stop_watching)
+    stopping = threading.Event()
+    stores.callback(stopping.set)
+    scaling.start(worker, stopping)
+    if config.autoreload and worker.reloader is not None:
+        threading.Thread(target=worker.reloader.watch, args=(stopping,), name="autoreload", daemon=True).start()
+    user_code.callback(components.stop)
+    components.start()
+    return node
+
+
+def _make_consumer(context: NodeContext, refusals: RefusedOutcomes) -> BrokerConsumer:
+    broker = context.broker
+    committer = Committer(broker, context.backend, log_server_error, refusals)
+    kind: Callable[..., BrokerConsumer] = BrokerConsumer if isinstance(broker, SupportsWakeup) else BlockingConsumer
+    return kind(broker, committer, context.config.queues, context.pool.selector, context.clock, log_server_error)
+
+
+def _make_renewer(context: NodeContext, host: NodeHost) -> LeaseRenewer:
+    return LeaseRenewer(
+        context.broker,
+        context.config.lease_s,
+        lambda: list(context.held),
+        lambda: context.moved_at,
+        context.mailbox,
+        context.clock,
+        log_server_error,
+        running=context.pool.keys_running,
+        unpark=partial(revive_known, context.broker, host.policies),
+        give_up=host.give_up,
+    )
+
+
+def _make_broadcasts(
+    worker: WorkController, context: NodeContext
+) -> tuple[EventEmitter | None, Gossip | None, ControlChannel | None]:
+    """Return the parts that need a broker that can broadcast, with None for each that is unavailable or off."""
+    config, bus, clock, consumer = context.config, context.broker, worker.app.clock, worker.consumer
+    if not isinstance(bus, Bus):
+        return None, None, None
+    emitter = EventEmitter(
+        config.hostname, config.events, bus, clock, context.clock, context.count_tasks, consumer.notify_heartbeat
+    )
+    gossip = channel = None
+    if config.events.gossip:
+        gossip = Gossip(config, bus, clock, emitter, consumer.notify_gossip)
+        consumer.gossip.state = gossip.state
+    if config.control_name is not None:
+        channel = ControlChannel(bus, clock, config.control_name, frozenset(config.results.accept))
+    return emitter, gossip, channel
 
 
 def _serve_probes(options: ProbeOptions, tasks: Mapping[str, Runnable]) -> closing[ProbeServer]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import selectors
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from math import inf
 from typing import Any, Protocol, Union
@@ -73,6 +73,18 @@ class ErrorReporter(Protocol):
         ...
 
 
+class RefusalHandler(Protocol):
+    """What a `Committer` needs in order to fail a task whose outcome a store refuses."""
+
+    def conclude(self, settlement: Settlement, final: FinalState) -> bool:
+        """Have a child run the failure path for a refused settlement, and settle anew. Return False if none can."""
+        ...
+
+    def encode_failure(self, record: Record, final: FinalState) -> Sequence[Record]:
+        """Return the short record that is written in place of a refused one."""
+        ...
+
+
 class Commit(Struct, frozen=True, gc=False):
     """The result of committing a batch of settlements."""
 
@@ -127,10 +139,13 @@ class Committer:
     last. Follow-ups go with the acknowledgement if the broker supports that, and otherwise before the records.
     """
 
-    def __init__(self, broker: Broker, backend: Backend | None, report: ErrorReporter) -> None:
+    def __init__(
+        self, broker: Broker, backend: Backend | None, report: ErrorReporter, refusals: RefusalHandler | None = None
+    ) -> None:
         self._broker = broker
         self._backend = backend
         self._report = report
+        self._refusals = refusals
         facts = broker.facts
         self._fenced = broker if isinstance(broker, SupportsFencing) and not facts.atomic_commit else None
         self._one_step = facts.atomic_commit and (backend is None or backend.facts.store_id == facts.store_id)
@@ -142,10 +157,6 @@ class Committer:
         self.pushes = facts.lease == "connection"
         self._published: dict[int, tuple[Settlement, Sequence[Message]]] = {}
         """By `id()`, uncommitted settlements with published follow-ups, and those that a retry has yet to publish."""
-        self.conclude: Callable[[Settlement, FinalState], bool] | None = None
-        """Has a child run the failure path for a refused settlement, and settle anew. Returns False if none can."""
-        self.encode_failure: Callable[[Record, FinalState], Sequence[Record]] = lambda _record, _final: ()
-        """Returns the short record that is written in place of a refused one."""
 
     def commit(self, settlements: Sequence[Settlement], claim: Claim | None) -> Commit:
         """Commit the settlements, then delete the keys that they no longer need.
@@ -254,8 +265,8 @@ class Committer:
             if has_payload:
                 label = "A task" if head is None else f"Task {head.task}[{head.id}]"
                 self._report("settlement_refused", f"{label}: {final.args[0]}")
-            if needs_child and self.conclude is not None:
-                if self.conclude(settlement, final):
+            if needs_child and self._refusals is not None:
+                if self._refusals.conclude(settlement, final):
                     return Commit(SettleResult())
                 verdict = Release(cause=Cause.NOT_STORED)
             elif isinstance(verdict, Ack):
@@ -288,7 +299,7 @@ class Committer:
                 if record.state == SUCCESS and len(messages) == len(settlement.follow_ups):
                     return final, True
                 with suppress(BackendRejected):  # the store may refuse every record of this task
-                    self._write(self.encode_failure(record, final))
+                    self._write(() if self._refusals is None else self._refusals.encode_failure(record, final))
         unsent: list[Message] = []
         for at, message in enumerate(messages):
             try:

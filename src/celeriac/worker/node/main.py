@@ -35,6 +35,8 @@ log = logging.getLogger("celeriac.worker")
 
 EXIT_FATAL = 78
 """The node's exit code for an error that needs an operator. If the first node exits with it, so does the worker."""
+EXIT_GIVEN_UP = 70
+"""The node's exit code when it must be replaced by a new one."""
 _TABLE_UNIT_BYTES = 65536
 """The slot table's allocation unit: 1024 slots, and a multiple of every page size."""
 _GC_THRESHOLD = 20_000
@@ -57,6 +59,7 @@ def node_main(worker: WorkController, tasks: Mapping[str, Runnable], fd: int, pa
         partial(_make_pool, config, spawner),
         {name: task.policy for name, task in tasks.items()},
         partial(_end_worker, parent_pid),
+        partial(os._exit, EXIT_GIVEN_UP),
         tell_main=spawner.shutting_down if config.runs_in_main else None,
     )
     with ExitStack() as stack:

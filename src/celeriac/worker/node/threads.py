@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import os
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -30,8 +29,6 @@ from celeriac.worker.node.consumer import UNAVAILABLE_ERRORS
 
 log = logging.getLogger("celeriac.worker")
 
-EXIT_GIVEN_UP = 70
-"""The node's exit code when it must be replaced by a new one."""
 _RENEWALS_PER_LEASE = 3
 _SWEEP_S = 0.5
 """Seconds between sweeps for the messages of dead nodes."""
@@ -83,6 +80,9 @@ class LeaseRenewer(threading.Thread):
     Args:
         held: Returns the receipts that the node holds. It is called on this thread.
         moved_at: Returns the monotonic time of the main thread's last progress.
+        running: Returns the keys of the messages whose tasks have been running for a moment.
+        unpark: Requeues messages that another worker parked as unregistered, if this worker has their task.
+        give_up: Ends the node at once so that another takes over.
     """
 
     def __init__(
@@ -94,8 +94,12 @@ class LeaseRenewer(threading.Thread):
         mailbox: Mailbox,
         clock: Clock,
         report: Callable[..., None],
+        *,
+        running: Callable[[], Sequence[int]],
+        unpark: Callable[[], object],
+        give_up: Callable[[], object],
     ) -> None:
-        super().__init__(name="keeper", daemon=True)
+        super().__init__(name="lease-renewer", daemon=True)
         self._broker = broker
         self._lease_s = lease_s
         self._held = held
@@ -110,12 +114,9 @@ class LeaseRenewer(threading.Thread):
         self._reported: tuple[int, ...] = ()
         self._sweep_at = self._unpark_at = 0.0
         self._unpark_backoff = Backoff(2 * _SWEEP_S, _UNPARK_MAX_S)
-        self.running: Callable[[], Sequence[int]] = lambda: ()
-        """Returns the keys of the messages whose tasks have been running for a moment."""
-        self.unpark: Callable[[], object] = lambda: None
-        """Requeues messages that another worker parked as unregistered, if this worker has their task."""
-        self.give_up: Callable[[], object] = lambda: os._exit(EXIT_GIVEN_UP)
-        """Ends the node at once so that another takes over. A single-process worker replaces this callback."""
+        self._running = running
+        self._unpark = unpark
+        self._give_up = give_up
 
     def run(self) -> None:
         """Run until stopped. A failure ends the node, which would otherwise lose its leases unnoticed."""
@@ -123,7 +124,7 @@ class LeaseRenewer(threading.Thread):
             self._maintain()
         except BaseException:
             log.critical("lease renewal failed; ending the node", exc_info=True, extra={"action": "keeper_failed"})
-            self.give_up()
+            self._give_up()
 
     def _maintain(self) -> None:
         beat_s = self._lease_s / _RENEWALS_PER_LEASE
@@ -149,13 +150,13 @@ class LeaseRenewer(threading.Thread):
             self._report(
                 "node_stalled", "the node's main thread is stuck; ending the node so that its tasks are redelivered"
             )
-            self.give_up()
+            self._give_up()
         if self._is_node and not self._broker.is_registered():
             self._report(
                 "node_displaced",
                 "the file that marks this node as alive was removed or replaced; a new node takes over",
             )
-            self.give_up()
+            self._give_up()
         try:
             lost = self._broker.extend(tuple(self._held()), self._lease_s)
         except UNAVAILABLE_ERRORS as exc:
@@ -168,7 +169,7 @@ class LeaseRenewer(threading.Thread):
 
     def _report_running(self) -> None:
         """Report the running jobs to the broker. If this node dies, only those are charged a crash."""
-        running = tuple(sorted(self.running()))
+        running = tuple(sorted(self._running()))
         if running == self._reported:
             return
         try:
@@ -183,7 +184,7 @@ class LeaseRenewer(threading.Thread):
         try:
             self._broker.sweep()
             if now >= self._unpark_at:
-                self.unpark()
+                self._unpark()
                 if not self._is_node:
                     # A new worker checks at once. Older ones back off to spare a remote server.
                     self._unpark_at = now + self._unpark_backoff.next_delay()
@@ -213,7 +214,7 @@ class ControlListener(threading.Thread):
         report: Callable[..., None],
         subscription: Subscription | None = None,
     ) -> None:
-        super().__init__(name="ear", daemon=True)
+        super().__init__(name="control-listener", daemon=True)
         self._channel = channel
         self._node = node
         self._subscription = subscription

@@ -1,64 +1,65 @@
-"""Translation of a node's activity into Celery's task events, which are queued on the emitter.
-
-The events use only data that the node has anyway. A task starts when its child is seen running it. If it finishes
-before that, its start time is its end time minus its runtime.
-"""
+"""Translation of a node's activity into Celery's task events, which are queued on the emitter."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from celeriac.core.engine.effects import FinalState, SettleItem
-from celeriac.core.engine.state import EngineState, InFlightJob
+from celeriac.core.engine.effects import FinalState, InterruptJob, SettleItem
+from celeriac.core.engine.state import InFlightJob
 from celeriac.execution.failures import exception_of
 from celeriac.model.history import Cause
 from celeriac.model.iso import utc_iso
 from celeriac.model.message import Bury, Delivery, Head, Release
-from celeriac.model.ports import Clock
 from celeriac.model.process_signals import signal_number
 from celeriac.model.run import OutcomeSummary
 from celeriac.model.states import FAILURE, RETRY, REVOKED, SUCCESS
 from celeriac.wire.ipc import DoneFrame
 from celeriac.wire.saferepr import saferepr
 from celeriac.worker.events.emitter import EventEmitter
+from celeriac.worker.node.context import NodeContext
+from celeriac.worker.observers.base import NodeObserver
 
 _TEXT_CHARS_MAX = 4096
 """The maximum length of argument reprs in an event. Celeriac's own are shorter, but other clients' may not be."""
-_STARTED_MAX = 65_536
-"""Reached only if task events were switched off and on again. Some starts are then reported twice."""
 _SIGNALS_MAX = 1000
 """The maximum number of termination signals remembered for tasks that have not ended yet."""
 
 
-class TaskEventPublisher:
-    """The publisher of one node's task events. Call it on the node's thread, and only if `emitter.task_events` is set."""
+class EventObserver(NodeObserver):
+    """Runs a node's event emitter, and gives it the task events while they are enabled."""
 
-    def __init__(self, emitter: EventEmitter, state: EngineState, clock: Clock, totals: Mapping[str, int]) -> None:
-        self.emitter = emitter
-        self._state = state
-        self._clock = clock
-        self._started: set[int] = set()
-        """The jobs for which ``task-started`` has been queued."""
+    def __init__(self, context: NodeContext, emitter: EventEmitter) -> None:
+        self._emitter = emitter
+        self._note = emitter.note
+        self._state = context.state
+        self._clock = context.clock
         self._signals: dict[str, int] = {}
         """The signal sent to terminate a task, by task id."""
-        emitter.active = self._active
-        emitter.processed = lambda: sum(totals.values())
-        self._note = emitter.note
 
-    def _active(self) -> int:
-        """Return the number of running jobs. May be called from any thread."""
-        children = list(self._state.children.values())
-        return sum(min(len(child.in_flight), child.slots) for child in children)
+    def watches_tasks(self) -> bool:
+        """Return whether task events are enabled. Remote control switches them."""
+        return self._emitter.task_events
+
+    def on_node_start(self) -> None:
+        """Announce the worker and begin its heartbeats."""
+        self._emitter.start()
+
+    def on_node_stop(self) -> None:
+        """Send the remaining events and ``worker-offline``."""
+        self._emitter.stop()
+
+    def flush(self) -> None:
+        """Have the emitter send the queued events."""
+        self._emitter.flush()
 
     def _sends_events(self, task: str) -> bool:
         policy = self._state.tasks.get(task)
         return policy is None or policy.send_events
 
-    def on_received(self, head: Head, delivery: Delivery) -> None:
-        """Report a message that has arrived at this node for the first time."""
-        policy = self._state.tasks.get(head.task)
-        if policy is None or not policy.send_events:
+    def on_received(self, delivery: Delivery, head: Head | None) -> None:
+        """Queue ``task-received`` for a registered task."""
+        policy = None if head is None else self._state.tasks.get(head.task)
+        if head is None or policy is None or not policy.send_events:
             return
         fields = {
             "uuid": head.id,
@@ -73,37 +74,27 @@ class TaskEventPublisher:
         }
         self._note("task-received", self._clock.wall(), fields)
 
-    def on_started(self, seen: Sequence[tuple[int, int, float]]) -> None:
-        """Report jobs that were seen running, given as (child id, job number, monotonic time)."""
-        if not seen:
-            return
-        wall, monotonic = self._clock.wall(), self._clock.monotonic()
-        for child_id, seq, at in seen:
-            child = self._state.children.get(child_id)
-            job = child.in_flight.get(seq) if child is not None else None
-            if job is not None:
-                self._note_started(job, wall - (monotonic - at))
+    def on_started(self, job: InFlightJob, pid: int | None, at: float) -> None:
+        """Queue ``task-started``."""
+        if job.task.send_events:
+            self._note("task-started", self._clock.wall() - (self._clock.monotonic() - at), {"uuid": job.head.id})
 
-    def _note_started(self, job: InFlightJob, at: float) -> None:
-        if job.seq not in self._started and job.task.send_events and not job.concluding:
-            if len(self._started) >= _STARTED_MAX:
-                self._started.clear()
-            self._started.add(job.seq)
-            self._note("task-started", at, {"uuid": job.head.id})
+    def on_interrupting(self, job: InFlightJob, interrupt: InterruptJob) -> None:
+        """Remember the signal that is terminating a running job, for its ``task-revoked`` event."""
+        if interrupt.how != "terminate":
+            return
+        if len(self._signals) >= _SIGNALS_MAX:
+            self._signals.clear()
+        try:
+            self._signals[job.head.id] = signal_number(interrupt.signal)
+        except ValueError:  # an unknown signal from another client falls back to SIGTERM
+            self._signals[job.head.id] = 15
 
     def on_finished(self, job: InFlightJob, done: DoneFrame) -> None:
-        """Report the outcome of a job that has finished in its child."""
-        now, task_id = self._clock.wall(), job.head.id
-        sends_events = job.task.send_events and not job.lost and not job.confirming
-        if sends_events and job.concluding:
-            if job.final is not None:
-                self._note_final(job.head, job.final, now)
+        """Queue the event for the outcome of a run."""
+        if not job.task.send_events:
             return
-        if sends_events:
-            self._note_started(job, now - done.runtime_s)
-        self._started.discard(job.seq)
-        if not sends_events or (job.broken and job.final is not None and done.state in (FAILURE, RETRY)):
-            return  # an interrupted job is reported later, with the cause of the interruption
+        now, task_id = self._clock.wall(), job.head.id
         said, verdict = done.said or OutcomeSummary(), done.verdict
         if done.state == SUCCESS:
             self._signals.pop(task_id, None)
@@ -121,19 +112,18 @@ class TaskEventPublisher:
         elif isinstance(verdict, Release):
             self._note("task-rejected", now, {"uuid": task_id, "requeue": True})
 
-    def on_settled(self, items: Sequence[SettleItem]) -> None:
-        """Report the final states that the engine has decided, and the runs that a shutdown has requeued."""
-        for item in items:
-            final, head = item.ended, item.head
-            if head is None:
-                continue
-            is_cancelled = isinstance(item.verdict, Release) and item.verdict.cause is Cause.SHUTDOWN
-            if final is not None and self._sends_events(head.task):
-                self._note_final(head, final, self._clock.wall())
-            elif is_cancelled and self._sends_events(head.task):
-                self._note("task-cancelled", self._clock.wall(), {"uuid": head.id})
+    def on_settled(self, item: SettleItem, delivery: Delivery | None) -> None:
+        """Queue ``task-cancelled`` for a run that a shutdown has requeued."""
+        head, verdict = item.head, item.verdict
+        is_cancelled = type(verdict) is Release and verdict.cause is Cause.SHUTDOWN and item.ended is None
+        if is_cancelled and head is not None and self._sends_events(head.task):
+            self._note("task-cancelled", self._clock.wall(), {"uuid": head.id})
 
-    def _note_final(self, head: Head, final: FinalState, now: float) -> None:
+    def on_ended(self, head: Head, delivery: Delivery | None, final: FinalState) -> None:
+        """Queue ``task-revoked`` or ``task-failed``."""
+        if not self._sends_events(head.task):
+            return
+        now = self._clock.wall()
         fields: dict[str, Any] = {"uuid": head.id}
         if final.state == REVOKED:
             terminated = "terminated" in final.args
@@ -146,29 +136,6 @@ class TaskEventPublisher:
         if final.error != "NotRegistered":
             fields["traceback"] = f"{type(error).__name__}: {error}\n"
         self._note("task-failed", now, fields)
-
-    def on_terminating(self, child_id: int, seq: int, signal: str) -> None:
-        """Remember the signal that is terminating a running job, for its ``task-revoked`` event."""
-        child = self._state.children.get(child_id)
-        job = child.in_flight.get(seq) if child is not None else None
-        if job is None:
-            return
-        if len(self._signals) >= _SIGNALS_MAX:
-            self._signals.clear()
-        try:
-            self._signals[job.head.id] = signal_number(signal)
-        except ValueError:  # an unknown signal from another client falls back to SIGTERM
-            self._signals[job.head.id] = 15
-
-    def on_returned(self, seqs: Collection[int]) -> None:
-        """Forget jobs that a child has returned without starting them."""
-        self._started.difference_update(seqs)
-
-    def on_child_died(self, child_id: int) -> None:
-        """Forget the jobs of a child that has died."""
-        child = self._state.children.get(child_id)
-        if child is not None:
-            self._started.difference_update(child.in_flight)
 
 
 def _iso(at: float | None) -> str | None:

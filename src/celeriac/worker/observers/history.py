@@ -10,7 +10,7 @@ import logging
 import threading
 import time
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -25,14 +25,15 @@ from celeriac.history.steps import following_steps
 from celeriac.history.writer import HistoryWriter
 from celeriac.logs.errors import log_server_error
 from celeriac.model.errors import CeleriacError, ImproperlyConfigured
-from celeriac.model.message import Bury, Delivery, Head, Message, Receipt, Release
+from celeriac.model.message import Bury, Delivery, Head, Message, Release
 from celeriac.model.run import OutcomeSummary
-from celeriac.model.states import FAILURE, RETRY, SUCCESS
+from celeriac.model.states import FAILURE, SUCCESS
 from celeriac.runtime.throttle import LogOnce
 from celeriac.wire.ipc import DoneFrame
 from celeriac.wire.protocol2 import decode_head, decode_request
 from celeriac.wire.saferepr import saferepr
 from celeriac.worker.config import HistoryOptions, WorkerApp, WorkerConfig
+from celeriac.worker.observers.base import NodeObserver
 from celeriac.worker.request import safe_formats
 
 log = logging.getLogger("celeriac.worker")
@@ -48,8 +49,8 @@ _STEPS_MAX = 200
 _NO_SUMMARY = OutcomeSummary()
 
 
-class HistoryRecorder:
-    """The recorder of one node. Call the ``on_...`` methods on the node's thread, and `close` at the end.
+class HistoryRecorder(NodeObserver):
+    """The recorder of one node.
 
     Args:
         store: The state store, which is not yet open.
@@ -79,33 +80,23 @@ class HistoryRecorder:
     def on_finished(self, job: InFlightJob, done: DoneFrame) -> None:
         """Record the outcome that a child has reported."""
         state, delivery, said = done.state, job.arrival.delivery, done.said or _NO_SUMMARY
-        if job.lost or job.confirming or type(done.verdict) is Release:
+        if type(done.verdict) is Release:
             return
-        if job.final is not None:
-            if job.concluding:
-                self._record_final(job.head, delivery, job.final)
-                return
-            if job.broken and state in (FAILURE, RETRY):
-                return  # it is recorded later, with the cause of the interruption
         if state == FAILURE and said.text is None and isinstance(done.verdict, Bury):
             said = OutcomeSummary(done.verdict.reason)
         self._record(job.head, delivery, state, done.runtime_s, said, done.follow_ups)
 
-    def on_settled(self, items: Sequence[SettleItem], held: Mapping[Receipt, Delivery]) -> None:
-        """Record the runs that ended without an outcome from a child."""
-        for item in items:
-            if item.ended is None and type(item.verdict) is not Release:
-                continue
-            delivery = None if item.receipt is None else held.get(item.receipt)
-            if item.ended is not None and item.head is not None:
-                self._record_final(item.head, delivery, item.ended)
-            elif isinstance(item.verdict, Release) and item.verdict.interruption and delivery is not None:
-                with suppress(CeleriacError):  # it was decoded before its run
-                    said = OutcomeSummary(CAUSE_TEXTS[item.verdict.interruption])
-                    self._record(decode_head(delivery.message, self._accept), delivery, INTERRUPTED, None, said, ())
-
-    def _record_final(self, head: Head, delivery: Delivery | None, final: FinalState) -> None:
+    def on_ended(self, head: Head, delivery: Delivery | None, final: FinalState) -> None:
+        """Record a final state that no run reported."""
         self._record(head, delivery, final.state, None, OutcomeSummary(saferepr(exception_of(final))), ())
+
+    def on_settled(self, item: SettleItem, delivery: Delivery | None) -> None:
+        """Record a run that was interrupted and will start again."""
+        verdict = item.verdict
+        if type(verdict) is Release and verdict.interruption and delivery is not None and item.ended is None:
+            with suppress(CeleriacError):  # it was decoded before its run
+                said = OutcomeSummary(CAUSE_TEXTS[verdict.interruption])
+                self._record(decode_head(delivery.message, self._accept), delivery, INTERRUPTED, None, said, ())
 
     def _record(
         self,

@@ -12,23 +12,25 @@ import queue
 import re
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
 from msgspec import Struct
 
-from celeriac.core.engine.effects import FinalState, SettleItem
+from celeriac.core.engine.effects import FinalState
 from celeriac.core.engine.state import InFlightJob
 from celeriac.execution.failures import exception_of
 from celeriac.logs.format import on_one_line
 from celeriac.model.errors import ImproperlyConfigured
-from celeriac.model.message import Bury, Head, Release
+from celeriac.model.message import Bury, Delivery, Head, Release
 from celeriac.model.run import OutcomeSummary, Runnable
 from celeriac.model.states import FAILURE
 from celeriac.model.urls import mask_url, parse_url
 from celeriac.runtime.throttle import LogThrottle
 from celeriac.wire.ipc import DoneFrame
 from celeriac.wire.saferepr import saferepr
+from celeriac.worker.config import WorkerApp, WorkerConfig
+from celeriac.worker.observers.base import NodeObserver
 
 log = logging.getLogger("celeriac.worker")
 
@@ -148,8 +150,8 @@ class _Report(Struct, frozen=True):
     suppressed: int
 
 
-class FailureMailer:
-    """The sender of one node's failure mail. Call it on the node's thread; only `close` blocks.
+class FailureMailer(NodeObserver):
+    """The sender of one node's failure mail.
 
     Args:
         settings: All settings, uncensored, with mail switched on. Their secrets and those of the environment are
@@ -169,29 +171,21 @@ class FailureMailer:
 
     def on_finished(self, job: InFlightJob, done: DoneFrame) -> None:
         """Report a job that has finished in its child, if it has failed for good."""
-        if done.state != FAILURE or job.lost or job.confirming or isinstance(done.verdict, Release):
-            return
         said = done.said or OutcomeSummary()
-        if job.concluding and job.final is not None:
-            self._report_final(job.head, job.final)
-        elif not said.is_expected and not (job.broken and job.final is not None):  # else it is concluded later
+        if done.state == FAILURE and not said.is_expected and not isinstance(done.verdict, Release):
             reason = done.verdict.reason if isinstance(done.verdict, Bury) else "see the worker's log"
             self._report(job.head, said.text or reason, said.traceback or "")
 
-    def on_settled(self, items: Sequence[SettleItem]) -> None:
-        """Report the failures that the engine has decided without an outcome from a child."""
-        for item in items:
-            if item.ended is not None and item.ended.state == FAILURE and item.head is not None:
-                self._report_final(item.head, item.ended)
+    def on_ended(self, head: Head, delivery: Delivery | None, final: FinalState) -> None:
+        """Report a failure that the node has decided."""
+        if final.state == FAILURE:
+            self._report(head, saferepr(exception_of(final)), "")
 
     def close(self) -> None:
         """Wait a bounded time for queued mail to be sent."""
         if self._thread is not None:
             self._reports.put(None)
             self._thread.join(_CLOSE_S)
-
-    def _report_final(self, head: Head, final: FinalState) -> None:
-        self._report(head, saferepr(exception_of(final)), "")
 
     def _report(self, head: Head, error: str, traceback: str) -> None:
         task = self._tasks[head.task] if head.task in self._tasks else None  # noqa: SIM401 - a registry raises its own error
@@ -230,6 +224,13 @@ class FailureMailer:
         if report.suppressed:
             parts.append(f"{report.suppressed} earlier failures were not mailed (setting error_mail_per_hour).")
         return subject, "\n\n".join(filter(None, parts)).encode(errors="backslashreplace").decode()
+
+
+def make_mailer(config: WorkerConfig, app: WorkerApp, tasks: Mapping[str, Runnable]) -> FailureMailer | None:
+    """Return the node's mailer, or None if failures are not mailed."""
+    if not config.mails_failures:
+        return None
+    return FailureMailer(config.hostname, tasks, app.conf.table(with_defaults=True, censored=False))
 
 
 def _send(options: MailOptions, subject: str, body: str) -> None:

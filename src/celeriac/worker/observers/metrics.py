@@ -8,14 +8,14 @@ from contextlib import suppress
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
 
-from celeriac.core.engine.effects import SettleItem
+from celeriac.core.engine.effects import FinalState
 from celeriac.core.engine.state import EngineState, InFlightJob
 from celeriac.model.errors import DecodeError
 from celeriac.model.ids import created_at
-from celeriac.model.message import Depth, Head, Message, PeekedMessage, history_of
-from celeriac.model.states import FAILURE, RETRY
+from celeriac.model.message import Delivery, Depth, Head, Message, PeekedMessage, history_of
 from celeriac.wire.ipc import DoneFrame
 from celeriac.wire.protocol2 import decode_head
+from celeriac.worker.observers.base import NodeObserver
 
 _BUCKETS_S = (0.005, 0.025, 0.1, 0.25, 1, 2.5, 10, 30, 60, 300, 900, 3600)
 _MESSAGE_STATES = ("ready", "delayed", "claimed", "dead", "parked")
@@ -31,13 +31,14 @@ def ready_at(message: Message, head: Head) -> float | None:
     return max((at for at in (sent_at, message.eta_at) if at is not None), default=None)
 
 
-class WorkerMetrics:
-    """The metrics of one node. `on_finished` and `on_settled` are called on the node's thread.
+class WorkerMetrics(NodeObserver):
+    """The metrics of one node.
 
     Args:
         tasks: The registered task names. Other names share one label, so that messages cannot add series.
     """
 
+    needs_summary = False
     content_type = "text/plain; version=0.0.4; charset=utf-8"
 
     def __init__(self, tasks: Collection[str]) -> None:
@@ -66,28 +67,25 @@ class WorkerMetrics:
         """By queue and task id, since when each of the first messages has been waiting."""
 
     def on_finished(self, job: InFlightJob, done: DoneFrame) -> None:
-        """Count a job that has finished in its child."""
-        if job.lost or job.confirming:
-            return
+        """Count a run and its times."""
+        self._measure(job, done)
+        self._count(job.head.task, done.state)
+
+    def on_interrupted(self, job: InFlightJob, done: DoneFrame) -> None:
+        """Count the times of a run. Its state is counted in `on_ended`."""
+        self._measure(job, done)
+
+    def on_ended(self, head: Head, delivery: Delivery | None, final: FinalState) -> None:
+        """Count a final state that the node has decided, such as REVOKED."""
+        self._count(head.task, final.state)
+
+    def _measure(self, job: InFlightJob, done: DoneFrame) -> None:
         head, delivery = job.head, job.arrival.delivery
-        if job.concluding:
-            if job.final is not None:
-                self._count(head.task, job.final.state)
-            return
         self._run_s.labels(head.task, delivery.message.queue).observe(done.runtime_s)
         since = None if history_of(delivery) else ready_at(delivery.message, head)
         if since is not None:
             wait_s = max(0.0, time.time() - done.runtime_s - since)
             self._wait_s.labels(head.task, delivery.message.queue).observe(wait_s)
-        # An interrupted job is counted later, with the state that the engine gives it.
-        if not (job.broken and job.final is not None and done.state in (FAILURE, RETRY)):
-            self._count(head.task, done.state)
-
-    def on_settled(self, items: Sequence[SettleItem]) -> None:
-        """Count the final states that the engine has decided, such as REVOKED."""
-        for item in items:
-            if item.ended is not None and item.head is not None:
-                self._count(item.head.task, item.ended.state)
 
     def _count(self, task: str, state: str) -> None:
         self._outcomes.labels(task if task in self._tasks else "unregistered", state).inc()

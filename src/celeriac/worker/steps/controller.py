@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from celeriac.model.run import Runnable
 from celeriac.model.unsupported import MissingAttributeHints
+from celeriac.runtime.signals import heartbeat_sent
 from celeriac.worker.autoreload import Reloader
 from celeriac.worker.autoscale import Autoscaler, PoolScaling, PoolSize
 from celeriac.worker.config import WorkerApp, WorkerConfig
@@ -89,7 +90,7 @@ class WorkController(MissingAttributeHints):
             ImproperlyConfigured: A step or the `Request` of a task is invalid, or a step raised.
         """
         self.config = config
-        self.notifier = TaskNotifier(config, tasks, self.hub, self.consumer)
+        self.notifier = TaskNotifier(config, tasks, self.consumer)
         self.consumer.heart.interval = config.events.heartbeat_s
         for name, parent in (("worker", self), ("consumer", self.consumer)):
             parent.blueprint = Blueprint(self.app.steps[name], f'app.steps["{name}"]')
@@ -210,6 +211,16 @@ class WorkerConsumer(MissingAttributeHints):
     def cancel_task_queue(self, queue: str) -> None:
         """Stop taking tasks from a queue. Reserved tasks still run."""
         self.controller.running_node().command("cancel_consumer", queue=queue)
+
+    def notify_heartbeat(self) -> None:
+        """Have `heartbeat_sent` sent on the thread for user code."""
+        if heartbeat_sent.receivers:
+            self.hub.notify(heartbeat_sent.send, self.heart)
+
+    def notify_gossip(self, hook: str, other: object) -> None:
+        """Have the functions of a hook of `gossip`, such as ``node_join``, called on the thread for user code."""
+        for callback in tuple(getattr(self.gossip, hook)):
+            self.hub.notify(callback, other)
 
     def __repr__(self) -> str:
         return f"<Consumer: {self.hostname} ({self.blueprint.human_state()})>"

@@ -17,14 +17,15 @@ from typing import Any
 from celeriac.control.commands import COMMANDS, checked_arguments
 from celeriac.control.messages import Request
 from celeriac.core.engine.events import StopRequested
-from celeriac.runtime.signals import heartbeat_sent, worker_ready, worker_shutdown, worker_shutting_down
+from celeriac.runtime.signals import worker_ready, worker_shutdown, worker_shutting_down
+from celeriac.worker.autoscale import PoolScaling
 from celeriac.worker.control.custom import CommandState, CustomCommand
 from celeriac.worker.control.handlers import CommandHandlers
 from celeriac.worker.control.snapshot import NodeSnapshot
 from celeriac.worker.events.emitter import EventEmitter
-from celeriac.worker.events.gossip import Gossip
-from celeriac.worker.node.loop import Node, NodeHooks
+from celeriac.worker.node.context import NodeContext
 from celeriac.worker.node.threads import cancelled_by
+from celeriac.worker.observers.base import NodeObserver
 from celeriac.worker.steps.controller import WorkController
 
 log = logging.getLogger("celeriac.worker")
@@ -37,7 +38,7 @@ _INFO_S = 0.5
 """Seconds that ``inspect stats`` waits for the entries of steps. Its caller usually waits for one second."""
 
 
-class UserComponents:
+class UserComponents(NodeObserver):
     """Connects a worker's steps, commands and signal receivers to its node. Implements `NodeAccess`.
 
     Args:
@@ -48,7 +49,8 @@ class UserComponents:
     def __init__(
         self,
         worker: WorkController,
-        node: Node,
+        context: NodeContext,
+        scaling: PoolScaling,
         commands: CommandHandlers,
         emitter: EventEmitter | None,
         end_worker: Callable[[], object],
@@ -56,6 +58,7 @@ class UserComponents:
     ) -> None:
         self._tell_main = tell_main
         self._worker, self._consumer, self._hub = worker, worker.consumer, worker.hub
+        self._mailbox = context.mailbox
         self._commands = commands
         self._emitter = emitter
         self._end_worker = end_worker
@@ -64,14 +67,8 @@ class UserComponents:
         self._is_cold = False
         self._deadline_at: float | None = None
         """The monotonic time by which user code must have stopped. None until a shutdown begins."""
-        self.snapshot: Callable[[], NodeSnapshot] = node.snapshot
-        self.scaling = node.scaling
-        worker.node = self
-        node.hooks = NodeHooks(worker.notifier, self._on_ready, self._on_stop)
-        if emitter is not None:
-            emitter.on_heartbeat = self._on_heartbeat
-            if isinstance(emitter.listener, Gossip):
-                self._consumer.gossip.state, emitter.listener.notify = emitter.listener.state, self._on_gossip
+        self.snapshot: Callable[[], NodeSnapshot] = context.snapshot
+        self.scaling = scaling
 
     def start(self) -> None:
         """Start the thread for user code and the steps, and wait for them.
@@ -107,7 +104,7 @@ class UserComponents:
         """Run a built-in remote command on this node and return its reply."""
         checked = checked_arguments(COMMANDS[name], arguments)
         if (cancelled := cancelled_by(Request(name, arguments))) is not None:
-            self._commands.post(cancelled)  # as the listener does for a request from outside
+            self._mailbox.post(cancelled)  # as the listener does for a request from outside
         return self._commands.answer(name, checked, self.snapshot())
 
     def send_event(self, kind: str, fields: Mapping[str, Any]) -> None:
@@ -145,20 +142,24 @@ class UserComponents:
         info: Mapping[str, Any] = asked.result()
         return info
 
-    # On the node's other threads.
+    # On the node's thread.
 
-    def _on_ready(self) -> bool:
+    def watches_tasks(self) -> bool:
+        """Return False: `SignalObserver` reports the tasks."""
+        return False
+
+    def on_node_start(self) -> None:
+        """Send `worker_ready`. The node takes no task until its receivers have returned."""
         if self._tell_main is not None:
-            return False
+            return
         self._hub.call_soon(self._worker.on_consumer_ready, self._consumer)
-        if not worker_ready.receivers:
-            return False
-        self._commands.defers_queues = True
-        self._hub.call_soon(worker_ready.send, self._consumer)
-        self._hub.call_soon(self._commands.start_consuming)
-        return True
+        if worker_ready.receivers:
+            self._commands.defer_consuming()
+            self._hub.call_soon(worker_ready.send, self._consumer)
+            self._hub.call_soon(self._commands.start_consuming)
 
-    def _on_stop(self, signal_name: str, request: StopRequested, is_cold: bool) -> None:
+    def on_node_stopping(self, signal_name: str, request: StopRequested, is_cold: bool) -> None:
+        """Send `worker_shutting_down` and stop the consumer steps."""
         self._ending.acquire(blocking=False)
         self._is_cold = is_cold
         self._deadline_at = time.monotonic() + (float("inf") if request.grace_s is None else request.grace_s)
@@ -169,14 +170,6 @@ class UserComponents:
         else:
             self._tell_main(signal_name, how, request.code)
         self._hub.call_soon(partial(self._consumer.blueprint.stop, self._consumer, terminate=is_cold))
-
-    def _on_heartbeat(self) -> None:
-        if heartbeat_sent.receivers:
-            self._hub.notify(heartbeat_sent.send, self._consumer.heart)
-
-    def _on_gossip(self, hook: str, other: object) -> None:
-        for callback in tuple(getattr(self._consumer.gossip, hook)):
-            self._hub.notify(callback, other)
 
     # On the thread for user code.
 

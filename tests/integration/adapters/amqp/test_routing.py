@@ -153,8 +153,15 @@ def test_a_queue_that_may_not_be_had_is_named_in_the_log_and_the_others_are_take
 
 
 @pytest.fixture
-def commands(app: Celeriac) -> CommandHandlers:
-    return CommandHandlers(app.worker_config(hostname="w1@h"), app, app.load_tasks(), app.producer.broker(), None)
+def posted() -> list[object]:
+    return []
+
+
+@pytest.fixture
+def commands(app: Celeriac, posted: list[object]) -> CommandHandlers:
+    return CommandHandlers(
+        app.worker_config(hostname="w1@h"), app, app.load_tasks(), app.producer.broker(), None, posted.append
+    )
 
 
 def ask(commands: CommandHandlers, name: str, **arguments):
@@ -163,10 +170,8 @@ def ask(commands: CommandHandlers, name: str, **arguments):
 
 
 def test_a_node_is_told_to_take_what_an_exchange_has_for_a_key(
-    commands: CommandHandlers, app: Celeriac, taker: AmqpBroker
+    commands: CommandHandlers, app: Celeriac, taker: AmqpBroker, posted: list[object]
 ):
-    posted: list[object] = []
-    commands.post = posted.append
     given = {"queue": "late2", "exchange": "ex2", "exchange_type": "topic", "routing_key": "a.#"}
     assert ask(commands, "add_consumer", **given) == {"ok": "add consumer late2"}
     assert isinstance(posted[0], SetQueues)

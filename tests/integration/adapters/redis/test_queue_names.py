@@ -46,10 +46,15 @@ def broker(redis_url):
 
 
 @pytest.fixture
-def commands(redis_url):
+def posted():
+    return []
+
+
+@pytest.fixture
+def commands(redis_url, posted):
     app = Celeriac("names", broker=redis_url, set_as_current=False)
     config = app.worker_config(hostname="w1@h")
-    made = CommandHandlers(config, app, app.load_tasks(), app.producer.broker(), None)
+    made = CommandHandlers(config, app, app.load_tasks(), app.producer.broker(), None, posted.append)
     yield made
     app.close()
 
@@ -101,9 +106,7 @@ def test_what_follows_into_a_name_that_is_no_queue_is_refused_before_anything_is
     assert not broker.settle([Settlement(taken.receipt, Ack())]).stale
 
 
-def test_a_node_is_not_told_to_take_from_what_is_no_queue(commands, client):
-    posted = []
-    commands.post = posted.append
+def test_a_node_is_not_told_to_take_from_what_is_no_queue(commands, client, posted):
     client.set("busy", "x")
     for name in ("unacked", "busy"):
         with pytest.raises(BrokerRejected, match=name):

@@ -9,6 +9,7 @@ import re
 import select
 import time
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -35,17 +36,22 @@ REPLY_TO = "reply.celery.pidbox/x"
 class Office:
     """A desk with everything behind it but a node."""
 
-    def __init__(self) -> None:
+    def __init__(self, emitter: Emits | None = None) -> None:
         self.app = Celeriac("desk", broker=f"memory://desk-{next(_numbers)}", set_as_current=False)
         self.app.task(name="proj.add", max_retries=7)(lambda x: x)
         config = self.app.worker_config(hostname="w1@h")
         self.broker: Any = self.app.producer.broker()
         assert isinstance(self.broker, MemoryBroker)
-        self.commands = CommandHandlers(
-            config, self.app, self.app.load_tasks(), self.broker, self.app.result_consumer.backend()
-        )
         self.posted: list[Any] = []
-        self.commands.post = self.posted.append
+        self.commands = CommandHandlers(
+            config,
+            self.app,
+            self.app.load_tasks(),
+            self.broker,
+            self.app.result_consumer.backend(),
+            self.posted.append,
+            emitter=emitter,
+        )
         self.ended = 0
         self.desk = ControlResponder(
             "w1@h", self.commands, ControlChannel(self.broker, self.app.clock), self.end, time.time
@@ -359,12 +365,12 @@ class Emits:
 def test_events_are_switched_on_and_off_and_heartbeats_sent(office: Office):
     for command in ("enable_events", "disable_events", "heartbeat"):
         assert "sends no events" in office.ask(command)["error"]
-    office.commands.emitter = emits = Emits()
-    assert office.ask("enable_events") == {"ok": "task events enabled"}
-    assert office.ask("enable_events") == {"ok": "task events already enabled"}
-    assert office.ask("disable_events") == {"ok": "task events disabled"}
-    assert office.ask("disable_events") == {"ok": "task events already disabled"}
-    assert office.ask("heartbeat") is None
+    with closing(Office(emits := Emits())) as emitting:
+        assert emitting.ask("enable_events") == {"ok": "task events enabled"}
+        assert emitting.ask("enable_events") == {"ok": "task events already enabled"}
+        assert emitting.ask("disable_events") == {"ok": "task events disabled"}
+        assert emitting.ask("disable_events") == {"ok": "task events already disabled"}
+        assert emitting.ask("heartbeat") is None
     assert emits.beats == 1
 
 

@@ -64,7 +64,9 @@ def make(air: Air) -> Iterator[Callable[..., EventEmitter]]:
     made: list[EventEmitter] = []
 
     def make_one(**options: Any) -> EventEmitter:
-        emitter = EventEmitter("w1@h", EventOptions(version="9.9", **options), air, LogicalClock(), SystemClock())
+        emitter = EventEmitter(
+            "w1@h", EventOptions(version="9.9", **options), air, LogicalClock(), SystemClock(), lambda: (3, 42)
+        )
         made.append(emitter)
         return emitter
 
@@ -75,7 +77,6 @@ def make(air: Air) -> Iterator[Callable[..., EventEmitter]]:
 
 def test_a_worker_says_that_it_comes_is_there_and_goes(air: Air, make: Callable[..., EventEmitter]):
     emitter = make(heartbeat_s=0.02)
-    emitter.active, emitter.processed = (lambda: 3), (lambda: 42)
     emitter.start()
     eventually(lambda: len(air.of("worker-heartbeat")) >= 2)
     emitter.stop()

@@ -198,6 +198,13 @@ def test_who_got_all_that_he_wished_for_finds_more_though_nothing_changed_since(
         link.want(1)
 
 
+class NoChild:
+    """The `RefusalHandler` of a node that has no child left."""
+
+    def conclude(self, settlement, final):
+        return False
+
+
 def test_a_task_whose_follow_up_is_refused_goes_back_if_no_child_can_fail_the_workflow(broker, link, told, held):
     accept = broker.publish
 
@@ -209,7 +216,7 @@ def test_a_task_whose_follow_up_is_refused_goes_back_if_no_child_can_fail_the_wo
         if error.refused:
             raise error
 
-    broker.publish, link._committer.conclude = publish, lambda *_: False
+    broker.publish, link._committer._refusals = publish, NoChild()
     follow_ups = tuple(Message(queue, "t", queue, b"{}", b"[]") for queue in ("missing", "next"))
     link.settle([Settlement(held[0], Ack(), follow_ups=follow_ups), Settlement(held[1], Ack())], ())
     link.step()

@@ -1,0 +1,81 @@
+"""The state and the connections that the parts of one node share."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from concurrent.futures import Future
+
+from celeriac.core.engine.events import Now
+from celeriac.core.engine.state import EngineState
+from celeriac.model.message import Delivery, Receipt
+from celeriac.model.ports import Backend, Broker, Clock
+from celeriac.model.run import Runnable
+from celeriac.pools.pool import HostedPool
+from celeriac.worker.config import WorkerConfig
+from celeriac.worker.control.snapshot import NodeSnapshot, take_snapshot
+from celeriac.worker.node.threads import Mailbox
+
+_SNAPSHOT_S = 5.0
+
+
+class NodeContext:
+    """What the event loop, its services and its observers share. Only the node's thread changes it.
+
+    Other threads post to `mailbox` and call `snapshot`. To iterate over a collection, they must copy it first.
+
+    Args:
+        tasks: The registered tasks, by name.
+        broker: The open broker.
+        backend: The open result store, or None if results are not stored.
+        pool: The children. The node shares the pool's selector and spawner.
+        state: The state of the engine.
+    """
+
+    def __init__(
+        self,
+        config: WorkerConfig,
+        tasks: Mapping[str, Runnable],
+        broker: Broker,
+        backend: Backend | None,
+        pool: HostedPool,
+        state: EngineState,
+        clock: Clock,
+    ) -> None:
+        self.config = config
+        self.tasks = tasks
+        self.broker = broker
+        self.backend = backend
+        self.pool = pool
+        self.state = state
+        self.clock = clock
+        self.mailbox = Mailbox()
+        self.held: dict[Receipt, Delivery] = {}
+        """The deliveries whose leases the node renews."""
+        self.totals = dict.fromkeys(tasks, 0)
+        """The number of finished jobs, by task name."""
+        self.moved_at = clock.monotonic()
+        """The monotonic time at which the event loop last began an iteration."""
+        self.is_running = False
+        self.exit_code: int | None = None
+        """Set when the event loop must end."""
+
+    def now(self) -> Now:
+        """Return the current time on both clocks."""
+        return Now(self.clock.monotonic(), self.clock.wall())
+
+    def count_tasks(self) -> tuple[int, int]:
+        """Return the numbers of running and of finished jobs. Any thread may call this."""
+        children = list(self.state.children.values())
+        return sum(min(len(child.in_flight), child.slots) for child in children), sum(self.totals.values())
+
+    def take_snapshot(self) -> NodeSnapshot:
+        """Return the node's state. Call this on the node's thread."""
+        return take_snapshot(self.state, self.pool.pids(), self.totals, self.now())
+
+    def snapshot(self) -> NodeSnapshot:
+        """Return the node's state, from another thread. Raises TimeoutError if the node's thread does not answer."""
+        if not self.is_running:
+            return self.take_snapshot()
+        asked: Future[NodeSnapshot] = Future()
+        self.mailbox.post(asked)
+        return asked.result(_SNAPSHOT_S)

@@ -1,0 +1,40 @@
+"""The handling of outcomes that a store refuses, such as a result that is too large."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import astuple
+
+from celeriac.core.engine.effects import FinalState
+from celeriac.core.engine.events import OutcomeRefused
+from celeriac.core.engine.state import InFlightJob
+from celeriac.execution.failures import final_record
+from celeriac.model.message import Head, Record, Settlement
+from celeriac.worker.node.context import NodeContext
+
+
+class RefusedOutcomes:
+    """Gives the jobs of refused outcomes back to the engine, so that a child fails them. Implements `RefusalHandler`."""
+
+    def __init__(self, context: NodeContext) -> None:
+        self._context = context
+        self.uncommitted: list[InFlightJob] = []
+        """The finished jobs whose outcomes a store may yet refuse."""
+        self.events: list[OutcomeRefused] = []
+        """The events that the node has yet to pass to the engine."""
+
+    def conclude(self, settlement: Settlement, final: FinalState) -> bool:
+        """Queue the event for the job of a refused settlement. Return False if no child can conclude it."""
+        job = next((job for job in self.uncommitted if job.head is settlement.head), None)
+        if job is None or self._context.exit_code is not None:
+            return False
+        if job.receipt is not None:
+            self._context.held[job.receipt] = job.arrival.delivery
+        self.events.append(OutcomeRefused(job.arrival, job.head, job.acked, settlement.verdict, astuple(final)))
+        return True
+
+    def encode_failure(self, record: Record, final: FinalState) -> Sequence[Record]:
+        """Return the short record that is written in place of a refused one."""
+        context = self._context
+        return [final_record(final, Head(record.id, ""), record.reply_to, context.config.results, context.clock.wall())]

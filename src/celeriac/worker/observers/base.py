@@ -1,0 +1,182 @@
+"""The interface of a node's observers, and the list of them that the event loop calls."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from celeriac.core.engine.effects import FinalState, InterruptJob, SettleItem
+from celeriac.core.engine.events import StopRequested
+from celeriac.core.engine.state import InFlightJob
+from celeriac.model.message import Delivery, Head, Release
+from celeriac.model.states import FAILURE, RETRY
+from celeriac.wire.ipc import DoneFrame
+from celeriac.worker.node.context import NodeContext
+
+_SET_ASIDE_MAX = 65_536
+"""The number of returned messages that are remembered. Beyond it, some are reported as received twice."""
+
+
+class NodeObserver:
+    """Something that is told what a node does. Override the methods that you need, and list it in `node/build.py`.
+
+    Every method is called on the node's thread. It must not block, raise or change its arguments: leave I/O and user
+    code to a thread of the observer. Outcomes are reported before they are committed, so a task whose worker is killed
+    in between is reported again by the next worker.
+
+    A task's outcome is reported by either `on_finished` or `on_ended`. The outcome of a run that has lost its lease
+    is not reported.
+    """
+
+    needs_summary = True
+    """Whether children must fill in `DoneFrame.summary`, which costs a ``repr`` of each result."""
+
+    def watches_tasks(self) -> bool:
+        """Return whether to call the methods from `on_received` on. Asked in each iteration of the event loop."""
+        return True
+
+    # The life of the node.
+
+    def on_node_start(self) -> None:
+        """The node is about to start its children and take its first task."""
+
+    def on_node_stopping(self, signal_name: str, request: StopRequested, is_cold: bool) -> None:
+        """A shutdown has begun, or another signal has made it cold. Tasks may still finish."""
+
+    def on_node_stop(self) -> None:
+        """The node has committed its last outcome. This may wait for a second."""
+
+    def close(self) -> None:
+        """Release resources, also if the node never started. The stores are still open. This may wait a few seconds."""
+
+    # The life of a task.
+
+    def on_received(self, delivery: Delivery, head: Head | None) -> None:
+        """A message has arrived, other than one that this node gave back unstarted. `head` is None if it is malformed."""
+
+    def on_started(self, job: InFlightJob, pid: int | None, at: float) -> None:
+        """A job started at the monotonic time `at`, in the process `pid`, which is None if it has exited.
+
+        Children do not report starts, so this may come as late as just before `on_finished`.
+        """
+
+    def on_interrupting(self, job: InFlightJob, interrupt: InterruptJob) -> None:
+        """A job is about to be interrupted, for a time limit, a revocation, a lost lease or a shutdown."""
+
+    def on_interrupted(self, job: InFlightJob, done: DoneFrame) -> None:
+        """A run has returned because it was interrupted. `on_ended` follows with the task's state."""
+
+    def on_finished(self, job: InFlightJob, done: DoneFrame) -> None:
+        """A run has returned, raised, or asked for a retry. `done` has its state, its run time and its verdict."""
+
+    def on_ended(self, head: Head, delivery: Delivery | None, final: FinalState) -> None:
+        """The node has decided a task's final state, as for a revoked task or one whose process died.
+
+        `delivery` is None if the message was acknowledged early.
+        """
+
+    def on_settled(self, item: SettleItem, delivery: Delivery | None) -> None:
+        """A message is about to be acknowledged, released or made a dead letter, as `item.verdict` says."""
+
+    def on_child_lost(self, child: int, status: str, running: Sequence[InFlightJob]) -> None:
+        """A child has exited, with a `status` such as ``SIGKILL``. `running` is empty if it had finished its jobs."""
+
+    def flush(self) -> None:
+        """An iteration of the event loop is over. Pass on what was collected during it."""
+
+
+class Observers:
+    """The observers of one node. It translates what the event loop sees into their calls.
+
+    The loop calls the methods about tasks only while `watching` is not empty, so unobserved tasks cost nothing.
+    """
+
+    def __init__(self, context: NodeContext, observers: Sequence[NodeObserver]) -> None:
+        self._context = context
+        self.all = tuple(observers)
+        self.watching: list[NodeObserver] = []
+        """The observers that watched tasks at the last `refresh`."""
+        self.needs_summary = False
+        self._started: set[int] = set()
+        """The running jobs whose start has been reported."""
+        self._set_aside: set[str] = set()
+        """The ids of the messages that were given back unstarted, and will be delivered again."""
+
+    def refresh(self) -> None:
+        """Find out which observers watch tasks now."""
+        watching = [observer for observer in self.all if observer.watches_tasks()]
+        if watching != self.watching:
+            self.watching = watching
+            self.needs_summary = any(observer.needs_summary for observer in watching)
+            self._started.clear()  # a new observer must learn of these starts too
+
+    def received(self, delivery: Delivery, head: Head | None) -> None:
+        """Report a delivery."""
+        if head is not None and head.id in self._set_aside:
+            self._set_aside.remove(head.id)
+            return
+        for observer in self.watching:
+            observer.on_received(delivery, head)
+
+    def started(self, seen: Sequence[tuple[int, int, float]]) -> None:
+        """Report jobs that were seen running, given as (child, job number, monotonic time)."""
+        for child, seq, at in seen:
+            job = self._job(child, seq)
+            if job is not None and not job.concluding and seq not in self._started:
+                self._started.add(seq)
+                for observer in self.watching:
+                    observer.on_started(job, self._context.pool.pid_of(child), at)
+
+    def interrupting(self, interrupt: InterruptJob) -> None:
+        """Report an interrupt that is about to be sent."""
+        job = self._job(interrupt.child, interrupt.seq)
+        if job is not None:
+            for observer in self.watching:
+                observer.on_interrupting(job, interrupt)
+
+    def finished(self, child: int, job: InFlightJob, done: DoneFrame) -> None:
+        """Report what a child has sent for a job."""
+        was_reported = job.seq in self._started
+        self._started.discard(job.seq)
+        if job.lost or job.confirming:
+            return
+        if job.concluding:
+            # The child ran only the failure path. If it could not, the message is delivered again.
+            if job.final is not None and type(done.verdict) is not Release:
+                for observer in self.watching:
+                    observer.on_ended(job.head, job.arrival.delivery, job.final)
+            return
+        if not was_reported:
+            pid, at = self._context.pool.pid_of(child), self._context.clock.monotonic() - done.runtime_s
+            for observer in self.watching:
+                observer.on_started(job, pid, at)
+        is_interrupted = job.broken and job.final is not None and done.state in (FAILURE, RETRY)
+        for observer in self.watching:
+            (observer.on_interrupted if is_interrupted else observer.on_finished)(job, done)
+
+    def returned(self, seqs: Collection[int]) -> None:
+        """Forget jobs that a child has given back."""
+        self._started.difference_update(seqs)
+
+    def settled(self, item: SettleItem, delivery: Delivery | None) -> None:
+        """Report a settlement that is about to be committed."""
+        if delivery is not None and type(item.verdict) is Release and not item.verdict.crashed:
+            if len(self._set_aside) >= _SET_ASIDE_MAX:
+                self._set_aside.clear()
+            self._set_aside.add(delivery.message.id)
+        for observer in self.watching:
+            if item.ended is not None and item.head is not None:
+                observer.on_ended(item.head, delivery, item.ended)
+            observer.on_settled(item, delivery)
+
+    def child_lost(self, child: int, status: str, running: Sequence[int]) -> None:
+        """Report a child that has exited, with the numbers of the jobs that it was running."""
+        known = self._context.state.children.get(child)
+        in_flight = {} if known is None else known.in_flight
+        self._started.difference_update(in_flight)
+        jobs = [in_flight[seq] for seq in running if seq in in_flight]
+        for observer in self.watching:
+            observer.on_child_lost(child, status, jobs)
+
+    def _job(self, child: int, seq: int) -> InFlightJob | None:
+        known = self._context.state.children.get(child)
+        return None if known is None else known.in_flight.get(seq)

@@ -1,0 +1,75 @@
+"""The observer that queues the node's task signals and the hooks of `Task.Request` for the thread for user code."""
+
+from __future__ import annotations
+
+import time
+
+from celeriac.core.engine.effects import FinalState, InterruptJob
+from celeriac.core.engine.interrupts import limits_of
+from celeriac.core.engine.state import EngineState, InFlightJob
+from celeriac.execution.signals import get_receivers
+from celeriac.model.message import Delivery, Head, Message, Receipt
+from celeriac.model.states import REVOKED
+from celeriac.runtime.signals import task_received, task_rejected, task_revoked, task_unknown
+from celeriac.wire.ipc import DoneFrame
+from celeriac.worker.observers.base import NodeObserver
+from celeriac.worker.steps.hub import Hub
+from celeriac.worker.steps.notifier import TaskNotifier
+
+_SIGNALS = (task_received, task_revoked, task_unknown, task_rejected)
+
+
+class SignalObserver(NodeObserver):
+    """Passes what user code listens to, and nothing else, to `notifier` on the thread of `hub`."""
+
+    def __init__(self, notifier: TaskNotifier, hub: Hub, state: EngineState) -> None:
+        self._notifier = notifier
+        self._hooked = notifier.hooked
+        self._queue = hub.notify
+        self._state = state
+        self.needs_summary = bool(notifier.hooked)
+
+    def watches_tasks(self) -> bool:
+        """Return whether a signal has a receiver, or a task has a `Request` class."""
+        return bool(self._hooked) or any(map(get_receivers, _SIGNALS))
+
+    def on_received(self, delivery: Delivery, head: Head | None) -> None:
+        """Send `task_received`, `task_unknown` or `task_rejected`."""
+        if head is None:
+            if task_rejected.receivers:
+                self._queue(self._notifier.send_rejected, delivery)
+        elif delivery.cancelled or (head.expires_at is not None and head.expires_at <= time.time()):
+            pass  # reported as revoked when it is settled
+        elif head.task not in self._notifier.tasks:
+            if task_unknown.receivers:
+                self._queue(self._notifier.send_unknown, delivery, head)
+        elif task_received.receivers:
+            self._queue(self._notifier.send_received, delivery, head)
+
+    def on_started(self, job: InFlightJob, pid: int | None, at: float) -> None:
+        """Call `Request.on_accepted`."""
+        if job.head.task in self._hooked:
+            self._queue(self._notifier.accept, job.arrival.delivery, job.head, pid, at)
+
+    def on_interrupting(self, job: InFlightJob, interrupt: InterruptJob) -> None:
+        """Call `Request.on_timeout`, or remember the signal that terminates the job."""
+        delivery, head, final = job.arrival.delivery, job.head, job.final
+        if interrupt.how == "terminate":
+            self._queue(self._notifier.note_terminated, head.id, interrupt.signal)
+        elif head.task not in self._hooked:
+            pass
+        elif interrupt.how == "soft":
+            self._queue(self._notifier.time_out, delivery, head, True, limits_of(self._state, job)[0])
+        elif final is not None and final.error == "TimeLimitExceeded":
+            self._queue(self._notifier.time_out, delivery, head, False, final.args[0])
+
+    def on_finished(self, job: InFlightJob, done: DoneFrame) -> None:
+        """Call `Request.on_success`, `on_retry` or `on_failure`."""
+        if job.head.task in self._hooked:
+            self._queue(self._notifier.finish, job.arrival.delivery, job.head, done)
+
+    def on_ended(self, head: Head, delivery: Delivery | None, final: FinalState) -> None:
+        """Send `task_revoked`, or call `Request.on_failure`."""
+        if head.task in self._notifier.tasks and (head.task in self._hooked or final.state == REVOKED):
+            bare = delivery or Delivery(Message(head.id, head.task, "", b"", b""), Receipt(0, 0))
+            self._queue(self._notifier.end, bare, head, final)
