@@ -12,9 +12,8 @@ from urllib.parse import quote
 
 from celeriac.adapters.base.options import refuse_tls_options
 from celeriac.adapters.table import BACKENDS, BROKERS, Adapter, backend_row, broker_row, find_row
-from celeriac.model.blobs import BlobStore
 from celeriac.model.errors import BackendMisconfigured, BrokerMisconfigured, ImproperlyConfigured
-from celeriac.model.ports import Backend, Broker, Clock
+from celeriac.model.ports import Backend, BlobStore, Broker, Clock
 from celeriac.model.urls import mask_url, parse_url
 
 BROKER_GROUP = "celeriac.brokers"

@@ -58,10 +58,10 @@ from celeriac.model.context import (
 )
 from celeriac.model.errors import BackendUnavailable, Retry
 from celeriac.model.ids import as_text
-from celeriac.model.kv import AtomicKvStore
 from celeriac.model.message import Message, Record
 from celeriac.model.plans import PlanBuilder, PlanStore
 from celeriac.model.policy import TaskPolicy
+from celeriac.model.ports import AtomicKvStore
 from celeriac.model.progress import Progress, is_amount
 from celeriac.model.states import READY_STATES
 from celeriac.result import AsyncResult as Result

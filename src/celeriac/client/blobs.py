@@ -17,11 +17,11 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.adapters.registry import open_blob_folder
-from celeriac.model.blobs import BLOB, BlobStore
+from celeriac.model.blobs import BLOB
 from celeriac.model.clock import SystemClock
 from celeriac.model.errors import DecodeError, ImproperlyConfigured
 from celeriac.model.message import Message, Record
-from celeriac.model.ports import Clock, KvStore
+from celeriac.model.ports import BlobStore, Clock, KvStore
 from celeriac.model.urls import mask_url
 from celeriac.settings import Settings
 from celeriac.settings.adapters import make_store

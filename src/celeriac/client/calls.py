@@ -21,7 +21,7 @@ from celeriac.model.context import get_current_run, get_worker_run, peek_run
 from celeriac.model.errors import BrokerRejected, EncodeError
 from celeriac.model.ids import new_id
 from celeriac.model.message import Message
-from celeriac.model.server import ImplicitTransactions
+from celeriac.model.ports import ImplicitTransactions
 from celeriac.model.shield import shield
 from celeriac.runtime.signals import after_task_publish, before_task_publish, task_sent
 from celeriac.wire.protocol2 import encode_call

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING
 from celeriac.client.loops import DeferredCall, copy_error, dispatch_calls
 from celeriac.model.errors import BackendUnavailable
 from celeriac.model.message import Record
+from celeriac.model.ports import ResultWatch
 from celeriac.model.shield import shield
 from celeriac.model.states import PENDING, READY_STATES
-from celeriac.model.watch import ResultWatch
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop

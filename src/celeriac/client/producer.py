@@ -21,8 +21,7 @@ from celeriac.model.blobs import PublishTarget
 from celeriac.model.context import TASK_SCOPED
 from celeriac.model.errors import BrokerRejected
 from celeriac.model.message import Message
-from celeriac.model.ports import Broker
-from celeriac.model.server import ImplicitTransactions, SupportsTransactions
+from celeriac.model.ports import Broker, ImplicitTransactions, SupportsTransactions
 from celeriac.model.shield import shield
 from celeriac.runtime.fork import after_fork, after_fork_each
 from celeriac.runtime.system import retain_heap

@@ -17,16 +17,24 @@ from typing import Any, cast
 from celeriac.client.listener import ResultListener
 from celeriac.client.opening import OpenAttempts
 from celeriac.client.plans import StoredPlans
-from celeriac.model.chords import BatchChordStore, ChordHeader, ChordStore, CompletedHeader, HeaderResult
+from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.clock import SystemClock
 from celeriac.model.context import get_current_run, peek_run, uncommitted_record
 from celeriac.model.errors import TimeoutError  # noqa: A004 - Celery's public name
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
 from celeriac.model.plans import PlanStore
-from celeriac.model.ports import Backend, Clock, KvStore, SupportsReplyQueue, SupportsWait
+from celeriac.model.ports import (
+    Backend,
+    BatchChordStore,
+    ChordStore,
+    Clock,
+    KvStore,
+    ResultWatch,
+    SupportsReplyQueue,
+    SupportsWait,
+)
 from celeriac.model.states import READY_STATES
-from celeriac.model.watch import ResultWatch
 from celeriac.runtime.fork import after_fork_each
 
 _PAUSE_S_MIN = 0.002

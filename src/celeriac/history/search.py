@@ -26,7 +26,7 @@ from celeriac.history.layout import (
 )
 from celeriac.history.runs import Activity, RunFilter, RunPage, TaskRun
 from celeriac.model.errors import ImproperlyConfigured
-from celeriac.model.sorted_store import SortedStore
+from celeriac.model.ports import SortedStore
 
 SCANNED_RUNS_MAX = 50_000
 SCANNED_SEGMENTS_MAX = 5_000

@@ -26,7 +26,7 @@ from celeriac.history.layout import (
 )
 from celeriac.history.runs import Activity, TaskRun
 from celeriac.history.search import as_history_store
-from celeriac.model.kv import AtomicKvStore
+from celeriac.model.ports import AtomicKvStore
 
 _TOTAL_KEY = "history:runs"
 _TRIM_KEY = "history:trimming"

@@ -1,4 +1,4 @@
-"""Ports for large bodies, which are kept in a blob store while messages and records carry a reference."""
+"""Protocols for large bodies, which are kept in a blob store while messages and records carry a reference."""
 
 from __future__ import annotations
 
@@ -9,32 +9,6 @@ from celeriac.model.message import Message, Record
 
 BLOB = "application/x-celeriac-blob"
 """The content type of a body or record that is only a reference to a blob."""
-
-
-class BlobStore(Protocol):
-    """A blob store: large values with a lifetime."""
-
-    def put(self, key: str, data: bytes, keep_s: float | None) -> None:
-        """Store a blob, or renew its lifetime if it already exists.
-
-        Args:
-            key: The name of the blob.
-            data: Its contents.
-            keep_s: The lifetime in seconds from now, or None for no expiry.
-
-        Raises:
-            BackendUnavailable: The store cannot be reached.
-            BackendRejected: The store refuses the blob.
-        """
-        ...
-
-    def get(self, key: str) -> bytes | None:
-        """Return a blob, or None if it is absent or has expired.
-
-        Raises:
-            BackendUnavailable: The store cannot be reached.
-        """
-        ...
 
 
 class PublishTarget(Protocol):

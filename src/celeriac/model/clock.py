@@ -1,4 +1,4 @@
-"""The system clock, a manual clock for tests, and the protocol of an app's clock."""
+"""The clock protocols, the system clock, and a manual clock for tests."""
 
 from __future__ import annotations
 
@@ -7,16 +7,20 @@ from collections.abc import Mapping
 from typing import Any, Protocol
 
 
-class AppClock(Protocol):
-    """The clock that an app uses to send calls and to wait for results."""
+class Clock(Protocol):
+    """A source of time, injected so that tests can control it."""
 
     def wall(self) -> float:
-        """Return the time in POSIX seconds."""
+        """Return the time in POSIX seconds. It may jump."""
         ...
 
     def monotonic(self) -> float:
         """Return the monotonic time in seconds."""
         ...
+
+
+class AppClock(Clock, Protocol):
+    """The clock that an app uses to send calls and to wait for results."""
 
     def placed(self, options: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return call options with their datetimes converted from the system clock, which callers use, to this one."""

@@ -11,10 +11,10 @@ from msgspec import Struct
 from celeriac.model.blobs import BodyOffloader
 from celeriac.model.canvas import Leaf
 from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
-from celeriac.model.kv import AtomicKvStore
 from celeriac.model.message import Message, Record, Verdict
 from celeriac.model.plans import PlanBuilder, PlanStore
 from celeriac.model.policy import TaskPolicy
+from celeriac.model.ports import AtomicKvStore
 
 
 class ResultPolicy(Struct, frozen=True):
@@ -140,11 +140,11 @@ class ChordCounter(Protocol):
         ...
 
     def register_chords(self, headers: Sequence[ChordHeader]) -> None:
-        """Record the sizes of chord headers. See `celeriac.model.chords.ChordStore`."""
+        """Record the sizes of chord headers. See `celeriac.model.ports.ChordStore`."""
         ...
 
     def add_result(self, part: HeaderResult) -> CompletedHeader | None:
-        """Record one finished header task. See `celeriac.model.chords.ChordStore`."""
+        """Record one finished header task. See `celeriac.model.ports.ChordStore`."""
         ...
 
 
@@ -155,7 +155,7 @@ class WorkflowTask(ChordCounter, Protocol):
     """
 
     def add_results(self, parts: Sequence[HeaderResult]) -> Sequence[str]:
-        """Record finished header tasks of one chord. See `celeriac.model.chords.BatchChordStore`."""
+        """Record finished header tasks of one chord. See `celeriac.model.ports.BatchChordStore`."""
         ...
 
     def takes_errors(self, errback: Leaf) -> bool:

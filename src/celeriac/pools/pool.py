@@ -20,7 +20,6 @@ from msgspec import Struct
 from celeriac.model.errors import DecodeError
 from celeriac.model.facts import PoolFacts
 from celeriac.model.policy import GREEN_POOLS, ISOLATED_CHILDREN_MAX, InterruptKind, PoolPolicy
-from celeriac.model.ports import Pool
 from celeriac.model.process_signals import signal_number
 from celeriac.pools.prefork import SOFT_SIGNAL
 from celeriac.pools.slot_table import SlotTable
@@ -137,7 +136,7 @@ class _ChildConnection:
         """Whether foreign data was written to the socket, which makes the rest unreadable."""
 
 
-class HostedPool(Pool):
+class HostedPool:
     """A pool of children of several kinds, started through a `Spawner`.
 
     Args:

@@ -10,8 +10,7 @@ from celeriac.adapters.registry import can_keep_results, open_backend_class, ope
 from celeriac.adapters.table import Adapter, backend_row, broker_row
 from celeriac.model.entities import Entities, Exchange, Queue, queue_of
 from celeriac.model.errors import BackendMisconfigured, BrokerMisconfigured, ImproperlyConfigured
-from celeriac.model.ports import AtomicKvStore, Backend, Broker
-from celeriac.model.server import ImplicitTransactions
+from celeriac.model.ports import AtomicKvStore, Backend, Broker, ImplicitTransactions
 from celeriac.model.tls import find_tls_options
 from celeriac.model.urls import parse_url
 from celeriac.settings import Settings

@@ -11,7 +11,7 @@ from typing import Any, Protocol, TypeVar
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.client.results import ResultConsumer
 from celeriac.model.message import Record
-from celeriac.model.watch import ResultWatch
+from celeriac.model.ports import ResultWatch
 
 T = TypeVar("T")
 

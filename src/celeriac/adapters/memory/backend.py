@@ -11,8 +11,8 @@ from celeriac.model.errors import BackendUnavailable
 from celeriac.model.facts import BackendFacts
 from celeriac.model.ids import random_id
 from celeriac.model.message import Record
+from celeriac.model.ports import ResultWatch
 from celeriac.model.urls import parse_url
-from celeriac.model.watch import ResultWatch
 
 
 class MemoryBackend:

@@ -25,9 +25,8 @@ from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.errors import BackendUnavailable
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
-from celeriac.model.sorted_store import KeyRange
+from celeriac.model.ports import KeyRange, ResultWatch
 from celeriac.model.states import READY_STATES
-from celeriac.model.watch import ResultWatch
 
 
 class RedisResultStore:

@@ -371,7 +371,7 @@ class RedisBroker:
         return is_requested or bool(self._buffered)
 
     def rearm(self) -> None:
-        """Block again on the lists that have delivered. See `celeriac.model.server.SupportsRearm`."""
+        """Block again on the lists that have delivered. See `celeriac.model.ports.SupportsRearm`."""
         self._caller_rearms = True
         if self._is_rearm_due and self._listener is not None:
             self._is_rearm_due = False

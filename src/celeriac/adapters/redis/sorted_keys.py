@@ -8,7 +8,7 @@ from typing import Any
 from celeriac.adapters.redis.client.connection import Command
 from celeriac.adapters.redis.client.errors import ServerError, translate_error
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
-from celeriac.model.sorted_store import KeyRange
+from celeriac.model.ports import KeyRange
 
 
 class RedisSortedKeys:

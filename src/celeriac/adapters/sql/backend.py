@@ -23,9 +23,8 @@ from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.facts import BackendFacts
 from celeriac.model.ids import random_id
 from celeriac.model.message import Record
-from celeriac.model.sorted_store import KeyRange
+from celeriac.model.ports import KeyRange, ResultWatch
 from celeriac.model.states import READY_STATES
-from celeriac.model.watch import ResultWatch
 from celeriac.runtime.fork import after_fork_each
 
 T = TypeVar("T")

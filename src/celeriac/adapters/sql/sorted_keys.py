@@ -8,7 +8,7 @@ import sqlalchemy as sa
 
 from celeriac.adapters.sql.database import BulkInsert, batches
 from celeriac.adapters.sql.schema import task_history as table
-from celeriac.model.sorted_store import KeyRange
+from celeriac.model.ports import KeyRange
 
 
 def write(conn: sa.Connection, insert: BulkInsert, entries: Mapping[bytes, bytes], delete: Sequence[bytes]) -> None:

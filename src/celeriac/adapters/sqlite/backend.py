@@ -13,8 +13,7 @@ from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.errors import BackendMisconfigured, BackendUnavailable
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
-from celeriac.model.sorted_store import KeyRange
-from celeriac.model.watch import ResultWatch
+from celeriac.model.ports import KeyRange, ResultWatch
 
 DEFAULT_TIMEOUT_S = 4.0
 _DURABILITIES = ("process", "power")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Mapping, Sequence
 
-from celeriac.model.sorted_store import KeyRange
+from celeriac.model.ports import KeyRange
 
 _ROWS_PER_INSERT = 32
 """Rows are inserted in groups, because a thread must wait for the GIL after each statement."""

@@ -8,7 +8,7 @@ import click
 
 from celeriac.cli.command import CliCommand
 from celeriac.cli.invocation import Invocation, load_app
-from celeriac.model.server import SupportsBindingList
+from celeriac.model.ports import SupportsBindingList
 from celeriac.settings.adapters import make_entities
 
 _EPILOG = """

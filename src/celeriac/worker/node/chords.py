@@ -8,10 +8,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 
-from celeriac.model.chords import BatchChordStore, HeaderResult
+from celeriac.model.chords import HeaderResult
 from celeriac.model.errors import BackendError, BackendUnavailable
 from celeriac.model.history import Cause
 from celeriac.model.message import Receipt, Release, Settlement
+from celeriac.model.ports import BatchChordStore
 
 
 class ChordTally:

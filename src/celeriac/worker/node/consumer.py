@@ -18,7 +18,6 @@ from msgspec.structs import replace
 
 from celeriac.core.engine.effects import FinalState
 from celeriac.logs import tasks
-from celeriac.model.chords import BatchChordStore
 from celeriac.model.errors import (
     BackendRejected,
     BrokerMisconfigured,
@@ -41,8 +40,16 @@ from celeriac.model.message import (
     Settlement,
     SettleResult,
 )
-from celeriac.model.ports import Backend, Broker, Clock, KvStore
-from celeriac.model.server import SupportsFencing, SupportsRearm, SupportsRedeliveryGuard
+from celeriac.model.ports import (
+    Backend,
+    BatchChordStore,
+    Broker,
+    Clock,
+    KvStore,
+    SupportsFencing,
+    SupportsRearm,
+    SupportsRedeliveryGuard,
+)
 from celeriac.model.states import FAILURE, READY_STATES, SUCCESS
 from celeriac.runtime.backoff import Backoff
 from celeriac.worker.health import ConsumerStatus

@@ -8,8 +8,15 @@ from collections.abc import Callable, Collection
 from typing import Any, TypeVar
 
 from celeriac.model.errors import BrokerRejected, LoginRefused, OperationalError, SchemaTooNew
-from celeriac.model.ports import Backend, Broker, BrokerAdmin, SupportsLiveness, SupportsNotices, SupportsTopology
-from celeriac.model.server import SupportsParkedHint
+from celeriac.model.ports import (
+    Backend,
+    Broker,
+    BrokerAdmin,
+    SupportsLiveness,
+    SupportsNotices,
+    SupportsParkedHint,
+    SupportsTopology,
+)
 from celeriac.runtime.backoff import Backoff
 
 T = TypeVar("T")

@@ -27,10 +27,10 @@ from celeriac.adapters.base.tls import parse_tls_options
 from celeriac.model.errors import BackendUnavailable
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
+from celeriac.model.ports import ResultWatch
 from celeriac.model.states import READY_STATES, SUCCESS
 from celeriac.model.tls import find_tls_options
 from celeriac.model.urls import mask_url, parse_url
-from celeriac.model.watch import ResultWatch
 from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
 
 log = logging.getLogger("celeriac.amqp")

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from celeriac.model.errors import OperationalError
 from celeriac.model.message import Record
-from celeriac.model.watch import ResultWatch
+from celeriac.model.ports import ResultWatch
 from celeriac.testing.conformance.backend.base import BackendTestBase
 from celeriac.testing.conformance.base import LONG_WAIT_S, PROMPT_S, held_resources, prompt_s
 from celeriac.testing.conformance.clients import BackgroundCall, scale, sleep_for, wait_until

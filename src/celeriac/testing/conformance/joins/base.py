@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, cast
 
-from celeriac.model.chords import ChordHeader, ChordStore, CompletedHeader
+from celeriac.model.chords import ChordHeader, CompletedHeader
 from celeriac.model.facts import BackendFacts
-from celeriac.model.ports import Backend
+from celeriac.model.ports import Backend, ChordStore
 from celeriac.testing.conformance.base import StoreTestBase
 from celeriac.testing.conformance.joins.loops import entry_of, part
 

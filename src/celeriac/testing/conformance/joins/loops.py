@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from celeriac.model.chords import ChordStore, HeaderResult
+from celeriac.model.chords import HeaderResult
+from celeriac.model.ports import ChordStore
 
 _HOUR_S = 3600.0
 

@@ -1,9 +1,12 @@
-"""The key-value store ports, which a backend may also implement. `celeriac.model.ports` re-exports them."""
+"""The ports of general-purpose storage: keys and values, sorted keys, and blobs."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Protocol, runtime_checkable
+
+KeyRange = tuple[bytes, bytes]
+"""The keys from the first, inclusive, to the second, exclusive."""
 
 
 @runtime_checkable
@@ -103,5 +106,54 @@ class AtomicKvStore(KvStore, Protocol):
 
         Returns:
             True if the value matched. Otherwise False, and nothing was changed.
+        """
+        ...
+
+
+@runtime_checkable
+class SortedStore(Protocol):
+    """Entries in the bytewise order of their keys, apart from those of `KvStore`. They do not expire. Thread-safe.
+
+    Keys have 1 to 500 bytes. Values may be empty.
+
+    Raises:
+        BackendUnavailable: From any method, if the store cannot be reached.
+    """
+
+    def write_sorted(self, entries: Mapping[bytes, bytes], delete: Sequence[bytes] = ()) -> None:
+        """Add or replace `entries` and delete the keys in `delete`, in one transaction. Idempotent."""
+        ...
+
+    def read_sorted(self, keys: Sequence[bytes]) -> Sequence[bytes | None]:
+        """Return the values in the order of `keys`, with None for each absent key."""
+        ...
+
+    def scan_sorted(self, span: KeyRange, limit: int, reverse: bool = False) -> Sequence[bytes]:
+        """Return the first `limit` keys of a range in ascending order or, with `reverse`, the last in descending order."""
+        ...
+
+
+class BlobStore(Protocol):
+    """A blob store: large values with a lifetime."""
+
+    def put(self, key: str, data: bytes, keep_s: float | None) -> None:
+        """Store a blob, or renew its lifetime if it already exists.
+
+        Args:
+            key: The name of the blob.
+            data: Its contents.
+            keep_s: The lifetime in seconds from now, or None for no expiry.
+
+        Raises:
+            BackendUnavailable: The store cannot be reached.
+            BackendRejected: The store refuses the blob.
+        """
+        ...
+
+    def get(self, key: str) -> bytes | None:
+        """Return a blob, or None if it is absent or has expired.
+
+        Raises:
+            BackendUnavailable: The store cannot be reached.
         """
         ...

@@ -1,0 +1,70 @@
+"""The ports: the protocols that brokers, result backends and serializers implement.
+
+An adapter is a class with these methods. It does not need to inherit from anything. The docstring of each method is its
+contract. A conformance suite in `celeriac.testing.conformance` tests each port's contract and the adapter's declared facts.
+
+A driver's exceptions must never escape from an adapter. A broker raises `BrokerUnavailable` (try again later),
+`BrokerRejected` (retrying cannot help) or `BrokerMisconfigured` (fix the configuration). A backend raises the
+corresponding ``Backend...`` errors.
+
+An adapter's class is called as ``Adapter(url, options)`` and must not connect yet. `options` is
+`broker_transport_options` or `result_backend_transport_options`, with ``lease_s``, ``connect_timeout_s`` and
+``durability`` filled in from the settings. Resolve relative paths against ``base_dir``, the directory in which the app
+was created. An invalid URL or option raises `BrokerMisconfigured` or `BackendMisconfigured`.
+
+A port that is named after a role, such as `Broker` or `ChordStore`, is a service of its own. One that is named
+``Supports...`` adds a capability to a broker or backend. The guide "Write a broker" has a table of them all.
+"""
+
+from celeriac.model.clock import Clock
+from celeriac.model.ports.backend import Backend, ResultWatch, SupportsReplyQueue, SupportsWait
+from celeriac.model.ports.broker import Broker, BrokerAdmin
+from celeriac.model.ports.bus import Bus, Subscription
+from celeriac.model.ports.chords import BatchChordStore, ChordStore
+from celeriac.model.ports.diagnostics import SupportsConsumerCount, SupportsNotices, SupportsParkedHint
+from celeriac.model.ports.leases import (
+    SupportsFencing,
+    SupportsLiveness,
+    SupportsRedeliveryGuard,
+    SupportsRunTracking,
+    SupportsSweep,
+)
+from celeriac.model.ports.serializer import Serializer
+from celeriac.model.ports.stores import AtomicKvStore, BlobStore, KeyRange, KvStore, SortedStore
+from celeriac.model.ports.topology import SupportsBindingList, SupportsTopology
+from celeriac.model.ports.transactions import ImplicitTransactions, SupportsTransactions
+from celeriac.model.ports.wakeups import SupportsRearm, SupportsWakeup
+
+__all__ = [
+    "AtomicKvStore",
+    "Backend",
+    "BatchChordStore",
+    "BlobStore",
+    "Broker",
+    "BrokerAdmin",
+    "Bus",
+    "ChordStore",
+    "Clock",
+    "ImplicitTransactions",
+    "KeyRange",
+    "KvStore",
+    "ResultWatch",
+    "Serializer",
+    "SortedStore",
+    "Subscription",
+    "SupportsBindingList",
+    "SupportsConsumerCount",
+    "SupportsFencing",
+    "SupportsLiveness",
+    "SupportsNotices",
+    "SupportsParkedHint",
+    "SupportsRearm",
+    "SupportsRedeliveryGuard",
+    "SupportsReplyQueue",
+    "SupportsRunTracking",
+    "SupportsSweep",
+    "SupportsTopology",
+    "SupportsTransactions",
+    "SupportsWait",
+    "SupportsWakeup",
+]

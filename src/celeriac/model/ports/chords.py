@@ -1,0 +1,80 @@
+"""The chord store ports, through which a result backend counts the header results of chords."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Protocol, runtime_checkable
+
+from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
+
+
+@runtime_checkable
+class ChordStore(Protocol):
+    """A backend that counts the header results of chords. Optional.
+
+    Each method is atomic for all users of the store and must be idempotent: after `BackendUnavailable` the caller
+    cannot know whether the call took effect, and repeats it.
+    """
+
+    def register_chords(self, headers: Sequence[ChordHeader]) -> None:
+        """Record the sizes of chord headers.
+
+        Call this before sending the first header task. A result that arrives earlier is counted but cannot complete the
+        chord.
+
+        Args:
+            headers: The chords that are about to start.
+
+        Raises:
+            BackendUnavailable: The headers may have been recorded; retry.
+        """
+        ...
+
+    def add_header_task(self, group_id: str, task_id: str, expires_s: float | None) -> None:
+        """Add one task to a chord header.
+
+        Call this while at least one header task is still uncounted, ideally from that task.
+
+        Args:
+            group_id: The id of the header group.
+            task_id: The id of the added task.
+            expires_s: The chord's lifetime in seconds from now, or None.
+
+        Raises:
+            BackendUnavailable: The task may have been added; retry.
+        """
+        ...
+
+    def add_result(self, part: HeaderResult) -> CompletedHeader | None:
+        """Record one finished header task. Repeated calls count it once.
+
+        Args:
+            part: The task's id, position and encoded result.
+
+        Returns:
+            All header results if this task completed the chord, else None. Only the completing task receives them, and
+                it receives them again if the call is repeated. Once they have expired, it receives no entries.
+
+        Raises:
+            BackendUnavailable: The result may have been recorded; retry.
+        """
+        ...
+
+
+@runtime_checkable
+class BatchChordStore(Protocol):
+    """A `ChordStore` backend that also records many header results in one request. Optional."""
+
+    def add_results(self, parts: Sequence[HeaderResult]) -> Sequence[str]:
+        """Record finished header tasks of one chord like `ChordStore.add_result`, but never complete the chord. Idempotent.
+
+        Args:
+            parts: At least one result. All have the same `group_id` and `expires_s`.
+
+        Returns:
+            The ids of the tasks for which `ChordStore.add_result` would return the header's results. These are not recorded.
+
+        Raises:
+            BackendUnavailable: Some results may have been recorded; retry.
+        """
+        ...
