@@ -1,6 +1,7 @@
 """The import hook, and the ``__getattr__`` that it gives to this package's modules and classes.
 
-Together they turn the rules of `celery._refused` into errors that say what to use instead.
+Together they turn the rules of `celery._refused` into errors that say what to use instead. The hook also applies the
+changes that must wait until another module is imported.
 """
 
 from __future__ import annotations
@@ -17,11 +18,17 @@ from typing import Any
 from celery._integrations import exception_bases
 from celery._refused import RULES, Rule, first_rule, rule_for
 
+_IMPORTED_AFTER = {
+    "celeriac.worker.steps.controller": "celery._patches.worker",
+    "sentry_sdk.integrations.celery": "celery._integrations.sentry",
+}
+"""By module: the module of this package that changes it, and that is therefore imported right after it."""
 _CLASSES = {owner for rule in RULES for owner in rule.owners.split() if owner.startswith("celer") and ":" in owner}
-_WATCHED = {*exception_bases.WATCHED, *(path.partition(":")[0] for path in _CLASSES)}
+_WATCHED = {*exception_bases.NAMESAKES, *_IMPORTED_AFTER, *(path.partition(":")[0] for path in _CLASSES)}
 _explained: dict[str, type] = {"builtins:object": object}
 """The classes of the rules that have been imported, by path."""
 _IMPORT_FROM = dis.opmap["IMPORT_FROM"]
+_PREFIX = ". Celeriac does not provide it; "
 
 
 def install() -> None:
@@ -37,7 +44,9 @@ def _is_watched(name: str) -> bool:
 
 
 def _prepare(module: ModuleType) -> None:
-    exception_bases.relate(module)
+    if module.__name__ in _IMPORTED_AFTER:
+        importlib.import_module(_IMPORTED_AFTER[module.__name__])
+    exception_bases.add_bases(module)
     if module.__name__.partition(".")[0] == "celery":
         vars(module)["__getattr__"] = partial(_module_getattr, module, vars(module).get("__getattr__"))
     for path in _CLASSES:
@@ -93,9 +102,6 @@ def _explain_attributes(cls: Any) -> None:
 def _rule_of_class(cls: type, name: str) -> Rule | None:
     """Return what `rule_for` does, without importing the classes of all rules."""
     return first_rule(name, lambda path: _explained.get(path) in cls.__mro__)
-
-
-_PREFIX = ". Celeriac does not provide it; "
 
 
 def _message(error: str, rule: Rule | None) -> str:

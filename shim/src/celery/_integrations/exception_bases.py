@@ -7,13 +7,12 @@ import time.
 
 from __future__ import annotations
 
-import importlib
 from types import ModuleType
 
 from celeriac import exceptions
 from celeriac.model.run import ExceptionInfo
 
-KIN: dict[str, tuple[type, ...]] = {
+NAMESAKES: dict[str, tuple[type, ...]] = {
     "kombu.exceptions": (
         exceptions.OperationalError,
         exceptions.EncodeError,
@@ -30,20 +29,10 @@ KIN: dict[str, tuple[type, ...]] = {
 }
 """By module: the Celeriac exceptions that have a namesake in it."""
 
-_COMPANIONS = {
-    "sentry_sdk.integrations.celery": "celery._integrations.sentry",
-    "celeriac.worker.steps.controller": "celery._patches.worker",
-}
-"""By module: the module of this package that is imported with it."""
-WATCHED = (*KIN, *_COMPANIONS)
-"""The modules for which the import hook calls `relate`."""
 
-
-def relate(module: ModuleType) -> None:
-    """Add the module's exceptions as base classes of their Celeriac namesakes, and import its companion."""
-    if module.__name__ in _COMPANIONS:
-        importlib.import_module(_COMPANIONS[module.__name__])
-    for ours in KIN.get(module.__name__, ()):
+def add_bases(module: ModuleType) -> None:
+    """Make the module's classes base classes of their namesakes in Celeriac, if it has any."""
+    for ours in NAMESAKES.get(module.__name__, ()):
         theirs = getattr(module, ours.__name__)
         if not issubclass(ours, theirs):
             ours.__bases__ = (*ours.__bases__, theirs)

@@ -13,15 +13,7 @@ from celeriac.wire.serialization import compression as compressions
 from celeriac.wire.serialization import json, registry
 
 
-def install() -> None:
-    """Install the hooks that look up unknown codecs in kombu. Idempotent."""
-    if _take_serializer not in registry.LOOKUP_HOOKS:
-        registry.LOOKUP_HOOKS.append(_take_serializer)
-        compressions.LOOKUP_HOOKS.append(_take_compression)
-        json.LOOKUP_HOOKS.append(_take_type)
-
-
-def _take_serializer(wanted: str) -> None:
+def _register_serializer(wanted: str) -> None:
     """Register kombu's serializer for a name or content type, if it has one."""
     kombu: Any = sys.modules.get("kombu.serialization")
     if kombu is None:
@@ -40,7 +32,7 @@ def _take_serializer(wanted: str) -> None:
     serialization.register(name, codec.encoder, decode if decoder else None, codec.content_type, codec.content_encoding)
 
 
-def _take_compression(wanted: str) -> None:
+def _register_compression(wanted: str) -> None:
     """Register kombu's compression method for a name or MIME type, if it has one."""
     kombu: Any = sys.modules.get("kombu.compression")
     if kombu is None:
@@ -52,7 +44,7 @@ def _take_compression(wanted: str) -> None:
     compression.register(encode, kombu.get_decoder(content_type), content_type, [wanted])
 
 
-def _take_type(wanted: type | str) -> None:
+def _register_type(wanted: type | str) -> None:
     """Register kombu's JSON encoding for a class or type marker, if it has one."""
     kombu: Any = sys.modules.get("kombu.utils.json")
     if kombu is None:
@@ -62,3 +54,8 @@ def _take_type(wanted: type | str) -> None:
             decode = kombu._decoders.get(marker)  # noqa: SLF001 - as above
             serialization.register_type(wanted if isinstance(wanted, type) else cls, marker, encode, decode)
             return
+
+
+registry.LOOKUP_HOOKS.append(_register_serializer)
+compressions.LOOKUP_HOOKS.append(_register_compression)
+json.LOOKUP_HOOKS.append(_register_type)

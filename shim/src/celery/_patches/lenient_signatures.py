@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, NoReturn
 
@@ -14,6 +14,7 @@ from celeriac.core import options
 from celeriac.model.canvas import Leaf, Node
 from celeriac.model.errors import DecodeError
 from celeriac.wire.signatures import KEYS, node_of
+from celery._attributes import extends
 
 _INVALID = "invalid_signature"
 """The option that holds the reason why a signature cannot be sent."""
@@ -23,38 +24,73 @@ _set_item, _get_item = NodeMapping.__setitem__, NodeMapping.__getitem__
 _initialize, _from_dict = Signature.__init__, Signature.from_dict.__func__
 
 
-def install() -> None:
-    """Make all signatures of this process tolerant. Idempotent."""
-    REPAIR_HOOKS[:] = [_repair]
-    options.CHECKS[_INVALID] = lambda _name, reason: reason.refuse()  # every call's options pass these checks
-    NodeMapping.__setitem__, NodeMapping.__getitem__ = _set_any_item, _get_any_item
-    NodeMapping.get = lambda self, key, default=None: self[key] if key in self else default  # noqa: SIM401 - this is `get`
-    NodeMapping.__contains__ = lambda self, key: key in KEYS or dict.__contains__(self, key)
-    NodeMapping.keys = lambda self: {**dict.fromkeys(KEYS), **dict(dict.items(self))}.keys()
-    NodeMapping.items = lambda self: {**self.__json__(), **_extra_items(dict(dict.items(self)))}.items()
-    NodeMapping.values = lambda self: dict(self.items()).values()
-    NodeMapping.__iter__ = lambda self: iter(self.keys())
-    NodeMapping.__len__ = lambda self: len(KEYS) + dict.__len__(self) - 1  # "task" is in both
-    Signature.__init__, Signature.from_dict = _initialize_any, classmethod(_from_any_dict)
+@extends(NodeMapping)
+class _NodeMapping:
+    def __setitem__(self: Any, key: str, value: Any) -> None:
+        """Set a key. One that is not part of a signature stays on this object, and is neither cloned nor sent."""
+        if key == "task" and _lacks_task(self):
+            self.node = replace(self.node, options={k: v for k, v in self.node.options.items() if k != _INVALID})
+        elif key == "options" and _lacks_task(self):
+            value = {**(value or {}), _INVALID: self.node.options[_INVALID]}
+        elif key == "subtask_type" and value == self.kind:
+            return
+        (_set_item if key in KEYS else dict.__setitem__)(self, key, value)
+
+    def __getitem__(self: Any, key: str) -> Any:
+        if key == "task" and _lacks_task(self):
+            return None
+        return (_get_item if key in KEYS else dict.__getitem__)(self, key)
+
+    def __contains__(self: Any, key: object) -> bool:
+        return key in KEYS or dict.__contains__(self, key)
+
+    def __iter__(self: Any) -> Iterator[str]:
+        return iter(self.keys())
+
+    def __len__(self: Any) -> int:
+        return len(KEYS) + dict.__len__(self) - 1  # "task" is in both
+
+    def get(self: Any, key: str, default: Any = None) -> Any:
+        """Return the value of `key`, or `default` if there is no such key."""
+        return self[key] if key in self else default  # noqa: SIM401 - this is `get`
+
+    def keys(self: Any) -> Any:
+        """Return a view of the keys of a signature, followed by those that were added."""
+        return {**dict.fromkeys(KEYS), **dict(dict.items(self))}.keys()
+
+    def items(self: Any) -> Any:
+        """Return a view of the keys and their values."""
+        return {**self.__json__(), **_extra_items(dict(dict.items(self)))}.items()
+
+    def values(self: Any) -> Any:
+        """Return a view of the values."""
+        return dict(self.items()).values()
 
 
-def _initialize_any(self: Signature[Any], task: Any = None, *args: Any, **options: Any) -> None:
-    if self.kind and options.get("subtask_type") == self.kind:
-        options["subtask_type"] = self.base_kind()
-    elif self.kind and isinstance(task, Mapping) and task.get("subtask_type") == self.kind:
-        task = {**task, "subtask_type": self.base_kind()}
-    _initialize(self, "" if task is None else task, *args, **options)
-    if isinstance(task, Mapping):
-        dict.update(self, _extra_items(task))
+@extends(Signature)
+class _Signature:
+    def __init__(self: Any, task: Any = None, *args: Any, **options: Any) -> None:
+        if self.kind and options.get("subtask_type") == self.kind:
+            options["subtask_type"] = self.base_kind()
+        elif self.kind and isinstance(task, Mapping) and task.get("subtask_type") == self.kind:
+            task = {**task, "subtask_type": self.base_kind()}
+        _initialize(self, "" if task is None else task, *args, **options)
+        if isinstance(task, Mapping):
+            dict.update(self, _extra_items(task))
+
+    @classmethod
+    def from_dict(cls, d: Mapping[str, Any], app: Any = None) -> Any:
+        """Create a signature from its dictionary form, through the `from_dict` of a registered class that has one."""
+        registered = Signature._by_kind.get(str(d.get("subtask_type")), cls)  # noqa: SLF001 - this replaces a method
+        if registered is not cls and registered.from_dict.__func__ is not Signature.from_dict.__func__:
+            return registered.from_dict(d, app=app)
+        signature = _from_dict(cls, d, app)
+        dict.update(signature, _extra_items(d))
+        return signature
 
 
-def _from_any_dict(cls: Any, d: Mapping[str, Any], app: Any = None) -> Any:
-    registered = Signature._by_kind.get(str(d.get("subtask_type")), cls)  # noqa: SLF001 - this replaces a method
-    if registered is not cls and registered.from_dict.__func__ is not _from_any_dict:
-        return registered.from_dict(d, app=app)
-    signature = _from_dict(cls, d, app)
-    dict.update(signature, _extra_items(d))
-    return signature
+def _lacks_task(signature: NodeMapping) -> bool:
+    return getattr(signature.node, "task", None) == _NO_TASK
 
 
 def _extra_items(mapping: Mapping[str, Any]) -> dict[str, Any]:
@@ -85,18 +121,5 @@ class _Reason:
     __json__ = __reduce__ = refuse
 
 
-def _set_any_item(self: NodeMapping, key: str, value: Any) -> None:
-    """Set a key. One that is not part of a signature stays on this object, and is neither cloned nor sent."""
-    if key == "task" and getattr(self.node, "task", None) == _NO_TASK:
-        self.node = replace(self.node, options={k: v for k, v in self.node.options.items() if k != _INVALID})
-    elif key == "options" and getattr(self.node, "task", None) == _NO_TASK:
-        value = {**(value or {}), _INVALID: self.node.options[_INVALID]}
-    elif key == "subtask_type" and value == self.kind:
-        return
-    (_set_item if key in KEYS else dict.__setitem__)(self, key, value)
-
-
-def _get_any_item(self: NodeMapping, key: str) -> Any:
-    if key == "task" and getattr(self.node, "task", None) == _NO_TASK:
-        return None
-    return (_get_item if key in KEYS else dict.__getitem__)(self, key)
+REPAIR_HOOKS[:] = [_repair]
+options.CHECKS[_INVALID] = lambda _name, reason: reason.refuse()  # every call's options pass these checks

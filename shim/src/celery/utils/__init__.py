@@ -7,7 +7,7 @@ from celeriac import uuid
 
 gen_unique_id = uuid
 
-_LIES_IN = {
+_SUBMODULES = {
     "LOG_LEVELS": "log",
     "cached_property": "objects",
     "chunks": "functional",
@@ -27,6 +27,6 @@ __all__ = ["gen_unique_id", "uuid"]
 
 
 def __getattr__(name: str) -> Any:
-    if name in _LIES_IN:
-        return getattr(importlib.import_module(f"{__name__}.{_LIES_IN[name]}"), name)
+    if name in _SUBMODULES:
+        return getattr(importlib.import_module(f"{__name__}.{_SUBMODULES[name]}"), name)
     raise AttributeError(name)

@@ -1,0 +1,61 @@
+"""The parameters of Celery's `send_task`, and the attributes of its settings that Celeriac's lack."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from celeriac import Celeriac
+from celeriac.model.errors import ImproperlyConfigured
+from celeriac.model.tolerance import refuse_or_warn
+from celeriac.settings import Settings
+from celeriac.settings.defaults import OLD_NAMES, SETTINGS
+from celery._attributes import extends, positional
+
+_SEND_TASK = """name args kwargs countdown eta task_id producer connection router result_cls expires publisher link
+link_error add_to_parent group_id group_index retries chord reply_to time_limit soft_time_limit root_id parent_id
+route_name shadow chain task_type replaced_task_nesting"""
+_send_task, _set_setting = Celeriac.send_task, Settings.__setitem__
+
+
+@extends(Celeriac)
+class _Celeriac:
+    # Not a method of `Celery`, because an app that overrides `send_task` sends every task through it.
+    @partial(positional, names=_SEND_TASK, ignored="task_type")
+    def send_task(self: Any, name: str, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
+        """Send a task by name, with the options of `Task.apply_async`. `result_cls` is the class of the result."""
+        result_cls = options.pop("result_cls", None)
+        result = _send_task(self, name, args, kwargs, **options)
+        return result if result_cls is None else result_cls(result.id)
+
+
+@extends(Settings)
+class _Settings:
+    # As attributes, these settings give the value that applies. As items, they are None unless they were set.
+    broker_read_url = property(lambda self: self.first("broker_read_url", "broker_url"))
+    broker_write_url = property(lambda self: self.first("broker_write_url", "broker_url"))
+    task_default_exchange = property(lambda self: self.first("task_default_exchange", "task_default_queue"))
+    task_default_routing_key = property(lambda self: self.first("task_default_routing_key", "task_default_queue"))
+    maps = property(lambda self: [self.changes, self._configured(), self.defaults])
+
+    def __setitem__(self: Any, key: str, value: Any) -> None:
+        # A name with the app's namespace means the same as in a configuration module.
+        prefix = f"{(getattr(self.owner, 'namespace', None) or '').rstrip('_')}_"
+        if prefix != "_" and key.startswith(prefix) and key not in OLD_NAMES:
+            self[key.removeprefix(prefix).lower()] = value
+        # Programs assign None to withdraw a name, such as that of the default queue. Celery fails only if it is used.
+        setting = SETTINGS.get(OLD_NAMES.get(key, key))
+        if value is None and setting is not None and setting.kind == "text":
+            value = setting.default
+            refuse_or_warn(ImproperlyConfigured(f"setting {key}: None is not a string"), f"{value!r} is used")
+        _set_setting(self, key, value)
+
+    def value_set_for(self: Any, key: str) -> bool:
+        """Return whether a setting was configured or changed."""
+        return key in self.without_defaults()
+
+    def copy(self: Any) -> Settings:
+        """Return settings with the same values, which belong to no app."""
+        copy = Settings(self.changes, self._configured)
+        copy.add_defaults(self.defaults)
+        return copy
