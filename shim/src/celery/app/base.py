@@ -1,4 +1,7 @@
-"""The application class: `celeriac.Celeriac` with Celery's defaults and replaceable components."""
+"""The application class: `celeriac.Celeriac` with Celery's defaults and replaceable components.
+
+Modules that need kombu or another package are imported on first use, so that ``import celery`` loads none of them.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +25,7 @@ from celeriac.settings.adapters import backend_url
 from celeriac.settings.sources import read_source, resolve
 from celery._attributes import derived, positional
 from celery.app._bound_results import bound_class
+from celery.loaders import get_loader_cls
 from celery.local import PromiseProxy
 
 __all__ = ["Celery"]
@@ -103,9 +107,13 @@ class Celery(celeriac.Celeriac):
         registry.update(self._tasks)
         self._tasks = registry
         if self.amqp_cls != _DEFAULT_AMQP:
-            resolve("celery.app.amqp:send_through_amqp")(self)
+            from celery.app.amqp import send_through_amqp
+
+            send_through_amqp(self)
         if self.log_cls != _DEFAULT_LOG:
-            resolve("celery.app.log:call_overrides")(self)
+            from celery.app.log import call_overrides
+
+            call_overrides(self)
         self.fixups = set(fixups or ())
         self._fixups = [resolve(fixup)(self) for fixup in self.fixups]
         self.on_init()
@@ -132,7 +140,9 @@ class Celery(celeriac.Celeriac):
 
     def type_checker(self, fun: Callable[..., Any], bound: bool = False) -> Any:
         """Return a static method that raises TypeError for arguments that `fun` does not take."""
-        return staticmethod(resolve("celery.utils.functional:head_from_fun")(fun, bound=bound))
+        from celery.utils.functional import head_from_fun
+
+        return staticmethod(head_from_fun(fun, bound=bound))
 
     def task(self, *args: Any, shared: bool = True, lazy: bool = True, **options: Any) -> Any:
         """Turn a function into a task, as `Celeriac.task` does. Before `finalize`, return a proxy for the task."""
@@ -166,7 +176,9 @@ class Celery(celeriac.Celeriac):
         if isinstance(inspect.getattr_static(task.__class__, "bind"), classmethod):  # an override in Celery's form
             TaskBase.bind(task, self)
         if isinstance(task, getattr(sys.modules.get("celery_batches"), "Batches", ())):
-            resolve("celery._integrations.batches:adapt")(task)
+            from celery._integrations import batches
+
+            batches.adapt(task)
         return super()._register(task, schedule)
 
     def finalize(self, auto: bool = False) -> None:
@@ -209,7 +221,9 @@ class Celery(celeriac.Celeriac):
         config = super().worker_config(**options)
         if "celery_batches" not in sys.modules:
             return config
-        return resolve("celery._integrations.batches:with_batch_pool")(config, self.tasks.values())
+        from celery._integrations import batches
+
+        return batches.with_batch_pool(config, self.tasks.values())
 
     # Components
 
@@ -231,7 +245,7 @@ class Celery(celeriac.Celeriac):
     @cached_property
     def loader(self) -> Any:
         """The object that reads the default configuration and imports the task modules."""
-        return resolve("celery.loaders:get_loader_cls")(self.loader_cls)(app=self)
+        return get_loader_cls(self.loader_cls)(app=self)
 
     @cached_property
     def log(self) -> Any:
@@ -292,11 +306,15 @@ class Celery(celeriac.Celeriac):
 
     def connection_for_read(self, url: str | None = None, **options: Any) -> Any:
         """Return an unopened connection to the broker that workers consume from. See `connection_for_write`."""
-        return resolve("celery._integrations.kombu_connections:connect")(self, url, False, options)
+        from celery._integrations.kombu_connections import connect
+
+        return connect(self, url, False, options)
 
     def connection_for_write(self, url: str | None = None, **options: Any) -> Any:
         """Return an unopened connection. On Redis and RabbitMQ it is kombu's, which takes the `options`."""
-        return resolve("celery._integrations.kombu_connections:connect")(self, url, True, options)
+        from celery._integrations.kombu_connections import connect
+
+        return connect(self, url, True, options)
 
     @partial(positional, names=_CONNECTION)
     def connection(self, hostname: str | None = None, **options: Any) -> Any:
@@ -308,7 +326,9 @@ class Celery(celeriac.Celeriac):
     @property
     def producer_pool(self) -> Any:
         """The source of producers, as in ``with app.producer_pool.acquire(block=True) as producer:``."""
-        return resolve("celery._integrations.kombu_connections:ProducerPool")(self)
+        from celery._integrations.kombu_connections import ProducerPool
+
+        return ProducerPool(self)
 
     # Other attributes of Celery's app
 
