@@ -49,12 +49,6 @@ class PromiseProxy(Proxy):  # noqa: D101 - assigned below
     __module__ = _state.Forwarded(__name__)
     __slots__ = ("_found",)
 
-    def __getattribute__(self, name: str) -> Any:
-        # This class has no public attributes, and the failed lookup that precedes `__getattr__` is slow.
-        if name[:1] != "_" and type(self) is PromiseProxy:
-            return getattr(PromiseProxy._get_current_object(self), name)
-        return object.__getattribute__(self, name)
-
     def _get_current_object(self) -> Any:
         try:
             return object.__getattribute__(self, "_found")
