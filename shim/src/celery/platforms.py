@@ -12,12 +12,12 @@ import signal
 import sys
 from collections.abc import Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from itertools import pairwise
 from multiprocessing import current_process
 from pathlib import Path
 from platform import python_implementation as pyimplementation
 from typing import Any
 
+from billiard.compat import close_open_fds, get_fdmax
 from billiard.util import set_pdeathsig as _set_pdeathsig
 
 from celeriac.cli.failure import EXIT_CANNOT_CREATE as EX_CANTCREAT
@@ -35,20 +35,6 @@ PIDFILE_FLAGS, PIDFILE_MODE = os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o644
 
 C_FORCE_ROOT = os.environ.get("C_FORCE_ROOT", "")
 """Whether a worker that accepts pickle may run as root. Applications may assign to it before the worker starts."""
-
-
-def get_fdmax(default: int | None = None) -> int | None:
-    """Return the limit on this process's file descriptors, or `default` if there is none."""
-    limit = os.sysconf("SC_OPEN_MAX")
-    return limit if limit > 0 else default
-
-
-def close_open_fds(keep: Iterable[Any] | None = None) -> None:
-    """Close all file descriptors except those in `keep`, given as numbers or files. A worker never calls this."""
-    kept = sorted({one if isinstance(one, int) else one.fileno() for one in keep or () if one is not None})
-    for below, above in pairwise([-1, *kept, get_fdmax(2048)]):
-        if below + 1 < above:
-            os.closerange(below + 1, above)
 
 
 def isatty(fh: Any) -> bool:

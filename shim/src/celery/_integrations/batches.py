@@ -12,7 +12,7 @@ import logging
 import mmap
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from concurrent import futures
 from contextlib import suppress
 from functools import cache, cached_property
@@ -27,6 +27,7 @@ from celeriac.model.context import Context
 from celeriac.model.errors import CeleriacError, Ignore
 from celeriac.model.policy import PoolPolicy, TaskPolicy
 from celeriac.result.in_tasks import waiting
+from celeriac.runtime.event_loop import running_loop
 from celeriac.runtime.signals import worker_shutting_down
 from celeriac.worker.config import WorkerConfig
 
@@ -104,9 +105,9 @@ class _Buffering:
             is_batch = args and isinstance(args[0], list) and args[0] and isinstance(args[0][0], SimpleRequest)
             return super().perform(args if is_batch else ([_request_of(context, self)],), {})
         request, wait_s = _request_of(context, self), self._wait_s(context)
-        if _succeeds(asyncio.get_running_loop):
+        if running_loop() is not None:
             return self._waiting.add(request, wait_s)
-        if _succeeds(waiting):
+        if _can_wait():
             self._wait_on_thread(request, wait_s)
         if not self._has_warned:
             self._has_warned = True
@@ -188,9 +189,10 @@ def _background_loop() -> asyncio.AbstractEventLoop:
     return loop
 
 
-def _succeeds(call: Callable[[], object]) -> bool:
+def _can_wait() -> bool:
+    """Return whether this run may wait for other tasks without blocking the worker."""
     try:
-        call()
+        waiting()
     except RuntimeError:
         return False
     return True

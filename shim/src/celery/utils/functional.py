@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import nullcontext as DummyContext  # noqa: N812 - Celery's name
-from itertools import islice
+from itertools import chain, islice, pairwise
 from typing import Any, TypeVar
 
 from kombu.utils.functional import (
@@ -61,14 +61,8 @@ def chunks(it: Iterator[T], n: int) -> Iterator[list[T]]:
 
 
 def lookahead(it: Iterable[T]) -> Iterator[tuple[T, T | None]]:
-    """Yield each value paired with the next one, and the last paired with None."""
-    rest = iter(it)
-    for value in rest:
-        current = value
-        for following in rest:
-            yield current, following
-            current = following
-        yield current, None
+    """Iterate over each value paired with the next one, and the last paired with None."""
+    return pairwise(chain(it, [None]))
 
 
 def padlist(container: Iterable[T], size: int, default: T | None = None) -> list[T | None]:

@@ -7,6 +7,8 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+from kombu.utils.functional import retry_over_time
+
 from celeriac import states
 from celeriac.exceptions import TimeoutError  # noqa: A004 - Celery's public name
 
@@ -37,18 +39,14 @@ class ManagerMixin:
         **_: Any,
     ) -> Any:
         """Call `fun` until it stops raising `catch`, and return its result. After `max_retries`, the error propagates."""
-        retries = 0
-        while True:
-            try:
-                return fun(*args, **(kwargs or {}))
-            except catch as error:
-                if max_retries is not None and retries >= max_retries:
-                    raise
-                interval_s = min(interval_start + retries * interval_step, interval_max)
-                if errback is not None:
-                    errback(error, interval_s, retries)
-            time.sleep(interval_s)
-            retries += 1
+
+        def next_interval_s(error: BaseException, _intervals: object, retries: int) -> float:
+            interval_s = min(interval_start + retries * interval_step, interval_max)
+            if errback is not None:
+                errback(error, interval_s, retries)
+            return interval_s
+
+        return retry_over_time(fun, catch, args, kwargs, next_interval_s, max_retries)
 
     def retry_over_time(self, fun: Callable[..., Any], catch: Any, *args: Any, **policy: Any) -> Any:
         """Return what `wait_for` does, which this is without a description."""
