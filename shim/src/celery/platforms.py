@@ -227,9 +227,9 @@ def initgroups(uid: int, gid: int) -> None:
 
 def maybe_drop_privileges(uid: str | int | None = None, gid: str | int | None = None) -> None:
     """Change the user and the group as ``--uid`` and ``--gid`` do."""
-    from celeriac.cli.daemon import _change_user  # imported lazily: it loads the command line
+    from celeriac.cli.daemon import change_user  # imported lazily: it loads the command line
 
-    _change_user(uid, gid)
+    change_user(uid, gid)
 
 
 def strargv(argv: Sequence[str]) -> str:

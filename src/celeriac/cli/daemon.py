@@ -86,7 +86,7 @@ def daemonize(
             params[name] = app.conf[f"{program}_{name}"]
     if params["umask"] not in (None, ""):
         os.umask(_umask_of(params["umask"]))
-    _change_user(params["uid"], params["gid"])
+    change_user(params["uid"], params["gid"])
     node = node_name(params.get("hostname"), os.uname().nodename)
     if params["pidfile"]:
         create_pidfile(app.conf.resolve_path(file_name_of(str(params["pidfile"]), node, 0)))
@@ -194,7 +194,7 @@ def _id_of(option: str, value: str | int | None, look_up: Callable[[str], int]) 
         raise CommandError(f"{option} {value}: no such name.", "Create it, or give a number.", EXIT_USAGE) from None
 
 
-def _change_user(user: str | int | None, group: str | int | None) -> None:
+def change_user(user: str | int | None, group: str | int | None) -> None:
     """Change the real, effective and saved ids, and replace root's supplementary groups with the user's."""
     uid, gid = user_and_group(user, group)
     if uid in (-1, os.geteuid()) and gid in (-1, os.getegid()):
