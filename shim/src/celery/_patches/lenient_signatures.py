@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from celeriac import Signature
 from celeriac.canvas.mapping import REPAIR_HOOKS, NodeMapping
-from celeriac.core import options
+from celeriac.core.options import CHECKS
 from celeriac.model.canvas import Leaf, Node
 from celeriac.model.errors import DecodeError
 from celeriac.wire.signatures import KEYS, node_of
@@ -122,4 +122,4 @@ class _Reason:
 
 
 REPAIR_HOOKS[:] = [_repair]
-options.CHECKS[_INVALID] = lambda _name, reason: reason.refuse()  # every call's options pass these checks
+CHECKS[_INVALID] = lambda _name, reason: reason.refuse()  # every call's options pass these checks
