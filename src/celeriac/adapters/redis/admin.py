@@ -11,13 +11,15 @@ from typing import Any, NamedTuple
 import msgspec
 
 from celeriac.adapters.base.errors import StoreRejected
-from celeriac.adapters.redis.client.errors import ServerError, translate_error
+from celeriac.adapters.redis.client.errors import check_replies
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.client.transport import Command
 from celeriac.adapters.redis.dead_letters import FailureKeys, RedisDeadLetters
 from celeriac.adapters.redis.exchanges import RedisBindings
-from celeriac.adapters.redis.keys import RedisKeys
+from celeriac.adapters.redis.keys import RedisKeys, escape_glob
 from celeriac.model.message import DeadLetter, Depth, MessageState, PeekedMessage
+from celeriac.runtime.batches import batched
 from celeriac.wire.envelope import decode_envelope
 
 SCANNED_MAX = 10_000
@@ -66,7 +68,7 @@ class RedisAdmin:
             return []
         keys, steps = self._keys, self._keys.steps
         counted = self._run(
-            [_call("depth", [keys.own_prefix, keys.prefix], [name, keys.sep, *steps]) for name in names]
+            [script("depth").command([keys.own_prefix, keys.prefix], [name, keys.sep, *steps]) for name in names]
         )
         claims = self._claims().counts
         claimed: Counter[str] = Counter()
@@ -139,25 +141,15 @@ class RedisAdmin:
 
     def cancel(self, ids: Sequence[str], keep_s: float = 86400.0) -> None:
         """Mark tasks as cancelled and requeue their parked letters."""
-        for first in range(0, len(ids), _IDS_MAX):
-            some = ids[first : first + _IDS_MAX]
+        for some in batched(ids, _IDS_MAX):
             self._shared.eval(script("cancel"), [self._keys.cancelled], [keep_s, *some])
             self._letters.end_cancelled(some)
 
     # ---------------------------------------------------------------- internals
 
-    def _run(self, commands: Sequence[Sequence[bytes | str | int | float]]) -> list[Any]:
+    def _run(self, commands: Sequence[Command]) -> list[Any]:
         """Run commands in one round trip and raise the first error."""
-        replies = self._shared.run(commands)
-        for reply in replies:
-            if type(reply) is ServerError:
-                raise translate_error(reply)
-        return replies
-
-    def _now(self) -> float:
-        """Return the server's time in seconds."""
-        seconds, micros = self._shared.call("TIME")
-        return int(seconds) + int(micros) / 1e6
+        return check_replies(self._shared.run(commands))
 
     def _own_queues(self) -> list[str]:
         return sorted(_text(name) for name in self._shared.call("SMEMBERS", self._keys.queues))
@@ -170,32 +162,26 @@ class RedisAdmin:
         """Return (queue, exchange, routing key) for the bindings of task queues that a SCAN finds in `scan_s` seconds."""
         found: set[tuple[str, str, str]] = set()
         begin = self._keys.binding("")
-        cursor, until = b"0", time.monotonic() + scan_s
-        while True:
-            cursor, names = self._shared.call(
-                "SCAN", cursor, "MATCH", f"{_literal(begin)}*", "COUNT", _SCAN_COUNT, "TYPE", "set"
-            )
+        until = time.monotonic() + scan_s
+        for names in self._shared.scan(f"{escape_glob(begin)}*", _SCAN_COUNT, "TYPE", "set"):
             wanted = [name for name in names if not _text(name).endswith(_CONTROL_EXCHANGES)]
             replies = self._run([("SMEMBERS", name) for name in wanted]) if wanted else ()
             for name, members in zip(wanted, replies, strict=True):
                 split = (_text(member).split(self._keys.sep) for member in members)
                 found.update((parts[-1], _text(name).removeprefix(begin), parts[0]) for parts in split)
-            if int(cursor) == 0 or time.monotonic() > until:
-                return sorted(found)
+            if time.monotonic() > until:
+                break
+        return sorted(found)
 
     def _count_not_due(self, queue: str, lengths: Sequence[int]) -> int:
         """Count the messages in a queue's lists that are not due yet."""
         calls = [
-            _call("late_on", [key], [first, last, 0])
+            script("late_on").command([key], [first, last, 0])
             for key, length in zip(self._keys.lists_of(queue), lengths, strict=True)
             for first, last in _index_ranges(length, SCANNED_MAX)
         ]
-        return sum(response[0] for response in self._each(calls))
-
-    def _each(self, calls: Sequence[tuple[bytes | str | int | float, ...]]) -> Iterable[Any]:
-        """Run expensive calls one at a time, so that the server can serve other clients in between."""
-        for call in calls:
-            yield self._run([call])[0]
+        # One at a time, so that the server can serve other clients in between.
+        return sum(self._run([call])[0][0] for call in calls)
 
     def _claims(self, kinds: Sequence[bytes] = (), limit: int = 0) -> _Claims:
         """Count the claims of all workers by kind, and fetch up to `limit` values of the given kinds."""
@@ -224,7 +210,7 @@ class RedisAdmin:
 
     def _ready(self, queue: str, limit: int) -> list[PeekedMessage]:
         """Return the next `limit` ready messages. Within a priority step, delayed messages that are due come first."""
-        keys, now = self._keys, self._now()
+        keys, now = self._keys, self._shared.server_time()
         due = list(self._read_due_set(queue, 0, min(limit, self._due_by(queue, now))))
         views: list[PeekedMessage] = []
         for step in keys.steps:
@@ -260,7 +246,7 @@ class RedisAdmin:
 
     def _delayed(self, queue: str, limit: int) -> list[PeekedMessage]:
         """Return the first `limit` delayed messages, from both the due set and the lists."""
-        keys, now = self._keys, self._now()
+        keys, now = self._keys, self._shared.server_time()
         views = [
             _view(raw, queue, "delayed", at)
             for _, raw, at in self._read_due_set(queue, self._due_by(queue, now), limit)
@@ -273,10 +259,6 @@ class RedisAdmin:
                 views += [_view(raw, queue, "delayed") for raw in raws]
         views.sort(key=lambda view: view.due_at or 0.0)
         return views[:limit]
-
-
-def _call(name: str, keys: Sequence[str], args: Sequence[str | int]) -> tuple[bytes | str | int | float, ...]:
-    return ("EVALSHA", script(name).sha, len(keys), *keys, *args)
 
 
 def _index_ranges(length: int, count_max: int) -> Iterable[tuple[int, int]]:
@@ -304,8 +286,3 @@ def _claimed(queue: str, value: bytes) -> PeekedMessage:
 
 def _text(data: bytes) -> str:
     return data.decode("utf-8", "replace")
-
-
-def _literal(text: str) -> str:
-    """Escape `text` for use in a Redis glob pattern."""
-    return "".join(f"\\{char}" if char in "*?[]^\\-" else char for char in text)

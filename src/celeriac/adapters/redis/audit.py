@@ -13,9 +13,10 @@ from typing import Any
 
 from celeriac.adapters.base.audit import ClaimEntry, RecordEntry
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
-from celeriac.adapters.redis.client.connection import NOTHING, RedisConnection
+from celeriac.adapters.redis.client.connection import RedisConnection
 from celeriac.adapters.redis.client.errors import ServerError
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.client.transport import NOTHING
 from celeriac.adapters.redis.client.url import RedisAddress
 from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.adapters.redis.results import RecordLayout
@@ -130,15 +131,9 @@ class RedisAuditLog:
                 ("SREM", keys.binding_permanent(queue), keys.bound(queue)),
             ]
         )
-        cursor: Any = b"0"
-        while True:
-            cursor, found = self._shared.call(
-                "SCAN", cursor, "MATCH", f"{self._result_key}{self._mark}*", "COUNT", _SCAN
-            )
+        for found in self._shared.scan(f"{self._result_key}{self._mark}*", _SCAN):
             if found:
                 self._shared.call("DEL", *found)
-            if cursor == b"0":
-                return
 
     def close(self) -> None:
         """Stop recording. Idempotent."""

@@ -20,12 +20,13 @@ from contextlib import suppress
 from typing import Any
 
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected, StoreUnavailable
-from celeriac.adapters.redis.client.connection import NOTHING, RedisConnection
+from celeriac.adapters.redis.client.connection import RedisConnection
 from celeriac.adapters.redis.client.errors import ServerError, translate_error
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.client.transport import NOTHING
 from celeriac.adapters.redis.client.url import RedisAddress
-from celeriac.adapters.redis.keys import BINDINGS_TTL_MS, RedisKeys
+from celeriac.adapters.redis.keys import BINDINGS_TTL_MS, RedisKeys, escape_glob
 from celeriac.model.errors import CeleriacError
 from celeriac.model.ports import Subscription
 from celeriac.wire.broadcast import decode_broadcast_envelope
@@ -202,7 +203,7 @@ class _Channels(_Subscription):
         self._commands: list[tuple[str, str]] = []
         for name in names:
             if name.endswith("*"):
-                self._commands.append(("PSUBSCRIBE", _escaped(prefix + name[:-1]) + "*"))
+                self._commands.append(("PSUBSCRIBE", escape_glob(prefix + name[:-1]) + "*"))
             else:
                 self._commands.append(("SUBSCRIBE", prefix + name))
         self._conn.connect(_CONNECT_S)
@@ -272,11 +273,6 @@ class _Channels(_Subscription):
                 return
 
 
-def _escaped(text: str) -> str:
-    """Escape `text` for use in a Redis glob pattern."""
-    return re.sub(r"([*?\[\]\\^])", r"\\\1", text)
-
-
 def _topic_in(data: bytes, exchange: str) -> str:
     """Return the topic of a broadcast message from its routing key."""
     try:
@@ -330,7 +326,7 @@ class _Replies(_Subscription):
         more = ("RPOP", self._list, _READ_MAX)
         if not self._is_blocked:
             if wait_s < _BLOCK_MIN_S:
-                return self._topics(self._checked(conn.run([more])[0]))
+                return self._topics(conn.check(conn.run([more])[0]))
             # The other replies are fetched afterwards, which works on Kvrocks too.
             conn.send([("BRPOP", self._list, round(wait_s, 3))])
             self._is_blocked = True
@@ -338,13 +334,8 @@ class _Replies(_Subscription):
         if first is NOTHING:
             return ()
         self._is_blocked = False
-        popped = self._checked(first)
-        return self._topics(popped and [popped[1], *(self._checked(conn.run([more])[0]) or ())])
-
-    def _checked(self, reply: Any) -> Any:
-        if isinstance(reply, ServerError):
-            raise self._conn.translate_error(reply)
-        return reply
+        popped = conn.check(first)
+        return self._topics(popped and [popped[1], *(conn.check(conn.run([more])[0]) or ())])
 
     def _topics(self, found: Sequence[bytes] | None) -> list[tuple[str, bytes]]:
         return [(self._topic, data) for data in found or ()]

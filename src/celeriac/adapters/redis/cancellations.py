@@ -82,7 +82,7 @@ class CancellationExpirer:
 
     def _start_scan(self) -> _Scan:
         keys = self._keys
-        (seconds, micros), queues = self._shared.call("TIME"), self._shared.call("SMEMBERS", keys.queues)
+        began_at, queues = self._shared.server_time(), self._shared.call("SMEMBERS", keys.queues)
         names = sorted(name.decode("utf-8", "replace") for name in queues)
         # Follow the direction in which messages move: due sets, lists, registry. The registry is also scanned first,
         # to catch the messages that are requeued during the scan.
@@ -90,7 +90,7 @@ class CancellationExpirer:
         locations += [_Location("due", keys.due(name)) for name in names]
         locations += [_Location("list", key) for name in names for key in keys.lists_of(name)]
         locations.append(_Location("registry", keys.unacked))
-        return _Scan(int(seconds) + int(micros) / 1e6, locations)
+        return _Scan(began_at, locations)
 
     def _scan_batch(self, scan: _Scan, location: _Location) -> int:
         """Scan one chunk and advance. Return the number of messages seen, plus one for the cost of the call."""

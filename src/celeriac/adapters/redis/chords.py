@@ -11,11 +11,12 @@ from collections.abc import Sequence
 import msgspec
 
 from celeriac.adapters.base.chords import COMPLETED_CHORD_TTL_S, results_ttl_s
-from celeriac.adapters.redis.client.connection import Argument, Command
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.client.transport import Argument, Command
 from celeriac.adapters.redis.results import RecordLayout, milliseconds, run_repeatable, set_command
 from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
+from celeriac.runtime.batches import batched
 
 _TTL_S_MAX = 10**9
 _PARTS_PER_SCRIPT = 500
@@ -80,8 +81,7 @@ class RedisChordStore:
         base = self._layout.group_key(parts[0].group_id)
         keys, ttl_s = [base + end for end in _SUFFIXES], _seconds(parts[0].expires_s)
         refused: list[bytes] = []
-        for start in range(0, len(parts), _PARTS_PER_SCRIPT):
-            some = parts[start : start + _PARTS_PER_SCRIPT]
+        for some in batched(parts, _PARTS_PER_SCRIPT):
             # The server's msgpack has no binary type, so the entries are separate arguments.
             names = msgspec.msgpack.encode(([part.task_id for part in some], list(map(_score, some))))
             args: list[Argument] = [names, int(self._ordered), ttl_s, base + _LAST, *[part.entry for part in some]]

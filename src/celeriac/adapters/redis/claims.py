@@ -10,8 +10,9 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreRejected, StoreUnavailable
-from celeriac.adapters.redis.client.errors import ServerError, translate_error
+from celeriac.adapters.redis.client.errors import ServerError, check_replies, translate_error
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.client.transport import Command
 from celeriac.adapters.redis.keys import RedisKeys, claim_tag
 from celeriac.adapters.redis.publish import RedisPublisher
 from celeriac.adapters.redis.results import RecordLayout
@@ -279,16 +280,14 @@ class RedisClaims:
             self.replace_owner(unsure.owner)
         self._unconfirmed = None
 
-    def run(self, shared: SharedRedisConnection, command: Sequence[bytes | str | int]) -> Any:
+    def run(self, shared: SharedRedisConnection, command: Command) -> Any:
         """Run one command or script with the step timeout. Connection failures and error replies raise."""
         try:
-            (reply,) = shared.run((command,), self.step_timeout_s)
+            replies = shared.run((command,), self.step_timeout_s)
         except StoreUnavailable:
             self.error_epoch += 1
             raise
-        if type(reply) is ServerError:
-            raise translate_error(reply, shared.conn.where)
-        return reply
+        return check_replies(replies, shared.conn.where)[0]
 
     # ---------------------------------------------------------------- requests
 

@@ -18,15 +18,17 @@ from typing import Any
 
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
 from celeriac.adapters.redis.claims import RedisClaims, UnconfirmedClaim
-from celeriac.adapters.redis.client.connection import NOTHING, RedisConnection
+from celeriac.adapters.redis.client.connection import RedisConnection
 from celeriac.adapters.redis.client.errors import ServerError, translate_error
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.client.transport import NOTHING
 from celeriac.adapters.redis.client.url import RedisAddress
-from celeriac.adapters.redis.diagnostics import log, log_bad_keys
+from celeriac.adapters.redis.diagnostics import log, log_refused_write
 from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.adapters.redis.step import EMPTY, LOST, ClaimDemand, Inbox, RedisLeaseOwner, parse_step_reply
 from celeriac.model.message import Delivery
+from celeriac.runtime.batches import batched
 from celeriac.runtime.system import READABLE, new_poller
 from celeriac.runtime.wakeup import Wakeup
 
@@ -75,17 +77,10 @@ class RedisWakeupSubscriber:
 
     def _register(self) -> None:
         keys, lists = self._keys, list(self._lists)
-        adds = [
-            keys.even_when_full("SADD", keys.listed, *lists[at : at + _LISTS_PER_COMMAND])
-            for at in range(0, len(lists), _LISTS_PER_COMMAND)
-        ]
+        adds = [keys.even_when_full("SADD", keys.listed, *some) for some in batched(lists, _LISTS_PER_COMMAND)]
         # The lifetime is set in a script too, because a script that the server must load first runs after other commands.
         for reply in self._shared.run((*adds, keys.even_when_full("EXPIRE", keys.listed, _REGISTRATION_TTL_S))):
-            if isinstance(reply, ServerError):
-                error = self._shared.conn.translate_error(reply)
-                if isinstance(error, StoreUnavailable):
-                    raise error
-                log_bad_keys([f"{keys.listed}\n{reply.text}".encode()])
+            log_refused_write(self._shared.conn, keys.listed, reply)
         self._register_at = time.monotonic() + _REGISTER_EACH_S
 
     def unsubscribe(self) -> None:
@@ -315,8 +310,7 @@ class RedisQueueListener:
             claims.step_timeout_s,
         )
         for reply in replies:
-            if isinstance(reply, ServerError):
-                raise conn.translate_error(reply)
+            conn.check(reply)
 
     # ---------------------------------------------------------------- reading
 

@@ -9,12 +9,13 @@ import msgspec
 from msgspec import Struct
 
 from celeriac.adapters.base.records import record_of
-from celeriac.adapters.redis.client.errors import ServerError, translate_error
+from celeriac.adapters.redis.client.errors import check_replies
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.model.message import DeadLetter
 from celeriac.model.states import SUCCESS
+from celeriac.runtime.batches import batched
 from celeriac.wire.envelope import decode_envelope
 from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
 
@@ -53,14 +54,12 @@ class RedisDeadLetters:
         sets = [f"{own_prefix}{kind}:{queue}" for queue in queues for kind in ("dead", "parked")]
         numbered: list[tuple[float, bytes]] = []
         replies = self._shared.run([("ZREVRANGE", name, 0, limit - 1, "WITHSCORES") for name in sets])
-        for reply in replies:
-            response = _raise_if_error(reply)
+        for response in check_replies(replies):
             numbered += [(float(at), number) for number, at in zip(response[::2], response[1::2], strict=True)]
         numbered.sort(reverse=True)
         del numbered[limit:]
         found: list[DeadLetter] = []
-        for first in range(0, len(numbered), _IDS_MAX):
-            some = numbered[first : first + _IDS_MAX]
+        for some in batched(numbered, _IDS_MAX):
             texts = self._shared.call("HMGET", f"{self._keys.own_prefix}letters", *[number for _, number in some])
             # Skip dead letters that were removed in the meantime.
             found += [
@@ -91,19 +90,14 @@ class RedisDeadLetters:
         return int(self._shared.eval(script("letters_over"), [self._keys.own_prefix], [keep_s, _EXPIRE_MAX]))
 
     def _remove(self, what: str, ids: Sequence[str], tasks: Sequence[str] = ()) -> int:
+        selections = [(some, list[str]()) for some in batched(ids, _IDS_MAX)]
+        selections += [([], some) for some in batched(tasks, _IDS_MAX)]
         total = 0
-        for first in range(0, len(ids), _IDS_MAX):
+        for some_ids, some_tasks in selections:
             moved = more = 1
-            while more and moved:
-                moved, more = self._remove_batch(what, ids[first : first + _IDS_MAX], ())
+            while more and moved:  # if nothing moved, another process is handling them
+                moved, more = self._remove_batch(what, some_ids, some_tasks)
                 total += moved
-        for first in range(0, len(tasks), _IDS_MAX):
-            more = 1
-            while more:
-                moved, more = self._remove_batch(what, (), tasks[first : first + _IDS_MAX])
-                total += moved
-                # If nothing moved, another process is handling them.
-                more = more and moved
         return total
 
     def _remove_batch(self, what: str, ids: Sequence[str], tasks: Sequence[str]) -> tuple[int, int]:
@@ -128,9 +122,3 @@ def parse_dead_letter(text: bytes, buried_at: float) -> DeadLetter:
     except (ValueError, TypeError):
         queue, reason, parked, crashes = "", "this dead letter is malformed and cannot be revived", False, 0
     return DeadLetter(decode_envelope(raw, str(queue)).message, str(reason), buried_at, crashes, bool(parked))
-
-
-def _raise_if_error(reply: Any) -> Any:
-    if type(reply) is ServerError:
-        raise translate_error(reply)
-    return reply

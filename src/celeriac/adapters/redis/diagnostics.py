@@ -9,7 +9,10 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Iterable, Mapping
+from typing import Any
 
+from celeriac.adapters.base.errors import StoreUnavailable
+from celeriac.adapters.redis.client.connection import RedisConnection
 from celeriac.adapters.redis.client.errors import ServerError
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.url import RedisAddress
@@ -112,6 +115,15 @@ def log_bad_keys(keys: Iterable[bytes]) -> None:
         else:
             text, action = (_REFUSED, "key_refused") if more else (_WRONG_TYPE, "key_strange")
         log.warning(text, {"key": name, "error": more}, extra={"action": action, "data": {"key": name, "error": more}})
+
+
+def log_refused_write(conn: RedisConnection, key: str, reply: Any) -> None:
+    """Log a reply that refuses a write to `key`. Raises `StoreUnavailable` if the refusal is temporary."""
+    if isinstance(reply, ServerError):
+        error = conn.translate_error(reply)
+        if isinstance(error, StoreUnavailable):
+            raise error
+        log_bad_keys([f"{key}\n{reply.text}".encode()])
 
 
 def log_sweep_failure(what: str, error: BaseException) -> None:

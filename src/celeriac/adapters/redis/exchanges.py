@@ -17,12 +17,11 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from celeriac.adapters.base.errors import STORE_ERRORS, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreRejected
 from celeriac.adapters.redis.bus import RedisBus
-from celeriac.adapters.redis.client.errors import ServerError
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
-from celeriac.adapters.redis.diagnostics import log_bad_keys
+from celeriac.adapters.redis.diagnostics import log_refused_write
 from celeriac.adapters.redis.keys import BINDINGS_TTL_MS, RedisKeys
 from celeriac.model.entities import Entities, Exchange, Queue
 from celeriac.model.message import Message
@@ -235,8 +234,4 @@ class RedisExchanges:
         asked = list(entries)
         commands = [self._keys.even_when_full("SADD", key, member) for key, member in asked]
         for (key, _), reply in zip(asked, self._shared.run(commands) if asked else (), strict=True):
-            if isinstance(reply, ServerError):
-                error = self._shared.conn.translate_error(reply)
-                if isinstance(error, StoreUnavailable):
-                    raise error
-                log_bad_keys([f"{key}\n{reply.text}".encode()])
+            log_refused_write(self._shared.conn, key, reply)

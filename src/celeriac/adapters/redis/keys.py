@@ -31,16 +31,16 @@ triple that Celery workers can restore: ``[<envelope>, "", "<queue>"]``.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from functools import lru_cache
 
 from celeriac.adapters.base.errors import StoreRejected
 from celeriac.adapters.redis.client.scripts import script
+from celeriac.adapters.redis.client.transport import Command
 
 DEFAULT_SEP = "\x06\x16"
 DEFAULT_STEPS = (0, 3, 6, 9)
-CLUSTER_PREFIX = "{celeriac}:"
-"""Puts all keys of an app on one shard, so that every script stays atomic."""
 BINDINGS_TTL_MS = 3_600_000
 """How long Celery keeps the bindings of an exchange that is no longer declared."""
 _OURS = "celeriac:1:"
@@ -136,9 +136,9 @@ class RedisKeys:
         """Return the key of the sorted set of a queue's delayed messages."""
         return f"{self.own_prefix}due:{queue}"
 
-    def even_when_full(self, command: str, key: str, *args: str | bytes | int) -> tuple[str | bytes | int, ...]:
+    def even_when_full(self, command: str, key: str, *args: str | bytes | int) -> Command:
         """Return a form of a small write command that a server at ``maxmemory`` accepts."""
-        return ("EVALSHA", script("when_full").sha, 1, key, self.own_prefix, command, *args)
+        return script("when_full").command([key], [self.own_prefix, command, *args])
 
     def sent(self, client: str) -> str:
         """Return the key that holds the number of a publisher's last batch."""
@@ -148,3 +148,8 @@ class RedisKeys:
 def claim_tag(owner: str, key: int, step: int, queue: str) -> str:
     """Return the tag under which a claim is stored in Celery's registry."""
     return f"celeriac:{owner}:{key}:{step}:{queue}"
+
+
+def escape_glob(text: str) -> str:
+    """Escape `text` for use in a Redis glob pattern."""
+    return re.sub(r"([*?\[\]\\^])", r"\\\1", text)

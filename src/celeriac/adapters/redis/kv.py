@@ -7,20 +7,22 @@ full server otherwise.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from typing import Any
 
 from celeriac.adapters.base.errors import StoreRejected
 from celeriac.adapters.base.kv import add_to_counter, check_entry, check_key, check_swap, check_ttl
-from celeriac.adapters.redis.client.errors import ServerError, translate_error
+from celeriac.adapters.redis.client.errors import check_replies
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.keys import escape_glob
 from celeriac.adapters.redis.results import milliseconds, set_command
+from celeriac.runtime.batches import batched
 
 _OWN = "celeriac:1:kv:"
 _CHUNK = 1000
 _SCANNED = 4000
 """The number of server keys, of any application, that one SCAN call examines."""
 _INT64_MAX = (1 << 63) - 1
-_GLOB = str.maketrans({sign: f"\\{sign}" for sign in "*?[]\\^"})
 
 
 class RedisKv:
@@ -35,15 +37,7 @@ class RedisKv:
 
     def get_many(self, keys: Sequence[str]) -> list[bytes | None]:
         """Return the values of `keys` in order, with None for missing ones."""
-        found: list[bytes | None] = []
-        if keys:
-            names = list(map(self._key, keys))
-            for values in self._shared.run(
-                [(b"MGET", *names[start : start + _CHUNK]) for start in range(0, len(names), _CHUNK)]
-            ):
-                _check(values)
-                found += values
-        return found
+        return [value for values in self._run_for_keys(b"MGET", keys) for value in values]
 
     def set(self, key: str, value: bytes, ttl_s: float | None) -> None:
         """Set the value and lifetime of `key`, replacing any previous ones."""
@@ -52,26 +46,23 @@ class RedisKv:
 
     def delete_many(self, keys: Sequence[str]) -> None:
         """Delete `keys`."""
-        if keys:
-            names = list(map(self._key, keys))
-            for reply in self._shared.run(
-                [(b"UNLINK", *names[start : start + _CHUNK]) for start in range(0, len(names), _CHUNK)]
-            ):
-                _check(reply)
+        self._run_for_keys(b"UNLINK", keys)
+
+    def _run_for_keys(self, command: bytes, keys: Sequence[str]) -> list[Any]:
+        """Run a command on each chunk of `keys`, in one round trip, and return the replies."""
+        commands = [(command, *map(self._key, some)) for some in batched(keys, _CHUNK)]
+        return check_replies(self._shared.run(commands)) if commands else []
 
     def scan(self, prefix: str) -> Iterator[str]:
         """Yield each key that starts with `prefix`, in the server's order, reading in chunks."""
-        pattern = f"{self._prefix}{prefix}".translate(_GLOB).encode("utf-8", "surrogatepass") + b"*"
-        skip, cursor = len(self._prefix.encode()), b"0"
+        pattern = escape_glob(self._prefix + prefix).encode("utf-8", "surrogatepass") + b"*"
+        skip = len(self._prefix.encode())
         seen: set[bytes] = set()  # SCAN may return a key twice if the server's table is resized
-        while True:
-            cursor, keys = self._shared.call(b"SCAN", cursor, b"MATCH", pattern, b"COUNT", _SCANNED)
+        for keys in self._shared.scan(pattern, _SCANNED):
             for key in keys:
                 if key not in seen:
                     seen.add(key)
                     yield key[skip:].decode("utf-8", "surrogatepass")
-            if cursor == b"0":
-                return
 
     def add_if_absent(self, key: str, value: bytes, ttl_s: float | None) -> bool:
         """Set `key` only if it does not exist, and return whether it was set."""
@@ -104,8 +95,3 @@ class RedisKv:
 
 def _expiry_arguments(ttl_s: float | None) -> tuple[bytes | int, ...]:
     return () if ttl_s is None else (b"PX", milliseconds(ttl_s))
-
-
-def _check(reply: object) -> None:
-    if isinstance(reply, ServerError):
-        raise translate_error(reply)

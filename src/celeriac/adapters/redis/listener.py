@@ -15,13 +15,14 @@ from msgspec import Struct
 
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.base.records import record_of
-from celeriac.adapters.redis.client.connection import NOTHING, RedisConnection
-from celeriac.adapters.redis.client.errors import ServerError
+from celeriac.adapters.redis.client.connection import RedisConnection
 from celeriac.adapters.redis.client.resp import PushNotification
+from celeriac.adapters.redis.client.transport import NOTHING
 from celeriac.adapters.redis.results import RecordLayout
 from celeriac.model.message import Record
 from celeriac.model.states import READY_STATES, SUCCESS
 from celeriac.runtime.backoff import Backoff
+from celeriac.runtime.batches import batched
 
 _RECHECK_FIRST_S = 0.5
 """Delay from the start of a wait to the first recheck. It doubles after each one."""
@@ -117,7 +118,7 @@ class RedisResultListener:
                 # Nothing follows a SUCCESS, so the caller of `get` need not wait for this write.
                 self._spent = keys
             else:
-                self._send([(b"UNSUBSCRIBE", *keys[start : start + _CHUNK]) for start in range(0, len(keys), _CHUNK)])
+                self._send([(b"UNSUBSCRIBE", *some) for some in batched(keys, _CHUNK)])
 
     def run_timers(self) -> float:
         """Recheck a batch of wanted ids if that is due, and return the monotonic time of the next call."""
@@ -205,8 +206,7 @@ class RedisResultListener:
                         self._succeeded = task_id
                     self._on_record(record)
             return
-        if isinstance(reply, ServerError):
-            raise conn.translate_error(reply)
+        conn.check(reply)
         assert isinstance(reply, list)
         lookup = self._lookups.popleft()
         for task_id, value in zip(lookup.ids, reply, strict=True):
@@ -254,8 +254,7 @@ class RedisResultListener:
         """
         ends_at = time.monotonic() + bound_s
         wanted, found = list(self._wanted), list[Record]()
-        for start in range(0, len(wanted), _CHUNK):
-            ids = wanted[start : start + _CHUNK]
+        for ids in batched(wanted, _CHUNK):
             values = conn.call(b"MGET", *map(self._layout.key, ids), timeout_s=bound_s)
             found += [
                 record_of(task_id, value, self._layout.formats)

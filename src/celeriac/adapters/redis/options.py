@@ -61,10 +61,7 @@ def parse_publish_replicas(options: Mapping[str, Any]) -> int:
     Raises:
         StoreMisconfigured: `publish_replicas` is not a non-negative integer.
     """
-    given = options.get("publish_replicas") or 0
-    if not str(given).isdecimal():
-        raise StoreMisconfigured(f"publish_replicas={given!r} is not a number of replicas")
-    return int(given)
+    return _parse_count("publish_replicas", options.get("publish_replicas") or 0, "replicas")
 
 
 def parse_blocking_connections(options: Mapping[str, Any]) -> int:
@@ -74,8 +71,12 @@ def parse_blocking_connections(options: Mapping[str, Any]) -> int:
         StoreMisconfigured: `blocking_connections` is not a non-negative integer.
     """
     given = options.get("blocking_connections", _BLOCKING_CONNECTIONS)
+    return _parse_count("blocking_connections", given, "connections")
+
+
+def _parse_count(name: str, given: Any, unit: str) -> int:
     if not str(given).isdecimal():
-        raise StoreMisconfigured(f"blocking_connections={given!r} is not a number of connections")
+        raise StoreMisconfigured(f"{name}={given!r} is not a number of {unit}")
     return int(given)
 
 

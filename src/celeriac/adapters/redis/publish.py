@@ -12,9 +12,9 @@ from functools import lru_cache
 from typing import Any, cast
 
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreUnavailable
-from celeriac.adapters.redis.client.connection import Command, pack
-from celeriac.adapters.redis.client.errors import ServerError, connection_error, translate_error
+from celeriac.adapters.redis.client.errors import ServerError, check_replies, connection_error, translate_error
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.client.transport import Command, pack
 from celeriac.adapters.redis.exchanges import RedisExchanges
 from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.model.message import Message
@@ -230,8 +230,7 @@ class RedisPublisher:
         return b"%b%d\r\n%b%b%d\r\n%d%b" % (before, len(envelope), envelope, between, len(str(number)), number, after)
 
     def _check_replicas(self, response: Any) -> None:
-        if type(response) is ServerError:
-            raise translate_error(response, self._shared.conn.where)
+        check_replies([response], self._shared.conn.where)
         if response < self._replicas:
             raise connection_error(
                 f"{self._shared.conn.where} stored the messages, but only {response} of {self._replicas} replicas "
@@ -253,16 +252,11 @@ class RedisPublisher:
         return commands
 
     def _check(self, replies: Sequence[Any], at: int) -> None:
-        for reply in replies[: at + 1]:
-            if type(reply) is ServerError and reply.code != "EXECABORT":
-                raise translate_error(reply, self._shared.conn.where)
+        """Raise the first error among the replies up to `at`, which is that of the push or of the transaction."""
         response = replies[at]
-        if type(response) is ServerError:
-            raise translate_error(response, self._shared.conn.where)
-        if isinstance(response, list):
-            for reply in response:
-                if type(reply) is ServerError:
-                    raise translate_error(reply, self._shared.conn.where)
+        check_replies(
+            [*replies[:at], *(response if isinstance(response, list) else [response])], self._shared.conn.where
+        )
 
     def _roll_back(self, pushes: Sequence[Command], response: Any) -> None:
         """Remove the stored part of a failed batch. Redis continues after a failed command, even in a transaction."""

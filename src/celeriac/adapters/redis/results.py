@@ -7,20 +7,21 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
+from itertools import chain
 from typing import Any
 
 from msgspec import Struct
 
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.base.records import record_of, value_of
-from celeriac.adapters.redis.client.connection import Argument, Command
-from celeriac.adapters.redis.client.errors import ServerError
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.client.transport import Argument, Command
 from celeriac.adapters.redis.client.url import RedisAddress, merge_url_options
 from celeriac.model.context import get_current_run
 from celeriac.model.message import Record
 from celeriac.model.states import SUCCESS
+from celeriac.runtime.batches import batched
 from celeriac.wire.records import SAVED_GROUP
 from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
 
@@ -117,8 +118,7 @@ class RedisResults:
 
     def write(self, records: Sequence[Record]) -> None:
         """Store records and notify waiters. The last record of an id wins, but a SUCCESS is never replaced."""
-        for start in range(0, len(records), _CHUNK):
-            part = records[start : start + _CHUNK]
+        for part in batched(records, _CHUNK):
             keys: list[bytes] = []
             args: list[bytes | int] = []
             for record in part:
@@ -133,25 +133,17 @@ class RedisResults:
         """Return the records of `ids` in order, with None for missing ones."""
         if not ids:
             return []
-        key = self._layout.key
-        parts = [ids[start : start + _CHUNK] for start in range(0, len(ids), _CHUNK)]
-        found: list[Record | None] = []
-        for part, values in zip(
-            parts, run_repeatable(self._shared, [(b"MGET", *map(key, part)) for part in parts]), strict=True
-        ):
-            found += (
-                None if value is None else record_of(task_id, value, self._layout.formats)
-                for task_id, value in zip(part, values, strict=True)
-            )
-        return found
+        layout = self._layout
+        replies = run_repeatable(self._shared, [(b"MGET", *map(layout.key, some)) for some in batched(ids, _CHUNK)])
+        return [
+            None if value is None else record_of(task_id, value, layout.formats)
+            for task_id, value in zip(ids, chain.from_iterable(replies), strict=True)
+        ]
 
     def forget(self, ids: Sequence[str]) -> None:
         """Delete records; unknown ids are ignored."""
         if ids:
-            keys = list(map(self._layout.key, ids))
-            run_repeatable(
-                self._shared, [(b"UNLINK", *keys[start : start + _CHUNK]) for start in range(0, len(keys), _CHUNK)]
-            )
+            run_repeatable(self._shared, [(b"UNLINK", *map(self._layout.key, some)) for some in batched(ids, _CHUNK)])
 
 
 def set_command(key: str | bytes, value: bytes, *options: Argument) -> Command:
@@ -159,7 +151,7 @@ def set_command(key: str | bytes, value: bytes, *options: Argument) -> Command:
     if len(value) > _WHEN_FULL_BYTES_MAX or get_current_run() is None:
         return ("SET", key, value, *options)
     prefix = key + b"\0" if isinstance(key, bytes) else f"{key}\0"
-    return ("EVALSHA", script("when_full").sha, 1, key, prefix, "SET", value, *options)
+    return script("when_full").command([key], [prefix, "SET", value, *options])
 
 
 def run_repeatable(shared: SharedRedisConnection, commands: Sequence[Command]) -> list[Any]:
@@ -171,7 +163,4 @@ def run_repeatable(shared: SharedRedisConnection, commands: Sequence[Command]) -
         if not exc.maybe_done or time.monotonic() - began > shared.address.timeout_s / 2:
             raise
         replies = shared.run(commands)  # retry on a new connection
-    for reply in replies:
-        if isinstance(reply, ServerError):
-            raise shared.conn.translate_error(reply)
-    return replies
+    return [shared.conn.check(reply) for reply in replies]

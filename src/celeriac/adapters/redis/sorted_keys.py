@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from celeriac.adapters.redis.client.connection import Command
-from celeriac.adapters.redis.client.errors import ServerError, translate_error
+from celeriac.adapters.redis.client.errors import check_replies
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.client.transport import Command
 from celeriac.model.ports import KeyRange
 
 
@@ -30,7 +30,7 @@ class RedisSortedKeys:
             (b"HDEL", self._values, *emptied),
             (b"ZREM", self._keys, *delete),
         ]
-        _raise_errors(self._run([("MULTI",), *(each for each in commands if len(each) > 2), ("EXEC",)])[-1])
+        check_replies(self._run([("MULTI",), *(each for each in commands if len(each) > 2), ("EXEC",)])[-1])
 
     def read(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the values in the order of `keys`, with None for missing keys."""
@@ -46,12 +46,4 @@ class RedisSortedKeys:
         return list(self._shared.call(*command, b"LIMIT", 0, limit))
 
     def _run(self, commands: Sequence[Command]) -> list[Any]:
-        replies = self._shared.run(commands)
-        _raise_errors(replies)
-        return replies
-
-
-def _raise_errors(replies: Sequence[object]) -> None:
-    for reply in replies:
-        if isinstance(reply, ServerError):
-            raise translate_error(reply)
+        return check_replies(self._shared.run(commands))

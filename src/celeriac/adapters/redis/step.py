@@ -15,6 +15,7 @@ import msgspec
 from celeriac.adapters.base.errors import StoreRejected
 from celeriac.adapters.base.records import record_of
 from celeriac.adapters.redis.client.scripts import Script, register_script, script
+from celeriac.adapters.redis.client.transport import Command
 from celeriac.adapters.redis.diagnostics import log_bad_keys
 from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.model.states import SUCCESS
@@ -166,7 +167,7 @@ class LeaseScripts:
 
     def step_command(
         self, owner: RedisLeaseOwner, batch: StepBatch, demand: ClaimDemand, slot: int = 0, number: int = 0
-    ) -> tuple[bytes | str | int, ...]:
+    ) -> Command:
         """Build the command for one step on the connection `slot`. `number` must be unique to the request."""
         request = _encode(
             (
@@ -186,7 +187,7 @@ class LeaseScripts:
                 owner.janitor_id,
             )
         )
-        return ("EVALSHA", self.step.sha, 1, self._key, request, *batch.records, *batch.follow_ups)
+        return self.step.command([self._key], [request, *batch.records, *batch.follow_ups])
 
     def extend_command(
         self,
@@ -196,7 +197,7 @@ class LeaseScripts:
         renewed: Sequence[str],
         keys: Sequence[str] | None = None,
         idle_lease_s: float | None = None,
-    ) -> tuple[bytes | str | int, ...]:
+    ) -> Command:
         """Build the command that renews a lease.
 
         Args:
@@ -209,13 +210,11 @@ class LeaseScripts:
                 reply is `SHORT`.
         """
         request = _encode((owner.name, owner.join_state, lease_s, tags, renewed, keys, idle_lease_s))
-        return ("EVALSHA", self.extend.sha, 1, self._key, request)
+        return self.extend.command([self._key], [request])
 
-    def recover_command(
-        self, owner: RedisLeaseOwner, slot: int, number: int, inbox: Inbox | None = None
-    ) -> tuple[bytes | str | int, ...]:
+    def recover_command(self, owner: RedisLeaseOwner, slot: int, number: int, inbox: Inbox | None = None) -> Command:
         """Build the command that finds out the outcome of a request whose reply was lost."""
-        return ("EVALSHA", self.recover.sha, 1, self._key, owner.name, slot, number, *(inbox or ()))
+        return self.recover.command([self._key], [owner.name, slot, number, *(inbox or ())])
 
 
 class RedisLeaseOwner:

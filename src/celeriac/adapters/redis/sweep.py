@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import os
 import secrets
 import threading
 import time
@@ -22,7 +21,7 @@ from typing import Any, NamedTuple
 
 from celeriac.adapters.base.errors import StoreRejected
 from celeriac.adapters.redis.cancellations import CancellationExpirer
-from celeriac.adapters.redis.client.errors import ServerError, translate_error
+from celeriac.adapters.redis.client.errors import check_replies
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.dead_letters import RedisDeadLetters
@@ -30,6 +29,7 @@ from celeriac.adapters.redis.diagnostics import log_bad_keys, log_sweep_failure
 from celeriac.adapters.redis.exchanges import RedisBindings
 from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.model.errors import BrokerRejected
+from celeriac.runtime.fork import after_fork_each
 from celeriac.wire.envelope import priority_step
 
 _MUTEX_MS = 30_000
@@ -227,7 +227,6 @@ class RedisJanitor:
         self._cancellations = CancellationExpirer(shared, keys)
         self._restorer = Restorer(shared, keys, visibility_s)
         self._busy = threading.Lock()
-        self._pid = os.getpid()
         self._takeover_at = self._swept_at = self._letters_at = 0.0
         self._batches = _BATCHES_MAX
         self._ends_at = 0.0
@@ -235,12 +234,14 @@ class RedisJanitor:
         """Whether this process was the janitor at the last sweep."""
         self.saw_parked = True
         """Whether parked tasks existed at the last sweep. True before the first one."""
+        _janitors.add(self)
+
+    def reset_after_fork(self) -> None:
+        """Leave the role to the parent, and replace the lock, which one of its threads may hold."""
+        self._busy, self.is_janitor = threading.Lock(), False
 
     def sweep(self) -> int:
         """Run maintenance unless another process is the janitor. Return the number of messages requeued."""
-        if self._pid != os.getpid():
-            # After a fork, the lock may be held by a parent thread that does not exist here.
-            self._busy, self._pid, self.is_janitor = threading.Lock(), os.getpid(), False
         if time.monotonic() < self._takeover_at or not self._busy.acquire(blocking=False):
             return 0
         try:
@@ -353,11 +354,11 @@ class RedisJanitor:
         keys, requeue = self._keys, script("return_claims")
         names = [keys.own_prefix, keys.prefix, keys.unacked, keys.unacked_index]
         rest: list[str | float] = [keys.sep, _RETURN_MAX, _INBOX_FOR_S, _PAUSE_AFTER_CRASH_S, *keys.steps]
-        replies = self._shared.run([("EVALSHA", requeue.sha, len(names), *names, owner, *rest) for owner in owners])
-        for reply in replies:
-            if type(reply) is ServerError:
-                raise translate_error(reply)
+        replies = check_replies(self._shared.run([requeue.command(names, [owner, *rest]) for owner in owners]))
         return [(int(count), int(more)) for count, more in replies]
+
+
+_janitors = after_fork_each(RedisJanitor.reset_after_fork)
 
 
 def _names(response: Sequence[bytes]) -> list[str]:

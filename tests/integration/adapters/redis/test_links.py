@@ -13,11 +13,11 @@ import time
 import pytest
 
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
-from celeriac.adapters.redis.client.connection import NOTHING, RedisConnection
+from celeriac.adapters.redis.client.connection import RedisConnection
 from celeriac.adapters.redis.client.errors import ServerError
 from celeriac.adapters.redis.client.scripts import register_script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
-from celeriac.adapters.redis.client.transport import RedisTransport, pack
+from celeriac.adapters.redis.client.transport import NOTHING, RedisTransport, pack
 from celeriac.adapters.redis.client.url import RedisAddress
 from support.forking import in_child
 from support.waiting import SCALE
@@ -78,8 +78,7 @@ def test_a_value_of_any_size_comes_back_as_it_went(link, size):
     assert link.call("GET", "value") == value
 
 
-def test_a_server_says_its_version_mode_and_our_number(link):
-    assert link.server_version.split(".")[0].isdigit()
+def test_a_server_says_its_mode_and_our_number(link):
     assert link.mode == "standalone"
     assert link.client_id == link.call("CLIENT", "ID")
 
@@ -147,7 +146,7 @@ def test_an_answer_has_the_time_that_its_bytes_take():
         wire.open_socket(server.getsockname(), 5, None)
         (value,) = wire.exchange(pack([("GET", "value")]), 1, bound_s)
         thread.join()
-        wire.disconnect()
+        wire.close()
     assert value == part * parts
 
 
@@ -201,7 +200,7 @@ def test_garbage_behind_an_answer_ends_the_connection_and_says_so():
         conn, _ = server.accept()
         with conn:
             conn.sendall(b":1\r\ngarbage\r\n")
-            assert wire.read_reply(5) == 1
+            assert wire.receive(5) == 1
             with pytest.raises(StoreUnavailable, match="invalid RESP reply"):
                 wire.read_buffered()
             assert not wire.is_open
@@ -493,7 +492,8 @@ import gevent
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.redis.client.url import RedisAddress
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
-from celeriac.adapters.redis.client.connection import NOTHING, RedisConnection
+from celeriac.adapters.redis.client.connection import RedisConnection
+from celeriac.adapters.redis.client.transport import NOTHING
 
 address = RedisAddress.parse(sys.argv[1], {})
 line, blocked = SharedRedisConnection(address), RedisConnection(address)

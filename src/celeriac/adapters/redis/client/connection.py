@@ -8,10 +8,9 @@ from typing import Any, Literal
 
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable, TlsError
 from celeriac.adapters.redis.client.cluster import find_slot_owner, prefix_slot
-from celeriac.adapters.redis.client.errors import ServerError, connection_error, translate_error
+from celeriac.adapters.redis.client.errors import ServerError, check_replies, connection_error, translate_error
 from celeriac.adapters.redis.client.sentinel import find_master, newest_master
 from celeriac.adapters.redis.client.transport import (
-    NOTHING,
     Argument,
     Command,
     HelloReply,
@@ -22,8 +21,6 @@ from celeriac.adapters.redis.client.transport import (
 )
 from celeriac.adapters.redis.client.url import RedisAddress
 from celeriac.runtime.fork import after_fork_each
-
-__all__ = ["NOTHING", "Argument", "Command", "RedisConnection", "pack"]
 
 MIN_VERSION = (6, 2)
 """The oldest Redis version that supports every command Celeriac uses."""
@@ -56,7 +53,6 @@ class RedisConnection(RedisTransport):
         self.address = address
         self.name = address.client_name or name
         self.mode: Literal["standalone", "cluster"] = "standalone"
-        self.server_version = ""
         self.is_replica = False
         self.client_id = 0
         """The server's id for this connection, as needed by CLIENT UNBLOCK."""
@@ -88,16 +84,9 @@ class RedisConnection(RedisTransport):
             self.close()
             raise
 
-    def close(self) -> None:
-        """Close the connection. Idempotent; `connect` opens it again."""
-        self.disconnect()
-
     def call(self, *args: Argument, timeout_s: float | None = None) -> Any:
         """Run one command and return its reply. Error replies and connection failures raise store exceptions."""
-        reply = self.exchange(pack((args,)), 1, timeout_s or self.address.timeout_s)[0]
-        if isinstance(reply, ServerError):
-            raise self.translate_error(reply)
-        return reply
+        return self.check(self.run((args,), timeout_s)[0])
 
     def run(self, commands: Sequence[Command], timeout_s: float | None = None) -> list[Any]:
         """Send commands in one write and return all replies, with a `ServerError` in place of each error reply.
@@ -111,10 +100,6 @@ class RedisConnection(RedisTransport):
         """Send commands without waiting. Use `receive` to read the replies one by one."""
         self.write(pack(commands), self.address.timeout_s)
 
-    def receive(self, timeout_s: float) -> Any:
-        """Return the next reply, or NOTHING after `timeout_s`. Raises `StoreUnavailable` if the connection is lost."""
-        return self.read_reply(timeout_s)
-
     def run_on_node(self, target: tuple[str, int], commands: Sequence[Command], timeout_s: float) -> list[Any]:
         """Run commands on another cluster node over a temporary connection. Raises like `run`."""
         address = self.address
@@ -126,7 +111,13 @@ class RedisConnection(RedisTransport):
             self.trips += 1
             return transport.exchange(pack(sent), len(sent), timeout_s)[len(setup) :]
         finally:
-            transport.disconnect()
+            transport.close()
+
+    def check(self, reply: Any) -> Any:
+        """Return `reply`, or raise the exception of `translate_error` if it is an error reply."""
+        if isinstance(reply, ServerError):
+            raise self.translate_error(reply)
+        return reply
 
     def translate_error(self, error: ServerError) -> Exception:
         """Return the exception for an error reply, and disconnect if it shows that this is the wrong server."""
@@ -227,9 +218,7 @@ class RedisConnection(RedisTransport):
             nodes, me = self.exchange(
                 pack((("CLUSTER", "SLOTS"), ("CLUSTER", "MYID"))), 2, _remaining(deadline, self.where)
             )
-            for reply in (nodes, me):
-                if isinstance(reply, ServerError):
-                    raise translate_error(reply, self.where)
+            check_replies([nodes, me], self.where)
             if _owns_slot(slot, nodes, me):
                 return
             owner = find_slot_owner(slot, nodes)
@@ -263,18 +252,12 @@ class RedisConnection(RedisTransport):
             if str(exc).endswith("closed the connection"):
                 exc.args = (f"{exc} during the handshake; if it is a proxy, {_NO_PROXIES}",)
             raise
-        for reply in replies:
-            if isinstance(reply, ServerError):
-                self.close()
-                raise translate_error(reply, self.where)
-        hello = HelloReply(replies[0])
+        hello = HelloReply(check_replies(replies, self.where)[0])
         if _is_too_old(hello.version):
-            self.close()
             raise StoreMisconfigured(
                 f"{self.where} is Redis {hello.version}; celeriac needs 6.2 or newer, or Valkey. If it is a proxy, "
                 f"{_NO_PROXIES}"
             )
-        self.server_version = hello.version
         self.client_id = hello.client_id
         self.is_replica = hello.role == "replica"
         return hello
@@ -307,5 +290,5 @@ def _remaining(deadline: float, where: str) -> float:
     return remaining_s
 
 
-_connections = after_fork_each(RedisConnection.disconnect)
+_connections = after_fork_each(RedisConnection.close)
 """A forked child closes the inherited descriptors, without sending anything on the parent's connections."""

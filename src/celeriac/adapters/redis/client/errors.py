@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from celeriac.adapters.base.errors import StoreLoginRefused, StoreMisconfigured, StoreRejected, StoreUnavailable
 
 
@@ -95,6 +97,14 @@ def translate_error(
             assert isinstance(made, (StoreUnavailable, StoreRejected, StoreMisconfigured))
             return made
     return StoreRejected(f"{where} rejected the request: {error.text}")
+
+
+def check_replies(replies: list[Any], where: str = "the Redis server") -> list[Any]:
+    """Return `replies`, or raise the store exception for the first error reply among them."""
+    for reply in replies:
+        if type(reply) is ServerError:
+            raise translate_error(reply, where)
+    return replies
 
 
 def _format_error(where: str, meaning: str, error: ServerError) -> str:

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import hashlib
 import re
+from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
 
 from msgspec import Struct
 
+from celeriac.adapters.redis.client.transport import Argument, Command
+
 _FOLDER = Path(__file__).parents[1] / "lua"
-_INCLUDE = re.compile(r"^--\s*@?include:?\s+(\w+)\s*$")
+_INCLUDE = re.compile(r"--@include (\w+)$")
 
 
 class Script(Struct, frozen=True):
@@ -19,6 +22,10 @@ class Script(Struct, frozen=True):
     name: str
     text: str
     sha: str
+
+    def command(self, keys: Sequence[Argument], args: Sequence[Argument]) -> Command:
+        """Return the command that runs this script."""
+        return ("EVALSHA", self.sha, len(keys), *keys, *args)
 
 
 _by_sha: dict[str, Script] = {}
@@ -51,7 +58,7 @@ def _lines(name: str, seen: set[str]) -> list[str]:
         return []
     seen.add(name)
     lines: list[str] = []
-    for shared in (_FOLDER / f"{name}.lua").read_text(encoding="utf-8").splitlines():
-        found = _INCLUDE.match(shared)
-        lines += _lines(found[1], seen) if found else [shared]
+    for line in (_FOLDER / f"{name}.lua").read_text(encoding="utf-8").splitlines():
+        found = _INCLUDE.match(line)
+        lines += _lines(found[1], seen) if found else [line]
     return lines

@@ -7,7 +7,7 @@ import time
 from collections.abc import Mapping
 
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable, TlsError
-from celeriac.adapters.redis.client.errors import ServerError, translate_error
+from celeriac.adapters.redis.client.errors import check_replies
 from celeriac.adapters.redis.client.transport import Command, RedisTransport, hello_command, pack
 from celeriac.adapters.redis.client.url import RedisAddress
 
@@ -77,16 +77,14 @@ def _query_sentinel(
             ["SENTINEL", "MASTER", address.master_name],
         ]
         hello, where, facts = transport.exchange(pack(commands), len(commands), timeout_s)
-        for reply in (hello, where):
-            if isinstance(reply, ServerError):
-                raise translate_error(reply, f"the sentinel at {sentinel[0]}:{sentinel[1]}")
+        check_replies([hello, where], f"the sentinel at {sentinel[0]}:{sentinel[1]}")
         if not where:
             return None, 0
         info = dict(zip(facts[::2], facts[1::2], strict=False)) if isinstance(facts, list) else {}
         _check_min_other_sentinels(address, sentinel, info)
         return (where[0].decode(), int(where[1])), _number(info, b"config-epoch")
     finally:
-        transport.disconnect()
+        transport.close()
 
 
 def _check_min_other_sentinels(address: RedisAddress, sentinel: tuple[str, int], info: Mapping[bytes, bytes]) -> None:

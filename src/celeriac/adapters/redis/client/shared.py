@@ -5,14 +5,15 @@ from __future__ import annotations
 import re
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.redis.client.cluster import parse_redirect
-from celeriac.adapters.redis.client.connection import SLOW_S, Argument, Command, RedisConnection, pack
-from celeriac.adapters.redis.client.errors import ServerError, connection_error, translate_error
+from celeriac.adapters.redis.client.connection import SLOW_S, RedisConnection
+from celeriac.adapters.redis.client.errors import ServerError, check_replies, connection_error
 from celeriac.adapters.redis.client.scripts import Script, script_by_sha
+from celeriac.adapters.redis.client.transport import Argument, Command, pack
 from celeriac.adapters.redis.client.url import RedisAddress
 from celeriac.model.shield import shield
 from celeriac.runtime.fork import after_fork_each
@@ -77,13 +78,27 @@ class SharedRedisConnection:
 
     def call(self, *args: Argument, timeout_s: float | None = None) -> Any:
         """Run one command and return its reply. An error reply raises the matching store exception."""
-        return self._raise_if_error(self.run((args,), timeout_s)[0])
+        return check_replies(self.run((args,), timeout_s), self.conn.where)[0]
 
     def eval(
         self, script: Script, keys: Sequence[Argument], args: Sequence[Argument], timeout_s: float | None = None
     ) -> Any:
         """Run a script, loading it if necessary, and return its reply. An error reply raises a store exception."""
-        return self._raise_if_error(self.run((("EVALSHA", script.sha, len(keys), *keys, *args),), timeout_s)[0])
+        return self.call(*script.command(keys, args), timeout_s=timeout_s)
+
+    def scan(self, pattern: str | bytes, count: int, *options: Argument) -> Iterator[list[bytes]]:
+        """Yield the keys that match a glob pattern, one list per SCAN of `count` keys. A key may appear twice."""
+        cursor = b"0"
+        while True:
+            cursor, keys = self.call("SCAN", cursor, "MATCH", pattern, "COUNT", count, *options)
+            yield keys
+            if cursor == b"0":
+                return
+
+    def server_time(self) -> float:
+        """Return the server's time in POSIX seconds."""
+        seconds, micros = self.call("TIME")
+        return int(seconds) + int(micros) / 1e6
 
     def run(self, commands: Sequence[Command], timeout_s: float | None = None, data: bytes = b"") -> list[Any]:
         """Send commands in one write and return all replies, with a `ServerError` in place of each error reply.
@@ -135,7 +150,7 @@ class SharedRedisConnection:
         """Drop the parent's lock and socket in a forked child. Runs automatically after a fork."""
         self._lock = threading.Lock()
         self._owner = 0
-        self.conn.disconnect()
+        self.conn.close()
 
     # ---------------------------------------------------------------- inside
 
@@ -249,11 +264,6 @@ class SharedRedisConnection:
         for index, reply in zip(again, answers, strict=True):
             replies[index] = reply
         return replies
-
-    def _raise_if_error(self, reply: Any) -> Any:
-        if type(reply) is ServerError:
-            raise translate_error(reply, self.conn.where)
-        return reply
 
 
 def _time_left(deadline: float) -> float:

@@ -97,7 +97,7 @@ class RedisTransport:
     def __del__(self) -> None:
         # Close explicitly, so that a transport that was never closed does not leave its socket to the garbage
         # collector.
-        self.disconnect()
+        self.close()
 
     @property
     def is_open(self) -> bool:
@@ -119,7 +119,7 @@ class RedisTransport:
             StoreUnavailable: The server is unreachable.
             StoreMisconfigured: Permission was denied or TLS negotiation failed.
         """
-        self.disconnect()
+        self.close()
         self.where = f"Redis at {target}" if isinstance(target, str) else f"Redis at {target[0]}:{target[1]}"
         # Built for every connection, because certificates on disk may be renewed while the process runs.
         context = tls and tls.context()
@@ -150,7 +150,7 @@ class RedisTransport:
         self._sock = sock
         self._set_timeout(timeout_s)
 
-    def disconnect(self) -> None:
+    def close(self) -> None:
         """Close the socket. Idempotent. Sends nothing to the server, so it is safe in a forked child."""
         sock, self._sock = self._sock, None
         if sock is not None:
@@ -214,7 +214,7 @@ class RedisTransport:
             return found
         return None
 
-    def read_reply(self, timeout_s: float) -> Any:
+    def receive(self, timeout_s: float) -> Any:
         """Return the next reply, or NOTHING after `timeout_s`. A timeout leaves the connection usable.
 
         Raises:
@@ -240,11 +240,11 @@ class RedisTransport:
             raise
 
     def read_buffered(self) -> Any:
-        """Return the next reply that has already been received, or NOTHING. Raises like `read_reply`.
+        """Return the next reply that has already been received, or NOTHING. Raises like `receive`.
 
         For callers that poll the descriptor afterwards, which reveals any data that arrived later.
         """
-        return self._buffered() if self._kernel_timeouts else self.read_reply(0.0)  # poll() cannot see TLS buffers
+        return self._buffered() if self._kernel_timeouts else self.receive(0.0)  # poll() cannot see TLS buffers
 
     def _buffered(self) -> Any:
         try:
@@ -321,7 +321,7 @@ class RedisTransport:
 
     def _fail(self, exc: BaseException, timeout_s: float, *, sent: bool) -> None:
         """Disconnect and raise the store exception for a socket failure. The caller re-raises any other exception."""
-        self.disconnect()
+        self.close()
         if isinstance(exc, StoreUnavailable):
             return
         if isinstance(exc, StoreRejected):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any
 
 from msgspec import Struct
@@ -48,9 +49,6 @@ _OPTION_NAMES = """
 """
 OPTIONS = frozenset(_OPTION_NAMES.split()) | OPTION_NAMES
 """All known transport options, Celery's and Celeriac's. A misspelling of one of them is an error."""
-
-_TRUE = frozenset({"1", "true", "yes", "on"})
-_FALSE = frozenset({"0", "false", "no", "off", ""})
 
 
 class RedisAddress(Struct, frozen=True, kw_only=True):
@@ -133,8 +131,8 @@ def merge_url_options(url: str, options: Mapping[str, Any]) -> dict[str, Any]:
 def _parse_option(name: str, text: str) -> Any:
     """Convert a query parameter to the type of its option, for options that are not strings."""
     if name in {"fanout_prefix", "fanout_patterns", "result_chord_ordered"}:
-        low = text.lower()
-        return True if low in _TRUE else False if low in _FALSE else text
+        with suppress(StoreMisconfigured):  # fanout_prefix may also be a template
+            return parse_flag(name, text)
     if name == "priority_steps":
         steps = text.split(",")
         return [int(step) for step in steps] if all(step.isdecimal() for step in steps) else text
