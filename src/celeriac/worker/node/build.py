@@ -98,7 +98,7 @@ def build_node(worker: WorkController, tasks: Mapping[str, Runnable], host: Node
         yield _assemble(worker, context, host, probes, stores, user_code)
 
 
-def _task_observers(
+def make_observers(
     worker: WorkController, context: NodeContext, emitter: EventEmitter | None, probes: ProbeServer | None
 ) -> Iterator[NodeObserver | None]:
     """Yield the observers of the node's tasks, with None for each that is switched off. Add a new observer here."""
@@ -164,7 +164,7 @@ def _assemble(
         commands.adopt_revoked(() if state_file is None else state_file.ids)
         commands.adopt_revoked(mingle(config, channel) if config.events.mingle else ())
     observers: list[NodeObserver] = []
-    for observer in filter(None, chain([components], _task_observers(worker, context, emitter, probes), [gossip])):
+    for observer in filter(None, chain([components], make_observers(worker, context, emitter, probes), [gossip])):
         stores.callback(observer.close)
         observers.append(observer)
     permits = PermitService(app.make_state_store, config.lease_s, context.clock, post)
@@ -188,8 +188,10 @@ def _assemble(
 def _make_consumer(context: NodeContext, refusals: RefusedOutcomes) -> BrokerConsumer:
     broker = context.broker
     committer = Committer(broker, context.backend, log_server_error, refusals)
-    kind: Callable[..., BrokerConsumer] = BrokerConsumer if isinstance(broker, SupportsWakeup) else BlockingConsumer
-    return kind(broker, committer, context.config.queues, context.pool.selector, context.clock, log_server_error)
+    arguments = committer, context.config.queues, context.pool.selector, context.clock, log_server_error
+    if isinstance(broker, SupportsWakeup):
+        return BrokerConsumer(broker, *arguments)
+    return BlockingConsumer(broker, *arguments)
 
 
 def _make_renewer(context: NodeContext, host: NodeHost) -> LeaseRenewer:

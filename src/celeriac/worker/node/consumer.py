@@ -49,6 +49,7 @@ from celeriac.model.ports import (
     SupportsFencing,
     SupportsRearm,
     SupportsRedeliveryGuard,
+    SupportsWakeup,
 )
 from celeriac.model.states import FAILURE, READY_STATES, SUCCESS
 from celeriac.runtime.backoff import Backoff
@@ -77,6 +78,14 @@ class ErrorReporter(Protocol):
 
     def __call__(self, action: str, text: str, **fields: Any) -> None:
         """Log `text` under the stable identifier `action`."""
+        ...
+
+
+class MessageSource(SupportsWakeup, Protocol):
+    """What a `BrokerConsumer` takes messages from: a broker with wakeups, or a stand-in that provides them."""
+
+    def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
+        """Claim messages as `Broker.take` does."""
         ...
 
 
@@ -336,7 +345,7 @@ class BrokerConsumer:
 
     def __init__(
         self,
-        broker: Any,
+        broker: MessageSource,
         committer: Committer,
         queues: tuple[str, ...],
         selector: selectors.BaseSelector,
@@ -427,8 +436,8 @@ class BrokerConsumer:
     def secured(self) -> Committed:
         """Record the start of all `pending_start_records`, and return which of them may run."""
         asked, self.pending_start_records = self.pending_start_records, []
-        broker: SupportsRedeliveryGuard = self._broker
-        stale = tuple(broker.record_start(asked))
+        assert self._securing is not None, "only such a broker asks for start records"
+        stale = tuple(self._securing.record_start(asked))
         return Committed(tuple(receipt for receipt in asked if receipt not in stale), stale)
 
     def drop_confirmable(self) -> None:

@@ -10,10 +10,10 @@ import signal
 from collections.abc import Mapping
 from contextlib import ExitStack
 from functools import partial
-from typing import Any
 
 from celeriac.logs.setup import setup_logs
 from celeriac.model.errors import ImproperlyConfigured, OperationalError, SchemaTooNew
+from celeriac.model.ports import Broker
 from celeriac.model.run import Runnable
 from celeriac.pools.pool import HostedPool, records_needed
 from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
@@ -77,7 +77,7 @@ def node_main(worker: WorkController, tasks: Mapping[str, Runnable], fd: int, pa
     return code if worker.hub.exit_code is None else worker.hub.exit_code
 
 
-def _make_pool(config: WorkerConfig, spawner: SupervisorSpawner, broker: Any) -> HostedPool:
+def _make_pool(config: WorkerConfig, spawner: SupervisorSpawner, broker: Broker) -> HostedPool:
     slot_table = _share_slot_table(broker, spawner, records_needed(config.policy.pools))
     return HostedPool(spawner, slot_table, selectors.DefaultSelector(), config.policy.pools)
 
@@ -88,7 +88,7 @@ def _end_worker(supervisor_pid: int) -> None:
         request_warm_stop(supervisor_pid)
 
 
-def _share_slot_table(broker: Any, spawner: SupervisorSpawner, records: int) -> SlotTable:
+def _share_slot_table(broker: Broker, spawner: SupervisorSpawner, records: int) -> SlotTable:
     size = _TABLE_UNIT_BYTES * -(-records * RECORD_BYTES // _TABLE_UNIT_BYTES)
     kept = slot_table_descriptor(broker, size)
     if kept is None:

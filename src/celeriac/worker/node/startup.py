@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Collection
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from celeriac.model.errors import BrokerRejected, LoginRefused, OperationalError, SchemaTooNew
 from celeriac.model.ports import (
@@ -54,7 +54,7 @@ def open_stores(broker: Broker, backend: Backend | None) -> None:
         backend.open()
 
 
-def slot_table_descriptor(broker: Any, size: int) -> tuple[int, int] | None:
+def slot_table_descriptor(broker: Broker, size: int) -> tuple[int, int] | None:
     """Register the node with the broker, and return the descriptor and offset of its slot table.
 
     Other nodes can read that table after this one dies. Return None if the broker does not provide one.
@@ -67,7 +67,7 @@ def slot_table_descriptor(broker: Any, size: int) -> tuple[int, int] | None:
     return fd, int(getattr(broker, "slot_table_offset", 0))
 
 
-def log_broker_notices(broker: Any, queues: Collection[str]) -> None:
+def log_broker_notices(broker: Broker, queues: Collection[str]) -> None:
     """Log the broker's notices about its server, and any queues that cannot be consumed.
 
     Raises:
@@ -84,7 +84,7 @@ def log_broker_notices(broker: Any, queues: Collection[str]) -> None:
                 log.warning("queue %s cannot be consumed: %s", queue, exc, extra={"action": "queue_unusable"})
 
 
-def revive_known(broker: Any, tasks: Collection[str]) -> None:
+def revive_known(broker: Broker, tasks: Collection[str]) -> None:
     """Requeue messages that were parked as unregistered and whose task is in `tasks`.
 
     Raises:

@@ -18,7 +18,7 @@ from celeriac.control.messages import MalformedMessage, Request, control_topic, 
 from celeriac.core.engine.events import LeaseLost, TasksCancelled
 from celeriac.model.errors import SchemaTooNew
 from celeriac.model.message import Receipt
-from celeriac.model.ports import Clock, Subscription, SupportsLiveness, SupportsRunTracking, SupportsSweep
+from celeriac.model.ports import Broker, Clock, Subscription, SupportsLiveness, SupportsRunTracking, SupportsSweep
 from celeriac.model.process_signals import signal_number
 from celeriac.runtime.backoff import Backoff
 from celeriac.runtime.throttle import LogOnce
@@ -87,7 +87,7 @@ class LeaseRenewer(threading.Thread):
 
     def __init__(
         self,
-        broker: Any,
+        broker: Broker,
         lease_s: float,
         held: Callable[[], Sequence[Receipt]],
         moved_at: Callable[[], float],
@@ -108,9 +108,9 @@ class LeaseRenewer(threading.Thread):
         self._clock = clock
         self._report = LogOnce(report)
         self._stopping = threading.Event()
-        self._is_node = isinstance(broker, SupportsLiveness)
-        self._is_swept = isinstance(broker, SupportsSweep)
-        self._reports_running = isinstance(broker, SupportsRunTracking)
+        self._liveness = broker if isinstance(broker, SupportsLiveness) else None
+        self._sweeping = broker if isinstance(broker, SupportsSweep) else None
+        self._tracking = broker if isinstance(broker, SupportsRunTracking) else None
         self._reported: tuple[int, ...] = ()
         self._sweep_at = self._unpark_at = 0.0
         self._unpark_backoff = Backoff(2 * _SWEEP_S, _UNPARK_MAX_S)
@@ -133,12 +133,12 @@ class LeaseRenewer(threading.Thread):
             now = self._clock.monotonic()
             if now >= renew_at:
                 renew_at = now + (beat_s if self._renew() else min(beat_s / 4, 0.5))
-            if self._reports_running:
-                self._report_running()
-            if self._is_swept and now >= self._sweep_at:
+            if self._tracking is not None:
+                self._report_running(self._tracking)
+            if self._sweeping is not None and now >= self._sweep_at:
                 self._sweep_at = now + _SWEEP_S
-                self._sweep(now)
-            pause_s = _REPORT_S if self._reports_running else _SWEEP_S
+                self._sweep(self._sweeping, now)
+            pause_s = _SWEEP_S if self._tracking is None else _REPORT_S
             self._stopping.wait(max(0.01, min(pause_s, renew_at - self._clock.monotonic())))
 
     def stop(self) -> None:
@@ -151,7 +151,7 @@ class LeaseRenewer(threading.Thread):
                 "node_stalled", "the node's main thread is stuck; ending the node so that its tasks are redelivered"
             )
             self._give_up()
-        if self._is_node and not self._broker.is_registered():
+        if self._liveness is not None and not self._liveness.is_registered():
             self._report(
                 "node_displaced",
                 "the file that marks this node as alive was removed or replaced; a new node takes over",
@@ -167,25 +167,25 @@ class LeaseRenewer(threading.Thread):
             self._mailbox.post(LeaseLost(tuple(lost)))
         return True
 
-    def _report_running(self) -> None:
+    def _report_running(self, broker: SupportsRunTracking) -> None:
         """Report the running jobs to the broker. If this node dies, only those are charged a crash."""
         running = tuple(sorted(self._running()))
         if running == self._reported:
             return
         try:
-            self._broker.report_running(running)
+            broker.report_running(running)
         except UNAVAILABLE_ERRORS as exc:
             self._report("running_not_told", f"could not report the running tasks to the broker, trying again: {exc}")
         else:
             self._reported = running
             self._report.clear("running_not_told")
 
-    def _sweep(self, now: float) -> None:
+    def _sweep(self, broker: SupportsSweep, now: float) -> None:
         try:
-            self._broker.sweep()
+            broker.sweep()
             if now >= self._unpark_at:
                 self._unpark()
-                if not self._is_node:
+                if self._liveness is None:
                     # A new worker checks at once. Older ones back off to spare a remote server.
                     self._unpark_at = now + self._unpark_backoff.next_delay()
         except SchemaTooNew as exc:
