@@ -7,10 +7,10 @@ import pytest
 from celeriac.adapters.amqp.declare import BindExchange, BindQueue, DeclareExchange, DeclareQueue, queue_declarations
 from celeriac.adapters.amqp.delays import (
     DELAY_S_MAX,
+    PREFIX,
     celery_bindings,
     delay_key,
     entry_exchange,
-    is_delayed,
     level_declarations,
     queue_bindings,
 )
@@ -94,7 +94,7 @@ def test_a_delay_is_said_by_celerys_key_at_the_level_where_celerys_message_first
 
 def test_what_comes_out_of_celerys_delays_is_known_as_delayed():
     info = load("amqp-delayed-delivered.amqp.json")["decoded"]["delivered"]["delivery_info"]
-    assert is_delayed(info["exchange"], info["routing_key"])
+    assert info["exchange"].startswith(PREFIX)
 
 
 def test_a_queue_is_bound_to_the_delays_by_any_delay_and_its_own_name():

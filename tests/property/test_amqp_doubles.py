@@ -12,12 +12,11 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
 
 from celeriac.adapters.amqp.dedupe import (
+    CopyId,
     Deduplicator,
-    first_copy,
     follow_copy,
-    is_copy,
     parse_copy_id,
-    revived_copy,
+    unclaimed_copy,
 )
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.base.state import StateStore
@@ -27,6 +26,15 @@ from celeriac.model.message import Message
 
 MESSAGE = Message("a", "t", "q", b'{"retries":0}', b"[]")
 _numbers = count()
+
+
+def first_copy() -> str:
+    """Return the copy id of an original with a root of its own."""
+    return CopyId(root=f"r{next(_numbers)}", nonce="0").text()
+
+
+def is_copy(text: str) -> bool:
+    return parse_copy_id(text).generation > 0
 
 
 class WeakBackend(MemoryBackend):
@@ -208,7 +216,7 @@ class DoublesMachine(RuleBasedStateMachine):
         """It was buried at its end, and is put back: whatever is recorded, it runs."""
         if not self.lying:
             self.ends -= 1
-            self.lying.append(Lying(revived_copy(self.last)))
+            self.lying.append(Lying(unclaimed_copy(self.last)))
 
     last = ""
 

@@ -11,6 +11,7 @@ from operator import itemgetter
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.url import AmqpAddress
 from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.codec.fields import encode_short_string
 from celeriac.adapters.amqp.delays import LEVELS
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
 from support.servers.rabbit import PATIENT, Rabbit, RabbitError, Vhost
@@ -65,6 +66,11 @@ def vhosts_of(server: Rabbit) -> Vhosts:
     return Vhosts(server)
 
 
+def _exchange_delete(channel: int, name: str) -> tuple[bytes, replies.Kind]:
+    """Return the request exchange.delete, which the adapter never sends, and the kind of its reply."""
+    return methods.method_frame(channel, 40, 20, b"\0\0" + encode_short_string("exchange", name) + b"\0"), (40, 21)
+
+
 def _cleared(vhost: Vhost) -> bool | None:
     """Forget its queues and exchanges; whether what delays messages is there still, and None if it is not as good as
     new."""
@@ -87,11 +93,7 @@ def _cleared(vhost: Vhost) -> bool | None:
                 for each in queues
                 if each["name"] not in delays
             ]
-            asks += [
-                (methods.exchange_delete(channel.number, name), replies.EXCHANGE_DELETE_OK)
-                for name in exchanges
-                if not name.startswith(_DELAYS)
-            ]
+            asks += [_exchange_delete(channel.number, name) for name in exchanges if not name.startswith(_DELAYS)]
             if asks:
                 channel.calls(asks)
     except (RabbitError, StoreUnavailable, StoreRejected, StoreMisconfigured):

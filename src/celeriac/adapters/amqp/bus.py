@@ -97,8 +97,6 @@ class BusOptions(Struct, frozen=True):
     event_prefix: str
     events: QueueArguments
     control: QueueArguments
-    node: str = ""
-    """The name of the listening node, if known. It becomes part of the control queue's name."""
 
     @staticmethod
     def of(options: Mapping[str, Any]) -> BusOptions:
@@ -113,7 +111,6 @@ class BusOptions(Struct, frozen=True):
             str(options.get("event_queue_prefix") or "celeryev"),
             QueueArguments(seconds("event_queue_expires", 60.0), seconds("event_queue_ttl", 5.0)),
             QueueArguments(seconds("control_queue_expires", 10.0), seconds("control_queue_ttl", 300.0)),
-            str(options.get("node_name") or ""),
         )
 
 
@@ -171,8 +168,8 @@ def _queue_name(
     """Return Celery's name for the queue ("" if random), and the prefix and suffix for a random name."""
     if is_for_events:
         return "", (f"{names.event_prefix}.", "")
-    owner = topic.partition("/")[2] if exchange.kind == "direct" else names.node if exchange.kind == "fanout" else ""
-    if owner:
+    if exchange.kind == "direct":
+        owner = topic.partition("/")[2]
         return f"{owner}.{exchange.name}", (f"{owner}.", f".{exchange.name}")
     return "", ("", f".{exchange.name}")
 

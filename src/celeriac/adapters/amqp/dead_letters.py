@@ -22,7 +22,7 @@ from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.codec.errors import ProtocolError
 from celeriac.adapters.amqp.codec.properties import decode_properties, encode_properties
 from celeriac.adapters.amqp.declare import REFUSED_S, DeclareQueue, Declarer
-from celeriac.adapters.amqp.dedupe import revived_copy
+from celeriac.adapters.amqp.dedupe import unclaimed_copy
 from celeriac.adapters.amqp.header_limit import CONTENT_HEAD
 from celeriac.adapters.amqp.messages.headers import DEATHS
 from celeriac.adapters.amqp.messages.marks import DeliveryMarks
@@ -135,7 +135,7 @@ def revived_message(letter: StoredDeadLetter) -> Outgoing:
         crashes=0,
         running=False,
         suspect=False,
-        copy=revived_copy(marks.copy),
+        copy=unclaimed_copy(marks.copy),
         follows=letter.death_info.parked and marks.follows,
     )
     return Outgoing("", letter.queue, copy_properties(letter.header, fresh), letter.body)

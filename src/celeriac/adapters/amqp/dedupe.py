@@ -84,11 +84,6 @@ def parse_copy_id(text: str) -> CopyId:
     return _FIRST if found is None else CopyId(found[1], int(found[2]), found[3], found[4])
 
 
-def is_copy(text: str) -> bool:
-    """Return whether the copy id belongs to a copy of an earlier delivery."""
-    return bool(text) and parse_copy_id(text).generation > 0
-
-
 def should_run(recorded: CopyClaim | None, copy: CopyId) -> bool:
     """Return whether `copy` should run, given the recorded claim. The module docstring lists the rules."""
     if recorded is None or (recorded.generation, recorded.nonce) == (copy.generation, copy.nonce):
@@ -97,11 +92,6 @@ def should_run(recorded: CopyClaim | None, copy: CopyId) -> bool:
         return False
     # If the recorded claim is on the original, a different token means that another consumer took it over.
     return not copy.base or copy.base == recorded.token or recorded.generation < copy.generation - 1
-
-
-def first_copy() -> str:
-    """Return the copy id for a newly sent message."""
-    return CopyId(root=_nonce(), nonce="0").text()
 
 
 def follow_copy(ordinal: int, lineage: str = "") -> str:
@@ -121,14 +111,8 @@ def follow_copies(lineage: str, messages: Sequence[Message]) -> list[str]:
 
 
 def unclaimed_copy(text: str) -> str:
-    """Return the id for a copy made without a claim. If a crash leaves both messages, both run."""
+    """Return the id for a copy made without a claim, such as a revived one. If a crash leaves both, both run."""
     return _next_copy_id(parse_copy_id(text), "")
-
-
-def revived_copy(text: str) -> str:
-    """Return the copy id for a revived dead letter, which runs regardless of the recorded claim."""
-    dead = parse_copy_id(text)
-    return dead._replace(generation=dead.generation + 1, nonce=_nonce(), base="").text()
 
 
 class _RunHeaders(Struct):

@@ -46,11 +46,6 @@ def entry_exchange(delay_s: float) -> str:
     return _level(min(max(int(delay_s), 1), DELAY_S_MAX).bit_length() - 1)
 
 
-def is_delayed(exchange: str, routing_key: str) -> bool:
-    """Return whether a delivery came through the delay queues."""
-    return exchange == DELIVERY or (exchange != "" and routing_key[1:2] == "." and _has_delay_bits(routing_key))
-
-
 def level_declarations(kind: str) -> list[Declaration]:
     """Return the declarations of all levels, with queues of type `kind`."""
     declarations: list[Declaration] = []
@@ -109,11 +104,6 @@ def _key_suffix(queue: str) -> str:
     if len(queue.encode()) + _PREFIX_BYTES <= NAME_BYTES_MAX and not {"*", "#"} & set(queue.split(".")):
         return queue
     return "celeriac-" + hashlib.sha256(queue.encode()).hexdigest()[:40]
-
-
-def _has_delay_bits(routing_key: str) -> bool:
-    words = routing_key.split(".", LEVELS)
-    return len(words) == LEVELS + 1 and {"0", "1"}.issuperset(words[:LEVELS])
 
 
 _KEPT_MAX = 100

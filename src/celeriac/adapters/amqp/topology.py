@@ -26,8 +26,6 @@ from celeriac.model.errors import CeleriacWarning
 from celeriac.model.message import Message
 from celeriac.runtime.fork import after_fork_each
 
-__all__ = ["DelaysRefused", "KnownQueue", "Route", "Topology"]
-
 log = logging.getLogger("celeriac.amqp")
 
 _NO_DELAYS = (

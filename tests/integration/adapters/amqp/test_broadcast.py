@@ -150,17 +150,18 @@ def test_exchanges_that_exist_with_other_properties_are_used_as_they_are(
         other.close()
 
 
-def test_a_node_has_the_queue_of_its_name_unless_a_dead_one_still_has_it(
+def test_a_requester_has_the_queue_of_its_name_unless_a_dead_one_still_has_it(
     rabbit_vhost: Vhost, eventually: Eventually
 ) -> None:
-    first = made(rabbit_vhost.url(), node_name="w@h")
-    second = made(rabbit_vhost.url(), node_name="w@h")
-    ears = [broker.subscribe(["celery.pidbox"]) for broker in (first, second)]
+    first = made(rabbit_vhost.url())
+    second = made(rabbit_vhost.url())
+    topic = "reply.celery.pidbox/1a"
+    ears = [broker.subscribe([topic]) for broker in (first, second)]
     names = rabbit_vhost.names()
-    assert "w@h.celery.pidbox" in names
+    assert "1a.reply.celery.pidbox" in names
     assert len(names) == 2
-    first.publish_topic("celery.pidbox", b"1")
-    assert [heard(ear) for ear in ears] == [[("celery.pidbox", b"1")]] * 2
+    first.publish_topic(topic, b"1")
+    assert [heard(ear) for ear in ears] == [[(topic, b"1")]] * 2
     first.close()
     second.close()
     eventually(lambda: not rabbit_vhost.names(), what="their queues are gone")

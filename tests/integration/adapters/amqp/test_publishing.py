@@ -154,38 +154,6 @@ def test_threads_share_the_connection_and_each_waits_for_its_own(
     assert [bodies(rabbit_vhost, each) for each in names] == [[b"%d" % n for n in range(40)]] * len(names)
 
 
-def test_letters_are_written_and_nobody_waits(
-    publisher: AmqpPublisher, rabbit_vhost: Vhost, eventually: Callable[..., None], count: Counter
-) -> None:
-    rabbit_vhost.declare("q")
-    letter = Outgoing("", "q", TRANSIENT, b"hello", mandatory=False)
-    nowhere = Outgoing("", "nowhere", TRANSIENT, b"hello", mandatory=False)
-
-    publisher.publish_unconfirmed([letter, nowhere, letter])
-
-    eventually(lambda: count("q") == 2)
-
-
-def test_letters_to_an_exchange_that_is_not_there_harm_no_message(
-    publisher: AmqpPublisher, rabbit_vhost: Vhost, eventually: Callable[..., None], count: Counter
-) -> None:
-    rabbit_vhost.declare("q")
-    letter = Outgoing("", "q", TRANSIENT, b"hello", mandatory=False)
-    publisher.publish_unconfirmed([Outgoing("no-exchange", "k", TRANSIENT, b"", mandatory=False)])
-
-    publisher.publish([to("q", b"task")])
-
-    def is_over() -> bool:
-        publisher.connection.poll_events()
-        return publisher._unconfirmed_channel is not None and not publisher._unconfirmed_channel.is_open
-
-    eventually(is_over, what="the server has closed the channel of letters")
-    publisher.publish_unconfirmed([letter])
-
-    eventually(lambda: count("q") == 2)
-    assert publisher.connection.epoch == 1
-
-
 # ---------------------------------------------------------------- what is not
 
 
@@ -484,11 +452,9 @@ def test_an_alarm_stops_publishing_and_nothing_else_and_is_named(
             publisher.publish([to("q", b"in doubt")])
         with pytest.raises(StoreUnavailable, match=r"blocks publishing.*low on memory") as second:
             publisher.publish([to("q", b"not sent")])
-        with pytest.raises(StoreUnavailable, match="blocks publishing") as third:
-            publisher.publish_unconfirmed([to("q", b"not sent")])
 
-        assert (first.value.maybe_sent, second.value.maybe_sent, third.value.maybe_sent) == (True, False, False)
-        assert (first.value.maybe_done, second.value.maybe_done, third.value.maybe_done) == (True, False, False)
+        assert (first.value.maybe_sent, second.value.maybe_sent) == (True, False)
+        assert (first.value.maybe_done, second.value.maybe_done) == (True, False)
         assert publisher.connection.is_blocked
         assert not work.is_blocked
         channel.call(methods.queue_declare_passive(channel.number, "q"), replies.QUEUE_DECLARE_OK)

@@ -58,7 +58,7 @@ def backend(rabbit_url: str) -> Iterator[RpcBackend]:
 @pytest.fixture
 def writer(rabbit_vhost: Vhost) -> Iterator[RpcBackend]:
     """Another process, as far as the server can tell: on connections, and with a queue, of its own."""
-    backend = made(rpc(rabbit_vhost.url(client_name="writer")))
+    backend = made(rpc(rabbit_vhost.url(heartbeat="11")))
     yield backend
     backend.close()
 

@@ -15,9 +15,10 @@ from celeriac import Binding, Broadcast, Exchange, Queue
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Outgoing
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.url import AmqpAddress
-from celeriac.adapters.amqp.delays import DELAY_S_MAX, delay_key, is_delayed
+from celeriac.adapters.amqp.declare import KnownQueue
+from celeriac.adapters.amqp.delays import DELAY_S_MAX, DELIVERY, delay_key
 from celeriac.adapters.amqp.messages.tasks import encode_message
-from celeriac.adapters.amqp.topology import KnownQueue, Route, Topology
+from celeriac.adapters.amqp.topology import Route, Topology
 from celeriac.exceptions import BrokerMisconfigured, BrokerRejected, CeleriacWarning
 from celeriac.model.entities import Entities
 from celeriac.model.message import Message
@@ -363,7 +364,7 @@ def test_what_comes_out_of_the_delays_says_so_and_reads_as_it_was_sent(
     while not got and time.monotonic() < deadline:
         time.sleep(0.02)
         got = rabbit_vhost.take("orders")
-    assert is_delayed(got[0].exchange, got[0].routing_key)
+    assert (got[0].exchange, got[0].routing_key) == (DELIVERY, delay_key("orders", 1))
     assert got[0].body == sent.body
     assert got[0].properties["headers"]["x-death"][0]["queue"] == "celery_delayed_0"
 

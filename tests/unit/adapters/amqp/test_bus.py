@@ -85,9 +85,7 @@ def test_what_comes_to_all_nodes_has_their_topic_whatever_its_key() -> None:
 
 
 def test_queues_have_the_names_and_lifetimes_that_celery_gives_them() -> None:
-    named = BusOptions.of({"node_name": "w1@host"})
-    assert SubscriptionPlan(["celery.pidbox"], named).queue("x", False) == "w1@host.celery.pidbox"
-    assert SubscriptionPlan(["celery.pidbox"], named).queue("x", True) == "w1@host.x.celery.pidbox"
+    assert SubscriptionPlan(["reply.celery.pidbox/1a"], NAMES).queue("x", True) == "1a.x.reply.celery.pidbox"
     assert SubscriptionPlan(["celery.pidbox"], NAMES).queue("x", False) == "x.celery.pidbox"
     assert SubscriptionPlan(["reply.celery.pidbox/1a"], NAMES).queue("x", False) == "1a.reply.celery.pidbox"
     assert SubscriptionPlan(["celeryev/*"], NAMES).queue("x", False) == "celeryev.x"

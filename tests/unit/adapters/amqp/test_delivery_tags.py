@@ -29,7 +29,7 @@ def test_what_is_done_beyond_one_that_is_not_is_acknowledged_alone():
     line = DeliveryTags()
     assert line.done([2, 3]) == (0, [2, 3])
     assert line.done([1]) == (1, [])
-    assert line.low == 4
+    assert line._low == 4
     assert line.done([5, 4]) == (5, [])
 
 
@@ -37,7 +37,7 @@ def test_what_was_given_back_is_not_acknowledged():
     line = DeliveryTags()
     assert line.done([1, 3]) == (1, [3])
     assert line.done([2]) == (2, [])
-    assert line.low == 4
+    assert line._low == 4
 
 
 @given(st.data(), st.integers(1, 40))

@@ -20,7 +20,6 @@ from celeriac.adapters.amqp.codec.replies import (
     Blocked,
     CancelledByServer,
     Close,
-    ConnectionSecure,
     ConnectionStart,
     ConnectionTune,
     CountOk,
@@ -220,7 +219,6 @@ def test_what_a_server_says_is_a_value():
     count = (3).to_bytes(4, "big")
     long = (5).to_bytes(4, "big") + b"PLAIN"
     assert said(10, 10, b"\x00\x09" + bytes(4) + long + long) == ConnectionStart((0, 9), {}, ("PLAIN",), ("PLAIN",))
-    assert said(10, 20, long) == ConnectionSecure(b"PLAIN")
     assert said(10, 30, b"\x07\xff\x00\x02\x00\x00\x00\x3c") == ConnectionTune(2047, 131072, 60)
     assert said(10, 50, b"\x01\x40\x02no\x00\x00\x00\x00") == Close(320, "no", 0, 0)
     assert said(10, 60, b"\x06memory") == Blocked("memory")
@@ -238,7 +236,6 @@ def test_what_a_server_says_is_a_value():
     [
         ((10, 30), b"\x00"),
         ((50, 11), b"\x05q"),
-        ((10, 20), b"\xff\xff\xff\xff"),
         ((10, 10), b"\x00\x09" + b"\x00\x00\x00\x09" + b"\x01aS"),
         ((20, 40), b""),
         ((60, 21), b""),

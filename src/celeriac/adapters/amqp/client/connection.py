@@ -86,7 +86,7 @@ class AmqpConnection:
 
     def __init__(self, address: AmqpAddress, name: str) -> None:
         self.address = address
-        self.name = address.client_name or name
+        self.name = name
         self.epoch = 0
         """Incremented on each connect, so that state cached for an earlier connection can be discarded."""
         self.server: Mapping[str, Any] = {}

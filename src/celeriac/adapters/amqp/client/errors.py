@@ -6,7 +6,6 @@ from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, Sto
 
 AmqpError = StoreUnavailable | StoreRejected | StoreMisconfigured
 
-NO_ROUTE = 312
 CONNECTION_FORCED = 320
 ACCESS_REFUSED = 403
 NOT_FOUND = 404

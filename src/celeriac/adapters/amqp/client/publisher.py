@@ -30,7 +30,6 @@ _WINDOW = 1024
 _WRITE_BYTES = 1 << 17
 # A connection used this recently is assumed to be alive, which saves a system call.
 _RECENT_USE_S = 0.02
-_UNCONFIRMED_TIMEOUT_S = 1.0
 _DRAIN_S = 0.25
 
 
@@ -96,7 +95,6 @@ class AmqpPublisher:
         self._lock = threading.RLock()
         """Guards the attributes below and the counters of batches. Held only briefly."""
         self._channel: AmqpChannel | None = None
-        self._unconfirmed_channel: AmqpChannel | None = None
         self._next_tag = 1
         self._returned_tag = 0
         """The sequence number of the last returned message. Returns arrive in order."""
@@ -149,21 +147,6 @@ class AmqpPublisher:
             raise _nacked_error(self.connection.peer, batch)
         if batch.returned:
             raise _unroutable_error(self.connection.peer, batch)
-
-    @shielded
-    def publish_unconfirmed(self, items: Sequence[Outgoing], timeout_s: float | None = None) -> None:
-        """Publish without confirms, for events and replies that may be lost. Never waits for an alarm to end.
-
-        Raises StoreUnavailable.
-        """
-        connection = self.connection
-        if connection.is_blocked:
-            raise self._blocked_error(0.0, False)
-        channel = self._unconfirmed_channel
-        if channel is None or not channel.is_open:
-            channel = self._unconfirmed_channel = connection.open_channel(_ignore_event)
-        number, frame_max = channel.number, connection.frame_max
-        channel.send(b"".join([_frames(number, one, frame_max) for one in items]), timeout_s or _UNCONFIRMED_TIMEOUT_S)
 
     def close(self) -> None:
         """Close the connection; the next use reopens it. Idempotent."""
@@ -359,10 +342,9 @@ class AmqpPublisher:
         )
 
     def _blocked_error(self, bound_s: float, began: bool) -> StoreUnavailable:
-        waited = f" for {bound_s:.3g} s" if bound_s else ""
         return connection_error(
-            f"{self.connection.peer} blocks publishing{waited} because of a resource alarm ({self.connection.blocked_by}); "
-            "check its memory and disk space",
+            f"{self.connection.peer} blocks publishing for {bound_s:.3g} s because of a resource alarm "
+            f"({self.connection.blocked_by}); check its memory and disk space",
             maybe_done=began,
         )
 

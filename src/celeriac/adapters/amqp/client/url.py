@@ -40,7 +40,7 @@ _OPTION_NAMES = """
     heartbeat login_method confirm_publish client_properties connect_timeout read_timeout write_timeout socket_settings
     max_retries interval_start interval_step interval_max errback confirm_timeout failover_strategy
     channel_max frame_max virtual_host hostname host port username userid password insist
-    queue_max_priority client_name global_keyprefix
+    queue_max_priority global_keyprefix
     lease_s connect_timeout_s timeout_s durability result_expires_s dead_expires_s result_backend heartbeat_s
     amqp_relay_s amqp_relay_running_s amqp_hold_ttl_s state entities result_persistent result_exchange result_exchange_type
     control_queue_ttl control_queue_expires control_queue_durable control_queue_exclusive
@@ -78,7 +78,6 @@ class AmqpAddress(Struct, frozen=True, kw_only=True):
     login_method: str = ""
     """One of `MECHANISMS`. Empty means PLAIN, falling back to AMQPLAIN."""
     failover: str | FailoverStrategy = "round-robin"
-    client_name: str = ""
     heartbeat_s: float = DEFAULT_HEARTBEAT_S
     """The requested heartbeat interval; 0 disables heartbeats."""
     connect_timeout_s: float = DEFAULT_CONNECT_TIMEOUT_S
@@ -92,7 +91,25 @@ class AmqpAddress(Struct, frozen=True, kw_only=True):
         Raises:
             StoreMisconfigured: A URL or an option is invalid.
         """
-        return _parse(url, options)
+        urls = _split_urls(url)
+        merged_options = _merge_options(urls, options)
+        reject_misspelled_options(merged_options, OPTIONS, "AMQP")
+        tls = parse_tls_options(";".join(each.text for each in urls), options, wanted=urls[0].scheme in _TLS_SCHEMES)
+        return AmqpAddress(
+            endpoints=tuple(_parse_endpoint(each, merged_options, tls is not None) for each in urls),
+            vhost=_parse_vhost(urls, merged_options),
+            tls=tls,
+            login_method=_parse_login_method(merged_options.get("login_method")),
+            failover=_parse_failover(merged_options.get("failover_strategy")),
+            heartbeat_s=_parse_heartbeat(merged_options),
+            connect_timeout_s=parse_seconds_option(
+                merged_options, ("connect_timeout", "connect_timeout_s"), DEFAULT_CONNECT_TIMEOUT_S
+            ),
+            # Unless set separately, the reply timeout follows connect_timeout_s.
+            timeout_s=parse_seconds_option(
+                merged_options, ("timeout_s", "confirm_timeout", "connect_timeout_s"), DEFAULT_TIMEOUT_S
+            ),
+        )
 
     @staticmethod
     def merged_options(url: str | Sequence[str], options: Mapping[str, Any]) -> dict[str, Any]:
@@ -121,29 +138,6 @@ class AmqpAddress(Struct, frozen=True, kw_only=True):
 
     def __repr__(self) -> str:
         return f"<AmqpAddress {self.store_id}{' with TLS' if self.tls else ''}>"
-
-
-def _parse(url: str | Sequence[str], options: Mapping[str, Any]) -> AmqpAddress:
-    urls = _split_urls(url)
-    merged_options = _merge_options(urls, options)
-    reject_misspelled_options(merged_options, OPTIONS, "AMQP")
-    tls = parse_tls_options(";".join(each.text for each in urls), options, wanted=urls[0].scheme in _TLS_SCHEMES)
-    return AmqpAddress(
-        endpoints=tuple(_parse_endpoint(each, merged_options, tls is not None) for each in urls),
-        vhost=_parse_vhost(urls, merged_options),
-        tls=tls,
-        login_method=_parse_login_method(merged_options.get("login_method")),
-        failover=_parse_failover(merged_options.get("failover_strategy")),
-        client_name=str(merged_options.get("client_name") or ""),
-        heartbeat_s=_parse_heartbeat(merged_options),
-        connect_timeout_s=parse_seconds_option(
-            merged_options, ("connect_timeout", "connect_timeout_s"), DEFAULT_CONNECT_TIMEOUT_S
-        ),
-        # Unless set separately, the reply timeout follows connect_timeout_s.
-        timeout_s=parse_seconds_option(
-            merged_options, ("timeout_s", "confirm_timeout", "connect_timeout_s"), DEFAULT_TIMEOUT_S
-        ),
-    )
 
 
 def _merge_options(urls: Sequence[Url], options: Mapping[str, Any]) -> dict[str, Any]:

@@ -71,11 +71,6 @@ def connection_start_ok(properties: Mapping[str, Any], mechanism: str, response:
     return method_frame(0, 10, 11, args)
 
 
-def connection_secure_ok(response: bytes) -> bytes:
-    """Encode connection.secure-ok: the next response of a multi-step authentication."""
-    return method_frame(0, 10, 21, _long(response))
-
-
 def connection_tune_ok(channel_max: int, frame_max: int, heartbeat_s: int) -> bytes:
     """Encode connection.tune-ok. A server rejects a `channel_max` of 0 or one above its own offer."""
     return method_frame(0, 10, 31, _tune(channel_max, frame_max, heartbeat_s))
@@ -143,13 +138,6 @@ def exchange_declare(
     return method_frame(channel, 40, 10, _TICKET + names + bits + _table(arguments))
 
 
-def exchange_inspect(channel: int, name: str) -> bytes:
-    """Encode a passive exchange.declare. If the exchange does not exist, the server closes the channel (404)."""
-    return method_frame(
-        channel, 40, 10, _TICKET + encode_short_string("exchange", name) + b"\x00" + _bits(True) + _NO_TABLE
-    )
-
-
 def exchange_bind(
     channel: int,
     destination: str,
@@ -163,20 +151,6 @@ def exchange_bind(
     names = encode_short_string("exchange", destination) + encode_short_string("exchange", source)
     key = encode_short_string("routing_key", routing_key)
     return method_frame(channel, 40, 30, _TICKET + names + key + _bits(nowait) + _table(arguments))
-
-
-def exchange_unbind(
-    channel: int, destination: str, source: str, routing_key: str, *, arguments: Mapping[str, Any] | None = None
-) -> bytes:
-    """Encode exchange.unbind, which undoes `exchange_bind`."""
-    names = encode_short_string("exchange", destination) + encode_short_string("exchange", source)
-    key = encode_short_string("routing_key", routing_key)
-    return method_frame(channel, 40, 40, _TICKET + names + key + b"\x00" + _table(arguments))
-
-
-def exchange_delete(channel: int, name: str, *, if_unused: bool = False, nowait: bool = False) -> bytes:
-    """Encode exchange.delete, which also deletes the bindings. A missing exchange is not an error."""
-    return method_frame(channel, 40, 20, _TICKET + encode_short_string("exchange", name) + _bits(if_unused, nowait))
 
 
 # -------------------------------------------------------------------------------------------------------- queues
@@ -224,18 +198,6 @@ def queue_bind(
     return method_frame(channel, 50, 20, _TICKET + names + _bits(nowait) + _table(arguments))
 
 
-def queue_unbind(
-    channel: int, queue: str, exchange: str, routing_key: str, *, arguments: Mapping[str, Any] | None = None
-) -> bytes:
-    """Encode queue.unbind, which undoes `queue_bind`."""
-    names = (
-        encode_short_string("queue", queue)
-        + encode_short_string("exchange", exchange)
-        + encode_short_string("routing_key", routing_key)
-    )
-    return method_frame(channel, 50, 50, _TICKET + names + _table(arguments))
-
-
 def queue_purge(channel: int, name: str, *, nowait: bool = False) -> bytes:
     """Encode queue.purge, which deletes the ready messages of a queue."""
     return method_frame(channel, 50, 30, _TICKET + encode_short_string("queue", name) + _bits(nowait))
@@ -278,11 +240,6 @@ def basic_cancel(channel: int, tag: str, *, nowait: bool = False) -> bytes:
     return method_frame(channel, 60, 30, encode_short_string("consumer tag", tag) + _bits(nowait))
 
 
-def basic_cancel_ok(channel: int, tag: str) -> bytes:
-    """Encode the reply to a server's basic.cancel that asks for one."""
-    return method_frame(channel, 60, 31, encode_short_string("consumer tag", tag))
-
-
 def basic_get(channel: int, queue: str, *, no_ack: bool = False) -> bytes:
     """Encode basic.get, which fetches one message if there is one."""
     return method_frame(channel, 60, 70, _TICKET + encode_short_string("queue", queue) + _bits(no_ack))
@@ -299,8 +256,3 @@ def basic_nack(channel: int, tag: int, multiple: bool = False, requeue: bool = T
     Without `requeue`, the messages go to the dead-letter exchange, or are discarded if there is none.
     """
     return _ack(1, channel, 13, 60, 120, tag, multiple + 2 * requeue, 0xCE)
-
-
-def basic_reject(channel: int, tag: int, requeue: bool = True) -> bytes:
-    """Encode basic.reject for this delivery."""
-    return _ack(1, channel, 13, 60, 90, tag, requeue, 0xCE)

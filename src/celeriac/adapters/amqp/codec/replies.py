@@ -14,7 +14,6 @@ Kind = tuple[int, int]
 """The (class id, method id) pair that identifies a method."""
 
 CONNECTION_START: Kind = (10, 10)
-CONNECTION_SECURE: Kind = (10, 20)
 CONNECTION_TUNE: Kind = (10, 30)
 CONNECTION_OPEN_OK: Kind = (10, 41)
 CONNECTION_CLOSE: Kind = (10, 50)
@@ -26,14 +25,11 @@ CHANNEL_FLOW: Kind = (20, 20)
 CHANNEL_CLOSE: Kind = (20, 40)
 CHANNEL_CLOSE_OK: Kind = (20, 41)
 EXCHANGE_DECLARE_OK: Kind = (40, 11)
-EXCHANGE_DELETE_OK: Kind = (40, 21)
 EXCHANGE_BIND_OK: Kind = (40, 31)
-EXCHANGE_UNBIND_OK: Kind = (40, 51)
 QUEUE_DECLARE_OK: Kind = (50, 11)
 QUEUE_BIND_OK: Kind = (50, 21)
 QUEUE_PURGE_OK: Kind = (50, 31)
 QUEUE_DELETE_OK: Kind = (50, 41)
-QUEUE_UNBIND_OK: Kind = (50, 51)
 BASIC_QOS_OK: Kind = (60, 11)
 BASIC_CONSUME_OK: Kind = (60, 21)
 BASIC_CANCEL: Kind = (60, 30)
@@ -51,12 +47,6 @@ class ConnectionStart(NamedTuple):
     mechanisms: tuple[str, ...]
     """The supported authentication mechanisms."""
     locales: tuple[str, ...]
-
-
-class ConnectionSecure(NamedTuple):
-    """connection.secure: a further authentication challenge."""
-
-    challenge: bytes
 
 
 class ConnectionTune(NamedTuple):
@@ -141,7 +131,6 @@ class EmptyReply(NamedTuple):
 
 Reply = Union[
     ConnectionStart,
-    ConnectionSecure,
     ConnectionTune,
     Close,
     Blocked,
@@ -221,7 +210,6 @@ def _cancelled(read: _Reader) -> CancelledByServer:
 
 _READERS: Mapping[Kind, Callable[[_Reader], Reply]] = {
     CONNECTION_START: _start,
-    CONNECTION_SECURE: lambda read: ConnectionSecure(read.long()),
     CONNECTION_TUNE: lambda read: ConnectionTune(*read.fixed(_TUNE)),
     CONNECTION_CLOSE: _close,
     CONNECTION_BLOCKED: lambda read: Blocked(read.short()),

@@ -39,11 +39,10 @@ class MaintenanceThread(threading.Thread):
 
     Args:
         run_round: Does the due work and returns the maximum number of seconds until its next call.
-        name: The thread's name.
     """
 
-    def __init__(self, run_round: Callable[[], float], name: str = "amqp-maintenance") -> None:
-        super().__init__(name=name, daemon=True)
+    def __init__(self, run_round: Callable[[], float]) -> None:
+        super().__init__(name="amqp-maintenance", daemon=True)
         self._run_round = run_round
         self._called = threading.Event()
         self._stopping = False

@@ -152,13 +152,12 @@ class HoldRelay:
         declared = replies.read_method(reply)  # type: ignore[arg-type]
         return isinstance(declared, replies.DeclareOk) and declared.consumers > 0
 
-    def recheck_owners(self) -> bool:
-        """Queue another check of the owners that are still missing, and return whether there are any."""
+    def recheck_owners(self) -> None:
+        """Queue another check of the owners that are still missing."""
         missing, self.missing = self.missing, []
         if missing:
             with self._table.lock:
                 self._dispatcher.pending_work.extend((Disposition.ISOLATE, held) for held in missing)
-        return bool(missing)
 
     # ---------------------------------------------------------------- relays
 

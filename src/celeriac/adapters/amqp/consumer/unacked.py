@@ -64,11 +64,6 @@ class DeliveryTags:
         self._low = low
         return top, alone
 
-    @property
-    def low(self) -> int:
-        """The lowest unsettled tag."""
-        return self._low
-
 
 _DONE_MAX = 10_000
 """How many settlements are remembered in case their acknowledgements are lost with the connection."""
@@ -290,11 +285,6 @@ class UnackedDelivery(Struct, gc=False, eq=False):
         return replace(self.message, queue=self.consumer.feed.task_queue), self.marks.copy
 
     @property
-    def receipt(self) -> Receipt:
-        """The receipt that identifies this delivery."""
-        return Receipt(self.key, self.attempt)
-
-    @property
     def sort_key(self) -> tuple[bool, bool, bool, int]:
         """The order of delivery: crashed, then from a front queue, then suspects, then the rest; each in arrival order."""
         return not self.crashes, not self.is_fetched, not self.is_suspect, self.key
@@ -371,8 +361,8 @@ class UnackedTable:
             self.orphans.discard(held.copy)
             self.copies[held.copy] = held.key
 
-    def end(self, inbound: InboundChannel) -> int:
-        """Remove all deliveries of a closed channel and return their number."""
+    def end(self, inbound: InboundChannel) -> None:
+        """Remove all deliveries of a closed channel."""
         inbound.is_closed = True
         gone = [held for held in self.held.values() if held.inbound is inbound]
         for held in gone:
@@ -391,7 +381,6 @@ class UnackedTable:
         inbound.consumers.clear()
         inbound.incoming.clear()
         self._expect_redeliveries(gone)
-        return len(gone)
 
     def _expect_redeliveries(self, gone: Sequence[UnackedDelivery]) -> None:
         """Expect redeliveries of recently settled messages, whose acknowledgements may have been lost."""
