@@ -10,10 +10,11 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, NamedTuple, Protocol
+from contextlib import closing
+from typing import NamedTuple, Protocol
 
 from celeriac.adapters.amqp.browse import QueueBrowser
-from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEvent
+from celeriac.adapters.amqp.client.channel import parse_reply
 from celeriac.adapters.amqp.client.errors import NOT_FOUND, ChannelRefused
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
@@ -164,18 +165,16 @@ class AmqpAdmin:
     def purge(self, queue: str) -> int:
         """Delete the ready messages of a queue and return their number."""
         self._broker.sync_acks()
-        channel = self._broker.consume_connection.open_channel(_ignore_event)
-        try:
-            ask = methods.queue_purge(channel.number, self._server_name(queue))
-            purged = replies.read_method(_call_purge(channel, ask))
-        except ChannelRefused as refused:
-            if refused.code != NOT_FOUND:
-                raise
-            return 0
-        finally:
-            channel.close()
-        assert isinstance(purged, replies.CountOk)
-        return purged.messages
+        with closing(self._broker.consume_connection.open_channel()) as channel:
+            try:
+                reply = channel.call(
+                    methods.queue_purge(channel.number, self._server_name(queue)), replies.QUEUE_PURGE_OK
+                )
+            except ChannelRefused as refused:
+                if refused.code != NOT_FOUND:
+                    raise
+                return 0
+        return parse_reply(reply, replies.CountOk).messages
 
     def revive(self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = ()) -> int:
         """Return dead letters to their queues with their crash counts reset, and return their number."""
@@ -311,11 +310,3 @@ def _make_matcher(ids: frozenset[str], tasks: frozenset[str] = frozenset()) -> C
         return message.id in ids or message.task in tasks
 
     return is_wanted
-
-
-def _call_purge(channel: AmqpChannel, ask: bytes) -> Any:
-    return channel.call(ask, replies.QUEUE_PURGE_OK)
-
-
-def _ignore_event(_: ChannelEvent) -> None:
-    """Ignore channel events; errors reach the caller through its own call."""

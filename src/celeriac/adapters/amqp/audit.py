@@ -11,14 +11,16 @@ import re
 import threading
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import closing, suppress
 from typing import Any
 
-from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEnded, ChannelEvent
+from celeriac.adapters.amqp.client.channel import ChannelEnded, ChannelEvent
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.url import AmqpAddress
 from celeriac.adapters.amqp.codec import methods, replies
-from celeriac.adapters.amqp.codec.frames import Deliver, Method
+from celeriac.adapters.amqp.codec.frames import Deliver
 from celeriac.adapters.amqp.consumer.dispatch import front_queue_name
+from celeriac.adapters.amqp.dead_letters import dead_queue
 from celeriac.adapters.amqp.rpc.replies import decode_reply
 from celeriac.adapters.base.audit import ClaimEntry, RecordEntry
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreRejected
@@ -50,7 +52,6 @@ class AmqpAuditLog:
         self._mark = mark
         self._left = tasks
         self._connection = SharedAmqpConnection(AmqpAddress.parse(url, dict(options or {})), "celeriac-book", 0.0)
-        self._channel: AmqpChannel | None = None
         self._thread: threading.Thread | None = None
         self._stopping = threading.Event()
         self._records: list[RecordEntry] = []
@@ -59,7 +60,7 @@ class AmqpAuditLog:
 
     def open(self) -> None:
         """Start recording. Raises a store error."""
-        self._channel = channel = self._connection.open_channel(self._on_event)
+        channel = self._connection.open_channel(self._on_event)
         declared = methods.queue_declare(channel.number, self.reply_to, arguments={"x-expires": _EXPIRES_MS})
         consumed = methods.basic_consume(channel.number, self.reply_to, "book", no_ack=True)
         channel.calls([(declared, replies.QUEUE_DECLARE_OK), (consumed, replies.BASIC_CONSUME_OK)])
@@ -88,14 +89,10 @@ class AmqpAuditLog:
 
     def erase(self, queue: str) -> None:
         """Delete this log's tasks, in any state, and their queues. Hold queues of dead nodes expire after 30 minutes."""
-        for name in (queue, f"{queue}.dead", front_queue_name(queue), self.reply_to):
+        for name in (queue, dead_queue(queue), front_queue_name(queue), self.reply_to):
             # Use one channel per queue, because a missing queue closes the channel.
-            channel = self._connection.open_channel(lambda _event: None)
-            try:
+            with closing(self._connection.open_channel()) as channel, suppress(StoreRejected):
                 channel.call(methods.queue_delete(channel.number, name), replies.QUEUE_DELETE_OK)
-            except StoreRejected:
-                continue
-            channel.close()
 
     def close(self) -> None:
         """Stop recording. Idempotent."""
@@ -115,17 +112,14 @@ class AmqpAuditLog:
 
     def _count_ready(self) -> int:
         try:
-            channel = self._connection.open_channel(lambda _event: None)
-            asked = channel.call(methods.queue_declare_passive(channel.number, self._queue), replies.QUEUE_DECLARE_OK)
+            with closing(self._connection.open_channel()) as channel:
+                return channel.queue_counts([self._queue])[0].messages
         except StoreRejected:
             # There is no queue before the first task.
             return 0
         except STORE_ERRORS as exc:
             self._damage = self._damage or f"the task queue cannot be inspected: {exc}"
             return 0
-        channel.close()
-        parsed = replies.read_method(asked) if isinstance(asked, Method) else None
-        return parsed.messages if isinstance(parsed, replies.DeclareOk) else 0
 
     def claims(self) -> Sequence[ClaimEntry]:
         """Return no claims, because the server does not report them."""

@@ -15,14 +15,13 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
-from celeriac.adapters.amqp.client.channel import ChannelEnded, ChannelEvent, PendingReply
+from celeriac.adapters.amqp.client.channel import ChannelEnded, ChannelEvent, PendingReply, parse_reply
 from celeriac.adapters.amqp.client.errors import NOT_FOUND, PRECONDITION_FAILED, ChannelRefused, copy_error
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.codec.fields import encode_table
 from celeriac.adapters.amqp.codec.frames import Deliver, Method, PublisherConfirm
 from celeriac.adapters.amqp.codec.properties import Properties, decode_properties, encode_properties
-from celeriac.adapters.amqp.codec.publishing import publish_frames
 from celeriac.adapters.amqp.rpc.backend import ReplyLayout
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.base.key_value import AtomicKeyValueBackend, Stored
@@ -79,28 +78,21 @@ class _Operation:
 
     def _publish(self, properties: Properties, body: bytes) -> None:
         """Publish to the queue, and wait for the event that answers it."""
-        connection, number = self._connection, self.channel.number
+        connection = self._connection
         self._awaited = awaited = PendingReply()
         if not self._is_deleted:
-            encoded = encode_properties(properties)
-            self.channel.send(publish_frames(number, "", self._queue, encoded, body, connection.frame_max, False))
+            self.channel.publish("", self._queue, encode_properties(properties), body)
             timeout_s = connection.timeouts.reply_timeout_s(time.monotonic())
             connection.wait_for_reply(awaited, time.monotonic() + timeout_s, timeout_s)
         if awaited.error is not None:
             raise copy_error(awaited.error)
 
     def declare(self, arguments: Mapping[str, Any] | None) -> replies.DeclareOk:
-        """Create the queue or, without `arguments`, only look at it."""
-        number = self.channel.number
+        """Create the queue or, without `arguments`, only read its counts."""
         if arguments is None:
-            frames = methods.queue_declare_passive(number, self._queue)
-        else:
-            frames = methods.queue_declare(number, self._queue, arguments=arguments)
-        reply = self.channel.call(frames, replies.QUEUE_DECLARE_OK)
-        assert isinstance(reply, Method)
-        declared = replies.read_method(reply)
-        assert isinstance(declared, replies.DeclareOk)
-        return declared
+            return self.channel.queue_counts([self._queue])[0]
+        frames = methods.queue_declare(self.channel.number, self._queue, arguments=arguments)
+        return parse_reply(self.channel.call(frames, replies.QUEUE_DECLARE_OK), replies.DeclareOk)
 
     def lock(self) -> Stored | None:
         """Lock the queue and return its value. A fence, which is an empty message, marks the end of the queue."""
@@ -115,7 +107,7 @@ class _Operation:
         if self._is_deleted:
             raise _Busy
         # More than one value, or another's fence, is left by a process that died.
-        self._ack([*self._fence_tags, *(tag for tag, _ in self._values[:-1])])
+        self.channel.acknowledge([*self._fence_tags, *(tag for tag, _ in self._values[:-1])])
         return self._values[-1][1] if self._values else None
 
     def replace(self, value: bytes, ttl_s: float | None) -> None:
@@ -123,11 +115,7 @@ class _Operation:
         self.channel.call(methods.confirm_select(self.channel.number), replies.CONFIRM_SELECT_OK)
         headers = encode_table({} if ttl_s is None else {"expires_at": time.time() + ttl_s})
         self._publish(Properties(headers=headers, delivery_mode=2, message_id=uuid.uuid4().hex), value)
-        self._ack([tag for tag, _ in self._values[-1:]])
-
-    def _ack(self, tags: list[int]) -> None:
-        if tags:
-            self.channel.send(b"".join(methods.basic_ack(self.channel.number, tag) for tag in tags))
+        self.channel.acknowledge([tag for tag, _ in self._values[-1:]])
 
 
 class AmqpBackend(AtomicKeyValueBackend):
@@ -205,7 +193,7 @@ class AmqpBackend(AtomicKeyValueBackend):
         raise StoreUnavailable(f"the queue {key} is still locked by another consumer; try again")
 
     def _get(self, key: str) -> Stored | None:
-        # The server logs an error for each look at a missing queue, so polling a result creates its queue.
+        # The server logs an error for each passive declaration of a missing queue, so polling a result creates its queue.
         wanted = self._arguments(key, None) if self._is_result(key) else None
         return self._on_queue(key, wanted, lambda operation, count: operation.lock() if count else None)
 

@@ -1,6 +1,7 @@
 """Browsing of RabbitMQ queues, which is only possible by fetching the messages and requeueing them.
 
 Fetched messages are invisible to other clients meanwhile, so a browser locks out other browsers and works quickly.
+It uses a temporary channel, whose closure requeues everything, whatever went wrong.
 """
 
 from __future__ import annotations
@@ -8,12 +9,12 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from hashlib import sha256
 
 from msgspec import structs
 
-from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEvent
+from celeriac.adapters.amqp.client.channel import AmqpChannel
 from celeriac.adapters.amqp.client.errors import NOT_FOUND, RESOURCE_LOCKED, ChannelRefused
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Outgoing, Unroutable
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
@@ -22,6 +23,7 @@ from celeriac.adapters.amqp.codec.frames import GetOk
 from celeriac.adapters.amqp.codec.replies import DeclareOk
 from celeriac.adapters.amqp.consumer.dispatch import DELIVERY_COUNT_LIMIT
 from celeriac.adapters.amqp.dead_letters import StoredDeadLetter, moved_copy, parse_dead_letter, revived_message
+from celeriac.adapters.amqp.declare import Declarer
 from celeriac.adapters.amqp.dedupe import unclaimed_copy
 from celeriac.adapters.amqp.header_limit import fit_headers
 from celeriac.adapters.amqp.messages.tasks import DecodedDelivery, copy_properties, decode_message
@@ -59,7 +61,7 @@ class QueueBrowser:
         self._keep_s = keep_s
         self._browse_lock = threading.Lock()
         self._count_lock = threading.Lock()
-        self._channel: AmqpChannel | None = None
+        self._declarer = Declarer(connection)
         self._existing: set[str] = set()
         """Queues that existed when they were last counted."""
 
@@ -86,13 +88,7 @@ class QueueBrowser:
             return found
 
     def _count(self, names: Sequence[str]) -> dict[str, DeclareOk]:
-        if not names:
-            return {}
-        channel = self._channel
-        if channel is None or not channel.is_open:
-            channel = self._channel = self._connection.open_channel(_ignore_event)
-        requests = [(methods.queue_declare_passive(channel.number, name), replies.QUEUE_DECLARE_OK) for name in names]
-        return {name: _parse_declare_ok(reply) for name, reply in zip(names, channel.calls(requests), strict=True)}
+        return dict(zip(names, self._declarer.counts(names), strict=True))
 
     def _count_if_exists(self, name: str) -> dict[str, DeclareOk]:
         try:
@@ -106,7 +102,7 @@ class QueueBrowser:
 
     def waiting(self, queue: str, limit: int) -> list[DecodedDelivery]:
         """Return the first `limit` messages of a queue in delivery order, without removing them."""
-        with self._browse_lock, self._opened() as channel:
+        with self._browse_lock, closing(self._connection.open_channel()) as channel:
             try:
                 found = _get_messages(channel, queue, limit)
             except ChannelRefused as refused:
@@ -128,7 +124,11 @@ class QueueBrowser:
         gone = 0
         deadline = time.monotonic() + _VISIT_S
         near_limit: list[tuple[int, StoredDeadLetter]] = []
-        with self._browse_lock, self._opened() as channel, self._browse_exclusively(queue_name) as is_there:
+        with (
+            self._browse_lock,
+            closing(self._connection.open_channel()) as channel,
+            self._browse_exclusively(queue_name) as is_there,
+        ):
             while is_there and time.monotonic() < deadline:
                 # Fetch until the queue is empty, because the server's counts may lag behind recent requeues.
                 got = _get_messages(channel, queue_name, _BATCH)
@@ -137,7 +137,7 @@ class QueueBrowser:
                 if revive:
                     gone += self._revive(chosen, channel)
                 else:
-                    _acknowledge([tag for tag, _ in chosen], channel)
+                    channel.acknowledge(tag for tag, _ in chosen)
                     gone += len(chosen)
                 left = {tag for tag, _ in found} - {tag for tag, _ in chosen}
                 near_limit += [
@@ -175,17 +175,8 @@ class QueueBrowser:
             # The destination queue was just deleted.
             sent = [each for at, each in enumerate(copies) if at not in exc.unsent]
             self._topology.forget({copies[at][1].routing_key for at in exc.unsent})
-        _acknowledge([tag for tag, _ in sent], channel)
+        channel.acknowledge(tag for tag, _ in sent)
         return len(sent)
-
-    @contextmanager
-    def _opened(self) -> Iterator[AmqpChannel]:
-        """Open a temporary channel. Closing it requeues everything, whatever went wrong."""
-        channel = self._connection.open_channel(_ignore_event)
-        try:
-            yield channel
-        finally:
-            channel.close()
 
     @contextmanager
     def _browse_exclusively(self, queue_name: str) -> Iterator[bool]:
@@ -196,7 +187,7 @@ class QueueBrowser:
         digest = sha256(queue_name.encode()).hexdigest()[:_DIGEST_CHARS]
         lock = f"celeriac.looking.{digest}"
         until = time.monotonic() + _LOCK_S
-        channel = self._connection.open_channel(_ignore_event)
+        channel = self._connection.open_channel()
         try:
             while True:
                 try:
@@ -206,7 +197,7 @@ class QueueBrowser:
                 except ChannelRefused as refused:
                     if refused.code != RESOURCE_LOCKED:
                         raise
-                    channel = self._connection.open_channel(_ignore_event)
+                    channel = self._connection.open_channel()
                     if time.monotonic() >= until:
                         break
                     time.sleep(_LOCK_RETRY_S)
@@ -236,23 +227,7 @@ def _requeued_copy(got: GetOk, arrival: DecodedDelivery, queue: str) -> Outgoing
     return Outgoing("", queue, copy_properties(got.header, marks), got.body)
 
 
-def _acknowledge(tags: Sequence[int], channel: AmqpChannel) -> None:
-    if tags:
-        channel.send(b"".join([methods.basic_ack(channel.number, tag) for tag in tags]))
-
-
 def _requeue_all(channel: AmqpChannel) -> None:
     """Requeue all unacknowledged messages of the channel and wait until the server has done so."""
-    number = channel.number
-    channel.send(methods.basic_nack(number, 0, True))
-    channel.call(methods.basic_qos(number, 0), replies.BASIC_QOS_OK)
-
-
-def _parse_declare_ok(reply: object) -> DeclareOk:
-    parsed = replies.read_method(reply)  # type: ignore[arg-type]
-    assert isinstance(parsed, DeclareOk)
-    return parsed
-
-
-def _ignore_event(_: ChannelEvent) -> None:
-    """Ignore channel events; errors reach the caller through its own call."""
+    channel.send(methods.basic_nack(channel.number, 0, True))
+    channel.sync()

@@ -40,7 +40,6 @@ from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.codec.errors import ProtocolError
 from celeriac.adapters.amqp.codec.frames import Deliver
 from celeriac.adapters.amqp.codec.properties import encode_properties
-from celeriac.adapters.amqp.codec.publishing import publish_frames
 from celeriac.adapters.amqp.messages.broadcast import decode_broadcast, encode_broadcast
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.model.ids import random_id
@@ -257,17 +256,12 @@ class AmqpBus:
         properties, body = encode_broadcast(data)
         with self._turn():
             channel = self._channel_for(destination.exchange)
-            channel.send(
-                publish_frames(
-                    channel.number,
-                    destination.exchange.name,
-                    destination.routing_key,
-                    encode_properties(properties),
-                    body,
-                    self._publish_connection.frame_max,
-                    mandatory=False,
-                ),
-                _SEND_TIMEOUT_S,
+            channel.publish(
+                destination.exchange.name,
+                destination.routing_key,
+                encode_properties(properties),
+                body,
+                timeout_s=_SEND_TIMEOUT_S,
             )
             self._is_synced = False
             self._sent_at = time.monotonic()
@@ -293,7 +287,7 @@ class AmqpBus:
         while True:  # at most twice: a refused exchange is then marked undeclarable
             channel = self._channel
             if channel is None or not channel.is_open:
-                channel = self._channel = connection.open_channel(_ignore_event, _SEND_TIMEOUT_S)
+                channel = self._channel = connection.open_channel(timeout_s=_SEND_TIMEOUT_S)
                 self._declared = set()
             if (
                 exchange.name in self._declared
@@ -339,7 +333,7 @@ class AmqpBus:
             ):
                 # Messages lost with the connection cannot reach the new subscription either.
                 with suppress(StoreUnavailable):
-                    channel.call(methods.basic_qos(channel.number, 0), replies.BASIC_QOS_OK, _SEND_TIMEOUT_S)
+                    channel.sync(_SEND_TIMEOUT_S)
             self._is_synced = True
 
     def open(self) -> None:
@@ -531,10 +525,6 @@ class _BusSubscription:
         if channel is not None:
             with suppress(*STORE_ERRORS):
                 channel.close()
-
-
-def _ignore_event(event: ChannelEvent) -> None:
-    """Ignore events on the publishing channel; its closure is noticed at the next use."""
 
 
 def _is_undeclarable(exc: BaseException) -> bool:

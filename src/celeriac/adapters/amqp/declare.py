@@ -12,7 +12,7 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, Union
 
-from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEvent
+from celeriac.adapters.amqp.client.channel import AmqpChannel
 from celeriac.adapters.amqp.client.errors import NOT_FOUND, PRECONDITION_FAILED, ChannelRefused, FeatureRetired
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.codec import methods, replies
@@ -226,7 +226,7 @@ class Declarer:
     def _opened(self) -> AmqpChannel:
         channel = self._channel
         if channel is None or not channel.is_open:
-            channel = self._channel = self._connection.open_channel(_ignore)
+            channel = self._channel = self._connection.open_channel()
         return channel
 
     def flush(self) -> None:
@@ -266,19 +266,14 @@ class Declarer:
 
     def counts(self, names: Sequence[str]) -> list[replies.DeclareOk]:
         """Return the message and consumer counts of each queue. Raises a store error, also for a missing queue."""
-        if not names:
-            return []
-        channel = self._opened()
-        answers = channel.calls([DeclareQueue(name, passive=True).frames(channel.number) for name in names])
-        found = [replies.read_method(answer) for answer in answers]  # type: ignore[arg-type]  # these are methods
-        return [each for each in found if isinstance(each, replies.DeclareOk)]
+        return self._opened().queue_counts(names) if names else []
 
     def has_leader(self, name: str, within_s: float) -> bool:
         """Return whether a quorum queue accepts a consumer within `within_s` seconds. Raises a store error.
 
         Uses a separate channel, because a leaderless queue may stall it for a long time.
         """
-        channel = self._connection.open_channel(_ignore)
+        channel = self._connection.open_channel()
         try:
             channel.call(methods.basic_consume(channel.number, name, "look"), replies.BASIC_CONSUME_OK, within_s)
         except StoreUnavailable:
@@ -450,7 +445,3 @@ def _expires_soon(arguments: Mapping[str, object]) -> bool:
 def _version(server: Mapping[str, Any]) -> tuple[int, ...]:
     words = str(server.get("version", "")).split(".")
     return tuple(int(word) for word in words[:2] if word.isdigit())
-
-
-def _ignore(_: ChannelEvent) -> None:
-    """Ignore events: nothing is consumed on this channel, and its closure is noticed at the next use."""

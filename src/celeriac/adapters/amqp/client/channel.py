@@ -3,13 +3,25 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
-from typing import NamedTuple, Protocol
+from collections.abc import Callable, Iterable, Sequence
+from typing import NamedTuple, Protocol, TypeVar
 
 from celeriac.adapters.amqp.client.errors import AmqpError, connection_error, copy_error
 from celeriac.adapters.amqp.codec import methods
 from celeriac.adapters.amqp.codec.frames import BasicReturn, Deliver, Event, GetOk, Method, PublisherConfirm
-from celeriac.adapters.amqp.codec.replies import BASIC_GET_EMPTY, BASIC_GET_OK, Kind
+from celeriac.adapters.amqp.codec.publishing import publish_frames
+from celeriac.adapters.amqp.codec.replies import (
+    BASIC_GET_EMPTY,
+    BASIC_GET_OK,
+    BASIC_QOS_OK,
+    QUEUE_DECLARE_OK,
+    DeclareOk,
+    Kind,
+    Reply,
+    read_method,
+)
+
+_R = TypeVar("_R", bound=Reply)
 
 
 class ChannelEnded(NamedTuple):
@@ -26,6 +38,18 @@ ChannelEvent = Deliver | BasicReturn | PublisherConfirm | Method | ChannelEnded
 OnEvent = Callable[[ChannelEvent], None]
 MethodCall = tuple[bytes, Kind]
 """The frames of a request, and the class and method ids of the expected reply."""
+
+
+def ignore_event(event: ChannelEvent) -> None:
+    """Ignore an event on a channel that consumes nothing. Its owner notices a closure at the next use."""
+
+
+def parse_reply(reply: MethodReply, kind: type[_R]) -> _R:
+    """Return the arguments of a reply that `AmqpChannel.call` has matched to its request."""
+    assert isinstance(reply, Method), reply
+    parsed = read_method(reply)
+    assert isinstance(parsed, kind), parsed
+    return parsed
 
 
 class PendingReply:
@@ -113,6 +137,37 @@ class AmqpChannel:
         Raises StoreUnavailable, or the error that closed the channel.
         """
         self.connection.send(self, frames, timeout_s, answers)
+
+    def publish(
+        self,
+        exchange: str,
+        routing_key: str,
+        properties: bytes,
+        body: bytes,
+        *,
+        mandatory: bool = False,
+        timeout_s: float | None = None,
+    ) -> None:
+        """Write one message without waiting for a confirm, which `AmqpPublisher` would do. Raises as `send`."""
+        frame_max = self.connection.frame_max
+        self.send(publish_frames(self.number, exchange, routing_key, properties, body, frame_max, mandatory), timeout_s)
+
+    def acknowledge(self, tags: Iterable[int]) -> None:
+        """Acknowledge each of these delivery tags in one write. Raises as `send`."""
+        if frames := b"".join(methods.basic_ack(self.number, tag) for tag in tags):
+            self.send(frames)
+
+    def queue_counts(self, names: Sequence[str], timeout_s: float | None = None) -> list[DeclareOk]:
+        """Return the message and consumer counts of each queue. Raises as `calls`, also for a missing queue."""
+        requests = [(methods.queue_declare_passive(self.number, name), QUEUE_DECLARE_OK) for name in names]
+        return [parse_reply(reply, DeclareOk) for reply in self.calls(requests, timeout_s)]
+
+    def sync(self, timeout_s: float | None = None) -> None:
+        """Wait until the server has processed everything sent so far. Raises as `call`.
+
+        AMQP has no ping. This sends basic.qos, which also lifts the prefetch limit for consumers that start later.
+        """
+        self.call(methods.basic_qos(self.number, 0), BASIC_QOS_OK, timeout_s)
 
     def close(self) -> None:
         """Close the channel, which requeues its unacknowledged deliveries. Idempotent; errors are ignored."""

@@ -14,7 +14,7 @@ from itertools import takewhile
 
 from msgspec import Struct
 
-from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEnded, ChannelEvent, PendingReply
+from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEnded, ChannelEvent, PendingReply, ignore_event
 from celeriac.adapters.amqp.client.errors import AmqpError, ChannelRefused, connection_error, copy_error
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.url import AmqpAddress
@@ -206,7 +206,7 @@ class AmqpPublisher:
             channel = self._channel
             if channel is not None and not self._pending:
                 # A late confirm for a caller that gave up would be mistaken for one on the next channel.
-                self._channel, channel.on_event = None, _ignore_event
+                self._channel, channel.on_event = None, ignore_event
                 self.connection.drop(channel)
         finally:
             self._release_order()
@@ -355,10 +355,6 @@ def _frames(number: int, one: Outgoing, frame_max: int) -> bytes:
 
 def _tags_up_to(pending: Iterable[int], last: int) -> Iterator[int]:
     return takewhile(lambda tag: tag <= last, pending)
-
-
-def _ignore_event(event: ChannelEvent) -> None:
-    """Ignore events on a channel without pending confirms; its closure is noticed at the next use."""
 
 
 def _describe_destination(one: Outgoing | BasicReturn) -> str:

@@ -13,11 +13,11 @@ from contextlib import suppress
 
 from celeriac.adapters.amqp.client.channel import (
     AmqpChannel,
-    ChannelEvent,
     MethodCall,
     MethodReply,
     OnEvent,
     PendingReply,
+    ignore_event,
 )
 from celeriac.adapters.amqp.client.connection import CLOSE_S, AmqpConnection, ConnectionWakeup
 from celeriac.adapters.amqp.client.errors import connection_error, copy_error
@@ -149,7 +149,7 @@ class SharedAmqpConnection(AmqpConnection):
     # ---------------------------------------------------------------- channels
 
     @shielded
-    def open_channel(self, on_event: OnEvent, timeout_s: float | None = None) -> AmqpChannel:
+    def open_channel(self, on_event: OnEvent = ignore_event, timeout_s: float | None = None) -> AmqpChannel:
         """Open a channel, connecting first if necessary. Raises StoreUnavailable, StoreMisconfigured.
 
         `on_event` receives unsolicited events, and one `ChannelEnded` unless the owner closes the channel itself.
@@ -251,7 +251,7 @@ class SharedAmqpConnection(AmqpConnection):
         if self._writing.is_taken():
             return
         with suppress(*STORE_ERRORS):
-            channel = self._new_channel(_ignore)
+            channel = self._new_channel(ignore_event)
             frames = methods.channel_open(channel.number) + methods.channel_close(channel.number)
             answers = (PendingReply(replies.CHANNEL_OPEN_OK), PendingReply(replies.CHANNEL_CLOSE_OK))
             try:
@@ -355,10 +355,6 @@ class SharedAmqpConnection(AmqpConnection):
         except STORE_ERRORS:
             return False
         return self.is_open
-
-
-def _ignore(_: ChannelEvent) -> None:
-    """Ignore events on a probe channel, which is closed as soon as it opens."""
 
 
 _connections = after_fork_each(SharedAmqpConnection.forget_parent)

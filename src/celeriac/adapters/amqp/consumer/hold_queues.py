@@ -12,7 +12,6 @@ import logging
 import time
 from contextlib import suppress
 
-from celeriac.adapters.amqp.client.channel import ChannelEvent, MethodReply
 from celeriac.adapters.amqp.client.errors import ChannelRefused, InternalServerError, connection_error
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.codec import methods, replies
@@ -230,31 +229,23 @@ class HoldQueues:
             self.process_incoming()
         names = [consumer.feed.source for consumer in consumers if not consumer.feed.unacked]
         # A separate write, because replies from the channel and from the queues are not ordered with each other.
-        inspections = [(methods.queue_declare_passive(number, name), replies.QUEUE_DECLARE_OK) for name in names]
-        found = zip(names, channel.calls(inspections, _DELETE_S), strict=True)
+        unused = [
+            found.queue
+            for found in channel.queue_counts(names, _DELETE_S)
+            if not found.messages and not found.consumers
+        ]
         # The server refuses a conditional delete of a quorum queue, and closes the connection.
-        gone = [methods.queue_delete(number, name) for name, answer in found if _is_unused(answer)]
-        channel.calls([(frames, replies.QUEUE_DELETE_OK) for frames in gone], _DELETE_S)
+        channel.calls([(methods.queue_delete(number, name), replies.QUEUE_DELETE_OK) for name in unused], _DELETE_S)
 
     def _delete_leaderless(self) -> None:
         """Delete leaderless hold queues, which never expire. Does not wait, because the server takes seconds for it."""
         dead, self._leaderless = self._leaderless, []
         if dead:
             with suppress(*STORE_ERRORS):
-                channel = self._connection.open_channel(_ignore, _DELETE_S)
+                channel = self._connection.open_channel(timeout_s=_DELETE_S)
                 channel.send(b"".join(methods.queue_delete(channel.number, name, nowait=True) for name in dead))
 
 
 def _is_consumed(feed: QueueFeed, inbound: InboundChannel) -> bool:
     """Return whether the feed has a consumer on this channel."""
     return feed.consumer is not None and feed.epoch == inbound.channel.epoch
-
-
-def _is_unused(answer: MethodReply) -> bool:
-    """Return whether a declare-ok reply shows neither messages nor consumers."""
-    found = replies.read_method(answer)  # type: ignore[arg-type]  # the reply is a method
-    return isinstance(found, replies.DeclareOk) and not found.messages and not found.consumers
-
-
-def _ignore(event: ChannelEvent) -> None:
-    """Ignore events on a channel that consumes nothing."""

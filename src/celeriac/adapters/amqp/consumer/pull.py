@@ -12,7 +12,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 
-from celeriac.adapters.amqp.client.channel import MethodCall
+from celeriac.adapters.amqp.client.channel import MethodCall, MethodReply
 from celeriac.adapters.amqp.client.errors import ChannelRefused
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.codec import methods, replies
@@ -30,10 +30,6 @@ from celeriac.adapters.amqp.topology import Topology
 _WAIT_S = 1.0
 """The longest single wait before rechecking conditions that trigger no delivery, such as a closed broker."""
 _ROUNDS_MAX = 20
-_CONSUME_OK = (60, 21)
-_CANCEL_OK = (60, 31)
-_QOS_OK = (60, 11)
-_GOT = (60, 71)
 
 
 class PullConsumer:
@@ -111,13 +107,9 @@ class PullConsumer:
 
     def _get_batch(self, inbound: InboundChannel, feeds: Sequence[QueueFeed], demand: int) -> list[QueueFeed]:
         """Request `demand` messages in total from the feeds, and return the feeds that may have more."""
-        number = inbound.channel.number
         if len(feeds) > demand:
-            inspections = [
-                (methods.queue_declare_passive(number, feed.source), replies.QUEUE_DECLARE_OK) for feed in feeds
-            ]
-            counts = [_message_count(reply) for reply in inbound.channel.calls(inspections)]
-            feeds = [feed for feed, count in zip(feeds, counts, strict=True) if count]
+            counts = inbound.channel.queue_counts([feed.source for feed in feeds])
+            feeds = [feed for feed, count in zip(feeds, counts, strict=True) if count.messages]
             self._rotation += 1
             at = self._rotation % len(feeds) if feeds else 0
             feeds = [*feeds[at:], *feeds[:at]][:demand]
@@ -136,11 +128,11 @@ class PullConsumer:
                     more.pop(feed.queue, None)
         return list(more.values())
 
-    def _get(self, inbound: InboundChannel, order: Sequence[QueueFeed]) -> list[object]:
+    def _get(self, inbound: InboundChannel, order: Sequence[QueueFeed]) -> list[MethodReply]:
         number = inbound.channel.number
         try:
-            requests = [(methods.basic_get(number, feed.source), _GOT) for feed in order]
-            return list(inbound.channel.calls(requests))
+            requests = [(methods.basic_get(number, feed.source), replies.BASIC_GET_OK) for feed in order]
+            return inbound.channel.calls(requests)
         except ChannelRefused:
             # A queue was deleted. The server requeues the messages fetched from the others.
             for feed in order:
@@ -203,13 +195,16 @@ class PullConsumer:
     def _subscribe(self, inbound: InboundChannel, feeds: Sequence[QueueFeed], window: int = 1) -> list[AmqpConsumer]:
         number = inbound.channel.number
         consumers: list[AmqpConsumer] = []
-        requests: list[MethodCall] = [(methods.basic_qos(number, window), _QOS_OK)]
+        requests: list[MethodCall] = [(methods.basic_qos(number, window), replies.BASIC_QOS_OK)]
         for feed in feeds:
             consumer = AmqpConsumer(feed, f"w{next(self._numbers)}", window, time.monotonic())
             consumers.append(consumer)
             inbound.consumers[consumer.tag] = consumer
             requests.append(
-                (methods.basic_consume(number, feed.source, consumer.tag, arguments=feed.arguments), _CONSUME_OK)
+                (
+                    methods.basic_consume(number, feed.source, consumer.tag, arguments=feed.arguments),
+                    replies.BASIC_CONSUME_OK,
+                )
             )
         try:
             inbound.channel.calls(requests)
@@ -236,7 +231,9 @@ class PullConsumer:
         if inbound.is_closed or not inbound.channel.is_open:
             return
         number = inbound.channel.number
-        inbound.channel.calls([(methods.basic_cancel(number, consumer.tag), _CANCEL_OK) for consumer in consumers])
+        inbound.channel.calls(
+            [(methods.basic_cancel(number, consumer.tag), replies.BASIC_CANCEL_OK) for consumer in consumers]
+        )
         with self._table.lock:
             self._dispatcher.process_incoming(inbound)
 
@@ -259,9 +256,3 @@ def _consumer_for_gets(inbound: InboundChannel, feed: QueueFeed) -> AmqpConsumer
     if consumer is None:
         consumer = inbound.consumers[tag] = AmqpConsumer(feed, tag, 1, 0.0)
     return consumer
-
-
-def _message_count(reply: object) -> int:
-    declared = replies.read_method(reply)  # type: ignore[arg-type]
-    assert isinstance(declared, replies.DeclareOk)
-    return declared.messages

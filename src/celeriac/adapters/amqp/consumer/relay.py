@@ -15,16 +15,15 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 
-from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEvent
 from celeriac.adapters.amqp.client.errors import ChannelRefused, connection_error
 from celeriac.adapters.amqp.client.publisher import Unroutable
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
-from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.consumer.dispatch import DeliveryDispatcher, Disposition, hold_queue_name
 from celeriac.adapters.amqp.consumer.hold_queues import HoldQueues
 from celeriac.adapters.amqp.consumer.republish import CopyRequest, Republisher
 from celeriac.adapters.amqp.consumer.settle import AmqpSettler
 from celeriac.adapters.amqp.consumer.unacked import UnackedDelivery, UnackedTable
+from celeriac.adapters.amqp.declare import Declarer
 from celeriac.adapters.amqp.dedupe import Deduplicator
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
 from celeriac.model.errors import BrokerRejected, BrokerUnavailable, DecodeError, EncodeError
@@ -65,7 +64,7 @@ class HoldRelay:
         self._deduplicator = deduplicator
         self._working = threading.RLock()
         self._batch = _BATCH
-        self._inspect_channel: AmqpChannel | None = None
+        self._declarer = Declarer(connection)
         self.missing: list[UnackedDelivery] = []
         """Deliveries whose previous owners are not consuming their hold queues at present."""
 
@@ -142,15 +141,10 @@ class HoldRelay:
             self._dispatcher.resolve_owner(held, not lives)
 
     def _is_consumed(self, queue: str) -> bool:
-        channel = self._inspect_channel
-        if channel is None or not channel.is_open:
-            channel = self._inspect_channel = self._connection.open_channel(_ignore)
         try:
-            reply = channel.call(methods.queue_declare_passive(channel.number, queue), replies.QUEUE_DECLARE_OK)
+            return self._declarer.counts([queue])[0].consumers > 0
         except ChannelRefused:
             return False
-        declared = replies.read_method(reply)  # type: ignore[arg-type]
-        return isinstance(declared, replies.DeclareOk) and declared.consumers > 0
 
     def recheck_owners(self) -> None:
         """Queue another check of the owners that are still missing."""
@@ -351,7 +345,3 @@ class HoldRelay:
 def _proven_crashes(held: UnackedDelivery) -> int:
     """Return the crash count, excluding the crash of an owner that may still be alive."""
     return held.marks.crashes if held.owner else held.crashes
-
-
-def _ignore(event: ChannelEvent) -> None:
-    """Ignore events on a channel that consumes nothing."""

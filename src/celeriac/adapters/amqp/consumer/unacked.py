@@ -76,7 +76,6 @@ _RETURNED_MAX = 10_000
 _KEY_BITS = 62
 """Keys start at a random value, so that processes differ, and must fit an unsigned 64-bit integer."""
 
-_QOS_OK = (60, 11)
 
 Fingerprint = tuple[str, str, int, str, int]
 """The identity of a delivery: queue, task id, hash of the headers, copy id and attempt count."""
@@ -205,7 +204,7 @@ class InboundChannel:
     def sync(self, timeout_s: float | None = None) -> None:
         """Block until the server has processed this channel's acknowledgements. Raises as `acknowledge`."""
         self.flush()
-        self.channel.call(methods.basic_qos(self.channel.number, 0), _QOS_OK, timeout_s)
+        self.channel.sync(timeout_s)
 
     def requeue(self, tags: Sequence[int]) -> None:
         """Return deliveries to their original position in the queue. Raises as `acknowledge`."""

@@ -24,7 +24,6 @@ from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.url import AmqpAddress
 from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.codec.frames import Deliver
-from celeriac.adapters.amqp.codec.publishing import publish_frames
 from celeriac.adapters.amqp.declare import Declarer
 from celeriac.adapters.amqp.rpc.replies import decode_reply, fence
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreRejected, StoreUnavailable
@@ -317,12 +316,8 @@ class RpcResultListener:
         channel = self._channel
         if not self._consumes or channel is None:
             return
-        properties = fence(self._asked)
-        frames = publish_frames(
-            channel.number, "", self.queue, properties, b"", self.connection.frame_max, mandatory=True
-        )
         try:
-            channel.send(frames, _WRITE_S)
+            channel.publish("", self.queue, fence(self._asked), b"", mandatory=True, timeout_s=_WRITE_S)
         except StoreUnavailable:
             self.disconnect()
         else:
