@@ -6,11 +6,13 @@ consumers, so the claimed counts cover this broker object alone.
 
 from __future__ import annotations
 
+import itertools
 import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing
+from heapq import heappush, heappushpop
 from typing import NamedTuple, Protocol
 
 from celeriac.adapters.amqp.browse import QueueBrowser
@@ -28,7 +30,7 @@ from celeriac.adapters.amqp.dead_letters import (
 )
 from celeriac.adapters.amqp.topology import Topology
 from celeriac.adapters.base.state import BrokerState
-from celeriac.model.message import DeadLetter, Depth, Message, MessageState, PeekedMessage
+from celeriac.model.message import DeadLetter, Depth, MessageState, PeekedMessage
 
 log = logging.getLogger("celeriac.amqp")
 
@@ -64,10 +66,6 @@ class BrokerComponents(Protocol):
         """Block until the server has processed every acknowledgement sent so far."""
         ...
 
-    def wake_waiters(self) -> object:
-        """Wake every thread that waits for messages on this broker object."""
-        ...
-
 
 class _ParkedScan(NamedTuple):
     """The outcome of the last scan of the parked queue."""
@@ -90,8 +88,8 @@ class AmqpAdmin:
         self._browser = QueueBrowser(
             broker.consume_connection, broker.publisher, broker.publish_topology, broker.dead_keep_s
         )
-        # Use the consuming connection, so that a worker needs no second connection to scan.
         self._is_parking_refused = False
+        # Use the consuming connection, so that a worker needs no second connection to scan.
         self._parking = DeadLetterQueues(broker.consume_connection, broker.consume_topology)
         self._parked = _NEVER_SCANNED
         self._named: set[str] = set()
@@ -109,8 +107,13 @@ class AmqpAdmin:
         # Ask twice: a classic queue reports its count first and only then takes back just-requeued messages.
         counts = self._browser.counts(counts)
         parked: Counter[str] = Counter()
+
+        def count_parked(letter: StoredDeadLetter) -> bool:
+            parked[letter.queue] += 1
+            return False
+
         if PARKED in counts and counts[PARKED].messages:
-            self._browser.visit(PARKED, _make_counter(parked))
+            self._browser.visit(PARKED, count_parked)
         held = Counter(each.message.queue for each in self._broker.held())
         paused = self._broker.state.paused(names)
         found: list[Depth] = []
@@ -146,19 +149,23 @@ class AmqpAdmin:
         """Return dead and parked messages, newest first, from all known queues if `queue` is None."""
         if limit <= 0:
             return []
-        listed = _NewestDeadLetters(limit)
         server_name = None if queue is None else self._server_name(queue)
+        newest: list[tuple[float, int, DeadLetter]] = []
+        numbers = itertools.count()
+
+        def collect(letter: StoredDeadLetter) -> bool:
+            if server_name in (None, letter.queue):
+                push = heappush if len(newest) < limit else heappushpop
+                push(newest, (letter.death_info.buried_at, next(numbers), letter.to_dead_letter()))
+            return False
+
         for dead_queue_name in self._dead_letter_queues(None if server_name is None else [server_name]):
-            self._browser.visit(dead_queue_name, listed.make_collector(server_name))
-        return listed.letters()
+            self._browser.visit(dead_queue_name, collect)
+        return [letter for _, _, letter in sorted(newest, reverse=True)]
 
     def count_consumers(self, queue: str) -> int:
         """Return the number of consumers of a queue, 0 if it does not exist."""
         return sum(count.consumers for count in self._browser.counts([self._server_name(queue)]).values())
-
-    def notices(self) -> list[str]:
-        """Return the notices to show when a worker starts."""
-        return self._broker.state.notices()
 
     # ---------------------------------------------------------------- changes
 
@@ -199,11 +206,6 @@ class AmqpAdmin:
             self._browser.visit(dead_queue_name, _make_matcher(wanted))
             for dead_queue_name in self._dead_letter_queues()
         )
-
-    def pause(self, queue: str, paused: bool) -> None:
-        """Pause or resume deliveries from a queue. Raises StoreRejected without a `state_backend`."""
-        self._broker.state.pause(queue, paused)
-        self._broker.wake_waiters()
 
     def cancel(self, ids: Sequence[str], keep_s: float = 86400.0) -> None:
         """Mark tasks as cancelled, and requeue their parked messages so that a worker finishes them.
@@ -253,8 +255,8 @@ class AmqpAdmin:
                 log.warning(_NO_PARKING, exc, extra={"action": "amqp_no_parking"})
             self._is_parking_refused = True
             return 0
-        to_dead_letter = self._browser.counts([PARKED]).get(PARKED)
-        count = 0 if to_dead_letter is None else to_dead_letter.messages
+        found = self._browser.counts([PARKED]).get(PARKED)
+        count = 0 if found is None else found.messages
         if not count or (count == seen.letters and tasks == seen.tasks and now < seen.until):
             return 0
         revived = self._browser.visit(PARKED, _make_matcher(frozenset(), tasks), revive=True)
@@ -265,48 +267,5 @@ class AmqpAdmin:
         return revived
 
 
-class _NewestDeadLetters:
-    """A collector that keeps the newest `limit` dead letters."""
-
-    def __init__(self, limit: int) -> None:
-        self._limit = limit
-        self._kept: list[tuple[float, int, DeadLetter]] = []
-        self._count = 0
-
-    def make_collector(self, queue: str | None) -> Callable[[StoredDeadLetter], bool]:
-        """Return a visitor that collects the dead letters of `queue` (None: of any queue) and removes none."""
-
-        def note(letter: StoredDeadLetter) -> bool:
-            if queue in (None, letter.queue):
-                self._count += 1
-                self._kept.append((letter.death_info.buried_at, self._count, letter.to_dead_letter()))
-                if len(self._kept) > 2 * self._limit + 100:
-                    self._cut()
-            return False
-
-        return note
-
-    def _cut(self) -> None:
-        self._kept.sort(key=lambda each: each[:2], reverse=True)
-        del self._kept[self._limit :]
-
-    def letters(self) -> list[DeadLetter]:
-        """Return the collected dead letters, newest first."""
-        self._cut()
-        return [letter for _, _, letter in self._kept]
-
-
-def _make_counter(counts: Counter[str]) -> Callable[[StoredDeadLetter], bool]:
-    def count(letter: StoredDeadLetter) -> bool:
-        counts[letter.queue] += 1
-        return False
-
-    return count
-
-
 def _make_matcher(ids: frozenset[str], tasks: frozenset[str] = frozenset()) -> Callable[[StoredDeadLetter], bool]:
-    def is_wanted(letter: StoredDeadLetter) -> bool:
-        message: Message = letter.message
-        return message.id in ids or message.task in tasks
-
-    return is_wanted
+    return lambda letter: letter.message.id in ids or letter.message.task in tasks

@@ -322,13 +322,9 @@ class AmqpBroker:
         self._push.flush_acks()
 
     def _await_copies(self, held: Sequence[UnackedDelivery]) -> None:
-        has_reader, self.consume_connection.has_reader = self.consume_connection.has_reader, False
-        try:
-            with suppress(*STORE_ERRORS):
-                self._relay.await_copies(held, _COPY_S)
-                self._push.flush_acks()
-        finally:
-            self.consume_connection.has_reader = has_reader
+        with self.consume_connection.reading_here(), suppress(*STORE_ERRORS):
+            self._relay.await_copies(held, _COPY_S)
+            self._push.flush_acks()
 
     def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
         """Apply the verdicts of `settlements`. `then_take` is ignored."""
@@ -385,7 +381,8 @@ class AmqpBroker:
 
     def pause(self, queue: str, paused: bool) -> None:
         """Pause or resume deliveries from a queue. Pausing requires a state store."""
-        self.admin.pause(queue, paused)
+        self.state.pause(queue, paused)
+        self._wake_waiters()
 
     def cancel(self, ids: Sequence[str], keep_s: float = 86400.0) -> None:
         """Mark tasks as cancelled and requeue their parked messages. Does nothing without a state store."""
@@ -414,10 +411,10 @@ class AmqpBroker:
             *([self._relay.holds.inbound] if self._relay.holds.inbound is not None else []),
         ]
         for inbound in inbound_channels:
-            if not inbound.is_closed and inbound.channel.is_open:
+            if inbound.is_open:
                 inbound.sync(timeout_s)
 
-    def wake_waiters(self) -> None:
+    def _wake_waiters(self) -> None:
         """Wake the waiting threads and the maintenance thread."""
         self.consume_connection.notify()
         self._node.wake_maintenance()
@@ -463,7 +460,7 @@ class AmqpBroker:
     def wake_listener(self, queue: str) -> None:
         """Wake the threads that wait on this object. Raises BrokerUnavailable if it is closed."""
         self._check_open()
-        self.wake_waiters()
+        self._wake_waiters()
 
     # ---------------------------------------------------------------- SupportsTopology
 
@@ -503,12 +500,8 @@ class AmqpBroker:
 
     def flush_acks(self) -> None:
         """Wait until the server has received every acknowledgement, or the connection is lost."""
-        has_reader, self.consume_connection.has_reader = self.consume_connection.has_reader, False
-        try:
-            with suppress(*STORE_ERRORS):
-                self.sync_acks()
-        finally:
-            self.consume_connection.has_reader = has_reader
+        with self.consume_connection.reading_here(), suppress(*STORE_ERRORS):
+            self.sync_acks()
         # Deliveries may have been read while waiting.
         self.consume_connection.notify()
 
@@ -525,4 +518,4 @@ class AmqpBroker:
 
     def notices(self) -> Sequence[str]:
         """Return a notice about the features that are missing without a state store."""
-        return self.admin.notices()
+        return self.state.notices()

@@ -13,14 +13,14 @@ connection.
 from __future__ import annotations
 
 import logging
-import os
 import re
 import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any
 
 from msgspec import Struct
@@ -42,15 +42,16 @@ from celeriac.adapters.amqp.codec.frames import Deliver
 from celeriac.adapters.amqp.codec.properties import encode_properties
 from celeriac.adapters.amqp.messages.broadcast import decode_broadcast, encode_broadcast
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.model.entities import NAME_BYTES_MAX
 from celeriac.model.ids import random_id
 from celeriac.model.ports import Subscription
 from celeriac.model.shield import shielded
+from celeriac.runtime.fork import after_fork_each
 
 TOPICS_EXCHANGE = "celeriac.topics"
 """The exchange for topics that Celery does not have."""
 _PIDBOX = re.compile(r"(?!reply\.)[^/*]+\.pidbox")
 _REPLIES = re.compile(r"(reply\.[^/*]+\.pidbox)/(.+)", re.DOTALL)
-_KEY_BYTES_MAX = 255
 _WILD = frozenset({"*", "#"})
 _EVERYTHING = "#"
 
@@ -126,8 +127,8 @@ def destination_of(topic: str, names: BusOptions) -> BusDestination:
             destination = BusDestination(BusExchange(exchange, "topic", True), key)
         else:
             destination = BusDestination(BusExchange(TOPICS_EXCHANGE, "topic", True), topic)
-    if max(len(destination.exchange.name.encode()), len(destination.routing_key.encode())) > _KEY_BYTES_MAX:
-        raise StoreRejected(f"topic {topic[:40]!r}... is too long: AMQP allows {_KEY_BYTES_MAX} bytes")
+    if max(len(destination.exchange.name.encode()), len(destination.routing_key.encode())) > NAME_BYTES_MAX:
+        raise StoreRejected(f"topic {topic[:40]!r}... is too long: AMQP allows {NAME_BYTES_MAX} bytes")
     return destination
 
 
@@ -234,9 +235,9 @@ class AmqpBus:
         self._undeclarable: set[str] = set()
         """Exchanges that cannot be declared, because they exist with other properties or the user lacks permission."""
         self._reset_state()
+        _buses.add(self)
 
     def _reset_state(self) -> None:
-        self._pid = os.getpid()
         # Guards the attributes below and the order of published messages.
         self._send_lock = threading.Lock()
         self._channel: AmqpChannel | None = None
@@ -254,7 +255,7 @@ class AmqpBus:
         self._check_open()
         destination = destination_of(topic, self._names)
         properties, body = encode_broadcast(data)
-        with self._turn():
+        with self._sending():
             channel = self._channel_for(destination.exchange)
             channel.publish(
                 destination.exchange.name,
@@ -267,10 +268,19 @@ class AmqpBus:
             self._sent_at = time.monotonic()
         return None
 
-    def _turn(self) -> _TimedLock:
-        if self._pid != os.getpid():
-            self._reset_state()
-        return _TimedLock(self._send_lock, self._publish_connection.peer)
+    @contextmanager
+    def _sending(self) -> Iterator[None]:
+        """Hold the send lock. Raises StoreUnavailable if other threads keep it for too long."""
+        lock = self._send_lock  # a fork replaces the attribute
+        if not lock.acquire(timeout=2 * _SEND_TIMEOUT_S):
+            raise connection_error(
+                f"the connection to {self._publish_connection.peer} is in use by other threads; try again",
+                maybe_done=False,
+            )
+        try:
+            yield
+        finally:
+            lock.release()
 
     def _channel_for(self, exchange: BusExchange) -> AmqpChannel:
         """Return a channel on which `exchange` exists. The caller holds the send lock."""
@@ -323,7 +333,7 @@ class AmqpBus:
 
     def _sync(self) -> None:
         """Wait until the server has routed earlier messages, so that a new subscription does not receive them."""
-        with self._turn():
+        with self._sending():
             channel = self._channel
             if (
                 not self._is_synced
@@ -354,23 +364,7 @@ class AmqpBus:
             channel.close()
 
 
-class _TimedLock:
-    """A context manager that acquires a lock with a timeout."""
-
-    def __init__(self, lock: threading.Lock, peer: str) -> None:
-        self._lock = lock
-        self._where = peer
-
-    def __enter__(self) -> None:
-        if not self._lock.acquire(timeout=2 * _SEND_TIMEOUT_S):
-            raise connection_error(
-                f"the connection to {self._where} is in use by other threads; try again", maybe_done=False
-            )
-
-    def __exit__(self, *_: object) -> None:
-        # After a fork by another thread, the lock is a new, unlocked one.
-        with suppress(RuntimeError):
-            self._lock.release()
+_buses = after_fork_each(AmqpBus._reset_state)  # noqa: SLF001 - our own class
 
 
 class _BusSubscription:
@@ -389,6 +383,7 @@ class _BusSubscription:
         self._wakeup: PendingReply | None = None
         """Resolved to wake the waiting receiver."""
         self._error: AmqpError | None = None
+        self._attempt = 0
         self._is_closed = False
         self._receiving = threading.Lock()
 
@@ -397,8 +392,8 @@ class _BusSubscription:
         is_taken = False
         for attempt in range(_TRIES):
             # A refusal closes the channel. The attempt number keeps its late events apart from the next channel's.
-            channel = self._connection.open_channel(lambda event, turn=attempt: self._on_event(event, turn))  # type: ignore[misc]
-            self._turn = attempt
+            channel = self._connection.open_channel(partial(self._on_event, attempt=attempt))
+            self._attempt = attempt
             self._error = None
             try:
                 channel.calls(self._setup_requests(channel.number, undeclarable, is_taken))
@@ -436,11 +431,9 @@ class _BusSubscription:
         requests.append((methods.basic_consume(number, queue, _TAG, no_ack=True), replies.BASIC_CONSUME_OK))
         return requests
 
-    _turn = 0
-
-    def _on_event(self, event: ChannelEvent, turn: int) -> None:
+    def _on_event(self, event: ChannelEvent, attempt: int) -> None:
         """Buffer a channel event. Runs on whichever thread reads the connection, so it must not block."""
-        if turn != self._turn:
+        if attempt != self._attempt:
             return
         if type(event) is Deliver:
             buffer = self._buffer

@@ -29,13 +29,13 @@ from celeriac.adapters.amqp.messages.marks import DeliveryMarks
 from celeriac.adapters.amqp.messages.tasks import copy_properties, decode_message, encode_message
 from celeriac.adapters.amqp.topology import Topology
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected
+from celeriac.model.entities import NAME_BYTES_MAX
 from celeriac.model.errors import DecodeError, EncodeError
 from celeriac.model.message import DeadLetter, Message
 
 PARKED = "celeriac.parked"
 """The queue in which messages from all queues wait for a worker that knows their task."""
 _SUFFIX = ".dead"
-_NAME_BYTES_MAX = 255
 _DIGEST_CHARS = 16
 _REASON_BYTES_MIN = 200
 _REASON_BYTES_MAX = 4000
@@ -87,10 +87,10 @@ class StoredDeadLetter(NamedTuple):
 
 def dead_queue(queue: str) -> str:
     """Return the name of the dead-letter queue for `queue`."""
-    if len(queue.encode()) + len(_SUFFIX) <= _NAME_BYTES_MAX:
+    if len(queue.encode()) + len(_SUFFIX) <= NAME_BYTES_MAX:
         return f"{queue}{_SUFFIX}"
     digest = sha256(queue.encode()).hexdigest()[:_DIGEST_CHARS]
-    cut = queue.encode()[: _NAME_BYTES_MAX - _DIGEST_CHARS - len(_SUFFIX) - 1].decode(errors="ignore")
+    cut = queue.encode()[: NAME_BYTES_MAX - _DIGEST_CHARS - len(_SUFFIX) - 1].decode(errors="ignore")
     return f"{cut}~{digest}{_SUFFIX}"
 
 

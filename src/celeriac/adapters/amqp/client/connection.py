@@ -21,7 +21,7 @@ from celeriac.adapters.amqp.client.transport import AmqpSocket
 from celeriac.adapters.amqp.client.url import AmqpAddress, Endpoint
 from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.codec.errors import ProtocolError
-from celeriac.adapters.amqp.codec.frames import Event, FrameParser, HeartbeatFrame, Method
+from celeriac.adapters.amqp.codec.frames import FRAME_MAX_DEFAULT, Event, FrameParser, Method
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
 from celeriac.runtime.system import READABLE, new_poller
 from celeriac.runtime.wakeup import Wakeup
@@ -93,7 +93,7 @@ class AmqpConnection:
         """The server's properties: product, version, cluster_name, capabilities."""
         self.peer = address.endpoints[0].peer
         """The server's description for messages, without credentials."""
-        self.frame_max = 131072
+        self.frame_max = FRAME_MAX_DEFAULT
         self.blocked_by = ""
         """The resource alarm that blocks publishing on this connection, or an empty string."""
         self.has_reader = False
@@ -246,7 +246,7 @@ class AmqpConnection:
         return False
 
     def _connection_event(self, event: Event) -> None:
-        if isinstance(event, HeartbeatFrame) or not isinstance(event, Method):
+        if not isinstance(event, Method):
             return
         if (event.class_id, event.method_id) == replies.CONNECTION_CLOSE_OK:
             # This is the server's last frame; it now waits for the client to close the socket.

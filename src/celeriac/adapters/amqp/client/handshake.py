@@ -16,11 +16,10 @@ from celeriac.adapters.amqp.client.url import AmqpAddress, Endpoint
 from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.codec.errors import ProtocolError
 from celeriac.adapters.amqp.codec.fields import encode_table
-from celeriac.adapters.amqp.codec.frames import Event, FrameParser, Method
+from celeriac.adapters.amqp.codec.frames import FRAME_MAX_DEFAULT, Event, FrameParser, Method
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable, TlsError
 from celeriac.adapters.base.tls import tls_error
 
-FRAME_MAX_BYTES = 131072
 FRAME_MIN_BYTES = 4096
 """The frame size that every peer must accept."""
 CHANNELS_MAX = 2047
@@ -80,7 +79,7 @@ def perform_handshake(
         raise StoreMisconfigured(
             f"{sock.peer} limits frames to {tune.frame_max} bytes (frame_max), but AMQP needs {FRAME_MIN_BYTES}"
         )
-    frame_max = min(tune.frame_max or FRAME_MAX_BYTES, FRAME_MAX_BYTES)
+    frame_max = min(tune.frame_max or FRAME_MAX_DEFAULT, FRAME_MAX_DEFAULT)
     channels_max = min(tune.channel_max or CHANNELS_MAX, CHANNELS_MAX)
     heartbeat_s = _negotiate_heartbeat(tune.heartbeat_s, identity.heartbeat_s)
     opening = methods.connection_tune_ok(channels_max, frame_max, int(heartbeat_s)) + methods.connection_open(

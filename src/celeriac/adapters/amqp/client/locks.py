@@ -12,7 +12,7 @@ from celeriac.adapters.amqp.client.errors import AmqpError, connection_error
 
 
 class WriteLock:
-    """The lock held while writing to the socket. It is the only lock that is held while waiting for the peer."""
+    """A lock that is held while writing to the socket, and so while waiting for the peer."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import takewhile
 
@@ -16,6 +16,7 @@ from msgspec import Struct
 
 from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEnded, ChannelEvent, PendingReply, ignore_event
 from celeriac.adapters.amqp.client.errors import AmqpError, ChannelRefused, connection_error, copy_error
+from celeriac.adapters.amqp.client.locks import WriteLock
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.url import AmqpAddress
 from celeriac.adapters.amqp.codec import methods, replies
@@ -89,9 +90,8 @@ class AmqpPublisher:
         _publishers.add(self)
 
     def _reset_state(self) -> None:
-        self._order = threading.Lock()
+        self._order = WriteLock()
         """Held while messages are numbered and written, so that both orders match."""
-        self._orderer = 0
         self._lock = threading.RLock()
         """Guards the attributes below and the counters of batches. Held only briefly."""
         self._channel: AmqpChannel | None = None
@@ -122,7 +122,7 @@ class AmqpPublisher:
         at = taken = 0
         try:
             while at < len(items):
-                channel = self._ready(deadline, bound_s, at > 0)
+                channel = self._confirm_channel(deadline, bound_s, at > 0)
                 began = time.monotonic()
                 at = self._write(channel, batch, at, deadline)
                 # Time spent writing does not count as waiting, because the server is accepting data.
@@ -154,7 +154,7 @@ class AmqpPublisher:
 
     # ---------------------------------------------------------------- the confirm channel
 
-    def _ready(self, deadline: float, bound_s: float, began: bool) -> AmqpChannel:
+    def _confirm_channel(self, deadline: float, bound_s: float, began: bool) -> AmqpChannel:
         """Return a confirm channel on an unblocked connection. Raises StoreUnavailable, StoreMisconfigured."""
         connection = self.connection
         if time.monotonic() - self._used_at > _RECENT_USE_S:
@@ -173,10 +173,10 @@ class AmqpPublisher:
         left_s = deadline - time.monotonic()
         if left_s <= 0:
             raise connection_error(f"{connection.peer} was not reached in time", maybe_done=began)
-        return self._opened(left_s)
+        return self._open_channel(left_s)
 
-    def _opened(self, timeout_s: float) -> AmqpChannel:
-        self._acquire_order(timeout_s)
+    def _open_channel(self, timeout_s: float) -> AmqpChannel:
+        self._order.begin(self.connection.peer, timeout_s)
         try:
             channel = self._channel
             if channel is not None and channel.is_open:
@@ -190,7 +190,7 @@ class AmqpPublisher:
                 self._channel = channel
             return channel
         finally:
-            self._release_order()
+            self._order.end()
 
     def _discard_channel(self) -> None:
         """Discard the channel once no confirms are pending on it. Raises a store error.
@@ -199,7 +199,7 @@ class AmqpPublisher:
         it.
         """
         until = time.monotonic() + _DRAIN_S
-        self._acquire_order(_DRAIN_S)
+        self._order.begin(self.connection.peer, _DRAIN_S)
         try:
             while self._pending and time.monotonic() < until:
                 self.connection.poll_events(0.002)
@@ -209,26 +209,7 @@ class AmqpPublisher:
                 self._channel, channel.on_event = None, ignore_event
                 self.connection.drop(channel)
         finally:
-            self._release_order()
-
-    def _acquire_order(self, timeout_s: float) -> None:
-        me = threading.get_ident()
-        if self._orderer == me or not self._order.acquire(timeout=timeout_s):
-            why = (
-                "this thread is already writing (in a signal handler?)"
-                if self._orderer == me
-                else "timed out waiting for other threads"
-            )
-            raise connection_error(
-                f"the connection to {self.connection.peer} is in use: {why}; try again", maybe_done=False
-            )
-        self._orderer = me
-
-    def _release_order(self) -> None:
-        self._orderer = 0
-        # After a fork by another thread, the lock is a new, unlocked one.
-        with suppress(RuntimeError):
-            self._order.release()
+            self._order.end()
 
     # ---------------------------------------------------------------- writing
 
@@ -238,12 +219,15 @@ class AmqpPublisher:
         pieces: list[bytes] = []
         size, stop = 0, at
         while stop < len(items) and size < _WRITE_BYTES and stop - at < _WINDOW // 2:
-            piece = _frames(number, items[stop], frame_max)
+            one = items[stop]
+            piece = publish_frames(
+                number, one.exchange, one.routing_key, one.properties, one.body, frame_max, one.mandatory
+            )
             pieces.append(piece)
             size += len(piece)
             stop += 1
         left_s = max(deadline - time.monotonic(), 0.001)
-        self._acquire_order(left_s)
+        self._order.begin(self.connection.peer, left_s)
         try:
             with self._lock:
                 if self._channel is not channel and not batch.missing:
@@ -260,14 +244,14 @@ class AmqpPublisher:
                 for position in range(at, stop):
                     self._pending[first + position - at] = (batch, position)
             try:
-                channel.send(pieces[0] if len(pieces) == 1 else b"".join(pieces), left_s)
+                channel.send(b"".join(pieces), left_s)
             except BaseException:
                 with self._lock:
                     # Either nothing was written, or the connection has failed.
                     self._next_tag = first
                 raise
         finally:
-            self._release_order()
+            self._order.end()
         with self._lock:
             if batch.missing <= batch.enough:
                 batch.awaited.resolve(error=batch.awaited.error)
@@ -299,7 +283,8 @@ class AmqpPublisher:
         pending = self._pending
         tags: Sequence[int] = (event.tag,)
         if event.multiple:
-            tags = list(_tags_up_to(pending, event.tag or self._next_tag))
+            last = event.tag or self._next_tag
+            tags = list(takewhile(lambda tag: tag <= last, pending))
         for tag in tags:
             found = pending.pop(tag, None)
             if found is None:
@@ -347,14 +332,6 @@ class AmqpPublisher:
             f"({self.connection.blocked_by}); check its memory and disk space",
             maybe_done=began,
         )
-
-
-def _frames(number: int, one: Outgoing, frame_max: int) -> bytes:
-    return publish_frames(number, one.exchange, one.routing_key, one.properties, one.body, frame_max, one.mandatory)
-
-
-def _tags_up_to(pending: Iterable[int], last: int) -> Iterator[int]:
-    return takewhile(lambda tag: tag <= last, pending)
 
 
 def _describe_destination(one: Outgoing | BasicReturn) -> str:

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 
 from celeriac.adapters.amqp.client.channel import (
     AmqpChannel,
@@ -290,6 +290,15 @@ class SharedAmqpConnection(AmqpConnection):
                 if self._sock is not None:
                     self._wakeup.watch(self._sock.fd)
             return self._wakeup.fileno()
+
+    @contextmanager
+    def reading_here(self) -> Iterator[None]:
+        """Let waiting threads read the socket themselves, because the dedicated reader is about to block."""
+        has_reader, self.has_reader = self.has_reader, False
+        try:
+            yield
+        finally:
+            self.has_reader = has_reader
 
     def notify(self) -> None:
         """Make the descriptor readable."""

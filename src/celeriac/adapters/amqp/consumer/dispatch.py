@@ -16,7 +16,7 @@ import re
 import secrets
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from contextlib import suppress
 from enum import Enum
 from hashlib import sha256
@@ -38,11 +38,11 @@ from celeriac.adapters.amqp.consumer.unacked import AmqpConsumer, InboundChannel
 from celeriac.adapters.amqp.delays import PREFIX
 from celeriac.adapters.amqp.messages.marks import NO_MARKS, DeliveryMarks
 from celeriac.adapters.amqp.messages.tasks import DecodedDelivery, decode_message
+from celeriac.model.entities import NAME_BYTES_MAX
 from celeriac.model.history import CAUSES, Cause, after
 
 HOLD_PREFIX = "celeriac.hold."
 FRONT_PREFIX = "celeriac.front."
-_NAME_BYTES_MAX = 255
 _OWNER_PATTERN = re.compile(re.escape(HOLD_PREFIX) + r"([0-9a-f]{12})\.")
 """Matches only hold queue names that contain a well-formed owner id."""
 DELIVERY_COUNT_LIMIT = 8
@@ -84,7 +84,7 @@ def front_queue_name(queue: str) -> str:
 
 def _prefixed_name(prefix: str, queue: str) -> str:
     name = prefix + queue
-    return name if len(name.encode()) <= _NAME_BYTES_MAX else prefix + sha256(queue.encode()).hexdigest()
+    return name if len(name.encode()) <= NAME_BYTES_MAX else prefix + sha256(queue.encode()).hexdigest()
 
 
 def hold_queue_owner(deaths: Sequence[tuple[str, str, int]]) -> str | None:
@@ -352,7 +352,34 @@ class DeliveryDispatcher:
         assert held.message.eta_at is not None
         heappush(self._early, (held.message.eta_at, held.key))
 
-    def due(self, wall: float) -> None:
+    def take_ready(
+        self, queues: Sequence[str], limit: int, first: int, paused: Container[str] = ()
+    ) -> list[UnackedDelivery]:
+        """Hand out up to `limit` ready deliveries.
+
+        Args:
+            queues: The queues to take from, in turn.
+            limit: The most deliveries to return.
+            first: The position in `queues` to start at, modulo their number. Vary it, so that no queue starves.
+            paused: The queues to skip.
+        """
+        if self._early:
+            self._dispatch_due(time.time())
+        if self.isolated:
+            self.release_next_isolated()
+        taken: list[UnackedDelivery] = []
+        for offset in range(len(queues)):
+            queue = queues[(first + offset) % len(queues)]
+            ready = self.table.ready.get(queue)
+            if not ready or queue in paused:
+                continue
+            for _ in range(min(limit - len(taken), len(ready))):
+                held = ready.popleft()
+                held.is_handed_out = True
+                taken.append(held)
+        return taken
+
+    def _dispatch_due(self, wall: float) -> None:
         """Dispatch the kept deliveries that are due at the Unix time `wall`."""
         early, held_now = self._early, self.table.held
         while early and early[0][0] <= wall:

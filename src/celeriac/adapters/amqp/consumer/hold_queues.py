@@ -127,7 +127,7 @@ class HoldQueues:
             # Process an unnoticed channel closure first, which drops that channel's deliveries.
             self.process_incoming()
         inbound = self.inbound
-        if inbound is None or inbound.is_closed or not inbound.channel.is_open:
+        if inbound is None or not inbound.is_open:
             inbound = self.inbound = InboundChannel(self._connection)
         return inbound
 

@@ -212,11 +212,8 @@ class NodeConsumer:
                     return held
                 due_at = self._dispatcher.next_due_at
                 step_s = _WAIT_STEP_S if due_at is None else max(0.001, due_at - time.time())
-                has_reader, self._connection.has_reader = self._connection.has_reader, False
-                try:
+                with self._connection.reading_here():
                     self._connection.poll_events(min(left_s, step_s))
-                finally:
-                    self._connection.has_reader = has_reader
         finally:
             if not self.is_listening:
                 self._idle_at = time.monotonic()
@@ -228,17 +225,15 @@ class NodeConsumer:
         """
         if self._publish_connection.is_blocked or time.monotonic() < self._secures_at:
             return
-        has_reader, self._connection.has_reader = self._connection.has_reader, False
         try:
-            self._relay.record_start(suspects)
-            self._push.flush_acks()
+            with self._connection.reading_here():
+                self._relay.record_start(suspects)
+                self._push.flush_acks()
         except (OperationalError, ImproperlyConfigured) as exc:
             if self._connection.is_open:
                 self._secures_at = time.monotonic() + _UNSECURED_S
                 text = "redelivered tasks cannot be marked as running; they run anyway, but a crash of this node is not counted: %s"
                 log.warning(text, exc, extra={"action": "amqp_not_secured"})
-        finally:
-            self._connection.has_reader = has_reader
         if self._push.is_waiting:
             self._connection.notify()
 

@@ -61,11 +61,11 @@ class PullConsumer:
         """Return up to `limit` available deliveries without waiting. Raises a store error."""
         with self._lock:
             inbound = self._inbound
-            if inbound is None or inbound.is_closed or not inbound.channel.is_open:
+            if inbound is None or not inbound.is_open:
                 inbound = self._inbound = InboundChannel(self._connection)
                 self._used = [one for one in self._used if not one.is_closed]
         feeds = [self._feed(queue) for queue in queues]
-        got = self._ready(feeds, limit)
+        got = self._take_ready(queues, limit)
         asked = feeds
         for _ in range(_ROUNDS_MAX):
             demand = limit - len(got)
@@ -74,7 +74,7 @@ class PullConsumer:
             asked = self._get_batch(inbound, asked, demand)
             if self._dispatcher.pending_work:
                 self.run_pending_work()
-            got += self._ready(feeds, demand)
+            got += self._take_ready(queues, demand)
         return got
 
     def _feed(self, queue: str) -> QueueFeed:
@@ -90,20 +90,11 @@ class PullConsumer:
             feed.epoch = self._connection.epoch
         return feed
 
-    def _ready(self, feeds: Sequence[QueueFeed], limit: int) -> list[UnackedDelivery]:
-        """Take up to `limit` deliveries that were already received, rotating between the feeds."""
-        got: list[UnackedDelivery] = []
+    def _take_ready(self, queues: Sequence[str], limit: int) -> list[UnackedDelivery]:
+        """Take up to `limit` deliveries that were already received, rotating between the queues."""
         with self._table.lock:
-            if self._dispatcher.next_due_at is not None:
-                self._dispatcher.due(time.time())
             self._rotation += 1
-            for offset in range(len(feeds)):
-                ready = feeds[(self._rotation + offset) % len(feeds)].ready
-                while ready and len(got) < limit:
-                    held = ready.popleft()
-                    held.is_handed_out = True
-                    got.append(held)
-        return got
+            return self._dispatcher.take_ready(queues, limit, self._rotation)
 
     def _get_batch(self, inbound: InboundChannel, feeds: Sequence[QueueFeed], demand: int) -> list[QueueFeed]:
         """Request `demand` messages in total from the feeds, and return the feeds that may have more."""
@@ -152,7 +143,7 @@ class PullConsumer:
         try:
             consumers = self._subscribe(inbound, feeds)
             while not got and not is_closed():
-                got = self._ready(feeds, limit)
+                got = self._take_ready(queues, limit)
                 left_s = deadline - time.monotonic()
                 if got or left_s <= 0 or inbound.is_closed:
                     break
@@ -166,7 +157,7 @@ class PullConsumer:
             self._unsubscribe(inbound, consumers)
         finally:
             self._release_channel(inbound)
-        return got or self._ready(feeds, limit)
+        return got or self._take_ready(queues, limit)
 
     def _wait_step_s(self) -> float:
         due_at = self._dispatcher.next_due_at
@@ -176,7 +167,7 @@ class PullConsumer:
         with self._lock:
             while self._spare:
                 inbound = self._spare.pop()
-                if not inbound.is_closed and inbound.channel.is_open:
+                if inbound.is_open:
                     return inbound
         inbound = InboundChannel(self._connection)
         with self._lock:
@@ -228,7 +219,7 @@ class PullConsumer:
         ]
 
     def _unsubscribe(self, inbound: InboundChannel, consumers: Sequence[AmqpConsumer]) -> None:
-        if inbound.is_closed or not inbound.channel.is_open:
+        if not inbound.is_open:
             return
         number = inbound.channel.number
         inbound.channel.calls(
@@ -251,7 +242,7 @@ class PullConsumer:
 
 def _consumer_for_gets(inbound: InboundChannel, feed: QueueFeed) -> AmqpConsumer:
     """Return the pseudo-consumer that accounts for basic.get results on one channel and queue."""
-    tag = f"look:{feed.queue}"
+    tag = f"get:{feed.queue}"
     consumer = inbound.consumers.get(tag)
     if consumer is None:
         consumer = inbound.consumers[tag] = AmqpConsumer(feed, tag, 1, 0.0)

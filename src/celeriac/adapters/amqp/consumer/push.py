@@ -68,10 +68,6 @@ class PushConsumer:
         self._numbers = itertools.count(1)
         self._rotation = 0
 
-    def ready_of(self, queue: str) -> deque[UnackedDelivery]:
-        """Return a queue's untaken deliveries. The caller holds the table's lock, unless the table is not shared yet."""
-        return self._table.ready.setdefault(queue, deque())
-
     # ---------------------------------------------------------------- taking
 
     def take(self, queues: Sequence[str], demand: int, subscribe_for: int = 0) -> list[UnackedDelivery]:
@@ -139,24 +135,8 @@ class PushConsumer:
         acknowledge(done)
 
     def _pop(self, queues: Sequence[str], limit: int) -> list[UnackedDelivery]:
-        dispatcher = self._dispatcher
-        if dispatcher.next_due_at is not None:
-            dispatcher.due(time.time())
-        if dispatcher.isolated:
-            dispatcher.release_next_isolated()
-        got: list[UnackedDelivery] = []
-        count = len(queues)
         self._rotation += 1
-        for offset in range(count):
-            queue = queues[(self._rotation + offset) % count]
-            ready = self._table.ready.get(queue)
-            if not ready or queue in self.paused:
-                continue
-            for _ in range(min(limit - len(got), len(ready))):
-                held = ready.popleft()
-                held.is_handed_out = True
-                got.append(held)
-        return got
+        return self._dispatcher.take_ready(queues, limit, self._rotation, self.paused)
 
     # ---------------------------------------------------------------- subscribing
 
@@ -169,7 +149,7 @@ class PushConsumer:
         for queue in queues:
             feed = self.feeds.get(queue)
             if feed is None:
-                feed = self.feeds[queue] = QueueFeed(queue, self.ready_of(queue))
+                feed = self.feeds[queue] = QueueFeed(queue, self._table.ready.setdefault(queue, deque()))
             consumer = feed.consumer
             if queue in self.paused or feed.is_changing:
                 continue

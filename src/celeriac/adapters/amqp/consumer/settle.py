@@ -10,12 +10,17 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from celeriac.adapters.amqp.consumer.dispatch import DeliveryDispatcher, Disposition
 from celeriac.adapters.amqp.consumer.republish import CopyRequest, Republisher
-from celeriac.adapters.amqp.consumer.unacked import InboundChannel, UnackedDelivery, UnackedTable, acknowledge
+from celeriac.adapters.amqp.consumer.unacked import (
+    UnackedDelivery,
+    UnackedTable,
+    acknowledge,
+    tags_by_channel,
+)
 from celeriac.adapters.amqp.dead_letters import DeadLetterInfo
 from celeriac.adapters.amqp.topology import DelaysRefused
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreRejected
@@ -81,7 +86,7 @@ class AmqpSettler:
         if back:
             self.wake_maintenance()
         if others:
-            others.sort(key=_arrival_order)
+            others.sort(key=lambda item: item[0].key)
             try:
                 acked += self._copy_or_requeue(others)
             except BaseException:
@@ -95,7 +100,7 @@ class AmqpSettler:
             with table.lock:
                 self._dispatcher.release_next_isolated()
             self.wake_maintenance()
-        return SettleResult(tuple(stale)) if stale else _SETTLED
+        return SettleResult(tuple(stale))
 
     def _await_copies(self, settlements: Sequence[Settlement]) -> None:
         """Wait for in-flight copies, which would otherwise be redelivered after their originals are settled."""
@@ -174,7 +179,7 @@ class AmqpSettler:
                 for held in back:
                     if not held.is_suspect:
                         self._table.note_returned(held)
-            for inbound, tags in _tags_by_channel(back):
+            for inbound, tags in tags_by_channel((held.inbound, held.tag) for held in back).items():
                 # A closed channel has already requeued its deliveries.
                 with suppress(*STORE_ERRORS):
                     inbound.requeue(tags)
@@ -186,7 +191,6 @@ class AmqpSettler:
         acknowledge([(held.inbound, held.tag) for held in done])
 
 
-_SETTLED = SettleResult()
 _NOT_COPIED = {"action": "amqp_not_copied"}
 _UNSTARTED = Release()
 _LATER = Release()
@@ -218,20 +222,6 @@ def _requeue_locally(back: list[UnackedDelivery]) -> None:
         in_turn = sorted(ready, key=lambda held: held.sort_key)
         ready.clear()
         ready.extend(in_turn)
-
-
-def _arrival_order(item: tuple[UnackedDelivery, Verdict]) -> int:
-    return item[0].key
-
-
-def _tags_by_channel(held: Iterable[UnackedDelivery]) -> Iterable[tuple[InboundChannel, list[int]]]:
-    inbound_channels: dict[int, tuple[InboundChannel, list[int]]] = {}
-    for one in held:
-        found = inbound_channels.get(id(one.inbound))
-        if found is None:
-            found = inbound_channels[id(one.inbound)] = (one.inbound, [])
-        found[1].append(one.tag)
-    return inbound_channels.values()
 
 
 def _copy_request(held: UnackedDelivery, verdict: Verdict, has_backlog: bool) -> CopyRequest:

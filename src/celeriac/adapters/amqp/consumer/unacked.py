@@ -171,6 +171,11 @@ class InboundChannel:
         self._unsent: list[bytes] = []
         self.channel: AmqpChannel = connection.open_channel(self.incoming.append)
 
+    @property
+    def is_open(self) -> bool:
+        """Whether the channel can still be used. It closes before its last event is processed (`is_closed`)."""
+        return not self.is_closed and self.channel.is_open
+
     def acknowledge(self, tags: list[int]) -> None:
         """Acknowledge delivery tags, or raise the error that closed the channel.
 
@@ -217,17 +222,22 @@ class InboundChannel:
             self._send()
 
 
+def tags_by_channel(pairs: Iterable[tuple[InboundChannel, int]]) -> dict[InboundChannel, list[int]]:
+    """Group (channel, delivery tag) pairs by their channel."""
+    tags: dict[InboundChannel, list[int]] = {}
+    for inbound, tag in pairs:
+        tags.setdefault(inbound, []).append(tag)
+    return tags
+
+
 def acknowledge(done: Iterable[tuple[InboundChannel, int]]) -> None:
     """Acknowledge (channel, delivery tag) pairs.
 
     The error of a closed channel is raised only after the other channels are served, because skipped tags are never
     retried.
     """
-    inbound_channels: dict[InboundChannel, list[int]] = {}
-    for inbound, tag in done:
-        inbound_channels.setdefault(inbound, []).append(tag)
     error: Exception | None = None
-    for inbound, tags in inbound_channels.items():
+    for inbound, tags in tags_by_channel(done).items():
         if not inbound.is_closed:
             try:
                 inbound.acknowledge(tags)

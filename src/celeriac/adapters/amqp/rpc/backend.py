@@ -24,6 +24,7 @@ from celeriac.adapters.amqp.rpc.replies import encode_reply
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.base.listener import MailboxWatch, ResultMailbox
 from celeriac.adapters.base.tls import parse_tls_options
+from celeriac.model.entities import NAME_BYTES_MAX
 from celeriac.model.errors import BackendUnavailable
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
@@ -35,8 +36,6 @@ from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
 
 log = logging.getLogger("celeriac.amqp")
 
-_NAME_BYTES_MAX = 255
-"""The longest queue name. A longer `reply_to` cannot name a queue."""
 _CLUSTER_MIN = 3
 """The smallest cluster that keeps a majority when one server is down."""
 _REFUSED_S = 3.0
@@ -126,7 +125,7 @@ class ReplyStore:
         items: list[Outgoing] = []
         for record in records:
             reply_to = record.reply_to
-            if not reply_to or len(reply_to.encode("utf-8", "replace")) > _NAME_BYTES_MAX:
+            if not reply_to or len(reply_to.encode("utf-8", "replace")) > NAME_BYTES_MAX:
                 continue
             if reply_to == self.mailbox.listener.queue:
                 self.mailbox.listener.declare_reply_queue()

@@ -34,6 +34,7 @@ from celeriac.model.shield import shielded
 from celeriac.model.states import SUCCESS
 from celeriac.runtime.backoff import Backoff
 from celeriac.runtime.system import wait_readable
+from celeriac.runtime.throttle import LogThrottle
 from celeriac.wire.records import RecordHead, encode_failure
 from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
 
@@ -69,7 +70,7 @@ class ReplyCache:
         """Records with their arrival times, oldest first."""
         self._bytes = 0
         self._dropped: OrderedDict[str, None] = OrderedDict()
-        self._warn_at = 0.0
+        self._warnings = LogThrottle(1, _WARN_INTERVAL_S)
 
     def __len__(self) -> int:
         return len(self._records)
@@ -137,8 +138,7 @@ class ReplyCache:
             self._dropped[task_id] = None
             if len(self._dropped) > _DROPPED_MAX:
                 self._dropped.popitem(last=False)
-            if now >= self._warn_at:
-                self._warn_at = now + _WARN_INTERVAL_S
+            if self._warnings.allow(now):
                 log.warning("task %s: %s", task_id, _DROPPED, extra={"action": "results_dropped"})
 
 
