@@ -145,7 +145,7 @@ class AmqpBrokerProbe:
 
     def __init__(self, adapter):
         self._count = 0
-        for link in (adapter.work, adapter.send):
+        for link in (adapter.consume_connection, adapter.publish_connection):
             self._counted(link, "exchange")
             self._counted(link, "poll_events")
         self._counted(adapter.publisher, "publish")
