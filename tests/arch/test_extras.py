@@ -1,15 +1,14 @@
 """Every bundle name of Celery's documentation is an extra of both distributions."""
 
 import re
-from pathlib import Path
 
 import pytest
 
 from celeriac.adapters.table import BACKENDS, BROKERS
+from support.paths import ROOT
 
 tomllib = pytest.importorskip("tomllib")
 
-ROOT = Path(__file__).parents[2]
 BUNDLES = """
 arangodb auth azureblockblob beanstalk brotli cassandra confluentkafka consul cosmosdbsql couchbase couchdb django
 dynamodb elasticsearch eventlet gcpubsub gcs gevent librabbitmq lzma memcache mongodb msgpack pydantic pymemcache pyro

@@ -14,7 +14,8 @@ from typing import Any
 import pytest
 
 import celeriac
-from arch.source import PACKAGE, ROOT
+from arch.source import PACKAGE
+from support.paths import ROOT
 
 # What one task may enter: functions, files. The goal is 25 and 8 (10 and 5 for a result that is there); where it is not
 # reached, today's number stands here as the most, and is lowered when it can be. It never grows.

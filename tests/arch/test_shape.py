@@ -8,7 +8,8 @@ from collections import defaultdict
 from collections.abc import Mapping
 
 from arch import ratchet
-from arch.source import PACKAGE, ROOT, Definition, all_definitions, modules, parameters
+from arch.source import PACKAGE, Definition, all_definitions, modules, parameters
+from support.paths import ROOT
 
 MODULE_LINES_MAX = 600
 MAIN_CLASS_MODULES = {"celeriac.app.base", "celeriac.app.task", "celeriac.result.async_result"}

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from arch.source import ROOT
+from support.paths import ROOT
 
 SHIM = ROOT / "shim" / "src" / "celery"
 TREES = {str(path.relative_to(SHIM)): ast.parse(path.read_text()) for path in sorted(SHIM.rglob("*.py"))}

@@ -29,9 +29,10 @@ from celeriac.testing.conformance.kv.storage import KvStorageTests as KvKeeping
 from celeriac.testing.conformance.kv_suite import KvSuite
 from conformance.probes import RedisBrokerProbe, RedisResultsProbe
 from conformance.test_redis_bus import LinksProbe
+from support.paths import ROOT
 from support.servers.redis import RedisServer
 
-GUIDE = Path(__file__).parents[2] / "docs" / "guides" / "redis.md"
+GUIDE = ROOT / "docs" / "guides" / "redis.md"
 
 
 def rights():

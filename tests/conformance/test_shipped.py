@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 import celeriac
+from support.paths import ROOT
 
 try:
     import tomllib
@@ -83,6 +84,6 @@ print(run_test(Mine, "test_nothing_replaces_a_success"))
 
 
 def test_the_extra_that_the_errors_name_has_what_the_suites_need():
-    project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     extra = project["optional-dependencies"]["testing"]
     assert {line.split(">")[0] for line in extra} == {"pytest", "hypothesis"}

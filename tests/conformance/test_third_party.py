@@ -19,14 +19,14 @@ import pytest
 
 import celeriac
 from celeriac.model import facts, message, ports
+from support.paths import ROOT
+from support.waiting import SCALE
 
 try:
     import tomllib
 except ImportError:  # Python 3.10, where pytest brings it
     import tomli as tomllib
 
-SCALE = float(os.environ.get("CELERIAC_TEST_SCALE", "1"))
-ROOT = Path(__file__).parents[2]
 PACKAGE = Path(__file__).parent / "third_party"
 PAGE = ROOT / "docs" / "guides" / "write-a-broker.md"
 READING_LINES_MAX = 1500

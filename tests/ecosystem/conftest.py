@@ -17,7 +17,8 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[2]
+from support.paths import ROOT
+
 PROJECTS = Path(__file__).parent / "projects"
 ENVIRONMENTS = ROOT / ".venvs" / "ecosystem"
 _INSTALL_TIMEOUT_S = 900

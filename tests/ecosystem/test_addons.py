@@ -6,7 +6,8 @@ import signal
 
 import pytest
 
-from ecosystem.conftest import PROJECTS, ROOT, install_python
+from ecosystem.conftest import PROJECTS, install_python
+from support.paths import ROOT
 from support.sites import Site
 
 PINS = (

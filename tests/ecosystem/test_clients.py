@@ -8,7 +8,8 @@ from urllib.parse import urlsplit
 import pytest
 
 from celeriac import Celeriac
-from ecosystem.conftest import PROJECTS, ROOT, install_npm, require_program, unavailable
+from ecosystem.conftest import PROJECTS, install_npm, require_program, unavailable
+from support.paths import ROOT
 from support.sites import Site
 from support.waiting import SCALE
 

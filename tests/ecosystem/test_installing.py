@@ -13,7 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from ecosystem.conftest import ROOT, install_python
+from ecosystem.conftest import install_python
+from support.paths import ROOT
 
 _GUIDE = (ROOT / "docs/guides/migrate-from-celery.md").read_text()
 BUILD, PIP_LINES, PIP, UV, POETRY_TABLE, POETRY = re.findall(

@@ -23,6 +23,7 @@ from celeriac.wire import protocol2
 from celeriac.wire.broadcast import decode_broadcast_envelope
 from celeriac.wire.headers import UNREADABLE, aware
 from support import vectors
+from support.paths import VECTORS
 
 ACCEPT = frozenset({"json", "yaml", "msgpack", "pickle"})
 QUICK_SHARE_MIN = 0.7
@@ -42,7 +43,7 @@ def parts_of(value, *keys):
 
 def captured(kind):
     """(name, message as captured, message as told) of all messages of a vector's list of that name."""
-    for path in sorted(vectors.FOLDER.glob("*.amqp.json")):
+    for path in sorted(VECTORS.glob("*.amqp.json")):
         whole = vectors.load(path.name)
         sent = list(parts_of(whole["raw"], "header_frame_payload"))
         told = list(parts_of(whole["decoded"], "properties", "exchange", "body"))
@@ -190,7 +191,7 @@ def test_a_captured_letter_is_heard_as_it_was_meant_and_said_again_to_the_byte(n
 
 
 def dialogues():
-    for path in sorted(vectors.FOLDER.glob("*.amqp.json")):
+    for path in sorted(VECTORS.glob("*.amqp.json")):
         frames = list(parts_of(vectors.load(path.name)["raw"], "raw", "frame"))
         if frames:
             yield path.name, frames

@@ -13,6 +13,7 @@ from celeriac.wire.broadcast import decode_broadcast_envelope, encode_broadcast_
 from celeriac.wire.envelope import MARK, decode_envelope, encode_envelope, priority_step
 from celeriac.wire.headers import aware
 from support import vectors
+from support.paths import VECTORS
 
 ACCEPT = frozenset({"json", "yaml", "msgpack", "pickle"})
 SEP = "\x06\x16"
@@ -21,7 +22,7 @@ STEPS = (0, 3, 6, 9)
 
 def pushed():
     """(name of the vector, list, envelope) of everything that was pushed onto a queue."""
-    for path in sorted(vectors.FOLDER.glob("*.redis.json")):
+    for path in sorted(VECTORS.glob("*.redis.json")):
         raw = vectors.load(path.name)["raw"]
         for message in raw.get("messages", ()):
             if message["command"] in {"LPUSH", "RPUSH"}:

@@ -8,8 +8,9 @@ from typing import Any
 
 import pytest
 
-from interop.stage import OURS, REDIS, RPC, SCALE, THEIRS, Client, Stage, app_of, eventually, package_of
+from interop.stage import OURS, REDIS, RPC, THEIRS, Client, Stage, app_of, eventually, package_of
 from interop.worlds import on
+from support.waiting import SCALE
 
 pytestmark = [on(REDIS, RPC)]
 

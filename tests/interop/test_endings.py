@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 
-from interop.stage import BOTH, OURS, REDIS, RPC, SCALE, THEIRS, Client, Stage, eventually
+from interop.stage import BOTH, OURS, REDIS, RPC, THEIRS, Client, Stage, eventually
 from interop.worlds import on
+from support.waiting import SCALE
 
 pytestmark = [on(REDIS, RPC)]
 

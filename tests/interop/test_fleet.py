@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from interop.stage import BOTH, OURS, REDIS, RPC, SCALE, THEIRS, Client, Place, Stage, Worker, eventually
+from interop.stage import BOTH, OURS, REDIS, RPC, THEIRS, Client, Place, Stage, Worker, eventually
 from interop.worlds import left, on
-from support.waiting import limit_s
+from support.waiting import SCALE, limit_s
 
 pytestmark = [pytest.mark.delays, on(REDIS, RPC)]
 

@@ -12,9 +12,10 @@ from typing import Any
 
 import pytest
 
-from interop.stage import OURS, REDIS, RPC, SCALE, THEIRS, Process, Stage, eventually
+from interop.stage import OURS, REDIS, RPC, THEIRS, Process, Stage, eventually
 from interop.worlds import on
 from support.servers.process import free_port
+from support.waiting import SCALE
 
 pytestmark = [on(REDIS, RPC)]
 

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from interop.stage import OURS, RPC, SCALE, THEIRS, Client, Stage, eventually
+from interop.stage import OURS, RPC, THEIRS, Client, Stage, eventually
 from interop.worlds import ALONE, World, left, on
 from support.servers.rabbit import Vhost
-from support.waiting import limit_s
+from support.waiting import SCALE, limit_s
 
 pytestmark = [pytest.mark.delays, on(RPC)]
 

@@ -11,12 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from support.paths import celery_python
+from support.paths import ROOT, celery_python
+from support.waiting import SCALE
 
-ROOT = Path(__file__).parents[2]
 PYTHON = ROOT / ".venvs" / "shim" / "bin" / "python"
 PROJECTS = Path(__file__).parent / "projects"
-SCALE = float(os.environ.get("CELERIAC_TEST_SCALE", "1"))
 
 # They are other people's programs, with tests of their own.
 collect_ignore = ["projects"]

@@ -7,7 +7,9 @@ import textwrap
 
 import pytest
 
-from shim.conftest import PYTHON, ROOT, SCALE
+from shim.conftest import PYTHON
+from support.paths import ROOT
+from support.waiting import SCALE
 
 
 @pytest.fixture

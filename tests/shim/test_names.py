@@ -4,7 +4,8 @@ import subprocess
 
 import pytest
 
-from shim.conftest import PYTHON, SCALE
+from shim.conftest import PYTHON
+from support.waiting import SCALE
 
 
 def say(program: str) -> list[str]:

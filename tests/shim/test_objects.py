@@ -7,8 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from shim.conftest import PROJECTS, PYTHON, SCALE, Project
+from shim.conftest import PROJECTS, PYTHON, Project
 from support.paths import celery_python
+from support.waiting import SCALE
 
 
 def test_each_expression_has_the_value_that_it_has_in_celery(tmp_path, redis_url):

@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from shim.conftest import PROJECTS, PYTHON, ROOT, SCALE, Project
+from shim.conftest import PROJECTS, PYTHON, Project
 from shim.test_names import say
-from support.paths import celery_python
+from support.paths import ROOT, celery_python
+from support.waiting import SCALE
 
 TOOL = str(ROOT / "scripts" / "celery_surface.py")
 

@@ -6,6 +6,10 @@ import os
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
+SOURCE = ROOT / "src"
+VECTORS = ROOT / "tests" / "golden" / "vectors"
+"""Messages and records that were captured from other software."""
+BROKEN_WORKER = ROOT / "tests" / "support" / "broken_worker.py"
 APPS = ROOT / "tests" / "support" / "apps"
 """The apps that workers under test run. A test copies one into the worker's directory."""
 

@@ -15,9 +15,8 @@ from pathlib import Path
 from typing import Any
 
 from celeriac import Celeriac
+from support.paths import SOURCE
 from support.waiting import SCALE, eventually, limit_s
-
-SOURCE = Path(__file__).parents[2] / "src"
 
 _SERVE_WSGI = """
 import pathlib, pkgutil, sys

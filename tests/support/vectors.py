@@ -7,12 +7,10 @@ from __future__ import annotations
 
 import base64
 import json
-from pathlib import Path
 
 from celeriac.model.message import Message
 from celeriac.wire.envelope import decode_envelope
-
-FOLDER = Path(__file__).parents[1] / "golden" / "vectors"
+from support.paths import VECTORS
 
 NOT_COVERED = {
     "sequence (on Redis), flower, redis (dialogues of claims and replies)": "they are spoken live, in tests/interop",
@@ -26,11 +24,11 @@ NOT_COVERED = {
 
 
 def load(name):
-    return json.loads((FOLDER / name).read_text())
+    return json.loads((VECTORS / name).read_text())
 
 
 def names(*families):
-    return sorted(path.name for path in FOLDER.glob("*.json") if path.name.split("-")[0].split(".")[0] in families)
+    return sorted(path.name for path in VECTORS.glob("*.json") if path.name.split("-")[0].split(".")[0] in families)
 
 
 def raw_bytes(raw):

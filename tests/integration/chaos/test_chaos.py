@@ -19,12 +19,12 @@ import pytest
 
 from celeriac.chaos.runner import ChaosPlan, ChaosProgress, run
 from celeriac.chaos.workers import ChaosCluster, ChaosWorkerConfig
+from support.paths import BROKEN_WORKER
 from support.servers.redis import RedisServer
 from support.waiting import SCALE, eventually
 
 _SMALL = ("--workers", "2", "--kill-each", "0.3s", "--task-time", "30ms")
 _RECOVERY_MAX_S = 10 * SCALE
-_BROKEN = Path(__file__).parents[2] / "support" / "broken_worker.py"
 
 
 class Chaos:
@@ -94,7 +94,7 @@ _ALL_DONE = ("--stall-timeout", f"{10 * SCALE}s")
 
 
 def _with_fault(chaos: Chaos, fault: str, *words: str, settings: tuple[str, ...] = ()) -> dict[str, Any]:
-    command = shlex.join([sys.executable, str(_BROKEN), fault, *settings])
+    command = shlex.join([sys.executable, str(BROKEN_WORKER), fault, *settings])
     code, report = chaos.prove("--tasks", "150", "--stall-timeout", "3s", "--worker-command", command, *words)
     assert code == 1
     assert not report["passed"]
@@ -274,7 +274,7 @@ def test_broken_workers_are_found_out_on_redis(tmp_path: Path, make_redis: Calla
     url = make_redis().url()
 
     def found(fault: str, what: str) -> bool:
-        command = shlex.join([sys.executable, str(_BROKEN), fault])
+        command = shlex.join([sys.executable, str(BROKEN_WORKER), fault])
         words = ("--tasks", "150", "--stall-timeout", "3s", "--worker-command", command)
         code, report = Chaos(tmp_path).prove(*words, globals_=("-b", url))
         return code == 1 and bool(report[what])

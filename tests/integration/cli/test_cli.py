@@ -15,8 +15,9 @@ from typing import Any
 
 import pytest
 
-ROOT = Path(__file__).resolve().parents[3]
-SCALE = float(os.environ.get("CELERIAC_TEST_SCALE", "1"))
+from support.paths import ROOT
+from support.waiting import SCALE
+
 RUN_S = 30 * SCALE
 
 PROJECT = """

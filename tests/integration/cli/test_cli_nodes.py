@@ -16,11 +16,10 @@ from typing import Any
 
 import pytest
 
-from support.waiting import limit_s
+from support.paths import ROOT
+from support.waiting import SCALE, limit_s
 from support.workers import sleeps, stop_between_writes
 
-ROOT = Path(__file__).resolve().parents[3]
-SCALE = float(os.environ.get("CELERIAC_TEST_SCALE", "1"))
 RUN_S = 30 * SCALE
 ANSWER_S = 20 * SCALE
 """How long nodes may take to answer. It is waited out only where one does not."""

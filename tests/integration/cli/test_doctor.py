@@ -6,16 +6,13 @@ import os
 import re
 import subprocess
 import sys
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 from support.doctor import ENVIRONMENT, assert_marked_lines, doctor, messages, write
-from support.paths import celery_python
+from support.paths import ROOT, celery_python
 from support.waiting import eventually
-
-ROOT = Path(__file__).parents[3]
 
 # A comment "# LEVEL: WORDS" marks a line that must be reported. No other line may be.
 HABITS = """

@@ -20,9 +20,9 @@ import pytest
 from celeriac import Celeriac
 from celeriac.exceptions import OperationalError
 from celeriac.result import ResultSet
+from support.paths import SOURCE
 from support.waiting import SCALE, eventually
 
-SOURCE = str(Path(__file__).resolve().parents[3] / "src")
 JOBS = """
 import time
 from pathlib import Path
@@ -72,7 +72,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 
 def environment(folder: Path) -> dict[str, str]:
-    return {**os.environ, "PYTHONPATH": os.pathsep.join([SOURCE, str(folder)])}
+    return {**os.environ, "PYTHONPATH": os.pathsep.join([str(SOURCE), str(folder)])}
 
 
 @pytest.fixture

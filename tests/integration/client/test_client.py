@@ -19,10 +19,8 @@ from celeriac.model.context import RunEnvironment
 from celeriac.model.message import Settlement
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.execute import perform
+from support.paths import SOURCE
 from support.waiting import limit_s
-
-SOURCE = str(Path(__file__).resolve().parents[3] / "src")
-SCALE = float(os.environ.get("CELERIAC_TEST_SCALE", "1"))
 
 
 def work(app: Celeriac, count: int) -> None:
@@ -59,7 +57,7 @@ def run_program(code: str, folder: Path) -> subprocess.CompletedProcess:
         [sys.executable, "-W", "error", "-c", textwrap.dedent(code)],
         check=False,
         cwd=folder,
-        env={**os.environ, "PYTHONPATH": SOURCE},
+        env={**os.environ, "PYTHONPATH": str(SOURCE)},
         capture_output=True,
         text=True,
         timeout=60,

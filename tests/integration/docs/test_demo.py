@@ -10,11 +10,10 @@ from pathlib import Path
 import httpx
 import pytest
 
-from support.waiting import eventually
+from support.paths import ROOT
+from support.waiting import SCALE, eventually
 
-ROOT = Path(__file__).resolve().parents[3]
 DEMO = ROOT / "examples" / "demo.py"
-SCALE = float(os.environ.get("CELERIAC_TEST_SCALE", "1"))
 RUN_S = 50 * SCALE
 
 

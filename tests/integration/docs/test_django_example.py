@@ -6,9 +6,10 @@ import os
 import shutil
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
+
+from support.paths import ROOT
 
 pytest.importorskip("django_tasks", reason="the example needs django and django-tasks")
 
@@ -41,7 +42,7 @@ assert count_words.get_result(far.id).status == "READY"
 
 @pytest.mark.parametrize("backend", ["", "django-cache"])
 def test_the_site_runs_its_task_and_its_schedule(tmp_path, backend):
-    site = shutil.copytree(Path(__file__).parents[3] / "examples" / "django", tmp_path / "site")
+    site = shutil.copytree(ROOT / "examples" / "django", tmp_path / "site")
     environment = {**os.environ, "CELERY_RESULT_BACKEND": backend}
     command = [sys.executable, "-m", "celeriac", "-A", "mysite", "worker", "-B", "-c", "1"]
     with subprocess.Popen(command, cwd=site, env=environment) as worker:

@@ -22,9 +22,10 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).resolve().parents[3]
+from support.paths import ROOT
+from support.waiting import SCALE
+
 PAGES = sorted([ROOT / "README.md", *(ROOT / "docs").glob("*.md"), *(ROOT / "docs" / "guides").glob("*.md")])
-SCALE = float(os.environ.get("CELERIAC_TEST_SCALE", "1"))
 RUN_S = 50 * SCALE
 
 _BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)

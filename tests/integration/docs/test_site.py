@@ -14,8 +14,7 @@ import pytest
 
 from celeriac.cli.program import COMMANDS
 from celeriac.settings.defaults import SETTINGS
-
-ROOT = Path(__file__).resolve().parents[3]
+from support.paths import ROOT
 
 _CODE = re.compile(r"^(`{3,}).*?^\1$", re.MULTILINE | re.DOTALL)
 _LINK = re.compile(r"\]\(([^)#\s:]*)(?:#([^)]*))?\)")

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).resolve().parents[3]
-SCALE = float(os.environ.get("CELERIAC_TEST_SCALE", "1"))
+from support.paths import ROOT
+from support.waiting import SCALE
 
 
 def run_pytest(folder: Path, plugin: str = "celeriac.contrib.pytest") -> str:

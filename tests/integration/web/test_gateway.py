@@ -7,7 +7,6 @@ import re
 import shutil
 import subprocess
 import sys
-from pathlib import Path
 
 import httpx
 import pytest
@@ -19,11 +18,12 @@ from celeriac.exceptions import ImproperlyConfigured
 from celeriac.web.gateway import exposed_tasks, gateway_app
 from celeriac.web.security import Access
 from integration.web.conftest import WAIT_S, probed_worker
+from support.paths import ROOT
 from support.waiting import eventually
 
 TOKEN = "test-token"
 WAIT = {"wait": min(WAIT_S, 300)}
-NODE_CLIENT = Path(__file__).parents[3] / "examples" / "gateway" / "call.mjs"
+NODE_CLIENT = ROOT / "examples" / "gateway" / "call.mjs"
 COMMAND = [sys.executable, "-m", "celeriac", "-A", "web_jobs", "gateway", "--port", "0"]
 
 

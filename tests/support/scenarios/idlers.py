@@ -8,14 +8,13 @@ import sys
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from pathlib import Path
 from typing import Any, NamedTuple
 
+from support.paths import ROOT
 from support.servers.rabbit import Vhost
 from support.servers.redis import RedisServer
 from support.waiting import eventually
 
-ROOT = Path(__file__).resolve().parents[3]
 _CROWD_MAX = 100
 """So many idlers share a process."""
 _SETTLE_S = 5.0

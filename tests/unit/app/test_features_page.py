@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 import re
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
@@ -15,8 +14,9 @@ from celeriac.core.options import CALL_OPTIONS, TASK_OPTIONS
 from celeriac.settings import Settings
 from celeriac.settings.defaults import SETTINGS
 from celeriac.web import webhooks
+from support.paths import ROOT
 
-PAGE = Path(__file__).resolve().parents[3] / "docs" / "features.md"
+PAGE = ROOT / "docs" / "features.md"
 STATES = re.compile(r"yes|part|no|waits for \w.*")
 AREAS = {
     "Application and configuration",

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import shlex
-from pathlib import Path
 
 import click
 import pytest
@@ -14,8 +13,9 @@ from celeriac.cli import main
 from celeriac.cli.commands.multi.arguments import parse_nodes
 from celeriac.cli.commands.worker import worker
 from celeriac.cli.program import program
+from support.paths import ROOT
 
-EXAMPLES = Path(__file__).resolve().parents[3] / "examples" / "deploy"
+EXAMPLES = ROOT / "examples" / "deploy"
 
 
 def worker_options(arguments: list[str]) -> dict[str, object]:

@@ -8,7 +8,6 @@ import subprocess
 import sys
 import threading
 import weakref
-from pathlib import Path
 
 import pytest
 
@@ -19,8 +18,7 @@ from celeriac.client.producer import MessageProducer
 from celeriac.client.retry_policy import NO_RETRIES
 from celeriac.exceptions import BrokerRejected, BrokerUnavailable, EncodeError, UnknownOption
 from celeriac.model.message import Message
-
-SOURCE = str(Path(__file__).resolve().parents[3] / "src")
+from support.paths import SOURCE
 
 
 class Whimsical(MemoryBroker):
@@ -477,7 +475,7 @@ print(len(found), all("; use a" in str(w.message) and "HERE" in lines[w.lineno -
 """.replace("CALL", call)
     path = tmp_path / "program.py"
     path.write_text(program)
-    environment = {**os.environ, "PYTHONPATH": SOURCE}
+    environment = {**os.environ, "PYTHONPATH": str(SOURCE)}
     environment.pop("PYTHONASYNCIODEBUG", None)
     if "=" in mode:
         environment["PYTHONASYNCIODEBUG"] = "1"

@@ -26,9 +26,9 @@ from celeriac.control.messages import (
     reply_topic,
 )
 from celeriac.wire.serialization.serializers import SERIALIZERS
+from support.paths import VECTORS
 
 TO = reply_topic("somebody")
-VECTORS = Path(__file__).parents[2] / "golden" / "vectors"
 
 
 texts = st.text(st.characters(exclude_categories=("Cs",)), max_size=20)

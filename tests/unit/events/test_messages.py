@@ -16,9 +16,9 @@ from celeriac.events.state import State
 from celeriac.model.errors import DecodeError, EncodeError
 from celeriac.wire.bindings import matches_topic
 from celeriac.wire.broadcast import encode_broadcast_envelope
+from support.paths import VECTORS
 
 ORIGIN = Origin("w1@h", 7)
-VECTORS = Path(__file__).parents[2] / "golden" / "vectors"
 
 
 def letter(body: object) -> bytes:

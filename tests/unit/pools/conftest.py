@@ -29,9 +29,9 @@ from celeriac.wire.ipc import DoneFrame, HelloFrame, JobFrame, ReturnedFrame
 from celeriac.wire.protocol2 import encode_call
 from celeriac.wire.records import decode_record
 from celeriac.worker.child.main import ChildPosition, run_child
+from support.waiting import SCALE
 from unit.pools import bodies
 
-SCALE = float(os.environ.get("CELERIAC_TEST_SCALE", "1"))
 BOUND_S = 10.0
 """What takes longer has failed."""
 RECORDS = 4096

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import json
-from pathlib import Path
 
 import pytest
 
 from celeriac.wire.bindings import StoredBinding, decode_binding, encode_binding, matches_topic
+from support.paths import VECTORS
 
 SEP = "\x06\x16"
-VECTORS = Path(__file__).parents[2] / "golden" / "vectors"
 
 
 def test_a_binding_is_written_as_celery_writes_it():

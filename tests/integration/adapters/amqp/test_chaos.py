@@ -12,10 +12,9 @@ from typing import Any
 
 import pytest
 
+from support.paths import BROKEN_WORKER
 from support.servers.rabbit import Vhost
 from support.waiting import SCALE
-
-_BROKEN = Path(__file__).parents[3] / "support" / "broken_worker.py"
 
 
 def prove(folder: Path, url: str, *words: str) -> tuple[int, dict[str, Any]]:
@@ -49,7 +48,7 @@ def test_a_worker_that_keeps_its_promises_passes_and_leaves_nothing_of_the_proof
 
 @pytest.mark.proof
 def test_a_worker_that_forgets_results_is_found_out(tmp_path: Path, rabbit_url: str):
-    command = shlex.join([sys.executable, str(_BROKEN), "forgets_results_on_rabbitmq"])
+    command = shlex.join([sys.executable, str(BROKEN_WORKER), "forgets_results_on_rabbitmq"])
     words = ("--tasks", "150", "--stall-timeout", "3s", "--worker-command", command)
     code, report = prove(tmp_path, rabbit_url, *words)
     assert code == 1

@@ -6,7 +6,6 @@ import json
 import logging
 import time
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
@@ -20,9 +19,9 @@ from celeriac.worker.control.handlers import CommandHandlers
 from celeriac.worker.control.revoked import SetQueues
 from celeriac.worker.control.snapshot import take_snapshot
 from celeriac.worker.node.startup import log_broker_notices
+from support.paths import VECTORS
 from support.servers.rabbit import Vhost
 
-VECTORS = Path(__file__).parents[3] / "golden" / "vectors"
 TASKS = Exchange("tasks", "topic")
 WAIT_S = 30.0
 

@@ -20,12 +20,10 @@ from celeriac.model.logical_clock import LogicalClock
 from celeriac.worker.config import EventOptions
 from celeriac.worker.events.emitter import EventEmitter
 from support.events import Listener
-from support.paths import APPS
+from support.paths import APPS, VECTORS
 from support.servers.redis import RedisServer
 from support.waiting import eventually
 from support.workers import Worker
-
-VECTORS = Path(__file__).parents[3] / "golden" / "vectors"
 
 
 class Outsider:

@@ -22,7 +22,6 @@ from celeriac.testing.proxy import FaultyProxy
 from celeriac.wire.records import RecordHead, encode_state, encode_success
 from celeriac.wire.serialization.serializers import serializer_named
 
-SCALE = float(os.environ.get("CELERIAC_TEST_SCALE", "1"))
 KEY = "celery-task-meta-"
 
 

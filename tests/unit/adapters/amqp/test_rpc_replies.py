@@ -17,7 +17,7 @@ from celeriac.model.errors import BackendRejected
 from celeriac.model.message import Record
 from celeriac.wire.records import RecordHead, decode_record, encode_failure, encode_state, encode_success
 from celeriac.wire.serialization.serializers import serializer_named
-from support.vectors import FOLDER as VECTORS
+from support.paths import VECTORS
 from support.vectors import raw_bytes
 
 CASES = [

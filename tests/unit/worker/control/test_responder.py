@@ -10,7 +10,6 @@ import select
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -27,9 +26,9 @@ from celeriac.worker.control.responder import ControlRequest, ControlResponder
 from celeriac.worker.control.revoked import SetQueues, StampsRevoked
 from celeriac.worker.control.snapshot import take_snapshot
 from celeriac.worker.node.threads import ControlListener, Mailbox, cancelled_by
+from support.paths import VECTORS
 
 _numbers = itertools.count()
-VECTORS = Path(__file__).parents[3] / "golden" / "vectors"
 REPLY_TO = "reply.celery.pidbox/x"
 
 

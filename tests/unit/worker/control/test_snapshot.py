@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable
-from pathlib import Path
 
 from celeriac.core.engine.events import Arrival, ChildUp, Delivered, Event, JobStarted, Now
 from celeriac.core.engine.state import EngineState
@@ -23,8 +22,8 @@ from celeriac.worker.control.snapshot import (
     task_info,
     usage,
 )
+from support.paths import VECTORS
 
-VECTORS = Path(__file__).parents[3] / "golden" / "vectors"
 WALL = 1_700_000_000.0
 
 

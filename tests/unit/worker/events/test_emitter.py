@@ -16,8 +16,7 @@ from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.logical_clock import LogicalClock
 from celeriac.worker.config import EventOptions
 from celeriac.worker.events.emitter import WAITING_MAX, EventEmitter
-
-SCALE = float(os.environ.get("CELERIAC_TEST_SCALE", "1"))
+from support.waiting import SCALE
 
 
 class Air:
