@@ -1,4 +1,4 @@
-"""What all tests share: the scale of time bounds, and a wait on a condition."""
+"""What all tests share: the fixtures of servers, the profiles of Hypothesis, and the order of collection."""
 
 from __future__ import annotations
 
@@ -6,8 +6,6 @@ import gc
 import os
 import signal
 import zlib
-from collections.abc import Callable
-from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -33,7 +31,7 @@ from support.servers.fixtures import (
     redis_url,
     sentinels,
 )
-from support.waiting import SCALE, eventually
+from support.waiting import SCALE
 
 __all__ = [
     "authority",
@@ -52,7 +50,6 @@ __all__ = [
     "redis_server",
     "redis_url",
     "sentinels",
-    "wait_eventually",
 ]
 
 # A shell starts `make test &` deaf to Ctrl-C, and the programs that tests interrupt would inherit that.
@@ -124,9 +121,3 @@ def _group_of(item: pytest.Item) -> str:
     if item.path.name in _LONG_FILES:
         return f"{item.path.stem}-{zlib.crc32(item.name.encode()) % 4}"
     return f"{item.path.parent.name}-{item.path.stem}"
-
-
-@pytest.fixture(name="eventually")
-def wait_eventually() -> Callable[..., Any]:
-    """Wait until a condition holds: `eventually(lambda: queue.empty(), within_s=5)`; fails when it never does."""
-    return eventually

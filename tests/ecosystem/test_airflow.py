@@ -8,7 +8,10 @@ import pytest
 from ecosystem.conftest import PROJECTS, install_with_shim
 from support.servers.process import free_port
 from support.sites import Site
-from support.waiting import SCALE, eventually
+from support.waiting import SCALE
+
+WAIT_S = 300
+"""Airflow is slow to start."""
 
 pytestmark = pytest.mark.timeout(1200 * SCALE)
 
@@ -36,14 +39,9 @@ def site(tmp_path, redis_url):
         site.start("worker", "-m", "airflow", "celery", "worker", "-c", "2", "-H", "airflow@test", "--skip-serve-logs")
         site.run("-m", "airflow", "dags", "reserialize")
         site.run("-m", "airflow", "dags", "trigger", "orders")
-        wait_for(site, lambda: "Uvicorn running" in site.log("server"))
+        site.wait_for(lambda: "Uvicorn running" in site.log("server"), WAIT_S)
         site.start("scheduler", "-m", "airflow", "scheduler", "--skip-serve-logs")
         yield site
-
-
-def wait_for(site, condition):
-    """Wait longer than `Site.wait_for` does, because Airflow is slow to start."""
-    eventually(lambda: site.wait_for(lambda: True) and condition(), 300)
 
 
 def query(site, sql):
@@ -52,7 +50,7 @@ def query(site, sql):
 
 
 def test_a_dag_runs_and_airflows_commands_control_the_worker(site):
-    wait_for(site, lambda: query(site, "SELECT end_date FROM dag_run") != [(None,)])
+    site.wait_for(lambda: query(site, "SELECT end_date FROM dag_run") != [(None,)], WAIT_S)
     assert query(site, "SELECT task_id, state, try_number FROM task_instance ORDER BY task_id") == [
         ("price", "success", 1),
         ("price", "success", 1),
@@ -62,7 +60,7 @@ def test_a_dag_runs_and_airflows_commands_control_the_worker(site):
     ]
     assert (site.folder / "report").read_text() == "30"
     # The executor reads the end of each of the six runs from the result store.
-    wait_for(site, lambda: site.log("scheduler").count("Received executor event with state success") == 6)
+    site.wait_for(lambda: site.log("scheduler").count("Received executor event with state success") == 6, WAIT_S)
 
     assert "airflow@test" in site.run("-m", "airflow", "celery", "list-workers")
     site.run("-m", "airflow", "celery", "shutdown-worker", "-H", "airflow@test")

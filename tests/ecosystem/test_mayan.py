@@ -14,7 +14,10 @@ import pytest
 from ecosystem.conftest import PROJECTS, install_python, install_with_shim, require_program
 from support.servers.process import free_port
 from support.sites import Site
-from support.waiting import SCALE, eventually
+from support.waiting import SCALE
+
+WAIT_S = 300
+"""Mayan is slow to start."""
 
 pytestmark = pytest.mark.timeout(1200 * SCALE)
 
@@ -58,14 +61,9 @@ def site(python, tmp_path, rabbit_url, redis_url):
 def api(site):
     address = f"127.0.0.1:{free_port()}"
     site.start("server", "-m", "gunicorn", "-b", address, "-kgevent", "-t0", "--no-control-socket", "mayan.wsgi")
-    wait_for(site, lambda: "Listening at" in site.log("server") and "mayan@test ready" in site.log("worker"))
+    site.wait_for(lambda: "Listening at" in site.log("server") and "mayan@test ready" in site.log("worker"), WAIT_S)
     with httpx.Client(base_url=f"http://{address}/api/v4", auth=("admin", PASSWORD), timeout=150 * SCALE) as api:
         yield api
-
-
-def wait_for(site, condition):
-    """Wait longer than `Site.wait_for` does, because Mayan is slow."""
-    eventually(lambda: site.wait_for(lambda: True) and condition(), 300)
 
 
 def column(site, sql):
@@ -82,13 +80,13 @@ def test_documents_from_an_upload_and_a_watched_folder_are_processed(site, api):
     data, files = {"arguments": '{"document_type_id": 1}'}, {"file": (site.folder / "upload.tiff").read_bytes()}
     api.post("/sources/1/actions/document_upload/execute/", data=data, files=files).raise_for_status()
     # Each of these events is recorded by the body of a chord.
-    wait_for(site, lambda: count_events(site, "document_version_finish") == 1)
-    wait_for(site, lambda: count_events(site, "document_file_finished") == 1)
+    site.wait_for(lambda: count_events(site, "document_version_finish") == 1, WAIT_S)
+    site.wait_for(lambda: count_events(site, "document_file_finished") == 1, WAIT_S)
 
     # The view waits for the result of a task.
     resize = {"transformation_0_name": "resize", "transformation_0_argument__width": 100}
     assert api.get("/documents/1/files/1/pages/2/image/", params=resize).headers["Content-Type"] == "image/jpeg"
-    wait_for(site, lambda: re.search(r"image_generate\S+ succeeded", site.log("worker")))
+    site.wait_for(lambda: re.search(r"image_generate\S+ succeeded", site.log("worker")), WAIT_S)
 
     # The running scheduler must notice the periodic task of a new source.
     (site.folder / "watched").mkdir()
@@ -97,10 +95,10 @@ def test_documents_from_an_upload_and_a_watched_folder_are_processed(site, api):
     backend = "mayan.apps.source_watch_folders.source_backends.SourceBackendWatchFolder"
     source = {"label": "Scanner", "backend_path": backend, "backend_data": json.dumps(folder)}
     api.post("/sources/", json=source).raise_for_status()
-    wait_for(site, lambda: count_events(site, "document_version_finish") == 2)
+    site.wait_for(lambda: count_events(site, "document_version_finish") == 2, WAIT_S)
     texts = column(site, "SELECT content FROM ocr_documentversionpageocrcontent ORDER BY document_version_page_id")
     assert [text.strip() for text in texts] == ["INVOICE", "PAYMENT", "LETTER"]
-    wait_for(site, lambda: api.get("/search/documents.document/?q=payment").json()["count"] == 1)
+    site.wait_for(lambda: api.get("/search/documents.document/?q=payment").json()["count"] == 1, WAIT_S)
 
     assert "ocr_slow" in site.run("-m", "celery", "-A", "mayan", "inspect", "active_queues", "--timeout=15")
     assert not re.findall(r".*(?:ERROR|CRITICAL)/.*", site.log("worker") + site.log("beat"))

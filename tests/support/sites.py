@@ -86,7 +86,7 @@ class Site:
     def log(self, name: str) -> str:
         return (self.folder / f"{name}.log").read_text(errors="replace")
 
-    def wait_for(self, condition: Any) -> Any:
+    def wait_for(self, condition: Any, within_s: float = 30) -> Any:
         """Wait for a condition, and fail at once if a process ends."""
 
         def holds() -> Any:
@@ -94,7 +94,7 @@ class Site:
                 assert process.poll() is None, self.log(name)
             return condition()
 
-        return eventually(holds, 30)
+        return eventually(holds, within_s)
 
     def connect(self) -> HTTPConnection:
         file = self.folder / "port"

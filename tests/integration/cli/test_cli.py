@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from support.paths import ROOT
-from support.waiting import SCALE
+from support.waiting import SCALE, eventually
 
 RUN_S = 30 * SCALE
 
@@ -161,9 +161,7 @@ def test_help_loads_no_verb_no_rich_no_driver(folder: Path):
     assert done.returncode == 0, done.stderr
 
 
-def test_crashed_tasks_are_listed_searched_revived_and_dropped(
-    celeriac: Program, worker: Any, eventually: Any, folder: Path
-):
+def test_crashed_tasks_are_listed_searched_revived_and_dropped(celeriac: Program, worker: Any, folder: Path):
     worker("-c", "1")
     sent = [celeriac("-A", "proj", "call", "proj.die").stdout.strip() for _ in range(2)]
 
@@ -220,7 +218,7 @@ print(result.parent.id, result.id)
     assert [answer["state"] for answer in told] == ["PENDING", "PENDING"]
 
 
-def test_a_task_of_unknown_name_is_parked_and_its_result_says_so(celeriac: Program, worker: Any, eventually: Any):
+def test_a_task_of_unknown_name_is_parked_and_its_result_says_so(celeriac: Program, worker: Any):
     worker("-c", "1")
     sent = celeriac("-A", "proj", "call", "proj.ad", "-a", "[1]")
     assert "Did you mean proj.add?" in sent.stderr
@@ -289,7 +287,7 @@ def test_ids_by_the_thousand_pass_through_a_pipe(celeriac: Program, folder: Path
     assert "No dead letter found for 2 ids" in missing.stderr
 
 
-def test_a_worker_purges_first_when_told_so(celeriac: Program, worker: Any, eventually: Any, folder: Path):
+def test_a_worker_purges_first_when_told_so(celeriac: Program, worker: Any, folder: Path):
     old = celeriac("-A", "proj", "call", "proj.add", "-a", "[1, 1]").stdout.strip()
     worker("-c", "1", "--purge")
     eventually(lambda: "1 message" in log_of(folder), within_s=20, what="the banner tells what was purged")

@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from support.paths import ROOT
-from support.waiting import SCALE, limit_s
+from support.waiting import SCALE, eventually, limit_s
 from support.workers import sleeps, stop_between_writes
 
 RUN_S = 30 * SCALE
@@ -54,7 +54,6 @@ def steps(self):
 """
 
 Program = Callable[..., "subprocess.CompletedProcess[str]"]
-Eventually = Callable[..., None]
 Node = Callable[..., "subprocess.Popen[bytes]"]
 
 
@@ -91,7 +90,7 @@ def celeriac(folder: Path) -> Program:
 
 
 @pytest.fixture
-def node(folder: Path, eventually: Eventually) -> Iterator[Node]:
+def node(folder: Path) -> Iterator[Node]:
     """Starts workers by name, and waits until they are ready."""
     started: list[subprocess.Popen[bytes]] = []
 
@@ -151,7 +150,7 @@ def on_terminal(folder: Path, *words: str) -> str:
     return text.decode().replace("\r", "")
 
 
-def test_two_nodes_are_shown_asked_and_told(celeriac: Program, node: Node, folder: Path, eventually: Eventually):
+def test_two_nodes_are_shown_asked_and_told(celeriac: Program, node: Node, folder: Path):
     first, second = node("w1@h"), node("w2@h", "-Q", "other")
     assert celeriac("status").stdout == "->  w1@h: OK\n->  w2@h: OK\n\n2 nodes online.\n"
     shown = on_terminal(folder, "status")
@@ -221,7 +220,7 @@ def test_a_revocation_holds_where_no_node_replies(celeriac: Program):
 
 
 def test_a_stopped_node_is_told_of_and_does_not_keep_the_others_from_answering(
-    celeriac: Program, node: Node, folder: Path, eventually: Eventually
+    celeriac: Program, node: Node, folder: Path
 ):
     node("w1@h")
     node("w2@h")
@@ -257,7 +256,7 @@ def test_asking_loads_neither_rich_nor_what_runs_tasks(folder: Path, node: Node)
     assert (done.returncode, done.stdout) == (0, "->  w1@h: OK\n        pong\n\n1 node online.\n"), done.stderr
 
 
-def test_a_result_is_followed_to_its_end(celeriac: Program, node: Node, folder: Path, eventually: Eventually):
+def test_a_result_is_followed_to_its_end(celeriac: Program, node: Node, folder: Path):
     node("w1@h")
     task_id = celeriac("call", "proj.steps").stdout.strip()
     with (folder / "seen").open("wb") as out:
@@ -285,7 +284,7 @@ def test_a_result_is_followed_to_its_end(celeriac: Program, node: Node, folder: 
     assert never.returncode == 75
 
 
-def test_following_stops_cleanly_on_ctrl_c(celeriac: Program, folder: Path, eventually: Eventually):
+def test_following_stops_cleanly_on_ctrl_c(celeriac: Program, folder: Path):
     task_id = celeriac("call", "proj.add", "-a", "[1, 1]").stdout.strip()
     with (folder / "seen").open("wb") as out:
         follower = subprocess.Popen(

@@ -9,6 +9,7 @@ from contextlib import suppress
 import pytest
 
 from celeriac.testing.proxy import FaultyProxy
+from support.waiting import eventually
 
 WAIT_S = 10.0
 
@@ -146,7 +147,7 @@ def test_what_is_stalled_arrives_late_and_whole(proxy, dial):
     assert read(late, 3) == b"too"
 
 
-def test_one_direction_can_be_stalled(proxy, dial, echo, eventually):
+def test_one_direction_can_be_stalled(proxy, dial, echo):
     one = dial()
     ask(one)
     proxy.stall("to_client")
@@ -222,7 +223,7 @@ def test_a_connection_is_cut_at_the_very_byte(proxy, dial):
     assert ask(dial()) == b"ping"
 
 
-def test_a_request_can_arrive_whose_answer_does_not(proxy, dial, echo, eventually):
+def test_a_request_can_arrive_whose_answer_does_not(proxy, dial, echo):
     one = dial()
     proxy.cut_after(0)
 
@@ -247,7 +248,7 @@ def test_a_target_that_is_not_there_is_a_reset():
         conn.recv(1)
 
 
-def test_the_end_of_one_side_is_the_end_of_the_other(proxy, dial, eventually):
+def test_the_end_of_one_side_is_the_end_of_the_other(proxy, dial):
     one = dial()
     ask(one)
 

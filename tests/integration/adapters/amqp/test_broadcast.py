@@ -6,7 +6,7 @@ import json
 import select
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -22,10 +22,9 @@ from celeriac.model.ports import Subscription
 from celeriac.testing.conformance.clients import BackgroundCall
 from celeriac.testing.proxy import FaultyProxy
 from support.servers.rabbit import PATIENT, Vhost
-from support.waiting import SCALE
+from support.waiting import SCALE, eventually
 
 WAIT_S = 20.0
-Eventually = Callable[..., Any]
 EVENT = {"type": "worker-online", "hostname": "w@h", "timestamp": 1.5, "clock": 1, "pid": 1, "utcoffset": 0.0}
 
 
@@ -89,9 +88,7 @@ def test_the_queues_are_celerys(broker: AmqpBroker, rabbit_vhost: Vhost) -> None
     assert shapes["celeryev"] == ("topic", True, False)
 
 
-def test_a_request_lies_there_as_celery_writes_it(
-    broker: AmqpBroker, rabbit_vhost: Vhost, eventually: Eventually
-) -> None:
+def test_a_request_lies_there_as_celery_writes_it(broker: AmqpBroker, rabbit_vhost: Vhost) -> None:
     broker.subscribe(["celery.pidbox"]).close()  # the exchange is there then
     rabbit_vhost.declare("spy")
     rabbit_vhost.server.http("POST", f"bindings/{rabbit_vhost.quoted}/e/celery.pidbox/q/spy", {"routing_key": ""})
@@ -120,9 +117,7 @@ def test_what_celerys_programs_say_is_heard(broker: AmqpBroker, rabbit_vhost: Vh
     assert (topic, decode_events(word)) == ("celeryev/worker.online", [EVENT])
 
 
-def test_an_event_lies_there_as_celery_writes_it(
-    broker: AmqpBroker, rabbit_vhost: Vhost, eventually: Eventually
-) -> None:
+def test_an_event_lies_there_as_celery_writes_it(broker: AmqpBroker, rabbit_vhost: Vhost) -> None:
     broker.subscribe(["celeryev/x"]).close()  # the exchange is there then
     rabbit_vhost.declare("spy")
     rabbit_vhost.server.http("POST", f"bindings/{rabbit_vhost.quoted}/e/celeryev/q/spy", {"routing_key": "#"})
@@ -150,9 +145,7 @@ def test_exchanges_that_exist_with_other_properties_are_used_as_they_are(
         other.close()
 
 
-def test_a_requester_has_the_queue_of_its_name_unless_a_dead_one_still_has_it(
-    rabbit_vhost: Vhost, eventually: Eventually
-) -> None:
+def test_a_requester_has_the_queue_of_its_name_unless_a_dead_one_still_has_it(rabbit_vhost: Vhost) -> None:
     first = made(rabbit_vhost.url())
     second = made(rabbit_vhost.url())
     topic = "reply.celery.pidbox/1a"
@@ -212,7 +205,7 @@ def test_a_listener_lives_longer_than_the_beats_of_its_connection(rabbit_vhost: 
     broker.close()
 
 
-def test_where_a_node_attends_the_connection_a_listener_only_waits(broker: AmqpBroker, eventually: Eventually) -> None:
+def test_where_a_node_attends_the_connection_a_listener_only_waits(broker: AmqpBroker) -> None:
     ear = broker.subscribe(["t"])
     link = broker.consume_connection
     link.has_reader = True
@@ -228,7 +221,7 @@ def test_where_a_node_attends_the_connection_a_listener_only_waits(broker: AmqpB
 
 
 def test_of_what_a_slow_listener_leaves_the_oldest_is_lost(
-    broker: AmqpBroker, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, eventually: Eventually
+    broker: AmqpBroker, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(bus, "_WAITING_MAX", 3)
     ear: Any = broker.subscribe(["t"])

@@ -18,9 +18,8 @@ from celeriac.adapters.amqp.consumer.dispatch import HOLD_PREFIX, hold_queue_nam
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.model.message import Ack, Delivery, Message, Settlement
 from support.servers.rabbit import PATIENT, RabbitServer, Vhost
-from support.waiting import SCALE
+from support.waiting import SCALE, eventually
 
-Eventually = Callable[..., None]
 OPTIONS = {"amqp_relay_running_s": 0.0, "amqp_hold_ttl_s": 1.0}
 SHORT_S = 2.0 * SCALE
 """A server that lives says something within this, and what it never answers is given up after it."""
@@ -39,7 +38,7 @@ def message(name: str, queue: str = "q") -> Message:
     return Message(name, "t", queue, b"{}", b"[]")
 
 
-def heard(broker: AmqpBroker, count: int, eventually: Eventually, queues: Sequence[str] = ("q",)) -> list[Delivery]:
+def heard(broker: AmqpBroker, count: int, queues: Sequence[str] = ("q",)) -> list[Delivery]:
     """What a node takes: it polls the bell."""
     bell = broker.listen(queues)
     got: list[Delivery] = []
@@ -76,7 +75,7 @@ def test_a_question_that_stays_open_does_not_end_the_connection_of_a_server_that
 
 @pytest.mark.proof
 def test_a_hold_queue_that_nobody_leads_is_replaced(
-    rabbit_of_stages: RabbitServer, vhost: Vhost, opened: Callable[..., AmqpBroker], eventually: Eventually
+    rabbit_of_stages: RabbitServer, vhost: Vhost, opened: Callable[..., AmqpBroker]
 ) -> None:
     broker = opened()
     holds = broker._relay.holds
@@ -88,7 +87,7 @@ def test_a_hold_queue_that_nobody_leads_is_replaced(
     # From now on they come as if somebody might have died of them.
     eventually(lambda: len(vhost.look("q")) == 2)
 
-    got = heard(broker, 2, eventually)
+    got = heard(broker, 2)
 
     assert {each.message.id for each in got} == {"a", "b"}
     assert not broker.settle([Settlement(each.receipt, Ack()) for each in got]).stale
@@ -101,28 +100,28 @@ def test_a_hold_queue_that_nobody_leads_is_replaced(
 
 @pytest.mark.proof
 def test_a_task_queue_that_nobody_leads_keeps_none_from_the_others(
-    rabbit_of_stages: RabbitServer, vhost: Vhost, opened: Callable[..., AmqpBroker], eventually: Eventually
+    rabbit_of_stages: RabbitServer, vhost: Vhost, opened: Callable[..., AmqpBroker]
 ) -> None:
     vhost.declare("dead", x_queue_type="quorum")
     rabbit_of_stages.orphan(vhost.name, "dead")
     opened().publish([message("a")])
     broker = opened(timeout_s=SHORT_S)
 
-    (got,) = heard(broker, 1, eventually, ("dead", "q"))
+    (got,) = heard(broker, 1, ("dead", "q"))
 
     assert got.message.id == "a"
     assert broker.consume_connection.epoch == 1
 
 
 def test_what_was_settled_is_gone_when_a_node_has_closed_its_broker(
-    vhost: Vhost, opened: Callable[..., AmqpBroker], eventually: Eventually
+    vhost: Vhost, opened: Callable[..., AmqpBroker]
 ) -> None:
     other = opened()
     for number in range(10):
         other.publish([message(f"{number}.{each}") for each in range(20)])
         eventually(lambda: len(vhost.look("q")) == 20)
         broker = opened()
-        got = heard(broker, 20, eventually)
+        got = heard(broker, 20)
         broker.settle([Settlement(each.receipt, Ack()) for each in got])
         broker.close()
         time.sleep(0.05)

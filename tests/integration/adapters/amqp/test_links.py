@@ -10,7 +10,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -28,12 +28,11 @@ from celeriac.model.shield import shield
 from celeriac.testing.proxy import FaultyProxy
 from support.forking import in_child
 from support.servers.rabbit import PATIENT, Rabbit, Vhost
-from support.waiting import SCALE
+from support.waiting import SCALE, eventually
 
 BEAT_S = max(1, round(SCALE))
 """The shortest interval of signs of life that a busy machine can keep."""
 PROPERTIES = encode_properties(Properties(delivery_mode=1))
-Eventually = Callable[..., Any]
 
 
 @pytest.fixture
@@ -111,9 +110,7 @@ def test_a_link_opens_at_first_use_and_knows_what_the_server_says_of_itself(link
     assert link.server["capabilities"]["consumer_cancel_notify"] is True
 
 
-def test_the_server_knows_the_connection_by_its_name(
-    link: SharedAmqpConnection, rabbit_vhost: Vhost, eventually: Eventually
-) -> None:
+def test_the_server_knows_the_connection_by_its_name(link: SharedAmqpConnection, rabbit_vhost: Vhost) -> None:
     link.open()
 
     def names() -> set[str]:
@@ -262,7 +259,7 @@ def test_who_waits_behind_the_one_who_reads_is_told_too(link: SharedAmqpConnecti
     assert told == [True] * 4
 
 
-def test_where_somebody_attends_others_only_wait(link: SharedAmqpConnection, eventually: Eventually) -> None:
+def test_where_somebody_attends_others_only_wait(link: SharedAmqpConnection) -> None:
     heard: list[int] = []
     channel = link.open_channel(lambda _: heard.append(threading.get_ident()))
     declare(channel, "q")
@@ -363,7 +360,7 @@ def test_the_descriptor_tells_what_another_thread_has_read(link: SharedAmqpConne
 
 
 def test_the_descriptor_stays_when_the_connection_is_lost_and_comes_back(
-    proxied: SharedAmqpConnection, proxy: FaultyProxy, eventually: Eventually
+    proxied: SharedAmqpConnection, proxy: FaultyProxy
 ) -> None:
     heard: list[ChannelEvent] = []
     first = proxied.open_channel(unheard)
@@ -480,9 +477,7 @@ def test_a_lost_connection_is_told_to_all_who_wait_and_to_every_owner_once(
     assert proxied.open_channel(unheard).epoch == 2
 
 
-def test_a_connection_that_somebody_closes_says_who(
-    link: SharedAmqpConnection, rabbit_vhost: Vhost, eventually: Eventually
-) -> None:
+def test_a_connection_that_somebody_closes_says_who(link: SharedAmqpConnection, rabbit_vhost: Vhost) -> None:
     heard: list[ChannelEvent] = []
     link.open_channel(heard.append)
     eventually(lambda: rabbit_vhost.close_connections("maintenance today"), within_s=15.0)
@@ -539,9 +534,7 @@ def test_a_command_that_could_not_be_sent_was_not_done(proxied: SharedAmqpConnec
     assert failed.value.maybe_done is True or not channel.is_open
 
 
-def test_a_silent_server_is_lost_after_two_beats(
-    rabbit_vhost: Vhost, proxy: FaultyProxy, eventually: Eventually
-) -> None:
+def test_a_silent_server_is_lost_after_two_beats(rabbit_vhost: Vhost, proxy: FaultyProxy) -> None:
     link = SharedAmqpConnection(
         AmqpAddress.parse(rabbit_vhost.url(port=proxy.port), {"heartbeat": BEAT_S}), "test of beats"
     )
@@ -585,7 +578,7 @@ def test_a_program_that_does_not_look_after_its_connection_keeps_it(rabbit_vhost
 
 
 def test_a_dead_server_is_noticed_where_nobody_looks_after_the_connection(
-    rabbit_vhost: Vhost, proxy: FaultyProxy, eventually: Eventually
+    rabbit_vhost: Vhost, proxy: FaultyProxy
 ) -> None:
     link = SharedAmqpConnection(AmqpAddress.parse(rabbit_vhost.url(port=proxy.port), {"heartbeat": 1}), "test of beats")
     heard: list[ChannelEvent] = []
@@ -599,7 +592,7 @@ def test_a_dead_server_is_noticed_where_nobody_looks_after_the_connection(
     assert [type(each) for each in heard] == [ChannelEnded]
 
 
-def test_nobody_looks_after_connections_that_are_closed(rabbit_vhost: Vhost, eventually: Eventually) -> None:
+def test_nobody_looks_after_connections_that_are_closed(rabbit_vhost: Vhost) -> None:
     def threads() -> list[str]:
         return [each.name for each in threading.enumerate() if each.name == "celeriac-heartbeats"]
 
@@ -659,9 +652,7 @@ def test_a_fork_in_the_middle_of_a_wait_does_not_hold_up_the_child(link: SharedA
     assert declare(link.open_channel(unheard), "q").queue == "q"
 
 
-def test_a_signal_handler_that_comes_back_into_its_own_wait_is_told_so(
-    link: SharedAmqpConnection, eventually: Eventually
-) -> None:
+def test_a_signal_handler_that_comes_back_into_its_own_wait_is_told_so(link: SharedAmqpConnection) -> None:
     channel, other = link.open_channel(unheard), link.open_channel(unheard)
     caught: list[BaseException] = []
     me, is_over = threading.get_ident(), threading.Event()
@@ -777,7 +768,7 @@ def test_no_server_at_all_is_told_with_the_last_of_them(rabbit_vhost: Vhost) -> 
 
 
 def test_a_message_that_comes_too_late_for_who_asked_goes_back(
-    proxied: SharedAmqpConnection, proxy: FaultyProxy, link: SharedAmqpConnection, eventually: Eventually
+    proxied: SharedAmqpConnection, proxy: FaultyProxy, link: SharedAmqpConnection
 ) -> None:
     channel, other = proxied.open_channel(unheard), link.open_channel(unheard)
     other.call(methods.queue_declare(other.number, "q", durable=False, auto_delete=True), replies.QUEUE_DECLARE_OK)

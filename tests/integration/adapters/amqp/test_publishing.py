@@ -9,7 +9,7 @@ import select
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -29,6 +29,7 @@ from celeriac.exceptions import BrokerRejected
 from celeriac.testing.conformance.clients import scale
 from celeriac.testing.proxy import FaultyProxy
 from support.servers.rabbit import PATIENT, Rabbit, RabbitServer, Vhost
+from support.waiting import eventually
 
 BOUND_S = 2.0 * scale()
 """A server that lives answers within this."""
@@ -281,7 +282,7 @@ def test_a_user_who_may_not_write_is_told_to_change_that(rabbit_server: Rabbit, 
 
 
 def test_a_connection_that_was_lost_while_nobody_used_it_is_no_error(
-    publisher: AmqpPublisher, rabbit_vhost: Vhost, eventually: Callable[..., None]
+    publisher: AmqpPublisher, rabbit_vhost: Vhost
 ) -> None:
     rabbit_vhost.declare("q")
     publisher.publish([to("q", b"1")])
@@ -302,7 +303,7 @@ def test_a_connection_that_was_lost_while_nobody_used_it_is_no_error(
 
 
 def test_a_connection_that_is_lost_before_the_confirm_leaves_a_doubt(
-    proxied: AmqpPublisher, proxy: FaultyProxy, rabbit_vhost: Vhost, eventually: Callable[..., None], count: Counter
+    proxied: AmqpPublisher, proxy: FaultyProxy, rabbit_vhost: Vhost, count: Counter
 ) -> None:
     rabbit_vhost.declare("q")
     proxied.publish([to("q", b"0")])
@@ -433,9 +434,7 @@ def test_a_forked_child_publishes_on_a_connection_of_its_own(publisher: AmqpPubl
 # ---------------------------------------------------------------- alarms
 
 
-def test_an_alarm_stops_publishing_and_nothing_else_and_is_named(
-    rabbit_of_stages: RabbitServer, eventually: Callable[..., None]
-) -> None:
+def test_an_alarm_stops_publishing_and_nothing_else_and_is_named(rabbit_of_stages: RabbitServer) -> None:
     vhost = rabbit_of_stages.make_vhost()
     vhost.declare("q")
     address = AmqpAddress.parse(vhost.url(), {"timeout_s": BOUND_S})

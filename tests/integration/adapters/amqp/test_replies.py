@@ -9,7 +9,7 @@ import sys
 import textwrap
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from typing import Any
 
@@ -30,12 +30,11 @@ from celeriac.wire.records import RecordHead, encode_success
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.execute import perform
 from support.servers.rabbit import PATIENT, Vhost
-from support.waiting import SCALE, limit_s
+from support.waiting import SCALE, eventually, limit_s
 
 WAIT_S = 20.0 * SCALE
 SHORT_S = 2.0 * SCALE
 """A server that lives answers within this."""
-Eventually = Callable[..., None]
 
 
 def rpc(url: str) -> str:
@@ -87,7 +86,7 @@ def waiting(backend: RpcBackend, *ids: str) -> BackgroundCall[Sequence[Record]]:
 
 
 def test_the_queue_is_there_before_a_message_names_it_and_nobody_reads_it_before_somebody_waits(
-    rabbit_vhost: Vhost, eventually: Eventually
+    rabbit_vhost: Vhost,
 ) -> None:
     app = Celeriac("t", broker=rabbit_vhost.url(), backend="rpc://", set_as_current=False)
     with app:
@@ -110,7 +109,7 @@ def test_a_result_is_there_for_who_waits_only_later(backend: RpcBackend, writer:
     assert [record.id for record in backend.wait(["a"], WAIT_S)] == ["a"]
 
 
-def test_a_program_that_closes_nothing_leaves_no_queue(rabbit_vhost: Vhost, eventually: Eventually) -> None:
+def test_a_program_that_closes_nothing_leaves_no_queue(rabbit_vhost: Vhost) -> None:
     program = """
         import sys
         from celeriac import Celeriac
@@ -209,7 +208,7 @@ def test_what_was_on_its_way_when_the_connection_was_lost_comes_again(
 
 
 def test_who_waits_hears_again_when_another_thread_was_the_first_to_connect_after_a_loss(
-    proxied: RpcBackend, writer: RpcBackend, proxy: FaultyProxy, monkeypatch: pytest.MonkeyPatch, eventually: Eventually
+    proxied: RpcBackend, writer: RpcBackend, proxy: FaultyProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rpc_listener, "_SILENCE_S", 1000.0)
     call, listener = waiting(proxied, "a"), proxied._store.mailbox.listener
@@ -242,7 +241,7 @@ def test_a_server_that_is_silent_is_noticed_by_who_waits(
 
 
 def test_a_queue_that_somebody_deletes_is_made_anew_by_who_waits(
-    backend: RpcBackend, writer: RpcBackend, rabbit_vhost: Vhost, eventually: Eventually
+    backend: RpcBackend, writer: RpcBackend, rabbit_vhost: Vhost
 ) -> None:
     call = waiting(backend, "a")
     rabbit_vhost.delete(backend.address)
@@ -358,7 +357,6 @@ def test_a_queue_that_refuses_results_holds_up_those_of_others_for_moments_only(
     backend: RpcBackend,
     writer: RpcBackend,
     rabbit_vhost: Vhost,
-    eventually: Eventually,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """A worker acknowledges nothing until its results are written."""

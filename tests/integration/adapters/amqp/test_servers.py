@@ -12,6 +12,7 @@ import pytest
 
 from support.servers.rabbit import Rabbit, RabbitServer, Vhost, is_installed
 from support.servers.tls import Authority
+from support.waiting import eventually
 
 
 def test_a_virtual_host_begins_empty_and_is_seen_from_outside(rabbit_vhost: Vhost) -> None:
@@ -63,9 +64,7 @@ with of_all(Path(sys.argv[1])) as server:
 
 @pytest.mark.proof
 @pytest.mark.skipif(not is_installed(), reason="rabbitmq-server is not installed")
-def test_the_server_of_all_outlives_who_started_it_and_goes_with_the_last(
-    tmp_path: Path, eventually: Callable[..., None]
-) -> None:
+def test_the_server_of_all_outlives_who_started_it_and_goes_with_the_last(tmp_path: Path) -> None:
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
 
     def user() -> tuple[subprocess.Popen[str], Rabbit]:

@@ -19,10 +19,10 @@ from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.exceptions import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
 from celeriac.model.message import Ack, Bury, Delivery, Message, Release, Settlement, Verdict
 from support.servers.rabbit import Vhost
+from support.waiting import eventually
 
 WAIT_S = 30.0
 Open = Callable[..., AmqpBroker]
-Eventually = Callable[..., None]
 
 
 @pytest.fixture
@@ -103,7 +103,7 @@ def test_letters_that_the_server_or_celery_dead_lettered_are_shown_and_revived(o
     assert broker.drop(["a"]) == 1
 
 
-def test_dead_letters_are_kept_as_long_as_is_configured(opened: Open, eventually: Eventually):
+def test_dead_letters_are_kept_as_long_as_is_configured(opened: Open):
     broker = opened(dead_expires_s=0.5)
     ended(broker, Bury("why"), "a")
     eventually(lambda: not dead(broker), what="its lifetime is over")
@@ -294,9 +294,7 @@ def test_a_pause_is_known_under_every_address_of_the_server(rabbit_vhost: Vhost,
             broker.close()
 
 
-def test_of_an_original_that_came_back_and_its_copy_one_is_delivered(
-    opened: Open, tmp_path: Path, eventually: Eventually
-):
+def test_of_an_original_that_came_back_and_its_copy_one_is_delivered(opened: Open, tmp_path: Path):
     """Whoever had it died between the two steps of moving it."""
 
     def with_state() -> AmqpBroker:

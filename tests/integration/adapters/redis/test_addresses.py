@@ -17,6 +17,7 @@ from celeriac.adapters.redis.diagnostics import fetch_notices
 from celeriac.exceptions import BackendMisconfigured, BrokerMisconfigured, BrokerUnavailable
 from celeriac.model.message import Ack, Record, Settlement
 from support.servers.redis import Sentinel
+from support.waiting import eventually
 
 
 def app_at(url, **settings):
@@ -318,7 +319,7 @@ def tried(work, times=50):
 
 
 @pytest.mark.proof
-def test_no_confirmed_task_is_lost_when_the_master_dies_and_replicas_are_waited_for(sentinels, eventually):
+def test_no_confirmed_task_is_lost_when_the_master_dies_and_replicas_are_waited_for(sentinels):
     app = app_at(sentinels.url(), broker_transport_options={"publish_replicas": 1}, task_publish_retry=False)
     confirmed, refused = [], []
     is_over = threading.Event()

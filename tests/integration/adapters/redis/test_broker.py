@@ -27,7 +27,7 @@ from celeriac.model.message import Ack, Claim, Delivery, Message, Record, Releas
 from celeriac.testing.conformance.clients import growing_durations, scale, wait_until
 from celeriac.testing.proxy import FaultyProxy
 from celeriac.wire.records import RecordHead, encode_state, encode_success
-from support.waiting import limit_s
+from support.waiting import eventually, limit_s
 
 SOON_S = 5.0 * scale()
 QUIET_S = 0.3
@@ -214,7 +214,7 @@ class TestClaims:
         assert not owner.settle([Settlement(take(owner, 1)[0].receipt, Ack())]).stale
         assert not outside.exists("unacked")
 
-    def test_what_others_took_back_before_its_answer_was_read_is_given_once(self, make, outside, eventually):
+    def test_what_others_took_back_before_its_answer_was_read_is_given_once(self, make, outside):
         owner, other = make(lease_s=0.5), make()
         owner.listen(["q"])
         other.publish([message("a")])

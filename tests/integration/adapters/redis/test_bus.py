@@ -26,7 +26,7 @@ from celeriac.testing.proxy import FaultyProxy
 from celeriac.wire.broadcast import encode_broadcast_envelope
 from celeriac.worker.node.threads import ControlListener, Mailbox
 from support.servers.redis import RedisServer
-from support.waiting import SCALE
+from support.waiting import SCALE, eventually
 
 Open = Callable[..., RedisBus]
 SEP = "\x06\x16"
@@ -126,9 +126,7 @@ def test_whoever_asks_is_found_by_a_binding_and_leaves_nothing(open_bus: Open, o
     assert outside.keys("*") == []
 
 
-def test_what_a_killed_asker_left_is_deleted_by_whoever_sweeps(
-    open_bus: Open, outside: redis.Redis, redis_url: str, eventually: Callable[..., None]
-):
+def test_what_a_killed_asker_left_is_deleted_by_whoever_sweeps(open_bus: Open, outside: redis.Redis, redis_url: str):
     open_bus().subscribe([TO])
     living = reply_topic("another")
     open_bus().subscribe([living])
@@ -276,7 +274,6 @@ def test_a_node_hears_again_once_the_way_is_free(
     redis_server: RedisServer,
     redis_url: str,
     harm: str,
-    eventually: Callable[..., None],
     monkeypatch: pytest.MonkeyPatch,
 ):
     monkeypatch.setattr("celeriac.adapters.redis.bus._SILENCE_S", 0.05)

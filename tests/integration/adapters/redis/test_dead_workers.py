@@ -15,6 +15,7 @@ from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Ack, Message, Settlement
 from celeriac.testing.conformance.client_program import AdapterSpec
 from celeriac.testing.conformance.clients import ClientProcess, adapter_path, growing_durations, scale
+from support.waiting import eventually
 
 LEASE_S = 0.8
 LONG_S = 30.0
@@ -46,7 +47,7 @@ def message(name, **fields):
     return Message(name, "t", "q", b"{}", b"[]", **fields)
 
 
-def gathered(broker, count, eventually, within_s=LEASE_S + RETURN_S):
+def gathered(broker, count, within_s=LEASE_S + RETURN_S):
     """What comes within the bound, as a node looks for it, which renews its own lease."""
     got = []
 
@@ -60,7 +61,7 @@ def gathered(broker, count, eventually, within_s=LEASE_S + RETURN_S):
     return got
 
 
-def test_what_a_killed_worker_was_waiting_for_and_just_given_is_not_lost(opened, client, eventually):
+def test_what_a_killed_worker_was_waiting_for_and_just_given_is_not_lost(opened, client):
     broker, worker = opened(), client()
     worker.ask("take", ["q"], 10, 20.0)
     # It waits now, or it finds the messages at once: both must hold.
@@ -68,22 +69,22 @@ def test_what_a_killed_worker_was_waiting_for_and_just_given_is_not_lost(opened,
     worker.signal(signal.SIGSTOP)
     broker.publish([message(f"m{number}") for number in range(5)])
     worker.kill()
-    got = gathered(broker, 5, eventually)
+    got = gathered(broker, 5)
     assert sorted(each.message.id for each in got) == [f"m{number}" for number in range(5)]
 
 
-def test_what_a_killed_worker_reported_as_running_counts_a_crash_and_the_rest_does_not(opened, client, eventually):
+def test_what_a_killed_worker_reported_as_running_counts_a_crash_and_the_rest_does_not(opened, client):
     broker, worker = opened(), client()
     broker.publish([message("ran"), message("waited")])
     held = {each.message.id: each.receipt for each in worker.call("take", ["q"], 10, 2.0)}
     worker.call("report_running", [held["ran"].key])
     worker.kill()
-    got = {each.message.id: (each.crashes, each.redelivered) for each in gathered(broker, 2, eventually)}
+    got = {each.message.id: (each.crashes, each.redelivered) for each in gathered(broker, 2)}
     assert got == {"ran": (1, True), "waited": (0, True)}
 
 
 @pytest.mark.proof
-def test_the_death_of_the_janitor_itself_is_noticed_as_soon(opened, client, eventually):
+def test_the_death_of_the_janitor_itself_is_noticed_as_soon(opened, client):
     worker = client()
     worker.call("sweep")
     broker = opened()
@@ -91,11 +92,11 @@ def test_the_death_of_the_janitor_itself_is_noticed_as_soon(opened, client, even
     assert worker.call("take", ["q"], 1, 2.0)
     worker.kill()
     began = time.monotonic()
-    gathered(broker, 1, eventually)
+    gathered(broker, 1)
     assert time.monotonic() - began <= (LEASE_S + RETURN_S) * scale()
 
 
-def test_work_of_many_dead_comes_back_whole(opened, client, eventually):
+def test_work_of_many_dead_comes_back_whole(opened, client):
     broker = opened()
     names = [f"m{number:03}" for number in range(300)]
     broker.publish([message(name) for name in names])
@@ -104,7 +105,7 @@ def test_work_of_many_dead_comes_back_whole(opened, client, eventually):
         assert worker.call("take", ["q"], 80, 2.0)
     for worker in workers:
         worker.kill()
-    got = gathered(broker, 300, eventually)
+    got = gathered(broker, 300)
     assert sorted(each.message.id for each in got) == names
     assert not broker.settle([Settlement(each.receipt, Ack()) for each in got]).stale
 
@@ -124,7 +125,7 @@ def test_of_many_workers_one_looks_after_the_store_and_the_others_hardly_ask(ope
     assert calls <= 2 * len(brokers)
 
 
-def test_a_delayed_message_is_delivered_though_nobody_but_a_sweeping_worker_lives(opened, eventually):
+def test_a_delayed_message_is_delivered_though_nobody_but_a_sweeping_worker_lives(opened):
     broker = opened()
     for delay_s in growing_durations(0.3, "a message is published and looked at"):
         due_at = time.time() + delay_s
@@ -132,15 +133,15 @@ def test_a_delayed_message_is_delivered_though_nobody_but_a_sweeping_worker_live
         early = broker.take(["q"], 1, 0.0)
         if time.time() < due_at:
             assert not early
-            got = gathered(broker, 1, eventually, delay_s + RETURN_S)
+            got = gathered(broker, 1, delay_s + RETURN_S)
             assert got[0].message.id == "later"
             assert not got[0].redelivered, "waiting for its time is no delivery"
             break
-        early = early or gathered(broker, 1, eventually)
+        early = early or gathered(broker, 1)
         broker.settle([Settlement(each.receipt, Ack()) for each in early])
 
 
-def test_a_child_that_is_forked_amid_a_sweep_can_sweep(opened, eventually):
+def test_a_child_that_is_forked_amid_a_sweep_can_sweep(opened):
     broker = opened()
     broker.sweep()
     janitor = broker._janitor

@@ -18,11 +18,11 @@ from celeriac.adapters.redis import diagnostics, exchanges
 from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.exceptions import BrokerRejected
 from celeriac.model.message import Ack, Message, Settlement
+from support.waiting import eventually
 from support.workers import Worker, lines
 
 SEP = "\x06\x16"
 TASKS = Exchange("tasks", "topic")
-Eventually = Callable[..., None]
 
 
 def queues() -> list[Queue]:
@@ -273,7 +273,7 @@ def tasks(redis_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> It
 
 
 def test_what_is_for_all_is_run_by_every_worker_and_repeated_by_the_one_that_failed(
-    tasks: ModuleType, tmp_path: Path, eventually: Eventually
+    tasks: ModuleType, tmp_path: Path
 ) -> None:
     workers = [Worker(tmp_path, "-c", "1", "-n", f"w{number}@h", app="on_exchanges") for number in (1, 2)]
     try:

@@ -17,6 +17,7 @@ from celeriac.adapters.redis.keys import RedisKeys, claim_tag
 from celeriac.adapters.redis.sweep import RedisJanitor, Restorer
 from celeriac.model.message import Message
 from celeriac.wire.envelope import encode_envelope, priority_step
+from support.waiting import eventually
 
 SEP = "\x06\x16"
 AHEAD_S = 300
@@ -146,7 +147,7 @@ def test_a_janitor_that_leaves_makes_room_at_once_and_one_that_is_none_changes_n
     assert second.is_janitor
 
 
-def test_a_janitor_that_died_is_replaced_when_its_term_is_over(store, eventually):
+def test_a_janitor_that_died_is_replaced_when_its_term_is_over(store):
     store.janitor("dead", lease_s=0.2).sweep()
     heir = store.janitor("heir")
     store.holder("other", ["a"])

@@ -21,6 +21,7 @@ from celeriac.serialization import register, unregister
 from celeriac.testing.proxy import FaultyProxy
 from celeriac.wire.records import RecordHead, encode_state, encode_success
 from celeriac.wire.serialization.serializers import serializer_named
+from support.waiting import eventually
 
 KEY = "celery-task-meta-"
 
@@ -175,7 +176,7 @@ def test_something_else_under_the_key_of_a_record_is_replaced_by_it(backend, out
 # ---------------------------------------------------------------- who waits
 
 
-def test_who_waits_holds_a_subscription_until_he_is_answered_or_gives_up(backend, outsider, eventually):
+def test_who_waits_holds_a_subscription_until_he_is_answered_or_gives_up(backend, outsider):
     waiting = Waiting(backend, "a", "b")
     eventually(subscribed(outsider, "a", "b"))
     backend.write([success("a")])
@@ -185,7 +186,7 @@ def test_who_waits_holds_a_subscription_until_he_is_answered_or_gives_up(backend
     eventually(subscribed(outsider))
 
 
-def test_what_one_wait_gives_up_another_goes_on_waiting_for(backend, outsider, eventually):
+def test_what_one_wait_gives_up_another_goes_on_waiting_for(backend, outsider):
     waiting = Waiting(backend, "a")
     eventually(subscribed(outsider, "a"))
     assert not backend.wait(["a", "b"], 0.05, True)
@@ -194,7 +195,7 @@ def test_what_one_wait_gives_up_another_goes_on_waiting_for(backend, outsider, e
     assert waiting.result() == ["a"]
 
 
-def test_a_standing_wait_that_is_dropped_or_told_less_subscribes_to_less(backend, outsider, eventually):
+def test_a_standing_wait_that_is_dropped_or_told_less_subscribes_to_less(backend, outsider):
     watch, other = backend.watch(), backend.watch()
     watch.add(["a", "b"])
     other.add(["b", "c"])
@@ -209,7 +210,7 @@ def test_a_standing_wait_that_is_dropped_or_told_less_subscribes_to_less(backend
     watch.close()
 
 
-def test_all_threads_of_a_process_wait_on_one_connection(redis_url, outsider, eventually):
+def test_all_threads_of_a_process_wait_on_one_connection(redis_url, outsider):
     backends = [RedisBackend(redis_url, {}) for _ in range(3)]
     for backend in backends:
         backend.open()
@@ -225,7 +226,7 @@ def test_all_threads_of_a_process_wait_on_one_connection(redis_url, outsider, ev
         backend.close()
 
 
-def test_the_channel_of_a_success_is_given_up_with_the_next_wait(backend, outsider, eventually):
+def test_the_channel_of_a_success_is_given_up_with_the_next_wait(backend, outsider):
     for task_id in ("a", "b", "c"):
         waiting = Waiting(backend, task_id)
         eventually(subscribed(outsider, task_id))
@@ -244,7 +245,7 @@ def test_calls_that_nobody_waits_for_leave_nothing_at_the_server_but_keys_that_e
     assert all(outsider.ttl(key) > 0 for key in outsider.scan_iter(count=1000))
 
 
-def test_a_writer_that_tells_nobody_is_found_by_looking(backend, outsider, eventually):
+def test_a_writer_that_tells_nobody_is_found_by_looking(backend, outsider):
     waiting = Waiting(backend, "a")
     eventually(subscribed(outsider, "a"))
     outsider.set(KEY + "a", success("a").payload, ex=100)
@@ -264,7 +265,7 @@ def test_a_watch_finds_what_nobody_told_too(backend, outsider):
     watch.close()
 
 
-def test_after_a_lost_connection_all_that_is_waited_for_is_read_again(backend, outsider, eventually):
+def test_after_a_lost_connection_all_that_is_waited_for_is_read_again(backend, outsider):
     watch = backend.watch()
     watch.add([f"id-{number}" for number in range(600)])
     assert not watch.wait(0.05)
@@ -312,7 +313,7 @@ def test_an_outage_of_minutes_is_told_to_who_waits(make_redis, monkeypatch):
     backend.close()
 
 
-def test_a_large_result_among_many_is_told_whole(backend, outsider, eventually):
+def test_a_large_result_among_many_is_told_whole(backend, outsider):
     ids = [f"id-{number}" for number in range(300)]
     watch = backend.watch()
     watch.add(ids)
@@ -338,7 +339,7 @@ def test_results_that_are_more_than_a_subscriber_may_be_told_at_once_are_had(mak
     backend.close()
 
 
-def test_a_forked_child_waits_for_itself_and_leaves_its_parents_wait_alone(backend, outsider, eventually):
+def test_a_forked_child_waits_for_itself_and_leaves_its_parents_wait_alone(backend, outsider):
     waiting = Waiting(backend, "parents")
     eventually(subscribed(outsider, "parents"))
     ready, told = os.pipe()
@@ -364,7 +365,7 @@ def test_a_forked_child_waits_for_itself_and_leaves_its_parents_wait_alone(backe
     os.close(told)
 
 
-def test_a_closed_backend_ends_waits_with_its_own_error_and_leaves_no_descriptor(redis_url, outsider, eventually):
+def test_a_closed_backend_ends_waits_with_its_own_error_and_leaves_no_descriptor(redis_url, outsider):
     backend = RedisBackend(redis_url, {})
     backend.open()
     assert channels(outsider) == []

@@ -14,10 +14,9 @@ import pytest
 
 from celeriac.adapters.sqlite.broker import SqliteBroker
 from celeriac.model.message import Ack, Delivery, Message, Release, Settlement
-from support.waiting import SCALE
+from support.waiting import SCALE, eventually
 
 Program = Callable[..., "subprocess.Popen[str]"]
-Eventually = Callable[..., None]
 
 HOLDER = """
     import mmap, struct
@@ -48,7 +47,7 @@ def crashes(deliveries: list[Delivery] | tuple[Delivery, ...]) -> dict[str, int]
 
 
 def test_a_killed_holder_is_seen_at_once_and_only_what_ran_counts_a_crash(
-    broker: SqliteBroker, program: Program, eventually: Eventually
+    broker: SqliteBroker, program: Program
 ) -> None:
     broker.publish([message(one) for one in "abcd"])
     holder = program(HOLDER, 3600)
@@ -64,7 +63,7 @@ def test_a_killed_holder_is_seen_at_once_and_only_what_ran_counts_a_crash(
 
 
 def test_the_second_crash_waits_a_second_and_the_third_is_delivered_at_once(
-    broker: SqliteBroker, program: Program, eventually: Eventually
+    broker: SqliteBroker, program: Program
 ) -> None:
     broker.publish([message("x"), message("poison"), message("y")])
     for expected, delayed in ((1, 0), (2, 1), (3, 0)):
@@ -83,7 +82,7 @@ def test_the_second_crash_waits_a_second_and_the_third_is_delivered_at_once(
 
 
 def test_a_holder_that_hangs_loses_its_claims_with_its_lease_and_learns_it(
-    broker: SqliteBroker, program: Program, eventually: Eventually
+    broker: SqliteBroker, program: Program
 ) -> None:
     broker.publish([message(one) for one in "abc"])
     holder = program(HOLDER, 0.5)
@@ -151,7 +150,7 @@ def test_a_claim_from_before_the_machine_started_again_comes_back(
     assert [one.receipt.attempt for one in broker.take(["q"], 1, 0)] == [2]
 
 
-def test_a_holder_whose_lease_is_over_gets_a_moment_to_renew_it(broker: SqliteBroker, eventually: Eventually) -> None:
+def test_a_holder_whose_lease_is_over_gets_a_moment_to_renew_it(broker: SqliteBroker) -> None:
     broker.publish([message("a")])
     (held,) = broker.take(["q"], 1, 0)
     broker._store.main.write(lambda conn: conn.execute("update node set lease_until=0").rowcount)
@@ -162,7 +161,7 @@ def test_a_holder_whose_lease_is_over_gets_a_moment_to_renew_it(broker: SqliteBr
     assert broker.settle([Settlement(held.receipt, Ack())]).stale == ()
 
 
-def test_a_holder_that_was_swept_away_goes_on_under_a_new_row(broker: SqliteBroker, eventually: Eventually) -> None:
+def test_a_holder_that_was_swept_away_goes_on_under_a_new_row(broker: SqliteBroker) -> None:
     broker.publish([message("a"), message("b")])
     (lost,) = broker.take(["q"], 1, 0)
     broker._store.main.write(lambda conn: conn.execute("update node set lease_until=0").rowcount)
@@ -174,7 +173,7 @@ def test_a_holder_that_was_swept_away_goes_on_under_a_new_row(broker: SqliteBrok
     assert broker.settle([Settlement(again[0].receipt, Release()), Settlement(again[1].receipt, Ack())]).stale == ()
 
 
-def test_one_process_sweeps_at_a_time(broker: SqliteBroker, program: Program, eventually: Eventually) -> None:
+def test_one_process_sweeps_at_a_time(broker: SqliteBroker, program: Program) -> None:
     broker.publish([message("a")])
     other = program(
         """
@@ -221,7 +220,7 @@ TAKER = """
 
 @pytest.mark.parametrize("round_number", range(3))
 def test_killing_all_producers_and_takers_at_once_loses_nothing(
-    round_number: int, tmp_path: Path, url: str, broker: SqliteBroker, program: Program, eventually: Eventually
+    round_number: int, tmp_path: Path, url: str, broker: SqliteBroker, program: Program
 ) -> None:
     log = tmp_path / "log"
     with log.open("wb") as out:
@@ -260,7 +259,7 @@ def test_killing_all_producers_and_takers_at_once_loses_nothing(
 
 
 def test_a_subscriber_that_was_killed_is_not_counted_and_nothing_is_kept_for_it(
-    broker: SqliteBroker, program: Program, eventually: Callable[..., None]
+    broker: SqliteBroker, program: Program
 ) -> None:
     ear = broker.subscribe(["t"])
     other = program("ear = opened().subscribe(['t', 'u'])\nsay('listening')\near.receive(60)")

@@ -17,10 +17,9 @@ from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.adapters.sqlite.broker import SqliteBroker
 from celeriac.adapters.sqlite.wakeup import FifoWakeups, remove_orphaned_dirs, runtime_dir
 from celeriac.model.message import Ack, Claim, Message, Record, Settlement
-from support.waiting import SCALE
+from support.waiting import SCALE, eventually
 
 Output = Callable[..., str]
-Eventually = Callable[..., None]
 
 
 def message(task_id: str, **fields: object) -> Message:
@@ -156,7 +155,7 @@ def test_who_takes_less_than_there_is_rings_on(broker: SqliteBroker, make: Calla
     assert not other.drain_wakeups(), "nothing was left to ring for"
 
 
-def test_a_bell_whose_file_was_cleaned_away_is_found_again(tmp_path: Path, eventually: Eventually) -> None:
+def test_a_bell_whose_file_was_cleaned_away_is_found_again(tmp_path: Path) -> None:
     ringer, hearer = FifoWakeups(str(tmp_path), "x.db"), FifoWakeups(str(tmp_path), "x.db")
     first = hearer.listen(["b"])
     assert first is not None
@@ -337,7 +336,7 @@ def test_a_damaged_message_is_buried_with_its_reason_and_its_neighbours_go_on(br
 
 
 def test_what_has_expired_is_swept_in_batches_and_its_room_is_used_again(
-    broker: SqliteBroker, backend: SqliteBackend, make: Callable[..., SqliteBroker], eventually: Eventually
+    broker: SqliteBroker, backend: SqliteBackend, make: Callable[..., SqliteBroker]
 ) -> None:
     def count(table: str) -> int:
         return int(broker._store.main.read(lambda conn: conn.execute(f"select count(*) from {table}").fetchone()[0]))

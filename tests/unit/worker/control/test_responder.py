@@ -8,7 +8,7 @@ import logging
 import re
 import select
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import closing
 from typing import Any
 
@@ -27,6 +27,7 @@ from celeriac.worker.control.revoked import SetQueues, StampsRevoked
 from celeriac.worker.control.snapshot import take_snapshot
 from celeriac.worker.node.threads import ControlListener, Mailbox, cancelled_by
 from support.paths import VECTORS
+from support.waiting import eventually
 
 _numbers = itertools.count()
 REPLY_TO = "reply.celery.pidbox/x"
@@ -417,9 +418,7 @@ def test_every_request_that_celery_sends_is_understood(office: Office, case: str
             ), text
 
 
-def test_a_flood_of_requests_is_dropped_not_kept(
-    office: Office, caplog: pytest.LogCaptureFixture, eventually: Callable[..., None]
-):
+def test_a_flood_of_requests_is_dropped_not_kept(office: Office, caplog: pytest.LogCaptureFixture):
     with caplog.at_level(logging.WARNING):
         for _ in range(5000):
             office.hand("ping")

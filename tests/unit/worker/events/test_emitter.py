@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import threading
-import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -16,7 +15,7 @@ from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.logical_clock import LogicalClock
 from celeriac.worker.config import EventOptions
 from celeriac.worker.events.emitter import WAITING_MAX, EventEmitter
-from support.waiting import SCALE
+from support.waiting import eventually
 
 
 class Air:
@@ -43,14 +42,6 @@ class Air:
 
     def of(self, kind: str) -> list[Event]:
         return [event for event in self.events if event["type"] == kind]
-
-
-def eventually(condition: Callable[[], Any], within_s: float = 10.0) -> Any:
-    deadline = time.monotonic() + within_s * SCALE
-    while not (value := condition()):
-        assert time.monotonic() < deadline, "did not come true in time"
-        time.sleep(0.005)
-    return value
 
 
 @pytest.fixture

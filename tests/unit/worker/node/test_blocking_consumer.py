@@ -17,6 +17,7 @@ from celeriac.model.ports import Broker, SupportsWakeup
 from celeriac.worker.node.blocking_consumer import BlockingConsumer, PollableAdapter
 from celeriac.worker.node.consumer import Arrived, Committer
 from celeriac.worker.node.threads import Mailbox
+from support.waiting import eventually
 
 
 class SixVerbs:
@@ -125,7 +126,7 @@ def test_a_hungry_node_asks_rarely_while_nothing_comes(broker, link):
     assert broker.takes - before <= 3 * took_s / 0.5
 
 
-def test_what_came_when_the_hunger_was_over_goes_back_unpenalised(broker, link, eventually):
+def test_what_came_when_the_hunger_was_over_goes_back_unpenalised(broker, link):
     link.want(1)
     turn(link, lambda _: broker.takes >= 2)
     link.want(0)
@@ -137,7 +138,7 @@ def test_what_came_when_the_hunger_was_over_goes_back_unpenalised(broker, link, 
     assert (again.message.id, again.crashes, again.receipt.attempt) == ("a", 0, 2)
 
 
-def test_what_came_when_the_hunger_was_over_is_there_if_it_comes_back_soon(broker, link, eventually):
+def test_what_came_when_the_hunger_was_over_is_there_if_it_comes_back_soon(broker, link):
     link.want(1)
     turn(link, lambda _: broker.takes >= 2)
     link.want(0)
@@ -160,7 +161,7 @@ def test_a_broker_that_is_away_is_told_once_and_back_again(broker, link, told):
     assert told[-1] == "broker_back"
 
 
-def test_closing_hands_back_what_is_here_and_ends_the_thread(broker, link, eventually):
+def test_closing_hands_back_what_is_here_and_ends_the_thread(broker, link):
     link.want(1)
     turn(link, lambda _: broker.takes >= 2)
     link.want(0)
