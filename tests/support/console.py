@@ -36,8 +36,7 @@ def shop_on(folder: Path, broker: str, **settings: str) -> Iterator[tuple[Celeri
         with make_app(**settings) as app:
             yield app, worker.ready()
     finally:
-        if worker.process.poll() is None:
-            worker.kill_all()
+        worker.kill_all()
 
 
 @contextmanager

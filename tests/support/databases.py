@@ -41,5 +41,4 @@ def working(folder: Path, broker: str, backend: str = "") -> Iterator[Worker]:
     try:
         yield worker.ready()
     finally:
-        if worker.process.poll() is None:
-            worker.kill_all()
+        worker.kill_all()

@@ -147,7 +147,9 @@ class Worker:
         return self.process.wait(within_s * SCALE)
 
     def kill_all(self) -> None:
-        """End every process of it at once."""
+        """End every process of it at once, unless it has ended."""
+        if self.process.poll() is not None:
+            return
         for pid in self.tree():
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
@@ -184,8 +186,7 @@ class Stage:
     def close(self) -> None:
         """End all workers, close the client."""
         for worker in self.workers:
-            if worker.process.poll() is None:
-                worker.kill_all()
+            worker.kill_all()
         self.app.close()
 
 
@@ -219,8 +220,7 @@ def start(folder: Path) -> Iterator[Callable[..., Worker]]:
 
     yield start_worker
     for worker in workers:
-        if worker.process.poll() is None:
-            worker.kill_all()
+        worker.kill_all()
 
 
 @pytest.fixture
@@ -270,6 +270,5 @@ def running(
     try:
         yield app, worker.ready()
     finally:
-        if worker.process.poll() is None:
-            worker.kill_all()
+        worker.kill_all()
         app.close()

@@ -51,8 +51,7 @@ def start(folder: Path) -> Iterator[Callable[..., Worker]]:
 
     yield start_worker
     for worker in workers:
-        if worker.process.poll() is None:
-            worker.kill_all()
+        worker.kill_all()
 
 
 @pytest.fixture

@@ -93,8 +93,7 @@ def probed_worker(folder: Path, *options: str, url: str = "", hook_url: str = ""
         with httpx.Client(base_url=address, timeout=WAIT_S, trust_env=False, verify=False) as probes:
             yield SimpleNamespace(app=app, worker=worker, folder=folder, probes=probes, environment=environment)
     finally:
-        if worker.process.poll() is None:
-            worker.kill_all()
+        worker.kill_all()
         app.close()
 
 

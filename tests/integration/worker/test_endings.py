@@ -232,7 +232,7 @@ class Site:
         return result.id, result.get(WAIT_S)
 
     def clear(self) -> None:
-        if self.worker is not None and self.worker.process.poll() is None:
+        if self.worker is not None:
             self.worker.kill_all()
         with self.server.client() as client:
             client.flushall()

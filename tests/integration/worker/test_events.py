@@ -55,8 +55,7 @@ def begin(tasks: ModuleType, folder: Path) -> Iterator[Start]:
 
     yield start
     for worker in workers:
-        if worker.process.poll() is None:
-            worker.kill_all()
+        worker.kill_all()
 
 
 @pytest.fixture

@@ -41,8 +41,7 @@ def green(folder: Path, *options: str, url: str = "", prelude: str = "") -> Iter
     try:
         yield app, worker.ready()
     finally:
-        if worker.process.poll() is None:
-            worker.kill_all()
+        worker.kill_all()
         app.close()
 
 

@@ -35,8 +35,7 @@ def cluster(broker_url, tmp_path, monkeypatch, request):
 
     yield jobs, start
     for worker in workers:
-        if worker.process.poll() is None:
-            worker.kill_all()
+        worker.kill_all()
     jobs.app.close()
 
 

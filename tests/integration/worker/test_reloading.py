@@ -44,8 +44,7 @@ def changing(folder: Path, *options: str) -> Iterator[tuple[Celeriac, Worker, Pa
     try:
         yield app, worker.ready(), source
     finally:
-        if worker.process.poll() is None:
-            worker.kill_all()
+        worker.kill_all()
         app.close()
 
 

@@ -55,8 +55,7 @@ class Site:
 
     def kill_workers(self) -> None:
         for worker in self.workers:
-            if worker.process.poll() is None:
-                worker.kill_all()
+            worker.kill_all()
 
     def send(self, task: str, *args: Any) -> Any:
         """Send a task that notes its runs under its id."""

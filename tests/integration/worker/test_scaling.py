@@ -54,8 +54,7 @@ def scaled(folder: Path, *options: str, url: str = "", **environment: str) -> It
     try:
         yield Scaled(app, worker.ready())
     finally:
-        if worker.process.poll() is None:
-            worker.kill_all()
+        worker.kill_all()
         app.close()
 
 

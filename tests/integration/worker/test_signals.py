@@ -51,8 +51,7 @@ def recording(folder: Path, *options: str) -> Iterator[Recorded]:
         recorded.worker.ready()
         yield recorded
     finally:
-        if recorded.worker.process.poll() is None:
-            recorded.worker.kill_all()
+        recorded.worker.kill_all()
         recorded.app.close()
 
 

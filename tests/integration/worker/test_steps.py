@@ -70,8 +70,7 @@ def started(folder: Path, *options: str, url: str = "") -> Iterator[Site]:
         site.worker.ready()
         yield site
     finally:
-        if site.worker.process.poll() is None:
-            site.worker.kill_all()
+        site.worker.kill_all()
         site.app.close()
 
 

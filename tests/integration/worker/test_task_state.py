@@ -57,8 +57,7 @@ def started(folder: Path, pool: str, slots: int = 1, start_up: str = "") -> Iter
         project.worker.ready()
         yield project
     finally:
-        if project.worker.process.poll() is None:
-            project.worker.kill_all()
+        project.worker.kill_all()
         project.app.close()
 
 

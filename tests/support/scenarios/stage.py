@@ -61,8 +61,7 @@ class Stage:
     def close(self) -> None:
         """End all workers."""
         for worker in self.workers:
-            if worker.process.poll() is None:
-                worker.kill_all()
+            worker.kill_all()
         self.ledger.close()
 
     def start(

@@ -74,8 +74,7 @@ def workers(tasks: ModuleType, tmp_path: Path) -> Iterator[list[Worker]]:
         yield [worker.ready() for worker in made]
     finally:
         for worker in made:
-            if worker.process.poll() is None:
-                worker.kill_all()
+            worker.kill_all()
 
 
 def test_every_way_to_a_queue_ends_in_the_right_workers(

@@ -167,8 +167,7 @@ def test_a_run_on_a_real_worker_is_told_to_all_who_listen(tasks: ModuleType, tmp
             assert listener.the("task-halfway", own.id)["percent"] == 50
             worker.stop()
         finally:
-            if worker.process.poll() is None:
-                worker.kill_all()
+            worker.kill_all()
         listener.the("worker-offline")
     said = [event for envelope in outsider.on("/0.celeryev/task.multi") for event in body_of(envelope)]
     assert "task-succeeded" in {event["type"] for event in said}

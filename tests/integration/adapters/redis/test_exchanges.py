@@ -288,8 +288,7 @@ def test_what_is_for_all_is_run_by_every_worker_and_repeated_by_the_one_that_fai
             assert worker.stop() == 0
     finally:
         for worker in workers:
-            if worker.process.poll() is None:
-                worker.kill_all()
+            worker.kill_all()
     assert sorted(noted) == sorted(
         [["topic", "0", next(main for what, _, main in noted if what == "topic")]]
         + [[what, "0", main] for what in ("all", "later", "again") for main in mains]

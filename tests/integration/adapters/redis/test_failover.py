@@ -102,8 +102,7 @@ class Site:
     def close(self) -> None:
         self.stop_sending()
         for worker in self.workers:
-            if worker.process.poll() is None:
-                worker.kill_all()
+            worker.kill_all()
 
 
 def waiting(server: RedisServer, prefix: str = "") -> int:

@@ -65,8 +65,7 @@ def pair(jobs: ModuleType, folder: Path, make_redis: Callable[..., RedisServer])
     with made.way:
         yield made
         for worker in made.workers:
-            if worker.process.poll() is None:
-                worker.kill_all()
+            worker.kill_all()
 
 
 def test_workflows_cross_the_two(pair: Pair):
