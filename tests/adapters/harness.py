@@ -34,6 +34,7 @@ from celeriac.testing.conformance.bus_suite import BusSuite
 from celeriac.testing.conformance.joins_suite import JoinsSuite
 from celeriac.testing.conformance.kv_suite import KvSuite
 from support.servers import catalog
+from support.servers.ports import free_port
 from support.waiting import SCALE, eventually
 
 HERE = Path(__file__).parent
@@ -286,7 +287,7 @@ class EndToEnd(SystemTests):
     def test_a_server_that_is_down_gives_a_typed_error(self, tmp_path):
         if not (self.system.server and self.system.has_driver()):
             pytest.skip("needs a system with a server, and its driver")
-        adapter = self.system.adapter(self.system.settings(Place(tmp_path, catalog.free_port())))
+        adapter = self.system.adapter(self.system.settings(Place(tmp_path, free_port())))
         with pytest.raises(OperationalError):
             adapter.open()
             adapter.take(["q"], 1, 0.0) if self.system.role == "broker" else adapter.read(["a"])

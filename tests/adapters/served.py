@@ -19,7 +19,7 @@ from celeriac.adapters.remote import calls
 from celeriac.adapters.table import backend_row
 from celeriac.model.errors import BrokerMisconfigured, BrokerUnavailable
 from celeriac.model.message import Ack, Message, Settlement
-from support.servers import catalog
+from support.servers.ports import free_port
 from support.waiting import eventually
 
 PASSWORD = "0123456789abcdef"
@@ -46,7 +46,7 @@ class Served:
     """A server of one test."""
 
     def __init__(self, system, folder, stack):
-        self.system, self.folder, self.stack, self.port = system, folder, stack, catalog.free_port()
+        self.system, self.folder, self.stack, self.port = system, folder, stack, free_port()
         self.url = f"{system.server}://:{PASSWORD}@127.0.0.1:{self.port}"
 
     def launch(self, url):

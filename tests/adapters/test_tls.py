@@ -22,7 +22,8 @@ from celeriac.model.errors import BackendMisconfigured, BrokerMisconfigured
 from celeriac.settings.adapters import make_backend, make_broker, make_state
 from support.databases import WAIT_S, working
 from support.servers.catalog import HOME
-from support.servers.process import Process, free_port
+from support.servers.ports import free_port
+from support.servers.process import Process
 from support.servers.sql import MariaDbServer, PostgresServer, sql
 from support.servers.tls import Authority
 from support.waiting import eventually

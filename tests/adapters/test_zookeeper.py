@@ -3,7 +3,7 @@ import pytest
 from adapters import harness
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.model.message import Message
-from support.servers.catalog import free_port
+from support.servers.ports import free_port
 
 
 def settings(place):

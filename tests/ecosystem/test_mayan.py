@@ -12,7 +12,7 @@ import httpx
 import pytest
 
 from ecosystem.conftest import PROJECTS, install_python, install_with_shim, require_program
-from support.servers.process import free_port
+from support.servers.ports import free_port
 from support.sites import Site
 from support.waiting import SCALE
 

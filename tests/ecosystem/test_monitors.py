@@ -8,7 +8,7 @@ import pytest
 
 from celeriac import Celeriac
 from ecosystem.conftest import PROJECTS, install_with_shim
-from support.servers.process import free_port
+from support.servers.ports import free_port
 from support.sites import Site
 from support.waiting import SCALE, limit_s
 

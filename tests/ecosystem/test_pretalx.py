@@ -7,7 +7,7 @@ import zipfile
 import pytest
 
 from ecosystem.conftest import PROJECTS, install_python, install_with_shim
-from support.servers.process import free_port
+from support.servers.ports import free_port
 from support.sites import Site
 from support.waiting import SCALE, eventually
 

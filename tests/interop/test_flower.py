@@ -14,7 +14,7 @@ import pytest
 
 from interop.stage import OURS, REDIS, RPC, THEIRS, Process, Stage, eventually
 from interop.worlds import on
-from support.servers.process import free_port
+from support.servers.ports import free_port
 from support.waiting import SCALE
 
 pytestmark = [on(REDIS, RPC)]

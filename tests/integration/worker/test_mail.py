@@ -18,6 +18,7 @@ from aiosmtpd.smtp import AuthResult
 
 from celeriac import Celeriac, uuid
 from celeriac.testing import start_worker
+from support.servers.ports import free_port
 from support.servers.tls import Authority
 from support.waiting import SCALE, eventually
 from support.workers import Worker
@@ -80,8 +81,7 @@ async def drop_connections() -> None:
 
 @contextmanager
 def smtp_server(**options: Any) -> Iterator[tuple[int, Inbox]]:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = free_port()
     inbox = Inbox()
     controller = Controller(inbox, "127.0.0.1", port, ready_timeout=WAIT_S, **options)
     controller.start()

@@ -20,7 +20,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from support.servers.process import SCALE, Process, free_port, needs
+from support.servers.ports import free_port
+from support.servers.process import SCALE, Process, needs
 from support.servers.tls import Authority
 from support.waiting import eventually
 

@@ -13,7 +13,8 @@ from typing import Any
 
 import redis
 
-from support.servers.process import START_S, Process, free_port, needs
+from support.servers.ports import free_port
+from support.servers.process import START_S, Process, needs
 from support.servers.tls import Authority
 
 HOST = "127.0.0.1"

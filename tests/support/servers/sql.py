@@ -14,7 +14,8 @@ from typing import Any
 
 import sqlalchemy as sa
 
-from support.servers.process import Process, free_port, needs
+from support.servers.ports import free_port
+from support.servers.process import Process, needs
 from support.servers.tls import Authority
 
 _NOBODY = 65534

@@ -27,6 +27,7 @@ from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.model.shield import shield
 from celeriac.testing.proxy import FaultyProxy
 from support.forking import in_child
+from support.servers.ports import free_port
 from support.servers.rabbit import PATIENT, Rabbit, Vhost
 from support.waiting import SCALE, eventually
 
@@ -712,15 +713,8 @@ def test_what_wants_to_break_in_waits_until_an_exchange_is_over(link: SharedAmqp
 # ---------------------------------------------------------------- several servers
 
 
-def closed_port() -> int:
-    with socket.socket() as sock:
-        sock.bind(("127.0.0.1", 0))
-        port: int = sock.getsockname()[1]
-        return port
-
-
 def test_of_several_servers_the_first_that_can_be_reached_is_taken(rabbit_vhost: Vhost) -> None:
-    url = f"{rabbit_vhost.url(port=closed_port())};{rabbit_vhost.url()}"
+    url = f"{rabbit_vhost.url(port=free_port())};{rabbit_vhost.url()}"
     link = SharedAmqpConnection(AmqpAddress.parse(url, {}), "test of failover")
 
     assert declare(link.open_channel(unheard), "q").queue == "q"
@@ -758,7 +752,7 @@ def test_after_a_loss_the_next_server_is_tried_first(rabbit_vhost: Vhost, rabbit
 
 
 def test_no_server_at_all_is_told_with_the_last_of_them(rabbit_vhost: Vhost) -> None:
-    ports = closed_port(), closed_port()
+    ports = free_port(), free_port()
     url = ";".join(rabbit_vhost.url(port=each) for each in ports)
 
     with pytest.raises(StoreUnavailable, match=f"{ports[1]} cannot be reached") as failed:

@@ -19,7 +19,7 @@ from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.codec.properties import Properties, encode_properties
 from celeriac.adapters.amqp.codec.publishing import publish_frames
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
-from support.servers.process import free_port
+from support.servers.ports import free_port
 from support.servers.rabbit import PATIENT, Rabbit, RabbitServer, Vhost
 from support.servers.tls import Authority
 from support.waiting import SCALE

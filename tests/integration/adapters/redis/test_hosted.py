@@ -13,7 +13,7 @@ from celeriac import Celeriac
 from celeriac.adapters.redis import consumer
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Ack, Message, Settlement
-from support.servers.process import free_port
+from support.servers.ports import free_port
 from support.waiting import SCALE, eventually
 from support.workers import Worker, lines
 

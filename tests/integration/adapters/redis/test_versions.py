@@ -20,7 +20,7 @@ from celeriac.model.chords import ChordHeader, HeaderResult
 from celeriac.model.errors import BackendUnavailable, BrokerUnavailable
 from celeriac.model.message import Ack, Message, Settlement
 from support.brokers import opened
-from support.servers.process import free_port
+from support.servers.ports import free_port
 from support.servers.redis import KVROCKS
 from support.waiting import eventually
 

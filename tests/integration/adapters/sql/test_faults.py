@@ -15,7 +15,7 @@ from celeriac.exceptions import BrokerMisconfigured, BrokerRejected, BrokerUnava
 from celeriac.model.chords import ChordHeader, HeaderResult
 from celeriac.model.message import Ack, Bury, Claim, Message, Record, Settlement
 from support.databases import WAIT_S, new_url, variants
-from support.servers.process import free_port
+from support.servers.ports import free_port
 from support.servers.sql import sql
 from support.waiting import eventually
 

@@ -25,14 +25,10 @@ from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Literal
 
+from support.servers.ports import free_port
+
 HOME = Path(os.environ.get("CELERIAC_SERVERS_DIR") or Path(__file__).parents[4] / ".venvs" / "servers")
 _START_S = 180.0
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,5 @@
-from support.servers.catalog import Server, answers, free_port
+from support.servers.catalog import Server, answers
+from support.servers.ports import free_port
 
 # Requests without a token are allowed, and an unknown token is refused.
 _SETTINGS = 'disable_update_check = true, acl { enabled = true, default_policy = "allow" }'

@@ -1,7 +1,8 @@
 import os
 import shutil
 
-from support.servers.catalog import Server, answers, free_port
+from support.servers.catalog import Server, answers
+from support.servers.ports import free_port
 
 _PROGRAM = "libexec/opensearch/bin/opensearch"
 

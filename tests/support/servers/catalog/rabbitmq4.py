@@ -1,4 +1,5 @@
-from support.servers.catalog import Server, free_port
+from support.servers.catalog import Server
+from support.servers.ports import free_port
 
 _START = 'epmd -address 127.0.0.1 & exec "$0"'
 """A port mapper of its own, in the server's process group, so that it ends with the server."""
