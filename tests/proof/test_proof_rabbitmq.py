@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
 
 import pytest
 
@@ -11,20 +10,15 @@ from celeriac.chaos.runner import ChaosPlan, as_json, run
 from celeriac.testing.proxy import FaultyProxy
 from proof.test_proof_workers import sized
 from support.scenarios import clients, clusters, kills, leases, letters, links, promptness, stops, traces
-from support.scenarios.rabbit import RabbitLedger
+from support.scenarios.links import proxy
 from support.scenarios.stage import Stage, on_rabbitmq, on_rabbitmq_with_redis
 from support.servers.rabbit import Vhost
 from support.servers.rabbit_cluster import cluster
 from support.waiting import SCALE
 
+__all__ = ["proxy"]
+
 pytestmark = [pytest.mark.proof, pytest.mark.timeout(7200)]
-
-
-@pytest.fixture
-def proxy(ledger: RabbitLedger) -> Iterator[FaultyProxy]:
-    """A link to the stage's server that can be troubled."""
-    with FaultyProxy(("127.0.0.1", ledger.server.port)) as made:
-        yield made
 
 
 @on_rabbitmq

@@ -3,24 +3,18 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
 
 import pytest
 
 from celeriac.testing.proxy import FaultyProxy
 from proof.test_proof_workers import sized
 from support.scenarios import links, traces
-from support.scenarios.ledgers import RedisLedger
+from support.scenarios.links import proxy
 from support.scenarios.stage import Stage, on_redis
 
+__all__ = ["proxy"]
+
 pytestmark = [pytest.mark.proof, pytest.mark.timeout(7200), on_redis]
-
-
-@pytest.fixture
-def proxy(ledger: RedisLedger) -> Iterator[FaultyProxy]:
-    """A link to the stage's server that can be troubled."""
-    with FaultyProxy(("127.0.0.1", ledger.server.port)) as made:
-        yield made
 
 
 def test_two_hundred_faults_of_link_and_server_lose_nothing_and_work_is_taken_up(stage: Stage, proxy: FaultyProxy):

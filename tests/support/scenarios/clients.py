@@ -14,8 +14,9 @@ import pytest
 
 from celeriac.exceptions import CeleriacError
 from celeriac.exceptions import TimeoutError as ResultTimeout
-from support.scenarios.stage import Background, Stage, noted
+from support.scenarios.stage import Background, Stage
 from support.waiting import SCALE, eventually
+from support.workers import lines
 
 _SENDER = """
 import os, sys, jobs
@@ -40,7 +41,7 @@ def confirmed_is_stored(stage: Stage, *, clients: int, chance: random.Random) ->
             form = "batch" if number % 3 == 2 else "single"
             client = subprocess.Popen([sys.executable, "-c", _SENDER, form], cwd=stage.folder, stdout=out)
         try:
-            eventually(lambda path=path: len(noted(path)) > 3)
+            eventually(lambda path=path: len(lines(path)) > 3)
             threading.Event().wait(chance.uniform(0, 0.15))
         finally:
             client.kill()
@@ -120,7 +121,7 @@ def sending_without_a_store_fails_in_time(stage: Stage, *, fault: str, calls: in
     assert before.get(timeout=10 * SCALE)
     node = worker.node
     during = jobs.hold.delay("during")
-    eventually(lambda: noted(stage.folder / "during"))
+    eventually(lambda: lines(stage.folder / "during"))
     absence = FAULTS[fault](database)
     absence.take()
     jobs.let_go(stage.folder / "during")

@@ -18,9 +18,9 @@ from pathlib import Path
 import pytest
 
 from celeriac.exceptions import CeleriacError, WorkerLostError
-from support.scenarios.stage import Background, Stage, noted
+from support.scenarios.stage import Background, Stage
 from support.waiting import SCALE, eventually, limit_s
-from support.workers import Worker, is_alive
+from support.workers import Worker, is_alive, lines
 
 _MEGABYTE = 1 << 20
 
@@ -65,7 +65,7 @@ def _leak_is_buried(stage: Stage, worker: Worker, leak_mb: int) -> None:
     innocent = [jobs.add.delay(number, 1) for number in range(20)]
     with pytest.raises(WorkerLostError, match="SIGKILL"):
         leaking.get(timeout=40 * SCALE)
-    assert len(noted(stage.folder / "leaks")) == 3
+    assert len(lines(stage.folder / "leaks")) == 3
     assert [result.get(timeout=10 * SCALE) for result in innocent] == [number + 1 for number in range(20)]
     assert (worker.node, worker.process.pid) == (node, main), stage.logs()
     assert stage.count("dead") == 1
@@ -118,7 +118,7 @@ def who_hits_a_memory_limit_is_buried(stage: Stage, *, room_mb: int) -> None:
     with pytest.raises(MemoryError):
         jobs.leak.delay(4096 * _MEGABYTE, "leaks").get(timeout=30 * SCALE)
     assert jobs.add.delay(1, 1).get(timeout=10 * SCALE) == 2
-    assert len(noted(stage.folder / "leaks")) == 1
+    assert len(lines(stage.folder / "leaks")) == 1
 
 
 # ---------------------------------------------------------------- clocks

@@ -10,8 +10,9 @@ from collections.abc import Sequence
 from itertools import pairwise
 from pathlib import Path
 
-from support.scenarios.stage import Background, Run, Stage, noted
+from support.scenarios.stage import Background, Run, Stage
 from support.waiting import SCALE, eventually
+from support.workers import lines
 
 _LEASE_S = 6.0
 _SLACK_S = 5.0
@@ -93,9 +94,9 @@ def unstarted_tasks_of_the_dead_start_elsewhere(stage: Stage, *, tasks: int, wit
     with jobs.app.batch():
         sent = [jobs.trace.delay(60.0, "long")]
         sent += [jobs.trace.delay() for _ in range(tasks)]
-    eventually(lambda: noted(stage.folder / "long"))
+    eventually(lambda: lines(stage.folder / "long"))
     eventually(lambda: stage.count("claimed") > min(tasks, 60) * 0.9)
-    assert not noted(stage.folder / "runs")
+    assert not lines(stage.folder / "runs")
     stage.start("-c", "1", settings=["worker_prefetch_multiplier=1"])
     reserved = stage.count("claimed")
     died_at = time.time()

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from support.scenarios.stage import Stage, noted
+from support.scenarios.stage import Stage
 from support.waiting import eventually
+from support.workers import lines
 
 
 def dead_letters_are_found_and_revived(stage: Stage, *, letters: int) -> None:
@@ -15,7 +16,7 @@ def dead_letters_are_found_and_revived(stage: Stage, *, letters: int) -> None:
     doomed = [jobs.fatal_unless.delay("repaired", f"customer-{number}").id for number in range(letters)]
     worker = stage.start("-c", "2")
     eventually(lambda: stage.count("dead") == letters, 10 + 5 * letters)
-    assert len(noted(stage.folder / "fatal")) == 3 * letters
+    assert len(lines(stage.folder / "fatal")) == 3 * letters
     listed = stage.command_json("queues", "dead", "-n", "0")
     assert {letter["id"] for letter in listed} == set(doomed)
     assert all("SIGKILL" in letter["reason"] for letter in listed)

@@ -7,7 +7,7 @@ import random
 import signal
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import pairwise
 from statistics import median
@@ -21,14 +21,22 @@ from celeriac.exceptions import TimeoutError as ResultTimeout
 from celeriac.testing.proxy import FaultyProxy
 from support.scenarios.ledgers import RedisLedger
 from support.scenarios.rabbit import RabbitLedger
-from support.scenarios.stage import Background, Stage, noted
+from support.scenarios.stage import Background, Stage
 from support.servers.rabbit import RabbitServer
 from support.servers.redis import RedisServer
 from support.waiting import SCALE, eventually
+from support.workers import lines
 
 _WORKED_OFF_PER_S = 50
 """At least: each task takes a hundredth of a second, in one of four slots."""
 RESUME_S = 5.0
+
+
+@pytest.fixture
+def proxy(ledger: Any) -> Iterator[FaultyProxy]:
+    """A proxy that injects faults between the stage and its server."""
+    with FaultyProxy(("127.0.0.1", ledger.server.port)) as made:
+        yield made
 
 
 def served(stage: Stage) -> RedisLedger | RabbitLedger:
@@ -312,7 +320,7 @@ def a_node_that_dies_with_its_task_again_and_again_is_given_up(
     others = [jobs.trace.delay(0.0).id for _ in range(6)]
     for number in range(deaths):
         worker = stage.start("-c", "1", settings=settings)
-        eventually(lambda count=number: len(noted(stage.folder / "poison")) > count, 30)
+        eventually(lambda count=number: len(lines(stage.folder / "poison")) > count, 30)
         # Long enough to have been told as running.
         _let_pass(1.0 * SCALE)
         for pid in worker.tree():

@@ -26,7 +26,7 @@ from support.servers.rabbit import RabbitServer
 from support.servers.redis import RedisServer
 from support.servers.vhosts import vhosts_of
 from support.waiting import SCALE, eventually, limit_s
-from support.workers import Worker, children_of, name_of
+from support.workers import Worker, children_of, lines, name_of
 
 _LOOK_S = 0.05
 
@@ -135,7 +135,7 @@ class Stage:
     def runs(self, name: str = "runs") -> dict[str, list[Run]]:
         """What the tasks `trace` noted: the runs of each, in order."""
         found: dict[str, list[Run]] = defaultdict(list)
-        for line in noted(self.folder / name):
+        for line in lines(self.folder / name):
             word, task_id, at, pid = line.split()
             if word == "begin":
                 found[task_id].append(Run(task_id, float(at), int(pid)))
@@ -276,12 +276,6 @@ def empty_stage(ledger: Ledger, jobs: ModuleType, folder: Path) -> Iterator[Stag
     stage.close()
     # Shown when the test has failed.
     print(stage.logs())
-
-
-def noted(path: Path) -> list[str]:
-    """The lines that tasks have noted; not one that is just being written."""
-    text = path.read_text() if path.exists() else ""
-    return text[: text.rfind("\n") + 1].splitlines()
 
 
 class Background(threading.Thread):

@@ -6,9 +6,9 @@ import random
 import signal
 import time
 
-from support.scenarios.stage import Stage, noted
+from support.scenarios.stage import Stage
 from support.waiting import SCALE, eventually
-from support.workers import Worker
+from support.workers import Worker, lines
 
 
 def stop_storm_repeats_nothing(stage: Stage, *, tasks: int, stops: int, run_s: float, seed: int) -> None:
@@ -58,23 +58,23 @@ def stopping_finishes_what_fits(stage: Stage, *, grace_s: float, rounds: int) ->
     short: list[str] = []
     for number in range(rounds):
         worker = stage.start("-c", "2", "--grace", str(grace_s))
-        eventually(lambda count=number: len(noted(stage.folder / "long")) == count + 1)
+        eventually(lambda count=number: len(lines(stage.folder / "long")) == count + 1)
         with jobs.app.batch():
             # Before what earlier rounds have left over.
             call = {"args": (task_s, f"short-{number}"), "priority": min(number, 9)}
             mine = [jobs.trace.apply_async(**call).id for _ in range(8)]
         short += mine
-        eventually(lambda name=f"short-{number}": noted(stage.folder / name))
+        eventually(lambda name=f"short-{number}": lines(stage.folder / name))
         asked_at = time.monotonic()
         worker.process.send_signal(signal.SIGTERM)
         assert worker.process.wait(grace_s + 5 * SCALE) == 0, worker.output()
         assert time.monotonic() - asked_at < grace_s + 2 * SCALE
-        begun = [line.split()[1] for line in noted(stage.folder / f"short-{number}") if line.startswith("begin")]
-        ended = [line.split()[1] for line in noted(stage.folder / f"short-{number}") if line.startswith("end")]
+        begun = [line.split()[1] for line in lines(stage.folder / f"short-{number}") if line.startswith("begin")]
+        ended = [line.split()[1] for line in lines(stage.folder / f"short-{number}") if line.startswith("end")]
         assert sorted(begun) == sorted(ended), "what had begun and would fit was not finished"
         assert stage.ledger.crashes_waiting() == 0
         assert stage.count("claimed") == 0
-    assert len(noted(stage.folder / "long")) == rounds
+    assert len(lines(stage.folder / "long")) == rounds
     assert stage.count("dead") == 0
     assert jobs.app.AsyncResult(long.id).state == "PENDING"
     stage.jobs.app.AsyncResult(long.id).revoke()

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 import pytest
 
 from celeriac.testing.proxy import FaultyProxy
 from support.scenarios import links
-from support.scenarios.rabbit import RabbitLedger
+from support.scenarios.links import proxy
 from support.scenarios.stage import (
     Stage,
     empty_stage,
@@ -19,14 +17,7 @@ from support.scenarios.stage import (
 )
 from support.workers import folder, jobs
 
-__all__ = ["empty_stage", "folder", "jobs", "ledger"]
-
-
-@pytest.fixture
-def proxy(ledger: RabbitLedger) -> Iterator[FaultyProxy]:
-    """A link to the stage's server that can be troubled."""
-    with FaultyProxy(("127.0.0.1", ledger.server.port)) as made:
-        yield made
+__all__ = ["empty_stage", "folder", "jobs", "ledger", "proxy"]
 
 
 @pytest.mark.proof

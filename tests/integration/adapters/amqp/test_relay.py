@@ -11,11 +11,11 @@ from types import ModuleType
 import pytest
 
 from support.scenarios.rabbit import RabbitLedger
-from support.scenarios.stage import Stage, noted
+from support.scenarios.stage import Stage
 from support.servers.rabbit import RabbitServer
 from support.servers.vhosts import vhosts_of
 from support.waiting import SCALE, eventually
-from support.workers import folder, jobs
+from support.workers import folder, jobs, lines
 
 __all__ = ["folder", "jobs"]
 
@@ -70,7 +70,7 @@ def stage(
 
 def begun(stage: Stage, name: str = "long") -> int:
     """How often a task has begun that notes it there."""
-    return sum(line.startswith("begin") for line in noted(stage.folder / name))
+    return sum(line.startswith("begin") for line in lines(stage.folder / name))
 
 
 def is_relayed(stage: Stage) -> bool:

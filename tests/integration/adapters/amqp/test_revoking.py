@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from celeriac.exceptions import TaskRevokedError
-from support.scenarios.stage import Stage, empty_stage, ledger, noted
+from support.scenarios.stage import Stage, empty_stage, ledger
 from support.waiting import SCALE, eventually
-from support.workers import folder, jobs
+from support.workers import folder, jobs, lines
 
 __all__ = ["empty_stage", "folder", "jobs", "ledger"]
 
@@ -19,7 +19,7 @@ def test_what_is_revoked_while_its_worker_lives_does_not_run_and_who_waits_is_to
     jobs = stage.jobs
     worker = stage.start("-c", "1")
     running = jobs.hold.delay("begun")
-    eventually(lambda: noted(stage.folder / "begun"))
+    eventually(lambda: lines(stage.folder / "begun"))
     waiting, spared = jobs.trace.delay(), jobs.trace.delay()
     later = jobs.trace.apply_async(countdown=3 * SCALE)
     for doomed in (waiting, later):
@@ -40,7 +40,7 @@ def test_what_runs_is_terminated_and_a_worker_that_comes_later_knows_what_others
     jobs = stage.jobs
     first = stage.start("-c", "1", "-n", "first@h")
     running = jobs.sleep.delay(30.0, "begun")
-    eventually(lambda: noted(stage.folder / "begun"))
+    eventually(lambda: lines(stage.folder / "begun"))
     jobs.app.control.revoke("not-sent-yet")
     running.revoke(terminate=True)
     with pytest.raises(TaskRevokedError):

@@ -3,26 +3,19 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
 
 import pytest
 
 from celeriac.testing.proxy import FaultyProxy
 from support.scenarios import links, traces
 from support.scenarios.ledgers import RedisLedger
+from support.scenarios.links import proxy
 from support.scenarios.stage import Stage, empty_stage, ledger, on_redis
 from support.workers import folder, jobs
 
-__all__ = ["empty_stage", "folder", "jobs", "ledger"]
+__all__ = ["empty_stage", "folder", "jobs", "ledger", "proxy"]
 
 pytestmark = on_redis
-
-
-@pytest.fixture
-def proxy(ledger: RedisLedger) -> Iterator[FaultyProxy]:
-    """A link to the stage's server that can be troubled."""
-    with FaultyProxy(("127.0.0.1", ledger.server.port)) as made:
-        yield made
 
 
 @pytest.mark.proof
