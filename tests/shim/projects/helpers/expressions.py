@@ -217,6 +217,10 @@ EXPRESSIONS = {
         HEARTBEAT_EXPIRE_WINDOW, HEARTBEAT_DRIFT_MAX, TASK_EVENT_TO_STATE, heartbeat_expires(10, 5), heartbeat_expires(10, 5, 100), Worker.expire_window, Worker.heartbeat_max
         (s := State(), s.worker_event("online", event("")), s.task_event("started", event("", uuid="1")), list(s.workers), s.tasks["1"].state)[3:]
     """,
+    "contrib.testing.manager": r"""
+        (seen := [], Manager(app).wait_for(lambda: seen[1], IndexError, errback=lambda exc, wait, tries: seen.append((tries, wait)), interval_start=0.01, interval_step=0.01))[-1]
+        Manager(app).wait_for(int, ValueError, args=("x",), max_retries=1, interval_start=0.01)
+    """,
     "events.snapshot": r"""
         (p := Polaroid(app.events.State(), app=app), seen := [], p.shutter_signal.connect(f := lambda **_: seen.append(1)), p.cleanup_signal.connect(g := lambda **_: seen.append(2)), p.shutter(), p.cleanup(), seen, p.app is app)[-2:]
     """,
