@@ -25,7 +25,7 @@ _IMPORTED_AFTER = {
 """By module: the module of this package that changes it, and that is therefore imported right after it."""
 _CLASSES = {owner for rule in RULES for owner in rule.owners.split() if owner.startswith("celer") and ":" in owner}
 _WATCHED = {*exception_bases.NAMESAKES, *_IMPORTED_AFTER, *(path.partition(":")[0] for path in _CLASSES)}
-_explained: dict[str, type] = {"builtins:object": object}
+_imported_classes: dict[str, type] = {"builtins:object": object}
 """The classes of the rules that have been imported, by path."""
 _IMPORT_FROM = dis.opmap["IMPORT_FROM"]
 _PREFIX = ". Celeriac does not provide it; "
@@ -52,8 +52,8 @@ def _prepare(module: ModuleType) -> None:
     for path in _CLASSES:
         home, _, name = path.partition(":")
         if home == module.__name__:
-            _explained[path] = getattr(module, name)
-            _explain_attributes(_explained[path])
+            _imported_classes[path] = getattr(module, name)
+            _explain_attributes(_imported_classes[path])
 
 
 def _module_getattr(module: ModuleType, own: Any, name: str) -> Any:
@@ -101,7 +101,7 @@ def _explain_attributes(cls: Any) -> None:
 @lru_cache(maxsize=1024)
 def _rule_of_class(cls: type, name: str) -> Rule | None:
     """Return what `rule_for` does, without importing the classes of all rules."""
-    return first_rule(name, lambda path: _explained.get(path) in cls.__mro__)
+    return first_rule(name, lambda path: _imported_classes.get(path) in cls.__mro__)
 
 
 def _message(error: str, rule: Rule | None) -> str:
@@ -123,11 +123,11 @@ class _Finder:
             if rule := first_rule(name, package.__eq__):
                 raise ModuleNotFoundError(_message(f"No module named {fullname!r}", rule), name=fullname)
         elif found.loader is not None:
-            found.loader = _Preparing(found.loader)  # type: ignore[assignment]  # one by its methods
+            found.loader = _PreparingLoader(found.loader)  # type: ignore[assignment]  # one by its methods
         return found
 
 
-class _Preparing:
+class _PreparingLoader:
     """A loader wrapper that prepares a module after executing it, and delegates everything else."""
 
     def __init__(self, loader: Any) -> None:

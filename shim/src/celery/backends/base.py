@@ -41,7 +41,7 @@ __all__ = [
 
 
 @extends(ResultStore)
-class _EveryBackend:
+class _ResultStore:
     """What does not depend on the store, so that ``app.backend`` has it for every URL."""
 
     READY_STATES, UNREADY_STATES = states.READY_STATES, states.UNREADY_STATES
