@@ -1,7 +1,6 @@
 """The current app, the current task, and the callbacks that add shared tasks to every app.
 
-`current_app` and `current_task` are proxies that are resolved on each use. Apps and tasks are typed as `Any` here,
-because their classes import this module; `celeriac` exports both proxies with their real types.
+`current_app` and `current_task` are proxies that are resolved on each use.
 """
 
 from __future__ import annotations
@@ -10,24 +9,28 @@ import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from celeriac.model.context import get_current_run, get_worker_run
 
-_context_app: ContextVar[Any] = ContextVar("celeriac_app", default=None)
-_default_app: Any = None
-_default_app_factory: Callable[[], Any] | None = None
-_apps: weakref.WeakSet[Any] = weakref.WeakSet()
-_app_callbacks: list[Callable[[Any], object]] = []
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
+    from celeriac.app.task import Task
+
+_context_app: ContextVar[Celeriac | None] = ContextVar("celeriac_app", default=None)
+_default_app: Celeriac | None = None
+_default_app_factory: Callable[[], Celeriac] | None = None
+_apps: weakref.WeakSet[Celeriac] = weakref.WeakSet()
+_app_callbacks: list[Callable[[Celeriac], object]] = []
 
 
-def set_default_app_factory(factory: Callable[[], Any]) -> None:
+def set_default_app_factory(factory: Callable[[], Celeriac]) -> None:
     """Set the function that creates the fallback app for programs that create none."""
     global _default_app_factory
     _default_app_factory = factory
 
 
-def get_current_app() -> Any:
+def get_current_app() -> Celeriac:
     """Return the current app of this context, else the process's default app, creating one if necessary."""
     global _default_app
     app = _context_app.get() or _default_app
@@ -42,21 +45,21 @@ def has_current_app() -> bool:
     return (_context_app.get() or _default_app) is not None
 
 
-def set_current(app: Any) -> None:
+def set_current(app: Celeriac) -> None:
     """Make `app` current in this context, and the default for contexts without a current app."""
     global _default_app
     _context_app.set(app)
     _default_app = app
 
 
-def set_default(app: Any) -> None:
+def set_default(app: Celeriac) -> None:
     """Make `app` the default for contexts without a current app."""
     global _default_app
     _default_app = app
 
 
 @contextmanager
-def use_as_current(app: Any) -> Iterator[None]:
+def use_as_current(app: Celeriac) -> Iterator[None]:
     """Make `app` the current and default app for the duration of the block."""
     global _default_app
     before = _context_app.get(), _default_app
@@ -68,7 +71,7 @@ def use_as_current(app: Any) -> Iterator[None]:
         _default_app = before[1]
 
 
-def unset_current(app: Any) -> None:
+def unset_current(app: Celeriac) -> None:
     """Stop using `app` as this context's current app and as the default app."""
     global _default_app
     if _context_app.get() is app:
@@ -77,30 +80,30 @@ def unset_current(app: Any) -> None:
         _default_app = None
 
 
-def register_app(app: Any) -> None:
+def register_app(app: Celeriac) -> None:
     """Register a new app so that it receives all present and future shared tasks."""
     _apps.add(app)
     for callback in tuple(_app_callbacks):
         callback(app)
 
 
-def register_app_callback(callback: Callable[[Any], object]) -> None:
+def register_app_callback(callback: Callable[[Celeriac], object]) -> None:
     """Call `callback` with every present and future app, for example to create a shared task in it."""
     _app_callbacks.append(callback)
     for app in list(_apps):
         callback(app)
 
 
-def get_current_task() -> Any:
+def get_current_task() -> Task[Any, Any] | None:
     """Return the innermost running task, including one called directly as a function, or None outside a task."""
     run = get_current_run()
-    return None if run is None else run.task
+    return None if run is None else cast("Task[Any, Any]", run.task)
 
 
-def get_current_worker_task() -> Any:
+def get_current_worker_task() -> Task[Any, Any] | None:
     """Return the task that the worker is running, or None outside a task."""
     run = get_worker_run()
-    return None if run is None else run.task
+    return None if run is None else cast("Task[Any, Any]", run.task)
 
 
 class Forwarded(str):  # noqa: SLOT000 - it has the attribute `name`
@@ -173,10 +176,10 @@ class Proxy:
         return dir(self._get_current_object())
 
 
-current_app: Any = Proxy(get_current_app)
-current_task: Any = Proxy(get_current_task)
+current_app = cast("Celeriac", Proxy(get_current_app))
+current_task = cast("Task[Any, Any]", Proxy(get_current_task))
 
 
-def task_named(name: str) -> Any:
+def task_named(name: str) -> Task[Any, Any]:
     """Return the current app's task with that name. Pickled tasks refer to this function."""
     return get_current_app().tasks[name]

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from arch.source import Module, imports, modules, names, package_of
+from arch.source import Import, Module, imports, modules, names, package_of
 
 CLIENT_SIDE = ("utils", "settings", "_state", "security", "client", "result", "canvas", "schedules", "beat")
 """The sibling of `worker`: neither side imports the other. Each of these packages may import those before it."""
@@ -43,9 +43,35 @@ def _allowed_imports() -> dict[str, set[str]]:
 ALLOWED_IMPORTS = _allowed_imports()
 
 UPWARD_IMPORTS = {("app", "celeriac.cli")}
-"""(package, module): the one exception. ``app.start()`` runs the command line."""
+"""(package, module): the one exception at run time. ``app.start()`` runs the command line."""
 
-TYPE_ONLY_CYCLES = {"app": 11, "canvas": 3}
+PUBLIC_TYPES = {"celeriac.app.base": "Celeriac", "celeriac.app.task": "Task", "celeriac.result.backend": "ResultStore"}
+"""Module -> the class of a public attribute such as ``result.app``, ``signature.type`` or ``result.backend``."""
+
+NAME_PUBLIC_TYPES = {
+    f"celeriac.{name}"
+    for name in (
+        "_state",
+        "beat.program",
+        "beat.scheduler",
+        "beat.service",
+        "beat.store_scheduler",
+        "canvas.signature",
+        "pools.custom",
+        "result.async_result",
+        "result.backend",
+        "result.base",
+        "result.groups",
+        "result.sets",
+        "schedules",
+        "worker.control.custom",
+        "worker.request",
+        "worker.steps.controller",
+    )
+}
+"""The one exception for types: these modules have such an attribute, and import its class under ``TYPE_CHECKING``."""
+
+TYPE_ONLY_CYCLES = {"app": 10, "canvas": 3}
 """Package -> size of the one cycle of type-only imports that it may contain. These numbers must not grow."""
 
 REGISTRY = "celeriac.adapters.registry"
@@ -170,6 +196,12 @@ def _adapter_of(name: str) -> str | None:
     return parts[2] if is_adapter else None
 
 
+def _is_exception(module: Module, found: Import) -> bool:
+    """Return whether an import is one of the listed exceptions to the order."""
+    names_public_type = found.for_types_only and found.names == (PUBLIC_TYPES.get(found.target),)
+    return (module.package, found.target) in UPWARD_IMPORTS or (names_public_type and module.name in NAME_PUBLIC_TYPES)
+
+
 def _import_graph(*, with_types: bool) -> dict[str, set[str]]:
     return {
         module.name: {
@@ -177,7 +209,7 @@ def _import_graph(*, with_types: bool) -> dict[str, set[str]]:
             for found in imports(module)
             if (with_types or not found.for_types_only)
             and found.target in names() - {module.name}
-            and (module.package, found.target) not in UPWARD_IMPORTS
+            and not _is_exception(module, found)
         }
         for module in modules()
     }
@@ -188,10 +220,14 @@ def test_a_package_imports_only_earlier_layers(module: Module):
     wrong = [
         f"{module.where}:{found.line} imports {found.target}"
         for found in imports(module)
-        if package_of(found.target) not in {None, *ALLOWED_IMPORTS[module.package]}
-        and (module.package, found.target) not in UPWARD_IMPORTS
+        if package_of(found.target) not in {None, *ALLOWED_IMPORTS[module.package]} and not _is_exception(module, found)
     ]
     assert not wrong
+
+
+def test_every_module_that_may_name_a_public_type_does():
+    used = {module.name for module in modules() for found in imports(module) if _is_exception(module, found)}
+    assert used >= NAME_PUBLIC_TYPES
 
 
 def test_adapters_never_import_each_other():

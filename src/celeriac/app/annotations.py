@@ -1,20 +1,15 @@
 """The `task_annotations` setting, which overrides options and methods of tasks from the configuration."""
 
-# The import cycle is for type annotations only; runtime imports go one way.
-# pyright: reportImportCycles=false
-
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from types import FunctionType, MethodType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from celeriac.client.protocols import TaskLike
 from celeriac.core.options import TASK_OPTIONS, check_name
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.settings.sources import resolve
-
-if TYPE_CHECKING:
-    from celeriac.app.task import TaskBase
 
 ALL_TASKS = "*"
 """The mapping key whose annotations apply to every task."""
@@ -22,7 +17,7 @@ DECORATOR_PREFIX = "@"
 """Prefix that marks a method to be decorated instead of replaced."""
 
 
-def annotate(task: TaskBase[Any, Any, Any], annotations: Any) -> None:
+def annotate(task: TaskLike, annotations: Any) -> None:
     """Apply the matching annotations to `task`.
 
     A function becomes a method. A key such as ``"@run"`` names a decorator for the existing method.
@@ -41,7 +36,7 @@ def annotate(task: TaskBase[Any, Any, Any], annotations: Any) -> None:
                 _set_attribute(task, name, MethodType(value, task) if isinstance(value, FunctionType) else value)
 
 
-def _set_attribute(task: TaskBase[Any, Any, Any], name: str, value: Any) -> None:
+def _set_attribute(task: TaskLike, name: str, value: Any) -> None:
     if name in {"name", "app", "bind", "__call__"}:
         raise ImproperlyConfigured(
             f"setting task_annotations: {name!r} of a task cannot be replaced; to replace the task's body, use 'run'"
@@ -49,7 +44,7 @@ def _set_attribute(task: TaskBase[Any, Any, Any], name: str, value: Any) -> None
     setattr(task, name, value)
 
 
-def _decorated(task: TaskBase[Any, Any, Any], name: str, decorator: Any) -> Any:
+def _decorated(task: TaskLike, name: str, decorator: Any) -> Any:
     existing = getattr(task, name, None)
     if not callable(existing) or not callable(decorator):
         raise ImproperlyConfigured(
@@ -58,7 +53,7 @@ def _decorated(task: TaskBase[Any, Any, Any], name: str, decorator: Any) -> Any:
     return decorator(existing)
 
 
-def _matching_annotations(task: TaskBase[Any, Any, Any], annotations: Any) -> Iterator[Mapping[str, Any]]:
+def _matching_annotations(task: TaskLike, annotations: Any) -> Iterator[Mapping[str, Any]]:
     """Yield the annotations for the task in order; within each source, those for all tasks come first."""
     for item in annotations if isinstance(annotations, (list, tuple)) else (annotations,):
         source = resolve(item)

@@ -3,9 +3,6 @@
 Configuration is optional: by default, messages and results are stored in ``celeriac.db`` in the working directory.
 """
 
-# The import cycle is for type annotations only; runtime imports go one way.
-# pyright: reportImportCycles=false
-
 # The overloads overlap because a coroutine function is also a function; the narrower one comes first.
 # pyright: reportOverlappingOverload=false
 
@@ -59,6 +56,7 @@ from celeriac.client.blocking import LoopAwareBatchBlock, blocking_detector
 from celeriac.client.calls import make_call, record_child, send_unique
 from celeriac.client.options import resolve_options_by_name
 from celeriac.client.producer import MessageProducer
+from celeriac.client.resolved import ResolvedOptions
 from celeriac.client.results import ResultConsumer
 from celeriac.client.state import StateConnection
 from celeriac.core.route import Router
@@ -68,8 +66,7 @@ from celeriac.model.errors import AlwaysEagerIgnored, CeleriacWarning, Improperl
 from celeriac.model.ids import as_text
 from celeriac.model.logical_clock import LogicalClock
 from celeriac.model.message import Record
-from celeriac.model.ports import Backend, Broker
-from celeriac.model.run import Runnable
+from celeriac.model.ports import Backend, Broker, StateBackend
 from celeriac.model.unsupported import MissingAttributeHints
 from celeriac.model.urls import mask_url
 from celeriac.result import AsyncResult as Result
@@ -157,7 +154,7 @@ class Celeriac(MissingAttributeHints):
         main: str | None = None,
         *,
         broker: str | None = None,
-        backend: Any = None,
+        backend: str | type | None = None,
         include: Sequence[str] | None = None,
         config_source: Any = None,
         set_as_current: bool = True,
@@ -195,7 +192,7 @@ class Celeriac(MissingAttributeHints):
         self._periodic_tasks: dict[str, dict[str, Any]] = {}
         self._schedules: Schedules | None = None
         self._accepted: tuple[int, frozenset[str]] = (-1, frozenset())
-        self.options_by_name: dict[str, Any] = {}  # cache of `resolve_options_by_name`
+        self.options_by_name: dict[str, ResolvedOptions] = {}  # cache of `resolve_options_by_name`
         self.steps: defaultdict[str, set[Any]] = defaultdict(set)
         """The bootsteps of the ``"worker"`` and of its ``"consumer"``, as classes or dotted names."""
         self.user_options: defaultdict[str, set[Any]] = defaultdict(set)
@@ -400,7 +397,7 @@ class Celeriac(MissingAttributeHints):
             warn_if_duplicate(self._tasks[name], function)
             return self._tasks[name]
         if options.get("pydantic"):
-            function = with_pydantic_validation(function, name, self, options)
+            function = with_pydantic_validation(function, options, {"celery_app": self, "celery_task_name": name})
         return self._register(task_class(function, name, base or self.Task, bind, options)(), options.get("schedule"))
 
     def register_task(self, task: T | type[T], **options: Any) -> T:
@@ -463,7 +460,7 @@ class Celeriac(MissingAttributeHints):
         if auto and not self.autofinalize and not self.finalized:
             raise RuntimeError("this app has autofinalize=False: call app.finalize() before its tasks are used")
         if not self.finalized:
-            from celeriac.canvas.builtins import add_built_in_tasks  # imported here to avoid a cycle
+            from celeriac.app.builtins import add_built_in_tasks  # imported lazily: a client that only reads needs none
 
             self.finalized = True
             add_built_in_tasks(self)
@@ -489,7 +486,7 @@ class Celeriac(MissingAttributeHints):
         else:
             self._discoveries.append(discovery)
 
-    def load_tasks(self) -> Mapping[str, Runnable]:
+    def load_tasks(self) -> TaskRegistry:
         """Import the modules from `imports`, `include` and autodiscovery, and return all tasks by name.
 
         The first call sends the signal `import_modules`, and raises what a receiver raises.
@@ -515,7 +512,7 @@ class Celeriac(MissingAttributeHints):
     def add_periodic_task(
         self,
         schedule: Any,
-        sig: Any,
+        sig: Mapping[str, Any] | TaskBase[Any, Any, Any] | str,
         args: Sequence[Any] = (),
         kwargs: Any = (),
         name: str | None = None,
@@ -693,9 +690,9 @@ class Celeriac(MissingAttributeHints):
     @property
     def backend(self) -> ResultStore:
         """The result store, for reading and writing results directly by task id."""
-        own: ResultStore | None = self.result_consumer.user_backend()
+        own = self.result_consumer.user_backend()
         if own is not None:
-            return own
+            return cast("ResultStore", own)  # a class written for Celery has the same methods
         kind = store_class(self)
         if type(self._backend) is not kind:
             self._backend = kind(self)
@@ -718,8 +715,8 @@ class Celeriac(MissingAttributeHints):
         """Return a new, unopened result backend for the current settings, or None if results are disabled."""
         return make_backend(self.conf)
 
-    def make_state_store(self, needed_by: str) -> Backend:
-        """Return a new, unopened store for state that all processes share. It is also a `AtomicKvStore`.
+    def make_state_store(self, needed_by: str) -> StateBackend:
+        """Return a new, unopened store for state that all processes share.
 
         Args:
             needed_by: The feature that needs the store, for the error message.
@@ -937,14 +934,12 @@ class Celeriac(MissingAttributeHints):
     @property
     def current_task(self) -> BaseTask[Any, Any] | None:
         """The innermost running task, including one called directly as a function, or None."""
-        task: BaseTask[Any, Any] | None = get_current_task()
-        return task
+        return get_current_task()
 
     @property
     def current_worker_task(self) -> BaseTask[Any, Any] | None:
         """The task that the worker is running, ignoring tasks that it calls directly, or None."""
-        task: BaseTask[Any, Any] | None = get_current_worker_task()
-        return task
+        return get_current_worker_task()
 
     # Closing
 

@@ -3,8 +3,6 @@
 At run time any option name is accepted, and `celeriac.core.options` validates it.
 """
 
-# pyright: reportImportCycles=false
-
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Mapping, Sequence

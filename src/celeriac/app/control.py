@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from celeriac._state import get_current_app
 from celeriac.client.control import make_control_channel
 from celeriac.client.results import ResultConsumer
 from celeriac.client.unique import purge_queue
@@ -457,12 +458,12 @@ class Inspect:
         timeout: float = TIMEOUT_S,
         callback: Callable[[dict[str, Any]], object] | None = None,
         connection: Any = None,
-        app: Any = None,
+        app: Celeriac | None = None,
         limit: int | None = None,
         pattern: str | None = None,
         matcher: Matcher | None = None,
     ) -> None:
-        self.app = app
+        self.app = get_current_app() if app is None else app
         self.destination = destination
         self.timeout = timeout
         self.callback = callback

@@ -21,6 +21,7 @@ from itertools import pairwise
 from types import CodeType, CoroutineType, FunctionType, MethodType
 from typing import Any
 
+from celeriac.client.protocols import TaskLike
 from celeriac.model.context import get_worker_run
 from celeriac.model.errors import CeleriacWarning, ImproperlyConfigured
 from celeriac.runtime.event_loop import process_loop, running_loop
@@ -38,7 +39,7 @@ _DEPTH_MAX = 2
 class CustomCall:
     """A callable that runs a coroutine task through the `__call__` of its class."""
 
-    def __init__(self, task: Any) -> None:
+    def __init__(self, task: TaskLike) -> None:
         self._task = task
         self._is_bridge: bool | None = None
         """Decided on first use, when the modules that `__call__` refers to are complete."""
@@ -69,7 +70,7 @@ class CustomCall:
         return value
 
 
-def warn_of_awaited_wrapper(task: Any) -> None:
+def warn_of_awaited_wrapper(task: TaskLike) -> None:
     """Warn if the task's ``async def __call__`` passes the call on to a plain one, which ends before the body starts."""
     calls = [vars(cls)["__call__"] for cls in type(task).__mro__ if "__call__" in vars(cls)]
     for outer, inner in pairwise(calls):
@@ -83,7 +84,7 @@ def warn_of_awaited_wrapper(task: Any) -> None:
             return
 
 
-def _skips_body(task: Any, value: Any, bodies: list[Any]) -> bool:
+def _skips_body(task: TaskLike, value: Any, bodies: list[Any]) -> bool:
     """Return whether `__call__` has returned or dropped the unstarted body. Empties `bodies`, the results of `run`."""
     unstarted = [weakref.ref(body) for body in bodies if _is_unstarted(body)]
     bodies.clear()
@@ -105,12 +106,12 @@ class _BlockingRun(partial):  # type: ignore[type-arg]
     It is a `partial` so that `inspect.iscoroutinefunction` still recognizes it.
     """
 
-    task: Any
+    task: TaskLike
     is_bridge: bool
     has_warned = False
 
     @classmethod
-    def of(cls, task: Any, *, is_bridge: bool) -> _BlockingRun:
+    def of(cls, task: TaskLike, *, is_bridge: bool) -> _BlockingRun:
         """Return the replacement for the task's `run`."""
         body = task.run
         made = cls(body.__func__, body.__self__) if inspect.ismethod(body) else cls(body)
@@ -141,7 +142,7 @@ class _BlockingRun(partial):  # type: ignore[type-arg]
         return run.run_coroutine(value)
 
 
-def _runs_coroutines(function: Any, task: Any, depth: int) -> bool:
+def _runs_coroutines(function: Any, task: TaskLike, depth: int) -> bool:
     """Return whether a function, or one that it refers to, contains code that runs a coroutine."""
     # Not `isinstance`, which would evaluate a lazy proxy such as Flask's `current_app`.
     function = function.__func__ if type(function) in (staticmethod, classmethod, MethodType) else function
@@ -164,7 +165,7 @@ def _runs_coroutines(function: Any, task: Any, depth: int) -> bool:
     return any(_runs_coroutines(each, task, depth - 1) for each in {id(each): each for each in found}.values())
 
 
-def _is_ours(function: Any, task: Any) -> bool:
+def _is_ours(function: Any, task: TaskLike) -> bool:
     """Return whether this is the task's body or a function of Celeriac, neither of which is a bridge."""
     is_body = any(function is getattr(run := vars(cls).get("run"), "__func__", run) for cls in type(task).__mro__)
     return is_body or str(function.__module__).partition(".")[0] in ("celeriac", "celery")

@@ -129,8 +129,7 @@ def shared_task(*args: Any, **options: Any) -> Any:
 
     def decorate(function: Callable[..., Any]) -> Any:
         def make(app: Celeriac) -> Task[Any, Any]:
-            to_task: Any = app.task(**options)
-            task: Task[Any, Any] = to_task(function)
+            task: Task[Any, Any] = app.task(**options)(function)
             return task
 
         register_app_callback(make)

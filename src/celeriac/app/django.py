@@ -20,6 +20,7 @@ from django.core import checks
 from django.core.cache import close_caches
 from django.db import Error, connections, reset_queries
 
+from celeriac.client.protocols import TaskLike
 from celeriac.runtime import signals
 from celeriac.runtime.django_tests import is_testing
 from celeriac.runtime.fork import WORKER_FORK_HOOKS
@@ -132,7 +133,7 @@ class _TaskConnections:
         self._thread = threading.local()
         self._coroutines: set[str] = set()
 
-    def before_task(self, task: Any, task_id: str, **_: Any) -> None:
+    def before_task(self, task: TaskLike, task_id: str, **_: Any) -> None:
         """Drop connections that the server has closed since the last task."""
         if task.request.is_eager:
             return
@@ -142,7 +143,7 @@ class _TaskConnections:
         if not task.runs_on_loop:
             close_broken_connections()
 
-    def after_task(self, task: Any, task_id: str, **_: Any) -> None:
+    def after_task(self, task: TaskLike, task_id: str, **_: Any) -> None:
         """Close expired connections and the caches."""
         if task.request.is_eager:
             return

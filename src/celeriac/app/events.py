@@ -1,8 +1,5 @@
 """Receiving and sending monitoring events (`app.events`), with Celery's API."""
 
-# The import cycle is for type annotations only; runtime imports go one way.
-# pyright: reportImportCycles=false
-
 from __future__ import annotations
 
 import json

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from types import CoroutineType
 from typing import Any
 
+from celeriac.client.protocols import TaskLike
 from celeriac.model.context import Context
 from celeriac.model.errors import ImproperlyConfigured
 
@@ -44,7 +45,7 @@ class Integration:
             "use apply_async(transaction=session) with a SQL broker"
         )
 
-    def perform(self, task: Any, body: Callable[[], Any]) -> Any:
+    def perform(self, task: TaskLike, body: Callable[[], Any]) -> Any:
         """Run a task's body through `run`, or return the coroutine that runs it through `arun`."""
         if task.runs_on_loop:
             return self.arun(task.request, body)

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Generator, Iterable, Mapping, 
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
@@ -266,7 +266,7 @@ def migrate_tasks(
         BrokerUnavailable: A broker cannot be reached.
         BrokerRejected: The destination refused a message. That message and all later ones stay in the source.
     """
-    app = cast("Celeriac", app or get_current_app())
+    app = app or get_current_app()
     renamed, names = _queue_map(queues), _source_queues(app, kwargs.get("consume_from") or queues)
     options = {"base_dir": app.conf.resolve_path(), **app.conf["broker_transport_options"]}
     kombu = find_kombu_tables(source, options) if isinstance(source, str) else None
@@ -337,7 +337,7 @@ def move(
     Returns:
         The progress at the end. `MigrationState.filtered` is the number of moved messages.
     """
-    app = cast("Celeriac", app or get_current_app())
+    app = app or get_current_app()
     router, state = app.router(), MigrationState()
     arrived: set[tuple[str, str]] = set()
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -21,7 +21,7 @@ def bugreport(app: Celeriac | None = None) -> str:
     """
     import platform  # imported lazily: slow to load and rarely needed
 
-    app = cast("Celeriac", get_current_app()) if app is None else app
+    app = get_current_app() if app is None else app
     settings = app.conf.humanize(with_defaults=False, censored=True) or "all defaults"
     version = sys.modules["celeriac"].__version__  # the package imports this module
     return "\n".join(

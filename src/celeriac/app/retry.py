@@ -1,27 +1,22 @@
 """Construction of the call that retries the current run."""
 
-# `Task` is needed for annotations here, and its module imports this one.
-# pyright: reportImportCycles=false
-
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
+from celeriac.client.protocols import TaskLike
 from celeriac.client.signals import before_publish, has_publish_receivers
 from celeriac.core.prepare import prepare_retry
+from celeriac.model.call import RequestFields
 from celeriac.model.context import amend_fields, get_current_run
 from celeriac.model.errors import EncodeError, Reject, Retry
 from celeriac.wire.saferepr import saferepr
 from celeriac.wire.serialization.serializers import by_content_type
 
-if TYPE_CHECKING:
-    from celeriac.app.task import TaskBase
-    from celeriac.model.call import RequestFields
-
 
 def collect_retry(
-    task: TaskBase[Any, Any, Any],
+    task: TaskLike,
     args: Sequence[Any] | None,
     kwargs: Mapping[str, Any] | None,
     options: Mapping[str, Any],

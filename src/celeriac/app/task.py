@@ -3,9 +3,6 @@
 See `celeriac.worker.child.execute` for how each outcome of a run settles the task's message.
 """
 
-# The import cycle is for type annotations only; runtime imports go one way.
-# pyright: reportImportCycles=false
-
 from __future__ import annotations
 
 import inspect
@@ -71,10 +68,12 @@ from celeriac.wire.arguments import TaskModels, may_name_models
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
     from celeriac.canvas.maps import chunks, xmap, xstarmap
+    from celeriac.result.backend import ResultStore
 
 P = ParamSpec("P")
 R = TypeVar("R")
 C = TypeVar("C")
+T = TypeVar("T")
 
 
 class TaskBase(TaskOptions, Generic[P, C, R]):
@@ -391,7 +390,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         return Result(task_id, app=self.app, task_name=self.name, **kwargs)
 
     @property
-    def backend(self) -> Any:
+    def backend(self) -> ResultStore:
         """The app's result store."""
         return self.app.backend
 
@@ -583,7 +582,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
 
         return add_to_chord(self, sig, lazy)
 
-    def add_trail(self, result: Any) -> Any:
+    def add_trail(self, result: T) -> T:
         """Record a result as a child of this run if `trail` is on, and return it."""
         if self.trail:
             self.request.children.append(result)

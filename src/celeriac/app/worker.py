@@ -1,8 +1,5 @@
 """The worker that a program starts with ``app.Worker(...)``."""
 
-# The import cycle is for type annotations only; runtime imports go one way.
-# pyright: reportImportCycles=false
-
 from __future__ import annotations
 
 import os
@@ -42,8 +39,6 @@ class AppWorker(WorkController):
             and those of ``app.user_options``. `beat=True` also runs a scheduler, with the options `scheduler` and
             `schedule_filename`.
     """
-
-    app: Celeriac
 
     def __init__(self, app: Celeriac, include: Iterable[str] | str = (), **options: Any) -> None:
         hostname = options.get("hostname") or f"celery@{socket.gethostname()}"

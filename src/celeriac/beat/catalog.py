@@ -11,6 +11,7 @@ from msgspec import Struct
 
 from celeriac.beat.scheduler import default_entries, send_entry
 from celeriac.beat.store import (
+    BeatApp,
     RunRecord,
     ScheduleStore,
     StoredEntry,
@@ -22,6 +23,7 @@ from celeriac.beat.store import (
     run_key,
 )
 from celeriac.beat.ticks import tick_options
+from celeriac.client.protocols import TaskLike
 from celeriac.model.errors import CeleriacError, CeleriacWarning, ImproperlyConfigured
 from celeriac.model.ids import new_id
 from celeriac.result import AsyncResult
@@ -61,7 +63,7 @@ class Schedules:
     With message signing, changes are signed, and stored entries without a trusted signature are refused.
     """
 
-    def __init__(self, app: Any) -> None:
+    def __init__(self, app: BeatApp) -> None:
         self._app = app
         self._store = ScheduleStore(app)
 
@@ -84,7 +86,15 @@ class Schedules:
         entry, stored = self._find_entry(name)
         return self._coming(entry, stored, self._store.runs.read([run_key(entry)]).get(run_key(entry)), count)
 
-    def add(self, name: str, task: Any, schedule: Any, *, replace: bool = False, **fields: Any) -> EntryInfo:
+    def add(
+        self,
+        name: str,
+        task: TaskLike | Mapping[str, Any] | str,
+        schedule: Any,
+        *,
+        replace: bool = False,
+        **fields: Any,
+    ) -> EntryInfo:
         """Add an entry to the store and return it. A task that is not registered causes a warning.
 
         Args:
@@ -181,8 +191,7 @@ class Schedules:
         """
         entry, _ = self._find_entry(name)
         options = tick_options(self._store, entry, new_id())
-        result: AsyncResult[Any] = send_entry(self._app, entry, options, self._app.send_task)
-        return result
+        return send_entry(self._app, entry, options, self._app.send_task)
 
     def sign(self, approve: Callable[[str, str, str | None], bool]) -> Sequence[str]:
         """Sign stored entries with the key of this process, and return their names.
@@ -291,7 +300,7 @@ class Schedules:
         return EntryInfo(name, source, entry, refusal, next_run_at, last_run_at, record.last_task_id, record.count)
 
 
-def _with_call(task: Any, fields: Mapping[str, Any]) -> dict[str, Any]:
+def _with_call(task: TaskLike | Mapping[str, Any] | str, fields: Mapping[str, Any]) -> dict[str, Any]:
     """Return `fields` with the name of a task, and with the arguments and options if it is a signature."""
     call = fields_of_call(task)
     options = {"options": {**call["options"], **(fields.get("options") or {})}} if call["options"] else {}

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from types import FrameType
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from celeriac.beat.scheduler import logger
 from celeriac.beat.service import Service, scheduler_class
@@ -23,6 +23,9 @@ from celeriac.runtime.restart import restart_process
 from celeriac.runtime.system import die_with_parent, name_process
 from celeriac.settings.adapters import broker_url
 from celeriac.settings.logs import log_options
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
 
 _INTERRUPT_AFTER_S = 3
 """Seconds after a stop signal at which a scheduler that is still blocked, for example on a lock, is interrupted."""
@@ -41,7 +44,7 @@ class Beat:
             arguments of `Service`, for which `schedule` and `scheduler` are accepted as names too.
     """
 
-    def __init__(self, app: Any, **options: Any) -> None:
+    def __init__(self, app: Celeriac, **options: Any) -> None:
         self.app = app
         self._options = options
         get = options.get
@@ -127,7 +130,7 @@ class EmbeddedBeat:
         ImproperlyConfigured: The scheduler's class cannot be imported.
     """
 
-    def __init__(self, app: Any, schedule_filename: str | None = None, scheduler_cls: Any = None) -> None:
+    def __init__(self, app: Celeriac, schedule_filename: str | None = None, scheduler_cls: Any = None) -> None:
         cls = scheduler_class(scheduler_cls or app.conf["beat_scheduler"])
         self.service = Service(app, None, schedule_filename, cls)
 

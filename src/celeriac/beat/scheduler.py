@@ -9,10 +9,18 @@ from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequenc
 from datetime import datetime
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
+from celeriac._state import get_current_app
+from celeriac.client.protocols import AppLike
 from celeriac.model.errors import CeleriacError
+from celeriac.result import AsyncResult
 from celeriac.schedules import crontab, maybe_schedule
+
+if TYPE_CHECKING:
+    from shelve import Shelf
+
+    from celeriac.app.base import Celeriac
 
 logger = logging.getLogger("celeriac.beat")
 
@@ -77,7 +85,7 @@ class ScheduleEntry:
         kwargs: Mapping[str, Any] | None = None,
         options: Mapping[str, Any] | None = None,
         relative: bool = False,
-        app: Any = None,
+        app: Celeriac | None = None,
     ) -> None:
         self.app = app
         self.name, self.task = name, task
@@ -88,7 +96,7 @@ class ScheduleEntry:
 
     def default_now(self) -> datetime:
         """Return the current time by the schedule's clock."""
-        now: datetime = (self.app if self.schedule is None else self.schedule).now()
+        now: datetime = ((self.app or get_current_app()) if self.schedule is None else self.schedule).now()
         return now
 
     _default_now = default_now
@@ -143,7 +151,7 @@ class event_t(NamedTuple):  # noqa: N801 - Celery's name
     entry: ScheduleEntry
 
 
-def default_entries(app: Any) -> dict[str, dict[str, Any]]:
+def default_entries(app: AppLike) -> dict[str, dict[str, Any]]:
     """Return the entry that removes expired results each night, if the result backend does not do that by itself."""
     facts = app.result_consumer.facts()
     if facts is None or facts.expires or not app.conf["result_expires"]:
@@ -187,7 +195,7 @@ class Scheduler:
 
     def __init__(
         self,
-        app: Any,
+        app: Celeriac,
         schedule: MutableMapping[str, Any] | None = None,
         max_interval: float | None = None,
         Producer: Any = None,  # noqa: N803 - Celery's name
@@ -362,7 +370,7 @@ class Scheduler:
             if self.should_sync():
                 self._do_sync()
 
-    def send_task(self, *args: Any, **kwargs: Any) -> Any:
+    def send_task(self, *args: Any, **kwargs: Any) -> AsyncResult[Any]:
         """Send a task that is not registered in this process."""
         return self.app.send_task(*args, **kwargs)
 
@@ -410,15 +418,17 @@ class Scheduler:
         return ""
 
 
-def send_entry(app: Any, entry: Any, options: Mapping[str, Any], send_by_name: Callable[..., Any]) -> Any:
+def send_entry(
+    app: AppLike, entry: Any, options: Mapping[str, Any], send_by_name: Callable[..., Any]
+) -> AsyncResult[Any]:
     """Send an entry's task with the current values of its lazy arguments, and return its `AsyncResult`."""
     args = [value() if isinstance(value, BeatLazyFunc) else value for value in entry.args or ()]
     kwargs = {key: value() if isinstance(value, BeatLazyFunc) else value for key, value in (entry.kwargs or {}).items()}
     options = {**options, "headers": {**(options.get("headers") or {}), "celery_beat_task": True}}
     task = app.tasks.get(entry.task)
-    return (
-        send_by_name(entry.task, args, kwargs, **options) if task is None else task.apply_async(args, kwargs, **options)
-    )
+    send = partial(send_by_name, entry.task) if task is None else task.apply_async
+    result: AsyncResult[Any] = send(args, kwargs, **options)
+    return result
 
 
 class PersistentScheduler(Scheduler):
@@ -428,7 +438,7 @@ class PersistentScheduler(Scheduler):
     """
 
     known_suffixes = ("", ".db", ".dat", ".bak", ".dir")
-    _store: Any = None
+    _store: Shelf[Any] | None = None
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self.schedule_filename = kwargs.get("schedule_filename")
@@ -452,7 +462,7 @@ class PersistentScheduler(Scheduler):
         super().setup_schedule()
         self.sync()
 
-    def _open_schedule(self) -> Any:
+    def _open_schedule(self) -> Shelf[Any]:
         import shelve  # imported lazily: the default scheduler does not need it
 
         return shelve.open(str(self.schedule_filename), writeback=True)
@@ -465,11 +475,13 @@ class PersistentScheduler(Scheduler):
 
     def get_schedule(self) -> MutableMapping[str, Any]:
         """Return the entries by name."""
+        assert self._store is not None, "the schedule file is not open"
         entries: MutableMapping[str, Any] = self._store["entries"]
         return entries
 
     def set_schedule(self, schedule: MutableMapping[str, Any]) -> None:
         """Replace the entries."""
+        assert self._store is not None, "the schedule file is not open"
         self._store["entries"] = schedule
 
     def sync(self) -> None:

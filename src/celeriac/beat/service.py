@@ -5,13 +5,16 @@ from __future__ import annotations
 import threading
 import time
 from functools import cached_property
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from celeriac.beat.scheduler import PersistentScheduler, Scheduler, logger
 from celeriac.beat.store_scheduler import StoreScheduler
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.runtime.signals import beat_embedded_init, beat_init
 from celeriac.settings.sources import resolve
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
 
 _STOP_CHECK_S = 0.25
 _STOP_WAIT_S = 30.0
@@ -55,7 +58,7 @@ class Service:
 
     def __init__(
         self,
-        app: Any,
+        app: Celeriac,
         max_interval: float | None = None,
         schedule_filename: str | None = None,
         scheduler_cls: Any = None,

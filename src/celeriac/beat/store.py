@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from datetime import timedelta
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, Protocol, TypeVar, cast
 from zlib import crc32
 
 import msgspec
@@ -17,10 +17,11 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.adapters.registry import open_backend_class
+from celeriac.client.protocols import AppLike
 from celeriac.client.state import StateConnection
 from celeriac.core.schedule.cron import as_bits
 from celeriac.model.errors import BackendRejected, BackendUnavailable, EncodeError, ImproperlyConfigured, SignatureError
-from celeriac.model.ports import AtomicKvStore
+from celeriac.model.ports import AtomicKvStore, StateBackend
 from celeriac.schedules import clocked, crontab, schedule, solar
 from celeriac.schedules.entries import InvalidEntry, PeriodicEntry
 from celeriac.schedules.zones import get_zone
@@ -128,6 +129,18 @@ class BucketTable(Generic[_Row]):
         raise BackendUnavailable(f"other processes keep changing the key {self._prefix}{bucket}; try again")
 
 
+class BeatApp(AppLike, Protocol):
+    """The members of `celeriac.Celeriac` that the stored schedules use."""
+
+    def make_state_store(self, needed_by: str) -> StateBackend:
+        """Return a new, unopened state store. Raises ImproperlyConfigured, naming `needed_by`, if there is none."""
+        ...
+
+    def load_schedule(self) -> Mapping[str, Any]:
+        """Import the task modules and return the entries that the code declares."""
+        ...
+
+
 class ScheduleStore:
     """The keys of one app's schedules: in the state store or, if there is none, in a local SQLite file.
 
@@ -136,7 +149,7 @@ class ScheduleStore:
         filename: The name of that file, without its suffix. Defaults to `beat_schedule_filename`.
     """
 
-    def __init__(self, app: Any, filename: str | None = None) -> None:
+    def __init__(self, app: BeatApp, filename: str | None = None) -> None:
         self.namespace: str = app.conf["beat_namespace"] or app.conf["task_default_queue"]
         self.local_file: str | None = None
         """The path of the local file, or None if the state store is used."""
@@ -149,14 +162,15 @@ class ScheduleStore:
                 raise
             path = app.conf.resolve_path(f"{filename or app.conf['beat_schedule_filename']}.sqlite3")
             self.name = self.local_file = path
-            self._local = StateConnection(lambda _: open_backend_class(f"sqlite:///{path}", {}, {}))
+            self._local = StateConnection(
+                lambda _: cast("StateBackend", open_backend_class(f"sqlite:///{path}", {}, {}))
+            )
         self.entries = BucketTable(self.kv, self.key("entries:"), StoredEntry)
         self.runs = BucketTable(self.kv, self.key("runs:"), RunRecord)
 
     def kv(self) -> AtomicKvStore:
         """Return the open store. Raises BackendUnavailable."""
-        connection: StateConnection = self._local or self.app.state_store
-        return connection.open("beat")
+        return (self._local or self.app.state_store).open("beat")
 
     def key(self, name: str) -> str:
         """Return the full key for a name."""

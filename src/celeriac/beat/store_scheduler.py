@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator, Mapping, MutableMapping, Sequenc
 from contextlib import contextmanager, suppress
 from datetime import datetime, tzinfo
 from math import inf
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -42,6 +42,7 @@ from celeriac.beat.store import (
     run_key,
 )
 from celeriac.beat.ticks import overlap_key, tick_id, tick_options
+from celeriac.client.protocols import TaskLike
 from celeriac.core.schedule.ticks import plan_ticks
 from celeriac.model.errors import (
     BackendError,
@@ -57,6 +58,9 @@ from celeriac.runtime.backoff import Backoff
 from celeriac.runtime.throttle import LogOnce
 from celeriac.schedules import BaseSchedule, clocked, crontab
 from celeriac.schedules.entries import InvalidEntry, PeriodicEntry, make_entry
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
 
 _POLL_S = 0.5
 """Seconds between two looks for changed entries."""
@@ -119,7 +123,7 @@ class StoreScheduler(Scheduler):
     It takes `schedule_filename` in addition to the arguments of `Scheduler`: the file to use without a state store.
     """
 
-    def __init__(self, app: Any, *args: Any, **kwargs: Any) -> None:
+    def __init__(self, app: Celeriac, *args: Any, **kwargs: Any) -> None:
         self.store = ScheduleStore(app, kwargs.get("schedule_filename"))
         self._lease_s: float = app.conf.seconds("beat_lease_s") or 5.0
         self._token = random_id().encode("ascii")
@@ -238,7 +242,7 @@ class StoreScheduler(Scheduler):
         if len(self._checks) > 2 * len(self._active) + _BATCH_MAX:
             self._checks = sorted(check for check in self._checks if self._is_current(check[3]))
 
-    def _load(self, name: str, app_zone: tzinfo, tasks: Mapping[str, Any]) -> _Active | None:
+    def _load(self, name: str, app_zone: tzinfo, tasks: Mapping[str, TaskLike]) -> _Active | None:
         """Return an enabled, valid entry, or None. An invalid entry is logged."""
         try:
             stored, refusal = self.store.verify(name, self._stored[bucket_of(str(name))].get(name))

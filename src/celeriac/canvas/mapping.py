@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, ClassVar, NoReturn, TypeVar, cast
+from typing import Any, ClassVar, NoReturn, Protocol, TypeVar, cast
 
 from celeriac.canvas.options import ObservedDict
 from celeriac.client.options import TaskOptions
@@ -214,7 +214,7 @@ REPAIR_HOOKS: list[Callable[[Any, TypeError], Node]] = []
 """The function that returns a node for an invalid signature, if the ``celery`` compatibility package is imported."""
 
 
-def as_node(signature: Any) -> Node:
+def as_node(signature: object) -> Node:
     """Return the node of a signature or of its dictionary form.
 
     Raises:
@@ -231,8 +231,16 @@ def as_node(signature: Any) -> Node:
     return REPAIR_HOOKS[0](signature, error)
 
 
+class _MakesSignatures(Protocol):
+    """A task, as `signature_if_task` uses it."""
+
+    def s(self) -> NodeMapping:
+        """Create a signature without arguments."""
+        ...
+
+
 def signature_if_task(part: Any) -> Any:
     """Return ``part.s()`` for a task, or a proxy of one, and anything else unchanged."""
     if isinstance(part, dict) or not isinstance(part, TaskOptions):
         return part
-    return cast("Any", part).s()
+    return cast("_MakesSignatures", part).s()

@@ -6,9 +6,10 @@ from collections.abc import Iterable, Mapping
 from typing import Any, TypeVar
 
 from celeriac.canvas.mapping import as_node
-from celeriac.canvas.primitives import group
+from celeriac.canvas.primitives import find_app, group
 from celeriac.canvas.signature import Signature, TypedTask
 from celeriac.client.protocols import AppLike
+from celeriac.model.canvas import Node
 from celeriac.result import GroupResult
 from celeriac.wire.signatures import chunked, mapped
 
@@ -88,15 +89,16 @@ class chunks(group[list[R]]):  # noqa: N801 - Celery's public name
         return made
 
     @classmethod
-    def apply_chunks(cls, task: Any, it: Iterable[Any], n: int, app: AppLike | None = None) -> GroupResult[Any]:
+    def apply_chunks(
+        cls, task: TypedTask[Any] | Mapping[str, Any], it: Iterable[Any], n: int, app: AppLike | None = None
+    ) -> GroupResult[Any]:
         """Split `it` into chunks of `n` items, send them, and return the group's result."""
         return cls(task, it, n, app=app)()
 
 
-def _node_of(task: Any) -> Any:
+def _node_of(task: TypedTask[Any] | Mapping[str, Any]) -> Node:
     return as_node(task if isinstance(task, Mapping) else task.s())
 
 
-def _app_of(task: Any) -> AppLike | None:
-    app: AppLike | None = getattr(task, "_app", None) if isinstance(task, Mapping) else task.app
-    return app
+def _app_of(task: TypedTask[Any] | Mapping[str, Any]) -> AppLike | None:
+    return find_app([task]) if isinstance(task, Mapping) else task.app

@@ -1,7 +1,6 @@
 """The `chain` and `group` primitives, which are composed of other signatures."""
 
 # A signature creates chains and stamps itself, so these modules import each other, lazily or for types only.
-# pyright: reportImportCycles=false
 
 from __future__ import annotations
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
@@ -21,7 +22,7 @@ from celeriac.model.errors import ImproperlyConfigured, Replaced
 from celeriac.wire.signatures import node_of
 
 
-def replace_task(task: TaskLike, sig: Any) -> Any:
+def replace_task(task: TaskLike, sig: Mapping[str, Any]) -> Any:
     """Implement `Task.replace`. If the task was called as a plain function, run `sig` eagerly and return its result."""
     node = as_node(sig)
     if "chord" in node.options:
@@ -64,7 +65,7 @@ def _describe_replaced_task(fields: RequestFields) -> ReplacedTask:
     )
 
 
-def add_to_chord(task: TaskLike, sig: Any, lazy: bool) -> Any:
+def add_to_chord(task: TaskLike, sig: Mapping[str, Any], lazy: bool) -> Any:
     """Implement `Task.add_to_chord`."""
     fields = task.request.fields
     if fields is None or not fields.chord or not fields.group:

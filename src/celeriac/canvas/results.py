@@ -8,11 +8,13 @@ from typing import Any
 from celeriac.client.protocols import AppLike
 from celeriac.model import states
 from celeriac.model.canvas import Chord, Group, Leaf, Node
-from celeriac.result import AsyncResult, EagerResult, GroupResult
+from celeriac.result import AsyncResult, EagerResult, GroupResult, ResultBase
 from celeriac.wire.records import ResultMeta
 
 
-def build_result(node: Node, app: AppLike, known: Mapping[str, ResultMeta] | None = None, parent: Any = None) -> Any:
+def build_result(
+    node: Node, app: AppLike, known: Mapping[str, ResultMeta] | None = None, parent: ResultBase | None = None
+) -> ResultBase | None:
     """Return the AsyncResult or GroupResult of a frozen workflow, with its parents, or None for an empty chain.
 
     For a workflow that ran eagerly, `known` holds the outcome of each task by id.

@@ -39,7 +39,7 @@ from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.errors import CeleriacWarning, EncodeError
 from celeriac.model.ids import new_id
 from celeriac.model.plans import PlanPage
-from celeriac.result import AsyncResult
+from celeriac.result import AsyncResult, ResultBase
 from celeriac.wire.serialization.compression import get_compression
 from celeriac.wire.serialization.serializers import serializer_named
 from celeriac.wire.signatures import with_links
@@ -90,7 +90,7 @@ def _send_flat_chain(steps: Sequence[Node], app: AppLike, args: Sequence[Any], k
     """
     tasks, next_id, reply_to = app.tasks, DerivedIds(new_id()), app.result_consumer.address()
     frozen: list[Node] = []
-    result: Any = None
+    result: AsyncResult[Any] | None = None
     for step in steps:
         if not isinstance(step, Leaf) or step.links or step.errlinks:
             return None
@@ -112,7 +112,7 @@ def _send_flat_chain(steps: Sequence[Node], app: AppLike, args: Sequence[Any], k
 class _PreparedWorkflow(Struct, frozen=True):
     """A workflow that is ready to send: its first calls, and the data to store before them."""
 
-    result: Any
+    result: ResultBase
     sends: Sequence[SendCall]
     pages: Mapping[str, PlanPage]
     headers: Sequence[ChordHeader]
@@ -322,7 +322,7 @@ def _send(app: AppLike, leaf: Leaf, options: Mapping[str, Any]) -> Any:
     return task.apply_async(leaf.args, leaf.kwargs, **options)
 
 
-def add_to_parent_task(result: Any, options: Mapping[str, Any]) -> None:
+def add_to_parent_task(result: ResultBase, options: Mapping[str, Any]) -> None:
     """Add `result` to the children of the running task, if any, unless `add_to_parent` or `trail` is false."""
     run = get_worker_run()
     if run is not None and options.get("add_to_parent", True) and getattr(run.task, "trail", True):

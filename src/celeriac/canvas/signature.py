@@ -3,7 +3,6 @@
 # ruff: noqa: PYI019 - typing has Self from 3.11 only
 
 # A signature creates chains and stamps itself, so these modules import each other, lazily or for types only.
-# pyright: reportImportCycles=false
 
 from __future__ import annotations
 
@@ -37,6 +36,8 @@ from celeriac.result import AsyncResult
 from celeriac.wire.signatures import KEYS
 
 if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
+    from celeriac.app.task import Task
     from celeriac.canvas.primitives import chain
     from celeriac.canvas.stamping import StampingVisitor
     from celeriac.utils.graph import Drawing
@@ -90,7 +91,7 @@ class Signature(NodeMapping, Generic[R_co]):
         args: Sequence[Any] | None = None,
         kwargs: Mapping[str, Any] | None = None,
         options: Mapping[str, Any] | None = None,
-        type: Any = None,  # noqa: A002 - Celery's public name
+        type: TaskLike | None = None,  # noqa: A002 - Celery's public name
         subtask_type: str | None = None,
         immutable: bool = False,
         app: AppLike | None = None,
@@ -176,12 +177,12 @@ class Signature(NodeMapping, Generic[R_co]):
     # attributes
 
     @property
-    def app(self) -> Any:
+    def app(self) -> Celeriac:
         """The app that sends the signature: the one it is bound to, or else the current app."""
-        return self._app if self._app is not None else get_current_app()
+        return cast("Celeriac", self._app) if self._app is not None else get_current_app()
 
     @property
-    def type(self) -> Any:
+    def type(self) -> Task[Any, Any]:
         """The task object. Raises NotRegistered if the task is not registered in this process."""
         return self.app.tasks[self.task]
 

@@ -179,5 +179,6 @@ def stream_chord(
     assert isinstance(sent, Chord)
     _Outbox(app, binder).send(streamed_starts(sent, ready(), binder))
     result = build_result(replace(sent, header=replace(sent.header, members=tuple(members))), app)
+    assert result is not None, "a chord with a body has a result"
     add_to_parent_task(result, options)
     return result

@@ -9,12 +9,15 @@ import gc
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
 
 PROGRAM = "celeriac"
 
 
-def main(argv: Sequence[str] | None = None, *, prog_name: str = PROGRAM, app: Any = None) -> int:
+def main(argv: Sequence[str] | None = None, *, prog_name: str = PROGRAM, app: Celeriac | None = None) -> int:
     """Run the command line and return its exit code.
 
     Args:

@@ -35,7 +35,7 @@ class AppNotFound(ImproperlyConfigured):
         celery_app: The app of the real Celery that was found instead, if any.
     """
 
-    def __init__(self, message: str, hint: str, details: str = "", celery_app: Any = None) -> None:
+    def __init__(self, message: str, hint: str, details: str = "", celery_app: object = None) -> None:
         super().__init__(message)
         self.message = message
         self.hint = hint

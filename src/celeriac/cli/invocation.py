@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 from msgspec import Struct
@@ -28,7 +28,7 @@ class Invocation(Struct, frozen=True):
     quiet: bool = False
     color: bool | None = None
     """False to disable colour; None to use it on a terminal."""
-    app: Any = None
+    app: Celeriac | None = None
     """An app handed in by a program that runs the command line itself."""
     workdir: str = ""
     """The working directory before the app was imported, which may change it. Empty for an app that was handed in."""
@@ -57,8 +57,7 @@ def import_app(invocation: Invocation) -> Celeriac:
 
 def _import_app(invocation: Invocation) -> Celeriac:
     if invocation.app is not None:
-        app: Celeriac = invocation.app
-        return app
+        return invocation.app
     if not invocation.app_path:
         return _default_app(invocation)
     from celeriac.cli.find_app import AppNotFound, find_app

@@ -9,7 +9,7 @@ import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TextIO
+from typing import TYPE_CHECKING, Any, TextIO
 
 import click
 
@@ -20,6 +20,9 @@ from celeriac.cli.failure import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, Comm
 from celeriac.cli.invocation import Invocation
 from celeriac.model.errors import CeleriacError, CeleriacWarning, NoEffectWarning
 from celeriac.runtime.restart import remember_launch
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
 
 COMMANDS: dict[str, str] = {
     "worker": "Start a worker that runs tasks from the queues.",
@@ -262,7 +265,7 @@ def _source(ctx: click.Context) -> str:
     return "-A"
 
 
-def run(argv: Sequence[str] | None, *, prog_name: str, app: Any = None) -> int:
+def run(argv: Sequence[str] | None, *, prog_name: str, app: Celeriac | None = None) -> int:
     """Run the CLI and return its exit code. A `DeferredRun` returned by a command runs after click has finished."""
     try:
         with _notices():

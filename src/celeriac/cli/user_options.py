@@ -8,12 +8,15 @@ context, apart from the command's own parameters.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from celeriac.cli.failure import EXIT_CONFIG, CommandError
 from celeriac.runtime.signals import user_preload_options
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
 
 _OPTIONS = "celeriac.user_options"
 _VALUES = "celeriac.user_values"
@@ -25,10 +28,10 @@ def _is_command(ctx: click.Context) -> bool:
     return ctx.parent is not None and ctx.parent.parent is None
 
 
-def _declared(app: Any, ctx: click.Context) -> list[click.Parameter]:
+def _declared(app: Celeriac, ctx: click.Context) -> list[click.Parameter]:
     taken = {word for own in ctx.command.params for word in (own.name, *own.opts)}
     options: list[click.Parameter] = []
-    for group in dict.fromkeys(("preload", ctx.info_name)):
+    for group in dict.fromkeys(("preload", ctx.info_name or "")):
         for option in app.user_options.get(group, ()):
             where = f'app.user_options["{group}"]'
             if not isinstance(option, click.Option):
@@ -47,7 +50,7 @@ def loaded_options(ctx: click.Context) -> list[click.Parameter]:
     return options
 
 
-def load_options(ctx: click.Context, import_app: Callable[[], Any]) -> bool:
+def load_options(ctx: click.Context, import_app: Callable[[], Celeriac]) -> bool:
     """Add the app's options to this context's command, and return whether there are new ones."""
     if not _is_command(ctx) or _OPTIONS in ctx.meta:
         return False
@@ -61,7 +64,7 @@ def take_values(ctx: click.Context) -> None:
     ctx.meta[_VALUES] = {name: ctx.params.pop(name) for name in names if name in ctx.params}
 
 
-def apply_user_options(app: Any) -> None:
+def apply_user_options(app: Celeriac) -> None:
     """Complete the values of the app's options and send `user_preload_options`, once per command line."""
     ctx = click.get_current_context(silent=True)
     while ctx is not None and not _is_command(ctx):

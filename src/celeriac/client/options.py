@@ -303,7 +303,6 @@ def _resolve_options(app: AppLike, name: str, task: TaskLike | None) -> Resolved
     models = None if task is None else task.models()
     if models is not None and not models.has_parameters:
         models = None
-    task_class: Any = type(task)
     policy = TaskPolicy(name) if task is None else task.policy
     return ResolvedOptions(
         version=app.version(),
@@ -313,7 +312,7 @@ def _resolve_options(app: AppLike, name: str, task: TaskLike | None) -> Resolved
         serializer=serializer_named(send.options["serializer"]),
         models=models,
         always_eager=task is not None and bool(app.conf["task_always_eager"]),
-        names_shadow=task is not None and task_class.shadow_name is not TaskOptions.shadow_name,
+        names_shadow=task is not None and type(task).shadow_name is not vars(TaskOptions)["shadow_name"],
         own_apply_async=_is_overridden(task, "apply_async"),
         own_send_task=_is_overridden(app, "send_task"),
         trail=task is None or task.trail,
@@ -322,7 +321,7 @@ def _resolve_options(app: AppLike, name: str, task: TaskLike | None) -> Resolved
     )
 
 
-def _default_pool(task: Any) -> str | None:
+def _default_pool(task: TaskLike) -> str | None:
     """Return the pool of a task that requests none, or None for the worker's first."""
     if task.custom_call is None:
         return "asyncio" if task.runs_on_loop else None

@@ -16,6 +16,7 @@ from celeriac.model.context import Context
 from celeriac.model.logical_clock import LogicalClock
 from celeriac.model.message import Record
 from celeriac.model.ports import Broker
+from celeriac.model.result_handle import ResultHandle
 from celeriac.model.run import Runnable
 from celeriac.settings import Settings
 from celeriac.wire.arguments import TaskModels
@@ -33,6 +34,11 @@ class TaskLike(Runnable, Protocol):
     @property
     def app(self) -> AppLike:
         """The app that the task is bound to."""
+        ...
+
+    @property
+    def custom_call(self) -> Callable[..., Any] | None:
+        """What runs a coroutine task whose class has a plain `__call__`. None for all other tasks."""
         ...
 
     @property
@@ -59,6 +65,10 @@ class TaskLike(Runnable, Protocol):
         """Return the name to show for a call, or None to use the task's name."""
         ...
 
+    def check_call_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        """Raise TypeError if `apply_async` would refuse these arguments."""
+        ...
+
     def models(self) -> TaskModels | None:
         """Return the converters for the models in the task's annotations, or None if there are none."""
         ...
@@ -77,7 +87,7 @@ class AppLike(Protocol):
     producer: MessageProducer
     result_consumer: ResultConsumer
     state_store: StateConnection
-    options_by_name: dict[str, Any]
+    options_by_name: dict[str, ResolvedOptions]
 
     @property
     def tasks(self) -> Mapping[str, TaskLike]:
@@ -92,7 +102,7 @@ class AppLike(Protocol):
         """Return the router for the current settings."""
         ...
 
-    def send_task(self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], **options: Any) -> Any:
+    def send_task(self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], **options: Any) -> ResultHandle:
         """Send a task by name and return its `AsyncResult`."""
         ...
 

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Generator, Sequence
 from contextlib import closing
 from functools import partial
-from typing import Any, cast
+from typing import Protocol, cast
 
 from celeriac.client.listener import ResultListener
 from celeriac.client.opening import OpenAttempts
@@ -123,6 +123,15 @@ _STEP_S_MIN = 0.002
 """The shortest interval between calls of `on_interval`."""
 
 
+class _WrapsUserBackend(Protocol):
+    """The adapter of a backend class that is written for Celery."""
+
+    @property
+    def user_backend(self) -> object:
+        """The instance of that class."""
+        ...
+
+
 class ResultConsumer:
     """The consumer of one app's results in this process.
 
@@ -172,10 +181,10 @@ class ResultConsumer:
         """Return the `reply_to` that pushes results to this process, or "" if there is none. Does not connect."""
         with self._lock:
             try:
-                backend: Any = self._ensure_backend()
+                backend = self._ensure_backend()
             except NotImplementedError:
                 return ""
-        return cast("str", backend.address) if self._is_waiter else ""
+        return cast("SupportsWait", backend).address if self._is_waiter else ""
 
     def before_sends(self) -> Callable[[], None] | None:
         """Return the hook that must run before each send for its result to reach this process, if any.
@@ -190,8 +199,8 @@ class ResultConsumer:
         return self._reach if self._is_reachable else None
 
     def _reach(self) -> None:
-        backend: Any = self._backend if self._is_open and self._backend is not None else self.backend()
-        backend.declare_reply_queue()
+        backend = self._backend if self._is_open and self._backend is not None else self.backend()
+        cast("SupportsReplyQueue", backend).declare_reply_queue()
 
     def facts(self) -> BackendFacts | None:
         """Return the backend's facts, or None if results are disabled. Does not connect."""
@@ -227,10 +236,11 @@ class ResultConsumer:
                     return False
         return True
 
-    def user_backend(self) -> Any:
+    def user_backend(self) -> object | None:
         """Return the instance of a backend class that is written for Celery, or None for any other backend."""
-        backend: Any = self._backend if self.keeps_results() else None
-        return backend.user_backend if hasattr(type(backend), "user_backend") else None
+        backend = self._backend if self.keeps_results() else None
+        # Not `isinstance`, which would evaluate the property, and takes longer than a read.
+        return cast("_WrapsUserBackend", backend).user_backend if hasattr(type(backend), "user_backend") else None
 
     def has_chord_store(self) -> bool:
         """Return whether the backend can count the header results of chords. Does not connect."""
@@ -359,7 +369,7 @@ class ResultConsumer:
 
         `on_record` is called with each new record, and `on_interval` about every `interval_s` seconds.
         """
-        backend: Any = self._backend if self._is_open and self._backend is not None else self.backend()
+        backend = self._backend if self._is_open and self._backend is not None else self.backend()
         if on_record is not None or not self._is_waiter:
             for records in self.wait_many((task_id,), timeout_s, on_record, on_interval, interval_s):
                 return records[0]
@@ -368,7 +378,7 @@ class ResultConsumer:
         step_s = _WAIT_S_MAX if on_interval is None else max(_STEP_S_MIN, interval_s)
         while True:
             left_s = step_s if deadline is None else min(step_s, deadline - self._clock.monotonic())
-            found: Sequence[Record] = backend.wait((task_id,), max(0.0, left_s), True)
+            found = cast("SupportsWait", backend).wait((task_id,), max(0.0, left_s), True)
             if found:
                 return found[0]
             if deadline is not None and self._clock.monotonic() >= deadline:

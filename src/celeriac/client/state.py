@@ -5,10 +5,9 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from typing import Any
 
 from celeriac.client.opening import OpenAttempts
-from celeriac.model.ports import AtomicKvStore
+from celeriac.model.ports import StateBackend
 from celeriac.runtime.fork import after_fork_each
 
 
@@ -19,7 +18,7 @@ class StateConnection:
         make_store: Returns a new, unopened state store. Its argument names the feature, for the error if there is none.
     """
 
-    def __init__(self, make_store: Callable[[str], Any]) -> None:
+    def __init__(self, make_store: Callable[[str], StateBackend]) -> None:
         self._make_store = make_store
         self._reset()
         _instances.add(self)
@@ -27,9 +26,9 @@ class StateConnection:
     def _reset(self) -> None:
         self._lock = threading.Lock()
         self._attempts = OpenAttempts()
-        self._store: Any = None
+        self._store: StateBackend | None = None
 
-    def open(self, needed_by: str) -> AtomicKvStore:
+    def open(self, needed_by: str) -> StateBackend:
         """Return the open store.
 
         Args:
@@ -45,8 +44,7 @@ class StateConnection:
                 store = self._make_store(needed_by)
                 self._attempts.run(store.open, called_at)
                 self._store = store
-            opened: AtomicKvStore = self._store
-            return opened
+            return self._store
 
     def close(self) -> None:
         """Close the store. The next use opens it again."""

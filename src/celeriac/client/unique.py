@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-from celeriac.client.protocols import AppLike
+from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.core.limits import argument_key, digest_of
 from celeriac.model.errors import BackendError, BackendUnavailable, ImproperlyConfigured, OperationalError
 from celeriac.model.ids import random_id
@@ -47,7 +47,7 @@ _OWN_IDENTITY = ("task_id", "link", "link_error", "chain", "chord", "group_id")
 
 
 def unique_key(
-    uniqueness: Uniqueness, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
+    uniqueness: Uniqueness, task: TaskLike, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
 ) -> str | None:
     """Return the key that equal calls of `task` share, or None if this call must be sent in any case."""
     if any(options.get(name) for name in _OWN_IDENTITY):

@@ -115,7 +115,7 @@ class Cluster:
             if now < self._sample_at:
                 return
             self._sample_at = now + SAMPLE_S / 2
-            self._writer = writer = self._writer or HistoryWriter(self.app.history.store())
+            self._writer = writer = self._writer or HistoryWriter(self.app.state_store.open("the task history"))
             writer.add_activity(time.time(), Activity(waiting={depth.queue: depth.ready for depth in self.depths()}))
             writer.flush()
             if now >= self._trim_at:

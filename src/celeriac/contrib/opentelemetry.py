@@ -8,6 +8,7 @@ from typing import Any
 from opentelemetry import context, propagate, trace  # pyright: ignore[reportMissingImports]
 
 from celeriac import __version__, signals, states
+from celeriac.app.task import Task
 
 __all__ = ["instrument"]
 
@@ -52,7 +53,7 @@ def _end_publish(**_: Any) -> None:
         span.end()
 
 
-def _start_run(task: Any, **_: Any) -> None:
+def _start_run(task: Task[Any, Any], **_: Any) -> None:
     request = task.request
     headers = {name: value for name, value in (request.headers or {}).items() if isinstance(value, str)}
     parent = propagate.extract(headers, context.get_current() if request.is_eager else None)
@@ -62,7 +63,7 @@ def _start_run(task: Any, **_: Any) -> None:
     _runs.set((*_runs.get(), (span, context.attach(trace.set_span_in_context(span, parent)))))
 
 
-def _end_run(task: Any, state: str | None, retval: Any, **_: Any) -> None:
+def _end_run(task: Task[Any, Any], state: str | None, retval: Any, **_: Any) -> None:
     if not _runs.get():  # `instrument` was called during the run
         return
     span, token = _runs.get()[-1]

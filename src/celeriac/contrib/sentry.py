@@ -10,6 +10,7 @@ from typing import Any
 import sentry_sdk  # pyright: ignore[reportMissingImports]
 
 from celeriac import signals
+from celeriac.app.task import Task
 
 __all__ = ["instrument"]
 
@@ -46,7 +47,7 @@ def add_trace_headers(headers: dict[str, Any], **_: Any) -> None:
 class _RunScope(ExitStack):
     """The Sentry scope of one run, which keeps its tags and breadcrumbs from other runs."""
 
-    def __init__(self, task: Any) -> None:
+    def __init__(self, task: Task[Any, Any]) -> None:
         super().__init__()
         request = task.request
         self.task_id = request.id
@@ -71,7 +72,7 @@ def _is_enabled() -> bool:
     return any(condition() for condition in _conditions)
 
 
-def _start_run(task: Any, **_: Any) -> None:
+def _start_run(task: Task[Any, Any], **_: Any) -> None:
     if _is_enabled():
         _runs.set((*_runs.get(), _RunScope(task)))
 

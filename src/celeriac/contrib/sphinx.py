@@ -12,6 +12,7 @@ from types import MethodType
 from typing import Any
 
 from docutils import nodes
+from sphinx.application import Sphinx
 from sphinx.domains import ObjType
 from sphinx.domains.python import PyFunction, PythonDomain, PyXRefRole
 from sphinx.ext.autodoc import FunctionDocumenter
@@ -58,18 +59,18 @@ class TaskDocumenter(FunctionDocumenter):  # type: ignore[misc]
         return str(stringify_signature(signature(self.object), **kwargs))
 
 
-def _keep_task(_app: Any, _what: str, name: str, member: Any, _skip: bool, options: Any) -> bool | None:
+def _keep_task(_app: Sphinx, _what: str, name: str, member: Any, _skip: bool, options: Any) -> bool | None:
     """Include a documented task. Autodoc would skip it as undocumented, because its class has the same docstring."""
     is_excluded = name.startswith("_") or name in (options.get("exclude-members") or ())
     return False if isinstance(member, TaskBase) and member.__doc__ and not is_excluded else None
 
 
-def _use_documenter_classes(_app: Any, config: Any) -> None:
+def _use_documenter_classes(_app: Sphinx, config: Any) -> None:
     if "autodoc_use_legacy_class_based" in config:  # from Sphinx 9 on, `automodule` ignores them otherwise
         config.autodoc_use_legacy_class_based = True
 
 
-def setup(app: Any) -> dict[str, Any]:
+def setup(app: Sphinx) -> dict[str, Any]:
     """Register the extension. Sphinx calls this."""
     app.setup_extension("sphinx.ext.autodoc")
     app.connect("config-inited", _use_documenter_classes, priority=100)

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from starlette.requests import Request
 from starlette.responses import JSONResponse
@@ -14,6 +14,9 @@ from starlette.responses import JSONResponse
 from celeriac._state import use_as_current
 from celeriac.app.base import Celeriac
 from celeriac.model import errors
+
+if TYPE_CHECKING:
+    from starlette.applications import Starlette
 
 __all__ = ["exception_handlers", "lifespan"]
 
@@ -34,7 +37,7 @@ def lifespan(app: Celeriac, inner: Lifespan | None = None) -> Lifespan:
     """
 
     @asynccontextmanager
-    async def run(web_app: Any) -> AsyncIterator[Any]:
+    async def run(web_app: Starlette) -> AsyncIterator[Any]:
         with use_as_current(app):
             try:
                 await asyncio.to_thread(app.producer.broker)

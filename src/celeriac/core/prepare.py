@@ -31,6 +31,7 @@ from celeriac.model.errors import CeleriacWarning
 from celeriac.model.introspection import signature_of
 from celeriac.model.iso import parse_iso
 from celeriac.model.message import strip_broker_headers
+from celeriac.model.run import Runnable
 
 _NONE: Mapping[str, Any] = {}
 _TIMING = frozenset({"countdown", "eta", "expires"})
@@ -88,7 +89,7 @@ class SendDefaults(Struct, frozen=True, dict=True):
         return not _TIMING.isdisjoint(self.options)
 
     def routed(
-        self, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any], task: object
+        self, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any], task: Runnable | None
     ) -> Mapping[str, Any]:
         """Return the call's options merged with those from dynamic routers.
 

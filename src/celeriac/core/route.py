@@ -11,6 +11,7 @@ from celeriac.core.options import TRANSIENT, delivery_mode_of, require_text
 from celeriac.model.entities import Entities, Exchange, Queue, exchange_of
 from celeriac.model.entities import queue_of as as_queue
 from celeriac.model.errors import ImproperlyConfigured, QueueNotFound
+from celeriac.model.run import Runnable
 
 RouterFunction = Callable[..., Any]
 """``route(name, args, kwargs, options, task=None, **kw)``, returning a queue name, options, or None for no match."""
@@ -84,7 +85,7 @@ class Router:
         args: Sequence[Any] = (),
         kwargs: Mapping[str, Any] | None = None,
         options: Mapping[str, Any] | None = None,
-        task: Any = None,
+        task: Runnable | None = None,
     ) -> Mapping[str, Any]:
         """Return the call options from the first matching router, or an empty mapping if none matches."""
         for router in self._routers:

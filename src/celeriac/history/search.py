@@ -26,7 +26,7 @@ from celeriac.history.layout import (
 )
 from celeriac.history.runs import Activity, RunFilter, RunPage, TaskRun
 from celeriac.model.errors import ImproperlyConfigured
-from celeriac.model.ports import SortedStore
+from celeriac.model.ports import SortedStore, StateBackend
 
 SCANNED_RUNS_MAX = 50_000
 SCANNED_SEGMENTS_MAX = 5_000
@@ -38,7 +38,7 @@ _ACTIVITY_ROWS_MAX = 50_000
 _END_TIME = attrgetter("ended_at")
 
 
-def as_history_store(store: Any) -> SortedStore:
+def as_history_store(store: StateBackend) -> SortedStore:
     """Return a state store if it can hold the task history. Raises ImproperlyConfigured."""
     if not isinstance(store, SortedStore):
         raise ImproperlyConfigured(
@@ -58,7 +58,7 @@ class TaskHistory:
         open_store: Returns the open state store, given the name of the feature that needs it.
     """
 
-    def __init__(self, open_store: Callable[[str], object]) -> None:
+    def __init__(self, open_store: Callable[[str], StateBackend]) -> None:
         self._open_store = open_store
 
     def store(self) -> SortedStore:

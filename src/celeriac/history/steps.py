@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 from celeriac.history.runs import WorkflowStep
@@ -26,7 +26,7 @@ def following_steps(request: RequestFields, plans: PlanStore | None, accept: Col
         BackendUnavailable: A stored workflow cannot be read.
     """
 
-    def expand(signature: Any) -> Sequence[Any]:
+    def expand(signature: Mapping[str, Any]) -> Sequence[Any]:
         if bookmark_of(signature) is None:
             return [signature]
         return [] if plans is None else plans.remaining_steps([signature], frozenset(accept)).signatures

@@ -6,7 +6,6 @@ import os
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from operator import attrgetter
-from typing import Any
 
 import msgspec
 
@@ -26,7 +25,7 @@ from celeriac.history.layout import (
 )
 from celeriac.history.runs import Activity, TaskRun
 from celeriac.history.search import as_history_store
-from celeriac.model.ports import AtomicKvStore
+from celeriac.model.ports import StateBackend
 
 _TOTAL_KEY = "history:runs"
 _TRIM_KEY = "history:trimming"
@@ -44,9 +43,9 @@ class HistoryWriter:
         store: The open state store. ImproperlyConfigured is raised if it cannot hold a history.
     """
 
-    def __init__(self, store: Any) -> None:
+    def __init__(self, store: StateBackend) -> None:
         self._store = as_history_store(store)
-        self._kv: AtomicKvStore = store
+        self._kv = store
         self._id = os.urandom(6)
         self._unwritten: dict[bytes, bytes] = {}
         self._uncounted = 0

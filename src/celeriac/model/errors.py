@@ -6,7 +6,7 @@ Brokers and backends each have three errors: ``...Unavailable`` (try again), ``.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
@@ -175,7 +175,7 @@ class Retry(TaskPredicate):
         exc: BaseException | str | None = None,
         when: datetime | float | None = None,
         is_eager: bool = False,
-        sig: Any = None,
+        sig: Mapping[str, Any] | None = None,
     ) -> None:
         self.message = message
         self.exc = exc

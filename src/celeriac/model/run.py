@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from types import TracebackType
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 from msgspec import Struct
 
@@ -15,6 +15,8 @@ from celeriac.model.message import Message, Record, Verdict
 from celeriac.model.plans import PlanBuilder, PlanStore
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.ports import AtomicKvStore
+
+_Result = TypeVar("_Result")
 
 
 class ResultPolicy(Struct, frozen=True):
@@ -191,7 +193,7 @@ class WorkflowTask(ChordCounter, Protocol):
         """
         ...
 
-    def add_trail(self, result: Any) -> Any:
+    def add_trail(self, result: _Result) -> _Result:
         """Record a result, or its `as_tuple` form, as a child of the current run."""
         ...
 
@@ -206,6 +208,7 @@ class Runnable(WorkflowTask, Protocol):
     name: str
     throws: tuple[type[BaseException], ...]
     resultrepr_maxsize: int
+    rate_limit: str | float | None
 
     @property
     def own_hooks(self) -> frozenset[str]:

@@ -11,13 +11,16 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
 from contextvars import copy_context
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from celeriac.model.run import JobResult
 from celeriac.model.shield import Guard
 from celeriac.pools.executor import JobRunner, MakeRunner, perform_elsewhere
 from celeriac.runtime import signals
 from celeriac.wire.ipc import JobFrame
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
 
 
 def apply_target(
@@ -50,7 +53,7 @@ class BasePool:
     """The built-in pool whose slots call `on_apply`: "threads", "prefork", "gevent" or "eventlet"."""
     is_green: ClassVar[bool] = False
 
-    def __init__(self, limit: int | None = None, *_args: Any, app: Any = None, **options: Any) -> None:
+    def __init__(self, limit: int | None = None, *_args: Any, app: Celeriac | None = None, **options: Any) -> None:
         self.limit = limit
         self.app = app
         self.options = options

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Generator, Iterator, Mapping
 from datetime import datetime, timezone
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 from uuid import UUID
 from weakref import ref
 
@@ -23,14 +23,15 @@ from celeriac.result.chord_errors import watch_header
 from celeriac.result.diagnosis import Diagnosis
 from celeriac.result.graph import ResultGraph
 from celeriac.result.in_tasks import assert_will_not_block
-from celeriac.result.outcomes import as_dict, throw
+from celeriac.result.outcomes import as_annotated, as_dict, throw
 from celeriac.result.sync_wait import wait_for_end
-from celeriac.wire.arguments import as_annotated
 from celeriac.wire.headers import aware, parse_header_datetime
 from celeriac.wire.records import ResultMeta
 
 if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
     from celeriac.result.async_wait import StateChange
+    from celeriac.result.backend import ResultStore
 
 R_co = TypeVar("R_co", covariant=True)
 
@@ -72,7 +73,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
     def __init__(
         self: AsyncResult[Any],  # so that a handle made of an id needs no annotation
         id: str | UUID,  # noqa: A002 - Celery's public name
-        backend: Any = None,
+        backend: ResultStore | None = None,
         task_name: str | None = None,
         app: AppLike | None = None,
         parent: ResultBase | None = None,
@@ -86,7 +87,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
         if not id.isascii():
             require_text("id", id)  # a backend would reject it, and with it every id in the same request
         self.id = id
-        self._app = app if backend is None else backend.app
+        self._app: AppLike | None = app if backend is None else backend.app
         self._name = task_name
         self._ignored = ignored
         self._sent = sent
@@ -99,17 +100,17 @@ class AsyncResult(ResultBase, Generic[R_co]):
         """The queue and the ETA that this process sent the task with, if it did."""
 
     @property
-    def app(self) -> Any:
+    def app(self) -> Celeriac:
         """The app whose result backend is queried."""
-        return self._app if self._app is not None else get_current_app()
+        return cast("Celeriac", self._app) if self._app is not None else get_current_app()
 
     @property
-    def backend(self) -> Any:
+    def backend(self) -> ResultStore:
         """The result backend of the app, `app.backend`."""
         return self.app.backend
 
     @backend.setter
-    def backend(self, backend: Any) -> None:
+    def backend(self, backend: ResultStore) -> None:
         self._app = backend.app
 
     @property

@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from celeriac.adapters.table import backend_row
 from celeriac.client.protocols import AppLike
@@ -21,13 +21,14 @@ from celeriac.model.ports import Backend
 from celeriac.model.shield import shielded
 from celeriac.model.unsupported import MissingAttributeHints
 from celeriac.model.urls import mask_url
-from celeriac.result.async_result import AsyncResult
 from celeriac.result.groups import GroupResult
 from celeriac.result.outcomes import as_dict
-from celeriac.result.sets import ResultSet
 from celeriac.settings.adapters import backend_url
 from celeriac.wire.records import ExtendedFields, RecordHead, ResultMeta, encode_failure, encode_state
 from celeriac.wire.serialization.serializers import serializer_named
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
 
 _START_WAIT_S = 1.0
 """How long a task waits for its STARTED record. The node writes it at once, so a longer delay means a fault."""
@@ -135,7 +136,7 @@ class ResultStore(MissingAttributeHints):
         **dict.fromkeys(("client", "get", "set", "delete"), "create your own client to read and write your own keys"),
     }
 
-    def __init__(self, app: Any) -> None:
+    def __init__(self, app: Celeriac) -> None:
         self.app = app
 
     def as_uri(self, include_password: bool = False) -> str:
@@ -197,7 +198,7 @@ class ResultStore(MissingAttributeHints):
         Raises:
             TimeoutError: `timeout` passed during iteration.
         """
-        results: ResultSet[Any] = self.app.ResultSet(map(self.app.AsyncResult, task_ids))
+        results = self.app.ResultSet(map(self.app.AsyncResult, task_ids))
         return results.iter_native(timeout, **options)
 
     def wait_for(self, task_id: str, timeout: float | None = None, **options: Any) -> dict[str, Any]:
@@ -205,8 +206,7 @@ class ResultStore(MissingAttributeHints):
         return dict(self.get_many([task_id], timeout, **options))[task_id]
 
     def _meta(self, task_id: str) -> ResultMeta:
-        result: AsyncResult[Any] = self.app.AsyncResult(task_id)
-        return result._meta()  # noqa: SLF001 - the one way from an id to its record
+        return self.app.AsyncResult(task_id)._meta()  # noqa: SLF001 - the one way from an id to its record
 
     # writing
 
@@ -324,8 +324,7 @@ class ResultStore(MissingAttributeHints):
 
     def restore_group(self, group_id: str, cache: bool = True) -> GroupResult[Any] | None:
         """Return the group that was saved under this id, or None. `cache` is ignored."""
-        restored: GroupResult[Any] | None = self.app.GroupResult.restore(group_id)
-        return restored
+        return self.app.GroupResult.restore(group_id)
 
     def delete_group(self, group_id: str) -> None:
         """Delete a saved group, but not the results of its members."""

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from celeriac.client.producer import current_batch
 from celeriac.client.protocols import AppLike
 from celeriac.model.errors import TimeoutError  # noqa: A004 - Celery's public name
 from celeriac.model.result_handle import ResultHandle
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
 
 _SERIALIZED_PARENTS_MAX = 200
 """The most parents that `as_tuple` includes. The tuples nest, and serializers fail at about twice this depth."""
@@ -26,7 +29,7 @@ class ResultBase(ResultHandle):
     """The result of the previous step of the workflow, or None."""
 
     @property
-    def app(self) -> Any:
+    def app(self) -> Celeriac:
         """The app whose result backend is queried."""
         raise NotImplementedError
 

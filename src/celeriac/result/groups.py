@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from celeriac._state import get_current_app
 from celeriac.client.protocols import AppLike
+from celeriac.model.ports import Backend
 from celeriac.result.async_result import R_co
 from celeriac.result.base import ResultBase, rebuild_result
 from celeriac.result.sets import ResultSet
 from celeriac.wire.records import SAVED_GROUP, RecordHead, encode_group
 from celeriac.wire.serialization.serializers import serializer_named
+
+if TYPE_CHECKING:
+    from celeriac.result.backend import ResultStore
 
 
 class GroupResult(ResultSet[R_co]):
@@ -38,7 +42,7 @@ class GroupResult(ResultSet[R_co]):
         self.id = id
         self.parent = parent
 
-    def save(self, backend: Any = None) -> GroupResult[R_co]:
+    def save(self, backend: ResultStore | None = None) -> GroupResult[R_co]:
         """Store the ids and order of the members in the result backend, for `restore`.
 
         Args:
@@ -58,7 +62,7 @@ class GroupResult(ResultSet[R_co]):
         saved.write([encode_group(head, self.as_tuple())])
         return self
 
-    def delete(self, backend: Any = None) -> None:
+    def delete(self, backend: ResultStore | None = None) -> None:
         """Delete the saved group, but not the results of its members. Arguments and errors are as for `save`."""
         _get_storing_backend(self.app, backend).forget([self._saved_id()])
 
@@ -71,7 +75,7 @@ class GroupResult(ResultSet[R_co]):
     def restore(
         cls,
         id: str,  # noqa: A002 - Celery's public name
-        backend: Any = None,
+        backend: ResultStore | None = None,
         app: AppLike | None = None,
     ) -> GroupResult[Any] | None:
         """Load a group that was stored with `save`.
@@ -87,7 +91,7 @@ class GroupResult(ResultSet[R_co]):
         Raises:
             NotImplementedError: The backend does not store results, as with ``rpc://``.
         """
-        app = app or cast("AppLike", get_current_app() if backend is None else backend.app)
+        app = app or (get_current_app() if backend is None else backend.app)
         (record,) = _get_storing_backend(app, backend).read([f"{SAVED_GROUP}{id}"])
         if record is None:
             return None
@@ -121,15 +125,15 @@ class GroupResult(ResultSet[R_co]):
         return (type(self), (self.id, self.results, self.parent))
 
 
-def _get_storing_backend(app: AppLike, backend: Any) -> Any:
+def _get_storing_backend(app: AppLike, backend: ResultStore | None) -> Backend:
     """Return the backend adapter. Raises NotImplementedError if it only delivers results and does not store them."""
-    backend = (app if backend is None else backend.app).result_consumer.backend()
-    if backend.facts.addressed:
+    adapter = (app if backend is None else backend.app).result_consumer.backend()
+    if adapter.facts.addressed:
         raise NotImplementedError(
-            f"groups cannot be saved with result_backend={backend.facts.name}://: it sends results to the process that sent "
+            f"groups cannot be saved with result_backend={adapter.facts.name}://: it sends results to the process that sent "
             "the task and does not store them; set result_backend to one that stores them, such as redis://"
         )
-    return backend
+    return adapter
 
 
 class BoundGroupResult:
@@ -147,6 +151,6 @@ class BoundGroupResult:
         """Create a `GroupResult` for the app."""
         return GroupResult(id, results, parent, self._app)
 
-    def restore(self, id: str, backend: Any = None) -> GroupResult[Any] | None:  # noqa: A002 - Celery's public name
+    def restore(self, id: str, backend: ResultStore | None = None) -> GroupResult[Any] | None:  # noqa: A002 - Celery's public name
         """Return the group that was saved under this id, or None. See `GroupResult.restore`."""
         return GroupResult.restore(id, backend, self._app)

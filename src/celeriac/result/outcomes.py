@@ -1,14 +1,16 @@
-"""Conversion of a task's stored outcome to an exception or a dictionary."""
+"""Conversion of a task's stored outcome to an exception, a dictionary or a model."""
 
 from __future__ import annotations
 
 from collections.abc import Collection
 from typing import Any
 
+from celeriac.client.protocols import AppLike
 from celeriac.model import states
 from celeriac.model.errors import TaskError, TaskRevokedError
 from celeriac.wire.exceptions import format_exception
 from celeriac.wire.records import ResultMeta
+from celeriac.wire.serialization.serializers import is_pickle, serializer_named
 
 
 class RemoteTraceback(Exception):
@@ -50,3 +52,18 @@ def throw(meta: ResultMeta, propagated: Collection[str] = states.PROPAGATE_STATE
 def as_dict(meta: ResultMeta) -> dict[str, Any]:
     """Return a decoded record as the dictionary that callbacks receive."""
     return {name: getattr(meta, name) for name in meta.__struct_fields__}
+
+
+def as_annotated(app: AppLike, name: str, value: Any) -> Any:
+    """Convert a task's result to its annotated return type.
+
+    The value is returned unchanged if the task is not registered in this process or the value does not fit.
+    """
+    task = app.tasks.get(name)
+    models = None if task is None else task.models()
+    if models is None or models.result is None or is_pickle(serializer_named(app.conf["result_serializer"])):
+        return value
+    try:
+        return models.result(value)
+    except ValueError:
+        return value

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import aclosing, closing, suppress
-from typing import Any, Generic, cast
+from typing import TYPE_CHECKING, Any, Generic, cast
 from weakref import ref
 
 from celeriac._state import get_current_app
@@ -21,6 +21,10 @@ from celeriac.result.in_tasks import assert_will_not_block
 from celeriac.result.outcomes import as_dict, throw
 from celeriac.result.sync_wait import PendingResults, wait_for_ends
 from celeriac.wire.records import ResultMeta
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
+    from celeriac.result.backend import ResultStore
 
 _READ_AHEAD_MAX = 128
 
@@ -111,14 +115,14 @@ class ResultSet(ResultBase, Generic[R_co]):
     # current state
 
     @property
-    def app(self) -> Any:
+    def app(self) -> Celeriac:
         """The app whose result backend is queried."""
         if self._app is not None:
-            return self._app
+            return cast("Celeriac", self._app)
         return next((leaf.app for leaf in self.leaves()), None) or get_current_app()
 
     @property
-    def backend(self) -> Any:
+    def backend(self) -> ResultStore:
         """The result backend of the app, `app.backend`."""
         return self.app.backend
 
@@ -152,7 +156,7 @@ class ResultSet(ResultBase, Generic[R_co]):
         self._read_span = (position, position + size)
         if size == 1:
             return
-        members: list[Any] = self.results[position : position + size]
+        members = self.results[position : position + size]
         if not members:
             return
         app = members[0].app

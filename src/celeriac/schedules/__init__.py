@@ -7,14 +7,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from datetime import datetime, timedelta, timezone, tzinfo
-from typing import Any, NamedTuple, TypeVar, Union
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, Union, cast
 
 from celeriac._state import get_current_app
+from celeriac.client.protocols import AppLike
 from celeriac.core.schedule import cron
 from celeriac.core.schedule.cron import CronSpec, ParseException
 from celeriac.core.schedule.interval import next_multiple, next_rounded
 from celeriac.schedules.sun import SOLAR_EVENTS, load_ephem, next_solar_event
 from celeriac.schedules.zones import get_zone, local_zone
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
 
 __all__ = [
     "BaseSchedule",
@@ -61,20 +65,20 @@ class BaseSchedule:
     """
 
     nowfun: Callable[[], datetime] | None = None
-    _app: Any = None
+    _app: AppLike | None = None
     _tz: tzinfo | None = None
 
-    def __init__(self, nowfun: Callable[[], datetime] | None = None, app: Any = None) -> None:
+    def __init__(self, nowfun: Callable[[], datetime] | None = None, app: AppLike | None = None) -> None:
         self.nowfun = nowfun
         self._app = app
 
     @property
-    def app(self) -> Any:
+    def app(self) -> Celeriac:
         """The app whose clock and time zone apply."""
-        return self._app or get_current_app()
+        return cast("Celeriac", self._app or get_current_app())
 
     @app.setter
-    def app(self, app: Any) -> None:
+    def app(self, app: AppLike | None) -> None:
         self._app = app
 
     @property
@@ -162,7 +166,7 @@ class schedule(BaseSchedule):  # noqa: N801 - Celery's public name
         run_every: float | timedelta | None = None,
         relative: bool = False,
         nowfun: Callable[[], datetime] | None = None,
-        app: Any = None,
+        app: AppLike | None = None,
     ) -> None:
         # Subclasses that define `is_due` may have no interval.
         self.run_every = timedelta(seconds=run_every) if isinstance(run_every, (int, float)) else run_every  # type: ignore[assignment]
@@ -405,7 +409,7 @@ class clocked(BaseSchedule):  # noqa: N801 - named like the other schedules
         return f"<clocked: {self.clocked_time.isoformat()}>"
 
 
-def maybe_schedule(s: Any, relative: bool = False, app: Any = None) -> Any:
+def maybe_schedule(s: Any, relative: bool = False, app: AppLike | None = None) -> Any:
     """Return a schedule for a value, bound to `app` if that is given.
 
     Seconds and timedeltas become a `schedule`, a string a `crontab` and a datetime `clocked`. Schedules and None are

@@ -10,6 +10,7 @@ from typing import Any
 
 from msgspec import Struct
 
+from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.core.options import merge_options, nearest
 from celeriac.core.schedule.ticks import Missed
 from celeriac.model.errors import CeleriacError
@@ -63,7 +64,7 @@ def _has_only_standard_checks(kind: type) -> bool:
     )
 
 
-def make_entry(name: str, fields: Mapping[str, Any], tasks: Mapping[str, Any], app: Any) -> PeriodicEntry:
+def make_entry(name: str, fields: Mapping[str, Any], tasks: Mapping[str, TaskLike], app: AppLike) -> PeriodicEntry:
     """Validate one entry. This reads no settings.
 
     Args:
@@ -85,7 +86,7 @@ def make_entry(name: str, fields: Mapping[str, Any], tasks: Mapping[str, Any], a
     return entry
 
 
-def _convert(name: Any, fields: Any, app: Any) -> PeriodicEntry:
+def _convert(name: Any, fields: Any, app: AppLike) -> PeriodicEntry:
     if not isinstance(name, str) or not name or not name.isprintable():
         raise ValueError("name must be a non-empty string of printable characters")
     if not isinstance(fields, (dict, Mapping)):
@@ -126,7 +127,7 @@ def _policies(fields: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def _schedule(fields: Mapping[str, Any], zone: tzinfo | None, app: Any) -> Any:
+def _schedule(fields: Mapping[str, Any], zone: tzinfo | None, app: AppLike) -> Any:
     given = fields.get("schedule")
     if given is None:
         raise TypeError("schedule is missing; use seconds, a timedelta, a crontab or a datetime")
@@ -172,7 +173,9 @@ def _seconds(fields: Mapping[str, Any], name: str) -> float | None:
     return float(seconds)
 
 
-def fields_of_call(task: Any, args: Sequence[Any] = (), kwargs: Any = (), **options: Any) -> dict[str, Any]:
+def fields_of_call(
+    task: TaskLike | Mapping[str, Any] | str, args: Sequence[Any] = (), kwargs: Any = (), **options: Any
+) -> dict[str, Any]:
     """Return the fields of an entry for a signature, a task or a task name, with further arguments and options."""
     if isinstance(task, Mapping):
         # As in a chain, further arguments go before those of the signature, unless it is immutable.

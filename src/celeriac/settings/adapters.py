@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+from typing import Any, TypeGuard
 
 from celeriac.adapters.registry import can_keep_results, open_backend_class, open_broker_class
 from celeriac.adapters.table import Adapter, backend_row, broker_row
 from celeriac.model.entities import Entities, Exchange, Queue, queue_of
 from celeriac.model.errors import BackendMisconfigured, BrokerMisconfigured, ImproperlyConfigured
-from celeriac.model.ports import AtomicKvStore, Backend, Broker, ImplicitTransactions
+from celeriac.model.ports import Backend, Broker, ImplicitTransactions, StateBackend
 from celeriac.model.tls import find_tls_options
 from celeriac.model.urls import parse_url
 from celeriac.settings import Settings
@@ -142,8 +142,8 @@ def make_store(conf: Settings, url: Any) -> Backend | None:
     return open_backend_class(url, options, conf["override_backends"] or {}, conf.owner)
 
 
-def make_state(conf: Settings) -> Backend | None:
-    """Return a new, unopened `AtomicKvStore` store for the state that a broker cannot keep, or None.
+def make_state(conf: Settings) -> StateBackend | None:
+    """Return a new, unopened store for the state that a broker cannot keep, or None.
 
     Without `state_backend`, the result backend is used if it is suitable.
 
@@ -160,7 +160,9 @@ def make_state(conf: Settings) -> Backend | None:
         state = make_store(conf, named)
     except BackendMisconfigured as exc:
         raise BrokerMisconfigured(f"state_backend: {exc}") from exc
-    if state is None or _keeps_state(state):
+    if state is None:
+        return None
+    if _keeps_state(state):
         return state
     raise BrokerMisconfigured(
         f"state_backend: {state.facts.name} is not a key-value store shared by all processes; use a Redis URL or "
@@ -168,17 +170,17 @@ def make_state(conf: Settings) -> Backend | None:
     )
 
 
-def make_state_store(conf: Settings, needed_by: str) -> Backend:
-    """Return a new, unopened `AtomicKvStore` store: `state_backend`, else the result backend, else the broker's own store.
+def make_state_store(conf: Settings, needed_by: str) -> StateBackend:
+    """Return a new, unopened store: `state_backend`, else the result backend, else the broker's own store.
 
     Raises:
         ImproperlyConfigured: None of them is suitable. The message starts with `needed_by`.
     """
-    store, url = make_state(conf), broker_url(conf)
+    store: Backend | None = make_state(conf)
+    url = broker_url(conf)
     if store is None and conf["state_backend"] is None and can_keep_results(url):
         store = make_backend(conf) if backend_url(conf) == url else open_backend_class(url, _own_options(conf), {})
-    kv: object = store
-    if store is None or not isinstance(kv, AtomicKvStore):
+    if not isinstance(store, StateBackend):
         raise ImproperlyConfigured(
             f"{needed_by} needs a store that all workers share, and none is configured; "
             "set state_backend or result_backend to a Redis or SQLite URL"
@@ -224,8 +226,8 @@ def _backend_tls(conf: Settings) -> dict[str, Any]:
     return find_tls_options("", {"redis_backend_use_ssl": setting or None, **conf["result_backend_transport_options"]})
 
 
-def _keeps_state(backend: Any) -> bool:
-    return isinstance(backend, AtomicKvStore) and backend.facts.shared  # type: ignore[attr-defined]
+def _keeps_state(backend: Backend | None) -> TypeGuard[StateBackend]:
+    return isinstance(backend, StateBackend) and backend.facts.shared
 
 
 _CONNECTION_OPTIONS = (

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
-from typing import Any
+from typing import Any, cast
 
 from celeriac._state import use_as_current
 from celeriac.app.base import Celeriac
@@ -38,8 +38,8 @@ class TestApp(Celeriac):
         config: Mapping[str, Any] | None = None,
         enable_logging: bool = False,
         set_as_current: bool = False,
-        broker: Any = None,
-        backend: Any = None,
+        broker: str | None = None,
+        backend: str | type | None = None,
         **kwargs: Any,
     ) -> None:
         given = {**DEFAULT_TEST_CONFIG, **(config or {})}
@@ -66,13 +66,13 @@ class Trap:
         )
 
 
-def set_trap(app: Any = None) -> AbstractContextManager[None]:  # noqa: ARG001 - Celery's signature
+def set_trap(app: Celeriac | None = None) -> AbstractContextManager[None]:  # noqa: ARG001 - Celery's signature
     """Return a context manager in which any use of the current app raises RuntimeError."""
-    return use_as_current(Trap())
+    return use_as_current(cast("Celeriac", Trap()))
 
 
 @contextmanager
 def setup_default_app(app: Celeriac, use_trap: bool = False) -> Iterator[None]:
     """Make `app` the current app in all threads for the duration of the block. With `use_trap`, install a `Trap`."""
-    with use_as_current(Trap() if use_trap else app):
+    with set_trap() if use_trap else use_as_current(app):
         yield

@@ -11,11 +11,12 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import Context
-from typing import Any, NamedTuple, cast
+from typing import NamedTuple, cast
 
 from msgspec import Struct, field
 from msgspec.structs import astuple, replace
 
+from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.core.engine import effects as fx
 from celeriac.core.engine import events as ev
 from celeriac.core.engine.step import new_state, start, step
@@ -54,7 +55,7 @@ class SandboxRun(Struct, frozen=True):
 class SandboxResources(NamedTuple):
     """The broker, backend, clock and queues that a sandbox node uses."""
 
-    broker: Any
+    broker: MemoryBroker
     backend: Backend
     clock: Clock
     queues: Callable[[], Sequence[str]]

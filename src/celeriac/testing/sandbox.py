@@ -22,6 +22,7 @@ from celeriac.client.state import StateConnection
 from celeriac.control.messages import control_topic, decode_request
 from celeriac.model.clock import AppClock
 from celeriac.model.message import DeadLetter, Message
+from celeriac.model.run import Runnable
 from celeriac.testing.clock import Duration, SandboxClock, seconds_of
 from celeriac.testing.crashes import CrashInjector, Point, SandboxKill
 from celeriac.testing.node import SandboxNode, SandboxResources, SandboxRun
@@ -47,6 +48,9 @@ _LEASE_S = 1e12
 """Effectively infinite, so that advancing the clock never expires the worker's lease."""
 
 _names = itertools.count(1)
+
+TaskOrName = Runnable | Mapping[str, Any] | str
+"""A task, a signature of it, or its name."""
 
 
 class _SavedAppState(NamedTuple):
@@ -203,7 +207,13 @@ class Sandbox:
             return self.ran[first:]
 
     def crash_at(
-        self, point: Point, task: Any = None, *, calling: str | None = None, times: int = 1, after: int = 0
+        self,
+        point: Point,
+        task: TaskOrName | None = None,
+        *,
+        calling: str | None = None,
+        times: int = 1,
+        after: int = 0,
     ) -> None:
         """Simulate `kill -9` at a point of an upcoming run.
 
@@ -231,14 +241,14 @@ class Sandbox:
         """Return the dead letters, including messages parked because their task is unknown, newest first."""
         return self._worker_broker().dead(queue, _RUNS_MAX)
 
-    def sent_of(self, task: Any) -> list[SentMessage]:
+    def sent_of(self, task: TaskOrName) -> list[SentMessage]:
         """Return the sent messages of one task, given as a task or a name."""
         name = _name_of(task)
         return [one for one in self.sent if one.task == name]
 
     def assert_sent(
         self,
-        task: Any = None,
+        task: TaskOrName | None = None,
         args: Sequence[Any] | None = None,
         kwargs: Mapping[str, Any] | None = None,
         *,
@@ -271,7 +281,7 @@ class Sandbox:
 
     def assert_not_sent(
         self,
-        task: Any = None,
+        task: TaskOrName | None = None,
         args: Sequence[Any] | None = None,
         kwargs: Mapping[str, Any] | None = None,
         **options: Any,
@@ -397,7 +407,7 @@ class Sandbox:
         return self._node
 
 
-def _name_of(task: Any) -> str | None:
+def _name_of(task: object) -> str | None:
     name = task if task is None or isinstance(task, str) else getattr(task, "name", None) or getattr(task, "task", None)
     if name is not None and not isinstance(name, str):
         raise TypeError(f"{task!r} is neither a task nor a task name")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, cast
+from typing import Any
 
 from django.http import HttpResponseNotAllowed, JsonResponse  # pyright: ignore[reportMissingImports]
 from django.urls import path  # pyright: ignore[reportMissingImports]
@@ -32,7 +32,7 @@ def is_task_successful(request: Any, task_id: str, app: Celeriac | None = None, 
 def _respond(request: Any, app: Celeriac | None, task_id: str, view: str, tracebacks: bool) -> Any:
     if request.method not in {"GET", "HEAD"}:
         return HttpResponseNotAllowed(["GET", "HEAD"])
-    app = app or cast("Celeriac", get_current_app())
+    app = app or get_current_app()
     body, code = status_response(app, str(task_id), view, tracebacks=tracebacks)
     return JsonResponse(body, status=code, headers=RESPONSE_HEADERS)
 

@@ -28,6 +28,7 @@ from celeriac.app.task import Task
 from celeriac.model.errors import CeleriacError, SecurityError
 from celeriac.result import AsyncResult
 from celeriac.runtime.background import run_within
+from celeriac.settings.defaults import SETTINGS
 from celeriac.wire.saferepr import saferepr
 
 __all__ = [
@@ -106,7 +107,7 @@ class HttpDispatch:
         self.method = str(method).upper()
         self.task_kwargs = task_kwargs
         self.headers = dict(headers or {})
-        self._app: Any = app or get_current_app()
+        self._app = app or get_current_app()
         self._target = _parse_url(url)
         self._shown = f"{self.method} {_without_secrets(url)}"
         if self.method not in _METHODS:
@@ -126,7 +127,7 @@ class HttpDispatch:
             InvalidResponseError: The response has another format, or is larger than `webhook_response_bytes_max`.
         """
         _check_host(self._target, self._app.conf["webhook_allowed_hosts"])
-        timeout_s = self.timeout or self._app.conf.seconds("webhook_timeout_s")
+        timeout_s = self.timeout or self._app.conf.seconds("webhook_timeout_s") or SETTINGS["webhook_timeout_s"].default
         try:
             code, body = _Exchange(timeout_s).run(self._request)
         except httpx.TimeoutException:

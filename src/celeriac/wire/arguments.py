@@ -199,32 +199,17 @@ def _or_none(make: Converter) -> Converter:
     return lambda value: None if value is None else make(value)
 
 
-def as_annotated(app: Any, name: str, value: Any) -> Any:
-    """Convert a task's result to its annotated return type.
-
-    The value is returned unchanged if the task is not registered in this process or the value does not fit.
-    """
-    task = app.tasks.get(name)
-    models = None if task is None else task.models()
-    if models is None or models.result is None or is_pickle(serializer_named(app.conf["result_serializer"])):
-        return value
-    try:
-        return models.result(value)
-    except ValueError:
-        return value
-
-
 def with_pydantic_validation(
-    function: Callable[..., Any], name: str, app: Any, options: Mapping[str, Any]
+    function: Callable[..., Any], options: Mapping[str, Any], extra_context: Mapping[str, object]
 ) -> Callable[..., Any]:
     """Wrap a task function to implement Celery's ``pydantic=True`` option.
 
     The wrapper validates the arguments into models on every call, including direct calls, and dumps a returned model
-    that matches the return annotation. `options` are the task's options.
+    that matches the return annotation. `options` are the task's options; validators get `extra_context` too.
     """
     pydantic = import_pydantic()
     strict = options.get("pydantic_strict", False)
-    context = {**(options.get("pydantic_context") or {}), "celery_app": app, "celery_task_name": name}
+    context = {**(options.get("pydantic_context") or {}), **extra_context}
     dump_options = {"mode": "json", **(options.get("pydantic_dump_kwargs") or {})}
     signature = signature_of(function)
     hints = resolved_hints(function)

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from celeriac.logs.setup import LogOptions, file_pattern_in
 from celeriac.model.logical_clock import LogicalClock
 from celeriac.model.policy import GREEN_POOLS, EnginePolicy, PoolPolicy, TaskPolicy
-from celeriac.model.ports import Backend, Broker
+from celeriac.model.ports import Backend, Broker, StateBackend
 from celeriac.model.run import ResultPolicy, Runnable
 
 UNREACHABLE = "the broker exists only inside one process, so a worker with several processes would never see a task"
@@ -217,6 +217,6 @@ class WorkerApp(Protocol):
         """Return a new, unopened result backend, or None if results are disabled."""
         ...
 
-    def make_state_store(self, needed_by: str) -> Backend:
-        """Return a new, unopened `AtomicKvStore` store. Raises ImproperlyConfigured, naming `needed_by`, if there is none."""
+    def make_state_store(self, needed_by: str) -> StateBackend:
+        """Return a new, unopened state store. Raises ImproperlyConfigured, naming `needed_by`, if there is none."""
         ...

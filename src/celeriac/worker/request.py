@@ -5,17 +5,20 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from datetime import datetime, timezone
 from functools import cached_property
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from celeriac.model.call import RequestFields
 from celeriac.model.context import Context, RunEnvironment, context_of
 from celeriac.model.errors import CeleriacError
 from celeriac.model.message import Delivery, Head, history_of
-from celeriac.model.run import ExceptionInfo
+from celeriac.model.run import ExceptionInfo, Runnable
 from celeriac.wire.protocol2 import decode_request
 from celeriac.wire.serialization.serializers import RUNS_CODE
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.steps.messages import ReceivedMessage
+
+if TYPE_CHECKING:
+    from celeriac.app.task import Task
 
 
 def safe_formats(config: WorkerConfig) -> frozenset[str]:
@@ -36,12 +39,12 @@ class Request:
         config: The worker's configuration.
     """
 
-    def __init__(self, message: Delivery, *, head: Head, task: Any, config: WorkerConfig) -> None:
+    def __init__(self, message: Delivery, *, head: Head, task: Runnable, config: WorkerConfig) -> None:
         self._delivery = message
         self._config = config
         self.message = ReceivedMessage(message, safe_formats(config))
-        self.task = task
-        self.app = task.app
+        self.task = cast("Task[Any, Any]", task)
+        self.app = self.task.app
         self.hostname = config.hostname
         self.id = self.task_id = self.correlation_id = head.id
         self.type = head.task

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, cast
 
 from celeriac.adapters.base.adapter import BaseAdapter
 from celeriac.adapters.base.kv_bus import KvBus
 from celeriac.adapters.base.options import parse_seconds_option
 from celeriac.adapters.base.state import BrokerState, StateStore
 from celeriac.adapters.registry import open_backend_class
+from celeriac.model.ports import StateBackend
 
 _NO_STATE = (
     "no state_backend is set, and this broker cannot broadcast or store state: revoke, pause, remote control (inspect, "
@@ -33,7 +34,7 @@ class BaseBroker(BaseAdapter):
         super().__init__(url, options)
         kv = options.get("state")
         if isinstance(kv, str):
-            kv = open_backend_class(kv, {"connect_timeout_s": self.timeout_s}, {})
+            kv = cast("StateBackend", open_backend_class(kv, {"connect_timeout_s": self.timeout_s}, {}))
         self._store = None if kv is None else StateStore(kv, lambda: state_namespace or store_id, "broker")
         self.state = BrokerState(self._store)
         if self._store is not None and not hasattr(self, "publish_topic"):

@@ -10,11 +10,11 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.model.errors import BackendMisconfigured, BackendRejected, BackendUnavailable
-from celeriac.model.ports import AtomicKvStore
+from celeriac.model.ports import AtomicKvStore, StateBackend
 
 CANCEL_KEEP_S = 366 * 86400.0
 """How long a cancellation is kept. A message may be delayed that long, and the server cannot be asked about it."""
@@ -51,7 +51,7 @@ class StateStore:
         prefix: The start of each key.
     """
 
-    def __init__(self, kv: Any, namespace: Callable[[], str], prefix: str = "amqp") -> None:
+    def __init__(self, kv: StateBackend, namespace: Callable[[], str], prefix: str = "amqp") -> None:
         self._prefix = prefix
         self._kv = kv
         self._get_namespace = namespace

@@ -16,6 +16,7 @@ from celeriac.cli.output.outcome import as_json, print_result, read_result, reas
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
+    from celeriac.app.task import Task
     from celeriac.result import AsyncResult
 
 _EPILOG = """
@@ -110,7 +111,9 @@ def _send(
     return result
 
 
-def _call_known(task: Any, args: list[Any], kwargs: dict[str, Any], options: dict[str, Any]) -> AsyncResult[Any]:
+def _call_known(
+    task: Task[Any, Any], args: list[Any], kwargs: dict[str, Any], options: dict[str, Any]
+) -> AsyncResult[Any]:
     try:
         result: AsyncResult[Any] = task.apply_async(tuple(args), kwargs, **options)
     except TypeError as exc:

@@ -6,7 +6,7 @@ import shutil
 import sys
 import time
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -26,6 +26,9 @@ from celeriac.cli.output.outcome import (
 from celeriac.model.errors import TimeoutError as ResultTimeoutError
 from celeriac.model.progress import progress_of
 from celeriac.model.states import PENDING, READY_STATES
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
 
 _CLEAR_LINE = "\r\x1b[K"
 
@@ -68,7 +71,7 @@ def result(invocation: Invocation, /, **params: Any) -> int:
     return answer.exit_code
 
 
-def _require_stored_results(app: Any) -> None:
+def _require_stored_results(app: Celeriac) -> None:
     """Raise `CommandError` if the backend delivers results only to the sending process."""
     facts = app.result_consumer.facts()
     if facts is not None and facts.addressed:
@@ -117,7 +120,7 @@ def _follow(handle: Any, wait_s: float | None, wants_json: bool) -> ResultSnapsh
     return read_result(handle)
 
 
-def _explain_dead_letter(app: Any, answer: ResultSnapshot) -> None:
+def _explain_dead_letter(app: Celeriac, answer: ResultSnapshot) -> None:
     """Print why a task has no result: it is a dead letter, or something keeps it from running."""
     if answer.state in READY_STATES:
         return

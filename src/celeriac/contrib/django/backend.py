@@ -20,6 +20,8 @@ from django.utils.module_loading import import_string
 
 from celeriac._state import get_current_app
 from celeriac.app.decorators import shared_task
+from celeriac.app.task import Task
+from celeriac.client.protocols import AppLike
 from celeriac.model import states
 from celeriac.model.errors import BackendError
 from celeriac.model.ids import random_id
@@ -104,11 +106,12 @@ def _routing(task: Any) -> dict[str, Any]:
     return {"queue": None if task.queue_name == "default" else task.queue_name, "priority": priority}
 
 
-def _run(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+def _run(self: Task[Any, Any], /, *args: Any, **kwargs: Any) -> Any:
     """Run a Django task in a worker, and send Django's signals."""
     import traceback
 
     request, now = self.request, timezone.now().timestamp()
+    assert request.id is not None, "only a worker or an eager run calls this"
     defined, header = _registered[self.name], (request.headers or {}).get(_HEADER)
     # A task that was sent by its name, as the scheduler does, has no header.
     fields = JSON.loads(header.encode()) if header else _header(defined, defined.backend)
@@ -136,7 +139,7 @@ def _run(self: Any, /, *args: Any, **kwargs: Any) -> Any:
     return value
 
 
-def _save(app: Any, task_id: str, fields: Mapping[str, Any]) -> None:
+def _save(app: AppLike, task_id: str, fields: Mapping[str, Any]) -> None:
     if app.result_consumer.keeps_keys():
         ttl_s = app.conf.seconds("result_expires")
         delay_s = max((fields["run_after"] or 0) - timezone.now().timestamp(), 0)
@@ -145,14 +148,14 @@ def _save(app: Any, task_id: str, fields: Mapping[str, Any]) -> None:
             store.set(f"django-task:{task_id}", JSON.dumps(fields), ttl_s and ttl_s + delay_s)
 
 
-def _load(app: Any, task_id: str) -> Any:
+def _load(app: AppLike, task_id: str) -> Any:
     store = app.result_consumer.keys()
     with _with_messages(app):
         (value,) = store.get_many([f"django-task:{task_id}"])
     return None if value is None else JSON.loads(value)
 
 
-def _with_messages(app: Any) -> AbstractContextManager[None]:
+def _with_messages(app: AppLike) -> AbstractContextManager[None]:
     """Return a block in which the result backend uses the transaction that messages are published in, if it can."""
     transactions = app.producer.transactions()
     return nullcontext() if transactions is None else transactions.joined()

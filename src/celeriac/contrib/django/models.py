@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import closing
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from django.apps import apps
 from django.db import connections, router
@@ -12,13 +12,16 @@ from django.db.models.signals import post_migrate
 
 from celeriac.adapters.registry import open_backend_class, open_broker_class
 
+if TYPE_CHECKING:
+    from celeriac.adapters.sql.django import DjangoBackend
+
 
 def create_tables(connection: Any) -> None:
     """Create or upgrade the tables of the broker, the result backend and the task history. Idempotent."""
     if connection.vendor not in {"postgresql", "mysql", "sqlite"}:
         return  # a project may have further databases of other kinds
     url, options = f"django://{connection.alias}", {"create_tables": True}
-    backend: Any = open_backend_class(url, options, {})
+    backend = cast("DjangoBackend", open_backend_class(url, options, {}))
     with closing(open_broker_class(url, options)) as broker, closing(backend):
         broker.open()
         backend.open()

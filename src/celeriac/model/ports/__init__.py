@@ -17,7 +17,7 @@ A port that is named after a role, such as `Broker` or `ChordStore`, is a servic
 """
 
 from celeriac.model.clock import Clock
-from celeriac.model.ports.backend import Backend, ResultWatch, SupportsReplyQueue, SupportsWait
+from celeriac.model.ports.backend import Backend, ResultWatch, StateBackend, SupportsReplyQueue, SupportsWait
 from celeriac.model.ports.broker import Broker, BrokerAdmin
 from celeriac.model.ports.bus import Bus, Subscription
 from celeriac.model.ports.chords import BatchChordStore, ChordStore
@@ -51,6 +51,7 @@ __all__ = [
     "ResultWatch",
     "Serializer",
     "SortedStore",
+    "StateBackend",
     "Subscription",
     "SupportsBindingList",
     "SupportsConsumerCount",

@@ -9,6 +9,7 @@ from celeriac.model.facts import BackendFacts
 from celeriac.model.message import (
     Record,
 )
+from celeriac.model.ports.stores import AtomicKvStore
 
 
 @runtime_checkable
@@ -138,3 +139,8 @@ class SupportsReplyQueue(Protocol):
             BackendMisconfigured: The backend cannot work as configured.
         """
         ...
+
+
+@runtime_checkable
+class StateBackend(Backend, AtomicKvStore, Protocol):
+    """A backend that can be the state store, which holds what all processes share: locks, limits and schedules."""

@@ -24,6 +24,7 @@ from functools import cached_property, partial
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
+from celeriac.model.ports import Backend
 from celeriac.testing.conformance import requirements as _needed  # first: its error names what to install
 
 # isort: split
@@ -319,7 +320,7 @@ class BackendFaultSuite(FaultTestBase, BackendTestBase):
         self._assert_arrives(backend, "first")
         return backend, records
 
-    def _assert_arrives(self, backend: Any, name: str) -> None:
+    def _assert_arrives(self, backend: Backend, name: str) -> None:
         look = (
             partial(backend.wait, [name], 0.2) if isinstance(backend, SupportsWait) else partial(backend.read, [name])
         )

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from msgspec import Struct
 
 from celeriac.control.commands import Kind
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 
@@ -16,7 +19,7 @@ _F = TypeVar("_F", bound=Callable[..., Any])
 class CommandState(Struct):
     """The first argument of a custom command."""
 
-    app: Any
+    app: Celeriac
     hostname: str
     consumer: Any
     """The worker's consumer, as consumer bootsteps get it. ``consumer.controller`` is the worker."""

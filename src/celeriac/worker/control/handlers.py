@@ -20,7 +20,7 @@ from celeriac.execution.failures import final_record
 from celeriac.model.entities import Exchange, Queue
 from celeriac.model.errors import CeleriacError
 from celeriac.model.message import Head, Message
-from celeriac.model.ports import Backend, BrokerAdmin, SupportsTopology
+from celeriac.model.ports import Backend, Broker, BrokerAdmin, SupportsTopology
 from celeriac.model.process_signals import signal_number
 from celeriac.model.run import Runnable
 from celeriac.model.states import REVOKED
@@ -87,7 +87,7 @@ class CommandHandlers:
         config: WorkerConfig,
         home: WorkerApp,
         tasks: Mapping[str, Runnable],
-        broker: Any,
+        broker: Broker,
         backend: Backend | None,
         post: Callable[[Any], object],
         *,
@@ -291,8 +291,7 @@ class CommandHandlers:
             return {"error": "unknown task"}
         if self._home.conf.table(with_defaults=True).get("worker_disable_rate_limits"):
             return {"error": _CANNOT + "worker_disable_rate_limits is set"}
-        task: Any = self._tasks[name]
-        task.rate_limit = rate or 0  # `registered` shows it
+        self._tasks[name].rate_limit = rate or 0  # `registered` shows it
         self._post(RateLimitChanged(name, interval_s))
         return {"ok": "new rate limit set successfully" if interval_s else "rate limit disabled successfully"}
 
@@ -332,7 +331,7 @@ class CommandHandlers:
             return {"error": f"{_CANNOT}its broker does not support exchange bindings; leave out {given[:80]!r}"}
         if queue not in self.queues and len(self.queues) >= _QUEUES_MAX:
             return {"error": f"{_CANNOT}it consumes from {_QUEUES_MAX} queues already"}
-        if bound:
+        if bound and isinstance(self._broker, SupportsTopology):
             exchange = Exchange(arguments["exchange"] or queue, arguments["exchange_type"] or "direct")
             self._broker.bind_queue(queue, exchange, arguments["routing_key"] or queue)
         if queue not in self.queues:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, ClassVar, Protocol
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol, cast
 
 from msgspec.structs import replace
 
@@ -19,6 +19,9 @@ from celeriac.worker.request import Request
 from celeriac.worker.steps.blueprint import Blueprint, built_in_name, requirements_of
 from celeriac.worker.steps.hub import Hub
 from celeriac.worker.steps.notifier import TaskNotifier
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
 
 
 class NodeAccess(Protocol):
@@ -54,7 +57,7 @@ class WorkController(MissingAttributeHints):
         options: The command-line options by name, including those from ``app.user_options``.
     """
 
-    app: Any
+    app: Celeriac
     config: WorkerConfig
     notifier: TaskNotifier
     """Set by `create_steps`."""
@@ -66,7 +69,7 @@ class WorkController(MissingAttributeHints):
     }
 
     def __init__(self, app: WorkerApp, hostname: str, options: Mapping[str, Any] | None = None) -> None:
-        self.app = app
+        self.app = cast("Celeriac", app)
         self.options: dict[str, Any] = {**(options or {}), "hostname": hostname}
         self.hostname = hostname
         self.created_at = time.time()
@@ -179,7 +182,7 @@ class WorkerConsumer(MissingAttributeHints):
 
     def __init__(self, controller: WorkController) -> None:
         self.controller = controller
-        self.app: Any = controller.app
+        self.app = controller.app
         self.hostname = controller.hostname
         self.hub = controller.hub
         self.timer = controller.timer

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing
 from itertools import groupby
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from celeriac.app.base import Celeriac
 from celeriac.cli.admin import missing_database
@@ -33,6 +33,9 @@ from celeriac.result.diagnosis import unconsumed
 from celeriac.settings.adapters import backend_url, broker_url, is_same_server
 from celeriac.settings.defaults import SETTINGS
 from celeriac.settings.upgrade import DIFFERENCES, review
+
+if TYPE_CHECKING:
+    from celeriac.app.task import Task
 
 _VERDICTS: dict[str, tuple[Level, str]] = {
     "refused": ("error", "{1}"),
@@ -241,6 +244,6 @@ def _find_queues(
             yield Finding("error", "queue", str(exc), place)
 
 
-def _place_of(task: Any) -> Place | None:
+def _place_of(task: Task[Any, Any]) -> Place | None:
     code = getattr(inspect.unwrap(task.run), "__code__", None)
     return Place(code.co_filename, code.co_firstlineno) if code and Path(code.co_filename).exists() else None

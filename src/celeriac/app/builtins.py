@@ -4,19 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from celeriac.app.task import Task
 from celeriac.canvas.chord_signature import chord
 from celeriac.canvas.factories import signature
 from celeriac.canvas.maps import chunks
+from celeriac.canvas.signature import Signature
 from celeriac.client.protocols import AppLike
 from celeriac.execution.chords import retry_backend_call
 from celeriac.model.errors import BackendUnavailable, ChordError
 from celeriac.model.states import PROPAGATE_STATES, SUCCESS
-from celeriac.result import ResultSet, result_from_tuple
+from celeriac.result import AsyncResult, ResultBase, ResultSet, result_from_tuple
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
 
 
-def add_built_in_tasks(app: Any) -> None:
+def add_built_in_tasks(app: Celeriac) -> None:
     """Register the built-in tasks with an app."""
     for name, body in _BODIES.items():
         app.task(name=f"celery.{name}", bind=True, typing=False)(body)
@@ -24,16 +29,16 @@ def add_built_in_tasks(app: Any) -> None:
     app.task(name="celery.chord_unlock", bind=True, typing=False, **options)(_chord_unlock)
 
 
-def _accumulate(_self: Any, *args: Any, index: int | None = None) -> Any:
+def _accumulate(_self: Task[Any, Any], *args: Any, index: int | None = None) -> Any:
     """Return all positional arguments, or only the one at `index`."""
     return args if index is None else args[index]
 
 
-def _map(self: Any, task: Mapping[str, Any], it: Iterable[Any]) -> Any:
+def _map(self: Task[Any, Any], task: Mapping[str, Any], it: Iterable[Any]) -> Any:
     return _each(self.app, task, ((item,) for item in it))
 
 
-def _starmap(self: Any, task: Mapping[str, Any], it: Iterable[Iterable[Any]]) -> Any:
+def _starmap(self: Task[Any, Any], task: Mapping[str, Any], it: Iterable[Iterable[Any]]) -> Any:
     return _each(self.app, task, it)
 
 
@@ -46,7 +51,7 @@ def _each(app: AppLike, mapping: Mapping[str, Any], it: Iterable[Iterable[Any]])
     return [_call(sig, items) for items in it]
 
 
-def _call(sig: Any, items: Iterable[Any]) -> Any:
+def _call(sig: Signature[Any], items: Iterable[Any]) -> Any:
     """Call a signature with `items` before its own arguments, building the models that the task's annotations name."""
     task, merged = sig.type, sig.clone(tuple(items))
     models = task.models()
@@ -54,15 +59,22 @@ def _call(sig: Any, items: Iterable[Any]) -> Any:
     return (task.custom_call or task)(*args, **kwargs)
 
 
-async def _each_awaited(sig: Any, it: Iterable[Iterable[Any]]) -> list[Any]:
+async def _each_awaited(sig: Signature[Any], it: Iterable[Iterable[Any]]) -> list[Any]:
     return [await _call(sig, items) for items in it]
 
 
-def _chunks(self: Any, task: Mapping[str, Any], it: Iterable[Any], n: int) -> Any:
+def _chunks(self: Task[Any, Any], task: Mapping[str, Any], it: Iterable[Any], n: int) -> Any:
     return chunks.apply_chunks(task, it, n, self.app)
 
 
-def _group(self: Any, tasks: Sequence[Any], result: Any, group_id: str, partial_args: Sequence[Any], **_: Any) -> Any:
+def _group(
+    self: Task[Any, Any],
+    tasks: Sequence[Any],
+    result: Sequence[Any],
+    group_id: str,
+    partial_args: Sequence[Any],
+    **_: Any,
+) -> Any:
     """Send a group for a protocol 1 client. The members and the group result already have their ids."""
     with self.app.batch():
         for task in tasks:
@@ -70,12 +82,12 @@ def _group(self: Any, tasks: Sequence[Any], result: Any, group_id: str, partial_
     return self.add_trail(result_from_tuple(result, self.app))
 
 
-def _chord(self: Any, header: Any, body: Any, partial_args: Sequence[Any] = (), **_: Any) -> Any:
+def _chord(self: Task[Any, Any], header: Any, body: Any, partial_args: Sequence[Any] = (), **_: Any) -> Any:
     """Send a chord for a protocol 1 client."""
     return chord(header, body, app=self.app).apply_async(partial_args)
 
 
-def _chord_unlock(self: Any, group_id: str, callback: Mapping[str, Any], **kwargs: Any) -> Any:
+def _chord_unlock(self: Task[Any, Any], /, group_id: str, callback: Mapping[str, Any], **kwargs: Any) -> Any:
     """Poll the header of a chord that a Celery client sent, and pass its results to the body.
 
     Once the header is ready, the task retries one last time as the step before the body. The body is therefore sent,
@@ -94,10 +106,11 @@ def _chord_unlock(self: Any, group_id: str, callback: Mapping[str, Any], **kwarg
     raise self.retry(countdown=kwargs.get("interval") or self.app.conf["result_chord_retry_interval"] or 1.0)
 
 
-def _header_values(result: Any) -> Any:
+def _header_values(result: ResultBase) -> Any:
     """Return the value of a result, or a list for a group. Raises ChordError unless all tasks have succeeded."""
     if isinstance(result, ResultSet):
         return [_header_values(each) for each in result.results]
+    assert isinstance(result, AsyncResult)
     state = retry_backend_call(lambda: result.state)
     if state != SUCCESS:
         cause = f"raised {result.result!r}" if state in PROPAGATE_STATES else f"is still {state} after max_retries"
@@ -105,13 +118,13 @@ def _header_values(result: Any) -> Any:
     return result.result
 
 
-def _chain(self: Any, *_args: Any, **_kwargs: Any) -> Any:
+def _chain(self: Task[Any, Any], *_args: Any, **_kwargs: Any) -> Any:
     raise NotImplementedError(
         "celery.chain cannot run as a task: send the chain's first step, which carries the others"
     )
 
 
-def _backend_cleanup(self: Any) -> None:
+def _backend_cleanup(self: Task[Any, Any]) -> None:
     """Delete expired results from a store that does not do so itself. Schedulers send this task daily."""
     self.app.backend.cleanup()
 
