@@ -1,16 +1,13 @@
 """The ``celery`` pytest plugin: fixtures for applications that use Celeriac.
 
-pytest loads every installed plugin at startup. This module is therefore outside the `celeriac` package and imports it
-only when a test requests one of the fixtures.
+pytest loads every installed plugin at startup, also in projects that do not use it, and before coverage is measured.
+Importing any module of `celeriac` loads the whole client. This module is therefore outside that package and only
+declares the fixtures; each imports its implementation from `celeriac.testing` when a test requests it.
 """
 
 from __future__ import annotations
 
-import importlib
-import os
-import sys
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -80,22 +77,6 @@ def celery_class_tasks() -> Sequence[type]:
 # ---------------------------------------------------------------- apps
 
 
-@contextmanager
-def _app(
-    config: Mapping[str, Any], parameters: Mapping[str, Any], enable_logging: bool, use_trap: bool
-) -> Iterator[Celeriac]:
-    from celeriac.testing.app import TestApp, setup_default_app
-
-    is_shim = getattr(sys.modules.get("celery"), "SERIES", "") == "celeriac"
-    cls = importlib.import_module("celery.contrib.testing.app").TestApp if is_shim else TestApp
-    app = cls(config=config, enable_logging=enable_logging, **parameters)
-    try:
-        with setup_default_app(app, use_trap=use_trap):
-            yield app
-    finally:
-        app.close()
-
-
 @pytest.fixture(scope="session")
 def celery_session_app(
     celery_config: Mapping[str, Any],
@@ -104,7 +85,9 @@ def celery_session_app(
     use_celery_app_trap: bool,
 ) -> Iterator[Celeriac]:
     """Provide one app for the whole test session."""
-    with _app(celery_config, celery_parameters, celery_enable_logging, use_celery_app_trap) as app:
+    from celeriac.testing.fixtures import current_test_app
+
+    with current_test_app(celery_config, celery_parameters, celery_enable_logging, use_celery_app_trap) as app:
         yield app
 
 
@@ -120,10 +103,12 @@ def celery_app(
 
     It is the current app, unless `use_celery_app_trap` is true.
     """
+    from celeriac.testing.fixtures import current_test_app
+
     config = dict(celery_config)
     for marker in reversed(list(request.node.iter_markers("celery"))):
         config.update(marker.kwargs)
-    with _app(config, celery_parameters, celery_enable_logging, use_celery_app_trap) as app:
+    with current_test_app(config, celery_parameters, celery_enable_logging, use_celery_app_trap) as app:
         yield app
 
 
@@ -136,22 +121,6 @@ def depends_on_current_app(celery_app: Celeriac) -> None:
 # ---------------------------------------------------------------- workers
 
 
-def _prepare(app: Celeriac, includes: Sequence[str], class_tasks: Sequence[type]) -> None:
-    import importlib
-
-    for module in includes:
-        importlib.import_module(module)
-    for task in class_tasks:
-        app.register_task(task())
-
-
-def _worker(app: Celeriac, pool: str, parameters: Mapping[str, Any]) -> AbstractContextManager[EmbeddedWorker | None]:
-    """Return a context manager for a worker. It yields None if ``NO_WORKER`` is set, for external workers."""
-    from celeriac.testing import start_worker
-
-    return nullcontext() if os.environ.get("NO_WORKER") else start_worker(app, pool=pool, **parameters)
-
-
 @pytest.fixture(scope="session")
 def celery_session_worker(
     celery_session_app: Celeriac,
@@ -161,8 +130,10 @@ def celery_session_worker(
     celery_worker_parameters: Mapping[str, Any],
 ) -> Iterator[EmbeddedWorker | None]:
     """Provide one worker of `celery_session_app` for the whole test session."""
-    _prepare(celery_session_app, celery_includes, celery_class_tasks)
-    with _worker(celery_session_app, celery_worker_pool, celery_worker_parameters) as worker:
+    from celeriac.testing.fixtures import optional_worker, register_tasks
+
+    register_tasks(celery_session_app, celery_includes, celery_class_tasks)
+    with optional_worker(celery_session_app, celery_worker_pool, celery_worker_parameters) as worker:
         yield worker
 
 
@@ -174,8 +145,10 @@ def celery_worker(
     celery_worker_parameters: Mapping[str, Any],
 ) -> Iterator[EmbeddedWorker | None]:
     """Provide a worker of `celery_app` for one test, running on threads of the test process."""
-    _prepare(celery_app, celery_includes, ())
-    with _worker(celery_app, celery_worker_pool, celery_worker_parameters) as worker:
+    from celeriac.testing.fixtures import optional_worker, register_tasks
+
+    register_tasks(celery_app, celery_includes)
+    with optional_worker(celery_app, celery_worker_pool, celery_worker_parameters) as worker:
         yield worker
 
 
@@ -193,8 +166,8 @@ def celery_sandbox_app(request: pytest.FixtureRequest) -> Celeriac:
 def celery_sandbox(celery_sandbox_app: Celeriac, celery_includes: Sequence[str]) -> Iterator[Sandbox]:
     """Provide a `Sandbox`, in which the test controls when tasks run."""
     from celeriac.testing import Sandbox
+    from celeriac.testing.fixtures import register_tasks
 
-    with ExitStack() as stack:
-        sandbox = stack.enter_context(Sandbox(celery_sandbox_app))
-        _prepare(celery_sandbox_app, celery_includes, ())
+    with Sandbox(celery_sandbox_app) as sandbox:
+        register_tasks(celery_sandbox_app, celery_includes)
         yield sandbox
