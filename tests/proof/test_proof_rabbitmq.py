@@ -1,4 +1,4 @@
-"""The guarantees on RabbitMQ in full size: `make proof`. Each has its small form in ``tests/integration/adapters/amqp``."""
+"""The guarantees on RabbitMQ in full size: `make proof`. Small forms: ``tests/integration/adapters/amqp``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The guarantees on Redis in full size: `make proof`. Each has its small form in ``tests/integration/adapters/redis``."""
+"""The guarantees on Redis in full size: `make proof`. Small forms: ``tests/integration/adapters/redis``."""
 
 from __future__ import annotations
 

@@ -8,7 +8,7 @@ Subclass the suite in a test file and run it with pytest::
         def new_url(self, folder: Path) -> str:
             return f"mine://localhost/{folder.name}"
 
-The notes in `celeriac.testing.conformance.broker_suite` on facts, time scaling, assertions and levels also apply here.
+The notes in `broker_suite` on facts, time scaling, assertions and levels also apply here.
 """
 
 from __future__ import annotations

@@ -63,7 +63,7 @@ class StoreTestBase:
         raise NotImplementedError("override new_url to return the URL of a fresh store")
 
     def cost_probe(self, adapter: Any) -> Any:
-        """Return a `celeriac.testing.conformance.costs.CostProbe` for an open adapter, or None to skip the cost tests."""
+        """Return a `costs.CostProbe` for an open adapter, or None to skip the cost tests."""
         return None
 
     def setup_method(self) -> None:

@@ -9,7 +9,7 @@
         def new_url(self, folder: Path) -> str:
             return f"mine://localhost/{folder.name}"
 
-The notes in `celeriac.testing.conformance.broker_suite` on time scaling, assertions and levels also apply here.
+The notes in `broker_suite` on time scaling, assertions and levels also apply here.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@
         def new_url(self, folder: Path) -> str:
             return f"mine://localhost/{folder.name}"
 
-The notes in `celeriac.testing.conformance.broker_suite` on facts, time scaling, assertions and levels also apply here. Tests of
+The notes in `broker_suite` on facts, time scaling, assertions and levels also apply here. Tests of
 atomic operations are skipped for a backend that implements only `KvStore`.
 """
 
