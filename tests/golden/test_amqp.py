@@ -166,9 +166,7 @@ def test_most_captured_messages_are_read_and_written_the_quick_way():
         header, body = bytes_of(case.values[1])
         found = decode_message_fast(header, body, "q")
         if found is not None:
-            written = encode_properties_fast(
-                found[0], None, 1 if found[0].properties else 2, "", found[0].priority or 0
-            )
+            written = encode_properties_fast(found[0], None, 1 if found[0].properties else 2, found[0].priority or 0)
             quick.append(written is not None and content_of(written) == content_of(header[12:]))
     assert all(quick)
     assert len(quick) > QUICK_SHARE_MIN * len(CELERYS)

@@ -168,10 +168,10 @@ def both_ways(header, body):
 @given(calls, st.none() | marks, st.integers(1, 2), texts, st.integers(0, 255))
 def test_what_is_written_quickly_is_what_is_written_with_patience(call, mark, mode, reply_to, number):
     call = replace(call, priority=None, properties={})
-    message = protocol2.encode_call(call)
-    quick = encode_properties_fast(message, mark, mode, reply_to, number)
+    message = replace(protocol2.encode_call(call), reply_to=reply_to)
+    quick = encode_properties_fast(message, mark, mode, number)
     if quick is not None:
-        patient = _encode_properties_slow(replace(message, priority=number or None), mark, mode, reply_to, number)
+        patient = _encode_properties_slow(replace(message, priority=number or None), mark, mode, number)
         assert quick == patient
 
 
@@ -185,12 +185,12 @@ def test_calls_of_one_form_are_written_and_read_as_each_alone(told, mark):
         call = Call(
             id=str(task_id), task="t", queue="q", args=(), kwargs={}, argsrepr=args, kwargsrepr=kwargs, root_id=root
         )
-        message = protocol2.encode_call(call)
-        quick = encode_properties_fast(message, mark, 2, "reply", 0)
+        message = replace(protocol2.encode_call(call), reply_to="reply")
+        quick = encode_properties_fast(message, mark, 2, 0)
         if quick is None:
             assert not (args + kwargs).isprintable()
             continue
-        assert quick == _encode_properties_slow(message, mark, 2, "reply", 0)
+        assert quick == _encode_properties_slow(message, mark, 2, 0)
         assert both_ways(header_of(quick, message.body), message.body)
 
 

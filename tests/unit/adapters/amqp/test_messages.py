@@ -324,7 +324,7 @@ def test_a_copy_leaves_out_what_would_do_harm_and_keeps_what_it_said():
 )
 def test_usual_messages_go_the_quick_way_on_both_kinds_of_queues(call):
     message = protocol2.encode_call(call)
-    properties = encode_properties_fast(message, None, 2, "", 0)
+    properties = encode_properties_fast(message, None, 2, 0)
     assert properties is not None
     found = decode_message_fast(header_of(properties), message.body, "q")
     assert found is not None

@@ -5,7 +5,6 @@ One thread may read while another writes. Over TLS they take a common lock, beca
 
 from __future__ import annotations
 
-import os
 import select
 import socket
 import ssl
@@ -19,10 +18,6 @@ from celeriac.adapters.base.tls import TlsOptions, handshake_error
 CHUNK_BYTES = 1 << 18
 # Detects a vanished peer after about 25 seconds of silence, even on a connection that only receives.
 _KEEPALIVE = (("TCP_KEEPIDLE", 10), ("TCP_KEEPINTVL", 5), ("TCP_KEEPCNT", 3))
-# A nearby server replies faster than a sleeping core wakes up, so spin this long before sleeping.
-_SPIN_NS = 60_000
-_SPIN_MISSES_MAX = 6
-_CORES = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 _WANTS = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
@@ -55,10 +50,6 @@ class AmqpSocket:
         self._sock = sock
         self.fd = sock.fileno()
         self._tls_lock = threading.Lock() if tls is not None else nullcontext()
-        # Do not spin on TLS or monkey-patched sockets, which wait in Python code.
-        self._spins = tls is None and _CORES > 1 and socket.socket.__module__ == "socket"
-        self._spin_pause = self._spin_misses = 0
-        self._poll = _Poll(self.fd)
         self._chunk = bytearray(CHUNK_BYTES)
         self._view = memoryview(self._chunk)
 
@@ -70,14 +61,16 @@ class AmqpSocket:
         """Return the available bytes, or None if none arrive within `wait_s`. Raises OSError, or EOFError at end of
         stream.
         """
-        if wait_s > 0:
-            if self._spins:
-                data = self._spin()
-                if data is not None:
-                    return data
-            if not self._poll.wait(wait_s):
-                return None
-        return self._receive()
+        if wait_s > 0 and not _wait(self.fd, wait_s):
+            return None
+        try:
+            with self._tls_lock:
+                size = self._alive().recv_into(self._chunk)
+        except _WANTS:
+            return None
+        if not size:
+            raise EOFError
+        return self._view[:size].tobytes()
 
     def write(self, data: bytes, timeout_s: float) -> None:
         """Write all of `data`. Raises OSError, or TimeoutError after `timeout_s` seconds without progress.
@@ -99,7 +92,7 @@ class AmqpSocket:
             deadline = deadline or now + timeout_s
             if now >= deadline:
                 raise TimeoutError
-            _Poll(self.fd, for_writing).wait(deadline - now)
+            _wait(self.fd, deadline - now, for_writing)
 
     def shut(self) -> None:
         """Shut down the connection but keep the descriptor, so that blocked readers and writers wake up."""
@@ -121,50 +114,15 @@ class AmqpSocket:
             raise EOFError
         return self._sock
 
-    def _receive(self) -> bytes | None:
-        try:
-            with self._tls_lock:
-                size = self._alive().recv_into(self._chunk)
-        except _WANTS:
-            return None
-        if not size:
-            raise EOFError
-        return self._view[:size].tobytes()
 
-    def _spin(self) -> bytes | None:
-        """Busy-poll briefly for data. After each miss, spinning is skipped for exponentially more reads."""
-        if self._spin_pause > 0:
-            self._spin_pause -= 1
-            return None
-        until_ns = time.monotonic_ns() + _SPIN_NS
-        while True:
-            data = self._receive()
-            if data is not None:
-                self._spin_misses = 0
-                return data
-            if time.monotonic_ns() >= until_ns:
-                self._spin_misses = min(self._spin_misses + 1, _SPIN_MISSES_MAX)
-                self._spin_pause = 1 << self._spin_misses
-                return None
-
-
-class _Poll:
-    """A waiter for one descriptor that falls back to `select` if `poll` was removed, as eventlet does."""
-
-    def __init__(self, fd: int, for_writing: bool = False) -> None:
-        self._fd = fd
-        self._for_writing = for_writing
-        self._poll: select.poll | None = None
-        if hasattr(select, "poll"):
-            self._poll = select.poll()
-            self._poll.register(fd, select.POLLOUT if for_writing else select.POLLIN)
-
-    def wait(self, wait_s: float) -> bool:
-        """Return whether the descriptor became ready or failed within `wait_s` seconds."""
-        if self._poll is not None:
-            return bool(self._poll.poll(wait_s * 1000.0))
-        reading, writing = ([], [self._fd]) if self._for_writing else ([self._fd], [])
+def _wait(fd: int, wait_s: float, for_writing: bool = False) -> bool:
+    """Return whether the descriptor became ready or failed within `wait_s` seconds."""
+    if not hasattr(select, "poll"):  # eventlet removes it
+        reading, writing = ([], [fd]) if for_writing else ([fd], [])
         return any(select.select(reading, writing, (), wait_s))
+    poll = select.poll()
+    poll.register(fd, select.POLLOUT if for_writing else select.POLLIN)
+    return bool(poll.poll(wait_s * 1000.0))
 
 
 def _tune(sock: socket.socket) -> None:

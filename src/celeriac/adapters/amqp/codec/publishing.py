@@ -35,27 +35,13 @@ def publish_frames(
         EncodeError: The exchange name or routing key is too long.
         BrokerRejected: The headers do not fit into one frame.
     """
-    begin, body_begin = _frame_prefixes(channel, exchange, routing_key, mandatory)
+    begin = _method_prefix(channel, exchange, routing_key, mandatory)
     size = len(body)
     head = len(properties) + _HEAD_BYTES
     most = frame_max - OVERHEAD
     if head > most:
         raise BrokerRejected(
             f"the headers take {head} bytes, and this connection's frames hold {most}; use smaller headers"
-        )
-    if not size:
-        return b"".join((begin, _sized(head, 60, 0, 0), properties, b"\xce"))
-    if size <= most:
-        return b"".join(
-            (
-                begin,
-                _sized(head, 60, 0, size),
-                properties,
-                body_begin,
-                size.to_bytes(4, "big"),
-                body,
-                b"\xce",
-            )
         )
     pieces = [begin, _sized(head, 60, 0, size), properties, b"\xce"]
     for at in range(0, size, most):
@@ -65,8 +51,8 @@ def publish_frames(
 
 
 @lru_cache(_DESTINATIONS_MAX)
-def _frame_prefixes(channel: int, exchange: str, routing_key: str, mandatory: bool) -> tuple[bytes, bytes]:
-    """Return the bytes that precede the size field of the header frame, and those that precede that of the body frame."""
+def _method_prefix(channel: int, exchange: str, routing_key: str, mandatory: bool) -> bytes:
+    """Return the basic.publish frame, and the start of the header frame up to its size field."""
     names = encode_short_string("exchange", exchange) + encode_short_string("routing_key", routing_key)
     method = method_frame(channel, 60, 40, b"\x00\x00" + names + (_MANDATORY if mandatory else b"\x00"))
-    return method + b"\x02" + channel.to_bytes(2, "big"), b"\xce\x03" + channel.to_bytes(2, "big")
+    return method + b"\x02" + channel.to_bytes(2, "big")

@@ -7,7 +7,7 @@ of a `Message` that neither the table nor the properties can express are preserv
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from hashlib import sha256
 from typing import Annotated, Any, NamedTuple, Union, cast
@@ -56,10 +56,6 @@ class DecodedDelivery(NamedTuple):
     """Number of earlier deliveries, as counted by a quorum queue."""
 
 
-_new = cast("Callable[[type, tuple[Any, ...]], DecodedDelivery]", tuple.__new__)
-"""Builds a named tuple in half the time of its own constructor."""
-
-
 class _Extra(Struct, frozen=True, gc=False, omit_defaults=True):
     """The JSON content of the header `x-celeriac`."""
 
@@ -105,7 +101,6 @@ def encode_message(
     marks: DeliveryMarks | None = None,
     *,
     delivery_mode: int = PERSISTENT,
-    reply_to: str = "",
     priority: int | None = None,
 ) -> tuple[bytes, bytes]:
     """Return the encoded properties and the body to pass to `publish_frames`.
@@ -114,7 +109,6 @@ def encode_message(
         message: The message to encode.
         marks: The delivery marks to store in `app_id`, if any.
         delivery_mode: 1 (transient) or 2 (persistent), unless the message's properties set it.
-        reply_to: Used if the message has no `reply_to` of its own.
         priority: The AMQP priority on the target queue (see `amqp_priority`).
 
     Raises:
@@ -125,17 +119,15 @@ def encode_message(
         priority = 0 if given is None else amqp_priority(given, _DEFAULT_MAX_PRIORITY)
     try:
         if not message.properties and (given is None or given == priority != 0):
-            quick = encode_properties_fast(message, marks, delivery_mode, reply_to, priority)
+            quick = encode_properties_fast(message, marks, delivery_mode, priority)
             if quick is not None:
                 return quick, message.body
-        return _encode_properties_slow(message, marks, delivery_mode, reply_to, priority), message.body
+        return _encode_properties_slow(message, marks, delivery_mode, priority), message.body
     except (EncodeError, DecodeError, UnicodeError) as exc:
         raise BrokerRejected(f"message {message.id!r} does not fit into AMQP: {exc}") from exc
 
 
-def _encode_properties_slow(
-    message: Message, marks: DeliveryMarks | None, delivery_mode: int, reply_to: str, number: int
-) -> bytes:
+def _encode_properties_slow(message: Message, marks: DeliveryMarks | None, delivery_mode: int, number: int) -> bytes:
     if message.eta_at is not None and not math.isfinite(message.eta_at):
         raise EncodeError(f"eta_at is {message.eta_at!r}, which is not a finite timestamp")
     sent = Properties(
@@ -144,7 +136,7 @@ def _encode_properties_slow(
         delivery_mode=delivery_mode,
         priority=number,
         correlation_id=message.id,
-        reply_to=message.reply_to or reply_to,
+        reply_to=message.reply_to,
     )
     given = _caller_properties(message.properties) if message.properties else {}
     if given:
@@ -235,7 +227,8 @@ def decode_message(header: bytes, body: bytes, queue: str) -> DecodedDelivery:
     quick = decode_message_fast(header, body, queue)
     if quick is None:
         return _decode_message_slow(header, body, queue)
-    return _new(DecodedDelivery, (quick[0], quick[1], (), quick[2]))
+    message, marks, delivery_count = quick
+    return DecodedDelivery(message, marks, (), delivery_count)
 
 
 def _decode_message_slow(header: bytes, body: bytes, queue: str) -> DecodedDelivery:

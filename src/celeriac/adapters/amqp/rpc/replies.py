@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from functools import lru_cache
-
 from celeriac.adapters.amqp.codec.errors import ProtocolError
-from celeriac.adapters.amqp.codec.fields import encode_short_string, encode_table
+from celeriac.adapters.amqp.codec.fields import encode_table
 from celeriac.adapters.amqp.codec.properties import Properties, decode_properties, encode_properties
 from celeriac.adapters.base.errors import StoreRejected
 from celeriac.adapters.base.records import record_of, value_of
@@ -17,10 +15,8 @@ from celeriac.wire.serialization.serializers import BY_CONTENT_TYPE
 
 _TRANSIENT, _PERSISTENT = 1, 2
 _FENCE = "celeriac.fence"
-_KINDS_MAX = 100
 _OWN_MARK = b"\0celeriac\0"
 _EMPTY_TABLE_BYTES = 4
-_PLACEHOLDER = "x"
 
 
 def encode_reply(record: Record, persistent: bool, formats: ResultFormats = JSON_ONLY) -> tuple[bytes, bytes]:
@@ -30,27 +26,19 @@ def encode_reply(record: Record, persistent: bool, formats: ResultFormats = JSON
         # In a reply, a header names the compression instead of a prefix in the body.
         method, _, body = body[len(COMPRESSED_MARK) :].partition(b"\0")
         compression = method.decode("ascii", "replace")
+    known = BY_CONTENT_TYPE.get(record.content_type)
     try:
-        return _head(record.content_type, compression, persistent) + encode_short_string(
-            "correlation_id", record.id
-        ), body
+        properties = Properties(
+            content_type=record.content_type,
+            content_encoding="binary" if known is None else known.content_encoding,
+            headers=encode_table({"compression": compression} if compression else {}),
+            delivery_mode=_PERSISTENT if persistent else _TRANSIENT,
+            priority=0,
+            correlation_id=record.id,
+        )
+        return encode_properties(properties), body
     except EncodeError as exc:
         raise StoreRejected(f"the result of task {record.id[:40]!r}... cannot be sent: {exc}") from exc
-
-
-@lru_cache(_KINDS_MAX)
-def _head(content_type: str, compression: str, persistent: bool) -> bytes:
-    """Return the encoded properties without the last one, the task id."""
-    known = BY_CONTENT_TYPE.get(content_type)
-    properties = Properties(
-        content_type=content_type,
-        content_encoding="binary" if known is None else known.content_encoding,
-        headers=encode_table({"compression": compression} if compression else {}),
-        delivery_mode=_PERSISTENT if persistent else _TRANSIENT,
-        priority=0,
-        correlation_id=_PLACEHOLDER,
-    )
-    return encode_properties(properties)[: -len(encode_short_string("correlation_id", _PLACEHOLDER))]
 
 
 def fence(number: int) -> bytes:
