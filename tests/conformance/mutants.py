@@ -519,14 +519,14 @@ for changes, tests in (
     ({"priorities": 1}, ["test_as_many_levels_of_priority_are_kept_apart_as_declared"]),
     ({"priorities": 4}, ["test_as_many_levels_of_priority_are_kept_apart_as_declared"]),
     (
-        {"returns": "front"},
+        {"requeue_position": "front"},
         [
             "test_what_came_back_stands_where_it_is_declared_to",
             "test_random_histories_agree_with_the_reference",
         ],
     ),
     (
-        {"returns": "last"},
+        {"requeue_position": "last"},
         [
             "test_what_came_back_stands_where_it_is_declared_to",
             "test_random_histories_agree_with_the_reference",

@@ -213,12 +213,12 @@ class PublishesWhatIsReleasedAnew(Broker):
 
 @caught_by("test_a_message_without_priority_stands_first")
 class HasThoseWithoutPriorityAtNormal(Broker):
-    SUITE = MappingProxyType({"unset_stands": "first"})
+    SUITE = MappingProxyType({"unset_priority": "first"})
 
 
 @caught_by("test_a_message_without_priority_stands_last")
 class DoesNotHaveThoseWithoutPriorityLast(Broker):
-    SUITE = MappingProxyType({"unset_stands": "last"})
+    SUITE = MappingProxyType({"unset_priority": "last"})
 
 
 @caught_by("test_a_message_that_came_back_keeps_its_priority")

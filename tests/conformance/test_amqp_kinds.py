@@ -21,4 +21,4 @@ class TestQuorumQueues(OnRabbit, BrokerDeliveryTests, BrokerSettlementTests, Bro
 class TestPriorityQueues(OnRabbit, BrokerDeliveryTests, BrokerFactTests):
     adapter = AmqpBroker
     options = {"queue_max_priority": 9}  # noqa: RUF012 - read alone
-    unset_stands = "last"
+    unset_priority = "last"

@@ -14,7 +14,7 @@ class TestRedisBroker(BrokerSuite):
     adapter = RedisBroker
     backend_adapter = RedisBackend
     larger_goes_first = False
-    unset_stands = "first"
+    unset_priority = "first"
     bad_urls = ("redis://localhost/x", "redis://localhost?no_such=1&global_keyprefx=a", "unix://")
 
     @pytest.fixture(autouse=True, scope="class")

@@ -49,7 +49,7 @@ class _Broker:
     adapter = RedisBroker
     backend_adapter = RedisBackend
     larger_goes_first = False
-    unset_stands = "first"
+    unset_priority = "first"
 
     def cost_probe(self, adapter):
         return RedisBrokerProbe(adapter)

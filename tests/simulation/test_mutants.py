@@ -205,7 +205,7 @@ def never_kills_what_does_not_obey(patch):
 
 
 def blames_the_neighbours_of_what_it_broke_off(patch):
-    wrap(patch, crashes, "_crash", lambda original, *args, innocent: original(*args, innocent=False))
+    wrap(patch, crashes, "_crash", lambda original, *args, is_blameless: original(*args, is_blameless=False))
 
 
 def forgets_what_ran_in_a_dead_child(patch):
@@ -253,7 +253,7 @@ def revokes_what_nobody_cancelled(patch):
 
 def never_concludes(patch):
     for module in (engine_arrivals, crashes):
-        patch.setattr(module, "conclude", nothing)
+        patch.setattr(module, "schedule_failure_path", nothing)
 
 
 def parks_what_it_knows(patch):
@@ -285,8 +285,8 @@ def lets_a_full_pool_block_the_others(patch):
 
 def lets_a_full_pool_be_asked_for_ever(patch):
     def endless(state, now):
-        state.aside, state.aside_at = state.policy.aside_max / 2, now.monotonic
-        return state.aside
+        state.deferral_budget, state.deferral_budget_at = state.policy.deferrals_per_s_max / 2, now.monotonic
+        return state.deferral_budget
 
     patch.setattr(deferral, "refill_budget", endless)
     patch.setattr(deferral, "_REST_S", 0.0)
@@ -294,7 +294,7 @@ def lets_a_full_pool_be_asked_for_ever(patch):
 
 def forgets_when_the_budget_is_there_again(patch):
     def once(original, state, now, *args, **kwargs):
-        state.aside_at = now.monotonic
+        state.deferral_budget_at = now.monotonic
         return original(state, now, *args, **kwargs)
 
     wrap(patch, demand, "limit_request", once)
@@ -393,7 +393,7 @@ def reckons_with_suspects_that_wait(patch):
 
 
 def blames_nobody_for_a_crash(patch):
-    wrap(patch, crashes, "_crash", lambda original, *args, innocent: original(*args, innocent=True))
+    wrap(patch, crashes, "_crash", lambda original, *args, is_blameless: original(*args, is_blameless=True))
 
 
 def lets_a_run_that_was_ended_say_how_it_ended(patch):
@@ -402,7 +402,7 @@ def lets_a_run_that_was_ended_say_how_it_ended(patch):
 
 def tells_nobody_of_the_end_of_what_is_linked(patch):
     patch.setattr(settle, "needs_failure_path", lambda flight: False)
-    patch.setattr(crashes, "CONCLUDE_TRIES_MAX", 0)
+    patch.setattr(crashes, "FAILURE_PATH_TRIES_MAX", 0)
 
 
 def concludes_no_linked_message_that_never_ran(patch):

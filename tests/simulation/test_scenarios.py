@@ -122,7 +122,7 @@ def test_a_full_pool_keeps_no_other_from_its_work():
     assert not report.violations, report.text()
     assert max(at for task, at in ended(report).items() if task.startswith("await")) < 4.5
     asides = [fact for fact in report.history if fact.what == "aside"]
-    assert len(asides) < 20 * EnginePolicy().aside_max, "half of it goes round each second"
+    assert len(asides) < 20 * EnginePolicy().deferrals_per_s_max, "half of it goes round each second"
 
 
 def test_a_pool_that_nobody_wants_is_not_started():

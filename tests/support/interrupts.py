@@ -36,7 +36,7 @@ class Breaker:
             if self.lines == self.at:
                 if not shield.mine.inside:
                     raise SoftTimeLimitExceeded
-                shield.mine.threat = SoftTimeLimitExceeded()
+                shield.mine.pending_interrupt = SoftTimeLimitExceeded()
         return self
 
 

@@ -22,7 +22,7 @@ from celeriac.app.custom_call import CustomCall, warn_of_awaited_wrapper
 from celeriac.app.retry import collect_retry, raise_original
 from celeriac.canvas.errbacks import takes_errors
 from celeriac.canvas.signature import Signature
-from celeriac.canvas.workflow_form import make_binder
+from celeriac.canvas.workflow_form import make_plan_builder
 from celeriac.client.blobs import make_blobs
 from celeriac.client.blocking import blocking_detector, run_in_thread, warn_if_send_blocks
 from celeriac.client.calls import can_roll_back, make_call, make_follow_ups, record_child, send_unique
@@ -712,9 +712,9 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         """Return the store of workflow plans in the app's result backend."""
         return self.app.result_consumer.plans
 
-    def binder(self, new_id: Callable[[], str]) -> PlanBuilder | None:
+    def plan_builder(self, new_id: Callable[[], str]) -> PlanBuilder | None:
         """Return the builder of stored workflow plans, or None if workflows are embedded in messages."""
-        return make_binder(self.app, new_id)
+        return make_plan_builder(self.app, new_id)
 
     def follow_ups(
         self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any]

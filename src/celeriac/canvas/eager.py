@@ -129,7 +129,7 @@ _counter: ContextVar[_ChordCounter | None] = ContextVar("celeriac_eager_chords",
 """The counter of the running eager workflow. Nested eager calls share it, so that they can be parts of its chords."""
 
 
-def enlarge_eager_chord(group_id: str) -> None:
+def add_to_eager_chord(group_id: str) -> None:
     """Add one to the header size of a chord in the running eager workflow."""
     counter = _counter.get()
     assert counter is not None
@@ -214,23 +214,23 @@ class _EagerSession:
         run = Run(task, context, collects=True, propagates=_ENDS_CALLER)
         workflow = read_workflow(self, self.tasks, run, fields) if fields.is_linked else None
 
-        def seal(outcome: Outcome) -> Outcome:
+        def finalize(outcome: Outcome) -> Outcome:
             nonlocal workflow
-            sealed = self._sealed(run, outcome)
+            encoded = self._round_trip(run, outcome)
             try:
                 if not LINKS.isdisjoint(vars(context)):
                     workflow = read_workflow(self, self.tasks, run, amend_fields(fields, context))
-                if workflow is not None and sealed.state == states.SUCCESS:
-                    workflow.succeed(sealed.value)
+                if workflow is not None and encoded.state == states.SUCCESS:
+                    workflow.succeed(encoded.value)
             except Exception as error:  # noqa: BLE001 - the task fails if its next steps cannot be sent
-                if sealed.state == states.SUCCESS:
-                    sealed = raised_outcome(error, outcome.runtime_s)
-            return sealed
+                if encoded.state == states.SUCCESS:
+                    encoded = raised_outcome(error, outcome.runtime_s)
+            return encoded
 
         signals = RunSignals(run, fields)
         signals.prerun()
         try:
-            outcome = execute(run, fields.args, fields.kwargs, _CLOCK, seal=seal, run_coroutine=_run_coroutine)
+            outcome = execute(run, fields.args, fields.kwargs, _CLOCK, finalize=finalize, run_coroutine=_run_coroutine)
             if workflow is not None and outcome.state != states.SUCCESS:
                 workflow.end(outcome)  # after the hooks, because a hook that retries keeps the workflow going
             if workflow is not None and not isinstance(outcome.raised, Replaced):
@@ -244,7 +244,7 @@ class _EagerSession:
             run.is_over = True
         return run, outcome, workflow
 
-    def _sealed(self, run: Run, outcome: Outcome) -> Outcome:
+    def _round_trip(self, run: Run, outcome: Outcome) -> Outcome:
         """Round-trip the return value through the result serializer. A value that cannot be encoded fails the task."""
         if outcome.state != states.SUCCESS or not self.serializes:
             return outcome

@@ -9,7 +9,7 @@ from typing import Any
 from celeriac.canvas.mapping import as_node
 from celeriac.canvas.sending import split_start_actions
 from celeriac.canvas.signature import Signature
-from celeriac.canvas.workflow_form import make_binder
+from celeriac.canvas.workflow_form import make_plan_builder
 from celeriac.client.embedded_calls import check_workflow
 from celeriac.client.protocols import TaskLike
 from celeriac.core.workflow.replace import ReplacedTask, replacement
@@ -35,9 +35,9 @@ def replace_task(task: TaskLike, sig: Mapping[str, Any]) -> Any:
         return Signature.of(node, task.app).apply(throw=True).get()
     check_workflow(task.app, node)
     ids = DerivedIds(fields.id, f"REPLACED {fields.replaced_task_nesting}")
-    binder = make_binder(task.app, DerivedIds(fields.id, f"REPLACED {fields.replaced_task_nesting} PLAN"))
+    plan_builder = make_plan_builder(task.app, DerivedIds(fields.id, f"REPLACED {fields.replaced_task_nesting} PLAN"))
     sends, headers = split_start_actions(
-        task.app, replacement(node, _describe_replaced_task(amend_fields(fields, request)), ids, binder)
+        task.app, replacement(node, _describe_replaced_task(amend_fields(fields, request)), ids, plan_builder)
     )
     if headers and not request.is_eager:
         task.app.result_consumer.require_chords()
@@ -46,8 +46,8 @@ def replace_task(task: TaskLike, sig: Mapping[str, Any]) -> Any:
         for send in sends
         for message in task.follow_ups(send.leaf.task, send.leaf.args, send.leaf.kwargs, options_of(send))
     ]
-    if binder is not None and binder.pages:
-        retry_backend_call(partial(task.plans().write, binder.pages))
+    if plan_builder is not None and plan_builder.pages:
+        retry_backend_call(partial(task.plans().write, plan_builder.pages))
     raise Replaced(messages, headers)
 
 
@@ -77,10 +77,10 @@ def add_to_chord(task: TaskLike, sig: Mapping[str, Any], lazy: bool) -> Any:
     node = as_part(frozen, position)
     made = Signature.of(node, task.app)
     if task.request.is_eager:
-        from celeriac.canvas.eager import enlarge_eager_chord
+        from celeriac.canvas.eager import add_to_eager_chord
 
         for _ in part_ids(node):
-            enlarge_eager_chord(fields.group)
+            add_to_eager_chord(fields.group)
         return made if lazy else made.apply(throw=False)
     for task_id in part_ids(node):
         task.app.result_consumer.add_header_task(

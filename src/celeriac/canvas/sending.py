@@ -11,7 +11,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.canvas.results import build_result
-from celeriac.canvas.workflow_form import make_binder, require_store, workflow_settings
+from celeriac.canvas.workflow_form import make_plan_builder, require_store, workflow_settings
 from celeriac.client.blocking import blocking_detector, count_internal_frames, run_in_thread, warn_if_send_blocks
 from celeriac.client.calls import make_message
 from celeriac.client.embedded_calls import check_workflow
@@ -151,16 +151,16 @@ def _prepare_workflow(
 ) -> _PreparedWorkflow | None:
     """Prepare a workflow without sending or writing anything. Return None for an empty chain."""
     require_store(app)
-    binder = make_binder(app, new_id)
-    frozen, has_chords = validate_and_freeze(node, app, options, warn_long_chains=binder is None)
+    plan_builder = make_plan_builder(app, new_id)
+    frozen, has_chords = validate_and_freeze(node, app, options, warn_long_chains=plan_builder is None)
     result = build_result(frozen, app)
     if result is None:
         return None
     if has_chords:
         app.result_consumer.require_chords()
-    actions = starts(frozen, tuple(args), kwargs, options and without(options, *WORKFLOW_OPTIONS), None, binder)
+    actions = starts(frozen, tuple(args), kwargs, options and without(options, *WORKFLOW_OPTIONS), None, plan_builder)
     sends, headers = split_start_actions(app, actions)
-    pages = {} if binder is None else binder.pages
+    pages = {} if plan_builder is None else plan_builder.pages
     return _PreparedWorkflow(result, sends, pages, headers, isinstance(node, Chain))
 
 
@@ -218,7 +218,7 @@ def apply_node(
         leaf = apply_partial(node, tuple(args), kwargs, options)
         assert isinstance(leaf, Leaf)
         return app.tasks[leaf.task].apply(leaf.args, dict(leaf.kwargs), throw=throw, **options_of(SendCall(leaf)))
-    frozen, _ = validate_and_freeze(node, app, options, warn_long_chains=make_binder(app, new_id) is None)
+    frozen, _ = validate_and_freeze(node, app, options, warn_long_chains=make_plan_builder(app, new_id) is None)
     if handle_of(frozen) is None:
         return None
     sends, headers = split_start_actions(app, starts(frozen, tuple(args), kwargs, without(options, *WORKFLOW_OPTIONS)))

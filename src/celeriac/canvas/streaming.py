@@ -20,7 +20,7 @@ from celeriac.canvas.sending import (
     validate_and_freeze,
     without,
 )
-from celeriac.canvas.workflow_form import make_binder, require_store
+from celeriac.canvas.workflow_form import make_plan_builder, require_store
 from celeriac.client.blocking import blocking_detector, warn_if_send_blocks
 from celeriac.client.embedded_calls import check_workflow
 from celeriac.client.producer import Batch, current_batch
@@ -73,9 +73,9 @@ class _Outbox:
     in-process broker has no round trip, so there each member is published at once.
     """
 
-    def __init__(self, app: AppLike, binder: PlanBuilder | None) -> None:
+    def __init__(self, app: AppLike, plan_builder: PlanBuilder | None) -> None:
         self._app = app
-        self._binder = binder
+        self._plan_builder = plan_builder
         self._batch = Batch(app.producer, current_batch())
         self._lock = threading.Lock()
         """Guards the pages and headers, and keeps flushes in order."""
@@ -110,7 +110,7 @@ class _Outbox:
 
     def _add(self, actions: Sequence[StartAction]) -> None:
         sends, headers = split_start_actions(self._app, actions)
-        pages = {} if self._binder is None else self._binder.pages
+        pages = {} if self._plan_builder is None else self._plan_builder.pages
         if pages or headers:  # before the messages that need them, which the other thread may take at any time
             with self._lock:
                 self._pages.update(pages)
@@ -156,8 +156,8 @@ def stream_chord(
     if blocking_detector.is_on:
         warn_if_send_blocks()
     require_store(app)
-    binder = make_binder(app, new_id)
-    frozen, _ = validate_and_freeze(chord, app, options, warn_long_chains=binder is None)
+    plan_builder = make_plan_builder(app, new_id)
+    frozen, _ = validate_and_freeze(chord, app, options, warn_long_chains=plan_builder is None)
     app.result_consumer.require_chords()
     header, _ = split_chord(chord)
     members: list[Node] = []
@@ -165,7 +165,7 @@ def stream_chord(
     def checked() -> Iterator[Node]:
         for part in source:
             if not isinstance(part, Leaf) or part.options or part.links or part.errlinks:
-                check_node_options(part, app, warn_long_chains=binder is None)
+                check_node_options(part, app, warn_long_chains=plan_builder is None)
                 check_workflow(app, part)
             yield part
 
@@ -177,7 +177,7 @@ def stream_chord(
 
     sent = apply_partial(frozen, options=without(options, *WORKFLOW_OPTIONS))
     assert isinstance(sent, Chord)
-    _Outbox(app, binder).send(streamed_starts(sent, ready(), binder))
+    _Outbox(app, plan_builder).send(streamed_starts(sent, ready(), plan_builder))
     result = build_result(replace(sent, header=replace(sent.header, members=tuple(members))), app)
     assert result is not None, "a chord with a body has a result"
     add_to_parent_task(result, options)

@@ -14,7 +14,7 @@ from celeriac.model.plans import PlanBuilder
 from celeriac.model.ports import Serializer
 from celeriac.settings import Settings
 from celeriac.settings.adapters import broker_url
-from celeriac.wire.plans import PlanBinder
+from celeriac.wire.plans import PlanEncoder
 from celeriac.wire.serialization.serializers import serializer_named
 
 _CELERIAC_ONLY_SCHEMES = frozenset({"memory", "sqlite"})
@@ -50,7 +50,7 @@ def workflow_settings(conf: Settings) -> WorkflowSettings:
     )
 
 
-def make_binder(app: AppLike, new_id: NewId) -> PlanBuilder | None:
+def make_plan_builder(app: AppLike, new_id: NewId) -> PlanBuilder | None:
     """Return the builder of stored workflow plans, or None if workflows are embedded in messages."""
     settings = app.conf.derived(workflow_settings)
     if not settings.is_stored or not app.result_consumer.keeps_keys():
@@ -63,7 +63,7 @@ def make_binder(app: AppLike, new_id: NewId) -> PlanBuilder | None:
         name = first.options.get("serializer")
         return resolve_options_by_name(app, first.task).serializer if name is None else serializer_named(name)
 
-    return PlanBinder(new_id, serializer_of, time.time(), settings.steps_min)
+    return PlanEncoder(new_id, serializer_of, time.time(), settings.steps_min)
 
 
 def require_store(app: AppLike) -> None:

@@ -47,7 +47,7 @@ class ChaosTaskRun(Struct, frozen=True):
     main: int
     """Process id of the worker's main process."""
     pid: int
-    begun_at: float
+    started_at: float
     ended_at: float | None = None
 
 
@@ -88,15 +88,15 @@ def read_run_logs(folder: str) -> Iterator[ChaosTaskRun]:
     """Yield all runs logged in `folder`."""
     for path in sorted(Path(folder).glob("runs-*")):
         _, main, pid = path.name.split("-")
-        begun: dict[str, tuple[str, float]] = {}
+        started: dict[str, tuple[str, float]] = {}
         ended: dict[str, float] = {}
         for line in path.read_text(encoding="ascii").splitlines():
             name, at, *task_id = line.split()
             if task_id:
-                begun[name] = (task_id[0], float(at))
+                started[name] = (task_id[0], float(at))
             else:
                 ended[name] = float(at)
-        for name, (task_id_, at_) in begun.items():
+        for name, (task_id_, at_) in started.items():
             yield ChaosTaskRun(task_id_, name, int(main), int(pid), at_, ended.get(name))
 
 

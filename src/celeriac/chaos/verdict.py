@@ -119,9 +119,9 @@ class ChaosReport(Struct, frozen=True):
 
 def judge(evidence: Evidence, recovery_max_s: float) -> ChaosReport:
     """Evaluate the evidence. The test fails as inconclusive if no killed process had unfinished tasks."""
-    begun = _count(run.id for run in evidence.runs)
+    started = _count(run.id for run in evidence.runs)
     completed = _count(one.id for one in evidence.completions)
-    lost = [each for each in evidence.ids if _is_lost(evidence.finals.get(each), begun.get(each, 0))]
+    lost = [each for each in evidence.ids if _is_lost(evidence.finals.get(each), started.get(each, 0))]
     doubled = [each for each in evidence.ids if completed.get(each, 0) > 1]
     succeeded = sum(final.state == SUCCESS for final in evidence.finals.values())
     took = recoveries(evidence)
@@ -130,7 +130,7 @@ def judge(evidence: Evidence, recovery_max_s: float) -> ChaosReport:
     problems = [
         *_format_problem("lost", lost),
         *([] if evidence.may_repeat else _format_problem("completed twice", doubled)),
-        *_format_problem("started again without a warning in the log", _silent_repeats(evidence, begun)),
+        *_format_problem("started again without a warning in the log", _silent_repeats(evidence, started)),
         *_contradictions(evidence, completed),
         *evidence.problems,
     ]
@@ -147,8 +147,8 @@ def judge(evidence: Evidence, recovery_max_s: float) -> ChaosReport:
         doubled=len(doubled),
         given_up=len(evidence.finals) - succeeded - sum(each in evidence.finals for each in lost),
         may_repeat=evidence.may_repeat,
-        repeated=sum(count > 1 for count in begun.values()),
-        runs_more=sum(begun.values()) - len(begun),
+        repeated=sum(count > 1 for count in started.values()),
+        runs_more=sum(started.values()) - len(started),
         kills=_count(kill.kind for kill in evidence.kills),
         kills_felt=len(took),
         recovery_p50_s=_percentile(times, 0.5),
@@ -171,15 +171,15 @@ def _format_problem(what: str, ids: Sequence[str]) -> list[str]:
     return [f"{what}: {', '.join(ids[:_SHOWN])}{more}"] if ids else []
 
 
-def _is_lost(final: FinalResult | None, begun: int) -> bool:
+def _is_lost(final: FinalResult | None, started: int) -> bool:
     """Return whether a task has no final result, or was given up after fewer than `CRASHES_MAX` starts."""
-    return final is None or final.state not in READY_STATES or (final.state != SUCCESS and begun < CRASHES_MAX)
+    return final is None or final.state not in READY_STATES or (final.state != SUCCESS and started < CRASHES_MAX)
 
 
-def _silent_repeats(evidence: Evidence, begun: Mapping[str, int]) -> list[str]:
+def _silent_repeats(evidence: Evidence, started: Mapping[str, int]) -> list[str]:
     """Return the tasks that were started again more often than the logs say."""
     warned = evidence.warned
-    return [] if warned is None else [each for each, count in begun.items() if count - 1 > warned.get(each, 0)]
+    return [] if warned is None else [each for each, count in started.items() if count - 1 > warned.get(each, 0)]
 
 
 def _contradictions(evidence: Evidence, completed: Mapping[str, int]) -> list[str]:
@@ -242,7 +242,7 @@ def _owners(evidence: Evidence) -> dict[int, int]:
     owners: dict[int, int] = {}
     for run in evidence.runs:
         for claim in claims.get(run.id, ()):
-            if claim.from_at <= run.begun_at < claim.until_at:
+            if claim.from_at <= run.started_at < claim.until_at:
                 owners.setdefault(claim.node, run.main)
     return owners
 
@@ -251,12 +251,12 @@ class _Timeline:
     """Index of when each task started and finished, and in which process it ran."""
 
     def __init__(self, evidence: Evidence) -> None:
-        self._begun: dict[str, list[float]] = defaultdict(list)
+        self._started: dict[str, list[float]] = defaultdict(list)
         self._runs_of_main: dict[int, list[ChaosTaskRun]] = defaultdict(list)
         for run in evidence.runs:
-            self._begun[run.id].append(run.begun_at)
+            self._started[run.id].append(run.started_at)
             self._runs_of_main[run.main].append(run)
-        for moments in self._begun.values():
+        for moments in self._started.values():
             moments.sort()
         self._done: dict[str, float] = {}
         for one in evidence.completions:
@@ -277,7 +277,7 @@ class _Timeline:
         return [
             run
             for run in self._runs_of_main.get(kill.main, ())
-            if run.begun_at <= kill.at and (run.ended_at is None or run.ended_at > kill.at)
+            if run.started_at <= kill.at and (run.ended_at is None or run.ended_at > kill.at)
         ]
 
     def gap_s(self, task_id: str, at: float) -> float | None:
@@ -285,7 +285,7 @@ class _Timeline:
         done_at = self._done.get(task_id, _NEVER)
         if done_at <= at:
             return None
-        begun = self._begun.get(task_id, [])
-        index = bisect_left(begun, at)
-        again_at = begun[index] if index < len(begun) else _NEVER
+        started = self._started.get(task_id, [])
+        index = bisect_left(started, at)
+        again_at = started[index] if index < len(started) else _NEVER
         return min(done_at, again_at) - at

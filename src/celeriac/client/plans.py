@@ -17,7 +17,7 @@ from celeriac.model.derived_ids import ids_between
 from celeriac.model.errors import DecodeError
 from celeriac.model.plans import FollowingSteps, NextStep, PlanPage, RemainingSteps
 from celeriac.model.ports import KvStore
-from celeriac.wire.plans import Bookmark, advance_bookmark, bookmark_of, decode_page
+from celeriac.wire.plans import PlanCursor, advance_cursor, cursor_of, decode_page
 
 _PAGES_KEPT = 16
 _RENEWED_AT_ONCE = 16
@@ -35,7 +35,7 @@ class StoredPlans:
         self._keys = keys
         self._pages: dict[str, Sequence[Any]] = {}
         self._until: dict[str, int] = {}
-        """The expiry times of plans that this process has renewed. Bookmarks in other messages still have the old ones.
+        """The expiry times of plans that this process has renewed. Cursors in other messages still have the old ones.
         """
 
     def write(self, pages: Mapping[str, PlanPage]) -> None:
@@ -45,23 +45,23 @@ class StoredPlans:
             keys.set(key, page.data, page.keep_s)
 
     def next_step(self, following: FollowingSteps, accept: frozenset[str], now: float) -> NextStep:
-        """Return the next step of `following`, reading its page if it is behind a bookmark."""
-        passed: tuple[str, ...] = ()
+        """Return the next step of `following`, reading its page if it is behind a cursor."""
+        obsolete_keys: tuple[str, ...] = ()
         while True:
             step, before = following[-1], following[:-1]
-            bookmark = bookmark_of(step)
-            if bookmark is None:
-                return NextStep(step, before, passed)
-            lines = self._read_page(bookmark, accept)
-            now_at, line = lines[bookmark.line], bookmark.line + 1
-            page = bookmark.page
+            cursor = cursor_of(step)
+            if cursor is None:
+                return NextStep(step, before, obsolete_keys)
+            lines = self._read_page(cursor, accept)
+            now_at, line = lines[cursor.line], cursor.line + 1
+            page = cursor.page
             if line == len(lines):
-                passed = (*passed, bookmark.key)
+                obsolete_keys = (*obsolete_keys, cursor.key)
                 page, line = page + 1, 0
-            if page < bookmark.pages:
+            if page < cursor.pages:
                 before = (
                     *before,
-                    self._renew_bookmark(advance_bookmark(bookmark, now_at, page, line), now).to_signature(),
+                    self._renew_cursor(advance_cursor(cursor, now_at, page, line), now).to_signature(),
                 )
             following = (*before, now_at)
 
@@ -71,67 +71,67 @@ class StoredPlans:
         keys: list[str] = []
         for step in following:
             try:
-                bookmark = bookmark_of(step)
+                cursor = cursor_of(step)
             except DecodeError:
                 continue
-            if bookmark is None:
+            if cursor is None:
                 found.append(step)
-            while bookmark is not None:
+            while cursor is not None:
                 try:
-                    lines = self._read_page(bookmark, accept)[bookmark.line :]
+                    lines = self._read_page(cursor, accept)[cursor.line :]
                 except DecodeError:
-                    found.extend(_placeholder_signatures(bookmark))
+                    found.extend(_placeholder_signatures(cursor))
                     break
-                keys.append(bookmark.key)
+                keys.append(cursor.key)
                 inner = self.remaining_steps(lines, accept)
                 found += inner.signatures
                 keys += inner.pages
-                page = bookmark.page + 1
-                bookmark = None if page == bookmark.pages else advance_bookmark(bookmark, lines[-1], page, 0)
+                page = cursor.page + 1
+                cursor = None if page == cursor.pages else advance_cursor(cursor, lines[-1], page, 0)
         return RemainingSteps(found, tuple(keys))
 
     def renew(self, following: FollowingSteps, now: float) -> FollowingSteps:
-        """Extend the lifetime of the next bookmark's pages if half of it has passed."""
-        bookmark = bookmark_of(following[-1]) if following else None
-        return following if bookmark is None else (*following[:-1], self._renew_bookmark(bookmark, now).to_signature())
+        """Extend the lifetime of the next cursor's pages if half of it has passed."""
+        cursor = cursor_of(following[-1]) if following else None
+        return following if cursor is None else (*following[:-1], self._renew_cursor(cursor, now).to_signature())
 
-    def _read_page(self, bookmark: Bookmark, accept: frozenset[str]) -> Sequence[Any]:
-        known = self._pages.get(bookmark.key)
-        if known is not None and bookmark.line < len(known):
+    def _read_page(self, cursor: PlanCursor, accept: frozenset[str]) -> Sequence[Any]:
+        known = self._pages.get(cursor.key)
+        if known is not None and cursor.line < len(known):
             return known
-        data = self._keys().get_many([bookmark.key])[0]
+        data = self._keys().get_many([cursor.key])[0]
         if data is None:
-            days = bookmark.keep_s / 86400
+            days = cursor.keep_s / 86400
             raise DecodeError(
-                f"the rest of this task's workflow cannot be found in the result store ({bookmark.key}): it expires "
+                f"the rest of this task's workflow cannot be found in the result store ({cursor.key}): it expires "
                 f"{days:.0f} days after its last use, and all clients and workers need the same result_backend"
             )
-        lines = decode_page(data, bookmark, accept)
+        lines = decode_page(data, cursor, accept)
         pages = dict(self._pages)  # copy: other threads may be reading it
         while len(pages) >= _PAGES_KEPT:
             del pages[next(iter(pages))]
-        pages[bookmark.key] = lines
+        pages[cursor.key] = lines
         self._pages = pages
         return lines
 
-    def _renew_bookmark(self, bookmark: Bookmark, now: float) -> Bookmark:
-        """Renew a bookmark's pages if half of their lifetime has passed, and return it with the current expiry time."""
-        until = max(bookmark.until, self._until.get(bookmark.plan, 0))
-        if until - now < bookmark.keep_s / 2:
-            until = math.floor(now + bookmark.keep_s)
-            keys = bookmark.keys
+    def _renew_cursor(self, cursor: PlanCursor, now: float) -> PlanCursor:
+        """Renew a cursor's pages if half of their lifetime has passed, and return it with the current expiry time."""
+        until = max(cursor.until, self._until.get(cursor.plan, 0))
+        if until - now < cursor.keep_s / 2:
+            until = math.floor(now + cursor.keep_s)
+            keys = cursor.keys
             kv = self._keys()
             for at in range(0, len(keys), _RENEWED_AT_ONCE):
                 some = keys[at : at + _RENEWED_AT_ONCE]
                 for key, data in zip(some, kv.get_many(some), strict=True):
                     if data is not None:
-                        kv.set(key, data, bookmark.keep_s)
-            self._until[bookmark.plan] = until
-        return bookmark if until == bookmark.until else replace(bookmark, until=until)
+                        kv.set(key, data, cursor.keep_s)
+            self._until[cursor.plan] = until
+        return cursor if until == cursor.until else replace(cursor, until=until)
 
 
-def _placeholder_signatures(bookmark: Bookmark) -> list[Mapping[str, Any]]:
-    """Return placeholder signatures with the task ids of a bookmark whose pages are lost."""
-    parts = {part.get("task_id"): part for part in bookmark.parts}
-    ids = dict.fromkeys((*ids_between(bookmark.first, bookmark.last), *bookmark.named, *parts))
+def _placeholder_signatures(cursor: PlanCursor) -> list[Mapping[str, Any]]:
+    """Return placeholder signatures with the task ids of a cursor whose pages are lost."""
+    parts = {part.get("task_id"): part for part in cursor.parts}
+    ids = dict.fromkeys((*ids_between(cursor.first, cursor.last), *cursor.named, *parts))
     return [{"task": "", "options": parts.get(task_id, {"task_id": task_id})} for task_id in ids if task_id]

@@ -140,10 +140,10 @@ class BatchBlock:
         self._entered: list[tuple[Batch, Token[Batch | None]] | None] = []
 
     def _end(self, error: object) -> Batch | None:
-        begun = self._entered.pop()
-        if begun is None:
+        entered = self._entered.pop()
+        if entered is None:
             return None
-        batch, token = begun
+        batch, token = entered
         _batch.reset(token)
         if error is not None:
             batch.end()
@@ -250,7 +250,7 @@ class MessageProducer:
         guard.inside += 1
         try:
             try:
-                if guard.threat is not None:
+                if guard.pending_interrupt is not None:
                     guard.raise_if_sent()
                 broker = self._broker or self.broker()
                 if self.on_sending is not None:
@@ -258,7 +258,7 @@ class MessageProducer:
                 broker.publish((message,) if self.offload_bodies is None else self.offload_bodies((message,)))
             finally:
                 guard.inside -= 1
-                if guard.threat is not None:
+                if guard.pending_interrupt is not None:
                     guard.out()
         except retries.errors as exc:
             self._retry_publish([message], retries, exc, began_at)
@@ -296,10 +296,10 @@ class MessageProducer:
         Inside a batch, the messages join that batch. If `call` raises, nothing is sent. Publishing raises as `send`
         does.
         """
-        begun = await self.abegin_batch()
-        if begun is None:
+        entered = await self.abegin_batch()
+        if entered is None:
             return call()
-        batch, token = begun
+        batch, token = entered
         try:
             made = call()
         except BaseException:
@@ -337,7 +337,7 @@ class MessageProducer:
 
         with self._lock:
             if self._async_producer is None:
-                self._async_producer = AsyncProducer(self._prepare_outlet, self._notify_sent)
+                self._async_producer = AsyncProducer(self._prepare_target, self._notify_sent)
             return self._async_producer
 
     def is_unsent(self, task_ids: Collection[str]) -> bool:
@@ -429,12 +429,12 @@ class MessageProducer:
         guard = shield.mine
         guard.enter()
         try:
-            self._prepare_outlet().publish(messages)
+            self._prepare_target().publish(messages)
         finally:
             guard.leave()
         self._notify_sent(messages)
 
-    def _prepare_outlet(self) -> PublishTarget:
+    def _prepare_target(self) -> PublishTarget:
         """Open the broker, run `on_sending` and return the publish target.
 
         Raises as `broker` does, or BackendUnavailable.

@@ -1,6 +1,6 @@
 """Execution of one task's body and hooks, in the same order in a worker child and in eager mode.
 
-The order is `before_start`, the body, `seal` (the caller encodes the result and may turn a success into a failure),
+The order is `before_start`, the body, `finalize` (the caller encodes the result and may turn a success into a failure),
 then `on_success`, `on_failure` or `on_retry`, `Run.on_outcome`, and finally `after_return` for SUCCESS and FAILURE.
 
 Every exception of a body is an outcome, SystemExit and MemoryError included: the body has run, and must not run again
@@ -49,13 +49,13 @@ def execute(
     kwargs: Mapping[str, Any],
     clock: Clock,
     *,
-    seal: Callable[[Outcome], Outcome] | None = None,
+    finalize: Callable[[Outcome], Outcome] | None = None,
     run_coroutine: Callable[[Coroutine[Any, Any, Any]], Any] | None = None,
     hook_failed: HookFailed | None = None,
 ) -> Outcome:
     """Run the task of `run` with its hooks.
 
-    `seal` is given the outcome of the body before the hooks see it and returns the one that counts. A coroutine
+    `finalize` is given the outcome of the body before the hooks see it and returns the one that counts. A coroutine
     that the body returns is handed to `run_coroutine`. The outcome holds the live exception; a worker calls
     `release` when it is done with it, so that no frame of the body outlives the run.
     """
@@ -91,8 +91,8 @@ def execute(
             outcome = raised_outcome(error, clock.monotonic() - started)
         else:
             outcome = Outcome(states.SUCCESS, value, runtime_s=clock.monotonic() - started)
-        if seal is not None:
-            outcome = seal(outcome)
+        if finalize is not None:
+            outcome = finalize(outcome)
         if hooks or run.on_outcome is not None:
             call_hooks(run, outcome, args, kwargs, hook_failed)
         return outcome
@@ -106,7 +106,7 @@ async def execute_async(
     kwargs: Mapping[str, Any],
     clock: Clock,
     *,
-    seal: Callable[[Outcome], Outcome],
+    finalize: Callable[[Outcome], Outcome],
     hook_failed: HookFailed,
     translate: Callable[[BaseException], BaseException],
 ) -> Outcome:
@@ -138,7 +138,7 @@ async def execute_async(
         outcome = raised_outcome(translate(error), clock.monotonic() - started)
     else:
         outcome = Outcome(states.SUCCESS, value, runtime_s=clock.monotonic() - started)
-    outcome = seal(outcome)
+    outcome = finalize(outcome)
     if hooks or run.on_outcome is not None:
         call_hooks(run, outcome, args, kwargs, hook_failed)
     return outcome

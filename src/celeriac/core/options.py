@@ -253,16 +253,16 @@ def nearest(name: str, known: Iterable[str]) -> str | None:
     and longer names by two. Shorter names are never treated as typos.
     """
     best: str | None = None
-    best_slips = 3
+    best_distance = 3
     letters = set(name)
     for candidate in known:
         allowed = 1 if candidate in _NEW_OPTIONS else _edits_allowed(min(len(name), len(candidate)))
         # An edit changes the set of characters by at most two, which rules out most candidates cheaply.
         if not allowed or abs(len(name) - len(candidate)) > allowed or len(letters ^ set(candidate)) > 2 * allowed:
             continue
-        slips = _edit_distance(name, candidate)
-        if slips <= allowed and slips < best_slips:
-            best, best_slips = candidate, slips
+        distance = _edit_distance(name, candidate)
+        if distance <= allowed and distance < best_distance:
+            best, best_distance = candidate, distance
     return best
 
 

@@ -38,7 +38,7 @@ from celeriac.wire.chords import (
     sign_part,
     verify_part,
 )
-from celeriac.wire.plans import bookmark_of
+from celeriac.wire.plans import cursor_of
 from celeriac.wire.result_formats import ResultFormats
 from celeriac.wire.signatures import iter_task_ids, node_of
 
@@ -149,7 +149,7 @@ class ChordWorkflow(Protocol):
         """Record a finished header task. Return all header results if it completed the chord."""
         ...
 
-    def binder(self, end: str) -> PlanBuilder | None:
+    def plan_builder(self, end: str) -> PlanBuilder | None:
         """Return a builder for stored plans, or None if all remaining steps are sent in the message."""
         ...
 
@@ -161,7 +161,7 @@ class ChordWorkflow(Protocol):
         """Return the signatures of all remaining steps, as far as they can be read."""
         ...
 
-    def messages_of(self, begun: Iterable[StartAction]) -> list[Message]:
+    def messages_of(self, actions: Iterable[StartAction]) -> list[Message]:
         """Encode the messages of the start actions. Raises CeleriacError."""
         ...
 
@@ -186,7 +186,7 @@ class FollowingStep(Struct, frozen=True):
 
     node: Node
     rest: FollowingSteps
-    passed: tuple[str, ...] = ()
+    obsolete_keys: tuple[str, ...] = ()
     """The plan pages that are obsolete once the step is sent."""
 
 
@@ -200,7 +200,7 @@ class HeaderOutcome(Struct, frozen=True, gc=False):
 def chord_position(task_id: str, group_id: str, index: object, chord: Any, reply_to: str = "") -> ChordPosition:
     """Return the chord position given by a message or signature. Raises DecodeError if the body is invalid."""
     following: FollowingSteps = (chord,)
-    if bookmark_of(chord) is None:  # a stored body is read only by the last header task
+    if cursor_of(chord) is None:  # a stored body is read only by the last header task
         body = node_of(chord)
         following = (body,)
         if "chain" in body.options:
@@ -216,11 +216,15 @@ def resolve_next_step(following: FollowingSteps, turn: Callable[[FollowingSteps]
     Other clients may not have merged them. Raises DecodeError, and any exception of `turn`.
     """
     turned = turn(following)
-    node, rest, passed = _node(turned.step), turned.rest, turned.passed
+    node, rest, obsolete_keys = _node(turned.step), turned.rest, turned.obsolete_keys
     while rest and ends_in_group(node):
         turned = turn(rest)
-        node, rest, passed = concatenate(node, _node(turned.step)), turned.rest, (*passed, *turned.passed)
-    return FollowingStep(node, rest, passed)
+        node, rest, obsolete_keys = (
+            concatenate(node, _node(turned.step)),
+            turned.rest,
+            (*obsolete_keys, *turned.obsolete_keys),
+        )
+    return FollowingStep(node, rest, obsolete_keys)
 
 
 def _node(step: Any) -> Node:
@@ -258,15 +262,15 @@ def join_chords(workflow: ChordWorkflow, ends: Iterable[HeaderOutcome]) -> Itera
                 continue
             new_id = DerivedIds(position.task_id, "JOINED")
             results, body = _decode_results(workflow, position.group_id, whole), workflow.open(position.following)
-            binder = workflow.binder("JOINED")
-            begun = body_starts(body.node, results, new_id, position.reply_to, body.rest or None, binder)
+            plan_builder = workflow.plan_builder("JOINED")
+            actions = body_starts(body.node, results, new_id, position.reply_to, body.rest or None, plan_builder)
         except BackendUnavailable:
             raise
         except Exception as exc:  # noqa: BLE001 - reported as the failure of the body
             error: BaseException = exc if isinstance(exc, ChordError) else ChordError(f"Join error: {exc!r}")
         else:
             try:
-                messages = workflow.messages_of(begun)
+                messages = workflow.messages_of(actions)
             except Exception as exc:  # noqa: BLE001 - as above
                 error = ChordError(f"Callback error: {exc!r}")
             else:

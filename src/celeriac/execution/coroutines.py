@@ -114,8 +114,12 @@ class CoroutineRunner:
     def _deliver(self, interruptible: InterruptibleCoroutine) -> None:
         """Raise the guard's deferred interrupt in the suspended coroutine. Called on the loop's thread."""
         guard = self._guard
-        if guard is not None and interruptible is self._interruptible and isinstance(guard.threat, BaseException):
-            error, guard.threat = guard.threat, None
+        if (
+            guard is not None
+            and interruptible is self._interruptible
+            and isinstance(guard.pending_interrupt, BaseException)
+        ):
+            error, guard.pending_interrupt = guard.pending_interrupt, None
             interruptible.break_in(error)
 
     def _run_on_shared_loop(self, coroutine: Coroutine[Any, Any, Any]) -> Any:

@@ -33,7 +33,7 @@ class ThreadGuard(Guard):
 
         Always call it from the same other thread. The exception loses its arguments unless the guard defers it.
         """
-        return self.aim(error, is_open, lambda: _send(self._thread, type(error)))
+        return self.interrupt(error, is_open, lambda: _send(self._thread, type(error)))
 
     def close(self) -> None:
         """Cancel any undelivered exception. Call it after the body has ended and `is_open` returns False."""
@@ -41,11 +41,11 @@ class ThreadGuard(Guard):
             try:
                 # An interrupt may have left the depth unbalanced; it is always 0 after a body.
                 self.inside = 0
-                if self.threat is None:
+                if self.pending_interrupt is None:
                     return
-                self._await_aim()
+                self._await_check()
                 _send(self._thread, None)
-                self.threat = None
+                self.pending_interrupt = None
             except INTERRUPT_ERRORS:
                 continue
 

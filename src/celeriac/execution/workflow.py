@@ -80,9 +80,9 @@ class Workflow(Struct, eq=False):
     """The results of successors that were added to the run's children."""
     headers: list[ChordHeader] = []
     """The headers of the chords that these messages start."""
-    binders: list[PlanBuilder] = []
+    plan_builders: list[PlanBuilder] = []
     """The builders of the plans that these messages refer to."""
-    passed: tuple[str, ...] = ()
+    obsolete_keys: tuple[str, ...] = ()
     """The plan pages that are obsolete once the outcome is committed."""
     known_behind: tuple[FollowingSteps, Sequence[Any]] | None = None
     """The last argument and result of `remaining_steps`, as a cache."""
@@ -104,26 +104,30 @@ class Workflow(Struct, eq=False):
             # The usual step of a chain: one task that already has its id.
             rest = links.rest or ()
             is_embedded = len(rest) > 1 or (rest and not (type(rest[0]) is dict and MARK in rest[0]))
-            if is_embedded and (binder := self.binder(states.SUCCESS)) is not None and len(rest) >= binder.steps_min:
-                rest = binder.bind(rest, step)
+            if (
+                is_embedded
+                and (plan_builder := self.plan_builder(states.SUCCESS)) is not None
+                and len(rest) >= plan_builder.steps_min
+            ):
+                rest = plan_builder.bind(rest, step)
             args = step.args if step.immutable else (value, *step.args)
             self.messages = tuple(self._encoded(SendCall(step, rest), args))
             self.children = [((step.options["task_id"], None), None)]
         else:
             followed = after_success(
-                links, value, DerivedIds(self.fields.id, states.SUCCESS), self.binder(states.SUCCESS)
+                links, value, DerivedIds(self.fields.id, states.SUCCESS), self.plan_builder(states.SUCCESS)
             )
             self.messages = tuple(self.messages_of(followed.starts))
             self.children = [*map(_tuple_of, followed.children)]
-        self.passed = links.passed
+        self.obsolete_keys = links.obsolete_keys
         for child in self.children:
             run.task.add_trail(child)
 
     def discard_success(self) -> None:
         """Discard everything that was encoded for a success."""
-        self.messages, self.records, self.passed = (), (), ()
+        self.messages, self.records, self.obsolete_keys = (), (), ()
         self.headers.clear()
-        self.binders.clear()
+        self.plan_builders.clear()
         if self.children:
             kept = self.run.context.children
             kept[:] = [child for child in kept if child not in self.children]
@@ -162,7 +166,7 @@ class Workflow(Struct, eq=False):
         """
         if self.run.retry_calls:
             return
-        if outcome.state == states.SUCCESS and self.position is None and not (self.binders or self.headers):
+        if outcome.state == states.SUCCESS and self.position is None and not (self.plan_builders or self.headers):
             return
         token = enter_run(self.run)
         try:
@@ -172,7 +176,7 @@ class Workflow(Struct, eq=False):
                     self.messages = (*self.messages, item)
                 else:
                     self.records = (*self.records, item)
-            if self.binders and (pages := self.pages()):
+            if self.plan_builders and (pages := self.pages()):
                 retry_backend_call(partial(self.run.task.plans().write, pages))
             if self.headers:
                 retry_backend_call(partial(self._counter().register_chords, self.headers))
@@ -212,24 +216,24 @@ class Workflow(Struct, eq=False):
             self.env.deferred.record(self.run.task, part.group_id)
         return self._counter().add_result(part)
 
-    def binder(self, end: str) -> PlanBuilder | None:
+    def plan_builder(self, end: str) -> PlanBuilder | None:
         """Return a plan builder for the steps after the outcome `end`, or None if plans are not stored."""
         if self.env.counter is not None:  # eager execution: nothing is stored
             return None
         # Error callbacks of the task and of a chord's body may both be plans.
-        binder = self.run.task.binder(DerivedIds(self.fields.id, f"{end} PLAN {len(self.binders)}"))
-        if binder is not None:
-            self.binders.append(binder)
-        return binder
+        plan_builder = self.run.task.plan_builder(DerivedIds(self.fields.id, f"{end} PLAN {len(self.plan_builders)}"))
+        if plan_builder is not None:
+            self.plan_builders.append(plan_builder)
+        return plan_builder
 
     def pages(self) -> Mapping[str, PlanPage]:
         """Return the plan pages that must be written before the outcome is committed."""
-        return {key: page for binder in self.binders for key, page in binder.pages.items()}
+        return {key: page for plan_builder in self.plan_builders for key, page in plan_builder.pages.items()}
 
     def open(self, following: FollowingSteps) -> FollowingStep:
         """Return the next step after a chord header."""
         opened = resolve_next_step(following, partial(_read_step, self.env, self.run.task, retries_backend=True))
-        self.passed += opened.passed
+        self.obsolete_keys += opened.obsolete_keys
         return opened
 
     def remaining_steps(self, following: FollowingSteps) -> Sequence[Any]:
@@ -238,7 +242,7 @@ class Workflow(Struct, eq=False):
         if known is None or known[0] is not following:
             found = retry_backend_call(partial(self.run.task.plans().remaining_steps, following, self.env.accept))
             known = self.known_behind = (following, [plain(each) for each in found.signatures])
-            self.passed += found.pages
+            self.obsolete_keys += found.pages
         return known[1]
 
     def body_failed(self, position: ChordPosition, error: BaseException) -> Iterator[Record | Message]:
@@ -254,14 +258,14 @@ class Workflow(Struct, eq=False):
             context = Context(id=task_id, task=leaf.task, args=list(leaf.args), kwargs=dict(leaf.kwargs))
             yield from self._failed(leaf.errlinks, task_id, context, error, reported)
 
-    def messages_of(self, begun: Iterable[StartAction]) -> list[Message]:
-        """Encode the messages of the start actions, and collect new chords for `join` to register.
+    def messages_of(self, actions: Iterable[StartAction]) -> list[Message]:
+        """Encode the messages of the start actions, and collect new chords for `count_in_chord` to register.
 
         Raises CeleriacError or NotImplementedError.
         """
         messages: list[Message] = []
         headers: list[ChordHeader] = []
-        for start in begun:
+        for start in actions:
             if isinstance(start, BeginChord):
                 if not self._counter().has_chord_store():
                     raise NotImplementedError(E_CANNOT_JOIN)
@@ -317,11 +321,11 @@ class Workflow(Struct, eq=False):
                 sent.append(errback)
         try:
             new_id = DerivedIds(failed_id, states.FAILURE)
-            begun = errback_starts(sent, failed_id, self.links.reply_to, new_id, self.binder(states.FAILURE))
+            actions = errback_starts(sent, failed_id, self.links.reply_to, new_id, self.plan_builder(states.FAILURE))
         except Exception as exc:  # noqa: BLE001 - logged; the task has already failed
             log_tasks.errback_failed(self.fields, "all of them", exc)
             return
-        for start in begun:
+        for start in actions:
             try:
                 messages = self.messages_of([start])
             except Exception as exc:  # noqa: BLE001 - as above; the others are sent
@@ -385,7 +389,7 @@ def read_workflow(
         links = Links(callbacks, errbacks, (step,), chain[:-1], (), fields.reply_to)
     else:
         following = resolve_next_step(chain, partial(_read_step, env, run.task, retries_backend=retries_backend))
-        links = Links(callbacks, errbacks, (following.node,), following.rest, following.passed, fields.reply_to)
+        links = Links(callbacks, errbacks, (following.node,), following.rest, following.obsolete_keys, fields.reply_to)
     if fields.chord:
         if not (run.task if env.counter is None else env.counter).has_chord_store():
             raise NotImplementedError(

@@ -9,7 +9,7 @@ from celeriac.history.runs import WorkflowStep
 from celeriac.model.call import RequestFields
 from celeriac.model.canvas import Chain, Chord, Leaf, Node
 from celeriac.model.plans import PlanStore
-from celeriac.wire.plans import bookmark_of
+from celeriac.wire.plans import cursor_of
 from celeriac.wire.signatures import node_of
 
 
@@ -27,7 +27,7 @@ def following_steps(request: RequestFields, plans: PlanStore | None, accept: Col
     """
 
     def expand(signature: Mapping[str, Any]) -> Sequence[Any]:
-        if bookmark_of(signature) is None:
+        if cursor_of(signature) is None:
             return [signature]
         return [] if plans is None else plans.remaining_steps([signature], frozenset(accept)).signatures
 

@@ -36,7 +36,7 @@ LOG_OUTCOME_FAILED = "Task %(name)s[%(id)s] ran, but processing its outcome rais
 LOG_UNCOUNTED = "Task %(name)s[%(id)s] finished, but its chord could not be updated: %(exc)s"
 LOG_UNREADABLE = "Message %(id)s of task %(name)s cannot be run and is a dead letter: %(exc)s"
 LOG_PUT_OFF = "Message %(id)s of task %(name)s is requeued because its stored data cannot be loaded now: %(exc)s"
-LOG_NOT_PUT_AWAY = (
+LOG_NOT_OFFLOADED = (
     "Task %(name)s[%(id)s]: its large result or messages are sent inline because the blob store failed: %(exc)s"
 )
 LOG_TICK_LEFT_OUT = "Task %(name)s[%(id)s] is not run: %(reason)s"
@@ -173,7 +173,7 @@ def tick_left_out(message: Message, reason: str) -> None:
 
 def blob_offload_failed(fields: RequestFields, error: BaseException) -> None:
     """Log that the large payloads of a finished task could not be written to the blob store."""
-    _write(logging.WARNING, "task.not_put_away", LOG_NOT_PUT_AWAY, _data(fields, exc=_text(error)))
+    _write(logging.WARNING, "task.not_put_away", LOG_NOT_OFFLOADED, _data(fields, exc=_text(error)))
 
 
 def message_refused(fields: RequestFields, error: BaseException) -> None:

@@ -16,7 +16,7 @@ Durability = Literal["none", "process", "power", "replicas"]
 """
 
 
-Returns = Literal["place", "front", "last"]
+RequeuePosition = Literal["place", "front", "last"]
 
 
 class BrokerFacts(Struct, frozen=True):
@@ -54,7 +54,7 @@ class BrokerFacts(Struct, frozen=True):
     """The identity of the store. A backend with the same id shares transactions with this broker."""
     body_bytes_max: int | None = None
     """The largest body in bytes that the technology accepts, or None if there is no limit."""
-    returns: Returns = "place"
+    requeue_position: RequeuePosition = "place"
     """Where a returned message goes among the messages of the same queue and priority.
 
     - `place`: To its original position.
@@ -63,8 +63,8 @@ class BrokerFacts(Struct, frozen=True):
 
     Messages that are returned together keep the order in which they were taken.
     """
-    crash_requeue_position: Returns | None = None
-    """The same as `returns` for messages that are returned after a crash, or None if there is no difference."""
+    crash_requeue_position: RequeuePosition | None = None
+    """The same as `requeue_position` for messages that are returned after a crash, or None if there is no difference."""
     admin_sees_all: bool = True
     """Whether the admin methods see every message.
 

@@ -1,6 +1,6 @@
-"""Plans: the remaining steps of a workflow, kept in pages in the result store while messages carry a bookmark.
+"""Plans: the remaining steps of a workflow, kept in pages in the result store while messages carry a cursor.
 
-`celeriac.wire.plans` encodes pages and bookmarks, `celeriac.client.plans` reads and writes them, and
+`celeriac.wire.plans` encodes pages and cursors, `celeriac.client.plans` reads and writes them, and
 `celeriac.core.workflow.start` decides which steps are stored.
 """
 
@@ -14,7 +14,7 @@ from msgspec import Struct
 from celeriac.model.canvas import Node
 
 FollowingSteps = Sequence[Any]
-"""The steps after a task, in reverse order. An item is a node, a signature, or a bookmark for many steps."""
+"""The steps after a task, in reverse order. An item is a node, a signature, or a cursor for many steps."""
 
 
 class PlanPage(Struct, frozen=True):
@@ -30,7 +30,7 @@ class NextStep(Struct, frozen=True):
 
     step: Mapping[str, Any] | Node
     rest: FollowingSteps
-    passed: tuple[str, ...] = ()
+    obsolete_keys: tuple[str, ...] = ()
     """The keys of the pages that are obsolete once this step is sent."""
 
 
@@ -43,7 +43,7 @@ class RemainingSteps(Struct, frozen=True):
 
 
 class PlanBuilder(Protocol):
-    """A builder of plans. It writes nothing: the caller stores `pages` before it sends messages with bookmarks."""
+    """A builder of plans. It writes nothing: the caller stores `pages` before it sends messages with cursors."""
 
     steps_min: int
     """The number of steps, or of header tasks that would carry the same body, from which a plan is used."""
@@ -51,7 +51,7 @@ class PlanBuilder(Protocol):
     """The pages built so far, by key."""
 
     def bind(self, following: FollowingSteps, first: Node) -> FollowingSteps:
-        """Return a bookmark that replaces `following`, the steps after `first`.
+        """Return a cursor that replaces `following`, the steps after `first`.
 
         Raises:
             EncodeError: A step cannot be serialized.
@@ -60,7 +60,7 @@ class PlanBuilder(Protocol):
 
 
 class PlanStore(Protocol):
-    """A reader and writer of plans. Steps without a bookmark need no store access.
+    """A reader and writer of plans. Steps without a cursor need no store access.
 
     Raises:
         BackendUnavailable: From any method, if the result store cannot be reached.
@@ -81,7 +81,7 @@ class PlanStore(Protocol):
     def remaining_steps(self, following: FollowingSteps, accept: frozenset[str]) -> RemainingSteps:
         """Return all remaining steps.
 
-        For missing or unreadable pages, return what the bookmarks contain: task ids and chord membership.
+        For missing or unreadable pages, return what the cursors contain: task ids and chord membership.
         """
         ...
 

@@ -157,7 +157,7 @@ class EnginePolicy(Struct, frozen=True, gc=False):
     """How long a terminated task with a process of its own may run its ``finally`` blocks before it is killed."""
     respawn_max_s: float = 10.0
     """The maximum delay before restarting a child that keeps dying during startup."""
-    aside_max: int = 2048
+    deferrals_per_s_max: int = 2048
     """The maximum number of messages per second that are handed back because their pool is full.
 
     Applies to workers with several pools. The node can reach half as many messages past those of a full pool.

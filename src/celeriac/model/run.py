@@ -126,10 +126,10 @@ class JobResult(Struct, frozen=True, gc=False):
     runtime_s: float = 0.0
     records: tuple[Record, ...] = ()
     follow_ups: tuple[Message, ...] = ()
-    said: OutcomeSummary | None = None
+    summary: OutcomeSummary | None = None
     """The summary for task events. Set only if the job's frame requests it."""
-    passed: tuple[str, ...] = ()
-    """See `Settlement.passed`."""
+    obsolete_keys: tuple[str, ...] = ()
+    """See `Settlement.obsolete_keys`."""
     retires: bool = False
     """Whether the process must be replaced, because the job has left a blocked thread in it."""
 
@@ -181,7 +181,7 @@ class WorkflowTask(ChordCounter, Protocol):
         """Return the app's reader and writer of plans."""
         ...
 
-    def binder(self, new_id: Callable[[], str]) -> PlanBuilder | None:
+    def plan_builder(self, new_id: Callable[[], str]) -> PlanBuilder | None:
         """Return a plan builder that uses `new_id`, or None if messages carry the whole workflow."""
         ...
 

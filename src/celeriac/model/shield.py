@@ -21,29 +21,29 @@ from typing import ParamSpec, TypeVar
 P = ParamSpec("P")
 T = TypeVar("T")
 
-_AIM_PAUSE_S = 0.0001
-_AIM_PAUSES_MAX = 50_000
+_CHECK_PAUSE_S = 0.0001
+_CHECK_PAUSES_MAX = 50_000
 """The check takes microseconds. An interrupting thread that takes seconds is assumed to have died."""
 
 
 class InterruptPhase(enum.Enum):
     """The progress of an interrupt from another thread."""
 
-    AIMING = 1
+    CHECKING = 1
     """The other thread is checking whether it may interrupt."""
     SENT = 2
     """The exception has been sent. It will be raised soon, or already was."""
 
 
 class Guard:
-    """The interrupt state of one thread. All methods except `aim` must be called on that thread."""
+    """The interrupt state of one thread. All methods except `interrupt` must be called on that thread."""
 
-    __slots__ = ("inside", "threat")
+    __slots__ = ("inside", "pending_interrupt")
 
     def __init__(self) -> None:
         self.inside = 0
         """The nesting depth of critical sections."""
-        self.threat: BaseException | InterruptPhase | None = None
+        self.pending_interrupt: BaseException | InterruptPhase | None = None
         """The pending interrupt. An exception stored here is raised when the thread leaves the outermost section."""
 
     def enter(self) -> None:
@@ -51,7 +51,7 @@ class Guard:
         depth = self.inside
         try:
             self.inside = depth + 1
-            if self.threat is not None:
+            if self.pending_interrupt is not None:
                 self.raise_if_sent()
         except BaseException:
             self.inside = depth
@@ -61,52 +61,52 @@ class Guard:
         """Raise an exception that was sent before the section was entered. Later ones are deferred.
 
         Hot paths inline `enter`: they do ``guard.inside += 1`` and then, inside the ``try`` block that leaves the
-        section, call this method if `threat` is not None.
+        section, call this method if `pending_interrupt` is not None.
         """
-        self._await_aim()
-        if self.threat is InterruptPhase.SENT:
+        self._await_check()
+        if self.pending_interrupt is InterruptPhase.SENT:
             # The interpreter raises a pending asynchronous exception at a loop iteration.
             for _ in range(2):
                 pass
             # Nothing was raised, so the exception was delivered earlier.
-            self.threat = None
+            self.pending_interrupt = None
 
     def leave(self) -> None:
         """Leave a critical section. After the outermost one, raise any deferred exception.
 
-        Hot paths inline this: they do ``guard.inside -= 1`` and call `out` if `threat` is not None.
+        Hot paths inline this: they do ``guard.inside -= 1`` and call `out` if `pending_interrupt` is not None.
         """
         self.inside -= 1
-        if self.threat is not None:
+        if self.pending_interrupt is not None:
             self.out()
 
     def out(self) -> None:
         """Raise the deferred exception if the thread is outside all critical sections."""
         if not self.inside:
-            self._await_aim()
-            threat = self.threat
-            if isinstance(threat, BaseException):
-                self.threat = None
-                raise threat
+            self._await_check()
+            pending_interrupt = self.pending_interrupt
+            if isinstance(pending_interrupt, BaseException):
+                self.pending_interrupt = None
+                raise pending_interrupt
 
     def opened(self, call: Callable[[], T]) -> T:
         """Return the result of a blocking `call`, which can be interrupted unless the current section is nested."""
         depth = self.inside
         try:
             self.inside = depth - 1
-            if self.threat is not None:
+            if self.pending_interrupt is not None:
                 self.out()
             return call()
         finally:
             self.inside = depth
-            if self.threat is not None:
+            if self.pending_interrupt is not None:
                 self.raise_if_sent()
 
     def close(self) -> None:
         """Discard any pending interrupt, because the task body has finished."""
-        self.threat = None
+        self.pending_interrupt = None
 
-    def aim(self, error: BaseException, is_open: Callable[[], bool], send: Callable[[], None]) -> bool:
+    def interrupt(self, error: BaseException, is_open: Callable[[], bool], send: Callable[[], None]) -> bool:
         """Interrupt the guarded thread from another thread. Only one thread may call this method.
 
         Args:
@@ -117,23 +117,23 @@ class Guard:
         Returns:
             False if `is_open` returned False.
         """
-        self.threat = InterruptPhase.AIMING
+        self.pending_interrupt = InterruptPhase.CHECKING
         if not is_open():
-            self.threat = None
+            self.pending_interrupt = None
             return False
         if self.inside:
-            self.threat = error
+            self.pending_interrupt = error
         else:
             send()
-            self.threat = InterruptPhase.SENT
+            self.pending_interrupt = InterruptPhase.SENT
         return True
 
-    def _await_aim(self) -> None:
-        for _ in range(_AIM_PAUSES_MAX):
-            if self.threat is not InterruptPhase.AIMING:
+    def _await_check(self) -> None:
+        for _ in range(_CHECK_PAUSES_MAX):
+            if self.pending_interrupt is not InterruptPhase.CHECKING:
                 return
-            time.sleep(_AIM_PAUSE_S)
-        self.threat = None
+            time.sleep(_CHECK_PAUSE_S)
+        self.pending_interrupt = None
 
 
 class Shield(threading.local):

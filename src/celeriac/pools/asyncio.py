@@ -31,7 +31,7 @@ from celeriac.pools.prefork import SOFT_SIGNAL, ChildLimits, Sockets
 from celeriac.pools.slots import SlotRange, SlotRegistry
 from celeriac.runtime.event_loop import process_loop
 from celeriac.runtime.fork import after_fork
-from celeriac.wire.ipc import HelloFrame, InterruptFrame, JobFrame, RecordFrame, ReturnedFrame
+from celeriac.wire.ipc import InterruptFrame, JobFrame, ReadyFrame, RecordFrame, ReturnedFrame
 
 
 class AsyncJobRunner(JobRunner, Protocol):
@@ -135,7 +135,7 @@ class AsyncioHost:
         signal.signal(SOFT_SIGNAL, self._on_signal)
         after_fork(self._forked)
         channel.listen(self, self._registry.fail)
-        channel.send_frame(HelloFrame(os.getpid()))
+        channel.send_frame(ReadyFrame(os.getpid()))
         loop.add_reader(channel.data.fileno(), self._readable)
         self._run_loop()
         if self._registry.failure is not None or not self._registry.is_leaving:
@@ -233,7 +233,7 @@ class AsyncioHost:
                 guard = shield.mine
                 if not guard.inside:
                     raise strike.error
-                guard.threat = strike.error
+                guard.pending_interrupt = strike.error
 
     # Jobs, on the loop's thread.
 

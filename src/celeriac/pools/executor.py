@@ -115,7 +115,7 @@ class ThreadExecutor:
         """Jobs that run on threads and are not blocked."""
         self._slots: list[_Slot] = []
         self._idle: list[_Slot] = []
-        self._begun = 0
+        self._started = 0
         """The number of jobs started since the last `wake_some_locked`."""
         self._wave = 1
         """How many threads are woken next."""
@@ -127,11 +127,11 @@ class ThreadExecutor:
 
     def wake_some_locked(self) -> bool:
         """Wake threads in growing batches, unless jobs are starting quickly. Return whether to call again soon."""
-        begun, self._begun = self._begun, 0
+        started, self._started = self._started, 0
         if not self._wanted_locked():
             self._wave = 1
             return False
-        if begun < _QUICK:
+        if started < _QUICK:
             self._wake_locked(self._wave)
             self._wave = min(2 * self._wave, _WAVE_MAX)
         return self._wanted_locked() > 0
@@ -262,7 +262,7 @@ class ThreadExecutor:
                     slot.seq = job.seq
                     registry.begins_locked(job.seq, slot)
                     self._busy.add(job.seq)
-                    self._begun += 1
+                    self._started += 1
                     return job
                 registry.slot_table.clear(slot.record)
                 self._idle.append(slot)
@@ -278,7 +278,7 @@ class ThreadExecutor:
         except INTERRUPT_ERRORS as error:
             # A second, late interrupt escaped all handlers.
             slot.guard.close()
-            performed = slot.runner.perform(replace(job, conclude=("FAILURE", type(error).__name__, error.args, ())))
+            performed = slot.runner.perform(replace(job, final_state=("FAILURE", type(error).__name__, error.args, ())))
         if os.getpid() != self._pid:
             # The task forked and this is the forked process. Only the original reports the outcome.
             os._exit(0)
@@ -329,8 +329,8 @@ def pack_done(job: JobFrame, performed: JobResult, retiring: bool, perform: Call
                 performed.records,
                 performed.follow_ups,
                 retiring,
-                performed.said,
-                performed.passed,
+                performed.summary,
+                performed.obsolete_keys,
             )
         )
     except Exception as exc:  # noqa: BLE001 - a lone surrogate in an id, an oversized frame, or no memory

@@ -59,7 +59,7 @@ class GreenGuard(ThreadGuard):
             if not is_open():  # the body has ended meanwhile
                 return
             if self.inside:
-                self.threat = error
+                self.pending_interrupt = error
             else:
                 self._greenlet.throw(error)
 
@@ -72,7 +72,7 @@ class GreenGuard(ThreadGuard):
     def close(self) -> None:
         """Discard any deferred interrupt, because the task body has finished."""
         self.inside = 0
-        self.threat = None
+        self.pending_interrupt = None
 
 
 class _GreenShield(Shield):
@@ -152,7 +152,7 @@ class GreenHost(ThreadsHost):
                 self._raised.add(order)
                 if not guard.inside:
                     raise error
-                guard.threat = error
+                guard.pending_interrupt = error
 
 
 def _in_new_greenlet(

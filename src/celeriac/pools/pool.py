@@ -164,7 +164,7 @@ class HostedPool:
         """Set when much data waits in a child's socket, in either direction. The node resets it."""
 
     def start(self, child: int, pool: str, *, alone: bool = False) -> None:
-        """Request a child for `pool`. It sends a `HelloFrame` when it is ready.
+        """Request a child for `pool`. It sends a `ReadyFrame` when it is ready.
 
         The spawner and the logs identify the child by the lowest free index. The caller keeps within
         `PoolPolicy.children_max` and `ISOLATED_CHILDREN_MAX`.
@@ -189,10 +189,10 @@ class HostedPool:
         """
         policy = self._pools[pool]
         if policy.is_shared:
-            is_crowded = 2 * len(self._free[pool, False]) <= policy.children_max
+            is_half_full = 2 * len(self._free[pool, False]) <= policy.children_max
             for child_slots in self._child_slots.values():
                 if child_slots.facts.name == pool:
-                    self._slot_table.ask_to_stay(child_slots.first, stays=is_crowded)
+                    self._slot_table.ask_to_stay(child_slots.first, stays=is_half_full)
 
     def adopt(self, spawned: Spawned) -> None:
         """Take over the sockets of a new child."""

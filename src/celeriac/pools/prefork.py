@@ -32,9 +32,9 @@ from celeriac.wire.ipc import (
     ExitFrame,
     FrameReader,
     FromChild,
-    HelloFrame,
     JobFrame,
     JobsFrame,
+    ReadyFrame,
     RecallFrame,
     RecordFrame,
     ResumedFrame,
@@ -122,7 +122,7 @@ class PreforkHost:
             signal.signal(SOFT_SIGNAL, self._on_soft_signal)
         listener = threading.Thread(target=self._listen, name="recalls", daemon=True)
         listener.start()
-        self._send(HelloFrame(self._pid))
+        self._send(ReadyFrame(self._pid))
         while True:
             job = self._next()
             if job is None:
@@ -193,8 +193,8 @@ class PreforkHost:
                     performed.records,
                     performed.follow_ups,
                     retiring,
-                    performed.said,
-                    performed.passed,
+                    performed.summary,
+                    performed.obsolete_keys,
                     self._part,
                 )
             )
@@ -298,7 +298,7 @@ def catch_up(reader: FrameReader, recall: RecallFrame, receive: Callable[[], boo
 def pack_failure(job: JobFrame, error: Exception, retiring: bool, perform: Performer) -> bytes:
     """Pack a final failure for a job whose outcome cannot be packed."""
     reason = f"its outcome cannot be sent to the node: {error}"
-    failed = perform(replace(job, conclude=("FAILURE", "EncodeError", (reason,), ())))
+    failed = perform(replace(job, final_state=("FAILURE", "EncodeError", (reason,), ())))
     try:
         return pack(DoneFrame(job.seq, failed.state, failed.verdict, 0.0, failed.records, failed.follow_ups, retiring))
     except Exception:  # noqa: BLE001 - the same again

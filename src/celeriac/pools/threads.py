@@ -10,7 +10,7 @@ from celeriac.pools.channel import NodeChannel
 from celeriac.pools.executor import WAKE_INTERVAL_S, MakeRunner, ThreadExecutor, remove_jobs
 from celeriac.pools.prefork import ChildLimits, Sockets
 from celeriac.pools.slots import SlotRange, SlotRegistry
-from celeriac.wire.ipc import HelloFrame, InterruptFrame, RecordFrame, ReturnedFrame
+from celeriac.wire.ipc import InterruptFrame, ReadyFrame, RecordFrame, ReturnedFrame
 
 _WAIT_S = 1.0
 _SWITCH_S = 0.001
@@ -42,7 +42,7 @@ class ThreadsHost:
         registry, channel = self._registry, self._channel
         sys.setswitchinterval(_SWITCH_S)
         channel.listen(self, registry.fail)
-        channel.send_frame(HelloFrame(os.getpid()))
+        channel.send_frame(ReadyFrame(os.getpid()))
         wait = channel.waiter(channel.data)
         while self._take():
             wait(WAKE_INTERVAL_S if self._is_short else _WAIT_S)

@@ -187,7 +187,7 @@ class SandboxNode:
 
     def _run(self, child: _Child, job: fx.Job) -> None:
         """Run one job until it finishes or its simulated process dies."""
-        delivery, final = job.arrival.delivery, job.conclude
+        delivery, final = job.arrival.delivery, job.final_state
         message = delivery.message
         frame = JobFrame(
             job.seq,
@@ -227,7 +227,7 @@ class SandboxNode:
                     performed.runtime_s,
                     performed.records,
                     performed.follow_ups,
-                    passed=performed.passed,
+                    obsolete_keys=performed.obsolete_keys,
                 )
             )
         if final is None:
@@ -287,7 +287,7 @@ class SandboxNode:
         env.on_started = lambda record: self._backend.write((record,))
         env.propagates = (SandboxKill, KeyboardInterrupt)  # Ctrl-C must stop the test
         child = self._children[number] = _Child(number, JobSlot(self._tasks, env, waiting=waiting))
-        self._events.append(ev.ChildUp(number, 1))
+        self._events.append(ev.ChildReady(number, 1))
 
     def _recall(self, effect: fx.RecallJobs) -> None:
         child = self._children[effect.child]
@@ -310,7 +310,7 @@ class SandboxNode:
                 records = (*records, final)
             if item.confirm and item.receipt is not None:
                 confirm.append(item.receipt)
-            settlements.append(Settlement(item.receipt, item.verdict, records, item.follow_ups, item.passed))
+            settlements.append(Settlement(item.receipt, item.verdict, records, item.follow_ups, item.obsolete_keys))
         messages = [
             self._held.pop(one.receipt) for one in settlements if one.receipt is not None and one.receipt in self._held
         ]

@@ -379,9 +379,9 @@ class Sandbox:
 
     def _on_control(self, topic: str, data: bytes) -> None:
         """Apply a revoke by stamps. The sandbox obeys no other remote command."""
-        voice = make_control_channel(self.app, self._worker_broker())
-        if topic == control_topic(voice.name):
-            revoked = cancelled_by(decode_request(data, voice.accept))
+        channel = make_control_channel(self.app, self._worker_broker())
+        if topic == control_topic(channel.name):
+            revoked = cancelled_by(decode_request(data, channel.accept))
             if isinstance(revoked, StampsRevoked):
                 with self._lock:
                     self._worker_node().revoke_stamps(revoked)

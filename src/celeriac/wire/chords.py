@@ -45,7 +45,7 @@ def decode_part(data: bytes, formats: ResultFormats) -> tuple[str, str, Any]:
 def sign_part(group_id: str, entry: bytes) -> bytes:
     """Sign an entry for one chord, unless Celery's workers may have to read it."""
     signer = current_signer()
-    if signer is None or not signer.requires_seal:
+    if signer is None or not signer.requires_signed_headers:
         return entry
     return b"%b%b\n%b" % (_SIGNED, signer.sign_stored("chord result", group_id, entry), entry)
 
@@ -55,7 +55,7 @@ def verify_part(group_id: str, data: bytes) -> bytes:
     signature, entry, signer = b"", data, current_signer()
     if data.startswith(_SIGNED):
         signature, _, entry = data.removeprefix(_SIGNED).partition(b"\n")
-    if signer is not None and (signature or signer.requires_seal):
+    if signer is not None and (signature or signer.requires_signed_headers):
         try:
             signer.verify_stored(signature, "chord result", group_id, entry)
         except SignatureError as exc:

@@ -29,7 +29,7 @@ FRAME_BYTES_MAX = 1 << 31
 
 
 class JobFrame(Struct, frozen=True, gc=False, array_like=True):
-    """A job for a child. `conclude` has the fields of a `FinalState`, for a run that ended without a stored outcome."""
+    """A job for a child. `final_state` has the fields of a `FinalState`, for a run that ended without a stored outcome."""
 
     seq: int
     key: int
@@ -38,8 +38,8 @@ class JobFrame(Struct, frozen=True, gc=False, array_like=True):
     history: int
     """Earlier starts of the task (see `celeriac.model.history`)."""
     redelivered: bool
-    conclude: tuple[str, str, tuple[Any, ...], tuple[Message, ...]] | None = None
-    tells: bool = False
+    final_state: tuple[str, str, tuple[Any, ...], tuple[Message, ...]] | None = None
+    wants_summary: bool = False
     """Whether the outcome should also be reported as text, for monitors."""
     group: str | None = None
     """The task's group, if the node can count its result in that group's chord."""
@@ -59,11 +59,11 @@ class RecallFrame(Struct, frozen=True, gc=False, array_like=True, tag="recall"):
     """The bytes for the data socket so far. This frame can overtake them, so the child reads them before it answers."""
 
 
-class ExitFrame(Struct, frozen=True, gc=False, array_like=True, tag="leave"):
+class ExitFrame(Struct, frozen=True, gc=False, array_like=True, tag="exit"):
     """Node to child, on the control socket: return all jobs that have not started, then exit."""
 
 
-class InterruptFrame(Struct, frozen=True, gc=False, array_like=True, tag="break"):
+class InterruptFrame(Struct, frozen=True, gc=False, array_like=True, tag="interrupt"):
     """Node to child, on the control socket: interrupt this job only.
 
     Used for children with several slots. A child that runs one job at a time gets a signal instead.
@@ -81,7 +81,7 @@ class ResizeFrame(Struct, frozen=True, gc=False, array_like=True, tag="resize"):
     slots: int
 
 
-class HelloFrame(Struct, frozen=True, gc=False, array_like=True, tag="hello"):
+class ReadyFrame(Struct, frozen=True, gc=False, array_like=True, tag="ready"):
     """Child to node: the child is ready."""
 
     pid: int
@@ -97,38 +97,38 @@ class DoneFrame(Struct, frozen=True, gc=False, array_like=True, tag="done"):
     records: tuple[Record, ...] = ()
     follow_ups: tuple[Message, ...] = ()
     retiring: bool = False
-    said: OutcomeSummary | None = None
-    passed: tuple[str, ...] = ()
-    part: HeaderResult | None = None
+    summary: OutcomeSummary | None = None
+    obsolete_keys: tuple[str, ...] = ()
+    header_result: HeaderResult | None = None
     """The task's result for its chord, which the node must count before it commits the outcome."""
 
 
-class RecordFrame(Struct, frozen=True, gc=False, array_like=True, tag="keep"):
+class RecordFrame(Struct, frozen=True, gc=False, array_like=True, tag="record"):
     """Child to node: store this record (STARTED) immediately."""
 
     record: Record
 
 
-class ReturnedFrame(Struct, frozen=True, gc=False, array_like=True, tag="back"):
+class ReturnedFrame(Struct, frozen=True, gc=False, array_like=True, tag="returned"):
     """Child to node: these jobs were not started and are returned."""
 
     seqs: tuple[int, ...]
 
 
-class WaitingFrame(Struct, frozen=True, gc=False, array_like=True, tag="waits"):
+class WaitingFrame(Struct, frozen=True, gc=False, array_like=True, tag="waiting"):
     """Child to node: this job is waiting for another task's result and does not need its slot meanwhile."""
 
     seq: int
 
 
-class ResumedFrame(Struct, frozen=True, gc=False, array_like=True, tag="resumes"):
+class ResumedFrame(Struct, frozen=True, gc=False, array_like=True, tag="resumed"):
     """Child to node: this job has finished waiting and is running again."""
 
     seq: int
 
 
 ToChild = Union[JobsFrame, RecallFrame, ExitFrame, InterruptFrame, ResizeFrame]
-FromChild = Union[HelloFrame, DoneFrame, RecordFrame, ReturnedFrame, WaitingFrame, ResumedFrame]
+FromChild = Union[ReadyFrame, DoneFrame, RecordFrame, ReturnedFrame, WaitingFrame, ResumedFrame]
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_to_child = msgspec.msgpack.Decoder(ToChild)

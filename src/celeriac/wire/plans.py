@@ -1,7 +1,7 @@
 """Encoding of plans, the stored remainders of long workflows.
 
 A plan is stored as pages of signatures, written with a message serializer. A message refers to the rest of a plan with
-a bookmark among its signatures: ``{"task": "celeriac.plan", "celeriac_plan": {...}}``.
+a cursor among its signatures: ``{"task": "celeriac.plan", "celeriac_plan": {...}}``.
 """
 
 from __future__ import annotations
@@ -30,21 +30,21 @@ PREFIX = "celeriac-plan-"
 """The prefix of all page keys."""
 MARK = "celeriac_plan"
 _TASK = "celeriac.plan"
-"""A task name that is never registered. A worker without bookmark support sends the bookmark as a task, which is
+"""A task name that is never registered. A worker without cursor support sends the cursor as a task, which is
 parked, so the rest of the workflow is not lost silently.
 """
 _STEPS_PER_PAGE = 32
 _PAGE_BYTES_MAX = 256 * 1024
 """Larger pages are split, because every process that runs a step reads its whole page."""
 _NAMED_MAX = 16
-"""Maximum number of non-sequential task ids in a bookmark."""
+"""Maximum number of non-sequential task ids in a cursor."""
 _PARTS_MAX = 8
-"""Maximum number of chord header tasks at the end of a plan that a bookmark records in case the pages are lost."""
+"""Maximum number of chord header tasks at the end of a plan that a cursor records in case the pages are lost."""
 KEEP_S = 30 * 24 * 3600
 """Seconds that a plan is kept after its last use, in addition to the known delays of its steps."""
 
 
-class Bookmark(Struct, frozen=True, omit_defaults=True):
+class PlanCursor(Struct, frozen=True, omit_defaults=True):
     """A position in a plan, which represents all steps from there on."""
 
     plan: str
@@ -75,31 +75,31 @@ class Bookmark(Struct, frozen=True, omit_defaults=True):
         return [f"{PREFIX}{self.plan}-{page}" for page in range(self.page, self.pages)]
 
     def to_signature(self) -> dict[str, Any]:
-        """Return the bookmark as a signature dict for a message."""
+        """Return the cursor as a signature dict for a message."""
         return {"task": _TASK, MARK: msgspec.to_builtins(self)}
 
 
-def bookmark_of(follower: Any) -> Bookmark | None:
-    """Return the bookmark in a signature, or None for other signatures. Raise `DecodeError` if it is invalid."""
+def cursor_of(follower: Any) -> PlanCursor | None:
+    """Return the cursor in a signature, or None for other signatures. Raise `DecodeError` if it is invalid."""
     if type(follower) is not dict or MARK not in follower:
         return None
     try:
-        bookmark = msgspec.convert(follower[MARK], Bookmark)
+        cursor = msgspec.convert(follower[MARK], PlanCursor)
     except (msgspec.ValidationError, RecursionError) as exc:
         raise DecodeError(f"the reference to the rest of the workflow cannot be read: {exc}") from None
-    if not 0 <= bookmark.page < bookmark.pages or bookmark.line < 0 or bookmark.keep_s < 1:
+    if not 0 <= cursor.page < cursor.pages or cursor.line < 0 or cursor.keep_s < 1:
         raise DecodeError("the reference to the rest of the workflow names an invalid page")
-    return bookmark
+    return cursor
 
 
-def advance_bookmark(bookmark: Bookmark, step: Any, page: int, line: int) -> Bookmark:
-    """Return the bookmark for the position after `step`, which is being sent."""
+def advance_cursor(cursor: PlanCursor, step: Any, page: int, line: int) -> PlanCursor:
+    """Return the cursor for the position after `step`, which is being sent."""
     ids = [] if MARK in step else [task_id for task_id, _ in iter_task_ids(step)]
-    counted = [task_id for task_id in ids if in_same_block(task_id, bookmark.last)]
-    return replace(bookmark, page=page, line=line, first=max(counted, default=bookmark.first))
+    counted = [task_id for task_id in ids if in_same_block(task_id, cursor.last)]
+    return replace(cursor, page=page, line=line, first=max(counted, default=cursor.first))
 
 
-class PlanBinder:
+class PlanEncoder:
     """A `PlanBuilder` that encodes the rest of a workflow as pages.
 
     Args:
@@ -119,8 +119,8 @@ class PlanBinder:
         self.pages: dict[str, PlanPage] = {}
 
     def bind(self, following: FollowingSteps, first: Node) -> FollowingSteps:
-        """Replace the following steps with a bookmark, and add their pages to `pages` for the caller to store."""
-        if len(following) == 1 and bookmark_of(following[0]) is not None:
+        """Replace the following steps with a cursor, and add their pages to `pages` for the caller to store."""
+        if len(following) == 1 and cursor_of(following[0]) is not None:
             return following
         steps = [plain(each) for each in reversed(following)]
         serializer, plan = self._serializer_of(first), self._new_id()
@@ -138,8 +138,8 @@ class PlanBinder:
             count += 1
         first_id, last_id, named = _ids_of(steps)
         until, parts = math.floor(self._now + keep_s), _parts_of(steps[-1])
-        bookmark = Bookmark(plan, count, first_id, last_id, keep_s, until, named=named, parts=parts)
-        return (bookmark.to_signature(),)
+        cursor = PlanCursor(plan, count, first_id, last_id, keep_s, until, named=named, parts=parts)
+        return (cursor.to_signature(),)
 
     def _delay_s(self, step: Mapping[str, Any]) -> float:
         """Return the start delay in seconds that a step's options specify."""
@@ -156,9 +156,9 @@ def _ids_of(steps: Sequence[Any]) -> tuple[str, str, tuple[str, ...]]:
     """Return the first and last sequential ids, and the ids outside the sequence."""
     ids: list[str] = []
     for step in steps:
-        bookmark = bookmark_of(step)
-        if bookmark is not None:
-            ids += (bookmark.first, bookmark.last, *bookmark.named)
+        cursor = cursor_of(step)
+        if cursor is not None:
+            ids += (cursor.first, cursor.last, *cursor.named)
         else:
             ids += (task_id for task_id, _ in iter_task_ids(step))
     last = next(filter(is_derived, reversed(ids)), ids[-1] if ids else "")
@@ -169,9 +169,9 @@ def _ids_of(steps: Sequence[Any]) -> tuple[str, str, tuple[str, ...]]:
 
 def _parts_of(step: Any) -> tuple[dict[str, Any], ...]:
     """Return the options of the tasks in the last step that belong to a chord header."""
-    bookmark = bookmark_of(step)
-    if bookmark is not None:
-        return bookmark.parts
+    cursor = cursor_of(step)
+    if cursor is not None:
+        return cursor.parts
     parts = ({name: options[name] for name in _CHORD_OPTIONS if name in options} for _, options in iter_task_ids(step))
     return tuple(islice((part for part in parts if part.get("chord") is not None), _PARTS_MAX))
 
@@ -185,14 +185,14 @@ def encode_page(serializer: Serializer, plan: str, number: int, lines: Sequence[
     return head.encode("ascii") + serializer.dumps([plan, number, lines])
 
 
-def decode_page(data: bytes, bookmark: Bookmark, accept: Collection[str]) -> Sequence[Any]:
-    """Return the signatures on a bookmark's page. May raise `DecodeError` or `ContentDisallowed`."""
+def decode_page(data: bytes, cursor: PlanCursor, accept: Collection[str]) -> Sequence[Any]:
+    """Return the signatures on a cursor's page. May raise `DecodeError` or `ContentDisallowed`."""
     head, _, body = data.partition(b"\n")
     content_type, _, encoding = head.decode("ascii", "replace").partition(" ")
     decoded = load_body(body, content_type, encoding, None, accept)
     if not isinstance(decoded, (list, tuple)) or len(decoded) != 3 or not isinstance(decoded[2], (list, tuple)):
         raise DecodeError("a stored workflow page is not in the form [plan, number, signatures]")
-    if (decoded[0], decoded[1]) != (bookmark.plan, bookmark.page) or not 0 <= bookmark.line < len(decoded[2]):
+    if (decoded[0], decoded[1]) != (cursor.plan, cursor.page) or not 0 <= cursor.line < len(decoded[2]):
         raise DecodeError("a stored workflow page does not match its reference")
     lines: Sequence[Any] = decoded[2]
     return lines

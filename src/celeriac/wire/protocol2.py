@@ -34,8 +34,8 @@ from celeriac.wire.plans import MARK
 from celeriac.wire.saferepr import saferepr
 from celeriac.wire.serialization.compression import compress, decompress
 from celeriac.wire.serialization.json import LONG_TEXT_CHARS, TYPE_MARK, decode, encode_text
-from celeriac.wire.serialization.seal import SEAL, check_seal, seal_of
 from celeriac.wire.serialization.serializers import ACCEPT_DEFAULT, JSON, by_content_type, load_body, serializer_named
+from celeriac.wire.serialization.signed_headers import SIGNED_HEADERS_KEY, check_signed_headers, encode_signed_headers
 from celeriac.wire.serialization.signing import SIGNED, SignedSerializer
 from celeriac.wire.signatures import plain, plain_list
 
@@ -212,7 +212,7 @@ def _encode_body(call: Call, serializer: Serializer) -> bytes:
     kwargs = call.kwargs if isinstance(call.kwargs, dict) else dict(call.kwargs)
     links = links_of(call)
     if isinstance(serializer, SignedSerializer):
-        links[SEAL] = seal_of(call)
+        links[SIGNED_HEADERS_KEY] = encode_signed_headers(call)
     return serializer.dumps((args, kwargs, links))
 
 
@@ -314,7 +314,9 @@ def decode_request(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -
     request = _request(message, fields, custom, args, kwargs, links)
     if message.content_type == SIGNED:
         signed = by_content_type(SIGNED)
-        return check_seal(request, links, isinstance(signed, SignedSerializer) and signed.requires_seal)
+        return check_signed_headers(
+            request, links, isinstance(signed, SignedSerializer) and signed.requires_signed_headers
+        )
     return request
 
 

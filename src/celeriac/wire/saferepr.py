@@ -53,8 +53,8 @@ _SHORT = frozenset({float, bool, type(None), datetime, UUID})
 """Frequent types that need no check of their size."""
 
 
-def _shown(value: Any, depth: int, room: int, chars_max: int) -> str:
-    """Return the repr of a value. It is exact only in its first `room` characters, after which items are left out."""
+def _shown(value: Any, depth: int, chars_left: int, chars_max: int) -> str:
+    """Return the repr of a value. It is exact only in its first `chars_left` characters, after which items are left out."""
     shape: Any = type(value).__repr__
     if shape not in _BRACKETS or not len(value):
         return _leaf(value, chars_max)
@@ -71,13 +71,13 @@ def _shown(value: Any, depth: int, room: int, chars_max: int) -> str:
             if (kind is str and len(item) <= chars_max) or (kind is int and -_INT_SHORT < item < _INT_SHORT):
                 text = f"{item!r}"
             else:
-                text = _shown(item, depth, room, chars_max)
+                text = _shown(item, depth, chars_left, chars_max)
             if is_dict:
                 is_short = type(key) is str and len(key) <= chars_max
-                text = f"{key!r}: {text}" if is_short else f"{_shown(key, depth, room, chars_max)}: {text}"
+                text = f"{key!r}: {text}" if is_short else f"{_shown(key, depth, chars_left, chars_max)}: {text}"
             parts.append(text)
-            room -= len(text) + 2
-            if room < -2:
+            chars_left -= len(text) + 2
+            if chars_left < -2:
                 break
     except (RuntimeError, KeyError):  # another thread modified the container
         parts.append("...")

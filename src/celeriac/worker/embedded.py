@@ -33,7 +33,7 @@ from celeriac.worker.child.execute import JobSlot
 from celeriac.worker.child.main import error_of_signal, make_env
 from celeriac.worker.config import WorkerApp, WorkerConfig
 from celeriac.worker.node.build import NodeHost, build_node
-from celeriac.worker.node.threads import Mailbox
+from celeriac.worker.node.threads import EventQueue
 from celeriac.worker.steps.controller import WorkController
 from celeriac.worker.steps.hub import Hub
 
@@ -85,7 +85,7 @@ class _ThreadSpawner:
         self._config = config
         self._tasks = tasks
         self._slot_table = slot_table
-        self._mail = Mailbox()
+        self._mail = EventQueue()
         self._threads: dict[int, _Thread] = {}
 
     def fileno(self) -> int:

@@ -79,7 +79,7 @@ class ChildExited(_Message, frozen=True):
     status: str
 
 
-class GotSignal(_Message, frozen=True):
+class SignalReceived(_Message, frozen=True):
     """A notice to the node that a shutdown signal arrived."""
 
     name: str
@@ -150,7 +150,7 @@ class WorkerEnded(_Message, frozen=True):
 
 
 FromNode = Union[SpawnRequest, SignalChild, ShareSlotTable, Ready, ShuttingDown]
-ToNode = Union[ChildSpawned, ChildExited, GotSignal, NodeCall]
+ToNode = Union[ChildSpawned, ChildExited, SignalReceived, NodeCall]
 FromMain = Union[MainExited, ForwardedSignal, PoolEnded, NodeCall]
 ToMain = Union[ServePool, ShuttingDown, QuitMain, WorkerEnded]
 FromRendezvous = Union[AttachMain, ForwardedSignal, MainExited]
@@ -237,19 +237,19 @@ class SupervisorSpawner:
 
     def receive(self) -> Sequence[SpawnerEvent]:
         """Return all pending events from the supervisor. Raise EOFError if it has exited."""
-        news: list[SpawnerEvent] = []
+        events: list[SpawnerEvent] = []
         while (received := self._channel.receive()) is not None:
             message, descriptors = received
             if isinstance(message, ChildSpawned):
                 data, control = (socket.socket(fileno=fd) for fd in descriptors)
-                news.append(Spawned(message.child, message.pid, data, control))
+                events.append(Spawned(message.child, message.pid, data, control))
             elif isinstance(message, ChildExited):
-                news.append(Exited(message.child, message.pid, message.status))
+                events.append(Exited(message.child, message.pid, message.status))
             elif isinstance(message, NodeCall):
                 self._on_call(*descriptors)
             else:
-                news.append(Signalled(message.name))
-        return news
+                events.append(Signalled(message.name))
+        return events
 
     def share_slot_table(self, fd: int, offset: int, size: int) -> None:
         """Have children map this region of the file as their slot table."""

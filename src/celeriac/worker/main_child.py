@@ -58,7 +58,7 @@ class MainChildOwner(Protocol):
     """The descriptor, offset and size of the slot table."""
     selector: selectors.BaseSelector
 
-    def tell_node(self, message: ToNode, descriptors: Sequence[int] = ()) -> None:
+    def notify_node(self, message: ToNode, descriptors: Sequence[int] = ()) -> None:
         """Send a message to the node, if there is one."""
         ...
 
@@ -117,7 +117,7 @@ class MainChild:
         kills = signum == (ABANDON if self._pool == "solo" else signal.SIGKILL)
         for request in [request for request in self._requests if request.child == child and kills]:
             self._requests.remove(request)
-            self._owner.tell_node(ChildExited(child, 0, "was not needed"))
+            self._owner.notify_node(ChildExited(child, 0, "was not needed"))
         if self._serving is None or self._serving.child != child:
             return
         if kills:
@@ -196,7 +196,7 @@ class MainChild:
         request = self._serving = self._requests.popleft()
         fd, offset, size = self._owner.slot_table_at
         data, control = descriptor_pair(), descriptor_pair()
-        self._owner.tell_node(ChildSpawned(request.child, self.pid), [data[0], control[0]])
+        self._owner.notify_node(ChildSpawned(request.child, self.pid), [data[0], control[0]])
         self._channel.send(ServePool(request, ShareSlotTable(offset, size)), [data[1], control[1], fd])
         for descriptor in (*data, *control):
             os.close(descriptor)
@@ -223,13 +223,13 @@ class MainChild:
 
     def _report_exit(self, status: str) -> None:
         if self._serving is not None:
-            self._owner.tell_node(ChildExited(self._serving.child, self.pid, status))
+            self._owner.notify_node(ChildExited(self._serving.child, self.pid, status))
             self._serving = None
 
     def _on_process_ended(self, status: str) -> None:
         self._disconnect()
         if self._is_expected and self._requests:  # it could not import the app
-            self._owner.tell_node(ChildExited(self._requests.popleft().child, 0, status))
+            self._owner.notify_node(ChildExited(self._requests.popleft().child, 0, status))
             self._failed_starts += 1
             if self._failed_starts == _FAILED_STARTS_MAX:
                 # This process and the node may hold what the import needs: the first import's memory, locks or devices.
@@ -297,7 +297,7 @@ class MainChild:
         elif isinstance(message, MainExited):
             self._is_replacing = True  # its tasks run until its socket closes
         elif isinstance(message, NodeCall):
-            self._owner.tell_node(message, descriptors)
+            self._owner.notify_node(message, descriptors)
             os.close(*descriptors)
         else:
             self._report_exit("exit code 0")

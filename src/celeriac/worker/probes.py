@@ -52,7 +52,7 @@ class ProbeServer:
         self._detector = StallDetector(options.stall_s)
         self._status: Callable[[], NodeStatus | None] = lambda: None
         self._depths: Sequence[Depth] = ()
-        self._is_broker_away = False
+        self._is_broker_down = False
         self._report = LogOnce(log_server_error)
         self._rendering = threading.Lock()
         self._stopping = threading.Event()
@@ -103,7 +103,7 @@ class ProbeServer:
             return "the worker is shutting down"
         if status is None:
             return "the worker is starting, or waiting for the broker"
-        if self._is_broker_away or not status.consumer.is_connected:
+        if self._is_broker_down or not status.consumer.is_connected:
             return "the broker or the result store is unavailable"
         return self._detector.stall(status)
 
@@ -130,10 +130,10 @@ class ProbeServer:
             ):
                 fronts[depth.queue] = admin.peek(depth.queue, _FRONT_MESSAGES, "ready") if depth.ready else ()
         except Exception as exc:  # noqa: BLE001 - the next sample may work, whatever the error
-            self._is_broker_away = isinstance(exc, BrokerUnavailable)
+            self._is_broker_down = isinstance(exc, BrokerUnavailable)
             self._report("queues_not_sampled", f"could not count the messages for the probes, trying again: {exc}")
         else:
-            self._is_broker_away = False
+            self._is_broker_down = False
             self._report.clear("queues_not_sampled")
         self._depths = depths
         if self.metrics is not None:

@@ -48,11 +48,11 @@ from celeriac.worker.ipc import (
     ChildExited,
     ChildSpawned,
     FromNode,
-    GotSignal,
     ProcessChannel,
     ShareSlotTable,
     ShuttingDown,
     SignalChild,
+    SignalReceived,
     SpawnRequest,
     ToNode,
     descriptor_pair,
@@ -71,7 +71,7 @@ log = logging.getLogger("celeriac.worker")
 _GIVEN_UP = (EXIT_GIVEN_UP, EXIT_FATAL)
 _RESPAWN_FIRST_S = 0.1
 _RESPAWN_MAX_S = 10.0
-_RESPAWN_CALM_S = 30.0
+_RESPAWN_RESET_S = 30.0
 """The restart backoff is reset after a node has lived this many seconds."""
 _EXIT_MARGIN_S = 5.0
 """Seconds beyond the grace period after which the main process kills the node."""
@@ -173,7 +173,7 @@ class Supervisor:
             self._signals.release()
             signal.set_wakeup_fd(-1)
 
-    def tell_node(self, message: ToNode, descriptors: Sequence[int] = ()) -> None:
+    def notify_node(self, message: ToNode, descriptors: Sequence[int] = ()) -> None:
         """Send a message to the node. Errors are ignored, because a dead node is detected when it is reaped."""
         if self._channel is not None:
             self._channel.send(message, descriptors)
@@ -212,10 +212,10 @@ class Supervisor:
                 if pid == 0:
                     self._run_child(message, data, control, self.slot_table)
                 self._children[child] = pid
-                self.tell_node(ChildSpawned(child, pid), [data[0].fileno(), control[0].fileno()])
+                self.notify_node(ChildSpawned(child, pid), [data[0].fileno(), control[0].fileno()])
         except OSError as exc:
             log.warning("cannot start a child: %s", describe_error(exc), extra={"action": "child_not_started"})
-            self.tell_node(ChildExited(child, 0, f"could not be started: {describe_error(exc)}"))
+            self.notify_node(ChildExited(child, 0, f"could not be started: {describe_error(exc)}"))
 
     def _run_child(
         self,
@@ -337,7 +337,7 @@ class Supervisor:
             del self._children[child]
             if status:
                 kill_group(pid)
-            self.tell_node(ChildExited(child, pid, exit_status(status)))
+            self.notify_node(ChildExited(child, pid, exit_status(status)))
         if self._adopts_orphans:
             reap_orphans({self._node_pid, *self._children.values()})
         status = try_reap(self._node_pid)
@@ -385,7 +385,7 @@ class Supervisor:
         if self._stops:
             return
         self._node_ready = False
-        if lived_s > _RESPAWN_CALM_S:
+        if lived_s > _RESPAWN_RESET_S:
             self._backoff.reset()
         ends_at = time.monotonic() + self._backoff.next_delay()
         while (left_s := ends_at - time.monotonic()) > 0 and self._stopping_at == inf:
@@ -430,7 +430,7 @@ class Supervisor:
         self._is_cold_stop = self._stops > 1 or name == "SIGQUIT"
         # Repeated signals must not postpone the deadline.
         self._stopping_at = min(self._stopping_at, time.monotonic() + self._stop_timeout_s())
-        self.tell_node(GotSignal(name))
+        self.notify_node(SignalReceived(name))
 
     def _stop_timeout_s(self) -> float:
         """Return how many seconds the node has to exit."""

@@ -15,7 +15,7 @@ from celeriac.execution.chords import DeferredParts
 from celeriac.model.chords import ChordHeader, HeaderResult
 from celeriac.model.history import Cause
 from celeriac.model.message import Ack, Receipt, Release, Settlement
-from celeriac.worker.node.chords import ChordTally
+from celeriac.worker.node.chords import PendingHeaderResults
 from support.waiting import eventually
 from support.workers import lines
 from support.workflows import on_stores
@@ -59,7 +59,7 @@ def test_a_batch_respects_a_late_size_and_added_tasks(store):
 @on_stores
 def test_a_child_completes_the_chord_although_its_node_has_not_counted_yet(flows, store):
     store.register_chords([ChordHeader("g", 3, b"", 3600.0)])
-    tally = ChordTally(store, lambda _action, text: pytest.fail(text))
+    tally = PendingHeaderResults(store, lambda _action, text: pytest.fail(text))
 
     def hand_over(one: HeaderResult) -> bool:
         tally.add(Receipt(one.task_id, 1), one)
@@ -77,7 +77,7 @@ def test_a_child_completes_the_chord_although_its_node_has_not_counted_yet(flows
 @on_stores
 def test_a_deferred_result_that_turns_out_to_be_the_last_is_run_again(store):
     store.register_chords([ChordHeader("g", 2, b"", 3600.0)])
-    tally = ChordTally(store, lambda _action, text: pytest.fail(text))
+    tally = PendingHeaderResults(store, lambda _action, text: pytest.fail(text))
     for index in range(2):
         tally.add(Receipt(index, 1), part(index))
     tally.try_count()
@@ -98,7 +98,10 @@ def test_a_batch_that_the_store_refuses_is_run_again(flows, store, folder):
     store.register_chords([ChordHeader("g", 3, b"", 3600.0)])
     refuse(folder, "insert on chord_part when new.task_id = 't0'")
     reported = []
-    tally, deferred = ChordTally(store, lambda action, _text: reported.append(action)), DeferredParts(lambda _: True)
+    tally, deferred = (
+        PendingHeaderResults(store, lambda action, _text: reported.append(action)),
+        DeferredParts(lambda _: True),
+    )
     for index in range(2):
         tally.add(Receipt(index, 1), part(index))
         assert deferred.defer(part(index))

@@ -19,7 +19,7 @@ from celeriac.model.call import Call
 from celeriac.model.chords import HeaderResult
 from celeriac.model.message import Message
 from celeriac.wire.chords import sign_part
-from celeriac.wire.plans import bookmark_of, decode_page, encode_page
+from celeriac.wire.plans import cursor_of, decode_page, encode_page
 from celeriac.wire.protocol2 import decode_request, encode_call
 from celeriac.wire.serialization.serializers import SERIALIZERS
 from support.mutations import examples, mutated_json
@@ -236,7 +236,7 @@ def test_a_signing_worker_runs_nothing_that_was_forged_in_a_store(
             for serializer, plan in (("json", None), ("auth", "another")):
                 result, messages = held_back(workflow.clone())
                 fields = decode_request(messages[0], {"auth"})
-                mark = bookmark_of(fields.chord or fields.chain[-1])
+                mark = cursor_of(fields.chord or fields.chain[-1])
                 steps = decode_page(store.get_many([mark.key])[0], mark, {"auth"})
                 store.set(mark.key, encode_page(SERIALIZERS[serializer], plan or mark.plan, 0, steps), None)
                 broker.publish(messages)

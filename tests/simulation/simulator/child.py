@@ -8,7 +8,7 @@ from typing import Protocol
 from celeriac.core.engine.effects import Job
 from celeriac.core.engine.events import (
     ChildDied,
-    ChildUp,
+    ChildReady,
     Event,
     JobFinished,
     JobResumed,
@@ -97,7 +97,7 @@ class SimChild:
         if self.alive:
             self.up = True
             self.idle_since = self.world.now
-            self._say(ChildUp(self.id, self.slots))
+            self._say(ChildReady(self.id, self.slots))
 
     def run(self, jobs: tuple[Job, ...]) -> None:
         """Queue these jobs."""
@@ -127,7 +127,7 @@ class SimChild:
         if not self.alive:
             return
         if how == "soft":
-            if body is not None and not body.plan.stubborn and body.job.conclude is None:
+            if body is not None and not body.plan.stubborn and body.job.final_state is None:
                 self.world.after(_CLEAN_UP_S, self._end, seq, body, FAILURE, _ACK)
         elif self.pool.kills:
             if how != "hard" and body is not None and body.plan.stubborn:
@@ -158,7 +158,7 @@ class SimChild:
         if not self.alive:
             return
         self.alive = False
-        company = sum(1 for body in self.running.values() if body.job.conclude is None) if self.parent.alive else 0
+        company = sum(1 for body in self.running.values() if body.job.final_state is None) if self.parent.alive else 0
         for seq, body in self.running.items():
             what = "cut" if ordered else "crashed"
             self._tell(what, body.job, seq, company)
@@ -182,12 +182,12 @@ class SimChild:
         plan = world.tasks[job.arrival.delivery.message.id]
         body = Body(job, plan, world.now)
         self.running[job.seq] = body
-        if job.conclude is not None:
+        if job.final_state is not None:
             self._tell("concluding", job, job.seq)
             if world.rng.random() < 0.02:
                 world.after(0.001, self._crash, job.seq, body)
             else:
-                world.after(0.001, self._end, job.seq, body, job.conclude.state, _ACK)
+                world.after(0.001, self._end, job.seq, body, job.final_state.state, _ACK)
             return
         self._tell("began", job, job.seq)
         duration_s = plan.duration_s
@@ -256,7 +256,7 @@ class SimChild:
             again = Message(message.id, message.task, message.queue, b"", b"", reply_to="again")
             follow_ups = (again,)
         records = () if body.plan.kind == "quiet" else (Record(message.id, state, b""),)
-        if self.tasks_left is not None and body.job.conclude is None:
+        if self.tasks_left is not None and body.job.final_state is None:
             self.tasks_left -= 1
         retiring = self.tasks_left is not None and self.tasks_left <= 0 and not self.leaving and not self._stays()
         self._say(
@@ -294,7 +294,7 @@ class SimChild:
 
     def receipts(self) -> list[Receipt]:
         """The claims whose bodies it is in, as the shared page shows them."""
-        return [body.job.arrival.delivery.receipt for body in self.running.values() if body.job.conclude is None]
+        return [body.job.arrival.delivery.receipt for body in self.running.values() if body.job.final_state is None]
 
     def placed(self) -> list[Receipt]:
         """The claims that are in its hands."""
@@ -303,7 +303,7 @@ class SimChild:
 
     def _tell(self, what: str, job: Job, seq: int, number: float = 0.0) -> None:
         delivery = job.arrival.delivery
-        task, flag = delivery.message.id, job.conclude is not None
+        task, flag = delivery.message.id, job.final_state is not None
         self.world.tell(
             Fact(self.world.now, what, self.parent.id, self.id, task, seq, delivery.receipt, "", number, flag)
         )

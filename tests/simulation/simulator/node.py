@@ -8,12 +8,12 @@ from typing import Any
 
 from celeriac.core.engine import step as engine
 from celeriac.core.engine.effects import (
-    Dropped,
     Effect,
     ExitNode,
     InterruptJob,
     KillChild,
     LogMessage,
+    OutcomeDropped,
     RecallJobs,
     RequestMessages,
     RetireChild,
@@ -84,7 +84,7 @@ class SimNode:
             RetireChild: self._retire,
             Settle: self._settle,
             LogMessage: self._note,
-            Dropped: self._dropped,
+            OutcomeDropped: self._dropped,
             ExitNode: self._exit,
         }
         world.store.join(number, world.now)
@@ -149,8 +149,8 @@ class SimNode:
     def _run(self, effect: RunJobs) -> None:
         for job in effect.jobs:
             delivery = job.arrival.delivery
-            task, concluding = delivery.message.id, job.conclude is not None
-            self._tell("run", effect.child, task, job.seq, delivery.receipt, flag=concluding)
+            task, is_failure_path = delivery.message.id, job.final_state is not None
+            self._tell("run", effect.child, task, job.seq, delivery.receipt, flag=is_failure_path)
         child = self.children.get(effect.child)
         if child is not None:
             child.post("run", effect.jobs)
@@ -275,7 +275,7 @@ class SimNode:
                 del self.held[receipt]
             self.world.after(self.world.lag(0.0002), self.hear, LeaseLost(tuple(lost)))
 
-    def _dropped(self, _effect: Dropped) -> None:
+    def _dropped(self, _effect: OutcomeDropped) -> None:
         self._tell("note", state="outcome_dropped")
 
     def _note(self, effect: LogMessage) -> None:

@@ -210,7 +210,7 @@ def mixed_plan_of(seed: int) -> Plan:
         pools=_pools(rng),
         prefetch_multiplier=rng.choice((None, None, None, None, None, None, 0, 1, 4)),
         task_unknown=rng.choice(("park", "fail")),
-        aside_max=rng.choice((512, 512, 64)),
+        deferrals_per_s_max=rng.choice((512, 512, 64)),
     )
     names = [pool.name for pool in policy.pools]
     tasks = [_placed(rng, _task(rng, number), names) for number in range(rng.choice((3, 12, 30, 60, 120)))]

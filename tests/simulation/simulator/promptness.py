@@ -17,7 +17,7 @@ READY_WAIT_S = 0.1
 """No message that is due waits longer than this while a slot is idle."""
 RESERVED_WAIT_S = 0.4
 """No reserved job waits longer than this in a child while a slot is idle: the engine's patience, and two journeys."""
-CONCLUDE_WAIT_S = 5.0
+FAILURE_PATH_WAIT_S = 5.0
 """A failure path, whose task is over, may wait so long for a child."""
 FED_S = 0.02
 """A node that handed a job out so lately is not idle between two looks at it, but quick."""
@@ -150,7 +150,9 @@ class Promptness:
             most = sum(max(len(child.running), per_slot * _slots(child)) for child in children)
             most += per_slot * sum(1 for at in self._resumed if at > fact.at - lately_s)
         if len(policy.pools) > 1:
-            most += policy.aside_max // 2 + sum(pool.children * pool.slots for pool in policy.pools if pool.on_demand)
+            most += policy.deferrals_per_s_max // 2 + sum(
+                pool.children * pool.slots for pool in policy.pools if pool.on_demand
+            )
         # A child that died is still reckoned with until the node has heard of it.
         dying = any(not child.alive for child in node.children.values() if child.id in node.state.children)
         if held + limit > most and not dying:
@@ -250,7 +252,7 @@ class Promptness:
             if number != node.id or world.plan.pool_of(world.tasks[row.message.id]) is not pool:
                 continue
             patient = receipt in self._crashed or suspected(world, row) or world.tasks[row.message.id].linked
-            stall_timeout_s = CONCLUDE_WAIT_S if patient else RESERVED_WAIT_S
+            stall_timeout_s = FAILURE_PATH_WAIT_S if patient else RESERVED_WAIT_S
             if world.now - max(at, since, self._down_at) > stall_timeout_s + 2 * more_s:
                 self._complain(world, f"node {node.id} sits on {receipt} since {at:.3f} s while a slot is idle")
 
@@ -306,4 +308,4 @@ def budget_s(world: World) -> float:
     if len(world.plan.policy.pools) == 1:
         return 0.0
     others = sum(1 for row in world.store.rows.values() if row.state in {"ready", "claimed"})
-    return _BUDGET_S + 2.0 * others / world.plan.policy.aside_max
+    return _BUDGET_S + 2.0 * others / world.plan.policy.deferrals_per_s_max

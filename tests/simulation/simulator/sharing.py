@@ -121,7 +121,7 @@ class AsideWithinBudget:
             lately.append(fact.at)
             while lately[0] <= fact.at - 1.0:
                 lately.popleft()
-            if len(lately) > policy.aside_max + _ASIDE_MORE:
+            if len(lately) > policy.deferrals_per_s_max + _ASIDE_MORE:
                 world.violation(f"node {fact.node} set {len(lately)} messages aside within a second")
 
     def end(self, world: World) -> None:

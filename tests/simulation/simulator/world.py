@@ -110,7 +110,7 @@ class World:
         self.violations.append(f"at {self.now:.4f} s: {text}")
 
     def _ready_at(self, when: float) -> None:
-        self.at(when + self.lag(0.0005), self.ring)
+        self.at(when + self.lag(0.0005), self.wake_listener)
 
     def wake_listener(self) -> None:
         """Something is there: whoever is hungry may claim."""

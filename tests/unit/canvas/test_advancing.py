@@ -25,7 +25,7 @@ from celeriac.worker.child.execute import perform, perform_async
 def perform_message(app):
     """What becomes of one message, without settling it."""
     seat = ExecutionSlot(ProcessEnv(RunEnvironment("n"), app.worker_config().results))
-    yield lambda message, conclude=None: perform(app.tasks, message, seat, conclude=conclude)
+    yield lambda message, final_state=None: perform(app.tasks, message, seat, final_state=final_state)
     seat.close()
 
 
@@ -385,8 +385,10 @@ ODD = [[], ["chain"], {}, {"x": 1}, 0, -1, 1.5, True, "", "chain", "group", None
 
 @pytest.mark.parametrize("field", ["callbacks", "errbacks", "chain"])
 @pytest.mark.parametrize("part", ["task", "args", "kwargs", "options", "subtask_type", "immutable", "tasks", "task_id"])
-@pytest.mark.parametrize("conclude", [None, FinalState("FAILURE", "WorkerLostError", ("gone",))])
-def test_what_follows_may_be_of_any_shape_and_harms_nobody_but_its_task(tasks, perform_message, field, part, conclude):
+@pytest.mark.parametrize("final_state", [None, FinalState("FAILURE", "WorkerLostError", ("gone",))])
+def test_what_follows_may_be_of_any_shape_and_harms_nobody_but_its_task(
+    tasks, perform_message, field, part, final_state
+):
     for odd in ODD:
         follower: dict[str, object] = {"task": "t.add", "args": [], "kwargs": {}, "options": {}, "subtask_type": None}
         if part == "tasks":
@@ -397,9 +399,9 @@ def test_what_follows_may_be_of_any_shape_and_harms_nobody_but_its_task(tasks, p
         else:
             follower[part] = odd
         call = Call(id="x", task="t.add", queue="celery", args=(1, 1), **{field: [follower]})
-        ended = perform_message(encode_call(call), conclude)
+        ended = perform_message(encode_call(call), final_state)
         assert ended.state in ("SUCCESS", "FAILURE")
-        assert conclude is None or ended.state == conclude.state
+        assert final_state is None or ended.state == final_state.state
 
 
 def test_a_task_whose_callback_is_of_no_known_type_is_not_run(tasks, perform_message):

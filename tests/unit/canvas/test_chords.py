@@ -31,7 +31,7 @@ def run_next(app):
 
     def run_next(times=1, final=None):
         (delivery,) = app.producer.broker().take(("celery",), 1, 0)
-        ended = [perform(app.tasks, delivery.message, seat, conclude=final) for _ in range(times)]
+        ended = [perform(app.tasks, delivery.message, seat, final_state=final) for _ in range(times)]
         last = ended[-1]
         app.producer.broker().settle([Settlement(delivery.receipt, last.verdict, last.records, last.follow_ups)])
         return ended

@@ -37,15 +37,15 @@ def work(app):
     broker = app.producer.broker()
     committer = Committer(broker, app.result_consumer.backend(), lambda action, text, **_: pytest.fail(text))
 
-    def run(lose=False, conclude=None):
+    def run(lose=False, final_state=None):
         done = []
         seat = ExecutionSlot(ProcessEnv(RunEnvironment("n"), app.worker_config().results))
         while deliveries := broker.take(("celery",), 64, 0):
             for delivery in deliveries:
                 if lose:
-                    perform(app.tasks, delivery.message, seat, conclude=conclude)
-                ended = perform(app.tasks, delivery.message, seat, conclude=conclude)
-                one = Settlement(delivery.receipt, ended.verdict, ended.records, ended.follow_ups, ended.passed)
+                    perform(app.tasks, delivery.message, seat, final_state=final_state)
+                ended = perform(app.tasks, delivery.message, seat, final_state=final_state)
+                one = Settlement(delivery.receipt, ended.verdict, ended.records, ended.follow_ups, ended.obsolete_keys)
                 committer.commit([one], None)
                 done.append((delivery.message, ended))
         seat.close()
@@ -209,7 +209,7 @@ def test_a_replacement_is_followed_by_what_followed_the_task(tasks, work, pages)
 
 def test_a_step_that_was_cancelled_revokes_all_behind_it(tasks, work, pages):
     result = chain(tasks.add.s(0, 1), *(tasks.add.s(1) for _ in range(40))).delay()
-    work(conclude=FinalState("REVOKED", "TaskRevokedError", ("revoked",)))
+    work(final_state=FinalState("REVOKED", "TaskRevokedError", ("revoked",)))
     assert {handle.state for handle in (result, *result.parents())} == {"REVOKED"}
     assert isinstance(result.result, TaskRevokedError)
     assert pages() == []

@@ -46,15 +46,15 @@ def test_a_returned_value_is_a_success_with_its_running_time():
 
 
 def test_hooks_of_a_success_run_around_the_body_in_order():
-    sealed = []
+    finalized = []
 
-    def seal(outcome):
-        sealed.append(list(task.hooks))
+    def finalize(outcome):
+        finalized.append(list(task.hooks))
         return outcome
 
     task = SampleTask(lambda: "value")
-    execute(Run(task, Context(id="id-1")), (), {}, ManualClock(), seal=seal)
-    assert sealed == [["before_start", "body"]]
+    execute(Run(task, Context(id="id-1")), (), {}, ManualClock(), finalize=finalize)
+    assert finalized == [["before_start", "body"]]
     assert task.calls == ["before_start", "body", ("on_success", "value"), ("after_return", "SUCCESS", None)]
 
 
@@ -150,9 +150,9 @@ def test_a_hook_can_be_interrupted_from_the_keyboard():
         execute(Run(task, Context(id="id-1"), propagates=(KeyboardInterrupt,)), (), {}, ManualClock())
 
 
-def test_the_seal_decides_what_the_hooks_see():
+def test_the_finalize_decides_what_the_hooks_see():
     failed = Outcome(states.FAILURE, error=ValueError("too big"))
-    task, outcome = outcome_of(lambda: "value", seal=lambda _: failed)
+    task, outcome = outcome_of(lambda: "value", finalize=lambda _: failed)
     assert outcome is failed
     assert task.hooks == ["before_start", "body", "on_failure", "after_return"]
 
@@ -170,17 +170,17 @@ def test_a_coroutine_is_handed_to_its_runner():
     assert outcome.value == "value"
 
 
-def test_the_run_is_current_in_body_seal_and_hooks_and_not_after():
+def test_the_run_is_current_in_body_finalize_and_hooks_and_not_after():
     seen = []
     task = SampleTask(lambda: seen.append(get_current_run()))
     task.on_success = lambda *_: seen.append(get_current_run())
 
-    def seal(outcome):
+    def finalize(outcome):
         seen.append(get_current_run())
         return outcome
 
     run = Run(task, Context(id="id-1"))
-    execute(run, (), {}, ManualClock(), seal=seal)
+    execute(run, (), {}, ManualClock(), finalize=finalize)
     assert seen == [run, run, run]
     assert get_current_run() is None
 
@@ -192,12 +192,12 @@ def test_only_the_body_may_be_broken_into():
     task.on_success = lambda *_: seen.update(on_success=run.in_body)
     run = Run(task, Context(id="id-1"))
 
-    def seal(outcome):
-        seen.update(seal=run.in_body)
+    def finalize(outcome):
+        seen.update(finalize=run.in_body)
         return outcome
 
-    execute(run, (), {}, ManualClock(), seal=seal)
-    assert seen == {"before_start": True, "body": True, "seal": False, "on_success": False}
+    execute(run, (), {}, ManualClock(), finalize=finalize)
+    assert seen == {"before_start": True, "body": True, "finalize": False, "on_success": False}
     assert not run.in_body
 
 

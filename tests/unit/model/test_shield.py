@@ -31,19 +31,19 @@ def test_what_was_held_back_is_raised_on_the_last_step_out():
     guard = Guard()
     guard.enter()
     guard.enter()
-    assert guard.aim(BrokenIn(), lambda: True, lambda: pytest.fail("sent"))
+    assert guard.interrupt(BrokenIn(), lambda: True, lambda: pytest.fail("sent"))
     guard.leave()
     with pytest.raises(BrokenIn):
         guard.leave()
-    assert (guard.inside, guard.threat) == (0, None)
+    assert (guard.inside, guard.pending_interrupt) == (0, None)
 
 
 def test_outside_it_is_sent_and_when_closed_it_is_neither():
     guard, sent = Guard(), []
-    assert guard.aim(BrokenIn(), lambda: True, lambda: sent.append(1))
+    assert guard.interrupt(BrokenIn(), lambda: True, lambda: sent.append(1))
     assert sent == [1]
-    assert not guard.aim(BrokenIn(), lambda: False, lambda: sent.append(2))
-    assert (sent, guard.threat) == ([1], None)
+    assert not guard.interrupt(BrokenIn(), lambda: False, lambda: sent.append(2))
+    assert (sent, guard.pending_interrupt) == ([1], None)
 
 
 def test_who_enters_waits_until_the_other_has_aimed():
@@ -56,7 +56,7 @@ def test_who_enters_waits_until_the_other_has_aimed():
         order.append("aimed")
         return False
 
-    other = threading.Thread(target=guard.aim, args=(BrokenIn(), is_open, lambda: None))
+    other = threading.Thread(target=guard.interrupt, args=(BrokenIn(), is_open, lambda: None))
     other.start()
     aiming.wait(10)
     threading.Timer(0.02, go.set).start()
@@ -96,9 +96,9 @@ def test_what_was_sent_before_is_raised_by_entering_which_then_was_not_done():
 
 def test_what_was_sent_and_raised_elsewhere_does_not_keep_anybody_from_entering():
     guard = Guard()
-    guard.threat = InterruptPhase.SENT
+    guard.pending_interrupt = InterruptPhase.SENT
     guard.enter()
-    assert (guard.inside, guard.threat) == (1, None)
+    assert (guard.inside, guard.pending_interrupt) == (1, None)
 
 
 def test_nothing_is_raised_after_the_end_of_what_it_was_meant_for():

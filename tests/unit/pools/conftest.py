@@ -25,7 +25,7 @@ from celeriac.pools.pool import ChildExit, HostedPool
 from celeriac.pools.prefork import Sockets
 from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
 from celeriac.pools.spawner import Exited, Spawned
-from celeriac.wire.ipc import DoneFrame, HelloFrame, JobFrame, ReturnedFrame
+from celeriac.wire.ipc import DoneFrame, JobFrame, ReadyFrame, ReturnedFrame
 from celeriac.wire.protocol2 import encode_call
 from celeriac.wire.records import decode_record
 from celeriac.worker.child.main import ChildPosition, run_child
@@ -139,30 +139,30 @@ class Hosting:
         self._seqs = itertools.count(1)
         self.pool.start(CHILD, mode.pool)
         try:
-            self.until(lambda: self.said(HelloFrame))
+            self.until(lambda: self.said(ReadyFrame))
         except BaseException:
             self.close()
             raise
 
-    def job(self, body: str, *args: Any, conclude: Any = None) -> int:
+    def job(self, body: str, *args: Any, final_state: Any = None) -> int:
         """Give one job; its number, which is its body's first argument."""
-        return self.jobs(1, body, *args, conclude=conclude)[0]
+        return self.jobs(1, body, *args, final_state=final_state)[0]
 
-    def jobs(self, count: int, body: str, *args: Any, conclude: Any = None) -> list[int]:
+    def jobs(self, count: int, body: str, *args: Any, final_state: Any = None) -> list[int]:
         """Give several at once. `body` without its kind is that of this mode's."""
-        return self._give([self._frame(body, *args, conclude=conclude) for _ in range(count)])
+        return self._give([self._frame(body, *args, final_state=final_state) for _ in range(count)])
 
     def mixed(self, *names: str) -> list[int]:
         """Give jobs of different bodies at once."""
         return self._give([self._frame(body) for body in names])
 
-    def _frame(self, body: str, *args: Any, conclude: Any = None) -> JobFrame:
+    def _frame(self, body: str, *args: Any, final_state: Any = None) -> JobFrame:
         name, seq = f"{body}_{self.mode.kind}", next(self._seqs)
         if name not in bodies.app.tasks:
             name = body
         call = Call(id=f"id-{seq}", task=name, queue="celery", args=(seq, *args), kwargs={}, time_limit_s=LIMIT_S)
         message = encode_call(call)
-        return JobFrame(seq, seq, message, 1, 0, False, conclude)
+        return JobFrame(seq, seq, message, 1, 0, False, final_state)
 
     def _give(self, frames: list[JobFrame]) -> list[int]:
         assert self.pool.submit(CHILD, frames)

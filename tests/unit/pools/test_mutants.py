@@ -64,7 +64,7 @@ def _ignores_the_shield(self: Guard, error: BaseException, is_open: Callable[[],
     if not is_open():
         return False
     send()
-    self.threat = InterruptPhase.SENT
+    self.pending_interrupt = InterruptPhase.SENT
     return True
 
 
@@ -260,7 +260,7 @@ FAULTS = [
     ),
     Fault(
         "ignores the shield",
-        _set(Guard, "aim", _ignores_the_shield),
+        _set(Guard, "interrupt", _ignores_the_shield),
         test_break_ins.test_break_ins_near_the_end_hit_only_the_job_they_name,
         "threads",
         ("store",),

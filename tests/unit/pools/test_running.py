@@ -155,7 +155,7 @@ def test_only_functions_in_prefork_inherit_the_variables_of_another_run(host, mo
 
 def test_the_failure_of_a_run_elsewhere_is_concluded_without_a_body(host, mode):
     hosting = host(mode)
-    seq = hosting.job("note", conclude=("FAILURE", "WorkerLostError", ("signal 9",), ()))
+    seq = hosting.job("note", final_state=("FAILURE", "WorkerLostError", ("signal 9",), ()))
     (error,) = hosting.ended(seq)
     assert isinstance(error, WorkerLostError)
     assert board[seq] == 0
@@ -415,7 +415,7 @@ def test_what_follows_the_failure_of_a_run_whose_outcome_cannot_be_told_is_sent(
     message = Message("id", "t", "q", b"{}", b"[]")
 
     def perform(job):
-        if job.conclude is None:
+        if job.final_state is None:
             return JobResult("SUCCESS", Bury("half of a pair: \udcff"))
         return JobResult("FAILURE", Ack(), follow_ups=(message,))
 

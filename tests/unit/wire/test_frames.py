@@ -4,9 +4,9 @@ import pytest
 
 from celeriac.model.errors import DecodeError
 from celeriac.model.message import Record
-from celeriac.wire.ipc import FrameReader, HelloFrame, RecordFrame, pack
+from celeriac.wire.ipc import FrameReader, ReadyFrame, RecordFrame, pack
 
-FRAMES = [HelloFrame(1), RecordFrame(Record("id", "STARTED", b"x" * 300)), HelloFrame(2)]
+FRAMES = [ReadyFrame(1), RecordFrame(Record("id", "STARTED", b"x" * 300)), ReadyFrame(2)]
 STREAM = b"".join(map(pack, FRAMES))
 
 

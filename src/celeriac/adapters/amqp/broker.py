@@ -132,7 +132,7 @@ class AmqpBroker:
             store_id=address.store_id,
             admin_sees_all=False,
             pauses=self.state.has_store,
-            returns="last" if kind == "quorum" else "place",
+            requeue_position="last" if kind == "quorum" else "place",
             crash_requeue_position="last",
         )
 

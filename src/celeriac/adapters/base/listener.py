@@ -112,7 +112,7 @@ class ResultMailbox(Generic[E]):
         self._pipe: Wakeup | None = None
         """A pipe that wakes the reading thread."""
         self._reading = False
-        self._has_sleepers = False
+        self._has_waiters = False
         """Whether a thread may be waiting for the reader."""
         self._holds: dict[str, int] = {}
         """By id, the number of waits and watches that want it."""
@@ -252,7 +252,7 @@ class ResultMailbox(Generic[E]):
         """
         guard = shield.mine
         while True:
-            if guard.threat is not None:
+            if guard.pending_interrupt is not None:
                 guard.opened(bool)
             with self.lock:
                 while self._orphans:
@@ -268,7 +268,7 @@ class ResultMailbox(Generic[E]):
                 if left_s <= 0:
                     return []
                 if self._reading:
-                    self._has_sleepers = True
+                    self._has_waiters = True
                     self._changed.wait(min(left_s, _SLEEP_S_MAX))
                     continue
                 self._reading = True
@@ -277,8 +277,8 @@ class ResultMailbox(Generic[E]):
             finally:
                 with self.lock:
                     self._reading = False
-                    if self._has_sleepers:
-                        self._has_sleepers = False
+                    if self._has_waiters:
+                        self._has_waiters = False
                         self._changed.notify_all()
                     self._close_pipe()
 

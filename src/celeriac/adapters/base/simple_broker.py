@@ -130,7 +130,7 @@ class SimpleBroker(QueueHooks):
             cancels=self.state.has_store,
             store_id=store_id,
             body_bytes_max=None if limit is None else (limit - _HEADERS_BYTES) // 4 * 3,
-            returns="last",
+            requeue_position="last",
             admin_sees_all=False,
             pauses=self.state.has_store,
             depth_counts_all=traits.depth_counts_all,

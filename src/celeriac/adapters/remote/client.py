@@ -200,12 +200,12 @@ class RemoteBroker(RemoteStore):
         claims = set(self._call("renew", lease_s))
         with self._lock:
             self._held -= held_before - claims
-            unknown, strays = claims - self._held, set[Receipt]()
+            unknown, orphans = claims - self._held, set[Receipt]()
             if not self._awaited & self._claiming:
-                strays = self._unknown & unknown
+                orphans = self._unknown & unknown
                 self._unknown, self._awaited = unknown, set(self._claiming)
-        if strays:
-            self._call("settle", [Settlement(receipt, Release()) for receipt in sorted(strays)], None)
+        if orphans:
+            self._call("settle", [Settlement(receipt, Release()) for receipt in sorted(orphans)], None)
         return [receipt for receipt in receipts if receipt not in claims]
 
     def report_running(self, keys: Sequence[int]) -> None:

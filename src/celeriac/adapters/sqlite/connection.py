@@ -219,7 +219,7 @@ class SqliteConnection:
         self._lock.release()
         guard = shield.mine
         guard.inside -= 1
-        if guard.threat is not None:
+        if guard.pending_interrupt is not None:
             guard.out()
 
     def _connected(self, now: float, deadline: float) -> sqlite3.Connection:

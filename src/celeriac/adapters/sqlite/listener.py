@@ -211,7 +211,7 @@ class SqliteResultListener:
         deadline = time.monotonic() + wait_s
         guard = shield.mine
         while True:
-            if guard.threat is not None:
+            if guard.pending_interrupt is not None:
                 guard.opened(bool)
             with self.lock:
                 found = available()

@@ -45,7 +45,7 @@ class ExpiryScan(msgspec.Struct, frozen=True):
     worked_s: float = 0.0
     seen: int = 0
     removed: int = 0
-    rests_until: float = 0.0
+    paused_until: float = 0.0
     """Wall-clock time before which no new scan starts."""
 
 
@@ -78,7 +78,7 @@ def _load(conn: sqlite3.Connection) -> tuple[ExpiryScan, float]:
 def _is_due(conn: sqlite3.Connection, now: float) -> bool:
     scan, soonest_at = _load(conn)
     # A pause longer than the maximum was computed before the clock was changed.
-    is_paused = now < scan.rests_until <= now + _PAUSE_MAX_S
+    is_paused = now < scan.paused_until <= now + _PAUSE_MAX_S
     return scan.after is not None or (soonest_at <= now and not is_paused)
 
 
@@ -104,7 +104,7 @@ def _step(conn: sqlite3.Connection, now: float) -> tuple[ExpiryScan, int]:
     else:
         # A scan that removed most of its rows was worth its cost and needs no pause.
         pause_s = 0.0 if removed * 2 > seen else min(worked_s * _PAUSE_FACTOR, _PAUSE_MAX_S)
-        scan = ExpiryScan(rests_until=now + pause_s)
+        scan = ExpiryScan(paused_until=now + pause_s)
     conn.execute(_SET_META, (_SCAN_STATE, _encode(scan)))
     return scan, len(expired)
 

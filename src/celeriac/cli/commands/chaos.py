@@ -178,14 +178,14 @@ def _selected_broker_url(ctx: click.Context, invocation: Invocation) -> str:
 def _run(invocation: Invocation, plan: ChaosPlan, wants_json: bool) -> int:
     # Treat SIGTERM like Ctrl-C, so that processes and files are cleaned up before exiting.
     before = signal.signal(signal.SIGTERM, _interrupt)
-    begun_at = time.monotonic()
+    started_at = time.monotonic()
     try:
         with _progress(invocation, plan, wants_json) as watch:
             outcome = run(plan, watch)
     except ChaosError as exc:
         raise CommandError(str(exc), "Fix the problem and try again.") from exc
     except KeyboardInterrupt:
-        after = f"Interrupted after {time.monotonic() - begun_at:.1f} s"
+        after = f"Interrupted after {time.monotonic() - started_at:.1f} s"
         notice(invocation, f"{after}: the test is incomplete. Its processes and files were removed.")
         raise
     finally:

@@ -71,11 +71,11 @@ def _entries(files: Sequence[str]) -> Iterator[_Entry]:
     entry = None
     with fileinput.input(files or ("-",), encoding="utf-8", errors="replace") as lines:
         for line in lines:
-            begun = _parse(line.rstrip("\n"))
-            if begun is not None:
+            first_line = _parse(line.rstrip("\n"))
+            if first_line is not None:
                 if entry is not None:
                     yield entry
-                entry = begun
+                entry = first_line
             elif entry is not None:
                 entry.more.append(line.rstrip("\n"))
     if entry is not None:

@@ -64,7 +64,7 @@ class BannerFacts(Struct, frozen=True):
 class _Row(Struct, frozen=True):
     label: str
     text: str
-    is_aside: bool = False
+    is_remark: bool = False
     """Whether the row is a dimmed remark on the row above."""
 
 
@@ -83,12 +83,14 @@ def _rows(config: WorkerConfig, facts: BannerFacts) -> Iterable[_Row]:
     yield _Row("broker", mask_url(facts.broker))
     if facts.durability == "process" and not facts.database:
         yield _Row(
-            "", "survives kill -9 of a worker; surviving a server crash depends on the server's settings", is_aside=True
+            "",
+            "survives kill -9 of a worker; surviving a server crash depends on the server's settings",
+            is_remark=True,
         )
     elif facts.durability is not None:
-        yield _Row("", DURABILITY_DESCRIPTIONS[facts.durability], is_aside=True)
+        yield _Row("", DURABILITY_DESCRIPTIONS[facts.durability], is_remark=True)
         if facts.durability == "process":
-            yield _Row("", "(broker_durability='power' prevents that)", is_aside=True)
+            yield _Row("", "(broker_durability='power' prevents that)", is_remark=True)
     if facts.database:
         yield _Row("database", f"{facts.database} (new)" if facts.database_is_new else facts.database)
     yield _Row("results", _results(facts))
@@ -107,7 +109,7 @@ def _lines(row: _Row, style: BannerStyle) -> list[str]:
     wrapped = textwrap.wrap(
         row.text, WIDTH - len(_INDENT) - _LABEL, break_long_words=False, break_on_hyphens=False
     ) or [""]
-    texts = [style.dim(text) if row.is_aside else text for text in wrapped]
+    texts = [style.dim(text) if row.is_remark else text for text in wrapped]
     heads = [style.dim(f"{row.label:<{_LABEL}}") if row.label else " " * _LABEL, *[" " * _LABEL] * (len(texts) - 1)]
     return [f"{_INDENT}{head}{text}" for head, text in zip(heads, texts, strict=True)]
 

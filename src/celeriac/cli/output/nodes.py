@@ -52,8 +52,11 @@ def show_tasks(display: Display, tasks: Iterable[Mapping[str, Any]], running: bo
     """Print one row per task, with its age and process id if `running`."""
     rows = table(("node", False), ("id", False), ("task", False), ("queue", False), *_running_columns(running))
     for task in tasks:
-        begun = task.get("time_start")
-        age = [Text(format_duration(display.now - begun) if begun else "-"), Text(str(task.get("worker_pid") or "-"))]
+        started_at = task.get("time_start")
+        age = [
+            Text(format_duration(display.now - started_at) if started_at else "-"),
+            Text(str(task.get("worker_pid") or "-")),
+        ]
         queue = str((task.get("delivery_info") or {}).get("routing_key", ""))
         cells = [Text(str(task["hostname"])), Text(str(task["id"]), no_wrap=True), _call(task), Text(shorten(queue))]
         rows.add_row(*cells, *(age if running else ()))

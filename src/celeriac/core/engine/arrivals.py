@@ -7,7 +7,7 @@ from math import inf
 from celeriac.core.engine.effects import FinalState, LogMessage, SettleItem
 from celeriac.core.engine.events import Arrival, Delivered, Now
 from celeriac.core.engine.limits import hold_or_defer
-from celeriac.core.engine.settle import ACK, BACK, REVOKED_FINAL, conclude, settle_arrival
+from celeriac.core.engine.settle import ACK, BACK, REVOKED_FINAL, schedule_failure_path, settle_arrival
 from celeriac.core.engine.state import (
     ALONE_WAIT_S,
     UNKNOWN_NAMES_MAX,
@@ -99,7 +99,7 @@ def _learn_once(state: EngineState, pool: PoolState, once: int, arrivals: int, f
     if once and not state.pinned:
         # At-most-once jobs need an empty slot and delay the rest of their batch, so hold all for `reserve_s` longer.
         for job in pool.backlog:
-            if job.seq >= first and not job.concluding:
+            if job.seq >= first and not job.is_failure_path:
                 job.release_at += state.policy.reserve_s
 
 
@@ -149,7 +149,7 @@ def _end(
     """Give a message a final state without running it."""
     if head.linked:
         job = InFlightJob(state.take_seq(), arrival, head, task or TaskPolicy(head.task))
-        conclude(state, out, now, job, ACK, final, again=True)
+        schedule_failure_path(state, out, now, job, ACK, final, again=True)
     else:
         settle_arrival(out, arrival, ACK, final, task)
 
@@ -167,7 +167,9 @@ def _bury_undecodable(arrival: Arrival, out: StepOutput) -> None:
 def _poison(state: EngineState, job: InFlightJob, now: Now, out: StepOutput) -> None:
     crashes = job.arrival.delivery.crashes
     reason = f"{crashes} runs of this task ended with the death of their process"
-    conclude(state, out, now, job, Bury(reason), FinalState(FAILURE, "WorkerLostError", (reason,)), again=True)
+    schedule_failure_path(
+        state, out, now, job, Bury(reason), FinalState(FAILURE, "WorkerLostError", (reason,)), again=True
+    )
 
 
 def _unknown(state: EngineState, arrival: Arrival, head: Head, now: Now, out: StepOutput) -> None:
@@ -184,6 +186,6 @@ def _unknown(state: EngineState, arrival: Arrival, head: Head, now: Now, out: St
             noted.clear()
         noted[shown] = now.monotonic
         fields = {"task": shown, "id": head.id[:_NAME_CHARS_MAX], "queue": arrival.delivery.message.queue}
-        fate = "fail" if state.policy.task_unknown == "fail" else "are parked until a worker registers it"
-        text = f"Received an unregistered task {shown}[{fields['id']}]; its messages {fate}."
+        disposition = "fail" if state.policy.task_unknown == "fail" else "are parked until a worker registers it"
+        text = f"Received an unregistered task {shown}[{fields['id']}]; its messages {disposition}."
         out.effects.append(LogMessage("warning", "task_unknown", text, fields))

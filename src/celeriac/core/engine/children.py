@@ -6,7 +6,7 @@ from math import inf
 
 from celeriac.core.engine.dispatch import recall, unstarted_jobs
 from celeriac.core.engine.effects import KillChild, ResizeChild, RetireChild, SpawnChild
-from celeriac.core.engine.events import ChildUp, Now
+from celeriac.core.engine.events import ChildReady, Now
 from celeriac.core.engine.prefetch import first_depth
 from celeriac.core.engine.state import (
     END,
@@ -37,10 +37,10 @@ def respawn_delay_s(failures: int, most_s: float) -> float:
 
 def spawn(state: EngineState, out: StepOutput, pool: PoolState, failures: int = 0, *, alone: bool = False) -> None:
     """Start one child, now or, if the pool has as many as it has room for, when one of them has exited."""
-    room = (
+    capacity = (
         ISOLATED_CHILDREN_MAX - len(pool.alone) if alone else pool.policy.children_max - len(pool.hosts + pool.spares)
     )
-    if room <= 0:
+    if capacity <= 0:
         state.spawns.append(PendingSpawn(inf, pool, failures, alone))
         return
     child = ChildState(state.next_child, pool, failures, alone=alone)
@@ -67,14 +67,14 @@ def kill(child: ChildState, out: StepOutput) -> None:
     out.effects.append(KillChild(child.id))
 
 
-def condemn(state: EngineState, child: ChildState, now: Now, out: StepOutput) -> None:
+def mark_for_kill(state: EngineState, child: ChildState, now: Now, out: StepOutput) -> None:
     """Replace a child whose job ignores an interrupt, and kill it once its other running jobs finish."""
-    if child.condemned or child.killed:
+    if child.marked_for_kill or child.killed:
         return
     if all(job.broken or job.started_at is None for job in child.in_flight.values()):
         kill(child, out)
         return
-    child.condemned = True
+    child.marked_for_kill = True
     child.leaving = True
     if child.replace and not state.stopping:
         child.replace = False
@@ -87,7 +87,7 @@ def condemn(state: EngineState, child: ChildState, now: Now, out: StepOutput) ->
 
 def leave_if_empty(state: EngineState, child: ChildState, now: Now, out: StepOutput) -> None:
     """Retire a leaving child that is empty, or kill a condemned one that has only interrupted jobs left."""
-    if child.condemned and all(job.broken for job in child.in_flight.values()):
+    if child.marked_for_kill and all(job.broken for job in child.in_flight.values()):
         kill(child, out)
     elif child.up and not child.in_flight and not child.retired and not child.killed:
         child.retired = True
@@ -113,9 +113,9 @@ def begin_retirement(state: EngineState, child: ChildState, now: Now, out: StepO
 
 def start_idle_timer(state: EngineState, child: ChildState, now: Now) -> None:
     """Start the timer after which an unneeded child is retired."""
-    child.rests_from = now.monotonic
-    if not child.resting:
-        child.resting = True
+    child.idle_since = now.monotonic
+    if not child.has_idle_alarm:
+        child.has_idle_alarm = True
         state.alarm(now.monotonic + LINGER_S, SPARE, child.id)
 
 
@@ -135,7 +135,7 @@ def resize_child(state: EngineState, child: ChildState, slots: int, now: Now, ou
     out.effects.append(ResizeChild(child.id, slots))
 
 
-def on_child_up(state: EngineState, event: ChildUp, now: Now, out: StepOutput) -> None:
+def on_child_up(state: EngineState, event: ChildReady, now: Now, out: StepOutput) -> None:
     """Mark a child as ready for jobs."""
     child = state.children.get(event.child)
     if child is None or child.up:

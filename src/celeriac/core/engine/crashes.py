@@ -6,21 +6,21 @@ from collections.abc import Collection, Sequence
 from math import inf
 
 from celeriac.core.engine.children import respawn_delay_s
-from celeriac.core.engine.effects import Dropped, FinalState, LogMessage, SettleItem
+from celeriac.core.engine.effects import FinalState, LogMessage, OutcomeDropped, SettleItem
 from celeriac.core.engine.events import ChildDied, Now
 from celeriac.core.engine.pool_size import adjust_children, count_missing
 from celeriac.core.engine.settle import (
     ACK,
     SHUTDOWN_FINAL,
-    conclude,
     count_crash,
     finish_interrupted,
     give_up_failure_path,
     requeue_jobs,
+    schedule_failure_path,
 )
 from celeriac.core.engine.state import (
-    CONCLUDE_TRIES_MAX,
-    INNOCENT_S,
+    FAILURE_PATH_TRIES_MAX,
+    INTERRUPT_DEATH_S,
     ChildState,
     EngineState,
     InFlightJob,
@@ -46,11 +46,11 @@ def on_died(state: EngineState, event: ChildDied, now: Now, out: StepOutput) -> 
         if child in children:
             children.remove(child)
     state.spawns = [start._replace(at=now.monotonic) if start.at == inf else start for start in state.spawns]
-    crashed, unbegun = _sort_out(child, event, out)
-    innocent = child.killed or _died_of_interrupt(child, now)
-    fates = [_crash(state, job, event.reason, now, out, innocent=innocent) for job in crashed]
-    requeue_jobs(state, out, now, unbegun)
-    _note_death(state, child, event, crashed, fates, out)
+    crashed, unstarted = _sort_out(child, event, out)
+    is_blameless = child.killed or _died_of_interrupt(child, now)
+    dispositions = [_crash(state, job, event.reason, now, out, is_blameless=is_blameless) for job in crashed]
+    requeue_jobs(state, out, now, unstarted)
+    _note_death(state, child, event, crashed, dispositions, out)
     failures = 0 if child.proven or crashed else child.failures + 1
     again_at = now.monotonic + respawn_delay_s(failures, state.policy.respawn_max_s)
     if state.stopping:
@@ -68,23 +68,23 @@ def on_died(state: EngineState, event: ChildDied, now: Now, out: StepOutput) -> 
 def _sort_out(child: ChildState, event: ChildDied, out: StepOutput) -> tuple[list[InFlightJob], list[InFlightJob]]:
     """Return the crashed and the unstarted jobs of a dead child. Other jobs are dropped or released here."""
     running = set(event.running)
-    unbegun: list[InFlightJob] = []
+    unstarted: list[InFlightJob] = []
     crashed: list[InFlightJob] = []
     for job in child.in_flight.values():
         if job.lost and job.seq in running:
-            out.effects.append(Dropped(job.head))
+            out.effects.append(OutcomeDropped(job.head))
         if job.confirming or job.lost:
             continue  # a confirming job only awaits its confirmation; a lost job belongs to another node
         # A job that started but is no longer in its body was about to report, which is not a crash. It still cannot be
         # run again if it is at-most-once or was being stopped.
-        begun = job.started_at is not None and (job.acked or job.final is not None)
-        if begun or job.seq in running or (event.garbled and job.acked):
+        has_started = job.started_at is not None and (job.acked or job.final is not None)
+        if has_started or job.seq in running or (event.garbled and job.acked):
             crashed.append(job)
-        elif event.garbled and not job.concluding and job.cancel is None:
+        elif event.garbled and not job.is_failure_path and job.cancel is None:
             out.items.append(SettleItem(job.receipt, Release(cause=Cause.UNREADABLE)))
         else:
-            unbegun.append(job)
-    return crashed, unbegun
+            unstarted.append(job)
+    return crashed, unstarted
 
 
 def _died_of_interrupt(child: ChildState, now: Now) -> bool:
@@ -95,33 +95,33 @@ def _died_of_interrupt(child: ChildState, now: Now) -> bool:
     """
     if child.pool_state.shared:
         return any(job.broken for job in child.in_flight.values())
-    return now.monotonic - child.broken_at <= INNOCENT_S
+    return now.monotonic - child.broken_at <= INTERRUPT_DEATH_S
 
 
-def _crash(state: EngineState, job: InFlightJob, reason: str, now: Now, out: StepOutput, *, innocent: bool) -> str:
+def _crash(state: EngineState, job: InFlightJob, reason: str, now: Now, out: StepOutput, *, is_blameless: bool) -> str:
     """Retry, fail or bury a job that was running when its child died. Return what was done, for the log."""
     task = job.task
     if job.verdict is not None and job.final is not None:
-        _crash_concluding(state, job, job.verdict, job.final, now, out, innocent=innocent)
+        _crash_failure_path(state, job, job.verdict, job.final, now, out, is_blameless=is_blameless)
         return "its failure handling was interrupted"
     if job.final is not None:
         finish_interrupted(state, out, now, job, job.final)
         return f"it was being stopped ({'shutdown' if job.final is SHUTDOWN_FINAL else job.final.error})"
     lost = FinalState(FAILURE, "WorkerLostError", (f"the process that ran the task ended: {reason}",))
     if job.acked:
-        conclude(state, out, now, job, ACK, lost)
+        schedule_failure_path(state, out, now, job, ACK, lost)
         return "it fails, because it was already acknowledged"
-    if innocent:
+    if is_blameless:
         cause = Cause.SHUTDOWN if state.over else Cause.NEIGHBOUR
         out.items.append(SettleItem(job.receipt, Release(cause=cause), head=job.head))
         return "requeued without counting an attempt"
     if task.acks_late is True and task.reject_on_worker_lost is False:
-        conclude(state, out, now, job, ACK, lost)
+        schedule_failure_path(state, out, now, job, ACK, lost)
         return "it fails, because reject_on_worker_lost is off"
     return count_crash(state, out, now, job, Bury(str(lost.args[0]), crashed=True), lost)
 
 
-def _crash_concluding(
+def _crash_failure_path(
     state: EngineState,
     job: InFlightJob,
     verdict: Verdict,
@@ -129,13 +129,13 @@ def _crash_concluding(
     now: Now,
     out: StepOutput,
     *,
-    innocent: bool,
+    is_blameless: bool,
 ) -> None:
     """Handle a crash in a failure path. Retry it a few times if other tasks depend on it, else just settle."""
     # An interrupted job caused its child's death, so it always counts a try. Otherwise it would be retried forever.
-    job.tries += job.broken or not innocent
-    if job.head.linked and job.tries < CONCLUDE_TRIES_MAX:
-        conclude(state, out, now, job, verdict, final)
+    job.tries += job.broken or not is_blameless
+    if job.head.linked and job.tries < FAILURE_PATH_TRIES_MAX:
+        schedule_failure_path(state, out, now, job, verdict, final)
     else:
         give_up_failure_path(out, job, verdict, final, "killed its process on every attempt")
 
@@ -145,7 +145,7 @@ def _note_death(
     child: ChildState,
     event: ChildDied,
     crashed: Sequence[InFlightJob],
-    fates: Sequence[str],
+    dispositions: Sequence[str],
     out: StepOutput,
 ) -> None:
     expected = child.retired or child.killed or (child.leaving and not crashed)
@@ -158,10 +158,12 @@ def _note_death(
     if expected and not crashed:
         out.effects.append(LogMessage("debug", "child_ended", "A child process exited.", fields))
     elif child.up and _was_intended(child, crashed):
-        text = _describe_death(event.reason, crashed, fates)
+        text = _describe_death(event.reason, crashed, dispositions)
         out.effects.append(LogMessage("info", "child_ended", text, fields))
     elif child.up:
-        out.effects.append(LogMessage("error", "child_died", _describe_death(event.reason, crashed, fates), fields))
+        out.effects.append(
+            LogMessage("error", "child_died", _describe_death(event.reason, crashed, dispositions), fields)
+        )
     elif state.stopping:
         out.effects.append(LogMessage("debug", "child_ended", "A child process was stopped during startup.", fields))
     else:
@@ -169,14 +171,14 @@ def _note_death(
         out.effects.append(LogMessage("error", "child_start_failed", text, fields))
 
 
-def _describe_death(reason: str, crashed: Sequence[InFlightJob], fates: Sequence[str]) -> str:
+def _describe_death(reason: str, crashed: Sequence[InFlightJob], dispositions: Sequence[str]) -> str:
     """Return the log text for a child's death: each task that it was running, the cause, and what happens next."""
     cause = _short_reason(reason)
     if not crashed:
         return f"A child process ended ({cause}) while it was running no task."
     sentences = [
-        f"Task {job.head.task}[{job.head.id}] lost its process ({cause}); {fate}."
-        for job, fate in zip(crashed[:_NAMED_MAX], fates, strict=False)
+        f"Task {job.head.task}[{job.head.id}] lost its process ({cause}); {disposition}."
+        for job, disposition in zip(crashed[:_NAMED_MAX], dispositions, strict=False)
     ]
     if len(crashed) > _NAMED_MAX:
         sentences.append(f"The process was running {len(crashed) - _NAMED_MAX} more.")

@@ -27,12 +27,12 @@ _ALONE_AFTER_MAX_S = 10.0
 def refill_budget(state: EngineState, now: Now) -> float:
     """Refill and return the number of messages that may be set aside now.
 
-    The budget covers half a second, so that no full second exceeds `aside_max`.
+    The budget covers half a second, so that no full second exceeds `deferrals_per_s_max`.
     """
-    most = state.policy.aside_max / 2
-    state.aside = min(most, state.aside + max(0.0, now.monotonic - state.aside_at) * most)
-    state.aside_at = now.monotonic
-    return state.aside
+    most = state.policy.deferrals_per_s_max / 2
+    state.deferral_budget = min(most, state.deferral_budget + max(0.0, now.monotonic - state.deferral_budget_at) * most)
+    state.deferral_budget_at = now.monotonic
+    return state.deferral_budget
 
 
 def limit_request(state: EngineState, now: Now, total: int, least: int, surplus: int, *, has_demand: bool) -> int:
@@ -51,8 +51,8 @@ def limit_request(state: EngineState, now: Now, total: int, least: int, surplus:
     at = state.rest_at
     if surplus <= 0:
         # Start a new search with the full budget, so that it reaches as far as possible.
-        most = state.policy.aside_max / 2
-        at = max(at, t + (most - state.aside) / most)
+        most = state.policy.deferrals_per_s_max / 2
+        at = max(at, t + (most - state.deferral_budget) / most)
     if at > t:
         if has_demand:
             state.refill_at = at
@@ -84,9 +84,9 @@ def release_overdue(state: EngineState, pool: PoolState, out: StepOutput, now: N
         is_behind = False
         for job in queue:
             # A job that stayed would overtake the one that went back from in front of it.
-            if job.release_at <= t or (is_behind and job.release_at < inf and not job.concluding):
+            if job.release_at <= t or (is_behind and job.release_at < inf and not job.is_failure_path):
                 _release(state, job, now, out, alone=queue is pool.suspects)
-                is_behind = is_behind or (state.mixed and queue is pool.backlog and not job.concluding)
+                is_behind = is_behind or (state.mixed and queue is pool.backlog and not job.is_failure_path)
             else:
                 kept.append(job)
         queue.clear()
@@ -100,9 +100,9 @@ def _release(state: EngineState, job: InFlightJob, now: Now, out: StepOutput, *,
         pause_s = min(_ALONE_AFTER_MAX_S, state.policy.alone_s * job.arrival.delivery.receipt.attempt)
     elif state.mixed:
         # Jobs that lost their capacity also end up here. A negative budget would block searches for a long time.
-        state.aside = max(0.0, refill_budget(state, now) - 1)
+        state.deferral_budget = max(0.0, refill_budget(state, now) - 1)
         state.rest_at = now.monotonic + _REST_S
-    if job.concluding:
+    if job.is_failure_path:
         settle_without_child(out, job, pause_s)
     elif pause_s and not job.acked:
         out.items.append(SettleItem(job.receipt, Release(pause_s)))

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from itertools import islice
 from math import inf
 
-from celeriac.core.engine.effects import Job, RecallJobs, RunJobs, SecureDelivery, SettleItem
+from celeriac.core.engine.effects import Job, RecallJobs, RecordStart, RunJobs, SettleItem
 from celeriac.core.engine.events import Confirmed, Now
 from celeriac.core.engine.settle import ACK, hand_back, revoke
 from celeriac.core.engine.state import ChildState, EngineState, InFlightJob, PoolState, StepOutput
@@ -83,7 +83,7 @@ def _request_confirmation(state: EngineState, child: ChildState, held: InFlightJ
     assert receipt not in state.confirming, "a message must not await two confirmations"
     state.confirming[receipt] = held
     if held.needs_start_record:
-        out.effects.append(SecureDelivery(receipt))
+        out.effects.append(RecordStart(receipt))
     else:
         out.items.append(SettleItem(receipt, ACK, confirm=True))
 

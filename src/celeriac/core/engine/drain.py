@@ -15,9 +15,9 @@ from celeriac.core.engine.events import Now, StopRequested
 from celeriac.core.engine.interrupts import interrupt_for_shutdown
 from celeriac.core.engine.settle import hand_back, settle_without_child
 from celeriac.core.engine.state import (
-    CONCLUDE_TRIES_MAX,
     CONFIRM_WAIT_S,
     EXIT_WAIT_S,
+    FAILURE_PATH_TRIES_MAX,
     KILL,
     UNWIND_WAIT_S,
     ChildState,
@@ -44,7 +44,7 @@ def on_stop(state: EngineState, event: StopRequested, now: Now, out: StepOutput)
             kill(child, out)
             continue
         # An acknowledged job cannot return to the broker. It was given an idle slot and starts immediately.
-        in_flight = [f for f in unstarted_jobs(child) if not f.acked and not f.concluding]
+        in_flight = [f for f in unstarted_jobs(child) if not f.acked and not f.is_failure_path]
         if in_flight:
             recall(child, in_flight, out)
     _empty_backlogs(state, out)
@@ -86,7 +86,7 @@ def _spawn_for_failure_paths(state: EngineState, pool: PoolState, out: StepOutpu
     """Start a child during the shutdown if none is left for the failure paths that only this node can run."""
     if state.is_overdue or any(not child.leaving for child in pool.hosts):
         return
-    jobs = [job for job in pool.backlog if job.concludes_here and job.tries < CONCLUDE_TRIES_MAX]
+    jobs = [job for job in pool.backlog if job.is_local_failure_path and job.tries < FAILURE_PATH_TRIES_MAX]
     for job in jobs:
         job.tries += 1
     if jobs:
@@ -96,13 +96,13 @@ def _spawn_for_failure_paths(state: EngineState, pool: PoolState, out: StepOutpu
 def _stop_jobs(state: EngineState, child: ChildState, now: Now, out: StepOutput, *, is_first: bool) -> None:
     """Interrupt a child's jobs after the grace period, each as soon as it is seen to run."""
     for job in child.in_flight.values():
-        if job.concluding or job.confirming:
+        if job.is_failure_path or job.confirming:
             continue
         if is_first:
             state.alarm(state.ends_at + UNWIND_WAIT_S, KILL, child.id, job.seq)
         if job.started_at is not None and not job.broken:
             interrupt_for_shutdown(child, job, now, out)
-    if is_first and (unstarted := [job for job in unstarted_jobs(child) if not job.concluding]):
+    if is_first and (unstarted := [job for job in unstarted_jobs(child) if not job.is_failure_path]):
         recall(child, unstarted, out)
 
 
@@ -112,12 +112,14 @@ def _empty_backlogs(state: EngineState, out: StepOutput) -> None:
         _spawn_for_failure_paths(state, pool, out)
         for queue, children in ((pool.backlog, pool.hosts), (pool.suspects, pool.alone)):
             can_run = not state.over and any(child.up and not child.killed for child in children)
-            can_conclude = any(not child.leaving for child in children)
+            can_run_failure_path = any(not child.leaving for child in children)
             for _ in range(len(queue)):
                 job = queue.popleft()
-                if (can_run and (job.concluding or job.acked)) or (can_conclude and job.concludes_here):
+                if (can_run and (job.is_failure_path or job.acked)) or (
+                    can_run_failure_path and job.is_local_failure_path
+                ):
                     queue.append(job)
-                elif job.concluding:
+                elif job.is_failure_path:
                     settle_without_child(out, job)
                 else:
                     hand_back(out, job)

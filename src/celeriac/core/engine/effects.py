@@ -28,13 +28,13 @@ class FinalState(Struct, frozen=True, gc=False):
 class Job(Struct, frozen=True, gc=False):
     """One run of a task in a child.
 
-    With `conclude`, the child runs only the failure path (hooks, error callbacks and the result record) of a task whose
+    With `final_state`, the child runs only the failure path (hooks, error callbacks and the result record) of a task whose
     own process is gone.
     """
 
     seq: int
     arrival: Arrival
-    conclude: FinalState | None = None
+    final_state: FinalState | None = None
 
 
 class SettleItem(Struct, frozen=True, gc=False):
@@ -51,11 +51,11 @@ class SettleItem(Struct, frozen=True, gc=False):
     """Whether the node must report the commit with a `Confirmed` event."""
     ended: FinalState | None = None
     """The final state that the engine decided, for task events. Unlike `final`, it is set even if it is not stored."""
-    passed: tuple[str, ...] = ()
-    """See `Settlement.passed`."""
+    obsolete_keys: tuple[str, ...] = ()
+    """See `Settlement.obsolete_keys`."""
 
 
-class SecureDelivery(Struct, frozen=True, gc=False):
+class RecordStart(Struct, frozen=True, gc=False):
     """Record in the broker that a delivery is about to run. A `Confirmed` event follows."""
 
     receipt: Receipt
@@ -90,7 +90,7 @@ class ReleasePermits(Struct, frozen=True, gc=False):
 
 
 class SpawnChild(Struct, frozen=True, gc=False):
-    """Start a child of a pool. `ChildUp` or `ChildDied` follows, however long its imports take."""
+    """Start a child of a pool. `ChildReady` or `ChildDied` follows, however long its imports take."""
 
     child: int
     pool: str
@@ -159,7 +159,7 @@ class LogMessage(Struct, frozen=True, gc=False):
     fields: dict[str, Any]
 
 
-class Dropped(Struct, frozen=True, gc=False):
+class OutcomeDropped(Struct, frozen=True, gc=False):
     """Log that a run ended or was stopped after its lease was lost, and that its outcome is not committed."""
 
     head: Head
@@ -183,8 +183,8 @@ Effect = Union[
     RetireChild,
     ResizeChild,
     Settle,
-    SecureDelivery,
+    RecordStart,
     LogMessage,
-    Dropped,
+    OutcomeDropped,
     ExitNode,
 ]

@@ -30,7 +30,7 @@ class Delivered(Struct, frozen=True, gc=False):
     arrivals: tuple[Arrival, ...]
 
 
-class ChildUp(Struct, frozen=True, gc=False):
+class ChildReady(Struct, frozen=True, gc=False):
     """A child has finished its imports and accepts jobs."""
 
     child: int
@@ -57,8 +57,8 @@ class JobFinished(Struct, frozen=True, gc=False):
     follow_ups: tuple[Message, ...] = ()
     retiring: bool = False
     """Whether the child has reached its task or memory limit. It then returns its unstarted jobs and exits."""
-    passed: tuple[str, ...] = ()
-    """See `Settlement.passed`."""
+    obsolete_keys: tuple[str, ...] = ()
+    """See `Settlement.obsolete_keys`."""
 
 
 class JobWaiting(Struct, frozen=True, gc=False):
@@ -94,7 +94,7 @@ class ChildDied(Struct, frozen=True, gc=False):
 
 
 class Confirmed(Struct, frozen=True, gc=False):
-    """The result of settlements with `SettleItem.confirm` and of `SecureDelivery` effects."""
+    """The result of settlements with `SettleItem.confirm` and of `RecordStart` effects."""
 
     done: tuple[Receipt, ...]
     stale: tuple[Receipt, ...]
@@ -177,7 +177,7 @@ class Tick(Struct, frozen=True, gc=False):
 
 Event = Union[
     Delivered,
-    ChildUp,
+    ChildReady,
     JobStarted,
     JobFinished,
     JobWaiting,

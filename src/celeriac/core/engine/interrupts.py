@@ -16,7 +16,7 @@ def mark_started(state: EngineState, child: ChildState, job: InFlightJob, at: fl
     if job.lost:
         interrupt_job(state, child, job, now, out)
         return
-    if job.cancel and not job.concluding:
+    if job.cancel and not job.is_failure_path:
         terminate(state, child, job, job.cancel, now, out)
     soft, hard = limits_of(state, job)
     if soft is not None:
@@ -62,8 +62,8 @@ def interrupt_for_shutdown(child: ChildState, job: InFlightJob, now: Now, out: S
     job.final = SHUTDOWN_FINAL
     job.broken = True
     child.broken_at = now.monotonic
-    fate = "it fails, because it was already acknowledged" if job.acked else "it returns to its queue"
-    text = f"Task {job.head.task}[{job.head.id}] is being stopped by the shutdown; {fate}."
+    disposition = "it fails, because it was already acknowledged" if job.acked else "it returns to its queue"
+    text = f"Task {job.head.task}[{job.head.id}] is being stopped by the shutdown; {disposition}."
     fields = {"id": job.head.id, "task": job.head.task, "child": child.id}
     out.effects.append(LogMessage("error" if job.acked else "info", "stopped_by_shutdown", text, fields))
     out.effects.append(InterruptJob(child.id, job.seq, "shutdown"))

@@ -82,8 +82,8 @@ def hold_or_defer(state: EngineState, jobs: Sequence[InFlightJob], now: Now, out
         closed_s, pace_s = max(0.0, limiter.next_at - t, limiter.ask_at - t), limiter.pace_s(t)
         turn_s, line_s = closed_s + position * pace_s, closed_s + held * pace_s
         is_near = line_s <= _REFILL_S or (turn_s <= _HOLD_S and line_s <= 2 * _HOLD_S)
-        has_room = held < _HELD_PER_LIMIT_MAX and (len(state.limited) < _HELD_MAX or not line_s + held)
-        if job.acked or (is_near and has_room):
+        has_capacity = held < _HELD_PER_LIMIT_MAX and (len(state.limited) < _HELD_MAX or not line_s + held)
+        if job.acked or (is_near and has_capacity):
             job.held_at, job.release_at = t, t + _HOLD_MAX_S
             insort(state.limited, job, key=_TICKET)
             counts[limiter] += 1
@@ -293,7 +293,7 @@ def on_rate_limit(state: EngineState, event: RateLimitChanged, now: Now, out: St
         if limiter.task == event.task:
             limiter.limits, limiter.ask_at, limiter.observed_s, limiter.refused_since = limits, -inf, 0.0, inf
     backlog = state.pool_of(policy).backlog
-    waiting = [job for job in backlog if job.task.name == event.task and not job.concluding]
+    waiting = [job for job in backlog if job.task.name == event.task and not job.is_failure_path]
     if policy.limits is not None and waiting:
         for job in waiting:
             backlog.remove(job)

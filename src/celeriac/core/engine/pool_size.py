@@ -75,12 +75,12 @@ def _cancel_spawns(state: EngineState, pool: PoolState, most: int) -> int:
 
 def retire_spare(state: EngineState, child: ChildState, now: Now, out: StepOutput) -> None:
     """Retire a spare or isolation child if it has been idle for long enough, else check again later."""
-    child.resting = False
+    child.has_idle_alarm = False
     if child not in child.pool_state.spares and not child.alone:
         return
-    goes_at = max(child.progress_at, child.rests_from) + LINGER_S
+    goes_at = max(child.progress_at, child.idle_since) + LINGER_S
     if child.in_flight or not child.up or goes_at > now.monotonic:
-        child.resting = True
+        child.has_idle_alarm = True
         state.alarm(goes_at if goes_at > now.monotonic else now.monotonic + LINGER_S, SPARE, child.id)
     else:
         child.replace = False
@@ -146,7 +146,7 @@ def _dispatch_suspect_to_main(state: EngineState, pool: PoolState, now: Now, out
     Other jobs continue. Those that a suspect takes with it have an attempt left, or they would be suspects too.
     """
     for child in pool.hosts:
-        others = (job for job in child.in_flight.values() if not (job.concluding or job.waiting))
+        others = (job for job in child.in_flight.values() if not (job.is_failure_path or job.waiting))
         if child.up and not child.leaving and not any(state.is_suspect(job, pool) for job in others):
             dispatch_to_idle(state, child, pool.suspects.popleft(), now, out)
             return

@@ -78,6 +78,6 @@ def recall_queued(state: EngineState, child: ChildState, t: float, out: StepOutp
     if not state.pinned:
         release_at = max(t, child.progress_at + state.policy.hand_back_s)
         for job in in_flight:
-            if not job.concluding and not job.acked:
+            if not job.is_failure_path and not job.acked:
                 job.release_at = release_at
     recall(child, in_flight, out)

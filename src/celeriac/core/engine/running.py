@@ -7,9 +7,9 @@ from itertools import chain
 
 from msgspec.structs import replace
 
-from celeriac.core.engine.children import begin_retirement, condemn, kill, leave_if_empty
+from celeriac.core.engine.children import begin_retirement, kill, leave_if_empty, mark_for_kill
 from celeriac.core.engine.dispatch import recall
-from celeriac.core.engine.effects import Dropped, FinalState, InterruptJob, SettleItem
+from celeriac.core.engine.effects import FinalState, InterruptJob, OutcomeDropped, SettleItem
 from celeriac.core.engine.events import (
     JobFinished,
     JobsReturned,
@@ -22,7 +22,13 @@ from celeriac.core.engine.events import (
 )
 from celeriac.core.engine.interrupts import enforce_hard_limit, interrupt_job, limits_of, mark_started, terminate
 from celeriac.core.engine.pool_size import retire_spare, swap_with_spare
-from celeriac.core.engine.settle import conclude, finish_interrupted, requeue_jobs, revoke, settle_without_child
+from celeriac.core.engine.settle import (
+    finish_interrupted,
+    requeue_jobs,
+    revoke,
+    schedule_failure_path,
+    settle_without_child,
+)
 from celeriac.core.engine.state import (
     END,
     EPSILON_S,
@@ -66,15 +72,17 @@ def on_finished(state: EngineState, event: JobFinished, now: Now, out: StepOutpu
             if job.waiting:
                 stop_waiting(state, child, job, now, out)
         if job.lost:
-            out.effects.append(Dropped(job.head))
-        elif job.broken and job.final is not None and not job.concluding and event.state in _CUT_SHORT:
+            out.effects.append(OutcomeDropped(job.head))
+        elif job.broken and job.final is not None and not job.is_failure_path and event.state in _CUT_SHORT:
             finish_interrupted(state, out, now, job, job.final)
-        elif isinstance(event.verdict, Release) and job.concluding:
+        elif isinstance(event.verdict, Release) and job.is_failure_path:
             settle_without_child(out, job, event.verdict.after_s)  # its failure handling cannot run now
         else:
             verdict = job.verdict or event.verdict
             receipt = None if job.acked else job.arrival.delivery.receipt
-            item = SettleItem(receipt, verdict, event.records, event.follow_ups, head=job.head, passed=event.passed)
+            item = SettleItem(
+                receipt, verdict, event.records, event.follow_ups, head=job.head, obsolete_keys=event.obsolete_keys
+            )
             out.items.append(item)
     if not child.in_flight and child.pool_state.spares:
         swap_with_spare(state, child, now)
@@ -89,7 +97,9 @@ def on_refused(state: EngineState, event: OutcomeRefused, now: Now, out: StepOut
     head, final = event.head, FinalState(*event.final)
     task = state.tasks.get(head.task) or TaskPolicy(head.task)
     job = InFlightJob(state.take_seq(), event.arrival, head, task, acked=event.acked)
-    conclude(state, out, now, job, event.verdict if isinstance(event.verdict, Bury) else Bury(final.args[0]), final)
+    schedule_failure_path(
+        state, out, now, job, event.verdict if isinstance(event.verdict, Bury) else Bury(final.args[0]), final
+    )
 
 
 def on_started(state: EngineState, event: JobStarted, now: Now, out: StepOutput) -> None:
@@ -153,7 +163,7 @@ def fire_alarms(state: EngineState, now: Now, out: StepOutput) -> None:
         if job is None:
             continue
         if kind == KILL:
-            condemn(state, child, now, out)
+            mark_for_kill(state, child, now, out)
         elif job.started_at is not None and not job.broken:
             limit_s = limits_of(state, job)[kind]
             # A job that was returned and restarted has a new deadline with its own alarm.
@@ -181,7 +191,7 @@ def _drop_stale_alarms(state: EngineState) -> None:
 
 
 def _end(state: EngineState, child: ChildState, now: Now, out: StepOutput) -> None:
-    if child.in_flight and not child.condemned:
+    if child.in_flight and not child.marked_for_kill:
         # The child exits when its jobs finish, and their own limits bound that.
         state.alarm(now.monotonic + RETIRE_WAIT_S, END, child.id)
     else:
@@ -193,7 +203,7 @@ def on_cancelled(state: EngineState, event: TasksCancelled, now: Now, out: StepO
     ids = set(event.ids)
     signal = event.signal if event.terminate else ""
     for queue in state.backlogs:
-        for job in [job for job in queue if job.head.id in ids and not job.concluding]:
+        for job in [job for job in queue if job.head.id in ids and not job.is_failure_path]:
             queue.remove(job)
             revoke(state, out, now, job)
     for job in state.confirming.values():
@@ -202,7 +212,7 @@ def on_cancelled(state: EngineState, event: TasksCancelled, now: Now, out: StepO
     for child in state.children.values():
         unseen: list[InFlightJob] = []
         for job in child.in_flight.values():
-            if job.head.id not in ids or job.concluding or job.lost or job.confirming:
+            if job.head.id not in ids or job.is_failure_path or job.lost or job.confirming:
                 continue
             if job.started_at is None:
                 job.cancel = signal

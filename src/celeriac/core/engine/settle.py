@@ -7,7 +7,7 @@ from math import inf
 
 from celeriac.core.engine.effects import FinalState, LogMessage, SettleItem
 from celeriac.core.engine.events import Arrival, Now
-from celeriac.core.engine.state import CONCLUDE_WAIT_S, MAIN_START_WAIT_S, EngineState, InFlightJob, StepOutput
+from celeriac.core.engine.state import FAILURE_PATH_WAIT_S, MAIN_START_WAIT_S, EngineState, InFlightJob, StepOutput
 from celeriac.model.history import Cause
 from celeriac.model.message import Ack, Bury, Head, Receipt, Release, Verdict
 from celeriac.model.policy import TaskPolicy
@@ -67,12 +67,12 @@ def hand_back(out: StepOutput, job: InFlightJob) -> None:
 def revoke(state: EngineState, out: StepOutput, now: Now, job: InFlightJob) -> None:
     """Mark a job as revoked that was cancelled before it started."""
     if job.head.linked:
-        conclude(state, out, now, job, ACK, REVOKED_FINAL, again=True)
+        schedule_failure_path(state, out, now, job, ACK, REVOKED_FINAL, again=True)
     else:
         settle_final(out, job, ACK, REVOKED_FINAL)
 
 
-def conclude(
+def schedule_failure_path(
     state: EngineState,
     out: StepOutput,
     now: Now,
@@ -89,8 +89,8 @@ def conclude(
     would end the same way (`again`), after a timeout.
     """
     waits = job.head.linked and (job.acked or not again)
-    wait_s = MAIN_START_WAIT_S if state.pool_of(job.task).policy.in_main else CONCLUDE_WAIT_S
-    concluding = InFlightJob(
+    wait_s = MAIN_START_WAIT_S if state.pool_of(job.task).policy.in_main else FAILURE_PATH_WAIT_S
+    failure_job = InFlightJob(
         state.take_seq(),
         job.arrival,
         job.head,
@@ -100,12 +100,12 @@ def conclude(
         final=final,
         verdict=verdict,
         tries=job.tries,
-        ran=job.ran if job.concluding else not again,
+        ran=job.ran if job.is_failure_path else not again,
     )
     if state.is_overdue:
-        settle_without_child(out, concluding)
+        settle_without_child(out, failure_job)
     else:
-        state.pool_of(job.task).backlog.appendleft(concluding)
+        state.pool_of(job.task).backlog.appendleft(failure_job)
 
 
 def needs_failure_path(job: InFlightJob) -> bool:
@@ -150,7 +150,7 @@ def finish_interrupted(state: EngineState, out: StepOutput, now: Now, job: InFli
         bury = Bury(f"it exceeded its hard time limit ({final.args[0]} s)", crashed=True, by_task=True)
         count_crash(state, out, now, job, bury, final, Cause.TIME_LIMIT)
     else:
-        conclude(state, out, now, job, ACK, final)
+        schedule_failure_path(state, out, now, job, ACK, final)
 
 
 def count_crash(
@@ -165,7 +165,7 @@ def count_crash(
     """Requeue a job with one more crash, or fail and bury it at the crash limit. Return what was done, for the log."""
     before, limit, delays = job.arrival.delivery.crashes, state.policy.crash_limit, state.policy.crash_delays_s
     if before + 1 >= limit:
-        conclude(state, out, now, job, bury, final)
+        schedule_failure_path(state, out, now, job, bury, final)
         return f"it fails and becomes a dead letter after attempt {before + 1} of {limit}"
     after_s = delays[min(before, len(delays) - 1)] if delays else 0.0
     out.items.append(SettleItem(job.receipt, Release(after_s, crashed=True, cause=cause)))
@@ -179,12 +179,12 @@ def requeue_jobs(state: EngineState, out: StepOutput, now: Now, in_flight: Seque
         job.recalled = False
         if job.lost:
             continue
-        if job.cancel is not None and not job.concluding:
+        if job.cancel is not None and not job.is_failure_path:
             revoke(state, out, now, job)
-        elif (state.over if job.acked else state.stopping) and not job.concluding:
+        elif (state.over if job.acked else state.stopping) and not job.is_failure_path:
             hand_back(out, job)
         else:
-            if job.concluding:
+            if job.is_failure_path:
                 pass  # its deadline was set when the failure path was queued
             elif state.pinned or job.acked:
                 job.release_at = inf

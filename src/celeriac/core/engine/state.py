@@ -22,17 +22,17 @@ from celeriac.core.engine.limiter import Limiter, LimitState
 from celeriac.model.message import Head, Receipt, Verdict
 from celeriac.model.policy import EnginePolicy, PoolPolicy, TaskPolicy
 
-INNOCENT_S = 5.0
+INTERRUPT_DEATH_S = 5.0
 """A child that dies this soon after an interrupt is assumed to have died of it, so its other jobs count no crash."""
 NEIGHBOURS_S = 5.0
 """How long the other jobs of a child may run before the child is killed because one job ignores an interrupt."""
 RETIRE_WAIT_S = 5.0
 """How long an empty child may take to exit before it is killed."""
-CONCLUDE_WAIT_S = 5.0
+FAILURE_PATH_WAIT_S = 5.0
 """How long a failure path may wait for a child before the job is settled without it."""
 MAIN_START_WAIT_S = 120.0
 """The same in a pool of the main process, whose replacement has to import the app."""
-CONCLUDE_TRIES_MAX = 3
+FAILURE_PATH_TRIES_MAX = 3
 """How many children may die in the failure path of a linked task before only its final state is recorded."""
 ALONE_MAX = 4
 """The maximum number of children per pool for isolated runs. One would be slow, but each costs a process."""
@@ -110,12 +110,12 @@ class InFlightJob(Struct, gc=False):
     """The start time that the state store has granted, if any."""
 
     @property
-    def concluding(self) -> bool:
+    def is_failure_path(self) -> bool:
         """Whether this job is the failure path of a task whose own child is gone."""
         return self.verdict is not None
 
     @property
-    def concludes_here(self) -> bool:
+    def is_local_failure_path(self) -> bool:
         """Whether this job is a failure path that no other node can run, because its message is acknowledged."""
         return self.acked and self.verdict is not None
 
@@ -136,21 +136,21 @@ class ChildState:
         "blocked",
         "broken_at",
         "check_at",
-        "condemned",
         "depth",
         "done",
         "failures",
+        "has_idle_alarm",
         "id",
+        "idle_since",
         "in_flight",
         "killed",
         "leaving",
+        "marked_for_kill",
         "pool_state",
         "progress_at",
         "proven",
         "recalls",
         "replace",
-        "resting",
-        "rests_from",
         "retired",
         "seen",
         "slots",
@@ -174,14 +174,14 @@ class ChildState:
         """Whether the child gets no more jobs."""
         self.replace = not alone
         """Whether a replacement is started when the child dies."""
-        self.resting = False
+        self.has_idle_alarm = False
         """Whether an alarm is set to check if the child is still needed."""
-        self.rests_from = -inf
+        self.idle_since = -inf
         """When the child became unneeded."""
         self.retired = False
         """Whether the child was asked to exit."""
         self.killed = False
-        self.condemned = False
+        self.marked_for_kill = False
         """Whether a job ignores an interrupt. The child is then killed once its other jobs finish."""
         self.proven = False
         """Whether the child has finished at least one job."""
@@ -288,8 +288,6 @@ class EngineState:
 
     __slots__ = (
         "alarms",
-        "aside",
-        "aside_at",
         "asked",
         "backlogs",
         "check_at",
@@ -297,6 +295,8 @@ class EngineState:
         "code",
         "confirming",
         "default_pool",
+        "deferral_budget",
+        "deferral_budget_at",
         "drain_at",
         "ends_at",
         "exited",
@@ -354,9 +354,9 @@ class EngineState:
         """The earliest `check_at` of all children."""
         self.asked = 0
         """The limit of the outstanding `RequestMessages`, or 0."""
-        self.aside = policy.aside_max / 2
-        """How many messages may be set aside now, as of `aside_at`."""
-        self.aside_at = -inf
+        self.deferral_budget = policy.deferrals_per_s_max / 2
+        """How many messages may be set aside now, as of `deferral_budget_at`."""
+        self.deferral_budget_at = -inf
         self.rest_at = -inf
         """The earliest time to request messages past those of a full pool."""
         self.refill_at = inf

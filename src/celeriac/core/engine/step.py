@@ -20,7 +20,7 @@ from celeriac.core.engine.drain import drain, on_stop
 from celeriac.core.engine.effects import Effect, Settle, SettleItem
 from celeriac.core.engine.events import (
     ChildDied,
-    ChildUp,
+    ChildReady,
     Confirmed,
     Delivered,
     Event,
@@ -66,7 +66,7 @@ def _nothing(state: EngineState, event: Tick, now: Now, out: StepOutput) -> None
 
 _HANDLERS: dict[type[Event], Callable[[EngineState, Any, Now, StepOutput], None]] = {
     Delivered: on_delivered,
-    ChildUp: on_child_up,
+    ChildReady: on_child_up,
     JobStarted: on_started,
     JobFinished: on_finished,
     JobWaiting: on_waits,

@@ -31,7 +31,7 @@ class Links(Struct, frozen=True):
     """The next step of the chain. Empty if the task is the last step or not in a chain."""
     rest: FollowingSteps | None = None
     """The steps after the next one, in reverse order, as they were received."""
-    passed: tuple[str, ...] = ()
+    obsolete_keys: tuple[str, ...] = ()
     """The keys of plan pages that are obsolete once the next step is sent."""
     reply_to: str = ""
 
@@ -44,18 +44,18 @@ class SuccessActions(Struct, frozen=True):
     """Results to record as children of the task."""
 
 
-def after_success(links: Links, value: Any, new_id: NewId, binder: PlanBuilder | None = None) -> SuccessActions:
+def after_success(links: Links, value: Any, new_id: NewId, plan_builder: PlanBuilder | None = None) -> SuccessActions:
     """Return the actions to take after a task has returned `value`.
 
     A single callback is sent by itself. Several are sent as one group, except that callbacks that are groups stay
     separate.
     """
-    begun: list[StartAction] = []
+    actions: list[StartAction] = []
     children: list[Handle] = []
 
     def begin(node: Node, rest: FollowingSteps | None = None) -> None:
         frozen = freeze(node, new_id, None, links.reply_to)
-        begun.extend(starts(frozen, (value,), rest=rest, binder=binder))
+        actions.extend(starts(frozen, (value,), rest=rest, plan_builder=plan_builder))
         # The later steps of a chain are reachable from its first step.
         child = handle_of(frozen.steps[0] if isinstance(frozen, Chain) and frozen.steps else frozen)
         if child is not None:
@@ -69,14 +69,14 @@ def after_success(links: Links, value: Any, new_id: NewId, binder: PlanBuilder |
         begin(Group(tuple(together)))
     for step in links.next_step:
         begin(step, links.rest if links.rest is not None else ())
-    return SuccessActions(tuple(begun), tuple(children))
+    return SuccessActions(tuple(actions), tuple(children))
 
 
 def errback_starts(
-    errbacks: Sequence[Node], failed_id: str, reply_to: str, new_id: NewId, binder: PlanBuilder | None = None
+    errbacks: Sequence[Node], failed_id: str, reply_to: str, new_id: NewId, plan_builder: PlanBuilder | None = None
 ) -> tuple[StartAction, ...]:
     """Return the actions that send error callbacks as one group, with the failed task's id as first argument."""
     if not errbacks:
         return ()
     group = freeze(Group(tuple(errbacks)), new_id, None, reply_to)
-    return tuple(starts(group, (failed_id,), binder=binder))
+    return tuple(starts(group, (failed_id,), plan_builder=plan_builder))

@@ -69,10 +69,10 @@ def body_starts(
     new_id: NewId,
     reply_to: str,
     rest: FollowingSteps | None,
-    binder: PlanBuilder | None = None,
+    plan_builder: PlanBuilder | None = None,
 ) -> tuple[StartAction, ...]:
     """Return the actions that start a chord's body, followed by `rest`."""
-    return tuple(starts(freeze(body, new_id, None, reply_to), (results,), rest=rest, binder=binder))
+    return tuple(starts(freeze(body, new_id, None, reply_to), (results,), rest=rest, plan_builder=plan_builder))
 
 
 def first_tasks(body: Node) -> Iterator[Leaf]:

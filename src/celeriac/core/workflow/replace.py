@@ -33,7 +33,7 @@ class ReplacedTask(Struct, frozen=True):
 
 
 def replacement(
-    node: Node, standing: ReplacedTask, new_id: NewId, binder: PlanBuilder | None = None
+    node: Node, standing: ReplacedTask, new_id: NewId, plan_builder: PlanBuilder | None = None
 ) -> Iterator[StartAction]:
     """Return the actions that start `node` in place of a task.
 
@@ -54,7 +54,7 @@ def replacement(
     frozen = freeze(node, new_id, standing.task_id, standing.reply_to)
     if standing.place:
         frozen = as_part(frozen, standing.place)
-    return starts(frozen, rest=standing.rest, binder=binder)
+    return starts(frozen, rest=standing.rest, plan_builder=plan_builder)
 
 
 def _in_place(leaf: Leaf, standing: ReplacedTask) -> Leaf:

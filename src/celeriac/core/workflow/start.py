@@ -159,7 +159,7 @@ def starts(
     kwargs: Mapping[str, Any] | None = None,
     options: Mapping[str, Any] | None = None,
     rest: FollowingSteps | None = None,
-    binder: PlanBuilder | None = None,
+    plan_builder: PlanBuilder | None = None,
 ) -> Iterator[StartAction]:
     """Yield the actions that start a frozen node.
 
@@ -169,45 +169,45 @@ def starts(
         kwargs: Keyword arguments that override the node's own.
         options: Options for the first step of a chain, every member of a group, or the whole of a chord.
         rest: The steps after the node, in reverse order. Must be empty if the node ends in a group.
-        binder: If given, messages carry a bookmark instead of a long list of remaining steps.
+        plan_builder: If given, messages carry a cursor instead of a long list of remaining steps.
     """
     if args or kwargs or options:
         node = apply_partial(node, args, kwargs, options)
     if isinstance(node, Leaf):
-        is_long = binder is not None and rest and len(rest) >= binder.steps_min
-        yield SendCall(node, binder.bind(rest, node) if is_long and binder is not None and rest else rest)
+        is_long = plan_builder is not None and rest and len(rest) >= plan_builder.steps_min
+        yield SendCall(node, plan_builder.bind(rest, node) if is_long and plan_builder is not None and rest else rest)
     elif isinstance(node, Chain):
         is_plain = not node.options and not node.immutable and {*map(type, node.steps)} == {Leaf}
         steps = node.steps if is_plain else chain_of((node,)).steps
         if steps:
             later = (*(rest or ()), *steps[:0:-1])
-            yield from starts(steps[0], rest=later if later or rest is not None else None, binder=binder)
+            yield from starts(steps[0], rest=later if later or rest is not None else None, plan_builder=plan_builder)
     elif isinstance(node, Chord):
-        yield from _begin_chord(node, rest, binder)
+        yield from _begin_chord(node, rest, plan_builder)
     else:
         assert not rest, "a group with a successor must be a chord"
         group_id = node.options["task_id"]
         for member in flat_members(node):
             part = member if _is_part(member) else _placed(member, {"group_id": group_id})
-            yield from starts(part, binder=binder)
+            yield from starts(part, plan_builder=plan_builder)
 
 
-def _begin_chord(chord: Chord, rest: FollowingSteps | None, binder: PlanBuilder | None) -> Iterator[StartAction]:
+def _begin_chord(chord: Chord, rest: FollowingSteps | None, plan_builder: PlanBuilder | None) -> Iterator[StartAction]:
     """Start a chord. Every header task carries the body and its successors, and the last to finish sends it."""
     header, body = split_chord(chord)
     members = flat_members(header)
     if not members:
-        yield from starts(body, ([],), rest=rest, binder=binder)
+        yield from starts(body, ([],), rest=rest, plan_builder=plan_builder)
         return
     join = _join_of(header.options["task_id"], members)
-    place = _header_place(join, body, rest, members[0], binder)
+    place = _header_place(join, body, rest, members[0], plan_builder)
     yield join
     for member in members:
-        yield from starts(as_part(member, place), binder=binder)
+        yield from starts(as_part(member, place), plan_builder=plan_builder)
 
 
 def streamed_starts(
-    chord: Chord, members: Iterable[Node], binder: PlanBuilder | None
+    chord: Chord, members: Iterable[Node], plan_builder: PlanBuilder | None
 ) -> Iterator[Sequence[StartAction]]:
     """Begin a frozen chord whose frozen members arrive one at a time. Each item holds the starts of one member.
 
@@ -219,15 +219,15 @@ def streamed_starts(
     flat = flatten(members, header.options)
     seen = list(islice(flat, 1))
     if not seen:
-        yield tuple(starts(body, ([],), binder=binder))
+        yield tuple(starts(body, ([],), plan_builder=plan_builder))
         return
     unfinished = BeginChord(group_id, _SIZE_UNKNOWN)
-    place = _header_place(unfinished, body, None, seen[0], binder)
+    place = _header_place(unfinished, body, None, seen[0], plan_builder)
     yield (unfinished,)
     for member in flat:
-        yield tuple(starts(as_part(seen[-1], place), binder=binder))
+        yield tuple(starts(as_part(seen[-1], place), plan_builder=plan_builder))
         seen.append(member)
-    yield (_join_of(group_id, seen), *starts(as_part(seen[-1], place), binder=binder))
+    yield (_join_of(group_id, seen), *starts(as_part(seen[-1], place), plan_builder=plan_builder))
 
 
 def _join_of(group_id: str, members: Sequence[Node]) -> BeginChord:
@@ -240,20 +240,22 @@ def _join_of(group_id: str, members: Sequence[Node]) -> BeginChord:
 
 
 def _header_place(
-    join: BeginChord, body: Node, rest: FollowingSteps | None, first: Node, binder: PlanBuilder | None
+    join: BeginChord, body: Node, rest: FollowingSteps | None, first: Node, plan_builder: PlanBuilder | None
 ) -> dict[str, Any]:
     """Return the options that make a task a part of this chord."""
     if not _is_part(body):
         body = _placed(body, {"group_id": join.group_id})
-    return {"group_id": join.group_id, "chord": _behind_header(body, rest, first, join.size, binder)}
+    return {"group_id": join.group_id, "chord": _behind_header(body, rest, first, join.size, plan_builder)}
 
 
-def _behind_header(body: Node, rest: FollowingSteps | None, first: Node, size: int, binder: PlanBuilder | None) -> Any:
-    """Return the chord reference for header tasks: the body with its successors, or a bookmark for both."""
+def _behind_header(
+    body: Node, rest: FollowingSteps | None, first: Node, size: int, plan_builder: PlanBuilder | None
+) -> Any:
+    """Return the chord reference for header tasks: the body with its successors, or a cursor for both."""
     head, *later = chain_of((body,)).steps if isinstance(body, (Chain, Chord)) else (body,)
     behind = (*(rest or ()), *reversed(later))
-    if binder is not None and max(size, len(behind) + 1) >= binder.steps_min:
-        (bound,) = binder.bind((*behind, head), first)
+    if plan_builder is not None and max(size, len(behind) + 1) >= plan_builder.steps_min:
+        (bound,) = plan_builder.bind((*behind, head), first)
         return bound
     # When the header fails, a Celery worker reads `task_id`, `link_error` and `chain` from the options of the body itself.
     # It does not look inside a chain or a chord.

@@ -1,6 +1,6 @@
 """Message signing in the format of Celery's ``auth`` serializer.
 
-Only the body is signed. `celeriac.wire.serialization.seal` copies the headers into it. The same key signs the values
+Only the body is signed. `celeriac.wire.serialization.signed_headers` copies the headers into it. The same key signs the values
 that are stored now and sent later (`SignedSerializer.sign_stored`).
 """
 
@@ -117,7 +117,7 @@ class SignedSerializer:
         digest: The name of the hash function, such as ``sha256``.
         inner: The name of the serializer for the signed body.
         accept: The serializers accepted inside a signed body.
-        requires_seal: Whether to reject messages whose headers are not signed.
+        requires_signed_headers: Whether to reject messages whose headers are not signed.
     """
 
     name = "auth"
@@ -132,14 +132,14 @@ class SignedSerializer:
         digest: str,
         inner: str,
         accept: Collection[str],
-        requires_seal: bool,
+        requires_signed_headers: bool,
     ) -> None:
         self._key = key
         self._own = own
         self._trusted = trusted
         self._inner = serializer_named(inner)
         self._accept = frozenset(accept) | {inner}
-        self.requires_seal = requires_seal
+        self.requires_signed_headers = requires_signed_headers
         hashes, padding = _library("hazmat.primitives.hashes"), _library("hazmat.primitives.asymmetric.padding")
         kind = getattr(hashes, digest.upper(), None)
         if kind is None:

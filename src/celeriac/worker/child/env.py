@@ -63,7 +63,7 @@ class ExecutionSlot:
         waiting: The value of `Run.waiting` for its runs.
     """
 
-    __slots__ = ("early", "env", "guard", "run", "run_coroutine", "tells", "waiting")
+    __slots__ = ("early", "env", "guard", "run", "run_coroutine", "waiting", "wants_summary")
 
     def __init__(
         self,
@@ -77,7 +77,7 @@ class ExecutionSlot:
         self.run_coroutine = CoroutineRunner(guard)
         self.early: BaseException | None = None
         """An interrupt that arrived before the current job had a run."""
-        self.tells = False
+        self.wants_summary = False
         """Whether the current job's outcome also needs a text summary, for task events."""
         self.run: Run | None = None
         """The run of the current job, from before its first hook until its outcome is encoded."""
@@ -96,7 +96,7 @@ class ExecutionSlot:
         else:
             _record_interrupt(error, run)
             if shield.mine.inside:
-                shield.mine.threat = error
+                shield.mine.pending_interrupt = error
             elif not self.run_coroutine.break_in(error):
                 raise error
 

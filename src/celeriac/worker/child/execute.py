@@ -81,15 +81,15 @@ def perform(
     *,
     redelivered: bool = False,
     history: int = 0,
-    conclude: FinalState | None = None,
+    final_state: FinalState | None = None,
     wrapped: OutcomeBuilder | None = None,
 ) -> JobResult:
-    """Run the task of `message`. With `conclude`, skip the body and only run the hooks and record that final state.
+    """Run the task of `message`. With `final_state`, skip the body and only run the hooks and record that final state.
 
     Once the body has started, this raises only the classes in `ProcessEnv.propagates`. `wrapped` is the run that has
     already begun, when one of `RUN_WRAPPERS` calls back.
     """
-    builder = wrapped or _begin(tasks, message, slot, redelivered, history, conclude)
+    builder = wrapped or _begin(tasks, message, slot, redelivered, history, final_state)
     if isinstance(builder, JobResult):
         return builder
     if RUN_WRAPPERS and wrapped is None:
@@ -107,7 +107,7 @@ def perform(
             fields.args,
             fields.kwargs,
             slot.env.clock,
-            seal=builder.seal,
+            finalize=builder.finalize,
             run_coroutine=slot.run_coroutine,
             hook_failed=builder.hook_failed,
         )
@@ -150,7 +150,7 @@ async def perform_async(
             builder.fields.args,
             builder.fields.kwargs,
             slot.env.clock,
-            seal=builder.seal,
+            finalize=builder.finalize,
             hook_failed=builder.hook_failed,
             translate=unwrap_interrupt,
         )
@@ -212,13 +212,18 @@ class JobSlot(ExecutionSlot):
 
     def perform(self, job: JobFrame) -> JobResult:
         """Run one job. Raises only exceptions that must end the process."""
-        conclude = None if job.conclude is None else FinalState(*job.conclude)
-        self.tells = job.tells
+        final_state = None if job.final_state is None else FinalState(*job.final_state)
+        self.wants_summary = job.wants_summary
         try:
             if TICK_BYTES in job.message.headers:
-                return self._perform_tick(job, conclude)
+                return self._perform_tick(job, final_state)
             return perform(
-                self._tasks, job.message, self, redelivered=job.redelivered, history=job.history, conclude=conclude
+                self._tasks,
+                job.message,
+                self,
+                redelivered=job.redelivered,
+                history=job.history,
+                final_state=final_state,
             )
         finally:
             self.early = None
@@ -228,16 +233,16 @@ class JobSlot(ExecutionSlot):
 
     def perform_async(self, job: JobFrame) -> Coroutine[Any, Any, JobResult]:
         """Run one job of a coroutine task. Await it in its own `asyncio.Task`."""
-        self.tells = job.tells
+        self.wants_summary = job.wants_summary
         if TICK_BYTES in job.message.headers:
             return self._perform_tick_async(job)
         return perform_async(self._tasks, job.message, self, redelivered=job.redelivered, history=job.history)
 
-    def _perform_tick(self, job: JobFrame, conclude: FinalState | None) -> JobResult:
+    def _perform_tick(self, job: JobFrame, final_state: FinalState | None) -> JobResult:
         """Run a job of a periodic task, unless it is a copy or would overlap with the previous run."""
         guard = TickGuard(self._tasks, job)
         try:
-            instead = guard.admit(conclude)
+            instead = guard.admit(final_state)
             return instead if isinstance(instead, JobResult) else self._perform_as(job, instead)
         finally:
             guard.release()
@@ -257,9 +262,9 @@ class JobSlot(ExecutionSlot):
         finally:
             await run_in_thread(TickGuard.release, guard)
 
-    def _perform_as(self, job: JobFrame, conclude: FinalState | None) -> JobResult:
+    def _perform_as(self, job: JobFrame, final_state: FinalState | None) -> JobResult:
         return perform(
-            self._tasks, job.message, self, redelivered=job.redelivered, history=job.history, conclude=conclude
+            self._tasks, job.message, self, redelivered=job.redelivered, history=job.history, final_state=final_state
         )
 
 
@@ -269,24 +274,24 @@ def _begin(
     slot: ExecutionSlot,
     redelivered: bool,
     history: int,
-    conclude: FinalState | None,
+    final_state: FinalState | None,
 ) -> OutcomeBuilder | JobResult:
     """Prepare the run. Return the final job result instead if there is no body to run."""
     env = slot.env
-    if conclude is not None and conclude.unsent:
-        return _conclude_unsent(tasks, slot, conclude)
+    if final_state is not None and final_state.unsent:
+        return _fail_unsent(tasks, slot, final_state)
     try:
         if message.content_type == BLOB:
             message = _with_body(tasks, message)
         fields = decode_request(message, env.accept)
     except BackendUnavailable as error:
-        return _postpone(tasks, message, env, error, conclude)
+        return _postpone(tasks, message, env, error, final_state)
     except DecodeError as error:
-        return _unreadable(tasks, message, env, error, conclude)
+        return _unreadable(tasks, message, env, error, final_state)
     task = tasks.get(fields.task)
     if task is None:
-        if conclude is not None:
-            return _conclude_unknown(tasks, message, env, fields, conclude)
+        if final_state is not None:
+            return _fail_unknown(tasks, message, env, fields, final_state)
         return JobResult(states.REJECTED, Bury(f"task {fields.task!r} is not registered here", parked=True))
     policy = task.policy
     if history and policy.acks_late is False and cause_of(history) is Cause.HELD_BY_LOST_WORKER:
@@ -297,25 +302,25 @@ def _begin(
     )
     run.propagates = env.propagates
     ignored = policy.ignore_result if fields.ignore_result is None else fields.ignore_result
-    builder = OutcomeBuilder(env, run, policy, fields, ignored or env.results.is_disabled, slot.tells)
+    builder = OutcomeBuilder(env, run, policy, fields, ignored or env.results.is_disabled, slot.wants_summary)
     if any(map(get_receivers, RUN_SIGNALS)) and not policy.is_batched:
         builder.signals = RunSignals(run, fields)
     if fields.is_linked:
         try:
-            retries_backend = conclude is not None or policy.acks_late is False
+            retries_backend = final_state is not None or policy.acks_late is False
             builder.workflow = read_workflow(env, tasks, run, fields, retries_backend=retries_backend)
         except BackendUnavailable as error:
-            if conclude is None and policy.acks_late is not False:
-                return _postpone(tasks, message, env, error, conclude)
+            if final_state is None and policy.acks_late is not False:
+                return _postpone(tasks, message, env, error, final_state)
             builder.workflow = fallback_workflow(env, tasks, run, fields)
-            if conclude is None:
+            if final_state is None:
                 return _refuse(builder, error)
         except (DecodeError, BackendError, NotImplementedError) as error:
             builder.workflow = fallback_workflow(env, tasks, run, fields)
-            if conclude is None:
+            if final_state is None:
                 return _refuse(builder, error)
-    if conclude is not None:
-        return _conclude(builder, conclude)
+    if final_state is not None:
+        return _run_failure_path(builder, final_state)
     if attempt > 1:
         log_tasks.task_repeated(fields, attempt, cause_of(history))
     if env.results.track_started if policy.track_started is None else policy.track_started:
@@ -342,7 +347,7 @@ def _fail_after_body(
             (f"the task ran, but processing its outcome raised {format_exception(error)}",),
         )
     try:
-        return perform(tasks, message, slot, conclude=final)
+        return perform(tasks, message, slot, final_state=final)
     except BaseException as again:  # noqa: BLE001 - give up on hooks and workflow, and keep the message as a dead letter
         log_tasks.outcome_failed(builder.fields, again)
         cause = exception_of(final)
@@ -366,20 +371,20 @@ def _postpone(
     message: Message,
     env: ProcessEnv,
     error: BackendUnavailable,
-    conclude: FinalState | None,
+    final_state: FinalState | None,
 ) -> JobResult:
     """Requeue a message whose blob or stored plan is unavailable, or fail it if it is already acknowledged.
 
     For a run that is only being concluded, the node knows whether it is acknowledged.
     """
     task = tasks.get(message.task)
-    if conclude is None and task is not None and task.policy.acks_late is False:
-        return _unreadable(tasks, message, env, DecodeError(f"its arguments cannot be loaded: {error}"), conclude)
+    if final_state is None and task is not None and task.policy.acks_late is False:
+        return _unreadable(tasks, message, env, DecodeError(f"its arguments cannot be loaded: {error}"), final_state)
     log_tasks.message_postponed(message.id, message.task, error)
     return JobResult(states.REJECTED, Release(_UNAVAILABLE_DELAY_S))
 
 
-def _conclude(builder: OutcomeBuilder, final: FinalState) -> JobResult:
+def _run_failure_path(builder: OutcomeBuilder, final: FinalState) -> JobResult:
     """Run the hooks and build the record and workflow outcome of a run whose process has exited."""
     outcome = _outcome_of(final)
     token = enter_run(builder.run)
@@ -392,16 +397,16 @@ def _conclude(builder: OutcomeBuilder, final: FinalState) -> JobResult:
         builder.run.is_over = True
     if builder.requeue_after_s:  # nothing of this outcome is committed yet
         return JobResult(states.REJECTED, Release(builder.requeue_after_s))
-    passed = () if builder.workflow is None else builder.workflow.passed
-    return JobResult(final.state, ACK, 0.0, builder.records(), builder.messages(), passed=passed)
+    obsolete_keys = () if builder.workflow is None else builder.workflow.obsolete_keys
+    return JobResult(final.state, ACK, 0.0, builder.records(), builder.messages(), obsolete_keys=obsolete_keys)
 
 
-def _conclude_unsent(tasks: Mapping[str, Runnable], slot: ExecutionSlot, final: FinalState) -> JobResult:
+def _fail_unsent(tasks: Mapping[str, Runnable], slot: ExecutionSlot, final: FinalState) -> JobResult:
     """Fail each follow-up that the broker has refused, as if it had been delivered and its process had died."""
     records: list[Record] = []
     messages: list[Message] = []
     for message in final.unsent:
-        result = perform(tasks, message, slot, conclude=FinalState(final.state, final.error, final.args))
+        result = perform(tasks, message, slot, final_state=FinalState(final.state, final.error, final.args))
         if isinstance(result.verdict, Release):
             return result
         records += result.records
@@ -415,7 +420,7 @@ def _outcome_of(final: FinalState) -> Outcome:
     return Outcome(final.state, error=error, raised=error, einfo=einfo)
 
 
-def _conclude_unknown(
+def _fail_unknown(
     tasks: Mapping[str, Runnable], message: Message, env: ProcessEnv, fields: RequestFields, final: FinalState
 ) -> JobResult:
     """Build the record and workflow outcome of an unregistered task, using any other task of the app to send."""
@@ -436,7 +441,9 @@ def _conclude_unknown(
         log_tasks.chord_update_failed(fields, error)
         if isinstance(error, BackendUnavailable):
             return JobResult(states.REJECTED, Release(_UNAVAILABLE_DELAY_S))
-    return JobResult(final.state, ACK, 0.0, (*records, *workflow.records), workflow.messages, passed=workflow.passed)
+    return JobResult(
+        final.state, ACK, 0.0, (*records, *workflow.records), workflow.messages, obsolete_keys=workflow.obsolete_keys
+    )
 
 
 def _refuse(builder: OutcomeBuilder, error: Exception) -> JobResult:
@@ -456,11 +463,11 @@ def _refuse(builder: OutcomeBuilder, error: Exception) -> JobResult:
 
 
 def _unreadable(
-    tasks: Mapping[str, Runnable], message: Message, env: ProcessEnv, error: DecodeError, conclude: FinalState | None
+    tasks: Mapping[str, Runnable], message: Message, env: ProcessEnv, error: DecodeError, final_state: FinalState | None
 ) -> JobResult:
     """Dead-letter a message that cannot be decoded and record FAILURE, without running the task or its hooks."""
     task = tasks.get(message.task)
-    state, cause = (states.FAILURE, error) if conclude is None else (conclude.state, exception_of(conclude))
+    state, cause = (states.FAILURE, error) if final_state is None else (final_state.state, exception_of(final_state))
     records = _bare_records(message, env, cause, state, None if task is None else task.policy)
     log_tasks.message_unreadable(message.id, message.task, error)
     return JobResult(state, Bury(f"cannot be decoded: {reason_of(error)}"), 0.0, records)

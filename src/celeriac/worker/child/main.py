@@ -265,7 +265,7 @@ def _coroutines_of(tasks: Mapping[str, Runnable]) -> frozenset[str]:
 
 def _is_coroutine(names: frozenset[str], job: JobFrame) -> bool:
     """Return whether the job runs on the loop. Plain functions and jobs that only run hooks use a thread."""
-    return job.message.task in names and job.conclude is None
+    return job.message.task in names and job.final_state is None
 
 
 _ENVIRONMENT = "CELERIAC_CHILD"
@@ -303,7 +303,7 @@ def exec_child(config: WorkerConfig, spec: ChildSpec) -> NoReturn:
         os._exit(71)
 
 
-def run_exec_child(home: WorkerApp) -> int:
+def run_exec_child(worker_app: WorkerApp) -> int:
     """Run the child described by the environment and return its exit code. Implements the hidden ``worker-child``
     command.
     """
@@ -313,7 +313,7 @@ def run_exec_child(home: WorkerApp) -> int:
     orders = msgspec.json.decode(text, type=_ExecPayload)
     spec, config = orders.spec, orders.config
     post = spec.post
-    tasks = home.load_tasks()  # first, because task modules may connect to the logging signals
+    tasks = worker_app.load_tasks()  # first, because task modules may connect to the logging signals
     setup_logs(config.log_options(name_in_log(post.pool, post.place), post.place + 1))
     slot_table = map_slot_table(spec.slot_table_fd, spec.slot_table_offset, spec.slot_table_bytes)
     os.close(spec.slot_table_fd)

@@ -1,6 +1,6 @@
 """The record, follow-up messages and verdict that are committed at the end of a run.
 
-`OutcomeBuilder.seal` encodes the body's outcome before the hooks see it. `OutcomeBuilder.end_workflow` adds the retries
+`OutcomeBuilder.finalize` encodes the body's outcome before the hooks see it. `OutcomeBuilder.end_workflow` adds the retries
 requested by hooks or, without a retry, finishes the workflow step. `OutcomeBuilder.performed` adds the verdict,
 following the table in `celeriac.worker.child.execute`.
 """
@@ -73,7 +73,7 @@ class OutcomeBuilder(Struct, eq=False):
     fields: RequestFields
     ignored: bool
     """Whether the result is ignored. Errors may still be stored."""
-    tells: bool = False
+    wants_summary: bool = False
     """Whether the outcome also needs a text summary, for task events."""
     workflow: Workflow | None = None
     """None if nothing follows this task."""
@@ -83,7 +83,7 @@ class OutcomeBuilder(Struct, eq=False):
     unsendable: BaseException | None = None
     requeue_after_s: float = 0.0
 
-    def seal(self, outcome: Outcome) -> Outcome:
+    def finalize(self, outcome: Outcome) -> Outcome:
         """Encode the outcome. An encoding error turns it into a failure.
 
         If the body forked and the forked process returns here, that process exits.
@@ -293,12 +293,12 @@ class OutcomeBuilder(Struct, eq=False):
         verdict = ACK if state == states.SUCCESS else self._verdict(outcome)
         summary = None
         try:
-            if self.tells and state == states.SUCCESS:
+            if self.wants_summary and state == states.SUCCESS:
                 summary = self._summarize(outcome)
             if log_tasks.logger.isEnabledFor(logging.INFO) if state == states.SUCCESS else not self._is_shut_down():
                 shown = None if summary is None else summary.text
                 log_tasks.task_ended(self.run.task, self.fields, outcome, bool(self.follow_ups), shown)
-            if self.tells and summary is None:
+            if self.wants_summary and summary is None:
                 summary = self._summarize(outcome)
         except self.run.propagates:
             raise
@@ -313,8 +313,8 @@ class OutcomeBuilder(Struct, eq=False):
         if self.env.results.blob_bytes_min is not None:
             records, messages = self._offload_blobs(records, messages)
         # A retry starts from the same plan pages, so keep them.
-        passed = () if self.workflow is None or self.run.retry_calls else self.workflow.passed
-        return JobResult(state, verdict, outcome.runtime_s, records, messages, summary, passed)
+        obsolete_keys = () if self.workflow is None or self.run.retry_calls else self.workflow.obsolete_keys
+        return JobResult(state, verdict, outcome.runtime_s, records, messages, summary, obsolete_keys)
 
     def _is_shut_down(self) -> bool:
         """Return whether a shutdown has interrupted the body. That is no error of the task, and the node logs it."""

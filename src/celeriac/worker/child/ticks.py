@@ -62,15 +62,15 @@ class TickGuard:
         self._lock = overlap_lock(job)
         self._held_in: AtomicKvStore | None = None
 
-    def admit(self, conclude: FinalState | None) -> JobResult | FinalState | None:
+    def admit(self, final_state: FinalState | None) -> JobResult | FinalState | None:
         """Return None to run the task, a final state to record instead, or the result of a job that is already over.
 
         Args:
-            conclude: The final state of a run whose process has died, which only needs to be recorded.
+            final_state: The final state of a run whose process has died, which only needs to be recorded.
         """
         mark, message = self._headers.mark, self._message
         if self._task is None or mark is None or mark.id != message.id:
-            return conclude
+            return final_state
         can_wait = self._task.policy.acks_late is not False
         try:
             kv = self._task.open_state_store("periodic tasks")
@@ -78,19 +78,19 @@ class TickGuard:
                 log_tasks.tick_left_out(message, "a scheduler has sent this run twice")
                 return JobResult(states.IGNORED, Ack())
             if self._lock is None:
-                return conclude
+                return final_state
             if _claim(kv, *self._lock, OVERLAP_LEASE_S):
                 self._held_in = kv
-                return conclude
+                return final_state
         except (BackendError, ImproperlyConfigured) as error:
             if isinstance(error, ImproperlyConfigured) and not isinstance(error, BackendUnavailable):
-                return conclude  # no state store; the scheduler has warned of that
-            if conclude is not None or not can_wait:  # better twice than never
-                return conclude
+                return final_state  # no state store; the scheduler has warned of that
+            if final_state is not None or not can_wait:  # better twice than never
+                return final_state
             log_tasks.message_postponed(message.id, message.task, error)
             return JobResult(states.REJECTED, Release(_WAIT_S))
-        if conclude is not None:
-            return conclude
+        if final_state is not None:
+            return final_state
         if can_wait and (self._was_started or self._headers.retries):  # a run that has begun is not dropped
             return JobResult(states.REJECTED, Release(_WAIT_S))
         log_tasks.tick_left_out(message, "its previous run has not finished")

@@ -85,7 +85,7 @@ class CommandHandlers:
     def __init__(
         self,
         config: WorkerConfig,
-        home: WorkerApp,
+        worker_app: WorkerApp,
         tasks: Mapping[str, Runnable],
         broker: Broker,
         backend: Backend | None,
@@ -97,7 +97,7 @@ class CommandHandlers:
         state_file: StateFile | None = None,
     ) -> None:
         self._config = config
-        self._home = home
+        self._worker_app = worker_app
         self._tasks = tasks
         self._broker = broker
         self._backend = backend
@@ -123,9 +123,9 @@ class CommandHandlers:
             "stats": self._stats,
             "active_queues": lambda _, __: [queue_record(self._entity(name)) for name in self.queues],
             "query_task": self._query,
-            "report": lambda _, __: {"ok": home.bugreport()},
+            "report": lambda _, __: {"ok": worker_app.bugreport()},
             "conf": self._conf,
-            "clock": lambda _, __: {"clock": home.clock.value},
+            "clock": lambda _, __: {"clock": worker_app.clock.value},
             "hello": self._hello,
             "memsample": lambda _, __: self._memory.sample(),
             "memdump": lambda arguments, _: self._memory.dump(int(arguments["samples"])),
@@ -180,7 +180,7 @@ class CommandHandlers:
 
     def _conf(self, arguments: Arguments, _snapshot: NodeSnapshot) -> dict[str, Any]:
         """Return the settings. As in Celery, `include` also lists the modules of the registered tasks."""
-        table = self._home.conf.table(with_defaults=arguments["with_defaults"])
+        table = self._worker_app.conf.table(with_defaults=arguments["with_defaults"])
         modules = sorted({type(task).__module__ for task in self._tasks.values()})
         return {**table, "include": list(dict.fromkeys([*(table.get("include") or ()), *modules]))}
 
@@ -214,7 +214,7 @@ class CommandHandlers:
             "active": snapshot.running_count,
             "reserved": snapshot.waiting_count,
             "pid": snapshot.pid,
-            "clock": str(self._home.clock.value),
+            "clock": str(self._worker_app.clock.value),
             "uptime": int(time.monotonic() - self._began_at),
             "pool": pool_facts(config.policy, snapshot, config.tasks_per_child_max),
             "broker": broker_facts(facts.name, facts.store_id),
@@ -251,17 +251,17 @@ class CommandHandlers:
         if arguments["from_node"] == self._config.hostname:
             return None
         received = arguments["revoked"]
-        news = [task_id for task_id in received or () if isinstance(task_id, str) and task_id not in self._revoked]
-        if news:
-            del news[REVOKED_MAX:]
+        new_ids = [task_id for task_id in received or () if isinstance(task_id, str) and task_id not in self._revoked]
+        if new_ids:
+            del new_ids[REVOKED_MAX:]
             broker = self._broker
             if isinstance(broker, BrokerAdmin):
-                broker.cancel(news)
-            self.adopt_revoked(news)
+                broker.cancel(new_ids)
+            self.adopt_revoked(new_ids)
         known = list(self._revoked)
         at = time.monotonic()
         revoked: Any = {task_id: [at, task_id] for task_id in known} if isinstance(received, Mapping) else known
-        return {"revoked": revoked, "clock": self._home.clock.forward()}
+        return {"revoked": revoked, "clock": self._worker_app.clock.forward()}
 
     def _revoke_stamps(self, arguments: Arguments, snapshot: NodeSnapshot) -> dict[str, str]:
         headers: dict[str, list[Any]] = arguments["headers"]
@@ -289,7 +289,7 @@ class CommandHandlers:
             return {"error": f"Invalid rate limit string: {exc!r}"}
         if name not in self._tasks:
             return {"error": "unknown task"}
-        if self._home.conf.table(with_defaults=True).get("worker_disable_rate_limits"):
+        if self._worker_app.conf.table(with_defaults=True).get("worker_disable_rate_limits"):
             return {"error": _CANNOT + "worker_disable_rate_limits is set"}
         self._tasks[name].rate_limit = rate or 0  # `registered` shows it
         self._post(RateLimitChanged(name, interval_s))

@@ -35,11 +35,11 @@ def log_pool_warnings(config: WorkerConfig, tasks: Sequence[TaskPolicy]) -> None
         _log_thread_limits(policy, tasks, default)
     if default == "solo":
         return
-    astray: dict[str, list[str]] = {}
+    unserved: dict[str, list[str]] = {}
     for task in tasks:
         if task.pool is not None and task.pool not in names:
-            astray.setdefault(task.pool, []).append(task.name)
-    for pool, wanting in sorted(astray.items()):
+            unserved.setdefault(task.pool, []).append(task.name)
+    for pool, wanting in sorted(unserved.items()):
         log.info(
             "tasks that request the pool %s run in %s because this worker has no such pool: %s",
             pool,

@@ -164,23 +164,23 @@ class BlockingConsumer(BrokerConsumer):
         clock: Clock,
         report: ErrorReporter,
     ) -> None:
-        self._taker = PollableAdapter(broker)
-        super().__init__(self._taker, committer, queues, selector, clock, report)
+        self._pollable = PollableAdapter(broker)
+        super().__init__(self._pollable, committer, queues, selector, clock, report)
 
     def want(self, limit: int) -> None:
         """Set how many messages the node wants."""
         super().want(limit)
-        self._taker.set_demand(limit)
+        self._pollable.set_demand(limit)
 
     def step(self) -> list[ConsumerEvent]:
         """Commit pending settlements, take the wanted messages, and return the resulting events."""
         # Claiming in the commit would overtake the messages that the thread has already buffered.
-        self._claims_in_commit = self._committer.claims and not self._taker.has_changed()
-        news = super().step()
-        self._taker.set_demand(self._want)
-        return news
+        self._claims_in_commit = self._committer.claims and not self._pollable.has_changed()
+        events = super().step()
+        self._pollable.set_demand(self._want)
+        return events
 
     def close(self) -> None:
         """Stop listening and release buffered messages."""
         super().close()
-        self._taker.close()
+        self._pollable.close()

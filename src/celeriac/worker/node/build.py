@@ -32,7 +32,7 @@ from celeriac.worker.node.blocking_consumer import BlockingConsumer
 from celeriac.worker.node.consumer import BrokerConsumer, Committer
 from celeriac.worker.node.context import NodeContext
 from celeriac.worker.node.loop import Node, NodeServices
-from celeriac.worker.node.overlaps import OverlapKeeper
+from celeriac.worker.node.overlaps import OverlapRenewer
 from celeriac.worker.node.permits import LimitKeys, PermitService, require_state_store
 from celeriac.worker.node.refusals import RefusedOutcomes
 from celeriac.worker.node.startup import log_broker_notices, open_stores, retry_until_available, revive_known
@@ -63,7 +63,7 @@ class NodeHost(Struct, frozen=True):
     """Starts a warm shutdown of the whole worker."""
     give_up: Callable[[], object]
     """Ends a node that cannot continue, so that another takes over."""
-    tell_main: Callable[[str, str, int], object] | None = None
+    notify_main: Callable[[str, str, int], object] | None = None
     """If the main process sends the signals about the worker's life, passes it those of `worker_shutting_down`."""
 
 
@@ -156,7 +156,7 @@ def _assemble(
         state_file=state_file,
     )
     worker.node = components = UserComponents(
-        worker, context, scaling, commands, emitter, host.end_worker, host.tell_main
+        worker, context, scaling, commands, emitter, host.end_worker, host.notify_main
     )
     control = None
     if channel is not None:
@@ -168,7 +168,7 @@ def _assemble(
         stores.callback(observer.close)
         observers.append(observer)
     permits = PermitService(app.make_state_store, config.lease_s, context.clock, post)
-    overlaps = OverlapKeeper(context.state, app.make_state_store)
+    overlaps = OverlapRenewer(context.state, app.make_state_store)
     services = NodeServices(consumer, refusals, _make_renewer(context, host), permits, overlaps, control)
     node = Node(context, services, observers)
 

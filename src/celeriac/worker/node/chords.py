@@ -15,7 +15,7 @@ from celeriac.model.message import Receipt, Release, Settlement
 from celeriac.model.ports import BatchChordStore
 
 
-class ChordTally:
+class PendingHeaderResults:
     """The header results that must be counted before the outcomes of their tasks are committed.
 
     Args:

@@ -54,7 +54,7 @@ from celeriac.model.ports import (
 from celeriac.model.states import FAILURE, READY_STATES, SUCCESS
 from celeriac.runtime.backoff import Backoff
 from celeriac.worker.health import ConsumerStatus
-from celeriac.worker.node.chords import ChordTally
+from celeriac.worker.node.chords import PendingHeaderResults
 
 
 class Arrived(Struct, frozen=True, gc=False):
@@ -92,7 +92,7 @@ class MessageSource(SupportsWakeup, Protocol):
 class RefusalHandler(Protocol):
     """What a `Committer` needs in order to fail a task whose outcome a store refuses."""
 
-    def conclude(self, settlement: Settlement, final: FinalState) -> bool:
+    def final_state(self, settlement: Settlement, final: FinalState) -> bool:
         """Have a child run the failure path for a refused settlement, and settle anew. Return False if none can."""
         ...
 
@@ -168,7 +168,7 @@ class Committer:
         self._sends_with_ack = facts.atomic_commit or facts.atomic_follow_ups
         self._deduplicating = broker if isinstance(broker, SupportsRedeliveryGuard) else None
         store: object = backend
-        self.chords = ChordTally(store, report) if isinstance(store, BatchChordStore) else None
+        self.chords = PendingHeaderResults(store, report) if isinstance(store, BatchChordStore) else None
         self.claims = facts.claims_in_settle
         self.pushes = facts.lease == "connection"
         self._published: dict[int, tuple[Settlement, Sequence[Message]]] = {}
@@ -189,15 +189,15 @@ class Committer:
             return self._one_by_one(settlements, claim)
         if settled.stale:
             _log_dropped([one for one in settlements if one.receipt in settled.stale], tasks.LEASE_LOST)
-        passing = [one for one in settlements if one.passed]
+        passing = [one for one in settlements if one.obsolete_keys]
         if passing:
             self._forget(passing, settled)
         return Commit(settled)
 
     def _forget(self, passing: Sequence[Settlement], settled: SettleResult) -> None:
-        """Delete the `passed` keys of acknowledged settlements. If this fails or never runs, the keys expire."""
+        """Delete the `obsolete_keys` keys of acknowledged settlements. If this fails or never runs, the keys expire."""
         acked = [one for one in passing if type(one.verdict) is Ack and one.receipt not in settled.stale]
-        keys = [key for one in acked for key in one.passed]
+        keys = [key for one in acked for key in one.obsolete_keys]
         store: object = self._backend
         if keys and isinstance(store, KvStore):
             with suppress(*UNAVAILABLE_ERRORS):
@@ -282,7 +282,7 @@ class Committer:
                 label = "A task" if head is None else f"Task {head.task}[{head.id}]"
                 self._report("settlement_refused", f"{label}: {final.args[0]}")
             if needs_child and self._refusals is not None:
-                if self._refusals.conclude(settlement, final):
+                if self._refusals.final_state(settlement, final):
                     return Commit(SettleResult())
                 verdict = Release(cause=Cause.NOT_STORED)
             elif isinstance(verdict, Ack):
@@ -353,7 +353,7 @@ class BrokerConsumer:
         report: ErrorReporter,
     ) -> None:
         self._broker = broker
-        self._securing = broker if isinstance(broker, SupportsRedeliveryGuard) else None
+        self._redelivery_guard = broker if isinstance(broker, SupportsRedeliveryGuard) else None
         self.rearming = broker if isinstance(broker, SupportsRearm) else None
         self._committer = committer
         self.chords = committer.chords
@@ -368,7 +368,7 @@ class BrokerConsumer:
         self._rejected_retry_at = inf
         self._confirm: set[Receipt] = set()
         self.pending_start_records: list[Receipt] = []
-        """Receipts of jobs that wait in their slots for `secured`."""
+        """Receipts of jobs that wait in their slots for `record_pending_starts`."""
         self._want = 0
         self._take_max = sys.maxsize
         """The number of messages that fit in `_TAKE_BYTES`, judging by the last take."""
@@ -433,11 +433,11 @@ class BrokerConsumer:
         self.pending_start_records.append(receipt)
         self.due_at = self._retry_at
 
-    def secured(self) -> Committed:
+    def record_pending_starts(self) -> Committed:
         """Record the start of all `pending_start_records`, and return which of them may run."""
         asked, self.pending_start_records = self.pending_start_records, []
-        assert self._securing is not None, "only such a broker asks for start records"
-        stale = tuple(self._securing.record_start(asked))
+        assert self._redelivery_guard is not None, "only such a broker asks for start records"
+        stale = tuple(self._redelivery_guard.record_start(asked))
         return Committed(tuple(receipt for receipt in asked if receipt not in stale), stale)
 
     def drop_confirmable(self) -> None:
@@ -488,8 +488,8 @@ class BrokerConsumer:
         stale: tuple[Receipt, ...] = ()
         commit: Commit | None = None
         try:
-            rests = self._drained and (now < self._poll_at or not self._is_worth_a_take(now))
-            if not pending and (not limit or rests):
+            is_idle = self._drained and (now < self._poll_at or not self._is_worth_a_take(now))
+            if not pending and (not limit or is_idle):
                 self.due_at = min(self._poll_at if limit else inf, self._rejected_retry_at)
                 return []
             # A separate take comes later, so that its failure cannot hide a successful commit.
@@ -502,14 +502,14 @@ class BrokerConsumer:
         except UNAVAILABLE_ERRORS as exc:
             self._back_off(now, exc)
             return []
-        news: list[ConsumerEvent] = []
+        events: list[ConsumerEvent] = []
         if self._confirm or stale:
-            news.append(self._confirmed(commit, stale))
+            events.append(self._confirmed(commit, stale))
         if commit is not None:
             self._pending = []
             if commit.error is not None and self._keep_uncommitted(commit, commit.error, now):
-                return news
-        if limit and not (claims and pending) and not rests:
+                return events
+        if limit and not (claims and pending) and not is_idle:
             claims = True
             try:
                 if self._listens_first and not self._listening:
@@ -518,7 +518,7 @@ class BrokerConsumer:
                 deliveries = self._broker.take(self._queues, limit, 0.0)
             except UNAVAILABLE_ERRORS as exc:
                 self._back_off(now, exc)
-                return news
+                return events
         if self._retry_at:
             self._end_outage()
         if deliveries and (self._take_max < sys.maxsize or len(deliveries[-1].message.body) > _SMALL_BODY_BYTES):
@@ -532,10 +532,10 @@ class BrokerConsumer:
             self._poll_at = now + _POLL_S
         if deliveries:
             self._want, self._drained, self._delivered_at = 0, self._drained and len(deliveries) < limit, now
-            news.append(Arrived(tuple(deliveries)))
+            events.append(Arrived(tuple(deliveries)))
         due_at = inf if not self._want or not self._queues else self._poll_at if self._drained else 0.0
         self.due_at = min(due_at, self._rejected_retry_at)
-        return news
+        return events
 
     def _size_next_take(self, deliveries: Sequence[Delivery]) -> None:
         if not self._committer.pushes:  # pushed messages have already been transferred
@@ -548,8 +548,8 @@ class BrokerConsumer:
         left = {one.receipt for one in (*self._rejected, *(() if commit is None else commit.left))}
         done = tuple(r for r in self._confirm if r not in stale and r not in left)
         self._confirm = {r for r in self._confirm if r in left}
-        if done and self._securing is not None:
-            self._securing.flush_acks()
+        if done and self._redelivery_guard is not None:
+            self._redelivery_guard.flush_acks()
         return Committed(done, stale)
 
     def _keep_uncommitted(self, commit: Commit, error: Exception, now: float) -> bool:

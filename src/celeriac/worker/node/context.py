@@ -13,7 +13,7 @@ from celeriac.model.run import Runnable
 from celeriac.pools.pool import HostedPool
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.control.snapshot import NodeSnapshot, take_snapshot
-from celeriac.worker.node.threads import Mailbox
+from celeriac.worker.node.threads import EventQueue
 
 _SNAPSHOT_S = 5.0
 
@@ -48,7 +48,7 @@ class NodeContext:
         self.pool = pool
         self.state = state
         self.clock = clock
-        self.mailbox = Mailbox()
+        self.mailbox = EventQueue()
         self.held: dict[Receipt, Delivery] = {}
         """The deliveries whose leases the node renews."""
         self.totals = dict.fromkeys(tasks, 0)

@@ -32,8 +32,8 @@ from celeriac.pools.spawner import Exited, Spawned
 from celeriac.wire.ipc import (
     DoneFrame,
     FromChild,
-    HelloFrame,
     JobFrame,
+    ReadyFrame,
     RecordFrame,
     ResumedFrame,
     ReturnedFrame,
@@ -49,7 +49,7 @@ from celeriac.worker.log.pools import log_engine_message
 from celeriac.worker.node.consumer import UNAVAILABLE_ERRORS, Arrived, BrokerConsumer, Committed
 from celeriac.worker.node.context import NodeContext
 from celeriac.worker.node.gathering import Gathering
-from celeriac.worker.node.overlaps import OverlapKeeper
+from celeriac.worker.node.overlaps import OverlapRenewer
 from celeriac.worker.node.permits import PermitService
 from celeriac.worker.node.refusals import RefusedOutcomes
 from celeriac.worker.node.start_failures import StartFailures
@@ -71,7 +71,7 @@ class NodeServices(Struct, frozen=True):
     refusals: RefusedOutcomes
     renewer: LeaseRenewer
     permits: PermitService
-    overlaps: OverlapKeeper
+    overlaps: OverlapRenewer
     control: ControlService | None
     """None if remote control is off, or the broker cannot broadcast."""
 
@@ -183,7 +183,7 @@ class Node:
                 if consumer.pending_start_records:
                     # Secure after the commit, so that finished jobs are not charged a crash if one of these kills the
                     # node.
-                    results.append(consumer.secured())
+                    results.append(consumer.record_pending_starts())
                 for one in results:
                     events.append(self._arrived(one.deliveries) if isinstance(one, Arrived) else self._confirmed(one))
                 if not events:
@@ -275,8 +275,8 @@ class Node:
                     uncommitted.append(job)
                     if job.head.task in totals:
                         totals[job.head.task] += 1
-                    if frame.part is not None and chords is not None:
-                        chords.add(job.receipt, frame.part)
+                    if frame.header_result is not None and chords is not None:
+                        chords.add(job.receipt, frame.header_result)
                     if observers.watching:
                         observers.finished(child, job, frame)
                 events.append(
@@ -289,7 +289,7 @@ class Node:
                         frame.records,
                         frame.follow_ups,
                         frame.retiring,
-                        frame.passed,
+                        frame.obsolete_keys,
                     )
                 )
             elif isinstance(frame, ReturnedFrame):
@@ -305,7 +305,7 @@ class Node:
                 events.append(ev.JobResumed(child, frame.seq))
             else:
                 self._start_failures.is_settled = True
-                events.append(ev.ChildUp(child, self._pool.slots(child)))
+                events.append(ev.ChildReady(child, self._pool.slots(child)))
 
     def _from_spawner(self, events: list[ev.Event]) -> None:
         try:
@@ -322,7 +322,7 @@ class Node:
                 # A child that started and died at once is reported only as dead.
                 self._from_child(
                     gone.child,
-                    [last_frame for last_frame in gone.unread_frames if not isinstance(last_frame, HelloFrame)],
+                    [last_frame for last_frame in gone.unread_frames if not isinstance(last_frame, ReadyFrame)],
                     events,
                 )
                 self._observers.child_lost(gone.child, gone.status, gone.running)
@@ -360,7 +360,7 @@ class Node:
             if isinstance(effect, fx.RunJobs):
                 frames: list[JobFrame] = []
                 for job in effect.jobs:
-                    delivery, final = job.arrival.delivery, job.conclude
+                    delivery, final = job.arrival.delivery, job.final_state
                     key, attempt = delivery.receipt
                     head, is_first = job.arrival.head, not (delivery.redelivered or delivery.history)
                     history = 0 if is_first else history_of(delivery)
@@ -393,7 +393,7 @@ class Node:
         elif isinstance(effect, fx.InterruptJob):
             self._observers.interrupting(effect)
             self._pool.interrupt(effect.child, effect.seq, effect.how, effect.signal)
-        elif isinstance(effect, fx.SecureDelivery):
+        elif isinstance(effect, fx.RecordStart):
             self._consumer.record_start(effect.receipt)
         elif isinstance(effect, (fx.RequestPermits, fx.ReleasePermits)):
             self._services.permits.submit(effect)
@@ -407,7 +407,7 @@ class Node:
             self._pool.resize(effect.child, effect.slots)
         elif isinstance(effect, fx.LogMessage):
             log_engine_message(effect, self._pool)
-        elif isinstance(effect, fx.Dropped):
+        elif isinstance(effect, fx.OutcomeDropped):
             log_tasks.outcome_dropped(effect.head, log_tasks.LEASE_LOST)
         elif isinstance(effect, fx.ExitNode):
             self._context.exit_code = effect.code
@@ -426,7 +426,9 @@ class Node:
                 observers.settled(item, delivery)
             if item.confirm and receipt is not None:
                 confirm.append(receipt)
-            settlements.append(Settlement(receipt, item.verdict, records, item.follow_ups, item.passed, item.head))
+            settlements.append(
+                Settlement(receipt, item.verdict, records, item.follow_ups, item.obsolete_keys, item.head)
+            )
         self._consumer.settle(settlements, confirm)
 
     def _confirmed(self, news: Committed) -> ev.Confirmed:

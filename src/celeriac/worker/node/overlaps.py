@@ -35,7 +35,7 @@ class _Hold(Struct):
     may_have_lapsed: bool = False
 
 
-class OverlapKeeper:
+class OverlapRenewer:
     """A thread that renews and removes overlap keys. It starts with the first run that has one."""
 
     def __init__(self, state: EngineState, make_store: Callable[[str], Backend]) -> None:
@@ -43,30 +43,30 @@ class OverlapKeeper:
         self._state = state
         self._store: Any = None
         self._holds: dict[tuple[str, bytes], _Hold] = {}
-        self._news: SimpleQueue[tuple[tuple[str, bytes], _Hold] | None] = SimpleQueue()
+        self._changes: SimpleQueue[tuple[tuple[str, bytes], _Hold] | None] = SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="overlap-keys", daemon=True)
 
     def add(self, child: int, job: JobFrame) -> None:
         """Keep the key of a job that is sent to a child, if it has one."""
         if (lock := overlap_lock(job)) is not None:
-            self._news.put((lock, _Hold(child, job.seq, time.monotonic() + _RENEW_S)))
+            self._changes.put((lock, _Hold(child, job.seq, time.monotonic() + _RENEW_S)))
             if self._thread.ident is None:
                 self._thread.start()
 
     def close(self) -> None:
         """Remove all keys and end the thread. Call this when no child runs tasks any more."""
         if self._thread.ident is not None:
-            self._news.put(None)
+            self._changes.put(None)
             self._thread.join(_JOIN_S)
 
     def _run(self) -> None:
         is_closing = False
         while not is_closing:
             with suppress(Empty):
-                news = self._news.get(timeout=_POLL_S if self._holds else None)
-                is_closing = news is None
-                self._holds.update([news] if news else ())
-            for lock, hold in list(self._holds.items()) if self._news.empty() or is_closing else ():
+                change = self._changes.get(timeout=_POLL_S if self._holds else None)
+                is_closing = change is None
+                self._holds.update([change] if change else ())
+            for lock, hold in list(self._holds.items()) if self._changes.empty() or is_closing else ():
                 child = self._state.children.get(hold.child)
                 has_left = is_closing or child is None or hold.seq not in child.in_flight
                 try:

@@ -24,7 +24,7 @@ class RefusedOutcomes:
         self.events: list[OutcomeRefused] = []
         """The events that the node has yet to pass to the engine."""
 
-    def conclude(self, settlement: Settlement, final: FinalState) -> bool:
+    def final_state(self, settlement: Settlement, final: FinalState) -> bool:
         """Queue the event for the job of a refused settlement. Return False if no child can conclude it."""
         job = next((job for job in self.uncommitted if job.head is settlement.head), None)
         if job is None or self._context.exit_code is not None:

@@ -44,7 +44,7 @@ _STALL_S = 60.0
 """A node whose main thread makes no progress for this many seconds exits, so that another takes over."""
 
 
-class Mailbox:
+class EventQueue:
     """A queue of events from other threads, with a descriptor that is readable while it is not empty."""
 
     def __init__(self) -> None:
@@ -91,7 +91,7 @@ class LeaseRenewer(threading.Thread):
         lease_s: float,
         held: Callable[[], Sequence[Receipt]],
         moved_at: Callable[[], float],
-        mailbox: Mailbox,
+        mailbox: EventQueue,
         clock: Clock,
         report: Callable[..., None],
         *,
@@ -209,7 +209,7 @@ class ControlListener(threading.Thread):
         self,
         channel: ControlChannel,
         node: str,
-        mailbox: Mailbox,
+        mailbox: EventQueue,
         clock: Clock,
         report: Callable[..., None],
         subscription: Subscription | None = None,

@@ -121,7 +121,7 @@ class Observers:
         """Report jobs that were seen running, given as (child, job number, monotonic time)."""
         for child, seq, at in seen:
             job = self._job(child, seq)
-            if job is not None and not job.concluding and seq not in self._started:
+            if job is not None and not job.is_failure_path and seq not in self._started:
                 self._started.add(seq)
                 for observer in self.watching:
                     observer.on_started(job, self._context.pool.pid_of(child), at)
@@ -139,7 +139,7 @@ class Observers:
         self._started.discard(job.seq)
         if job.lost or job.confirming:
             return
-        if job.concluding:
+        if job.is_failure_path:
             # The child ran only the failure path. If it could not, the message is delivered again.
             if job.final is not None and type(done.verdict) is not Release:
                 for observer in self.watching:

@@ -95,20 +95,20 @@ class EventObserver(NodeObserver):
         if not job.task.send_events:
             return
         now, task_id = self._clock.wall(), job.head.id
-        said, verdict = done.said or OutcomeSummary(), done.verdict
+        summary, verdict = done.summary or OutcomeSummary(), done.verdict
         if done.state == SUCCESS:
             self._signals.pop(task_id, None)
-            self._note("task-succeeded", now, {"uuid": task_id, "result": said.text, "runtime": done.runtime_s})
+            self._note("task-succeeded", now, {"uuid": task_id, "result": summary.text, "runtime": done.runtime_s})
         elif done.state == RETRY:
-            fields = {"uuid": task_id, "exception": said.text, "traceback": said.traceback}
+            fields = {"uuid": task_id, "exception": summary.text, "traceback": summary.traceback}
             self._note("task-retried", now, fields)
         elif done.state == FAILURE:
-            if said.rejected:
+            if summary.rejected:
                 self._note("task-rejected", now, {"uuid": task_id, "requeue": False})
-            why = said.text
+            why = summary.text
             if why is None and isinstance(verdict, Bury):
                 why = verdict.reason
-            self._note("task-failed", now, {"uuid": task_id, "exception": why, "traceback": said.traceback})
+            self._note("task-failed", now, {"uuid": task_id, "exception": why, "traceback": summary.traceback})
         elif isinstance(verdict, Release):
             self._note("task-rejected", now, {"uuid": task_id, "requeue": True})
 

@@ -79,12 +79,12 @@ class HistoryRecorder(NodeObserver):
 
     def on_finished(self, job: InFlightJob, done: DoneFrame) -> None:
         """Record the outcome that a child has reported."""
-        state, delivery, said = done.state, job.arrival.delivery, done.said or _NO_SUMMARY
+        state, delivery, summary = done.state, job.arrival.delivery, done.summary or _NO_SUMMARY
         if type(done.verdict) is Release:
             return
-        if state == FAILURE and said.text is None and isinstance(done.verdict, Bury):
-            said = OutcomeSummary(done.verdict.reason)
-        self._record(job.head, delivery, state, done.runtime_s, said, done.follow_ups)
+        if state == FAILURE and summary.text is None and isinstance(done.verdict, Bury):
+            summary = OutcomeSummary(done.verdict.reason)
+        self._record(job.head, delivery, state, done.runtime_s, summary, done.follow_ups)
 
     def on_ended(self, head: Head, delivery: Delivery | None, final: FinalState) -> None:
         """Record a final state that no run reported."""
@@ -95,8 +95,8 @@ class HistoryRecorder(NodeObserver):
         verdict = item.verdict
         if type(verdict) is Release and verdict.interruption and delivery is not None and item.ended is None:
             with suppress(CeleriacError):  # it was decoded before its run
-                said = OutcomeSummary(CAUSE_TEXTS[verdict.interruption])
-                self._record(decode_head(delivery.message, self._accept), delivery, INTERRUPTED, None, said, ())
+                summary = OutcomeSummary(CAUSE_TEXTS[verdict.interruption])
+                self._record(decode_head(delivery.message, self._accept), delivery, INTERRUPTED, None, summary, ())
 
     def _record(
         self,
@@ -104,7 +104,7 @@ class HistoryRecorder(NodeObserver):
         delivery: Delivery | None,
         state: str,
         runtime_s: float | None,
-        said: OutcomeSummary,
+        summary: OutcomeSummary,
         sent: Sequence[Message],
     ) -> None:
         root_id = head.root_id
@@ -118,8 +118,8 @@ class HistoryRecorder(NodeObserver):
             runtime_s,
             head.argsrepr[:_TEXT_CHARS_MAX],
             head.kwargsrepr[:_TEXT_CHARS_MAX],
-            said.text,
-            said.traceback,
+            summary.text,
+            summary.traceback,
             head.retries,
             0 if delivery is None else delivery.history or 0,
             None if root_id == head.id else root_id,

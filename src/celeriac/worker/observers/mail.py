@@ -171,10 +171,10 @@ class FailureMailer(NodeObserver):
 
     def on_finished(self, job: InFlightJob, done: DoneFrame) -> None:
         """Report a job that has finished in its child, if it has failed for good."""
-        said = done.said or OutcomeSummary()
-        if done.state == FAILURE and not said.is_expected and not isinstance(done.verdict, Release):
+        summary = done.summary or OutcomeSummary()
+        if done.state == FAILURE and not summary.is_expected and not isinstance(done.verdict, Release):
             reason = done.verdict.reason if isinstance(done.verdict, Bury) else "see the worker's log"
-            self._report(job.head, said.text or reason, said.traceback or "")
+            self._report(job.head, summary.text or reason, summary.traceback or "")
 
     def on_ended(self, head: Head, delivery: Delivery | None, final: FinalState) -> None:
         """Report a failure that the node has decided."""

@@ -43,7 +43,7 @@ class UserComponents(NodeObserver):
 
     Args:
         end_worker: Starts a warm shutdown of the whole worker.
-        tell_main: See `NodeHost.tell_main`.
+        notify_main: See `NodeHost.notify_main`.
     """
 
     def __init__(
@@ -54,9 +54,9 @@ class UserComponents(NodeObserver):
         commands: CommandHandlers,
         emitter: EventEmitter | None,
         end_worker: Callable[[], object],
-        tell_main: Callable[[str, str, int], object] | None,
+        notify_main: Callable[[str, str, int], object] | None,
     ) -> None:
-        self._tell_main = tell_main
+        self._notify_main = notify_main
         self._worker, self._consumer, self._hub = worker, worker.consumer, worker.hub
         self._mailbox = context.mailbox
         self._commands = commands
@@ -150,7 +150,7 @@ class UserComponents(NodeObserver):
 
     def on_node_start(self) -> None:
         """Send `worker_ready`. The node takes no task until its receivers have returned."""
-        if self._tell_main is not None:
+        if self._notify_main is not None:
             return
         self._hub.call_soon(self._worker.on_consumer_ready, self._consumer)
         if worker_ready.receivers:
@@ -164,11 +164,11 @@ class UserComponents(NodeObserver):
         self._is_cold = is_cold
         self._deadline_at = time.monotonic() + (float("inf") if request.grace_s is None else request.grace_s)
         how = "Cold" if is_cold else "Warm"
-        if self._tell_main is None:
+        if self._notify_main is None:
             arguments = {"sig": signal_name, "how": how, "exitcode": request.code}
             self._hub.call_soon(partial(worker_shutting_down.send, self._worker.hostname, **arguments))
         else:
-            self._tell_main(signal_name, how, request.code)
+            self._notify_main(signal_name, how, request.code)
         self._hub.call_soon(partial(self._consumer.blueprint.stop, self._consumer, terminate=is_cold))
 
     # On the thread for user code.
@@ -186,5 +186,5 @@ class UserComponents(NodeObserver):
         for parent in (self._consumer, self._worker):
             parent.blueprint.stop(parent, terminate=self._is_cold)
         # Without a deadline, only this node ends, or the worker never started.
-        if self._deadline_at is not None and self._tell_main is None:
+        if self._deadline_at is not None and self._notify_main is None:
             self._hub.call(partial(worker_shutdown.send, self._worker))

@@ -257,11 +257,11 @@ class _QueueReader(threading.Thread):
     def _take(self, names: Sequence[str], wait_s: float) -> None:
         self._has_settled.clear()
         limit = self._consumer.prefetch_count
-        room = min(_BATCH_MAX, limit - len(self._unsettled)) if limit else _BATCH_MAX
-        if room <= 0:
+        capacity = min(_BATCH_MAX, limit - len(self._unsettled)) if limit else _BATCH_MAX
+        if capacity <= 0:
             self._has_settled.wait(wait_s)
             return
-        deliveries = self._broker.take(names, room, wait_s)
+        deliveries = self._broker.take(names, capacity, wait_s)
         if deliveries:
             self._unsettled.update(delivery.receipt for delivery in deliveries)
             self._is_idle.clear()
@@ -278,9 +278,9 @@ class _QueueReader(threading.Thread):
         try:
             self._call_back(message)
         except Exception as exc:
-            fate = "" if message.acknowledged else "; the message is moved to the dead letters"
+            disposition = "" if message.acknowledged else "; the message is moved to the dead letters"
             text, queue = "a message from the queue %s could not be handled%s", delivery.message.queue
-            log.exception(text, queue, fate, extra={"action": "message_failed"})
+            log.exception(text, queue, disposition, extra={"action": "message_failed"})
             message.settle(Bury(f"its consumer raised {exc!r}"[:_REASON_CHARS_MAX]))
 
     def _call_back(self, message: ReceivedMessage) -> None:

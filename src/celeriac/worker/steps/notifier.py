@@ -127,7 +127,7 @@ class TaskNotifier:
 
     def finish(self, delivery: Delivery, head: Head, done: DoneFrame) -> None:
         """Call the hook for the outcome of a run."""
-        request, summary = self._last_use(delivery, head), done.said or OutcomeSummary()
+        request, summary = self._last_use(delivery, head), done.summary or OutcomeSummary()
         if done.state == SUCCESS:
             request.on_success((False, summary.text, done.runtime_s))
         elif done.state == RETRY:

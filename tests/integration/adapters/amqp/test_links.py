@@ -697,7 +697,7 @@ def test_what_wants_to_break_in_waits_until_an_exchange_is_over(link: SharedAmqp
     def aim() -> None:
         while not guard.inside:
             pass
-        aimed.append(guard.aim(Enough(), lambda: True, lambda: None))
+        aimed.append(guard.interrupt(Enough(), lambda: True, lambda: None))
 
     thread = threading.Thread(target=aim)
     thread.start()

@@ -74,9 +74,9 @@ def perform_next(app):
     broker.open()
     seat = ExecutionSlot(ProcessEnv(RunEnvironment("n"), app.worker_config().results))
 
-    def run(conclude=None, times=1):
+    def run(final_state=None, times=1):
         (delivery,) = broker.take(["celery"], 1, 1.0)
-        return [perform(app.load_tasks(), delivery.message, seat, conclude=conclude) for _ in range(times)]
+        return [perform(app.load_tasks(), delivery.message, seat, final_state=final_state) for _ in range(times)]
 
     yield run
     seat.close()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from celeriac.core.engine.effects import RequestMessages, RunJobs, Settle
-from celeriac.core.engine.events import Arrival, ChildUp, Delivered, JobFinished, JobStarted, Now, Tick
+from celeriac.core.engine.events import Arrival, ChildReady, Delivered, JobFinished, JobStarted, Now, Tick
 from celeriac.core.engine.step import new_state, start, step, wake_at
 from celeriac.model.message import Ack, Delivery, Head, Message, Receipt, Record
 from celeriac.model.policy import EnginePolicy, PoolPolicy, TaskPolicy
@@ -54,7 +54,7 @@ class Desk:
         return self.tick(max(0.0, at - self.t))
 
     def up(self, *children, slots=1):
-        return self.step(*(ChildUp(child, slots) for child in children or (1,)))
+        return self.step(*(ChildReady(child, slots) for child in children or (1,)))
 
     def arrival(self, task="late", crashes=0, cancelled=False, decode_error=None, needs_start_record=False, **head):
         self.keys += 1

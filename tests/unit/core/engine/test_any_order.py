@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from celeriac.core.engine.events import (
     ChildDied,
-    ChildUp,
+    ChildReady,
     Confirmed,
     Delivered,
     JobFinished,
@@ -32,7 +32,7 @@ tasks = st.lists(st.sampled_from(["late", "once", "final", "back", "limited", "w
 happenings = st.one_of(
     st.tuples(st.just("deliver"), tasks, st.booleans()),
     st.tuples(st.just("wait"), st.sampled_from([0.0, 0.001, 0.06, 0.5, 2.0, 6.0])),
-    st.builds(ChildUp, children, st.just(2)),
+    st.builds(ChildReady, children, st.just(2)),
     st.builds(JobStarted, children, seqs, st.just(1000.0)),
     st.builds(JobFinished, children, seqs, st.just("SUCCESS"), st.just(Ack()), st.just(0.1), retiring=st.booleans()),
     st.builds(JobsReturned, children, some_seqs),

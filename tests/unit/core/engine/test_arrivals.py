@@ -78,7 +78,7 @@ def test_a_message_of_unknown_name_fails_at_once_where_that_is_set(desk):
 
 def test_a_message_that_has_crashed_too_often_is_concluded_and_buried(node):
     (job,) = node.deliver("late", crashes=3)
-    assert job.conclude.error == "WorkerLostError"
+    assert job.final_state.error == "WorkerLostError"
     node.finished(job, child=1, state=FAILURE)
     assert isinstance(node.item().verdict, Bury), "the verdict reached before counts, not that of the job"
     assert node.item().records

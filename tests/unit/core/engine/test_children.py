@@ -19,7 +19,7 @@ from celeriac.core.engine.effects import (
 )
 from celeriac.core.engine.events import (
     ChildDied,
-    ChildUp,
+    ChildReady,
     Confirmed,
     Delivered,
     JobFinished,
@@ -29,7 +29,7 @@ from celeriac.core.engine.events import (
     StopRequested,
     TasksCancelled,
 )
-from celeriac.core.engine.state import CONCLUDE_TRIES_MAX
+from celeriac.core.engine.state import FAILURE_PATH_TRIES_MAX
 from celeriac.core.engine.step import wake_at
 from celeriac.model.message import Ack, Bury, Receipt, Release
 from celeriac.model.states import FAILURE
@@ -66,8 +66,8 @@ def test_the_third_crash_is_concluded_in_another_child_and_buried(node):
     (job,) = node.deliver("late", crashes=2)
     node.step(ChildDied(1, (job.seq,), KILLED))
     (conclusion,) = node.jobs(2)
-    assert conclusion.conclude.error == "WorkerLostError"
-    assert KILLED in conclusion.conclude.args[0]
+    assert conclusion.final_state.error == "WorkerLostError"
+    assert KILLED in conclusion.final_state.args[0]
     node.finished(conclusion, child=2, state=FAILURE)
     assert isinstance(node.item().verdict, Bury)
 
@@ -78,7 +78,7 @@ def test_a_child_that_dies_over_a_failure_path_settles_it_bare(node):
     (conclusion,) = node.jobs(2)
     node.step(ChildDied(2, (conclusion.seq,), KILLED))
     assert isinstance(node.item().verdict, Bury)
-    assert node.item().final == conclusion.conclude
+    assert node.item().final == conclusion.final_state
     assert node.item().head.id == "id1"
 
 
@@ -90,7 +90,7 @@ def test_a_linked_failure_path_that_overruns_its_own_limit_is_given_up_after_som
     (job,) = node.deliver("limited", linked=True)
     while not node.items():
         tries += 1
-        assert tries <= 1 + CONCLUDE_TRIES_MAX, "for ever"
+        assert tries <= 1 + FAILURE_PATH_TRIES_MAX, "for ever"
         node.started(job, child)
         node.tick(2.0)
         assert (job.seq, "hard") in [(effect.seq, effect.how) for effect in node.of(InterruptJob)]
@@ -98,7 +98,7 @@ def test_a_linked_failure_path_that_overruns_its_own_limit_is_given_up_after_som
         if not node.items():
             (child,) = [spawn.child for spawn in node.of(SpawnChild)]
             (job,) = node.up(child, slots=slots) and node.jobs(child)
-    assert tries == 1 + CONCLUDE_TRIES_MAX
+    assert tries == 1 + FAILURE_PATH_TRIES_MAX
     assert node.item().verdict == Ack()
     assert node.item().final == FinalState(FAILURE, "TimeLimitExceeded", (2.0,))
     assert "failure_path_given_up" in [note.action for note in node.of(LogMessage)]
@@ -110,7 +110,7 @@ def test_a_failure_path_that_shared_its_process_with_what_was_ended_is_tried_ane
     child = 1
     (path,) = node.deliver("final", linked=True)
     node.step(ChildDied(1, (path.seq,), KILLED))
-    for _ in range(2 * CONCLUDE_TRIES_MAX):
+    for _ in range(2 * FAILURE_PATH_TRIES_MAX):
         (child,) = [spawn.child for spawn in node.of(SpawnChild)]
         node.up(child, slots=2)
         jobs = node.jobs(child)
@@ -160,7 +160,7 @@ def test_an_at_most_once_task_fails_with_its_child_and_is_never_run_again(node):
     (job,) = node.jobs()
     node.step(ChildDied(1, (job.seq,), KILLED))
     (conclusion,) = node.jobs(2)
-    assert conclusion.conclude.error == "WorkerLostError"
+    assert conclusion.final_state.error == "WorkerLostError"
     node.finished(conclusion, child=2, state=FAILURE)
     assert node.item().receipt is None
 
@@ -351,7 +351,7 @@ def test_children_that_are_starting_are_killed(desk):
     node = desk()
     node.step(StopRequested(None))
     assert node.of(KillChild)
-    node.step(ChildUp(1, 1), ChildDied(1, (), KILLED))
+    node.step(ChildReady(1, 1), ChildDied(1, (), KILLED))
     assert node.of(ExitNode)
     assert not node.of(SpawnChild)
 
@@ -392,7 +392,7 @@ def test_a_failure_path_runs_within_the_grace_and_is_settled_bare_after_it(node)
     node.step(StopRequested(0.0))
     node.step(ChildDied(2, (conclusion.seq,), KILLED))
     assert isinstance(node.item().verdict, Bury)
-    assert node.item().final == conclusion.conclude
+    assert node.item().final == conclusion.final_state
     assert node.of(ExitNode)
 
 
@@ -445,14 +445,14 @@ def test_what_is_acknowledged_and_waits_for_a_child_is_published_anew_at_the_end
 
 
 def test_a_child_is_up_only_once(node):
-    assert not node.step(ChildUp(1, 5))
+    assert not node.step(ChildReady(1, 5))
     assert node.state.children[1].slots == 1
 
 
 def test_a_child_that_comes_up_after_it_was_sent_away_does_no_work(desk):
     node = desk()
     node.step(ResizeRequested(0))
-    node.step(ChildUp(1, 1))
+    node.step(ChildReady(1, 1))
     assert node.asked() is None
     assert not node.of(RetireChild), "it is being killed already"
 

@@ -15,7 +15,7 @@ from celeriac.core.engine.events import (
     StopRequested,
     TasksCancelled,
 )
-from celeriac.core.engine.state import CONCLUDE_TRIES_MAX
+from celeriac.core.engine.state import FAILURE_PATH_TRIES_MAX
 from celeriac.model.history import Cause
 from celeriac.model.message import Ack, Bury, Receipt, Release
 from celeriac.model.states import FAILURE, RETRY, REVOKED, SUCCESS
@@ -48,7 +48,7 @@ def test_a_run_that_was_ended_for_its_limit_is_concluded_as_such(node, state):
     node.finished(job, state=state)
     assert not node.items(), "what the body made of it is not what became of it"
     (conclusion,) = node.jobs(1)
-    assert (conclusion.conclude.error, conclusion.conclude.args) == ("TimeLimitExceeded", (2.0,))
+    assert (conclusion.final_state.error, conclusion.final_state.args) == ("TimeLimitExceeded", (2.0,))
 
 
 def test_a_run_that_was_terminated_is_revoked(node):
@@ -57,7 +57,7 @@ def test_a_run_that_was_terminated_is_revoked(node):
     node.step(TasksCancelled(("id1",), terminate=True))
     node.finished(job, state=FAILURE)
     (conclusion,) = node.jobs(1)
-    assert conclusion.conclude.state == REVOKED
+    assert conclusion.final_state.state == REVOKED
 
 
 def test_a_run_that_is_through_when_it_is_told_to_end_is_a_success(node):
@@ -86,7 +86,7 @@ def test_a_timeout_that_is_not_acknowledged_counts_as_a_crash(desk, slots, crash
     node.tick(1.0)
     node.step(ChildDied(child, (job.seq,), KILLED) if slots == 1 else JobFinished(child, job.seq, FAILURE, Ack(), 1.0))
     for run in node.of(RunJobs):
-        assert run.jobs[0].conclude.error == "TimeLimitExceeded"
+        assert run.jobs[0].final_state.error == "TimeLimitExceeded"
         node.finished(run.jobs[0], run.child, FAILURE)
     assert node.item().verdict == verdict
 
@@ -142,9 +142,9 @@ def test_a_child_for_which_the_slot_table_has_no_room_starts_when_another_has_ex
 )
 def test_the_end_of_a_linked_message_that_never_ran_is_concluded_in_a_child(node, task, options, error):
     (conclusion,) = node.deliver(task, linked=True, **options)
-    assert conclusion.conclude.error == error
+    assert conclusion.final_state.error == error
     assert not node.items()
-    node.finished(conclusion, state=conclusion.conclude.state)
+    node.finished(conclusion, state=conclusion.final_state.state)
     assert node.item().records
 
 
@@ -158,7 +158,7 @@ def test_an_unknown_linked_task_that_fails_is_concluded_in_a_child(desk):
     node = desk(task_unknown="fail")
     node.up()
     (conclusion,) = node.deliver("who", linked=True)
-    assert conclusion.conclude.error == "NotRegistered"
+    assert conclusion.final_state.error == "NotRegistered"
 
 
 def test_a_linked_job_that_is_cancelled_before_it_begins_is_concluded_in_a_child(desk):
@@ -169,8 +169,8 @@ def test_a_linked_job_that_is_cancelled_before_it_begins_is_concluded_in_a_child
     node.step(JobsReturned(1, (second.seq,)))
     assert not node.items()
     (conclusion,) = node.jobs()
-    assert conclusion.conclude.state == REVOKED
-    assert first.conclude is None
+    assert conclusion.final_state.state == REVOKED
+    assert first.final_state is None
 
 
 def test_what_is_not_linked_ends_without_a_child(node):
@@ -186,7 +186,7 @@ def test_a_linked_end_waits_for_a_child_as_long_as_it_takes(desk):
     node.tick(60.0)
     assert not node.items()
     node.up(2)
-    assert node.jobs(2)[0].conclude.error == "WorkerLostError"
+    assert node.jobs(2)[0].final_state.error == "WorkerLostError"
 
 
 def test_a_linked_end_that_the_next_delivery_finds_again_does_not_wait_here_for_long(desk):
@@ -224,7 +224,7 @@ def test_a_linked_end_that_kills_its_children_is_bare_after_some_tries(desk):
     (job,) = node.deliver("late", crashes=2, linked=True)
     node.step(ChildDied(1, (job.seq,), KILLED))
     settled = []
-    for child in range(2, 2 + CONCLUDE_TRIES_MAX):
+    for child in range(2, 2 + FAILURE_PATH_TRIES_MAX):
         node.up(child)
         (conclusion,) = node.jobs(child)
         node.step(ChildDied(child, (conclusion.seq,), KILLED))

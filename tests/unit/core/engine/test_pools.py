@@ -150,7 +150,7 @@ def test_nothing_is_asked_for_before_a_child_is_up(desk):
 
 
 def test_no_more_is_asked_for_than_may_be_set_aside_and_than_the_fullest_pool_has_room_for(desk):
-    node = desk(pools=(PoolPolicy("prefork"), PoolPolicy("asyncio", 1, 500, kills=False)), aside_max=100)
+    node = desk(pools=(PoolPolicy("prefork"), PoolPolicy("asyncio", 1, 500, kills=False)), deferrals_per_s_max=100)
     node.up(1)
     node.up(2, slots=500)
     assert node.state.asked == 1 + 50, "half a second's budget"
@@ -168,7 +168,7 @@ def test_what_finds_its_pool_full_is_set_aside_while_the_others_get_their_work(n
 
 
 def test_past_a_full_pool_the_node_looks_again_when_its_budget_is_whole(desk):
-    node = desk(pools=BOTH, aside_max=40)
+    node = desk(pools=BOTH, deferrals_per_s_max=40)
     node.up(1, 2)
     node.up(3, slots=20)
     fill_prefork(node)
@@ -213,7 +213,7 @@ def test_what_stands_behind_a_returned_job_goes_back_with_it_and_is_not_taken_ag
 
 
 def test_however_much_is_handed_back_the_next_look_is_a_second_away_at_most(desk):
-    node = desk(pools=BOTH, aside_max=40)
+    node = desk(pools=BOTH, deferrals_per_s_max=40)
     node.up(1, 2)
     node.up(3, slots=20)
     fill_prefork(node)
@@ -236,7 +236,7 @@ def test_a_look_past_a_full_pool_goes_on_while_the_budget_lasts(node):
 
 
 def test_a_node_that_waits_for_its_budget_does_not_wake_for_it_once_it_stops(desk):
-    node = desk(pools=BOTH, aside_max=40)
+    node = desk(pools=BOTH, deferrals_per_s_max=40)
     node.up(1, 2)
     node.up(3, slots=20)
     fill_prefork(node)
@@ -250,7 +250,7 @@ def test_a_node_that_waits_for_its_budget_does_not_wake_for_it_once_it_stops(des
 
 
 def test_when_the_full_pool_has_room_again_it_is_asked_for_at_once(desk):
-    node = desk(pools=BOTH, aside_max=40)
+    node = desk(pools=BOTH, deferrals_per_s_max=40)
     node.up(1, 2)
     node.up(3, slots=20)
     one, _ = fill_prefork(node)
@@ -337,7 +337,7 @@ def test_the_last_run_before_the_crash_limit_is_a_run_alone(shared):
     assert [len(shared.jobs(child)) for child in (1, spawn.child)] == [2, 0]
     shared.step(ChildDied(spawn.child, (suspect.seq,), "signal 11 (SIGSEGV)"))
     (conclusion,) = shared.jobs(1)
-    assert conclusion.conclude.error == "WorkerLostError"
+    assert conclusion.final_state.error == "WorkerLostError"
     assert not shared.of(SpawnChild), "nobody needs another one"
 
 

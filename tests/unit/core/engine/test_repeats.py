@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from celeriac.core.engine.effects import Dropped
+from celeriac.core.engine.effects import OutcomeDropped
 from celeriac.core.engine.events import ChildDied, LeaseLost
 from celeriac.model.history import Cause
 from celeriac.model.message import Release
@@ -19,7 +19,7 @@ def test_the_outcome_of_a_run_that_lost_its_lease_is_reported_as_dropped(desk):
             node.finished(job)
         else:
             node.step(ChildDied(1, (job.seq,), "signal 9"))
-        assert (node.of(Dropped), node.items()) == ([Dropped(job.arrival.head)], [])
+        assert (node.of(OutcomeDropped), node.items()) == ([OutcomeDropped(job.arrival.head)], [])
 
 
 def test_jobs_whose_outcomes_may_be_in_corrupt_output_are_counted_as_started(desk):

@@ -78,7 +78,7 @@ def test_the_hard_limit_ends_the_job_and_its_failure_path_runs_elsewhere(node):
     assert [note.action for note in node.of(LogMessage)] == ["time_limit_exceeded"]
     node.step(ChildDied(1, (job.seq,), "signal 9 (SIGKILL)"))
     (conclusion,) = node.jobs(2)
-    assert conclusion.conclude == FinalState(FAILURE, "TimeLimitExceeded", (2.0,))
+    assert conclusion.final_state == FinalState(FAILURE, "TimeLimitExceeded", (2.0,))
     node.finished(conclusion, child=2, state=FAILURE)
     assert node.item().verdict == Ack()
     assert node.item().receipt == Receipt(1, 1)
@@ -154,7 +154,7 @@ def test_neighbours_of_a_job_that_does_not_end_may_finish_while_a_replacement_st
     node.up(2, slots=3)
     node.step(ChildDied(1, (bad.seq, slow.seq), "signal 9 (SIGKILL)"))
     assert node.item().verdict == Release(cause=Cause.NEIGHBOUR), "an innocent neighbour is not penalised"
-    assert [job.conclude.error for job in node.jobs(2)] == ["TimeLimitExceeded"]
+    assert [job.final_state.error for job in node.jobs(2)] == ["TimeLimitExceeded"]
     assert not node.of(SpawnChild)
 
 
@@ -222,7 +222,7 @@ def test_a_running_task_is_terminated_by_the_given_signal_and_revoked_when_its_c
     assert not node.of(InterruptJob), "once is enough"
     node.step(ChildDied(1, (job.seq,), "signal 9 (SIGKILL)"))
     (conclusion,) = node.jobs(2)
-    assert conclusion.conclude == FinalState(REVOKED, "TaskRevokedError", ("terminated",))
+    assert conclusion.final_state == FinalState(REVOKED, "TaskRevokedError", ("terminated",))
     node.finished(conclusion, child=2, state=REVOKED)
     assert node.item().verdict == Ack()
 

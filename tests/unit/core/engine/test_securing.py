@@ -2,7 +2,7 @@
 
 import pytest
 
-from celeriac.core.engine.effects import SecureDelivery
+from celeriac.core.engine.effects import RecordStart
 from celeriac.core.engine.events import ChildDied, Confirmed, StopRequested
 from celeriac.model.message import Ack, Release
 
@@ -12,7 +12,7 @@ def test_it_runs_when_it_is_secured_and_is_acknowledged_after_its_run(desk, cras
     node = desk()
     node.up()
     assert not node.deliver("late", needs_start_record=True, crashes=crashes)
-    (asked,) = node.of(SecureDelivery)
+    (asked,) = node.of(RecordStart)
     assert not node.items()
     node.step(Confirmed((asked.receipt,), ()))
     (job,) = node.jobs()
@@ -25,9 +25,9 @@ def test_what_is_only_reserved_is_not_secured(desk):
     node.up()
     node.deliver("late", "late", "late", needs_start_record=True)
     for _ in range(3):
-        (asked,) = node.of(SecureDelivery)
+        (asked,) = node.of(RecordStart)
         node.step(Confirmed((asked.receipt,), ()))
-        assert not node.of(SecureDelivery)
+        assert not node.of(RecordStart)
         (job,) = node.jobs()
         node.finished(job)
     assert node.state.idle()
@@ -37,7 +37,7 @@ def test_what_is_found_to_be_another_s_does_not_run(desk):
     node = desk()
     node.up()
     node.deliver("late", needs_start_record=True)
-    node.step(Confirmed((), (node.of(SecureDelivery)[0].receipt,)))
+    node.step(Confirmed((), (node.of(RecordStart)[0].receipt,)))
     assert not node.jobs()
     assert node.state.idle()
 
@@ -49,7 +49,7 @@ def test_what_loses_its_slot_meanwhile_goes_back_without_a_crash(desk, meanwhile
     node = desk()
     node.up()
     node.deliver("late", needs_start_record=True)
-    (asked,) = node.of(SecureDelivery)
+    (asked,) = node.of(RecordStart)
     node.step(meanwhile, Confirmed((asked.receipt,), ()))
     assert not node.jobs()
     assert (node.item().receipt, node.item().verdict) == (asked.receipt, Release())
@@ -59,5 +59,5 @@ def test_what_runs_at_most_once_needs_no_count(desk):
     node = desk()
     node.up()
     node.deliver("once", needs_start_record=True)
-    assert not node.of(SecureDelivery)
+    assert not node.of(RecordStart)
     assert node.item().confirm

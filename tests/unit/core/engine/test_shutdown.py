@@ -6,7 +6,7 @@ import pytest
 
 from celeriac.core.engine.effects import ExitNode, InterruptJob, KillChild, LogMessage, RecallJobs, SpawnChild
 from celeriac.core.engine.events import ChildDied, Confirmed, JobsReturned, StopRequested
-from celeriac.core.engine.state import CONCLUDE_TRIES_MAX, EXIT_WAIT_S, UNWIND_WAIT_S
+from celeriac.core.engine.state import EXIT_WAIT_S, FAILURE_PATH_TRIES_MAX, UNWIND_WAIT_S
 from celeriac.model.history import Cause
 from celeriac.model.message import Ack, Receipt, Release
 from celeriac.model.states import FAILURE, RETRY, SUCCESS
@@ -76,7 +76,7 @@ def test_an_interrupted_job_that_is_acknowledged_has_its_failure_path_run(desk, 
     if node.of(SpawnChild):
         node.up(child, slots=slots)
     (conclusion,) = node.jobs(child)
-    assert conclusion.conclude.error == "WorkerLostError"
+    assert conclusion.final_state.error == "WorkerLostError"
     node.finished(conclusion, child, FAILURE)
     assert (node.item().receipt, node.item().records[0].state) == (None, FAILURE)
     node.step(ChildDied(child, (), "exit code 0"))
@@ -102,7 +102,7 @@ def test_children_that_cannot_start_do_not_hold_up_a_shutdown_without_a_limit(de
     node, job = running(desk, "once")
     node.step(StopRequested(None))
     node.step(ChildDied(1, (job.seq,), KILLED))
-    for child in range(2, 2 + CONCLUDE_TRIES_MAX):
+    for child in range(2, 2 + FAILURE_PATH_TRIES_MAX):
         assert node.of(SpawnChild) == [SpawnChild(child, "prefork")]
         node.step(ChildDied(child, (), "exit code 1"))
     assert node.item().final.error == "WorkerLostError"
@@ -116,7 +116,7 @@ def test_the_failure_path_of_an_acknowledged_step_waits_for_a_child_and_survives
     node.up(2)
     node.step(ChildDied(2, (node.jobs(2)[0].seq,), KILLED))
     node.up(3)
-    assert node.jobs(3)[0].conclude.error == "WorkerLostError"
+    assert node.jobs(3)[0].final_state.error == "WorkerLostError"
 
 
 def test_a_job_that_was_not_seen_to_start_is_interrupted_once_its_child_keeps_it(desk):

@@ -25,7 +25,7 @@ from celeriac.worker.control.handlers import CommandHandlers
 from celeriac.worker.control.responder import ControlRequest, ControlResponder
 from celeriac.worker.control.revoked import SetQueues, StampsRevoked
 from celeriac.worker.control.snapshot import take_snapshot
-from celeriac.worker.node.threads import ControlListener, Mailbox, cancelled_by
+from celeriac.worker.node.threads import ControlListener, EventQueue, cancelled_by
 from support.paths import VECTORS
 from support.waiting import eventually
 
@@ -279,7 +279,7 @@ def test_clocks_of_nodes_go_on_with_each_answer(office: Office):
 
 
 def test_who_asks_by_a_pattern_that_cannot_be_used_is_told_so_and_nothing_is_done(office: Office):
-    mailbox = Mailbox()
+    mailbox = EventQueue()
     voice = ControlChannel(office.broker, office.app.clock)
     ear = ControlListener(voice, "w1@h", mailbox, SystemClock(), lambda *_: None)
     endless = Request("shutdown", pattern=".*" * 60 + "!", matcher="pcre", ticket="t", reply_to=REPLY_TO)

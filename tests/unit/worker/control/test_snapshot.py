@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable
 
-from celeriac.core.engine.events import Arrival, ChildUp, Delivered, Event, JobStarted, Now
+from celeriac.core.engine.events import Arrival, ChildReady, Delivered, Event, JobStarted, Now
 from celeriac.core.engine.state import EngineState
 from celeriac.core.engine.step import new_state, start, step
 from celeriac.model.entities import Exchange, Queue
@@ -45,7 +45,7 @@ def node(slots: int, *events: Event, multiplier: int | None = None) -> EngineSta
     policy = EnginePolicy(pools=(PoolPolicy("threads", 1, slots, kills=False),), prefetch_multiplier=multiplier)
     state = new_state(policy, {"t": TaskPolicy("t")})
     start(state, now(0.0))
-    step(state, [ChildUp(1, slots)], now(0.0))
+    step(state, [ChildReady(1, slots)], now(0.0))
     for event in events:
         step(state, [event], now(1.0))
     return state

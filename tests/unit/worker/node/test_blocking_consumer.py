@@ -16,7 +16,7 @@ from celeriac.model.message import Ack, Message, Settlement
 from celeriac.model.ports import Broker, SupportsWakeup
 from celeriac.worker.node.blocking_consumer import BlockingConsumer, PollableAdapter
 from celeriac.worker.node.consumer import Arrived, Committer
-from celeriac.worker.node.threads import Mailbox
+from celeriac.worker.node.threads import EventQueue
 from support.waiting import eventually
 
 
@@ -191,7 +191,7 @@ def test_an_error_that_is_none_of_ours_does_not_end_the_taking(broker, link):
 
 
 def test_an_event_that_is_left_too_late_is_written_nowhere():
-    mailbox = Mailbox()
+    mailbox = EventQueue()
     mailbox.close()
     read, write = os.pipe()  # with the same descriptors, most likely
     try:
@@ -210,10 +210,10 @@ def test_what_the_thread_has_claimed_arrives_with_a_commit_that_could_claim_itse
     (ended,) = broker.take(["q"], 1, 0.0)
     link.want(2)
     assert link.step() == []
-    assert not link._taker.has_changed()
+    assert not link._pollable.has_changed()
     broker.publish([Message("rung for", "t", "q", b"{}", b"[]")])
     assert link.selector.select(30)
     link.on_wakeup()
-    assert link._taker.has_changed()
+    assert link._pollable.has_changed()
     link.settle([Settlement(ended.receipt, Ack())], [])
     assert [each.message.id for news in link.step() for each in news.deliveries] == ["rung for"]

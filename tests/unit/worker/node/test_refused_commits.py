@@ -201,7 +201,7 @@ def test_who_got_all_that_he_wished_for_finds_more_though_nothing_changed_since(
 class NoChild:
     """The `RefusalHandler` of a node that has no child left."""
 
-    def conclude(self, settlement, final):
+    def final_state(self, settlement, final):
         return False
 
 

@@ -102,7 +102,7 @@ _BUSY_S = 0.25
 _OWNER_CHECK_S = 0.25
 """How often to check whether a missing previous owner has reconnected."""
 _WAIT_STEP_S = 1.0
-_UNSECURED_S = 5.0
+_UNRECORDED_S = 5.0
 """How long suspects run unsecured after a copy failed. Each attempt may stall the node for seconds."""
 
 
@@ -140,7 +140,7 @@ class NodeConsumer:
         self._idle_at = 0.0
         """The monotonic time since which the node has neither listened nor taken."""
         self._running: frozenset[int] = frozenset()
-        self._pauses_at = self._secures_at = 0.0
+        self._pauses_at = self._records_starts_at = 0.0
         self._maintenance: MaintenanceThread | None = None
 
     # ---------------------------------------------------------------- the node's thread
@@ -223,7 +223,7 @@ class NodeConsumer:
 
         If the server accepts no copies they run unsecured, because draining the queues is what ends a resource alarm.
         """
-        if self._publish_connection.is_blocked or time.monotonic() < self._secures_at:
+        if self._publish_connection.is_blocked or time.monotonic() < self._records_starts_at:
             return
         try:
             with self._connection.reading_here():
@@ -231,7 +231,7 @@ class NodeConsumer:
                 self._push.flush_acks()
         except (OperationalError, ImproperlyConfigured) as exc:
             if self._connection.is_open:
-                self._secures_at = time.monotonic() + _UNSECURED_S
+                self._records_starts_at = time.monotonic() + _UNRECORDED_S
                 text = "redelivered tasks cannot be marked as running; they run anyway, but a crash of this node is not counted: %s"
                 log.warning(text, exc, extra={"action": "amqp_not_secured"})
         if self._push.is_waiting:
@@ -250,7 +250,7 @@ class NodeConsumer:
             over = [
                 held
                 for held in self._table.held.values()
-                if held.is_running and not held.is_secured and held.is_handed_out and held.key not in running
+                if held.is_running and not held.is_start_recorded and held.is_handed_out and held.key not in running
             ]
         late = self._unmarked()
         for moved, is_running in ((over, False), (late, True)):

@@ -162,7 +162,7 @@ class HoldRelay:
         A suspect is dropped if another process has claimed a different copy of it meanwhile.
         """
         for one in suspects:
-            one.is_secured = True
+            one.is_start_recorded = True
         if not self._working.acquire(timeout=_LOCK_TIMEOUT_S):
             raise connection_error(
                 f"{self._connection.peer} is still busy with other copies to the hold queues", maybe_done=False
@@ -227,7 +227,7 @@ class HoldRelay:
             CopyRequest(
                 one,
                 _proven_crashes(one),
-                is_running or one.is_secured,
+                is_running or one.is_start_recorded,
                 to=self.holds.name(one.consumer.feed.task_queue),
             )
             for one in held

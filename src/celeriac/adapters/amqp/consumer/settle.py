@@ -72,7 +72,7 @@ class AmqpSettler:
                     continue
                 verdict = settlement.verdict
                 if is_node and _is_plain_release(verdict):
-                    held.is_handed_out = held.is_secured = False
+                    held.is_handed_out = held.is_start_recorded = False
                     _count_start(held, verdict)
                     back.append(held)
                     continue

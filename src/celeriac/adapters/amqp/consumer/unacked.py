@@ -269,7 +269,7 @@ class UnackedDelivery(Struct, gc=False, eq=False):
     """Whether the currently held copy is marked as running."""
     copy: str = ""
     """The id of the copy in flight to the hold queue, or an empty string."""
-    is_secured: bool = False
+    is_start_recorded: bool = False
     """Whether it is a suspect that was marked as running before it started."""
     owner: str = ""
     """The process that ran it before, until it is known whether that died or only lost its connection."""

@@ -159,7 +159,7 @@ class SharedRedisConnection:
         guard = shield.mine
         guard.inside += 1
         try:
-            if guard.threat is not None:
+            if guard.pending_interrupt is not None:
                 guard.raise_if_sent()
             me = threading.get_ident()
             # A signal handler that interrupts its own thread's exchange would deadlock on the lock.
@@ -180,7 +180,7 @@ class SharedRedisConnection:
             self._lock.release()
         guard = shield.mine
         guard.inside -= 1
-        if guard.threat is not None:
+        if guard.pending_interrupt is not None:
             guard.out()
 
     def _ensure_connected(self, deadline: float) -> bool:

@@ -116,7 +116,7 @@ class _Reader(ast.NodeVisitor):
         if name.partition(".")[0] == "celery" and not self._is_guarded:
             self._source.names.append((name, Place(self._file, node.lineno), self._is_own))
 
-    def _habit(self, node: ast.expr | ast.keyword, message: str) -> None:
+    def _report_pattern(self, node: ast.expr | ast.keyword, message: str) -> None:
         self._source.findings.append(Finding("warning", "habit", message, Place(self._file, node.lineno)))
 
     def _visit_guarded(self, node: ast.AST, is_guard: bool) -> None:
@@ -211,8 +211,8 @@ class _Reader(ast.NodeVisitor):
                 self._note_setting(keyword.arg or "", keyword.value, keyword)
         if name in _SENDS or (name == "set" and isinstance(owner, ast.Call) and _last_name(owner.func) in {"s", "si"}):
             self._check_options(node, CALL_OPTIONS)
-        for message in self._habits(node, name, owner):
-            self._habit(node, message)
+        for message in self._patterns(node, name, owner):
+            self._report_pattern(node, message)
         self.generic_visit(node)
 
     def _check_options(self, call: ast.Call, known: frozenset[str]) -> None:
@@ -220,15 +220,15 @@ class _Reader(ast.NodeVisitor):
         for keyword in call.keywords:
             name, value = keyword.arg or "", given[keyword.arg]
             if name not in known and (meant := nearest(name, known)):
-                self._habit(keyword, f"{name} is not an option; did you mean {meant}?")
+                self._report_pattern(keyword, f"{name} is not an option; did you mean {meant}?")
             elif name == "queue" and value == "":
-                self._habit(keyword, "queue='' is not a queue; write queue=None")
+                self._report_pattern(keyword, "queue='' is not a queue; write queue=None")
             elif name == "queue" and isinstance(value, str) and self._is_own and known is CALL_OPTIONS:
                 self._source.queues.setdefault(value, Place(self._file, keyword.lineno))
             elif name == "countdown" and isinstance(value, (int, float)) and given.get("eta") is not None:
-                self._habit(keyword, "eta and countdown are both given; give one of them")
+                self._report_pattern(keyword, "eta and countdown are both given; give one of them")
 
-    def _habits(self, call: ast.Call, name: str, owner: ast.expr | None) -> Iterator[str]:
+    def _patterns(self, call: ast.Call, name: str, owner: ast.expr | None) -> Iterator[str]:
         """Describe a call that has another effect than in Celery, with and without the compatibility package."""
         function = self._function.name if self._function else ""
         if function in _HOOKS and name == "update_state" and _last_name(owner) == "self":

@@ -27,7 +27,7 @@ class BrokerTestBase(StoreTestBase):
     """The backend class that shares the broker's store, if any."""
     larger_goes_first: ClassVar[bool] = True
     """Whether a larger numeric priority is delivered first."""
-    unset_stands: ClassVar[Literal["normal", "first", "last"]] = "normal"
+    unset_priority: ClassVar[Literal["normal", "first", "last"]] = "normal"
     """Rank of a message without a priority: equal to ``normal``, equal to ``high`` ("first"), or below all ("last")."""
     marks_unseen_redelivered: ClassVar[bool] = False
     """Whether prefetching or counting can mark a message as redelivered before `take` has returned it."""

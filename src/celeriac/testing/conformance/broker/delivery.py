@@ -16,7 +16,7 @@ from celeriac.testing.conformance.clients import growing_durations, scale, wait_
 
 _FAR_TOO_MANY_ROUNDS = 50
 _ORDERS = {"place": ["a", "b", "c", "d"], "front": ["b", "a", "c", "d"], "last": ["c", "d", "a", "b"]}
-"""Expected delivery order per `BrokerFacts.returns`, after the first two of four messages were released in turn."""
+"""Expected delivery order per `BrokerFacts.requeue_position`, after the first two of four messages were released in turn."""
 
 
 class BrokerDeliveryTests(BrokerTestBase):
@@ -103,7 +103,7 @@ class BrokerDeliveryTests(BrokerTestBase):
 
     def test_a_message_that_came_back_is_delivered_before_those_published_after_it(self) -> None:
         self.needs(self.facts.ordered, "does not keep publishing order")
-        self.needs(self.facts.returns != "last", "requeues released messages at the tail")
+        self.needs(self.facts.requeue_position != "last", "requeues released messages at the tail")
         self.publish("a", "b", "c")
         held = self.take_all(2, limit=2)
         for delivery in reversed(held):
@@ -111,11 +111,12 @@ class BrokerDeliveryTests(BrokerTestBase):
         assert self.order(3) == ["a", "b", "c"]
 
     def test_what_came_back_stands_where_it_is_declared_to(self) -> None:
-        assert self._order_after(Release()) == _ORDERS[self.facts.returns]
+        assert self._order_after(Release()) == _ORDERS[self.facts.requeue_position]
 
     def test_what_came_back_with_a_crash_stands_where_it_is_declared_to(self) -> None:
         assert (
-            self._order_after(Release(crashed=True)) == _ORDERS[self.facts.crash_requeue_position or self.facts.returns]
+            self._order_after(Release(crashed=True))
+            == _ORDERS[self.facts.crash_requeue_position or self.facts.requeue_position]
         )
 
     def _order_after(self, verdict: Verdict) -> list[str]:
@@ -130,10 +131,14 @@ class BrokerDeliveryTests(BrokerTestBase):
         self.publish("a", "b", "c", "d")
         held = self.take_all(3, limit=3)
         self.broker.settle([Settlement(delivery.receipt, Release()) for delivery in reversed(held)])
-        assert self.order(4) == (["d", "a", "b", "c"] if self.facts.returns == "last" else ["a", "b", "c", "d"])
+        assert self.order(4) == (
+            ["d", "a", "b", "c"] if self.facts.requeue_position == "last" else ["a", "b", "c", "d"]
+        )
 
     def test_messages_that_two_owners_release_in_any_order_keep_their_places(self) -> None:
-        self.needs(self.facts.ordered and self.facts.returns == "place", "does not return messages to their places")
+        self.needs(
+            self.facts.ordered and self.facts.requeue_position == "place", "does not return messages to their places"
+        )
         self.needs(self.facts.lease != "connection", "sends messages to an owner before it takes them")
         self.publish(*"abcdefg")
         other = self.open_broker()
@@ -193,7 +198,7 @@ class BrokerDeliveryTests(BrokerTestBase):
 
     def test_a_message_without_priority_stands_at_normal(self) -> None:
         self.needs(self.facts.priorities >= 3, "has fewer than three levels of priority")
-        self.needs(self.unset_stands == "normal", "ranks messages without a priority differently")
+        self.needs(self.unset_priority == "normal", "ranks messages without a priority differently")
         self.publish("low", priority="low")
         self.publish("none")
         self.publish("normal", priority="normal")
@@ -205,7 +210,7 @@ class BrokerDeliveryTests(BrokerTestBase):
 
     def test_a_message_without_priority_stands_first(self) -> None:
         self.needs(self.facts.priorities >= 3, "has fewer than three levels of priority")
-        self.needs(self.unset_stands == "first", "ranks messages without a priority differently")
+        self.needs(self.unset_priority == "first", "ranks messages without a priority differently")
         self.publish("normal", priority="normal")
         self.publish("none")
         self.publish("high", priority="high")
@@ -215,7 +220,7 @@ class BrokerDeliveryTests(BrokerTestBase):
 
     def test_a_message_without_priority_stands_last(self) -> None:
         self.needs(self.facts.priorities >= 3, "has fewer than three levels of priority")
-        self.needs(self.unset_stands == "last", "ranks messages without a priority differently")
+        self.needs(self.unset_priority == "last", "ranks messages without a priority differently")
         self.publish("none")
         self.publish("low", priority="low")
         self.publish("high", priority="high")

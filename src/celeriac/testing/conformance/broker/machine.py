@@ -52,7 +52,7 @@ class BrokerMachine(RuleBasedStateMachine):
         self.broker.open()
         suite = self.suite
         self.model = ReferenceBroker(
-            self.broker.facts, suite.larger_goes_first, suite.unset_stands, suite.marks_unseen_redelivered
+            self.broker.facts, suite.larger_goes_first, suite.unset_priority, suite.marks_unseen_redelivered
         )
         self._count = 0
 

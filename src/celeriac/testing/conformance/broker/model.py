@@ -45,7 +45,7 @@ class ReferenceBroker:
     facts: BrokerFacts
     larger_goes_first: bool = True
     """Whether a larger numeric priority is delivered first."""
-    unset_stands: Literal["normal", "first", "last"] = "normal"
+    unset_priority: Literal["normal", "first", "last"] = "normal"
     """Rank of messages without a priority."""
     marks_unseen_redelivered: bool = False
     entries: dict[str, ReferenceMessage] = field(default_factory=dict)
@@ -113,7 +113,7 @@ class ReferenceBroker:
         priority = entry.message.priority
         if isinstance(priority, int):
             return priority if self.larger_goes_first else -priority
-        return _NAMES[priority] if priority else _UNSET[self.unset_stands]
+        return _NAMES[priority] if priority else _UNSET[self.unset_priority]
 
     def claimed_entry(self, receipt: Receipt) -> ReferenceMessage | None:
         """Return the message that `receipt` currently claims, if any."""
@@ -154,7 +154,7 @@ class ReferenceBroker:
 
     def _returns(self, entry: ReferenceMessage) -> str:
         crashed = self.facts.crash_requeue_position
-        return crashed if crashed is not None and entry.just_crashed else self.facts.returns
+        return crashed if crashed is not None and entry.just_crashed else self.facts.requeue_position
 
     def _conclude(self, entry: ReferenceMessage, settlement: Settlement) -> None:
         verdict = settlement.verdict

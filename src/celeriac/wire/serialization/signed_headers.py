@@ -1,7 +1,7 @@
-"""Header seals: a copy of a message's headers inside its signed body.
+"""Signed headers: a copy of a message's headers inside its signed body.
 
 Celery does not sign headers, so anyone with write access to the broker could attach another task name to a validly
-signed body. Celery ignores the seal. Celeriac rejects a message whose headers differ from it.
+signed body. Celery ignores the copy. Celeriac rejects a message whose headers differ from it.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from celeriac.model.errors import DecodeError, EncodeError, SignatureError
 from celeriac.wire.headers import STANDARD_HEADERS, aware
 from celeriac.wire.serialization.json import decode, encode_text
 
-SEAL = "celeriac-seal"
-"""The key of the seal in the body's links mapping."""
+SIGNED_HEADERS_KEY = "celeriac-seal"
+"""The key of the copy in the body's links mapping."""
 
-_SEALED = (
+_SIGNED_FIELDS = (
     "id",
     "task",
     "eta",
@@ -38,14 +38,14 @@ _SEALED = (
     "stamps",
     "reply_to",
 )
-"""The sealed fields, common to `Call` and `RequestFields`. Log texts are excluded, and so is routing, because operators
+"""The signed fields, common to `Call` and `RequestFields`. Log texts are excluded, and so is routing, because operators
 move messages.
 """
 
 
 def _facts(source: Union[Call, RequestFields], headers: Mapping[str, Any]) -> dict[str, Any]:
     facts: dict[str, Any] = {}
-    for name in _SEALED:
+    for name in _SIGNED_FIELDS:
         value = getattr(source, name)
         facts[name] = aware(value).timestamp() if isinstance(value, datetime) else value
     facts["root_id"] = source.root_id or source.id
@@ -53,8 +53,8 @@ def _facts(source: Union[Call, RequestFields], headers: Mapping[str, Any]) -> di
     return facts
 
 
-def seal_of(call: Call) -> str:
-    """Return the seal for a call's message. May raise `EncodeError`."""
+def encode_signed_headers(call: Call) -> str:
+    """Return the copy of the headers for a call's message. May raise `EncodeError`."""
     taken = STANDARD_HEADERS.intersection(call.headers)
     if taken:
         raise EncodeError(
@@ -66,27 +66,27 @@ def seal_of(call: Call) -> str:
     return encode_text(facts)
 
 
-def check_seal(fields: RequestFields, links: Mapping[str, Any], is_required: bool) -> RequestFields:
-    """Verify the seal of a signed message and return its fields without any unsigned custom headers.
+def check_signed_headers(fields: RequestFields, links: Mapping[str, Any], is_required: bool) -> RequestFields:
+    """Verify the headers of a signed message and return its fields without any unsigned custom headers.
 
     Raises:
-        SignatureError: A header was changed, or the seal is missing and `is_required` is true.
-        DecodeError: The seal is malformed.
+        SignatureError: A header was changed, or the copy is missing and `is_required` is true.
+        DecodeError: The copy is malformed.
     """
-    text = links.get(SEAL)
+    text = links.get(SIGNED_HEADERS_KEY)
     if text is None:
         if is_required:
             raise SignatureError(
                 "its headers are not signed (Celery never signs them); set security_signed_headers=False to accept it"
             )
         return fields
-    sealed = decode(text.encode()) if isinstance(text, str) else None
-    names = sealed.get("headers") if isinstance(sealed, dict) else None
-    if not isinstance(sealed, dict) or not isinstance(names, dict):
+    signed = decode(text.encode()) if isinstance(text, str) else None
+    names = signed.get("headers") if isinstance(signed, dict) else None
+    if not isinstance(signed, dict) or not isinstance(names, dict):
         raise DecodeError("the seal in the signed body cannot be read")
     own = {name: fields.headers[name] for name in names if name in fields.headers}
     came: Any = decode(encode_text(_facts(fields, own)).encode("ascii"))
-    for name, value in sealed.items():
+    for name, value in signed.items():
         if value != came.get(name):
             raise SignatureError(
                 f"{name} was changed in transit: signed as {_shown(value)}, received as {_shown(came.get(name))}"
