@@ -253,6 +253,12 @@ def test_only_the_registry_and_test_support_load_adapters():
     assert not wrong
 
 
+def test_the_event_loop_knows_no_particular_observer():
+    (loop,) = [module for module in modules() if module.name == "celeriac.worker.node.loop"]
+    known = {found.target for found in imports(loop) if found.target.startswith("celeriac.worker.observers")}
+    assert known == {"celeriac.worker.observers.base"}
+
+
 def test_no_import_cycle_not_even_inside_functions():
     assert not [component for component in _strong_components(_import_graph(with_types=False)) if len(component) > 1]
 
