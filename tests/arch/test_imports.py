@@ -145,6 +145,7 @@ OPTIONAL = {
     ("sqlalchemy", "celeriac.adapters.sql"),
     ("pytest", "celeriac.testing.conformance"),
     ("celeriac_pytest", "celeriac.contrib.pytest"),
+    ("celery", "celeriac.testing.fixtures"),  # only if the compatibility package is already imported
     ("hypothesis", "celeriac.testing.conformance"),
     ("IPython", "celeriac.cli.commands.shell"),
     ("traitlets", "celeriac.cli.commands.shell"),
