@@ -19,7 +19,7 @@ from celeriac.model.logical_clock import LogicalClock
 from celeriac.worker.config import EventOptions
 from celeriac.worker.events.emitter import EventEmitter
 from celeriac.worker.node.consumer import BrokerConsumer, Committer
-from celeriac.worker.node.threads import LeaseRenewer, Mailbox
+from celeriac.worker.node.threads import EventQueue, LeaseRenewer
 
 QUEUES = ("celery",)
 LEASE_S = 6.0
@@ -41,7 +41,7 @@ class IdleNode:
         self._consumer = BrokerConsumer(
             self._broker, Committer(self._broker, None, _trouble), QUEUES, self._selector, self._clock, _trouble
         )
-        mailbox = Mailbox()
+        mailbox = EventQueue()
         self._renewer = LeaseRenewer(
             self._broker,
             LEASE_S,

@@ -24,7 +24,7 @@ from celeriac.model.clock import SystemClock
 from celeriac.model.logical_clock import LogicalClock
 from celeriac.testing.proxy import FaultyProxy
 from celeriac.wire.broadcast import encode_broadcast_envelope
-from celeriac.worker.node.threads import ControlListener, Mailbox
+from celeriac.worker.node.threads import ControlListener, EventQueue
 from support.servers.redis import RedisServer
 from support.waiting import SCALE, eventually
 
@@ -278,7 +278,7 @@ def test_a_node_hears_again_once_the_way_is_free(
 ):
     monkeypatch.setattr("celeriac.adapters.redis.bus._SILENCE_S", 0.05)
     monkeypatch.setattr("celeriac.adapters.redis.bus._PONG_S", 0.2)
-    heard, troubles = Mailbox(), []
+    heard, troubles = EventQueue(), []
     asker = RedisBroker(redis_url, {})
     asker.open()
     with FaultyProxy(("127.0.0.1", redis_server.port)) as proxy:
