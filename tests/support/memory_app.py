@@ -9,7 +9,7 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac.model.context import RunEnvironment
-from celeriac.model.message import Ack, Settlement
+from celeriac.model.message import Ack, Settlement, history_of
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.execute import JobResult, perform
 
@@ -44,7 +44,7 @@ def drain() -> Drain:
         try:
             while deliveries := broker.take(queues or config.queues, 64, 0):
                 for delivery in deliveries:
-                    ended = perform(tasks, delivery.message, seat, redelivered=delivery.redelivered)
+                    ended = perform(tasks, delivery.message, seat, history=history_of(delivery))
                     verdict = Ack() if delivery.cancelled else ended.verdict
                     broker.settle([Settlement(delivery.receipt, verdict, ended.records, ended.follow_ups)])
                     done.append(ended)

@@ -195,7 +195,6 @@ class SandboxNode:
             message,
             delivery.receipt.attempt,
             delivery.history or 0,
-            bool(delivery.history),
             None if final is None else astuple(final),
         )
         child.running, child.start_reported, child.began_at = job.seq, False, self._clock.monotonic()

@@ -37,7 +37,6 @@ class JobFrame(Struct, frozen=True, gc=False, array_like=True):
     attempt: int
     history: int
     """Earlier starts of the task (see `celeriac.model.history`)."""
-    redelivered: bool
     final_state: tuple[str, str, tuple[Any, ...], tuple[Message, ...]] | None = None
     wants_summary: bool = False
     """Whether the outcome should also be reported as text, for monitors."""

@@ -198,7 +198,7 @@ def test_jobs_that_are_too_large_for_one_frame_travel_in_several(made, monkeypat
     pool.start(1, "prefork")
     up()
     monkeypatch.setattr(ipc, "FRAME_BYTES_MAX", 1000)
-    jobs = [JobFrame(seq, seq, Message("id", "t", "q", b"{}", bytes(400)), 1, 0, False) for seq in range(1, 6)]
+    jobs = [JobFrame(seq, seq, Message("id", "t", "q", b"{}", bytes(400)), 1, 0) for seq in range(1, 6)]
     assert pool.submit(1, jobs)
     got = FrameReader(from_child=False).feed(up.data.recv(65536))
     assert [job for frame in got for job in frame.jobs] == jobs

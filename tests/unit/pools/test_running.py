@@ -419,6 +419,6 @@ def test_what_follows_the_failure_of_a_run_whose_outcome_cannot_be_told_is_sent(
             return JobResult("SUCCESS", Bury("half of a pair: \udcff"))
         return JobResult("FAILURE", Ack(), follow_ups=(message,))
 
-    job = JobFrame(1, 1, message, 1, 0, False)
+    job = JobFrame(1, 1, message, 1, 0)
     (done,) = FrameReader(from_child=True).feed(pack_done(job, perform(job), False, perform))
     assert (done.state, done.follow_ups) == ("FAILURE", (message,))

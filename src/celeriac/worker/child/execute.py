@@ -79,7 +79,6 @@ def perform(
     message: Message,
     slot: ExecutionSlot,
     *,
-    redelivered: bool = False,
     history: int = 0,
     final_state: FinalState | None = None,
     wrapped: OutcomeBuilder | None = None,
@@ -89,7 +88,7 @@ def perform(
     Once the body has started, this raises only the classes in `ProcessEnv.propagates`. `wrapped` is the run that has
     already begun, when one of `RUN_WRAPPERS` calls back.
     """
-    builder = wrapped or _begin(tasks, message, slot, redelivered, history, final_state)
+    builder = wrapped or _begin(tasks, message, slot, history, final_state)
     if isinstance(builder, JobResult):
         return builder
     if RUN_WRAPPERS and wrapped is None:
@@ -130,12 +129,12 @@ def perform(
 
 
 async def perform_async(
-    tasks: Mapping[str, Runnable], message: Message, slot: ExecutionSlot, *, redelivered: bool = False, history: int = 0
+    tasks: Mapping[str, Runnable], message: Message, slot: ExecutionSlot, *, history: int = 0
 ) -> JobResult:
     """Like `perform`, for a coroutine task on the running loop. Run it in its own `asyncio.Task`."""
 
     def begin(message: Message) -> OutcomeBuilder | JobResult:
-        return _begin(tasks, message, slot, redelivered, history, None)
+        return _begin(tasks, message, slot, history, None)
 
     # Read and write blobs on a thread, so that other tasks on the loop are not blocked.
     builder = await run_in_thread(begin, message) if message.content_type == BLOB else begin(message)
@@ -217,14 +216,7 @@ class JobSlot(ExecutionSlot):
         try:
             if TICK_BYTES in job.message.headers:
                 return self._perform_tick(job, final_state)
-            return perform(
-                self._tasks,
-                job.message,
-                self,
-                redelivered=job.redelivered,
-                history=job.history,
-                final_state=final_state,
-            )
+            return perform(self._tasks, job.message, self, history=job.history, final_state=final_state)
         finally:
             self.early = None
             for variable in TASK_SCOPED:
@@ -236,7 +228,7 @@ class JobSlot(ExecutionSlot):
         self.wants_summary = job.wants_summary
         if TICK_BYTES in job.message.headers:
             return self._perform_tick_async(job)
-        return perform_async(self._tasks, job.message, self, redelivered=job.redelivered, history=job.history)
+        return perform_async(self._tasks, job.message, self, history=job.history)
 
     def _perform_tick(self, job: JobFrame, final_state: FinalState | None) -> JobResult:
         """Run a job of a periodic task, unless it is a copy or would overlap with the previous run."""
@@ -252,8 +244,7 @@ class JobSlot(ExecutionSlot):
         try:
             instead = await run_in_thread(guard.admit, None)
             if instead is None:
-                message = job.message
-                return await perform_async(self._tasks, message, self, redelivered=job.redelivered, history=job.history)
+                return await perform_async(self._tasks, job.message, self, history=job.history)
             return (
                 instead
                 if isinstance(instead, JobResult)
@@ -263,16 +254,13 @@ class JobSlot(ExecutionSlot):
             await run_in_thread(TickGuard.release, guard)
 
     def _perform_as(self, job: JobFrame, final_state: FinalState | None) -> JobResult:
-        return perform(
-            self._tasks, job.message, self, redelivered=job.redelivered, history=job.history, final_state=final_state
-        )
+        return perform(self._tasks, job.message, self, history=job.history, final_state=final_state)
 
 
 def _begin(
     tasks: Mapping[str, Runnable],
     message: Message,
     slot: ExecutionSlot,
-    redelivered: bool,
     history: int,
     final_state: FinalState | None,
 ) -> OutcomeBuilder | JobResult:
@@ -294,6 +282,7 @@ def _begin(
             return _fail_unknown(tasks, message, env, fields, final_state)
         return JobResult(states.REJECTED, Bury(f"task {fields.task!r} is not registered here", parked=True))
     policy = task.policy
+    redelivered = history > 0
     if history and policy.acks_late is False and cause_of(history) is Cause.HELD_BY_LOST_WORKER:
         history = 0  # it would have been acknowledged before its start
     attempt = attempt_of(history) if history else 1

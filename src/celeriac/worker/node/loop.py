@@ -371,7 +371,6 @@ class Node:
                             delivery.message,
                             attempt,
                             history,
-                            history > 0,
                             None if final is None else astuple(final),
                             needs_summary,
                             head.group if head and head.linked and is_first and self._consumer.chords else None,
