@@ -26,8 +26,8 @@ from celeriac.model.message import Record
 from celeriac.model.run import JobResult
 from celeriac.model.shield import Guard, shield
 from celeriac.pools.channel import NodeChannel
-from celeriac.pools.executor import WAKE_INTERVAL_S, JobRunner, ThreadExecutor, error_of, pack_done, remove_jobs
-from celeriac.pools.prefork import SOFT_SIGNAL, ChildLimits, Sockets
+from celeriac.pools.executor import WAKE_INTERVAL_S, JobRunner, ThreadExecutor
+from celeriac.pools.hosts import SOFT_SIGNAL, ChildLimits, Sockets, error_of, pack_done, remove_jobs
 from celeriac.pools.slots import SlotRange, SlotRegistry
 from celeriac.runtime.event_loop import process_loop
 from celeriac.runtime.fork import after_fork

@@ -27,12 +27,11 @@ class BlockedJobs:
         """Return a context manager to enter while this job waits."""
         return BlockedScope(self, seq)
 
-    def forget(self, seq: int) -> bool:
-        """Remove a finished job without calling `ends`. Return whether it was still blocked."""
-        if not self._depths:
-            return False
-        with self._lock:
-            return self._depths.pop(seq, 0) > 0
+    def forget(self, seq: int) -> None:
+        """Remove a finished job without calling `ends`."""
+        if self._depths:
+            with self._lock:
+                self._depths.pop(seq, None)
 
     def begin(self, seq: int) -> None:
         """Register the start of a wait."""

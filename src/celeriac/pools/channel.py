@@ -9,7 +9,7 @@ import threading
 from collections.abc import Callable
 from typing import Protocol
 
-from celeriac.pools.prefork import Sockets, catch_up
+from celeriac.pools.hosts import Sockets, control_frames
 from celeriac.wire.ipc import (
     ExitFrame,
     FrameReader,
@@ -133,24 +133,19 @@ class NodeChannel:
         return thread
 
     def _listen(self, handler: ControlHandler) -> None:
-        reader = FrameReader(from_child=False)
         is_readable = self.waiter(self._control)
-        wait_s: float | None = None
-        while True:
-            if is_readable(wait_s):
-                data = self._control.recv(reader.wanted)
-                if not data:
-                    return
-                # Send finished outcomes now, in case a task body is blocking the loop.
-                self.flush()
-                for frame in reader.feed(data):
-                    if isinstance(frame, RecallFrame):
-                        catch_up(self._reader, frame, handler.receive_jobs)
-                        handler.recall(frozenset(frame.seqs))
-                    elif isinstance(frame, InterruptFrame):
-                        handler.break_in(frame)
-                    elif isinstance(frame, ResizeFrame):
-                        handler.resize(frame.slots)
-                    elif isinstance(frame, ExitFrame):
-                        handler.leave()
-            wait_s = handler.retry_interrupts()
+
+        def wait() -> None:
+            while not is_readable(handler.retry_interrupts()):
+                pass
+
+        for frame in control_frames(self._control, self._reader, handler.receive_jobs, wait):
+            self.flush()  # finished outcomes, in case a task body is blocking the loop
+            if isinstance(frame, RecallFrame):
+                handler.recall(frozenset(frame.seqs))
+            elif isinstance(frame, InterruptFrame):
+                handler.break_in(frame)
+            elif isinstance(frame, ResizeFrame):
+                handler.resize(frame.slots)
+            elif isinstance(frame, ExitFrame):
+                handler.leave()

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from celeriac.model.run import JobResult
 from celeriac.model.shield import Guard
 from celeriac.pools.executor import JobRunner, MakeRunner, perform_elsewhere
+from celeriac.pools.hosts import Performer
 from celeriac.runtime import signals
 from celeriac.wire.ipc import JobFrame
 
@@ -152,7 +153,7 @@ class EventletPool(BasePool):
         signals.eventlet_pool_postshutdown.send(self)
 
 
-def perform_in(pool: BasePool, perform: Callable[[JobFrame], JobResult], job: JobFrame) -> JobResult:
+def perform_in(pool: BasePool, perform: Performer, job: JobFrame) -> JobResult:
     """Run one job through `pool` and wait for its result."""
 
     def start(target: Callable[..., None]) -> None:

@@ -16,13 +16,12 @@ from msgspec.structs import replace
 
 from celeriac.execution.coroutine_interrupts import INTERRUPT_ERRORS
 from celeriac.execution.thread_interrupts import ThreadGuard
-from celeriac.model.errors import SoftTimeLimitExceeded, Terminated, TimeLimitExceeded, WorkerTerminate
 from celeriac.model.run import JobResult
 from celeriac.model.shield import Guard, shield
 from celeriac.pools.channel import NodeChannel
-from celeriac.pools.prefork import pack_failure
+from celeriac.pools.hosts import Performer, error_of, pack_done
 from celeriac.pools.slots import SlotRegistry
-from celeriac.wire.ipc import DoneFrame, InterruptFrame, JobFrame, pack
+from celeriac.wire.ipc import InterruptFrame, JobFrame
 
 log = logging.getLogger("celeriac.worker")
 
@@ -103,7 +102,7 @@ class ThreadExecutor:
     def __init__(self, channel: NodeChannel, registry: SlotRegistry, make_runner: MakeRunner, threads_max: int) -> None:
         self.make_guard: Callable[[], ThreadGuard] = ThreadGuard
         """Creates the guard of a slot, on the slot's thread."""
-        self.isolate: Callable[[Callable[[JobFrame], JobResult], JobFrame], JobResult] = _in_new_context
+        self.isolate: Callable[[Performer, JobFrame], JobResult] = _in_new_context
         """Performs a job so that it does not see the local state of an earlier one. Called on a slot's thread."""
         self.waiting: deque[JobFrame] = deque()
         """Jobs that have not started. Guarded by the registry lock."""
@@ -286,7 +285,7 @@ class ThreadExecutor:
         self._channel.send(pack_done(job, performed, registry.is_last(performed.retires), slot.runner.perform))
 
 
-def _in_new_context(perform: Callable[[JobFrame], JobResult], job: JobFrame) -> JobResult:
+def _in_new_context(perform: Performer, job: JobFrame) -> JobResult:
     return Context().run(perform, job)
 
 
@@ -315,42 +314,3 @@ def perform_elsewhere(start: Callable[[Callable[..., None]], None], perform: Cal
     if isinstance(results[0], BaseException):
         raise results[0]
     return results[0]
-
-
-def pack_done(job: JobFrame, performed: JobResult, retiring: bool, perform: Callable[[JobFrame], JobResult]) -> bytes:
-    """Pack the outcome of a job, or a failure if the outcome cannot be packed."""
-    try:
-        return pack(
-            DoneFrame(
-                job.seq,
-                performed.state,
-                performed.verdict,
-                performed.runtime_s,
-                performed.records,
-                performed.follow_ups,
-                retiring,
-                performed.summary,
-                performed.obsolete_keys,
-            )
-        )
-    except Exception as exc:  # noqa: BLE001 - a lone surrogate in an id, an oversized frame, or no memory
-        return pack_failure(job, exc, retiring, perform)
-
-
-def error_of(order: InterruptFrame) -> BaseException:
-    """Return the exception that an interrupt frame raises."""
-    if order.how == "soft":
-        return SoftTimeLimitExceeded()
-    if order.how == "shutdown":
-        return WorkerTerminate()
-    return TimeLimitExceeded() if order.how == "hard" else Terminated(order.signum)
-
-
-def remove_jobs(waiting: deque[JobFrame], seqs: frozenset[int] | None) -> list[JobFrame]:
-    """Remove the jobs of these numbers (all, if None) and return them."""
-    out = [job for job in waiting if seqs is None or job.seq in seqs]
-    if out:
-        keep = [job for job in waiting if seqs is not None and job.seq not in seqs]
-        waiting.clear()
-        waiting.extend(keep)
-    return out

@@ -26,8 +26,8 @@ from celeriac.model.errors import DecodeError
 from celeriac.model.run import JobResult
 from celeriac.model.shield import Guard, Shield, shield
 from celeriac.pools.channel import NodeChannel
-from celeriac.pools.executor import MakeRunner, error_of, perform_elsewhere
-from celeriac.pools.prefork import SOFT_SIGNAL, ChildLimits, Sockets
+from celeriac.pools.executor import MakeRunner, perform_elsewhere
+from celeriac.pools.hosts import SOFT_SIGNAL, ChildLimits, Performer, Sockets, error_of
 from celeriac.pools.slots import SlotRange
 from celeriac.pools.threads import ThreadsHost
 from celeriac.wire.ipc import FrameReader, InterruptFrame, JobFrame
@@ -155,9 +155,7 @@ class GreenHost(ThreadsHost):
                 guard.pending_interrupt = error
 
 
-def _in_new_greenlet(
-    spawn: Callable[[Callable[[], None]], Any], perform: Callable[[JobFrame], JobResult], job: JobFrame
-) -> JobResult:
+def _in_new_greenlet(spawn: Callable[[Callable[[], None]], Any], perform: Performer, job: JobFrame) -> JobResult:
     """Perform a job in a greenlet of its own, because thread-local data and context variables last as long as that."""
 
     def start(target: Callable[[], None]) -> None:

@@ -14,19 +14,16 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from types import FrameType
 from typing import NamedTuple
 
-from msgspec import Struct
-from msgspec.structs import replace
-
 from celeriac.model.chords import HeaderResult
 from celeriac.model.errors import SoftTimeLimitExceeded
-from celeriac.model.message import Bury, Record
-from celeriac.model.run import JobResult
+from celeriac.model.message import Record
 from celeriac.pools.blocked_jobs import BlockedJobs, BlockedScope
+from celeriac.pools.hosts import SOFT_SIGNAL, ChildLimits, Performer, Sockets, control_frames, pack_failure, remove_jobs
 from celeriac.pools.slot_table import SlotTable
-from celeriac.runtime.system import resident_bytes
 from celeriac.wire.ipc import (
     DoneFrame,
     ExitFrame,
@@ -39,35 +36,12 @@ from celeriac.wire.ipc import (
     RecordFrame,
     ResumedFrame,
     ReturnedFrame,
+    WaitingFrame,
     pack,
 )
-from celeriac.wire.ipc import WaitingFrame as PeekedMessage
 
 _WAIT_MS = 1000
 _PART_WAIT_S = 1.0
-_CATCH_UP_POLL_S = 0.001
-SOFT_SIGNAL = signal.SIGUSR1
-"""The signal that makes a child check whether its current job has a soft interrupt pending."""
-
-
-Performer = Callable[[JobFrame], JobResult]
-"""Runs one job. Raises only exceptions that must end the process."""
-
-
-class ChildLimits(Struct, frozen=True, gc=False):
-    """The limits after which a child is replaced. None means unlimited."""
-
-    tasks_max: int | None = None
-    memory_max_kib: int | None = None
-
-
-class Sockets(NamedTuple):
-    """The two sockets that connect a child to its node."""
-
-    data: socket.socket
-    """Stream of jobs and outcomes."""
-    control: socket.socket
-    """Stream of recalls."""
 
 
 class SlotRef(NamedTuple):
@@ -112,7 +86,7 @@ class PreforkHost:
         self._part_lock = threading.Lock()
         """Held while `_part` is unsent."""
         self._count = 0
-        self._waits = BlockedJobs(lambda seq: self._send(PeekedMessage(seq)), lambda seq: self._send(ResumedFrame(seq)))
+        self._waits = BlockedJobs(lambda seq: self._send(WaitingFrame(seq)), lambda seq: self._send(ResumedFrame(seq)))
         self._poller = select.poll()
         self._poller.register(self._data, select.POLLIN)
 
@@ -182,8 +156,8 @@ class PreforkHost:
             # The task forked and this is the forked process. Only the original reports the outcome.
             os._exit(0)
         self._count += 1
-        retiring = performed.retires or (self._is_limited and self._is_used_up())
-        try:
+        retiring = performed.retires or (self._is_limited and self._limits.is_reached(self._count))
+        try:  # `pack_done` with the chord result, inline because every task passes here
             frame = pack(
                 DoneFrame(
                     job.seq,
@@ -218,12 +192,6 @@ class PreforkHost:
             self._part = part
         return True
 
-    def _is_used_up(self) -> bool:
-        limits = self._limits
-        if limits.tasks_max is not None and self._count >= limits.tasks_max:
-            return True
-        return limits.memory_max_kib is not None and resident_bytes() // 1024 > limits.memory_max_kib
-
     def keep(self, record: Record) -> None:
         """Ask the node to write this record immediately."""
         self._send(RecordFrame(record))
@@ -235,17 +203,9 @@ class PreforkHost:
 
     def _listen(self) -> None:
         """Handle control frames on a separate thread, so that recalls are answered while a task runs."""
-        reader = FrameReader(from_child=False)
-        while True:
-            try:
-                data = self._control.recv(reader.wanted)
-            except OSError:
-                return
-            if not data:
-                return
-            for frame in reader.feed(data):
+        with suppress(OSError):  # the node has disconnected, which the data socket also reports
+            for frame in control_frames(self._control, self._reader, self._receive_jobs):
                 if isinstance(frame, RecallFrame):
-                    catch_up(self._reader, frame, self._receive_jobs)
                     self._give_back(frozenset(frame.seqs))
                 elif isinstance(frame, ExitFrame):
                     with self._lock:
@@ -268,11 +228,7 @@ class PreforkHost:
         """Return those of `wanted` (all, if None) that have not begun."""
         with self._lock:
             self._receive()
-            back = tuple(job.seq for job in self._waiting if wanted is None or job.seq in wanted)
-            if wanted is None:
-                self._waiting.clear()
-            elif back:
-                self._waiting = deque(job for job in self._waiting if job.seq not in wanted)
+            back = tuple(job.seq for job in remove_jobs(self._waiting, wanted))
         # The node must count a deferred result before the next job of that chord can run elsewhere.
         if back and self._part_lock.acquire(timeout=_PART_WAIT_S):
             self._part_lock.release()
@@ -286,20 +242,3 @@ class PreforkHost:
     def _on_soft_signal(self, _signum: int, _frame: FrameType | None) -> None:
         if self.is_asked_to_stop():
             self._break_in(SoftTimeLimitExceeded())
-
-
-def catch_up(reader: FrameReader, recall: RecallFrame, receive: Callable[[], bool]) -> None:
-    """Call `receive`, which feeds `reader`, until the jobs that a recall has overtaken are here or it returns False."""
-    while (before := reader.fed_bytes) < recall.after_bytes and receive():
-        if reader.fed_bytes == before:
-            time.sleep(_CATCH_UP_POLL_S)  # eventlet lets only one greenlet wait for a socket
-
-
-def pack_failure(job: JobFrame, error: Exception, retiring: bool, perform: Performer) -> bytes:
-    """Pack a final failure for a job whose outcome cannot be packed."""
-    reason = f"its outcome cannot be sent to the node: {error}"
-    failed = perform(replace(job, final_state=("FAILURE", "EncodeError", (reason,), ())))
-    try:
-        return pack(DoneFrame(job.seq, failed.state, failed.verdict, 0.0, failed.records, failed.follow_ups, retiring))
-    except Exception:  # noqa: BLE001 - the same again
-        return pack(DoneFrame(job.seq, "FAILURE", Bury(reason), 0.0, (), (), retiring))

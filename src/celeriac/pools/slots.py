@@ -12,11 +12,9 @@ from typing import Any, NamedTuple
 
 from celeriac.pools.blocked_jobs import BlockedJobs
 from celeriac.pools.channel import NodeChannel
-from celeriac.pools.prefork import ChildLimits
+from celeriac.pools.hosts import ChildLimits
 from celeriac.pools.slot_table import SlotTable
-from celeriac.runtime.system import resident_bytes
-from celeriac.wire.ipc import ResumedFrame
-from celeriac.wire.ipc import WaitingFrame as PeekedMessage
+from celeriac.wire.ipc import ResumedFrame, WaitingFrame
 
 log = logging.getLogger("celeriac.worker")
 
@@ -128,13 +126,9 @@ class SlotRegistry:
         """Count a finished job against the child's limits. Return whether the child exits after its running jobs."""
         if not self._is_limited and not retires:
             return False
-        limits = self._limits
         with self.lock:
-            self._count += 1
-            is_last = retires or self.is_leaving or (limits.tasks_max is not None and self._count >= limits.tasks_max)
-        if not is_last and limits.memory_max_kib is not None:
-            is_last = resident_bytes() // 1024 > limits.memory_max_kib
-        if not is_last or self._stays():
+            count = self._count = self._count + 1
+        if not (retires or self.is_leaving or self._limits.is_reached(count)) or self._stays():
             return False
         with self.lock:
             self.leave_locked()
@@ -164,7 +158,7 @@ class SlotRegistry:
                 return
             self._waiting.add(seq)
             self.busy -= 1
-        self._channel.send_frame(PeekedMessage(seq))
+        self._channel.send_frame(WaitingFrame(seq))
         self._on_wait(seq, True)
 
     def _on_resume(self, seq: int) -> None:

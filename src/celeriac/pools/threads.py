@@ -7,8 +7,8 @@ import sys
 
 from celeriac.model.message import Record
 from celeriac.pools.channel import NodeChannel
-from celeriac.pools.executor import WAKE_INTERVAL_S, MakeRunner, ThreadExecutor, remove_jobs
-from celeriac.pools.prefork import ChildLimits, Sockets
+from celeriac.pools.executor import WAKE_INTERVAL_S, MakeRunner, ThreadExecutor
+from celeriac.pools.hosts import ChildLimits, Sockets, remove_jobs
 from celeriac.pools.slots import SlotRange, SlotRegistry
 from celeriac.wire.ipc import InterruptFrame, ReadyFrame, RecordFrame, ReturnedFrame
 

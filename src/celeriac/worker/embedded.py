@@ -24,8 +24,9 @@ from celeriac.execution.thread_interrupts import ThreadGuard
 from celeriac.model.policy import PoolPolicy, TaskPolicy
 from celeriac.model.run import Runnable
 from celeriac.model.shield import shield
+from celeriac.pools.hosts import ChildLimits, Sockets
 from celeriac.pools.pool import HostedPool, records_needed
-from celeriac.pools.prefork import ChildLimits, PreforkHost, SlotRef, Sockets
+from celeriac.pools.prefork import PreforkHost, SlotRef
 from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
 from celeriac.pools.spawner import ABANDON, Exited, Signalled, Spawned, SpawnerEvent
 from celeriac.runtime.signals import task_received

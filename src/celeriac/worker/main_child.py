@@ -13,7 +13,7 @@ from contextlib import suppress
 from math import inf
 from typing import Protocol
 
-from celeriac.pools.prefork import SOFT_SIGNAL
+from celeriac.pools.hosts import SOFT_SIGNAL
 from celeriac.pools.slot_table import SlotTable
 from celeriac.pools.spawner import ABANDON
 from celeriac.runtime.system import is_running, wait_readable

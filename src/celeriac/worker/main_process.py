@@ -21,8 +21,9 @@ from typing import NoReturn, cast
 from msgspec.structs import replace
 
 from celeriac.model.run import Runnable
+from celeriac.pools.hosts import Sockets
 from celeriac.pools.pool import facts_of, records_of
-from celeriac.pools.prefork import SlotRef, Sockets
+from celeriac.pools.prefork import SlotRef
 from celeriac.runtime.patching import patch_suspended
 from celeriac.runtime.process import describe_error, exit_now, fork, reap_orphans, run_and_exit
 from celeriac.runtime.restart import begin_restart, can_restart, export_to_restart, restart_process

@@ -23,7 +23,7 @@ from typing import NoReturn
 from celeriac.logs.setup import setup_logs
 from celeriac.model.policy import GREEN_POOLS
 from celeriac.model.run import Runnable
-from celeriac.pools.prefork import Sockets
+from celeriac.pools.hosts import Sockets
 from celeriac.pools.slot_table import SlotTable
 from celeriac.pools.spawner import ABANDON
 from celeriac.runtime.backoff import Backoff

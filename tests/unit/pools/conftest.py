@@ -21,8 +21,8 @@ from msgspec.structs import replace
 
 from celeriac.model.call import Call
 from celeriac.model.policy import PoolPolicy
+from celeriac.pools.hosts import Sockets
 from celeriac.pools.pool import ChildExit, HostedPool
-from celeriac.pools.prefork import Sockets
 from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
 from celeriac.pools.spawner import Exited, Spawned
 from celeriac.wire.ipc import DoneFrame, JobFrame, ReadyFrame, ReturnedFrame

@@ -11,8 +11,8 @@ import pytest
 
 from celeriac.model.message import Message
 from celeriac.model.policy import ISOLATED_CHILDREN_MAX, PoolPolicy
+from celeriac.pools.hosts import SOFT_SIGNAL
 from celeriac.pools.pool import ChildInfo, HostedPool, facts_of, records_needed, records_of
-from celeriac.pools.prefork import SOFT_SIGNAL
 from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
 from celeriac.pools.spawner import Exited, Spawned
 from celeriac.wire import ipc

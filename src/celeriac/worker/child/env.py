@@ -100,11 +100,6 @@ class ExecutionSlot:
             elif not self.run_coroutine.break_in(error):
                 raise error
 
-    def is_in_body(self) -> bool:
-        """Return whether the task body is running. Only then can it be interrupted."""
-        run = self.run
-        return run is not None and run.in_body
-
     def accept_interrupt(self, error: BaseException) -> bool:
         """Return whether another thread may interrupt the body now. If so, the caller must deliver `error`.
 

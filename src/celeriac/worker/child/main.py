@@ -37,8 +37,9 @@ from celeriac.model.ports import Clock
 from celeriac.model.run import Runnable
 from celeriac.pools.custom import BasePool, PoolRunner, perform_in
 from celeriac.pools.executor import MakeRunner
+from celeriac.pools.hosts import SOFT_SIGNAL, ChildLimits, Sockets
 from celeriac.pools.pool import facts_of
-from celeriac.pools.prefork import SOFT_SIGNAL, ChildLimits, PreforkHost, SlotRef, Sockets
+from celeriac.pools.prefork import PreforkHost, SlotRef
 from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
 from celeriac.pools.slots import SlotRange
 from celeriac.pools.spawner import SHUTDOWN_SIGNAL

@@ -1,0 +1,136 @@
+"""What the hosts of all pools share. A host is the part of a child that takes jobs from the node and runs them."""
+
+from __future__ import annotations
+
+import signal
+import socket
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from celeriac.model.errors import SoftTimeLimitExceeded, Terminated, TimeLimitExceeded, WorkerTerminate
+from celeriac.model.message import Bury
+from celeriac.model.run import JobResult
+from celeriac.runtime.system import resident_bytes
+from celeriac.wire.ipc import (
+    DoneFrame,
+    FrameReader,
+    InterruptFrame,
+    JobFrame,
+    RecallFrame,
+    ToChild,
+    pack,
+)
+
+_CATCH_UP_POLL_S = 0.001
+SOFT_SIGNAL = signal.SIGUSR1
+"""The signal that makes a child check whether its current job has a soft interrupt pending."""
+
+Performer = Callable[[JobFrame], JobResult]
+"""Runs one job. Raises only exceptions that must end the process."""
+
+
+class ChildLimits(Struct, frozen=True, gc=False):
+    """The limits after which a child is replaced. None means unlimited."""
+
+    tasks_max: int | None = None
+    memory_max_kib: int | None = None
+
+    def is_reached(self, finished_jobs: int) -> bool:
+        """Return whether this process has run too many jobs or uses too much memory."""
+        if self.tasks_max is not None and finished_jobs >= self.tasks_max:
+            return True
+        return self.memory_max_kib is not None and resident_bytes() // 1024 > self.memory_max_kib
+
+
+class Sockets(NamedTuple):
+    """The two sockets that connect a child to its node."""
+
+    data: socket.socket
+    """Stream of jobs and outcomes."""
+    control: socket.socket
+    """Stream of recalls."""
+
+
+def control_frames(
+    control: socket.socket,
+    jobs_reader: FrameReader,
+    receive_jobs: Callable[[], bool],
+    wait: Callable[[], None] = lambda: None,
+) -> Iterator[ToChild]:
+    """Yield the node's control frames until it disconnects. A recall comes after the jobs that it has overtaken.
+
+    Args:
+        control: The control socket.
+        jobs_reader: The reader of the data socket.
+        receive_jobs: Feeds `jobs_reader` without blocking, and returns False if the node has disconnected.
+        wait: Called before each read, which would otherwise block.
+
+    Raises:
+        OSError: The socket is broken or closed.
+    """
+    reader = FrameReader(from_child=False)
+    while True:
+        wait()
+        data = control.recv(reader.wanted)
+        if not data:
+            return
+        for frame in reader.feed(data):
+            if isinstance(frame, RecallFrame):
+                while (before := jobs_reader.fed_bytes) < frame.after_bytes and receive_jobs():
+                    if jobs_reader.fed_bytes == before:
+                        time.sleep(_CATCH_UP_POLL_S)  # eventlet lets only one greenlet wait for a socket
+            yield frame
+
+
+def error_of(order: InterruptFrame) -> BaseException:
+    """Return the exception that an interrupt frame raises."""
+    if order.how == "soft":
+        return SoftTimeLimitExceeded()
+    if order.how == "shutdown":
+        return WorkerTerminate()
+    return TimeLimitExceeded() if order.how == "hard" else Terminated(order.signum)
+
+
+def remove_jobs(waiting: deque[JobFrame], seqs: frozenset[int] | None) -> list[JobFrame]:
+    """Remove the jobs of these numbers (all, if None) and return them."""
+    out = [job for job in waiting if seqs is None or job.seq in seqs]
+    if out:
+        keep = [job for job in waiting if seqs is not None and job.seq not in seqs]
+        waiting.clear()
+        waiting.extend(keep)
+    return out
+
+
+def pack_done(job: JobFrame, performed: JobResult, retiring: bool, perform: Performer) -> bytes:
+    """Pack the outcome of a job, or a failure if the outcome cannot be packed."""
+    try:
+        return pack(
+            DoneFrame(
+                job.seq,
+                performed.state,
+                performed.verdict,
+                performed.runtime_s,
+                performed.records,
+                performed.follow_ups,
+                retiring,
+                performed.summary,
+                performed.obsolete_keys,
+            )
+        )
+    except Exception as exc:  # noqa: BLE001 - a lone surrogate in an id, an oversized frame, or no memory
+        return pack_failure(job, exc, retiring, perform)
+
+
+def pack_failure(job: JobFrame, error: Exception, retiring: bool, perform: Performer) -> bytes:
+    """Pack a final failure for a job whose outcome cannot be packed."""
+    reason = f"its outcome cannot be sent to the node: {error}"
+    failed = perform(replace(job, final_state=("FAILURE", "EncodeError", (reason,), ())))
+    try:
+        return pack(DoneFrame(job.seq, failed.state, failed.verdict, 0.0, failed.records, failed.follow_ups, retiring))
+    except Exception:  # noqa: BLE001 - the same again
+        return pack(DoneFrame(job.seq, "FAILURE", Bury(reason), 0.0, (), (), retiring))
