@@ -29,20 +29,21 @@ def fork() -> int:
 
 def run_and_exit(body: Callable[[], int]) -> NoReturn:
     """Run `body` in a forked process, and exit with the code that it returns."""
-    code = 70
+    code = os.EX_SOFTWARE
     try:
         code = body()
     except SystemExit as exc:
         code = exit_code_of(exc)
-    except BaseException as exc:
-        log.critical(
-            "the process is exiting because of an error: %s",
-            describe_error(exc),
-            exc_info=True,
-            extra={"action": "process_failed"},
-        )
+    except BaseException as exc:  # noqa: BLE001 - logged, and the process ends
+        log_fatal_error(exc)
     finally:
         exit_now(code)
+
+
+def log_fatal_error(error: BaseException) -> None:
+    """Log that this process ends because of `error`."""
+    text = "the process is exiting because of an error: %s"
+    log.critical(text, describe_error(error), exc_info=error, extra={"action": "process_failed"})
 
 
 def exit_code_of(request: SystemExit) -> int:
@@ -99,6 +100,13 @@ def reap_orphans(own_pids: Collection[int]) -> None:
     with suppress(ChildProcessError):  # there are no children, or another thread has reaped this one
         while (found := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)) and found.si_pid not in own_pids:
             os.waitpid(found.si_pid, os.WNOHANG)
+
+
+def send_signal(pid: int, signum: int) -> None:
+    """Send a signal to a process, unless it has ended. A `pid` of 0 stands for no process."""
+    if pid:
+        with suppress(ProcessLookupError):
+            os.kill(pid, signum)
 
 
 def kill_group(leader_pid: int) -> None:

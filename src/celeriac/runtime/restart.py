@@ -15,8 +15,6 @@ from typing import ClassVar, NoReturn
 log = logging.getLogger("celeriac.worker")
 
 _RESTARTED = "CELERIAC_RESTARTED"
-_EXIT_FAILED = 71
-"""EX_OSERR in sysexits.h."""
 
 
 class _Launch:
@@ -112,4 +110,4 @@ def restart_process(*, runs_exit_handlers: bool = False) -> NoReturn:
         os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], environment)  # noqa: S606 - our own command
     except OSError:
         log.critical("this process cannot restart and is exiting", exc_info=True, extra={"action": "restart_failed"})
-        os._exit(_EXIT_FAILED)
+        os._exit(os.EX_OSERR)

@@ -16,7 +16,7 @@ import msgspec
 from msgspec import Struct
 
 from celeriac.runtime.patching import patch_suspended
-from celeriac.runtime.process import exit_now, exit_status, has_terminal, kill_group
+from celeriac.runtime.process import exit_now, exit_status, has_terminal, kill_group, send_signal
 from celeriac.runtime.restart import export_to_restart, restart_process
 from celeriac.runtime.system import adopt_orphans, die_with_parent, is_running, name_process, wait_readable
 from celeriac.runtime.wakeup import Wakeup
@@ -122,7 +122,7 @@ class _Launcher:
             if not self._main_pid and (self._ended is not None or not self._supervisor_pid):
                 self._exit()
             if self._supervisor_pid and self._ended is None and not (is_supervised or is_running(self._supervisor_pid)):
-                self._signal_main(signal.SIGKILL)
+                send_signal(self._main_pid, signal.SIGKILL)
                 exit_now(1)
             wait_readable(self._watched, _POLL_S)
 
@@ -130,7 +130,7 @@ class _Launcher:
         if self._ended is not None:
             if signum in STOP_SIGNALS:  # only exit handlers or threads of the app can be holding it up
                 self._ended = msgspec.structs.replace(self._ended, restart_environment=None)
-                self._signal_main(signal.SIGKILL)
+                send_signal(self._main_pid, signal.SIGKILL)
             return
         if signum != signal.SIGUSR2:
             self._channel.send(ForwardedSignal(signum))
@@ -138,12 +138,7 @@ class _Launcher:
         # Ctrl-C already, and a second KeyboardInterrupt would end the import with a traceback.
         is_duplicate = signum == signal.SIGINT and not self._supervisor_pid and has_terminal()
         if signum != signal.SIGUSR1 and not is_duplicate:
-            self._signal_main(signum)
-
-    def _signal_main(self, signum: int) -> None:
-        if self._main_pid:
-            with suppress(ProcessLookupError):
-                os.kill(self._main_pid, signum)
+            send_signal(self._main_pid, signum)
 
     def _read(self) -> None:
         try:

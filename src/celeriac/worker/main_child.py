@@ -16,6 +16,7 @@ from typing import Protocol
 from celeriac.pools.hosts import SOFT_SIGNAL
 from celeriac.pools.slot_table import SlotTable
 from celeriac.pools.spawner import ABANDON
+from celeriac.runtime.process import send_signal
 from celeriac.runtime.system import is_running, wait_readable
 from celeriac.worker.ipc import (
     AttachMain,
@@ -126,7 +127,7 @@ class MainChild:
         if self._pool == "solo" and self._owner.slot_table is not None:
             # The signal itself would end the process, or be taken for a shutdown.
             self._owner.slot_table.name_signal(self._serving.record, signum)
-        self._send_signal(SOFT_SIGNAL)
+        send_signal(self.pid, SOFT_SIGNAL)
 
     def on_shutting_down(self, message: ShuttingDown) -> None:
         """Pass the beginning of a shutdown on."""
@@ -157,7 +158,7 @@ class MainChild:
         if time.monotonic() > self._kill_at:
             self._kill_at = inf
             log.error("the main process did not end in time; killing it", extra={"action": "main_overdue"})
-            self._send_signal(signal.SIGKILL)
+            send_signal(self.pid, signal.SIGKILL)
         # A process that the app has forked can keep the socket open.
         if self._is_lost or (not self._is_abandoned and is_running(self._public_pid)):
             return True
@@ -175,7 +176,7 @@ class MainChild:
             with suppress(EOFError):
                 while wait_readable([self._channel.fileno()], max(0.0, until - time.monotonic())):
                     self._channel.receive()
-                self._send_signal(signal.SIGKILL)  # a task holds the GIL
+                send_signal(self.pid, signal.SIGKILL)  # a task holds the GIL
 
     def close(self) -> None:
         """Close the sockets, in a process that the supervisor has forked."""
@@ -206,7 +207,7 @@ class MainChild:
             return
         self._is_ending = True
         if self._has_launcher and not self._is_stopping:
-            self._send_signal(signal.SIGKILL)
+            send_signal(self.pid, signal.SIGKILL)
             return
         if self._channel is not None:
             self._channel.send(QuitMain())
@@ -215,11 +216,6 @@ class MainChild:
             self._report_exit("left behind")
         else:
             self._kill_at = time.monotonic() + _QUIT_S
-
-    def _send_signal(self, signum: int) -> None:
-        if self.pid:
-            with suppress(ProcessLookupError):
-                os.kill(self.pid, signum)
 
     def _report_exit(self, status: str) -> None:
         if self._serving is not None:

@@ -25,7 +25,7 @@ from celeriac.pools.hosts import Sockets
 from celeriac.pools.pool import facts_of, records_of
 from celeriac.pools.prefork import SlotRef
 from celeriac.runtime.patching import patch_suspended
-from celeriac.runtime.process import describe_error, exit_now, fork, reap_orphans, run_and_exit
+from celeriac.runtime.process import exit_now, fork, log_fatal_error, reap_orphans, run_and_exit
 from celeriac.runtime.restart import begin_restart, can_restart, export_to_restart, restart_process
 from celeriac.runtime.signals import worker_ready, worker_shutdown, worker_shutting_down
 from celeriac.runtime.system import adopts_orphans, die_with_parent, kill_group_with_writer, prefer_for_oom
@@ -166,13 +166,12 @@ class _MainProcess:
         try:
             if not serve_in_main(sockets, SlotRef(slot_table, record), self._tasks, config, self._on_serving):
                 self._quit()
-        except BaseException as exc:
+        except BaseException as exc:  # noqa: BLE001 - logged, and the process is replaced
             if isinstance(exc, SystemExit) and not self._is_ready:
                 self._hub.on_exit(exc)
                 return  # without a report, at which the node would ask for another child
             if not isinstance(exc, ConnectionError):  # else the node is gone
-                text = "the process is exiting because of an error: %s"
-                log.critical(text, describe_error(exc), exc_info=True, extra={"action": "process_failed"})
+                log_fatal_error(exc)
                 self._quit()
         if self._is_busy():  # the node is gone, and with it the leases of these tasks
             self._quit()

@@ -20,7 +20,6 @@ from collections.abc import Callable, Mapping, Sequence
 from math import inf
 from typing import NoReturn
 
-from celeriac.logs.setup import setup_logs
 from celeriac.model.policy import GREEN_POOLS
 from celeriac.model.run import Runnable
 from celeriac.pools.hosts import Sockets
@@ -38,6 +37,7 @@ from celeriac.runtime.process import (
     kill_group,
     reap_orphans,
     run_and_exit,
+    send_signal,
     try_reap,
 )
 from celeriac.runtime.signals import worker_before_create_process
@@ -58,7 +58,7 @@ from celeriac.worker.ipc import (
     descriptor_pair,
 )
 from celeriac.worker.launcher import Rendezvous
-from celeriac.worker.log.configure import announce_ready, name_in_log
+from celeriac.worker.log.configure import announce_ready
 from celeriac.worker.main_child import MainChild
 from celeriac.worker.main_signals import MainSignals
 from celeriac.worker.node.main import EXIT_FATAL, EXIT_GIVEN_UP, node_main
@@ -78,8 +78,6 @@ _EXIT_MARGIN_S = 5.0
 _STARTING_S = 1.0
 """Seconds that a node which is not ready yet may run after a stop signal. It may be about to become ready."""
 _REAP_S = 1.0
-_EXIT_NO_PROCESS = 71
-"""Exit code when the first node cannot be forked (EX_OSERR in sysexits.h)."""
 _DELIBERATE_EXITS = (0, 1, os.EX_UNAVAILABLE)
 """Node exit codes that end the worker. Other codes end it only if no node has been ready yet: a worker that was running
 keeps restarting its node until an operator fixes the problem.
@@ -160,7 +158,7 @@ class Supervisor:
                 if self._start_node():
                     self._watch()
                 elif not self._announced:
-                    return _EXIT_NO_PROCESS
+                    return os.EX_OSERR
                 if self._node_exit is not None:
                     return self._node_exit
                 self._pause(time.monotonic() - started)
@@ -224,20 +222,19 @@ class Supervisor:
         control: Sequence[socket.socket],
         slot_table: SlotTable,
     ) -> NoReturn:
-        post = ChildPosition(message.child, message.pool, message.record)
+        position = ChildPosition(message.child, message.pool, message.record)
         # The child's process group will hold the programs that its tasks start. It is a session too, because a terminal
         # stops the background groups of its own session when they use it.
         os.setsid()
         kill_group_with_writer(self._lifeline)
         if self._execs:
             descriptors = data[1].fileno(), control[1].fileno()
-            exec_child(self._config, ChildSpec(post, self._pid, *descriptors, *self.slot_table_at))
+            exec_child(self._config, ChildSpec(position, self._pid, *descriptors, *self.slot_table_at))
         data[0].close()
         control[0].close()
 
         def body() -> int:
-            setup_logs(self._config.log_options(name_in_log(post.pool, post.place), post.place + 1))
-            run_child(post, self._pid, Sockets(data[1], control[1]), slot_table, self._tasks, self._config)
+            run_child(position, self._pid, Sockets(data[1], control[1]), slot_table, self._tasks, self._config)
             return 0
 
         self._run_forked(body)
@@ -271,8 +268,7 @@ class Supervisor:
             if time.monotonic() > self._stopping_at:
                 if self._node_ready:
                     log.error("the node did not end in time; killing it", extra={"action": "node_overdue"})
-                if self._node_pid:
-                    os.kill(self._node_pid, signal.SIGKILL)
+                send_signal(self._node_pid, signal.SIGKILL)
                 self._stopping_at = inf
 
     def _wait(self, timeout_s: float) -> None:
@@ -289,13 +285,17 @@ class Supervisor:
             try:
                 message = channel.receive()
             except EOFError:
-                self.selector.unregister(channel)
-                channel.close()
-                self._channel = None
+                self._disconnect()
                 return
             if message is None:
                 return
             self._handle_request(*message)
+
+    def _disconnect(self) -> None:
+        if self._channel is not None:
+            self.selector.unregister(self._channel)
+            self._channel.close()
+            self._channel = None
 
     def _handle_request(self, message: FromNode, descriptors: list[int]) -> None:
         if isinstance(message, SpawnRequest):
@@ -346,10 +346,7 @@ class Supervisor:
         node_pid, self._node_pid = self._node_pid, 0
         # Do this first: children must not keep running without their node.
         self._kill_children()
-        if self._channel is not None:
-            self.selector.unregister(self._channel)
-            self._channel.close()
-            self._channel = None
+        self._disconnect()
         code = os.waitstatus_to_exitcode(status)
         # During a shutdown, user code may have chosen the code.
         is_deliberate = code in _DELIBERATE_EXITS or (self._stops > 0 and code not in _GIVEN_UP)
@@ -372,8 +369,7 @@ class Supervisor:
         if self.main is not None:
             self.main.on_node_ended()
         for pid in self._children.values():
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
+            send_signal(pid, signal.SIGKILL)
             kill_group(pid)
         for pid in self._children.values():
             with contextlib.suppress(ChildProcessError):
@@ -417,11 +413,9 @@ class Supervisor:
 
     def _log_all_stacks(self) -> None:
         log_stacks()
-        if self._node_pid:
-            os.kill(self._node_pid, signal.SIGUSR1)
-        for pid in filter(None, (*self._children.values(), 0 if self.main is None else self.main.pid)):
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, CHILD_STACKS_SIGNAL)
+        send_signal(self._node_pid, signal.SIGUSR1)
+        for pid in (*self._children.values(), 0 if self.main is None else self.main.pid):
+            send_signal(pid, CHILD_STACKS_SIGNAL)
 
     def _forward(self, name: str) -> None:
         self._stops += 1

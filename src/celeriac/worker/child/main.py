@@ -52,10 +52,10 @@ from celeriac.worker.child.execute import JobSlot
 from celeriac.worker.child.signals import process_signals
 from celeriac.worker.config import WorkerApp, WorkerConfig
 from celeriac.worker.log.configure import name_in_log
-from celeriac.worker.process import adopt_multiprocessing, reset_signals_in_forks
+from celeriac.worker.process import STOP_SIGNALS, adopt_multiprocessing, reset_signals_in_forks
 from celeriac.worker.stacks import CHILD_STACKS_SIGNAL, log_stacks
 
-_STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP)
+_ENDING_SIGNALS = (*STOP_SIGNALS, signal.SIGHUP)
 
 
 def make_env(
@@ -81,7 +81,7 @@ def map_slot_table(fd: int, offset: int, size: int) -> SlotTable:
 class ChildPosition(Struct, frozen=True):
     """The index, pool and slot table position of a child."""
 
-    place: int
+    index: int
     """The child's index, as used by the spawner and in logs."""
     pool: str
     record: int
@@ -89,33 +89,35 @@ class ChildPosition(Struct, frozen=True):
 
 
 def run_child(
-    post: ChildPosition,
+    position: ChildPosition,
     parent_pid: int,
     sockets: Sockets,
     slot_table: SlotTable,
     tasks: Mapping[str, Runnable],
     config: WorkerConfig,
 ) -> None:
-    """Run a child until the node tells it to exit. `post.pool` must be one of `config.policy.pools`."""
+    """Run a child until the node tells it to exit. `position.pool` must be one of `config.policy.pools`."""
+    name = name_in_log(position.pool, position.index)
+    setup_logs(config.log_options(name, position.index + 1))
     die_with_parent(parent_pid)
-    name_process(f"celeriac-{post.place + 1}")
+    name_process(f"celeriac-{position.index + 1}")
     prefer_for_oom()
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     signal.signal(CHILD_STACKS_SIGNAL, log_stacks)
     reset_signals_in_forks()
-    adopt_multiprocessing(name_in_log(post.pool, post.place), post.place)
+    adopt_multiprocessing(name, position.index)
     limits = ChildLimits(config.tasks_per_child_max, config.memory_per_child_max_kib)
     env = make_env(config, tasks, slot_table.is_stopping)
-    policy = next(pool for pool in config.policy.pools if pool.name == post.pool)
+    policy = next(pool for pool in config.policy.pools if pool.name == position.pool)
     if facts_of(policy).by_signal:
         with _custom_pool(policy, tasks) as custom:
-            _serve_prefork(sockets, SlotRef(slot_table, post.record), tasks, env, limits, custom)
+            _serve_prefork(sockets, SlotRef(slot_table, position.record), tasks, env, limits, custom)
         return
     # Time limits and terminations arrive as control frames. Signals that a service manager sends to all
     # processes are handled by the main process.
-    for signum in (*_STOP_SIGNALS, SOFT_SIGNAL):
+    for signum in (*_ENDING_SIGNALS, SOFT_SIGNAL):
         signal.signal(signum, ignore_signal)
-    _serve_slots(sockets, SlotRef(slot_table, post.record), tasks, env, limits, policy)
+    _serve_slots(sockets, SlotRef(slot_table, position.record), tasks, env, limits, policy)
 
 
 def serve_in_main(
@@ -248,7 +250,7 @@ def _serve_prefork(
                 slot.run.propagates = env.propagates
             slot.break_in(_Terminating(signum))
 
-    for signum in _STOP_SIGNALS:
+    for signum in _ENDING_SIGNALS:
         signal.signal(signum, on_end)
     try:
         with process_signals(env.run_environment.hostname):
@@ -275,7 +277,7 @@ _ENVIRONMENT = "CELERIAC_CHILD"
 class ChildSpec(Struct, frozen=True):
     """The position and file descriptors of a child started by exec."""
 
-    post: ChildPosition
+    position: ChildPosition
     parent_pid: int
     data_fd: int
     control_fd: int
@@ -299,9 +301,9 @@ def exec_child(config: WorkerConfig, spec: ChildSpec) -> NoReturn:
         argv = [sys.executable, "-m", "celeriac", "-A", config.app_path]
         if config.workdir:
             argv += ["--workdir", config.workdir]
-        os.execve(sys.executable, [*argv, "worker-child", "--pool", spec.post.pool], environment)  # noqa: S606 - our own program
+        os.execve(sys.executable, [*argv, "worker-child", "--pool", spec.position.pool], environment)  # noqa: S606 - our own program
     finally:
-        os._exit(71)
+        os._exit(os.EX_OSERR)
 
 
 def run_exec_child(worker_app: WorkerApp) -> int:
@@ -311,13 +313,11 @@ def run_exec_child(worker_app: WorkerApp) -> int:
     text = os.environ.pop(_ENVIRONMENT, "")
     if not text:
         raise ImproperlyConfigured("worker-child is started by a worker, never by hand; use: celeriac worker")
-    orders = msgspec.json.decode(text, type=_ExecPayload)
-    spec, config = orders.spec, orders.config
-    post = spec.post
+    payload = msgspec.json.decode(text, type=_ExecPayload)
+    spec, config = payload.spec, payload.config
     tasks = worker_app.load_tasks()  # first, because task modules may connect to the logging signals
-    setup_logs(config.log_options(name_in_log(post.pool, post.place), post.place + 1))
     slot_table = map_slot_table(spec.slot_table_fd, spec.slot_table_offset, spec.slot_table_bytes)
     os.close(spec.slot_table_fd)
     sockets = Sockets(socket.socket(fileno=spec.data_fd), socket.socket(fileno=spec.control_fd))
-    run_child(post, spec.parent_pid, sockets, slot_table, tasks, config)
+    run_child(spec.position, spec.parent_pid, sockets, slot_table, tasks, config)
     return 0
