@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import logging
 import time
-from collections import OrderedDict
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
@@ -24,6 +23,7 @@ from celeriac.model.ports import Backend, Broker, BrokerAdmin, SupportsTopology
 from celeriac.model.process_signals import signal_number
 from celeriac.model.run import Runnable
 from celeriac.model.states import REVOKED
+from celeriac.runtime.recent import RecentSet
 from celeriac.wire.protocol2 import decode_head, decode_request
 from celeriac.worker.autoreload import Reloader
 from celeriac.worker.autoscale import PoolScaling
@@ -102,7 +102,7 @@ class CommandHandlers:
         self._broker = broker
         self._backend = backend
         self._began_at = time.monotonic()
-        self._revoked: OrderedDict[str, None] = OrderedDict()
+        self._revoked = RecentSet[str](REVOKED_MAX)
         self._state_file = state_file
         self._memory = MemoryUse()
         self.queues = config.queues
@@ -392,11 +392,7 @@ class CommandHandlers:
         """Remember task ids for the `revoked` and `hello` commands, and in the state file."""
         if self._state_file is not None:
             self._state_file.add([task_id for task_id in ids if task_id not in self._revoked])
-        for task_id in ids:
-            self._revoked[task_id] = None
-            self._revoked.move_to_end(task_id)
-        while len(self._revoked) > REVOKED_MAX:
-            self._revoked.popitem(last=False)
+        self._revoked.update(ids)
 
     def _cancel_in_store(self, ids: Sequence[str], snapshot: NodeSnapshot) -> None:
         """Record a revocation in the store. Celeriac clients do this before they broadcast; other clients do not."""

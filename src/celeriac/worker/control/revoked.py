@@ -5,7 +5,6 @@ Both last only as long as the node. Revocations that must outlive it are kept in
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Mapping
 from typing import Any
 
@@ -15,6 +14,7 @@ from celeriac.core.engine.events import TasksCancelled
 from celeriac.core.engine.state import EngineState
 from celeriac.model.errors import CeleriacError
 from celeriac.model.message import Message
+from celeriac.runtime.recent import RecentSet
 from celeriac.wire.protocol2 import decode_stamps
 
 STAMPS_MAX = 10_000
@@ -41,16 +41,11 @@ class RevokedStamps:
     """A bounded set of revoked stamp values."""
 
     def __init__(self) -> None:
-        self.values: OrderedDict[tuple[str, str], None] = OrderedDict()
+        self.values = RecentSet[tuple[str, str]](STAMPS_MAX)
 
     def add(self, headers: Mapping[str, list[Any]]) -> None:
         """Add stamp values, evicting the oldest beyond `STAMPS_MAX`."""
-        for name, values in headers.items():
-            for value in values:
-                self.values[name, str(value)] = None
-                self.values.move_to_end((name, str(value)))
-        while len(self.values) > STAMPS_MAX:
-            self.values.popitem(last=False)
+        self.values.update((name, str(value)) for name, values in headers.items() for value in values)
 
     def cover(self, stamps: Mapping[str, Any]) -> bool:
         """Return whether any value of the given stamps is revoked."""
@@ -71,7 +66,7 @@ class RevokedTasks:
     def __init__(self, keeps_ids: bool) -> None:
         self._stamps = RevokedStamps()
         self._keeps_ids = keeps_ids
-        self._ids: OrderedDict[str, None] = OrderedDict()
+        self._ids = RecentSet[str](IDS_MAX)
         self.any = False
         """Whether anything has ever been revoked."""
 
@@ -83,11 +78,7 @@ class RevokedTasks:
             # The engine knows only ids, not stamps.
             return cancelled_in(state, event)
         if self._keeps_ids:
-            for task_id in event.ids:
-                self._ids[task_id] = None
-                self._ids.move_to_end(task_id)
-            while len(self._ids) > IDS_MAX:
-                self._ids.popitem(last=False)
+            self._ids.update(event.ids)
         return event
 
     def covers(self, message: Message) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from collections import OrderedDict
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -11,6 +10,7 @@ from pathlib import Path
 import msgspec
 
 from celeriac.model.errors import ImproperlyConfigured
+from celeriac.runtime.recent import RecentSet
 
 log = logging.getLogger("celeriac.worker")
 
@@ -51,13 +51,11 @@ class StateFile:
 
     def _compact(self) -> list[str]:
         """Rewrite the file with the latest distinct ids, and return them."""
-        ids: OrderedDict[str, None] = OrderedDict()
+        ids = RecentSet[str](self._ids_max)
         for line in self._path.read_bytes().splitlines():
             with suppress(msgspec.DecodeError, UnicodeDecodeError):  # a line that a crash has cut short
-                task_id = msgspec.json.decode(line, type=str)
-                ids[task_id] = None
-                ids.move_to_end(task_id)
-        kept = list(ids)[-self._ids_max :]
+                ids.update([msgspec.json.decode(line, type=str)])
+        kept = list(ids)
         temporary = self._path.with_suffix(".new")
         temporary.write_bytes(_encode(kept))
         temporary.replace(self._path)
