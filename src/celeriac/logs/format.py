@@ -52,12 +52,6 @@ class ColorFormatter(logging.Formatter):
         self._second: tuple[object, str] = (None, "")
         """What the most recent date and time depend on, and their text."""
 
-    def formatTime(self, record: logging.LogRecord, datefmt: str | None = None) -> str:  # noqa: N802 - logging's name
-        """Format the record's time as the base class does, but build the date and time only once per second."""
-        if datefmt or not self.default_msec_format:
-            return super().formatTime(record, datefmt)
-        return self.default_msec_format % (self._date_and_time(int(record.created)), record.msecs)
-
     def _date_and_time(self, at: int) -> str:
         key, second = (at, self.converter), self._second
         if second[0] != key:
