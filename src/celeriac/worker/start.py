@@ -19,8 +19,7 @@ from celeriac.worker.autoreload import Reloader
 from celeriac.worker.config import WorkerConfig, with_pools_of
 from celeriac.worker.ipc import WorkerEnded
 from celeriac.worker.launcher import Rendezvous
-from celeriac.worker.log.configure import announce_ready
-from celeriac.worker.log.pools import log_pool_warnings
+from celeriac.worker.log import announce_ready, log_pool_warnings
 from celeriac.worker.main_process import run_in_main
 from celeriac.worker.main_signals import MainSignals
 from celeriac.worker.process import require_descriptors, reset_signals_in_forks

@@ -58,7 +58,7 @@ from celeriac.worker.ipc import (
     descriptor_pair,
 )
 from celeriac.worker.launcher import Rendezvous
-from celeriac.worker.log.configure import announce_ready
+from celeriac.worker.log import announce_ready
 from celeriac.worker.main_child import MainChild
 from celeriac.worker.main_signals import MainSignals
 from celeriac.worker.node.main import EXIT_FATAL, EXIT_GIVEN_UP, node_main

@@ -51,7 +51,7 @@ from celeriac.worker.child.env import ProcessEnv
 from celeriac.worker.child.execute import JobSlot
 from celeriac.worker.child.signals import process_signals
 from celeriac.worker.config import WorkerApp, WorkerConfig
-from celeriac.worker.log.configure import name_in_log
+from celeriac.worker.log import name_in_log
 from celeriac.worker.process import STOP_SIGNALS, adopt_multiprocessing, reset_signals_in_forks
 from celeriac.worker.stacks import CHILD_STACKS_SIGNAL, log_stacks
 

@@ -45,7 +45,7 @@ from celeriac.worker.control.responder import ControlRequest
 from celeriac.worker.control.revoked import RevokedTasks, SetQueues, StampsRevoked
 from celeriac.worker.control.service import ControlService
 from celeriac.worker.health import NodeStatus
-from celeriac.worker.log.pools import log_engine_message
+from celeriac.worker.log import log_engine_message
 from celeriac.worker.node.consumer import UNAVAILABLE_ERRORS, Arrived, BrokerConsumer, Committed
 from celeriac.worker.node.context import NodeContext
 from celeriac.worker.node.gathering import Gathering

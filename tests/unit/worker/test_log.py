@@ -9,7 +9,7 @@ import pytest
 from celeriac.model.policy import EnginePolicy, PoolPolicy, TaskPolicy
 from celeriac.model.run import ResultPolicy
 from celeriac.worker.config import WorkerConfig
-from celeriac.worker.log.pools import log_pool_warnings
+from celeriac.worker.log import log_pool_warnings
 
 
 def told(

@@ -1,9 +1,11 @@
-"""Log messages about a worker's pools: startup warnings, and engine messages that name a child."""
+"""Log lines about a worker as a whole: its banner, warnings about its pools, and the messages of its engine."""
 
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
 from celeriac.core.engine.effects import LogMessage
@@ -11,12 +13,25 @@ from celeriac.logs.format import on_one_line
 from celeriac.model.policy import EnginePolicy, TaskPolicy
 from celeriac.pools.pool import HostedPool
 from celeriac.worker.config import WorkerConfig
-from celeriac.worker.log.configure import name_in_log
 
 log = logging.getLogger("celeriac.worker")
 
 _NAMES_MAX = 5
 _LEVELS = {"debug": 10, "info": 20, "warning": 30, "error": 40, "critical": 50}
+
+
+def name_in_log(pool: str, slot: int) -> str:
+    """Return a child's name in log lines: ``Worker-2`` in the prefork pool, otherwise the pool name and number."""
+    return f"{'Worker' if pool == 'prefork' else pool.capitalize()}-{slot + 1}"
+
+
+def announce_ready(config: WorkerConfig) -> None:
+    """Print the banner to the real standard error and log that the worker is ready."""
+    if config.banner and not config.quiet and sys.__stderr__ is not None:
+        with suppress(OSError, ValueError):
+            sys.__stderr__.write(config.banner.rstrip("\n") + "\n")
+            sys.__stderr__.flush()
+    log.info("%s ready.", config.hostname, extra={"action": "ready"})
 
 
 def log_pool_warnings(config: WorkerConfig, tasks: Sequence[TaskPolicy]) -> None:

@@ -1,1 +1,0 @@
-"""Logging in worker processes."""
