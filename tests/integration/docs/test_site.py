@@ -59,7 +59,8 @@ def test_the_api_reference_names_documented_objects(site):
 
 
 def test_the_page_of_event_types_has_every_event_that_is_sent(site):
-    sources = [*(ROOT / "src/celeriac/worker/events").glob("*.py"), ROOT / "src/celeriac/app/events.py"]
+    package = ROOT / "src/celeriac"
+    sources = [*package.glob("worker/events/*.py"), package / "worker/observers/events.py", package / "app/events.py"]
     sent = {name for path in sources for name in re.findall(r'"((?:task|worker)-[a-z]+)"', path.read_text())}
     listed = set(re.findall(r"(?m)^\| `(\w+-\w+)` \|", site.pages["guides/event-types.md"]))
     # Elections are Celery's; a worker with --gossip only acknowledges them.
