@@ -5,17 +5,14 @@ from __future__ import annotations
 import shlex
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 from msgspec import Struct
 
+from celeriac.app.base import Celeriac
 from celeriac.cli.failure import EXIT_SOFTWARE, EXIT_USAGE, CommandError
 from celeriac.cli.user_options import apply_user_options
 from celeriac.model.errors import CeleriacError
-
-if TYPE_CHECKING:
-    from celeriac.app.base import Celeriac
 
 
 class Invocation(Struct, frozen=True):
