@@ -19,6 +19,7 @@ LAYERS = (
     {"execution"},
     {"adapters", "pools", "control", "events", "history"},
     {"worker", CLIENT_SIDE},
+    {"operations"},
     {"app"},
     {"public"},
     {"testing", "chaos", "web"},

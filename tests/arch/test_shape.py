@@ -87,9 +87,9 @@ def test_a_function_has_at_most_60_lines():
 
 
 def _is_command(definition: Definition) -> bool:
-    """A command of the command line: its parameters are the options people type."""
+    """A command or an endpoint of the console: its parameters are the options that people give."""
     return definition.module.package in {"cli", "console"} and any(
-        name.split(".")[-1] in {"command", "group"} for name in definition.decorators
+        name.split(".")[-1] in {"command", "group", "query", "action"} for name in definition.decorators
     )
 
 

@@ -16,7 +16,7 @@ from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import datetime, timezone, tzinfo
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, ParamSpec, TypeVar, cast, overload
 from uuid import UUID
 from weakref import WeakSet
@@ -101,6 +101,7 @@ if TYPE_CHECKING:
     from celeriac.beat import Schedules
     from celeriac.beat.program import Beat as BeatProgram
     from celeriac.history import TaskHistory
+    from celeriac.operations import Operations
     from celeriac.worker.config import WorkerConfig
 
 P = ParamSpec("P")
@@ -742,9 +743,14 @@ class Celeriac(MissingAttributeHints):
             BackendUnavailable: The result backend cannot be reached.
             NotImplementedError: The broker does not support revocation.
         """
-        from celeriac.app.control import revoke_tasks  # imported lazily: rarely needed
+        self.operations.tasks.revoke(task_id, terminate=terminate, signal=signal)
 
-        revoke_tasks(self, task_id, terminate, signal)
+    @cached_property
+    def operations(self) -> Operations:
+        """The interface for looking at and acting on queues, dead letters, tasks and workers."""
+        from celeriac.operations import Operations  # imported lazily: rarely needed
+
+        return Operations(self, self.make_broker)
 
     @property
     def control(self) -> Control:
@@ -948,6 +954,8 @@ class Celeriac(MissingAttributeHints):
         self.producer.close()
         self.result_consumer.close()
         self.state_store.close()
+        if "operations" in vars(self):
+            self.operations.close()
         if self._schedules is not None:
             self._schedules.close()
             self._schedules = None

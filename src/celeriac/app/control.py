@@ -1,115 +1,20 @@
-"""Remote control and inspection of workers (`app.control`). Names and return values match Celery's.
-
-Revoking a task takes more than a broadcast: the client stores the cancellation, notifies all nodes, and writes REVOKED
-for the tasks that no node holds.
-"""
+"""Remote control and inspection of workers (`app.control`). Names and return values match Celery's."""
 
 from __future__ import annotations
 
 import re
-import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from celeriac._state import get_current_app
 from celeriac.client.control import make_control_channel
-from celeriac.client.results import ResultConsumer
 from celeriac.client.unique import purge_queue
 from celeriac.control.client import NO_REPLY_TTL_S, ControlChannel, ControlReplies, request_replies, send_request
 from celeriac.control.messages import Reply, Request
-from celeriac.control.revocation import can_revoke_waiting, unclaimed_unfinished_ids
-from celeriac.model import states
-from celeriac.model.errors import TaskRevokedError
-from celeriac.model.ids import one_or_many
-from celeriac.model.ports import Broker, BrokerAdmin, Bus
-from celeriac.model.process_signals import signal_number
-from celeriac.result.backend import make_record_head
-from celeriac.wire.records import encode_failure
+from celeriac.model.ports import BrokerAdmin, Bus
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
-
-_IDS_PER_REQUEST = 5000
-"""The most ids in one control request. Broadcast messages are limited in size, and an id may be about 200 long."""
-
-
-def revoke_tasks(
-    app: Celeriac,
-    task_id: str | Sequence[str],
-    terminate: bool,
-    signal: str | None,
-    results: ResultConsumer | None = None,
-) -> None:
-    """Revoke tasks and notify all nodes. See `revoke_and_notify` for details and errors."""
-    broker: object = app.producer.broker()
-    ids = one_or_many(task_id)
-
-    def notify_workers() -> None:
-        if isinstance(broker, Bus):
-            for request in revoke_requests(app, ids, terminate, signal):
-                send_request(make_control_channel(app, broker), request)
-
-    revoke_and_notify(app, ids, signal, notify_workers, results)
-
-
-def revoke_and_notify(
-    app: Celeriac,
-    ids: Sequence[str],
-    signal: str | None,
-    notify_workers: Callable[[], object],
-    results: ResultConsumer | None = None,
-) -> None:
-    """Store the cancellations, call `notify_workers`, and write REVOKED for the tasks that are still waiting.
-
-    The outcome of a task that a node already holds is written by that node. `results` replaces the app's own access to
-    the result store.
-
-    Raises:
-        ValueError: `signal` is not a signal.
-        BrokerUnavailable: The broker cannot be reached.
-        BackendUnavailable: The result backend cannot be reached.
-        NotImplementedError: The broker does not support revocation.
-    """
-    if not ids:
-        return
-    if signal is not None:
-        signal_number(signal)
-    broker: Broker = app.producer.broker()
-    if not isinstance(broker, BrokerAdmin):
-        raise NotImplementedError(f"the {broker.facts.name} broker cannot store cancellations")
-    if not (broker.facts.cancels or isinstance(broker, Bus)):
-        raise NotImplementedError(
-            f"the {broker.facts.name} broker supports neither cancellations nor broadcast; set state_backend"
-        )
-    broker.cancel(ids)
-    notify_workers()
-    if can_revoke_waiting(broker):
-        _write_revoked(app, broker, ids, results or app.result_consumer)
-
-
-def revoke_requests(app: Celeriac, ids: Sequence[str], terminate: bool, signal: str | None) -> Iterator[Request]:
-    """Yield the revoke requests for the nodes. The cancellations must already be stored, if the broker stores them."""
-    stored = app.producer.broker().facts.cancels
-    for start in range(0, len(ids), _IDS_PER_REQUEST):
-        arguments = {"task_id": list(ids[start : start + _IDS_PER_REQUEST]), "terminate": terminate, "stored": stored}
-        yield Request("revoke", arguments if signal is None else {**arguments, "signal": str(signal)})
-
-
-def _write_revoked(app: Celeriac, broker: BrokerAdmin, ids: Sequence[str], results: ResultConsumer) -> None:
-    if not results.keeps_results():
-        return
-    backend = results.backend()
-    if backend.facts.addressed:
-        return  # the worker that discards the task sends the reply
-    error = TaskRevokedError("revoked")
-    now = time.time()
-    backend.write(
-        [
-            encode_failure(make_record_head(app, task_id, None), error, None, now, states.REVOKED)
-            for task_id in unclaimed_unfinished_ids(broker, backend, ids)
-        ]
-    )
-
 
 TIMEOUT_S = 1.0
 """Celery's default reply timeout in seconds. The full time is spent only if a subscribed node does not reply."""
@@ -238,15 +143,12 @@ class Control:
             BackendUnavailable: The result backend cannot be reached.
             NotImplementedError: The broker does not support revocation.
         """
-        ids = one_or_many(task_id)
         replies: list[dict[str, Any]] = []
 
-        def notify_workers() -> None:
-            for request in revoke_requests(self.app, ids, terminate, str(signal)):
-                batch_replies = self.broadcast(request.command, dict(request.arguments), destination, **options)
-                replies.extend(batch_replies or ())
+        def send(request: Request) -> None:
+            replies.extend(self.broadcast(request.command, dict(request.arguments), destination, **options) or ())
 
-        revoke_and_notify(self.app, ids, str(signal), notify_workers)
+        self.app.operations.tasks.revoke(task_id, terminate=terminate, signal=str(signal), send=send)
         return replies if options.get("reply") else None
 
     def terminate(

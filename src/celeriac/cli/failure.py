@@ -16,6 +16,7 @@ from celeriac.model.errors import (
     CeleriacError,
     EncodeError,
     ImproperlyConfigured,
+    InvalidArgument,
     LoginRefused,
     NotRegistered,
     OperationalError,
@@ -87,6 +88,7 @@ _HINTS: tuple[tuple[type[CeleriacError], int, str], ...] = (
     (OperationalError, EXIT_UNAVAILABLE, "Try again; `celeriac -A APP report` shows which servers are reachable."),
     (EncodeError, EXIT_DATA, "Send values that the serializer supports, or choose another one with --serializer."),
     (NotRegistered, EXIT_USAGE, "`celeriac -A APP report` lists the registered tasks."),
+    (InvalidArgument, EXIT_USAGE, "Nothing was changed. Correct that argument."),
     (UnknownOption, EXIT_USAGE, "Correct the name of the option."),
 )
 

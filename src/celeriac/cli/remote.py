@@ -12,7 +12,7 @@ import click
 from msgspec import Struct
 
 from celeriac.cli import params as cli_params
-from celeriac.cli.admin import missing_database
+from celeriac.cli.admin import check_shared
 from celeriac.cli.command import CliCommand, GlobalOptionHint, check_command
 from celeriac.cli.failure import EXIT_CONFIG, EXIT_FAILED, EXIT_UNAVAILABLE, EXIT_USAGE, CommandError
 from celeriac.cli.find_app import cwd_in_path
@@ -95,14 +95,8 @@ def merge_remote_options(*params: Mapping[str, Any]) -> RemoteOptions:
 
 def check_reachable(app: Celeriac, remote: RemoteOptions) -> None:
     """Raise `CommandError` if the broker is in-process only or its database does not exist."""
-    facts = app.make_broker().facts
-    if not facts.shared:
-        raise CommandError(
-            f"The broker {facts.name} works only inside one process, so this command cannot reach it.",
-            "Use a broker that processes can share, such as sqlite:///celeriac.db.",
-            EXIT_CONFIG,
-        )
-    file = missing_database(app)
+    check_shared(app)
+    file = app.operations.servers.missing_database()
     if file is not None:  # opening the broker would create an empty database
         raise no_replies_error(remote, f"there is no database {file} yet")
 

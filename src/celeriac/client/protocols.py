@@ -15,7 +15,7 @@ from celeriac.model.clock import AppClock
 from celeriac.model.context import Context
 from celeriac.model.logical_clock import LogicalClock
 from celeriac.model.message import Record
-from celeriac.model.ports import Broker
+from celeriac.model.ports import Backend, Broker, StateBackend
 from celeriac.model.result_handle import ResultHandle
 from celeriac.model.run import Runnable
 from celeriac.settings import Settings
@@ -116,4 +116,12 @@ class AppLike(Protocol):
 
     def make_broker(self) -> Broker:
         """Return a new, unopened broker."""
+        ...
+
+    def make_backend(self) -> Backend | None:
+        """Return a new, unopened result backend, or None if results are disabled."""
+        ...
+
+    def make_state_store(self, needed_by: str) -> StateBackend:
+        """Return a new, unopened state store. `needed_by` names the feature in an error."""
         ...

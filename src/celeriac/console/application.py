@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import importlib
 import logging
-from collections.abc import AsyncGenerator, Awaitable, Callable
+import pkgutil
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
 import msgspec
+from msgspec.structs import asdict
 from starlette.applications import Starlette
 from starlette.concurrency import run_in_threadpool
 from starlette.middleware import Middleware
@@ -18,56 +21,21 @@ from starlette.responses import FileResponse, Response
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 
+from celeriac import __version__
 from celeriac.app.base import Celeriac
 from celeriac.beat import EntryNotFound, InvalidEntry
-from celeriac.console.actions import (
-    drop_dead_letters,
-    pause_queue,
-    pause_schedule,
-    purge_queue,
-    resume_queue,
-    resume_schedule,
-    retry_dead_letters,
-    revoke_task,
-    trigger_schedule,
-)
+from celeriac.console import endpoints
 from celeriac.console.cluster import SAMPLE_S, Cluster
-from celeriac.console.pages import activity, dead_letters, describe_app, messages, queues, schedules, workers
-from celeriac.console.tasks import runs, task
-from celeriac.console.workflow import workflow
+from celeriac.console.endpoint import ApiEndpoint
 from celeriac.model.errors import CeleriacError, ImproperlyConfigured, OperationalError
-from celeriac.model.introspection import resolved_hints
+from celeriac.model.urls import mask_url
+from celeriac.operations import InvalidArgument, NotFound
 from celeriac.web.asgi import json_response
 from celeriac.web.parameters import read_body, read_query
 from celeriac.web.security import Access, AccessMiddleware, RequestError
 
 log = logging.getLogger("celeriac.console")
 
-Handler = Callable[[Cluster, Any], Any]
-"""Returns JSON data, given the cluster and ``params``. The annotation of ``params`` says what a request may contain."""
-
-_READERS: dict[str, Handler] = {
-    "activity": activity,
-    "queues": queues,
-    "messages": messages,
-    "workers": workers,
-    "schedules": schedules,
-    "dead": dead_letters,
-    "runs": runs,
-    "task": task,
-    "workflow": workflow,
-}
-_ACTIONS: dict[str, Handler] = {
-    "queues/pause": pause_queue,
-    "queues/resume": resume_queue,
-    "queues/purge": purge_queue,
-    "schedules/pause": pause_schedule,
-    "schedules/resume": resume_schedule,
-    "schedules/trigger": trigger_schedule,
-    "dead/retry": retry_dead_letters,
-    "dead/drop": drop_dead_letters,
-    "task/revoke": revoke_task,
-}
 _STATIC = Path(__file__).with_name("static")
 _BODY_BYTES_MAX = 1024 * 1024
 _PAGE_HEADERS = {
@@ -89,7 +57,7 @@ def console_app(app: Celeriac, *, access: Access | None = None) -> Starlette:
         return FileResponse(_STATIC / "index.html", headers=_PAGE_HEADERS)
 
     def info(request: Request) -> Response:
-        return json_response({**describe_app(cluster), "read_only": request.scope["celeriac.access"].read_only})
+        return json_response({**_describe_app(cluster), "read_only": request.scope["celeriac.access"].read_only})
 
     async def keep_sampling() -> None:
         while True:
@@ -104,16 +72,15 @@ def console_app(app: Celeriac, *, access: Access | None = None) -> Starlette:
         finally:
             sampling.cancel()
             await asyncio.wait([sampling])
-            cluster.close()
+            cluster.operations.close()
 
     return Starlette(
         routes=[
             Route("/", index),
             Route("/api/info", info),
-            *(Route(f"/api/{path}", _endpoint(cluster, handler)) for path, handler in _READERS.items()),
             *(
-                Route(f"/api/{path}", _endpoint(cluster, handler), methods=["POST"])
-                for path, handler in _ACTIONS.items()
+                Route(f"/api/{each.path}", _responder(cluster, each), methods=[each.method])
+                for each in _find_endpoints()
             ),
             Mount("/static", StaticFiles(directory=_STATIC)),
         ],
@@ -122,16 +89,36 @@ def console_app(app: Celeriac, *, access: Access | None = None) -> Starlette:
     )
 
 
-def _endpoint(cluster: Cluster, handler: Handler) -> Callable[[Request], Awaitable[Response]]:
-    kind = resolved_hints(handler)["params"]
+def _find_endpoints() -> Iterator[ApiEndpoint]:
+    for found in pkgutil.iter_modules(endpoints.__path__, f"{endpoints.__name__}."):
+        yield from (
+            each for each in vars(importlib.import_module(found.name)).values() if isinstance(each, ApiEndpoint)
+        )
+
+
+def _describe_app(cluster: Cluster) -> dict[str, Any]:
+    """Return what the pages need to know about the app and its broker. It connects to nothing."""
+    app, facts = cluster.app, cluster.operations.servers.broker_facts()
+    return {
+        "app": app.main or "app",
+        "version": __version__,
+        "broker": facts.name,
+        "broker_url": mask_url(facts.store_id.partition("#")[0]),
+        "can_pause": facts.pauses,
+        "can_peek": facts.admin_sees_all and facts.peeks,
+        "task_names": sorted(name for name in app.tasks if not name.startswith(("celery.", "celeriac."))),
+    }
+
+
+def _responder(cluster: Cluster, endpoint: ApiEndpoint) -> Callable[[Request], Awaitable[Response]]:
+    kind, is_action = endpoint.params, endpoint.method == "POST"
 
     async def respond(request: Request) -> Response:
-        is_action = request.method == "POST"
         params = await read_body(request, kind, _BODY_BYTES_MAX) if is_action else read_query(request, kind)
         try:
-            answer = await run_in_threadpool(handler, cluster, params)
-        except RequestError:
-            raise
+            answer = await run_in_threadpool(endpoint.handler, cluster, **asdict(params))
+        except InvalidArgument as exc:
+            raise RequestError(exc.field, exc.message, 404 if isinstance(exc, NotFound) else 400) from exc
         except (EntryNotFound, InvalidEntry) as exc:
             raise RequestError("name", str(exc), 404 if isinstance(exc, EntryNotFound) else 409) from exc
         except (ImproperlyConfigured, NotImplementedError) as exc:
@@ -139,8 +126,8 @@ def _endpoint(cluster: Cluster, handler: Handler) -> Callable[[Request], Awaitab
         except CeleriacError as exc:
             return json_response({"error": str(exc)}, 503 if isinstance(exc, OperationalError) else 409)
         if is_action:
-            cluster.forget_cached()
+            cluster.depths.forget()  # so that the next request sees the effect
             log.info("%s %.500r", request.url.path, params, extra={"action": "console_action"})
-        return json_response(msgspec.to_builtins(answer))
+        return json_response(msgspec.to_builtins({} if answer is None else answer))
 
     return respond

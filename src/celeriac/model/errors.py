@@ -68,6 +68,27 @@ class QueueNotFound(CeleriacError, KeyError):
         return str(self.args[0]) if self.args else "queue not found"
 
 
+class InvalidArgument(CeleriacError, ValueError):
+    """A method of `app.operations` has refused an argument and changed nothing.
+
+    Args:
+        field: The name of the argument.
+        message: What is wrong with it, and the fix.
+    """
+
+    def __init__(self, field: str, message: str) -> None:
+        super().__init__(field, message)
+        self.field = field
+        self.message = message
+
+    def __str__(self) -> str:
+        return f"{self.field}: {self.message}"
+
+
+class NotFound(InvalidArgument):
+    """An argument names something that does not exist."""
+
+
 class EncodeError(CeleriacError):
     """A value cannot be serialized."""
 

@@ -1,4 +1,4 @@
-"""Why a task has no result yet: for the message of a TimeoutError, ``celeriac why`` and the console.
+"""Why a task has no result yet: for the message of a TimeoutError and for `app.operations`.
 
 For a TimeoutError, the broker is queried only when the message is first read, so a loop that catches the error pays
 nothing. That lookup runs in a thread with its own connection, which bounds the wait for it whatever the broker does.
@@ -18,11 +18,9 @@ from weakref import WeakKeyDictionary
 from msgspec import Struct
 
 from celeriac.client.protocols import AppLike
-from celeriac.client.results import ResultConsumer
 from celeriac.model.errors import CeleriacError
 from celeriac.model.message import DeadLetter, Depth, Message, MessageState, PeekedMessage
 from celeriac.model.ports import Broker, BrokerAdmin, Bus, SupportsConsumerCount
-from celeriac.model.states import FAILURE, READY_STATES
 from celeriac.model.urls import mask_url
 from celeriac.wire.protocol2 import decode_head, decode_request
 from celeriac.wire.serialization.serializers import RUNS_CODE
@@ -43,7 +41,7 @@ _MESSAGES_MAX = 200
 _QUEUES_MAX = 10
 """For a TimeoutError: the messages read per queue and state, and the queues searched if the task's is not known."""
 _THOROUGH_FACTOR = 25
-"""How many times more `why` reads."""
+"""How many times more a thorough search reads."""
 _WORKFLOW_SEARCH_S = 2.0
 """The time spent on decoding messages in search of an earlier step."""
 
@@ -66,46 +64,6 @@ class Reason(Struct, frozen=True):
     def sentence(self) -> str:
         """The text as a sentence."""
         return self.text and f"{self.text[0].upper()}{self.text[1:]}."
-
-
-def why(app: AppLike, task_id: str, results: ResultConsumer) -> Reason:
-    """Explain why a task has not finished, from `results`, the broker, the workers and the task history.
-
-    Raises:
-        OperationalError: The broker or the result store cannot be reached.
-    """
-    broker = app.producer.broker()
-    reason, state = Reason("not_found", ""), _final_state(app, results, task_id)
-    if isinstance(broker, BrokerAdmin) and state in {None, FAILURE}:  # a failed task may be a dead letter
-        explainer = _Explainer(app, broker, (task_id,), (), is_thorough=True)
-        reason = explainer.explain(None, None) if state is None else explainer.find_message() or reason
-    if reason.message is not None:
-        return reason
-    state = state or _final_state(app, results, task_id)  # it may have finished during the search
-    if state is not None:
-        return Reason("finished", f"it is not waiting: it has finished with the state {state}")
-    if reason.kind == "running":
-        return reason
-    if reason.text:
-        return Reason(reason.kind, f"its message is not among those that could be searched, but {reason.text}")
-    text = "it has no result, and its message was not found: the id is wrong, or its result is ignored or has expired"
-    if not (isinstance(broker, BrokerAdmin) and broker.facts.admin_sees_all):
-        text += f", or it is in a queue, which cannot be searched on the {broker.facts.name} broker"
-    return Reason("not_found", text)
-
-
-def _final_state(app: AppLike, results: ResultConsumer, task_id: str) -> str | None:
-    """Return the state in which a task has finished, without decoding its result."""
-    from celeriac.history import TaskHistory  # few programs need it
-
-    facts = results.facts()
-    record = None if facts is None or facts.addressed else results.backend().read([task_id])[0]
-    if record is not None:
-        return record.state if record.state in READY_STATES else None
-    with suppress(CeleriacError):  # the history is optional
-        for run in TaskHistory(app.state_store.open).runs(task_id)[-1:]:
-            return run.state if run.state in {*READY_STATES, "IGNORED"} else None
-    return None
 
 
 def ask_workers(
@@ -218,20 +176,21 @@ class Diagnosis:
             with closing(self._app.make_broker()) as broker:
                 if isinstance(broker, BrokerAdmin):
                     broker.open()
-                    explainer = _Explainer(self._app, broker, self._ids, self._before)
+                    explainer = Explainer(self._app, broker, self._ids, self._before)
                     self._reason = explainer.explain(*self._destination).text
         except Exception as exc:  # noqa: BLE001 - nothing may replace the TimeoutError
             self._reason = self._reason or f"the broker could not be asked why ({type(exc).__name__}: {exc})"
 
 
-class _Explainer:
+class Explainer:
     """One search of a broker. The arguments are those of `Diagnosis`; `is_thorough` allows it to take longer."""
 
     def __init__(
-        self, app: AppLike, broker: Any, ids: Collection[str], before: Collection[str], is_thorough: bool = False
+        self, app: AppLike, broker: Broker, ids: Collection[str], before: Collection[str], is_thorough: bool = False
     ) -> None:
         self._app = app
-        self._broker: Broker = broker
+        self._broker = broker
+        assert isinstance(broker, BrokerAdmin)
         self._admin: BrokerAdmin = broker
         self._ids = ids
         self._wanted = {*ids, *before}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, TypeGuard
@@ -69,6 +70,14 @@ def broker_url(conf: Settings, for_writing: bool = False) -> str:
             raise BrokerMisconfigured("broker_url: several URLs (failover) are planned for a later version; give one")
         url = urls[0]
     return _SQLALCHEMY_SQLITE.sub("sqlite:", str(url))
+
+
+def database_file(address: str, base_dir: str = "") -> str | None:
+    """Return the absolute path of the file in a SQLite URL, or None for other URLs."""
+    url = parse_url(address)
+    if url.scheme != "sqlite" or not url.path:
+        return None
+    return os.path.abspath(os.path.join(base_dir, url.path))  # noqa: PTH100, PTH118 - symbolic links stay as named
 
 
 def backend_url(conf: Settings) -> Any:

@@ -23,6 +23,7 @@ from celeriac.control.messages import control_topic, decode_request
 from celeriac.model.clock import AppClock
 from celeriac.model.message import DeadLetter, Message
 from celeriac.model.run import Runnable
+from celeriac.operations import Operations
 from celeriac.testing.clock import Duration, SandboxClock, seconds_of
 from celeriac.testing.crashes import CrashInjector, Point, SandboxKill
 from celeriac.testing.node import SandboxNode, SandboxResources, SandboxRun
@@ -59,6 +60,7 @@ class _SavedAppState(NamedTuple):
     producer: MessageProducer
     result_consumer: ResultConsumer
     state_store: StateConnection
+    operations: Operations
     times: AppClock
     always_eager: Any
     current: AbstractContextManager[None]
@@ -117,10 +119,13 @@ class Sandbox:
         current = use_as_current(app)
         current.__enter__()
         eager = app.conf.changes.get("task_always_eager")
-        self._before = _SavedAppState(app.producer, app.result_consumer, app.state_store, app.times, eager, current)
+        self._before = _SavedAppState(
+            app.producer, app.result_consumer, app.state_store, app.operations, app.times, eager, current
+        )
         app.producer = MessageProducer(lambda: _SandboxBroker(self._url, self._on_control))
         app.result_consumer = SandboxResultConsumer(lambda: SandboxBackend(self._url, self), self.clock)
         app.state_store = StateConnection(lambda _: SandboxBackend(self._url, self))
+        app.operations = Operations(app, lambda: _SandboxBroker(self._url, self._on_control))
         app.times = self.clock
         # Changing a setting also clears the resolved options that were cached for the previous producer.
         app.conf["task_always_eager"] = False
@@ -139,8 +144,9 @@ class Sandbox:
         app.producer.close()
         app.result_consumer.close()
         app.state_store.close()
+        app.operations.close()
         before, self._before = self._before, None
-        app.state_store = before.state_store
+        app.state_store, app.operations = before.state_store, before.operations
         app.producer, app.result_consumer, app.times = before.producer, before.result_consumer, before.times
         del app.conf["task_always_eager"]
         if before.always_eager is not None:

@@ -18,24 +18,16 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from celeriac.app.base import Celeriac
-from celeriac.app.control import revoke_tasks
 from celeriac.app.task import Task
-from celeriac.client.async_results import wait_for_record
 from celeriac.model.errors import BrokerRejected, EncodeError, ImproperlyConfigured
 from celeriac.model.states import PENDING
+from celeriac.operations import TaskStatus
 from celeriac.result import AsyncResult, EagerResult
 from celeriac.web.asgi import json_response
 from celeriac.web.openapi import WAIT_MAX_S, CallBody, RevokeBody, openapi_document
 from celeriac.web.parameters import read_body
 from celeriac.web.security import Access, AccessMiddleware, RequestError
-from celeriac.web.status import (
-    check_id,
-    describe_record,
-    describe_state,
-    read_status,
-    results_without_pickle,
-    server_errors,
-)
+from celeriac.web.status import check_id, read_status, server_errors, status_to_dict
 
 _BUILT_IN = ("celery.", "celeriac.")
 """Patterns never match these tasks, because some of them call any other task."""
@@ -128,9 +120,9 @@ class _Gateway:
             raise RequestError("name", f"{name[:100]!r} is not exposed; GET /tasks lists the tasks that are", 404)
         wait_s = _read_wait(request)
         result = await _send(self._tasks[name], await read_body(request, CallBody, self._body_bytes_max))
-        status = describe_state(result.id, PENDING)
+        status = status_to_dict(TaskStatus(result.id, PENDING))
         if isinstance(result, EagerResult):
-            status = describe_state(result.id, result.state, result.result)
+            status = status_to_dict(TaskStatus(result.id, result.state, result.result))
         elif wait_s and not result.ignored:
             with suppress(RequestError):  # the task was sent, and an error would make the client send it again
                 status = await self._wait(result.id, wait_s)
@@ -141,7 +133,7 @@ class _Gateway:
     async def read(self, request: Request) -> Response:
         """Return the state of a task or group, and wait for a task if the request says so."""
         task_id, wait_s = request.path_params["task_id"], _read_wait(request)
-        status = await self._read(task_id)
+        status = await run_in_threadpool(read_status, self._app, task_id, tracebacks=self._tracebacks)
         if wait_s and not status["ready"] and "total" not in status:
             status = await self._wait(task_id, wait_s)
         return json_response(status)
@@ -153,19 +145,14 @@ class _Gateway:
         _check_query(request)
         body = await read_body(request, RevokeBody, self._body_bytes_max)
         with server_errors("broker_url"):
-            results = results_without_pickle(self._app)
-            await run_in_threadpool(revoke_tasks, self._app, task_id, body.terminate, None, results)
+            tasks = self._app.operations.without_pickle.tasks
+            await run_in_threadpool(tasks.revoke, task_id, terminate=body.terminate)
         return json_response({"id": task_id}, 202)
-
-    async def _read(self, task_id: str) -> dict[str, Any]:
-        return await run_in_threadpool(read_status, self._app, task_id, tracebacks=self._tracebacks)
 
     async def _wait(self, task_id: str, wait_s: float) -> dict[str, Any]:
         with server_errors("result_backend"):
-            record, _ = await wait_for_record(results_without_pickle(self._app).listener, task_id, wait_s)
-            if record is None:
-                return await self._read(task_id)
-            return await run_in_threadpool(describe_record, self._app, task_id, record, tracebacks=self._tracebacks)
+            status = await self._app.operations.without_pickle.results.wait(task_id, wait_s)
+        return await run_in_threadpool(status_to_dict, status, tracebacks=self._tracebacks)
 
 
 async def _send(task: Task[Any, Any], body: CallBody) -> AsyncResult[Any]:

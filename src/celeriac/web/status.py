@@ -3,33 +3,22 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Generator, Sequence
+from collections.abc import Generator
 from contextlib import contextmanager
 from typing import Any
 
 import msgspec
 
 from celeriac.app.base import Celeriac
-from celeriac.client.blobs import make_blobs
-from celeriac.client.results import ResultConsumer
 from celeriac.model import states
-from celeriac.model.blobs import BLOB
 from celeriac.model.errors import (
-    BackendRejected,
     BrokerUnavailable,
-    DecodeError,
     ImproperlyConfigured,
     OperationalError,
-    SecurityError,
 )
-from celeriac.model.message import Record
-from celeriac.model.progress import Progress, progress_of
-from celeriac.result.base import rebuild_result
-from celeriac.settings import Settings
-from celeriac.settings.adapters import make_backend, result_formats
+from celeriac.operations import InvalidArgument, TaskStatus
 from celeriac.web.security import RequestError
-from celeriac.wire.records import SAVED_GROUP, ResultMeta, decode_record
-from celeriac.wire.result_formats import ResultFormats
+from celeriac.wire.records import SAVED_GROUP
 from celeriac.wire.saferepr import saferepr
 from celeriac.wire.serialization.serializers import RUNS_CODE
 
@@ -56,16 +45,8 @@ def read_status(app: Celeriac, task_id: str, *, tracebacks: bool = False) -> dic
     """
     check_id(task_id)
     with server_errors("result_backend"):
-        results = results_without_pickle(app)
-        try:
-            record = results.read(task_id)
-            if record is None and not results.backend().facts.addressed:
-                saved = results.read(SAVED_GROUP + task_id)
-                if saved is not None:
-                    return _describe_group(app, task_id, saved)
-        except BackendRejected:
-            raise RequestError("task_id", "the result store does not accept this id") from None
-        return describe_record(app, task_id, record, tracebacks=tracebacks)
+        status = app.operations.without_pickle.results.status(task_id)
+    return status_to_dict(status, tracebacks=tracebacks)
 
 
 def status_response(app: Celeriac, task_id: str, view: str, *, tracebacks: bool) -> tuple[dict[str, Any], int]:
@@ -94,6 +75,8 @@ def server_errors(setting: str) -> Generator[None]:
     """Turn the errors of the broker or result store into RequestError. Their text goes only to the log."""
     try:
         yield
+    except InvalidArgument as exc:
+        raise RequestError(exc.field, exc.message) from None
     except NotImplementedError as exc:
         raise RequestError(setting, str(exc), 501) from exc
     except (OperationalError, ImproperlyConfigured) as exc:
@@ -103,83 +86,27 @@ def server_errors(setting: str) -> Generator[None]:
         raise RequestError(setting, f"the server is unavailable; {advice}", 503) from exc
 
 
-def results_without_pickle(app: Celeriac) -> ResultConsumer:
-    """Return a consumer of the app's results that does not unpickle, as some stores do while they read a record."""
-    facts = app.result_consumer.facts()
-    # A backend that pushes results to their sender must be the app's own. It does not decode them.
-    if facts is None or facts.addressed or RUNS_CODE.isdisjoint(result_formats(app.conf).accepted):
-        return app.result_consumer
-    return app.conf.derived(_make_consumer)
-
-
-def _make_consumer(conf: Settings) -> ResultConsumer:
-    formats = result_formats(conf)
-    safe = ResultFormats(formats.written, formats.accepted - RUNS_CODE)
-    return ResultConsumer(lambda: make_backend(conf, result_formats=safe))
-
-
-def decode_without_pickle(app: Celeriac, record: Record) -> ResultMeta:
-    """Decode a record like `app.decode_result`, but raise ContentDisallowed for pickle even if the app accepts it."""
-    if record.content_type == BLOB:
-        record = app.conf.derived(make_blobs).restore_record(record)
-    return decode_record(record, result_formats(app.conf).accepted - RUNS_CODE)
-
-
-def describe_record(app: Celeriac, task_id: str, record: Record | None, *, tracebacks: bool) -> dict[str, Any]:
-    """Return a record, or the lack of one, in the format of `read_status`."""
-    if record is None:
-        return describe_state(task_id, states.PENDING)
-    try:
-        meta = decode_without_pickle(app, record)
-    except (DecodeError, SecurityError) as exc:
-        return _describe_unreadable(task_id, record, exc)
-    return describe_state(task_id, meta.status, meta.result, meta.traceback if tracebacks else None)
-
-
-def describe_state(task_id: str, state: str, value: Any = None, traceback: str | None = None) -> dict[str, Any]:
-    """Return a state with its value, exception or metadata in the format of `read_status`."""
-    is_ready = state in states.READY_STATES
-    progress = None if is_ready else progress_of(value)
-    status = {
-        "id": task_id,
-        "status": state,
-        "ready": is_ready,
+def status_to_dict(status: TaskStatus, *, tracebacks: bool = False) -> dict[str, Any]:
+    """Return a status in the format of `read_status`."""
+    value, progress = status.value, status.progress
+    data = {
+        "id": status.id,
+        "status": status.state,
+        "ready": status.ready,
         "result": str(value) if isinstance(value, BaseException) else _as_json_value(value),
         "progress": None if progress is None else progress.as_meta(),
     }
     if isinstance(value, BaseException):
-        status["exc"] = type(value).__name__
-    if traceback:
-        status["traceback"] = str(traceback)
-    return status
-
-
-def _describe_unreadable(task_id: str, record: Record, error: Exception) -> dict[str, Any]:
-    is_pickle = record.content_type in RUNS_CODE
-    reason = "pickled results are not read over HTTP; set result_serializer to json" if is_pickle else str(error)
-    return {**describe_state(task_id, record.state), "unreadable": reason}
-
-
-def _describe_group(app: Celeriac, group_id: str, saved: Record) -> dict[str, Any]:
-    try:
-        members: Sequence[Any] = rebuild_result(decode_without_pickle(app, saved).result, app).leaves()
-    except (DecodeError, SecurityError) as exc:
-        return _describe_unreadable(group_id, saved, exc)
-    records = results_without_pickle(app).read_many([member.id for member in members]) if members else ()
-    found = [record.state for record in records if record is not None]
-    total, completed = len(members), found.count(states.SUCCESS)
-    finished = sum(state in states.READY_STATES for state in found)
-    if finished == total:
-        state = states.SUCCESS if completed == total else states.FAILURE
-    else:
-        state = "PROGRESS" if found else states.PENDING
-    return {
-        **describe_state(group_id, state),
-        "progress": Progress(finished, total).as_meta(),
-        "total": total,
-        "completed": completed,
-        "failed": finished - completed,
-    }
+        data["exc"] = type(value).__name__
+    if tracebacks and status.traceback:
+        data["traceback"] = status.traceback
+    if status.group is not None:
+        data |= msgspec.structs.asdict(status.group)
+    if status.content_type in RUNS_CODE:
+        data["unreadable"] = "pickled results are not read over HTTP; set result_serializer to json"
+    elif status.unreadable is not None:
+        data["unreadable"] = status.unreadable
+    return data
 
 
 def _as_json_value(value: Any) -> Any:

@@ -20,6 +20,7 @@ from celeriac import Celeriac, chain, chord
 from celeriac.cli import main
 from celeriac.console import Access, cluster, console_app
 from celeriac.model.message import Record
+from celeriac.operations import workers
 from support.console import NODE, WAIT_S, runs_of, serving, shop_on
 from support.waiting import eventually
 
@@ -57,7 +58,7 @@ class Api:
 @pytest.fixture(scope="module")
 def api(shop: Celeriac) -> Iterator[Api]:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(cluster, "REPLY_TIMEOUT_S", WAIT_S)
+        patch.setattr(workers, "REPLY_TIMEOUT_S", WAIT_S)
         patch.setattr(cluster, "CACHE_S", 0)
         with serving(console_app(shop)) as client:
             yield Api(client)

@@ -12,7 +12,7 @@ from celeriac import Celeriac, chain, chord
 from celeriac.cli import main
 from celeriac.history import TaskRun
 from celeriac.history.writer import HistoryWriter
-from celeriac.result.diagnosis import Reason, why
+from celeriac.result.diagnosis import Reason
 from support.console import NODE, WAIT_S, runs_of, shop_on
 from support.waiting import eventually
 from support.workers import Worker
@@ -23,7 +23,7 @@ def reason_of(app: Celeriac, task_id: str, kind: str) -> Reason:
     seen: list[Reason] = []
 
     def has_kind() -> bool:
-        seen[:] = [why(app, task_id, app.result_consumer)]
+        seen[:] = [app.operations.tasks.why(task_id)]
         return seen[0].kind == kind
 
     with suppress(pytest.fail.Exception):  # the assertion shows the reason

@@ -11,11 +11,11 @@ from celeriac.cli.output.banner import (
     WIDTH,
     BannerFacts,
     BannerStyle,
-    database_file,
     format_banner,
 )
 from celeriac.model.policy import EnginePolicy, PoolPolicy
 from celeriac.model.run import ResultPolicy
+from celeriac.settings.adapters import database_file
 from celeriac.worker.config import WorkerConfig
 
 CONFIG = WorkerConfig(

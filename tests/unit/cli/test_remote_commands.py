@@ -165,5 +165,5 @@ def test_a_node_that_could_not_makes_the_program_end_with_1():
     ],
 )
 def test_a_pool_is_shown_by_its_name_whoever_it_belongs_to(said: str, shown: str):
-    node = _node({"pid": 1, "pool": {"implementation": said}})
+    node = _node("w@h", {"pid": 1, "pool": {"implementation": said}})
     assert node["pool"] == shown

@@ -7,11 +7,10 @@ from typing import Any
 import click
 
 from celeriac.cli import params as cli_params
-from celeriac.cli.admin import configured_queues, open_admin
+from celeriac.cli.admin import open_operations
 from celeriac.cli.command import CliCommand
 from celeriac.cli.confirm import confirm
 from celeriac.cli.invocation import Invocation, load_app
-from celeriac.client.unique import purge_queue
 
 _EPILOG = """
 \b
@@ -34,14 +33,14 @@ Running tasks and dead letters are not deleted (see `celeriac queues drop`).
 def purge(invocation: Invocation, /, **params: Any) -> int:
     """Delete all ready and delayed messages from the queues. This cannot be undone."""
     app = load_app(invocation)
-    names = configured_queues(app, params["queues"], params["exclude_queues"])
-    with open_admin(app) as broker:
-        depths = broker.depth()
-        waiting = {depth.queue: depth.ready + depth.delayed for depth in depths}
+    chosen = {name: params[name] for name in ("queues", "exclude_queues") if params[name]}
+    names = app.worker_config(**chosen).queues  # those that a worker with these options would consume from
+    queues = open_operations(app).queues
+    waiting = {depth.queue: depth.ready + depth.delayed for depth in queues.list()}
+    if not params["force"]:
         total = sum(waiting.get(name, 0) for name in names)
-        if not params["force"]:
-            confirm(f"Permanently delete {_messages(total)} from {', '.join(names)}?", "-f")
-        count = sum(purge_queue(app, broker, name) for name in names)
+        confirm(f"Permanently delete {_messages(total)} from {', '.join(names)}?", "-f")
+    count = sum(queues.purge(name) for name in names)
     click.echo(f"Deleted {_messages(count)} from {', '.join(names)}.")
     _report_skipped({name: number for name, number in waiting.items() if number and name not in names}, params)
     return 0

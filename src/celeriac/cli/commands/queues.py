@@ -4,22 +4,19 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from celeriac.app.dead_letters import DEAD_LETTERS_MAX, DeadLetterFilter, apply_in_batches, select_dead_letters
 from celeriac.cli import params as cli_params
-from celeriac.cli.admin import missing_database, open_admin
+from celeriac.cli.admin import open_operations
 from celeriac.cli.command import CliCommand, CliGroup
 from celeriac.cli.confirm import confirm
 from celeriac.cli.failure import EXIT_FAILED, EXIT_USAGE, CommandError
-from celeriac.cli.followers import forget_failures
 from celeriac.cli.invocation import Invocation, load_app, suggest_command
 from celeriac.cli.output import as_data
-from celeriac.model.message import Depth
-from celeriac.model.ports import BrokerAdmin
+from celeriac.operations import DeadLetterFilter, Depth, NotFound, Operations
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
@@ -61,8 +58,7 @@ def queues(ctx: click.Context, /, names: Sequence[str] | None, wants_json: bool)
     app = load_app(invocation)
     if _report_missing_database(app, wants_json):
         return 0
-    with open_admin(app) as broker:
-        depths = broker.depth(names or ())
+    depths = open_operations(app).queues.list(names or ())
     if wants_json:
         click.echo(as_data.dump([as_data.depth_to_dict(depth) for depth in depths]))
         return 0
@@ -78,7 +74,7 @@ def queues(ctx: click.Context, /, names: Sequence[str] | None, wants_json: bool)
 
 def _report_missing_database(app: Celeriac, wants_json: bool) -> bool:
     """Print a notice and return True if the database does not exist. Opening it would create an empty one."""
-    file = missing_database(app)
+    file = app.operations.servers.missing_database()
     if file is None:
         return False
     click.echo(f"There is no database {file} yet: nothing was ever sent to it.", err=True)
@@ -118,9 +114,9 @@ def peek(invocation: Invocation, /, queue: str, limit: int, wants_json: bool) ->
     app = load_app(invocation)
     if _report_missing_database(app, wants_json):
         return 0
-    with open_admin(app) as broker:
-        _check_known(broker, queue)
-        waiting = broker.peek(queue, limit or DEAD_LETTERS_MAX)
+    operations = open_operations(app)
+    _warn_if_unknown(operations, queue)
+    waiting = operations.queues.peek(queue, limit=limit or None)
     if wants_json:
         click.echo(as_data.dump([as_data.message_to_dict(one) for one in waiting]))
         return 0
@@ -143,19 +139,13 @@ def peek(invocation: Invocation, /, queue: str, limit: int, wants_json: bool) ->
 @click.pass_obj
 def dead(invocation: Invocation, /, **params: Any) -> int:
     """List dead letters and parked messages with their reasons, newest first."""
-    limit = params["limit"] or DEAD_LETTERS_MAX
-    selection = DeadLetterFilter(params["queue"], params["task"], params["search"])
+    limit, selection = params["limit"] or None, _filter(params)
     app = load_app(invocation)
     if _report_missing_database(app, params["wants_json"]):
         return 0
-    with open_admin(app) as broker:
-        # Fetch one extra to find out whether there are more.
-        dead_letters = select_dead_letters(broker, selection, min(limit + 1, DEAD_LETTERS_MAX))
-        total = (
-            sum(depth.dead + depth.parked for depth in broker.depth())
-            if len(dead_letters) > limit
-            else len(dead_letters)
-        )
+    operations = open_operations(app)
+    # Fetch one extra to find out whether there are more.
+    dead_letters = operations.dead_letters.list(selection, limit=limit and limit + 1)
     shown = dead_letters[:limit]
     if params["wants_json"]:
         click.echo(as_data.dump([as_data.dead_letter_to_dict(dead_letter) for dead_letter in shown]))
@@ -165,13 +155,14 @@ def dead(invocation: Invocation, /, **params: Any) -> int:
             click.echo(dead_letter.message.id)
         return 0
     if not shown:
-        click.echo("No dead letters." if selection.is_everything else "No matching dead letters.")
+        click.echo("No dead letters." if selection == DeadLetterFilter() else "No matching dead letters.")
         return 0
     from celeriac.cli.output.tables import make_display, show_dead_letters
 
     show_dead_letters(make_display(invocation, time.time()), shown)
-    if len(dead_letters) > limit:
-        count = f"of {total:,} " if selection.is_everything else ""
+    if len(dead_letters) > len(shown):
+        total = sum(depth.dead + depth.parked for depth in operations.queues.list())
+        count = f"of {total:,} " if selection == DeadLetterFilter() else ""
         click.echo(f"Showing the newest {limit} {count}(-n 0 shows all).", err=True)
     return 0
 
@@ -194,17 +185,9 @@ def _selection_options(command: Any) -> Any:
 @click.pass_obj
 def revive(invocation: Invocation, /, **params: Any) -> int:
     """Requeue dead letters and reset their crash counts. Use - to read ids from standard input."""
-    app = load_app(invocation)
-    with open_admin(app) as broker:
-        ids, by_id = _ids(broker, params)
-        wanted = frozenset(ids)
-        # Also clear the failures that were propagated to later tasks in their chains.
-        forget_failures(
-            app,
-            [dead_letter for dead_letter in broker.dead(None, DEAD_LETTERS_MAX) if dead_letter.message.id in wanted],
-        )
-        count = apply_in_batches(broker.revive, ids)
-    return _report_count("Revived", count, ids, by_id)
+    dead_letters = open_operations(load_app(invocation)).dead_letters
+    selection = _selection(params)
+    return _report_count("Revived", dead_letters.revive(selection), selection)
 
 
 @queues.command(cls=CliCommand)
@@ -213,43 +196,48 @@ def revive(invocation: Invocation, /, **params: Any) -> int:
 @click.pass_obj
 def drop(invocation: Invocation, /, **params: Any) -> int:
     """Delete dead letters permanently. Use - to read ids from standard input."""
-    with open_admin(load_app(invocation)) as broker:
-        ids, by_id = _ids(broker, params)
-        if not by_id and ids and not params["force"]:
-            confirm(f"Permanently delete {_format_count(len(ids))}?", "-f")
-        count = apply_in_batches(broker.drop, ids)
-    return _report_count("Dropped", count, ids, by_id)
+    dead_letters = open_operations(load_app(invocation)).dead_letters
+    selection = confirmed = _selection(params)
+    if isinstance(selection, DeadLetterFilter) and not params["force"]:
+        # By id, so that one that arrives during the question is kept.
+        confirmed = [each.message.id for each in dead_letters.list(selection, limit=None)]
+        if confirmed:
+            confirm(f"Permanently delete {_format_count(len(confirmed))}?", "-f")
+    return _report_count("Dropped", dead_letters.drop(confirmed), selection)
 
 
-def _ids(broker: BrokerAdmin, params: dict[str, Any]) -> tuple[list[str], bool]:
-    """Return the selected ids, and whether they were given explicitly."""
+def _filter(params: dict[str, Any]) -> DeadLetterFilter:
+    return DeadLetterFilter(queue=params["queue"], task=params["task"], search=params["search"])
+
+
+def _selection(params: dict[str, Any]) -> list[str] | DeadLetterFilter:
+    """Return the distinct ids or the filter that the options give."""
     given_ids: list[str] = []
     for argument in params["ids"]:
         if argument == "-":
             given_ids.extend(sys.stdin.read().split())
         else:
             given_ids.append(argument)
-    selection = DeadLetterFilter(params["queue"], params["task"], params["search"])
-    by_rule = params["everything"] or not selection.is_everything
+    by_rule = params["everything"] or _filter(params) != DeadLetterFilter()
     if params["ids"] and by_rule:
         raise CommandError(
             "Ids and filters cannot be combined.", "Pass either ids, or --all, --queue, --task, --search.", EXIT_USAGE
         )
     if params["ids"]:
-        return list(dict.fromkeys(given_ids)), True
+        return list(dict.fromkeys(given_ids))
     if not by_rule:
         raise CommandError(
             "No dead letters were selected.",
             "Pass ids (`queues dead` lists them), or --all, --queue QUEUE, --task NAME, --search TEXT.",
             EXIT_USAGE,
         )
-    return [dead_letter.message.id for dead_letter in select_dead_letters(broker, selection)], False
+    return _filter(params)
 
 
-def _report_count(done: str, count: int, ids: Sequence[str], by_id: bool) -> int:
+def _report_count(done: str, count: int, selection: list[str] | DeadLetterFilter) -> int:
     click.echo(f"{done} {_format_count(count)}.")
-    missing = len(ids) - count
-    if missing > 0 and by_id:
+    missing = 0 if isinstance(selection, DeadLetterFilter) else len(selection) - count
+    if missing > 0:
         what = "1 id" if missing == 1 else f"{missing:,} ids"
         raise CommandError(
             f"No dead letter found for {what}.",
@@ -268,7 +256,12 @@ def _format_count(count: int) -> str:
 @click.pass_obj
 def pause(invocation: Invocation, /, names: Sequence[str]) -> int:
     """Stop all workers consuming from QUEUE until it is resumed. Running tasks continue."""
-    return _set_paused(invocation, names, lambda broker, name: broker.pause(name, True), "Paused")
+    operations = open_operations(load_app(invocation))
+    for name in names:
+        _warn_if_unknown(operations, name)
+        operations.queues.pause(name)
+        click.echo(f"Paused {name}.")
+    return 0
 
 
 @queues.command(cls=CliCommand)
@@ -276,23 +269,19 @@ def pause(invocation: Invocation, /, names: Sequence[str]) -> int:
 @click.pass_obj
 def resume(invocation: Invocation, /, names: Sequence[str]) -> int:
     """Let workers consume from QUEUE again."""
-    return _set_paused(invocation, names, lambda broker, name: broker.pause(name, False), "Resumed")
-
-
-def _set_paused(
-    invocation: Invocation, names: Sequence[str], act: Callable[[BrokerAdmin, str], None], done: str
-) -> int:
-    with open_admin(load_app(invocation)) as broker:
-        for name in names:
-            _check_known(broker, name)
-            act(broker, name)
-            click.echo(f"{done} {name}.")
+    operations = open_operations(load_app(invocation))
+    for name in names:
+        _warn_if_unknown(operations, name)
+        operations.queues.resume(name)
+        click.echo(f"Resumed {name}.")
     return 0
 
 
-def _check_known(broker: BrokerAdmin, queue: str) -> None:
+def _warn_if_unknown(operations: Operations, queue: str) -> None:
     """Warn about a queue that has never been used, which is probably a typo. The command still runs."""
-    known = [depth.queue for depth in broker.depth()]
-    if queue not in known:
+    try:
+        operations.queues.get(queue)
+    except NotFound:
+        known = [depth.queue for depth in operations.queues.list()]
         there = f" Known queues: {', '.join(known)}." if known else ""
         click.echo(f"Nothing was ever sent to a queue {queue!r}.{there}", err=True)

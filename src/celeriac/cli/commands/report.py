@@ -14,14 +14,13 @@ import click
 import msgspec
 
 from celeriac import __version__
-from celeriac.cli.admin import missing_database, open_admin
+from celeriac.cli.admin import open_operations
 from celeriac.cli.command import CliCommand
 from celeriac.cli.failure import EXIT_UNAVAILABLE, CommandError
 from celeriac.cli.invocation import Invocation, load_app
-from celeriac.cli.output.banner import database_file
 from celeriac.model.errors import CeleriacError
 from celeriac.model.urls import mask_url
-from celeriac.settings.adapters import broker_url
+from celeriac.settings.adapters import broker_url, database_file
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
@@ -91,23 +90,22 @@ def _broker(app: Celeriac) -> Iterator[str]:
     file = database_file(address, app.conf.resolve_path())
     if file:
         yield f"file: {file}"
-    yield from _facts(app.make_broker().facts)
+    yield from _facts(app.operations.servers.broker_facts())
 
 
 def _backend(app: Celeriac) -> Iterator[str]:
-    backend = app.make_backend()
-    if backend is None:
+    facts = app.operations.servers.backend_facts()
+    if facts is None:
         yield "disabled"
         return
-    yield from _facts(backend.facts)
+    yield from _facts(facts)
 
 
 def _queues(app: Celeriac) -> Iterator[str]:
-    if missing_database(app):
+    if app.operations.servers.missing_database():
         yield "the database does not exist yet"
         return
-    with open_admin(app) as broker:
-        depths = broker.depth()
+    depths = open_operations(app).queues.list()
     for depth in depths:
         counts = ", ".join(
             f"{name} {value}" for name, value in msgspec.structs.asdict(depth).items() if name != "queue"

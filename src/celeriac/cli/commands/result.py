@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from celeriac.cli.admin import find_dead_letter
+from celeriac.cli.admin import open_operations
 from celeriac.cli.command import CliCommand
 from celeriac.cli.failure import EXIT_CONFIG, CommandError
 from celeriac.cli.invocation import Invocation, load_app, suggest_command
@@ -73,7 +73,7 @@ def result(invocation: Invocation, /, **params: Any) -> int:
 
 def _require_stored_results(app: Celeriac) -> None:
     """Raise `CommandError` if the backend delivers results only to the sending process."""
-    facts = app.result_consumer.facts()
+    facts = app.operations.servers.backend_facts()
     if facts is not None and facts.addressed:
         raise CommandError(
             f"With result_backend={facts.name}:// a result is delivered only to the process that sent the task.",
@@ -124,7 +124,9 @@ def _explain_dead_letter(app: Celeriac, answer: ResultSnapshot) -> None:
     """Print why a task has no result: it is a dead letter, or something keeps it from running."""
     if answer.state in READY_STATES:
         return
-    dead_letter = find_dead_letter(app, answer.id) if answer.state == PENDING else None
+    servers, dead_letter = app.operations.servers, None
+    if answer.state == PENDING and servers.broker_facts().shared and servers.can_administer():
+        dead_letter = open_operations(app).dead_letters.find(answer.id)
     if dead_letter is None:
         if reason := reason_for_delay(app.AsyncResult(answer.id)):
             click.echo(reason, err=True)

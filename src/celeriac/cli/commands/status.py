@@ -20,6 +20,7 @@ from celeriac.cli.remote import (
     remote_options,
     warn_missing_replies,
 )
+from celeriac.operations import WorkerStatus
 
 _EPILOG = """
 \b
@@ -48,7 +49,7 @@ def status(invocation: Invocation, /, **params: Any) -> int:
     app = load_app(invocation)
     received = broadcast_command(app, "stats", {}, remote)
     nodes = NodeReplies(
-        {node: _node(stats) for node, stats in received.answers.items()}, received.replies, received.listeners
+        {node: _node(node, stats) for node, stats in received.answers.items()}, received.replies, received.listeners
     )
     if remote.wants_json:
         print_json(nodes)
@@ -65,26 +66,10 @@ def status(invocation: Invocation, /, **params: Any) -> int:
     return nodes.exit_code
 
 
-def _node(stats: Any) -> dict[str, Any]:
+def _node(name: str, stats: Any) -> dict[str, Any]:
     """Summarize a node's stats. The keys are part of the ``--json`` output and must stay stable."""
-    if not isinstance(stats, dict) or "pid" not in stats:
+    worker = WorkerStatus.from_stats(name, stats)
+    if worker is None:
         return {"error": str(stats.get("error", stats)) if isinstance(stats, dict) else str(stats)}
-    pool = stats.get("pool") or {}
-    return {
-        "ok": "pong",
-        "pid": stats["pid"],
-        "uptime_s": stats.get("uptime"),
-        "pool": _pool_name(str(pool.get("implementation", ""))),
-        "concurrency": pool.get("max-concurrency"),
-        "pools": pool.get("pools"),
-        "active": stats.get("active"),
-        "reserved": stats.get("reserved"),
-        "done": sum((stats.get("total") or {}).values()),
-        "queues": stats.get("queues"),
-    }
-
-
-def _pool_name(implementation: str) -> str:
-    """Extract ``prefork`` from ``celeriac:prefork`` or from Celery's ``celery.concurrency.prefork:TaskPool``."""
-    place, _, name = implementation.rpartition(":")
-    return place.rpartition(".")[2] if name == "TaskPool" else name
+    keys = ("pid", "uptime_s", "pool", "concurrency", "pools", "active", "reserved", "done", "queues")
+    return {"ok": "pong", **{key: getattr(worker, key) for key in keys}}

@@ -12,7 +12,6 @@ from celeriac.cli.failure import EXIT_FAILED
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, load_tasks, suggest_command
 from celeriac.cli.output import as_data
-from celeriac.result import diagnosis
 
 _EPILOG = """
 \b
@@ -45,7 +44,7 @@ def why(invocation: Invocation, /, task_id: str, wants_json: bool) -> int:
     """
     with closing(load_app(invocation)) as app, cwd_in_path():
         load_tasks(app)  # for their limits
-        reason = diagnosis.why(app, task_id, app.result_consumer)
+        reason = app.operations.tasks.why(task_id)
     if wants_json:
         click.echo(as_data.dump({"id": task_id, "kind": reason.kind, "reason": reason.sentence}))
     else:

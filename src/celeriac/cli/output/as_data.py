@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import json
 from datetime import datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from celeriac.app.dead_letters import format_arguments
-from celeriac.model.message import DeadLetter, Depth, PeekedMessage
+if TYPE_CHECKING:
+    from celeriac.operations import DeadTask, Depth, WaitingTask
 
 
 def dump(value: Any) -> str:
@@ -28,12 +28,12 @@ def depth_to_dict(depth: Depth) -> dict[str, Any]:
     }
 
 
-def message_to_dict(one: PeekedMessage) -> dict[str, Any]:
+def message_to_dict(one: WaitingTask) -> dict[str, Any]:
     """Return a queued message as a dict."""
     return {
         "id": one.message.id,
         "task": one.message.task,
-        "arguments": format_arguments(one.message),
+        "arguments": one.message.arguments,
         "state": "running" if one.state == "claimed" else one.state,
         "due": _format_time(one.due_at),
         "priority": one.message.priority,
@@ -42,12 +42,12 @@ def message_to_dict(one: PeekedMessage) -> dict[str, Any]:
     }
 
 
-def dead_letter_to_dict(dead_letter: DeadLetter) -> dict[str, Any]:
+def dead_letter_to_dict(dead_letter: DeadTask) -> dict[str, Any]:
     """Return a dead letter as a dict."""
     return {
         "id": dead_letter.message.id,
         "task": dead_letter.message.task,
-        "arguments": format_arguments(dead_letter.message),
+        "arguments": dead_letter.message.arguments,
         "queue": dead_letter.message.queue,
         "reason": dead_letter.reason,
         "buried": _format_time(dead_letter.buried_at),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import textwrap
 from collections.abc import Iterable, Sequence
 
@@ -10,7 +9,7 @@ from msgspec import Struct
 
 from celeriac.model.facts import Durability
 from celeriac.model.policy import PoolPolicy
-from celeriac.model.urls import mask_url, parse_url
+from celeriac.model.urls import mask_url
 from celeriac.worker.config import WorkerConfig
 
 WIDTH = 80
@@ -143,11 +142,3 @@ def _log(config: WorkerConfig) -> str:
     where = f" to {config.logfile}" if config.logfile else ""
     hint = "" if config.loglevel in {"DEBUG", "INFO"} else " (-l info shows every task)"
     return f"{config.loglevel}{where}{hint}"
-
-
-def database_file(address: str, base_dir: str = "") -> str | None:
-    """Return the absolute path of the file in a SQLite URL, or None for other URLs."""
-    url = parse_url(address)
-    if url.scheme != "sqlite" or not url.path:
-        return None
-    return os.path.abspath(os.path.join(base_dir, url.path))  # noqa: PTH100, PTH118 - symbolic links stay as named

@@ -11,9 +11,8 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from celeriac.app.dead_letters import format_arguments
 from celeriac.cli.invocation import Invocation
-from celeriac.model.message import DeadLetter, Depth, Message, PeekedMessage
+from celeriac.operations import DeadTask, Depth, TaskMessage, WaitingTask
 
 _MINUTE_S = 60
 _HOUR_S = 3600
@@ -83,7 +82,7 @@ def shorten(name: str) -> str:
     return name if len(name) <= _NAME_MAX else f"{name[: _NAME_MAX - 3]}..."
 
 
-def show_waiting(display: Display, waiting: Sequence[PeekedMessage]) -> None:
+def show_waiting(display: Display, waiting: Sequence[WaitingTask]) -> None:
     """Print queued messages in delivery order."""
     rows = table(("id", False), ("task", False), ("state", False), ("prio", True), ("tries", True))
     for one in waiting:
@@ -98,21 +97,21 @@ def show_waiting(display: Display, waiting: Sequence[PeekedMessage]) -> None:
     display.console.print(rows)
 
 
-def _call(message: Message) -> str:
+def _call(message: TaskMessage) -> str:
     """Format a task name with its truncated arguments."""
-    text = format_arguments(message)
+    text = message.arguments
     if len(text) > _ARGUMENTS_MAX:
         text = f"{text[:_ARGUMENTS_MAX]}..."
     return f"{message.task}{text}"
 
 
-def _state(one: PeekedMessage, now: float) -> str:
+def _state(one: WaitingTask, now: float) -> str:
     if one.state == "delayed" and one.due_at is not None:
         return f"due in {format_duration(one.due_at - now)}" if one.due_at > now else "due"
     return {"ready": "ready", "delayed": "delayed", "claimed": "running"}[one.state]
 
 
-def show_dead_letters(display: Display, dead_letters: Iterable[DeadLetter]) -> None:
+def show_dead_letters(display: Display, dead_letters: Iterable[DeadTask]) -> None:
     """Print two lines per dead letter: the task, then the reason."""
     for dead_letter in dead_letters:
         message = dead_letter.message

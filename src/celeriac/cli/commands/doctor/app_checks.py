@@ -5,14 +5,13 @@ from __future__ import annotations
 import inspect
 import sysconfig
 import traceback
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing
 from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from celeriac.app.base import Celeriac
-from celeriac.cli.admin import missing_database
 from celeriac.cli.commands.doctor.source_checks import (
     NOT_LITERAL,
     Assignment,
@@ -27,9 +26,7 @@ from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app
 from celeriac.core.options import ADDRESS, nearest, override_route
 from celeriac.model.errors import BackendUnavailable, BrokerRejected, BrokerUnavailable, CeleriacError
-from celeriac.model.ports import BrokerAdmin, SupportsNotices, SupportsTopology
 from celeriac.model.urls import mask_url
-from celeriac.result.diagnosis import unconsumed
 from celeriac.settings.adapters import backend_url, broker_url, is_same_server
 from celeriac.settings.defaults import SETTINGS
 from celeriac.settings.upgrade import DIFFERENCES, review
@@ -153,7 +150,7 @@ def _differing_defaults(conf: Mapping[str, Any], given: Mapping[str, Any]) -> It
 
 def check_servers(app: Celeriac, tasks: Mapping[str, Any], source: Source, timeout_s: float) -> Iterator[Finding]:
     """Connect as a starting worker does, and ask the workers which queues they consume."""
-    if file := missing_database(app):
+    if file := app.operations.servers.missing_database():
         yield Finding("note", "server", f"servers and queues were not checked: the database {file} does not exist yet")
         return
     for url, findings in (
@@ -175,39 +172,32 @@ def _about(url: Any, text: str) -> str:
     return " ".join((text if shown in text else f"{shown}: {text}").split())
 
 
-def _notices(store: object, url: Any) -> list[Finding]:
-    notices = store.notices() if isinstance(store, SupportsNotices) else ()
+def _warnings(notices: Iterable[str], url: Any) -> list[Finding]:
     return [Finding("warning", "server", _about(url, notice)) for notice in notices]
 
 
 def _check_backend(app: Celeriac) -> Iterator[Finding]:
-    backend, url = app.make_backend(), backend_url(app.conf)
-    if backend is not None:
-        with closing(backend):
-            backend.open()
-            backend.read(["doctor"])
-            if not is_same_server(url, broker_url(app.conf)):
-                yield from _notices(backend, url)
+    notices, url = app.operations.servers.check_backend(), backend_url(app.conf)
+    if notices and not is_same_server(url, broker_url(app.conf)):
+        yield from _warnings(notices, url)
 
 
 def _check_broker(app: Celeriac, tasks: Mapping[str, Any], source: Source, timeout_s: float) -> Iterator[Finding]:
     queues: dict[str, Place | None] = {}
     yield from _find_queues(app, tasks, source, queues)
-    with closing(app.make_broker()) as broker:
-        if not broker.facts.shared:
+    with closing(app.operations) as operations:
+        if not operations.servers.broker_facts().shared:
             return
-        broker.open()
-        yield from _notices(broker, broker_url(app.conf))
+        yield from _warnings(operations.servers.check_broker(), broker_url(app.conf))
         for queue, place in list(queues.items()):
             try:
-                if isinstance(broker, SupportsTopology):
-                    broker.check_queue(queue)
+                operations.queues.check_name(queue)
             except BrokerRejected as exc:
                 yield Finding("error", "queue", f"the queue {queue} cannot be consumed: {exc}", place)
                 del queues[queue]
-        if isinstance(broker, BrokerAdmin) and queues:
-            broker.depth(list(queues))  # needs the rights to read them
-        idle = unconsumed(app, broker, queues, timeout_s)
+        if operations.servers.can_administer() and queues:
+            operations.queues.list(list(queues))  # needs the rights to read them
+        idle = operations.workers.unconsumed(queues, timeout_s=timeout_s)
     if idle is None:
         yield Finding("note", "queue", "queues were not checked: remote control is off, or a worker did not answer")
     elif len(idle) == len(queues) > 1:

@@ -29,13 +29,13 @@ from celeriac.cli.failure import EXIT_CONFIG, CommandError
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, is_app_imported, load_app, load_tasks, notice
 from celeriac.cli.node_name import node_name
-from celeriac.cli.output.banner import BannerFacts, BannerStyle, database_file, format_banner
+from celeriac.cli.output.banner import BannerFacts, BannerStyle, format_banner
 from celeriac.cli.pidfile import remove_pidfiles
 from celeriac.cli.user_options import user_values
 from celeriac.model.policy import GREEN_POOLS, MAIN_POOLS
 from celeriac.runtime.patching import maybe_patch_concurrency, patch_suspended
 from celeriac.runtime.restart import remember_launch, was_restarted
-from celeriac.settings.adapters import backend_url, broker_url
+from celeriac.settings.adapters import backend_url, broker_url, database_file
 from celeriac.settings.pools import parse_pool_names
 from celeriac.wire.serialization.serializers import RUNS_CODE
 from celeriac.worker.config import UNREACHABLE, UNREACHABLE_HINT, WorkerConfig, with_pools_of

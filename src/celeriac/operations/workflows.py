@@ -1,20 +1,19 @@
-"""The workflow of a task as a graph: finished tasks from the history, and the others from the messages in the broker."""
+"""The workflow of a task as a graph: `app.operations.workflows`."""
 
 from __future__ import annotations
 
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator
-from typing import Any
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from msgspec import Struct, field
 
-from celeriac.console.cluster import Cluster
-from celeriac.console.params import TaskParams
-from celeriac.console.tasks import head_of, recorded_runs
 from celeriac.history import WorkflowStep
 from celeriac.model.message import Head, Message
 from celeriac.model.states import PENDING, SUCCESS
+from celeriac.operations.connections import Connections
+from celeriac.operations.messages import head_of
+from celeriac.operations.workers import WorkerOperations
 from celeriac.result.diagnosis import steps_after
 
 _MESSAGES_MAX = 500
@@ -30,8 +29,36 @@ _SIBLINGS_MAX = 6
 _MESSAGE_STATES = {"ready": "QUEUED", "delayed": "SCHEDULED", "claimed": "RESERVED"}
 
 
+class WorkflowNode(Struct, frozen=True):
+    """One task of a workflow, or several equal ones."""
+
+    id: str
+    name: str
+    """Empty if it is not known."""
+    state: str
+    runtime_s: float | None
+    folded: Mapping[str, int]
+    """For a node that stands for several tasks, their number by state."""
+    column: int
+    """The length of the longest path to this node."""
+    after: Sequence[str]
+    """The ids of the nodes that have to finish first."""
+
+
+class WorkflowGraph(Struct, frozen=True):
+    """The tasks of a workflow and their order."""
+
+    total: int
+    """The number of tasks that were found."""
+    states: Mapping[str, int]
+    """The number of tasks by state."""
+    is_complete: bool
+    """Whether `nodes` covers all of them."""
+    nodes: Sequence[WorkflowNode]
+
+
 class _Task(Struct):
-    """A node of the graph."""
+    """A node of the graph while it is being built."""
 
     id: str
     name: str = ""
@@ -45,40 +72,55 @@ class _Task(Struct):
     """For a node that stands for several tasks, their number by state."""
 
 
-def workflow(cluster: Cluster, params: TaskParams) -> dict[str, Any]:
-    """Return the nodes of the workflow that a task belongs to, each with its column and the nodes that it follows."""
-    tasks = _Collector(cluster).collect(params.id)
-    total = len(tasks)
-    tasks = {task.id: task for task in sorted(tasks.values(), key=lambda task: task.id != params.id)[:_TASKS_MAX]}
-    _resolve_edges(tasks)
-    unknown = [task for task in tasks.values() if not task.state]
-    for task, record in zip(unknown, cluster.records([task.id for task in unknown]), strict=True):
-        task.state = PENDING if record is None else record.state
-    states = Counter(task.state for task in tasks.values())
-    nodes, columns = _fold_siblings(tasks, params.id), _columns(tasks)
-    center = columns[params.id]
-    shown = sorted(nodes, key=lambda task: (task.id != params.id, abs(columns[task.id] - center)))[:_SHOWN_MAX]
-    ids, first = {task.id for task in shown}, min(columns[task.id] for task in shown)
-    return {
-        "total": total,
-        "states": dict(states),
-        "is_complete": len(shown) == len(nodes) and total == len(tasks),
-        "nodes": [
-            {
-                **{name: getattr(task, name) for name in ("id", "name", "state", "runtime_s", "folded")},
-                "column": columns[task.id] - first,
-                "after": sorted(task.after & ids),
-            }
-            for task in sorted(shown, key=lambda task: (columns[task.id], bool(task.folded), task.id))
-        ],
-    }
+class WorkflowOperations:
+    """Chains, groups and chords."""
+
+    def __init__(self, connections: Connections, workers: WorkerOperations) -> None:
+        self._connections = connections
+        self._workers = workers
+
+    def graph(self, task_id: str) -> WorkflowGraph:
+        """Return the workflow that a task belongs to, with the 200 nodes nearest to that task.
+
+        Finished tasks are found in the task history, and the others in the messages in the broker.
+        """
+        tasks = _Collector(self._connections, self._workers).collect(task_id)
+        total = len(tasks)
+        tasks = {task.id: task for task in sorted(tasks.values(), key=lambda task: task.id != task_id)[:_TASKS_MAX]}
+        _resolve_edges(tasks)
+        unknown = [task for task in tasks.values() if not task.state]
+        for task, record in zip(unknown, self._connections.records([task.id for task in unknown]), strict=True):
+            task.state = PENDING if record is None else record.state
+        states = Counter(task.state for task in tasks.values())
+        nodes, columns = _fold_siblings(tasks, task_id), _columns(tasks)
+        center = columns[task_id]
+        shown = sorted(nodes, key=lambda task: (task.id != task_id, abs(columns[task.id] - center)))[:_SHOWN_MAX]
+        ids, first = {task.id for task in shown}, min(columns[task.id] for task in shown)
+        return WorkflowGraph(
+            total=total,
+            states=dict(states),
+            is_complete=len(shown) == len(nodes) and total == len(tasks),
+            nodes=[
+                WorkflowNode(
+                    id=task.id,
+                    name=task.name,
+                    state=task.state,
+                    runtime_s=task.runtime_s,
+                    folded=task.folded,
+                    column=columns[task.id] - first,
+                    after=sorted(task.after & ids),
+                )
+                for task in sorted(shown, key=lambda task: (columns[task.id], bool(task.folded), task.id))
+            ],
+        )
 
 
 class _Collector:
     """One search for the tasks that share roots or groups with a task."""
 
-    def __init__(self, cluster: Cluster) -> None:
-        self._cluster = cluster
+    def __init__(self, connections: Connections, workers: WorkerOperations) -> None:
+        self._connections = connections
+        self._workers = workers
         self._tasks: dict[str, _Task] = {}
         self._keys: set[str] = set()
         """The task ids, root ids and group ids whose tasks belong to the workflow."""
@@ -87,7 +129,7 @@ class _Collector:
         messages = [(head_of(message), message, state) for message, state in self._messages()]
         self._task(task_id)
         self._keys.add(task_id)
-        if not recorded_runs(self._cluster, self._keys) and all(head.id != task_id for head, _, _ in messages):
+        if not self._connections.related_runs(self._keys) and all(head.id != task_id for head, _, _ in messages):
             self._keys.update(self._earlier_steps(task_id, messages))
         searched: set[str] = set()
         for _ in range(_ROUNDS_MAX):
@@ -95,17 +137,17 @@ class _Collector:
             if not new or len(self._tasks) > _TASKS_MAX:
                 break
             searched |= new
-            for run in recorded_runs(self._cluster, new):
+            for run in self._connections.related_runs(new):
                 task = self._add(run.id, run.name, run.root_id, run.parent_id, run.group_id, run.steps)
                 task.state, task.runtime_s = run.state, run.runtime_s
             for head, message, _ in messages:
                 if not new.isdisjoint((head.id, head.root_id, head.group)):
                     # All members of a large group name the same steps.
-                    steps = steps_after(self._cluster.app, message) if len(self._tasks) < _SHOWN_MAX else ()
+                    steps = steps_after(self._connections.app, message) if len(self._tasks) < _SHOWN_MAX else ()
                     self._add(head.id, head.shadow or head.task, head.root_id, head.parent_id, head.group, steps)
         live = {head.id: state for head, _, state in messages if head.id in self._tasks}
         if "RESERVED" in live.values() or not all(task.state for task in self._tasks.values()):
-            live |= {str(task.get("id")): "RUNNING" for task in self._cluster.running()}
+            live |= {task.id: "RUNNING" for task in self._workers.running()}
         for task in self._tasks.values():
             if task.state != SUCCESS:
                 task.state = live.get(task.id, task.state)
@@ -113,13 +155,11 @@ class _Collector:
 
     def _messages(self) -> Iterator[tuple[Message, str]]:
         try:
-            admin = self._cluster.admin()
+            admin = self._connections.admin()
         except NotImplementedError:
             return
         for depth in admin.depth():
-            if (
-                depth.ready or depth.delayed or depth.claimed
-            ) and self._cluster.app.producer.broker().facts.admin_sees_all:
+            if (depth.ready or depth.delayed or depth.claimed) and self._connections.broker().facts.admin_sees_all:
                 for state in ("delayed", "ready", "claimed"):
                     views = admin.peek(depth.queue, _MESSAGES_MAX, state)
                     yield from ((view.message, _MESSAGE_STATES[state]) for view in views)
@@ -130,7 +170,7 @@ class _Collector:
         """Return the id of a message that names the task as a later step, if there is one."""
         ends_at = time.monotonic() + _DECODE_S
         for head, message, _ in messages:
-            if head.linked and any(step.id == task_id for step in steps_after(self._cluster.app, message)):
+            if head.linked and any(step.id == task_id for step in steps_after(self._connections.app, message)):
                 return [head.id]
             if time.monotonic() > ends_at:
                 break

@@ -8,10 +8,9 @@ from types import SimpleNamespace
 import pytest
 
 from celeriac import Celeriac, group, signature
-from celeriac.app.dead_letters import DEAD_LETTERS_MAX
-from celeriac.cli.followers import forget_failures
 from celeriac.exceptions import Reject
 from celeriac.model.call import Call
+from celeriac.operations import DeadLetterFilter
 from celeriac.wire.protocol2 import encode_call
 from support.memory_app import drain, plain_environment
 
@@ -45,11 +44,7 @@ def tasks(app):
 
 
 def revive(app):
-    """What the command does."""
-    broker = app.producer.broker()
-    letters = broker.dead(None, DEAD_LETTERS_MAX)
-    forget_failures(app, letters)
-    return broker.revive([letter.message.id for letter in letters])
+    return app.operations.dead_letters.revive(DeadLetterFilter())
 
 
 def states(result):

@@ -1,0 +1,65 @@
+"""Periodic tasks. Their operations are those of `app.schedules`."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+from celeriac.beat import EntryInfo
+from celeriac.console.cluster import Cluster
+from celeriac.console.endpoint import Name, action, query
+from celeriac.core.options import with_reprs
+from celeriac.model.errors import CeleriacError
+from celeriac.schedules.text import describe_schedule
+from celeriac.wire.saferepr import saferepr
+
+_NEXT_RUNS = 3
+
+
+@query("schedules")
+def schedules(cluster: Cluster) -> dict[str, Any]:
+    """Return the periodic tasks with their next runs."""
+    return {
+        "schedules": [_describe_entry(cluster, info) for info in cluster.app.schedules.list()],
+        "scheduler": cluster.app.conf["beat_scheduler"] and str(cluster.app.conf["beat_scheduler"]),
+    }
+
+
+@action("schedules/pause")
+def pause(cluster: Cluster, name: Name) -> None:
+    """Stop sending a periodic task."""
+    cluster.app.schedules.pause(name)
+
+
+@action("schedules/resume")
+def resume(cluster: Cluster, name: Name) -> None:
+    """Resume a periodic task."""
+    cluster.app.schedules.resume(name)
+
+
+@action("schedules/trigger")
+def trigger(cluster: Cluster, name: Name) -> dict[str, Any]:
+    """Send a periodic task now, and return its id."""
+    return {"id": cluster.app.schedules.trigger(name).id}
+
+
+def _describe_entry(cluster: Cluster, info: EntryInfo) -> dict[str, Any]:
+    data: dict[str, Any] = {"name": info.name, "source": info.source, "error": info.error, "next_runs_at": []}
+    if info.entry is None:
+        return data
+    if info.entry.enabled:
+        with suppress(CeleriacError):  # it was removed or changed meanwhile
+            data["next_runs_at"] = [at.timestamp() for at in cluster.app.schedules.next(info.name, _NEXT_RUNS)]
+    arguments = {"args": saferepr(tuple(info.entry.args)), "kwargs": saferepr(dict(info.entry.kwargs))}
+    shown = with_reprs({**arguments, "options": info.entry.options})
+    return {
+        **data,
+        "task": info.entry.task,
+        "args": shown["args"],
+        "kwargs": shown["kwargs"],
+        "schedule": describe_schedule(info.entry.schedule),
+        "paused": not info.entry.enabled,
+        "last_run_at": info.last_run_at and info.last_run_at.timestamp(),
+        "last_task_id": info.last_task_id,
+        "runs": info.total_run_count,
+    }

@@ -1,0 +1,81 @@
+"""The task history and the page of a task. Task data leaves this module only as bounded text."""
+
+from __future__ import annotations
+
+from typing import Any, Literal
+
+from celeriac.console.as_data import LISTED_CHARS_MAX, progress_to_dict
+from celeriac.console.cluster import Cluster
+from celeriac.console.endpoint import Limit, Name, Time, action, query
+from celeriac.history import TaskRun
+from celeriac.operations import WorkflowGraph
+from celeriac.operations.tasks import TEXT_CHARS_MAX
+
+# ruff: noqa: A002 - `id` is a key of the request
+
+_ATTEMPTS_MAX = 100
+
+
+@query("runs")
+def runs(
+    cluster: Cluster,
+    name: Name | None = None,
+    state: Literal["SUCCESS", "FAILURE", "RETRY", "REVOKED", "IGNORED", "INTERRUPTED"] | None = None,
+    queue: Name | None = None,
+    since_at: Time | None = None,
+    before_at: Time | None = None,
+    text: Name | None = None,
+    limit: Limit = 50,
+) -> dict[str, Any]:
+    """Return a page of the task history."""
+    page = cluster.app.history.search(
+        name=name, state=state, queue=queue, since_at=since_at, before_at=before_at, text=text, limit=limit
+    )
+    return {"runs": [_run_to_dict(run, LISTED_CHARS_MAX) for run in page.runs], "next_before_at": page.next_before_at}
+
+
+@query("task")
+def task(cluster: Cluster, id: Name) -> dict[str, Any]:
+    """Return all that is known about a task."""
+    found = cluster.operations.tasks.describe(id)
+    why = found.why
+    return {
+        "id": found.id,
+        "name": found.name,
+        "queue": found.queue,
+        "args": found.args and found.args[:TEXT_CHARS_MAX],
+        "kwargs": found.kwargs and found.kwargs[:TEXT_CHARS_MAX],
+        "parent_id": found.parent_id,
+        "state": found.state,
+        "why": {"kind": why.kind, "text": why.sentence, "task_id": why.message and why.message.id},
+        "progress": progress_to_dict(found.progress),
+        "result": found.result,
+        "attempts": [
+            {
+                **_run_to_dict(attempt.run, TEXT_CHARS_MAX),
+                "number": attempt.number,
+                "traceback": attempt.run.traceback,
+                "earlier_starts": attempt.earlier_starts,
+                "earlier_cause": attempt.earlier_cause,
+            }
+            for attempt in found.attempts[-_ATTEMPTS_MAX:]
+        ],
+    }
+
+
+@query("workflow")
+def workflow(cluster: Cluster, id: Name) -> WorkflowGraph:
+    """Return the workflow that a task belongs to."""
+    return cluster.operations.workflows.graph(id)
+
+
+@action("task/revoke")
+def revoke(cluster: Cluster, id: Name, terminate: bool = False) -> None:
+    """Revoke a task, and with `terminate` also stop it if it is running."""
+    cluster.operations.tasks.revoke(id, terminate=terminate)
+
+
+def _run_to_dict(run: TaskRun, chars_max: int) -> dict[str, Any]:
+    texts = {"args": run.args, "kwargs": run.kwargs, "outcome": run.outcome or ""}
+    same = ("id", "name", "state", "queue", "worker", "ended_at", "runtime_s", "retries", "parent_id")
+    return {name: getattr(run, name) for name in same} | {name: text[:chars_max] for name, text in texts.items()}

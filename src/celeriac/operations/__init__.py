@@ -1,0 +1,94 @@
+"""What an operator can see and do (`app.operations`). The command line, the console and the gateway call only this.
+
+There is one module for each subject, with its result types and one class whose methods are the actions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import cached_property
+
+from celeriac.client.protocols import AppLike
+from celeriac.model.errors import InvalidArgument, NotFound
+from celeriac.model.message import Depth
+from celeriac.model.ports import Broker
+from celeriac.operations.activity import ActivityOperations, ActivityPoint, ActivityReport, TaskTotals
+from celeriac.operations.connections import Connections
+from celeriac.operations.dead_letters import DeadLetterFilter, DeadLetterOperations, DeadTask
+from celeriac.operations.messages import TaskMessage
+from celeriac.operations.queues import QueueBinding, QueueOperations, WaitingTask
+from celeriac.operations.results import GroupCounts, ResultOperations, TaskStatus
+from celeriac.operations.servers import SchemaChange, ServerOperations
+from celeriac.operations.tasks import ResultText, TaskAttempt, TaskDetails, TaskOperations
+from celeriac.operations.workers import ActiveTask, WorkerOperations, WorkerStatus
+from celeriac.operations.workflows import WorkflowGraph, WorkflowNode, WorkflowOperations
+from celeriac.result.diagnosis import Reason
+
+__all__ = [
+    "ActiveTask",
+    "ActivityPoint",
+    "ActivityReport",
+    "DeadLetterFilter",
+    "DeadTask",
+    "Depth",
+    "GroupCounts",
+    "InvalidArgument",
+    "NotFound",
+    "Operations",
+    "QueueBinding",
+    "Reason",
+    "ResultText",
+    "SchemaChange",
+    "TaskAttempt",
+    "TaskDetails",
+    "TaskMessage",
+    "TaskStatus",
+    "TaskTotals",
+    "WaitingTask",
+    "WorkerStatus",
+    "WorkflowGraph",
+    "WorkflowNode",
+]
+
+
+class Operations:
+    """The operations on one app's queues, tasks and workers. Use `app.operations`. Thread-safe.
+
+    Any method may raise `OperationalError` if a server cannot be reached, `ImproperlyConfigured` if a setting is wrong
+    or missing, and `NotImplementedError` if the broker or the result store does not support the operation.
+
+    Args:
+        app: The app whose servers are used.
+        make_broker: Returns the broker that workers consume from, not yet open.
+        allow_pickle: If False, nothing is unpickled, even if the app accepts pickle.
+    """
+
+    def __init__(self, app: AppLike, make_broker: Callable[[], Broker], *, allow_pickle: bool = True) -> None:
+        self._connections = connections = Connections(app, make_broker, allow_pickle=allow_pickle)
+        self.queues = QueueOperations(connections)
+        """Queues and the tasks that wait in them."""
+        self.dead_letters = DeadLetterOperations(connections)
+        """The tasks that workers have given up or do not know."""
+        self.tasks = TaskOperations(connections)
+        """Single tasks, wherever they are."""
+        self.results = ResultOperations(connections)
+        """The stored states of tasks and groups."""
+        self.workers = WorkerOperations(connections)
+        """The workers that are online."""
+        self.workflows = WorkflowOperations(connections, self.workers)
+        """Chains, groups and chords."""
+        self.activity = ActivityOperations(connections)
+        """The number of runs and of waiting tasks over time."""
+        self.servers = ServerOperations(connections)
+        """The broker and the stores themselves."""
+
+    @cached_property
+    def without_pickle(self) -> Operations:
+        """The same operations for a process that serves HTTP: they unpickle nothing, even if the app accepts pickle."""
+        return Operations(self._connections.app, self._connections.make_broker, allow_pickle=False)
+
+    def close(self) -> None:
+        """Close the connections that the operations have opened. They are reopened on the next use."""
+        self._connections.close()
+        if "without_pickle" in vars(self):
+            self.without_pickle.close()

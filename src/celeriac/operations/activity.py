@@ -1,0 +1,102 @@
+"""The number of runs and of waiting tasks over time: `app.operations.activity`."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Literal
+
+from msgspec import Struct
+
+from celeriac.history import Activity
+from celeriac.history.writer import HistoryWriter
+from celeriac.model.errors import InvalidArgument
+from celeriac.model.message import Depth
+from celeriac.operations.connections import Connections
+
+Period = Literal["5m", "1h", "24h", "7d"]
+
+_PERIODS: dict[Period, tuple[int, int]] = {"5m": (5, 60), "1h": (60, 60), "24h": (3600, 24), "7d": (3600, 168)}
+"""The seconds of one point, and the number of points."""
+_TRIM_S = 60.0
+
+
+class ActivityPoint(Struct, frozen=True):
+    """What happened in one interval."""
+
+    at: int
+    """The start of the interval, in POSIX seconds."""
+    runs: Mapping[str, int]
+    """The number of runs by state."""
+    waiting: int | None
+    """The number of ready tasks, or None if it was not recorded."""
+
+
+class TaskTotals(Struct, frozen=True):
+    """The runs of one task in the whole period."""
+
+    name: str
+    runs: Mapping[str, int]
+    """The number of runs by state."""
+    runtime_s: float
+
+
+class ActivityReport(Struct, frozen=True):
+    """What happened in a period that ends now."""
+
+    now: float
+    """POSIX seconds."""
+    step_s: int
+    """The length of the interval of a point."""
+    points: Sequence[ActivityPoint]
+    """Oldest first."""
+    tasks: Sequence[TaskTotals]
+    """The most frequent first."""
+    has_history: bool
+    """Whether any run is recorded, in this period or before."""
+
+
+class ActivityOperations:
+    """The number of runs and of waiting tasks over time. Runs are recorded by workers with `worker_task_history`."""
+
+    def __init__(self, connections: Connections) -> None:
+        self._connections = connections
+        self._lock = threading.Lock()
+        self._writer: HistoryWriter | None = None
+        self._trim_at = 0.0
+
+    def report(self, period: Period = "5m") -> ActivityReport:
+        """Return what happened in the last 5 minutes, hour, 24 hours or 7 days.
+
+        Raises:
+            InvalidArgument: `period` is not ``5m``, ``1h``, ``24h`` or ``7d``.
+        """
+        if period not in _PERIODS:
+            raise InvalidArgument("period", f"expected one of {', '.join(_PERIODS)}, not {period!r}")
+        step_s, count = _PERIODS[period]
+        history, now = self._connections.history(), time.time()
+        first_at = int(now // step_s - count + 1) * step_s
+        found = history.activity(step_s, first_at)
+        total, points = Activity(), []
+        for at in range(first_at, first_at + count * step_s, step_s):
+            part = found.get(at) or Activity()
+            total.add(part)
+            runs: Counter[str] = sum(map(Counter, part.runs.values()), Counter())
+            points.append(ActivityPoint(at, dict(runs), sum(part.waiting.values()) if part.waiting else None))
+        names = sorted(total.runs, key=lambda name: (-sum(total.runs[name].values()), name))
+        tasks = [TaskTotals(name, total.runs[name], total.runtime_s.get(name, 0)) for name in names]
+        return ActivityReport(now, step_s, points, tasks, bool(names or history.search(limit=1).runs))
+
+    def record(self, depths: Iterable[Depth]) -> None:
+        """Record the number of ready tasks in these queues for `report`. The console does so every two seconds."""
+        with self._lock:
+            self._writer = writer = self._writer or HistoryWriter(
+                self._connections.app.state_store.open("the task history")
+            )
+            writer.add_activity(time.time(), Activity(waiting={depth.queue: depth.ready for depth in depths}))
+            writer.flush()
+            if time.monotonic() >= self._trim_at:
+                self._trim_at = time.monotonic() + _TRIM_S
+                writer.trim(time.time(), None, None)  # only old activity; the limits of runs are the workers'

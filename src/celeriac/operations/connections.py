@@ -1,0 +1,104 @@
+"""The access of operations to the broker, the result store and the task history."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from celeriac.client.blobs import make_blobs
+from celeriac.client.producer import MessageProducer
+from celeriac.client.protocols import AppLike
+from celeriac.client.results import ResultConsumer
+from celeriac.history import TaskHistory, TaskRun
+from celeriac.model.blobs import BLOB
+from celeriac.model.errors import CeleriacError, ImproperlyConfigured
+from celeriac.model.message import Record
+from celeriac.model.ports import Backend, Broker, BrokerAdmin
+from celeriac.model.progress import Progress, progress_of
+from celeriac.model.states import READY_STATES
+from celeriac.result.diagnosis import DATA_FORMATS
+from celeriac.settings.adapters import make_backend, result_formats
+from celeriac.wire.records import ResultMeta, decode_record
+from celeriac.wire.result_formats import ResultFormats
+from celeriac.wire.serialization.serializers import RUNS_CODE
+
+
+class Connections:
+    """The servers of one app, each opened on first use. The arguments are those of `Operations`."""
+
+    def __init__(self, app: AppLike, make_broker: Callable[[], Broker], *, allow_pickle: bool) -> None:
+        self.app = app
+        self.make_broker = make_broker
+        self._allow_pickle = allow_pickle
+        # Not the app's producer: that one uses `broker_write_url`, and needs a valid result backend.
+        self._broker = MessageProducer(make_broker)
+        self._results_without_pickle = ResultConsumer(self._make_backend_without_pickle)
+
+    def broker(self) -> Broker:
+        """Return the open broker that workers consume from."""
+        return self._broker.broker()
+
+    def admin(self) -> BrokerAdmin:
+        """Return `broker` for administration. Raises NotImplementedError if it does not support that."""
+        broker = self.broker()
+        admin: object = broker
+        if not isinstance(admin, BrokerAdmin):
+            raise NotImplementedError(f"the {broker.facts.name} broker does not support queue administration")
+        return admin
+
+    def message_formats(self) -> frozenset[str]:
+        """Return the serializers with which the body of a message may be decoded."""
+        return frozenset(self.app.conf["accept_content"]) if self._allow_pickle else DATA_FORMATS
+
+    def results(self) -> ResultConsumer:
+        """Return the consumer of results. Some stores unpickle while they read, so it may not be the app's own."""
+        own = self.app.result_consumer
+        if self._allow_pickle:
+            return own
+        facts = own.facts()
+        # A backend that pushes results to their sender must be the app's own. It does not decode them.
+        if facts is None or facts.addressed or RUNS_CODE.isdisjoint(result_formats(self.app.conf).accepted):
+            return own
+        return self._results_without_pickle
+
+    def _make_backend_without_pickle(self) -> Backend | None:
+        formats = result_formats(self.app.conf)
+        return make_backend(self.app.conf, result_formats=ResultFormats(formats.written, formats.accepted - RUNS_CODE))
+
+    def records(self, ids: Sequence[str]) -> Sequence[Record | None]:
+        """Return the result records of tasks, with None where there is none or results are not stored."""
+        results = self.results()
+        facts = results.facts()
+        return [None] * len(ids) if facts is None or facts.addressed or not ids else results.read_many(ids)
+
+    def decode(self, record: Record) -> ResultMeta:
+        """Decode a result record. Raises DecodeError or SecurityError."""
+        if self._allow_pickle:
+            return self.app.decode_result(record)
+        if record.content_type == BLOB:
+            record = self.app.conf.derived(make_blobs).restore_record(record)
+        return decode_record(record, result_formats(self.app.conf).accepted - RUNS_CODE)
+
+    def progress(self, record: Record | None) -> Progress | None:
+        """Return the progress that an unfinished task has reported, if there is any and it can be read."""
+        if record is None or record.state in READY_STATES:
+            return None
+        try:
+            return progress_of(self.decode(record).result)
+        except CeleriacError:
+            return None
+
+    def history(self) -> TaskHistory:
+        """Return the task history."""
+        return TaskHistory(self.app.state_store.open)
+
+    def related_runs(self, ids: set[str]) -> list[TaskRun]:
+        """Return `TaskHistory.related`, or nothing if the app has no store for a history."""
+        try:
+            return self.history().related(ids)
+        except ImproperlyConfigured:
+            return []
+
+    def close(self) -> None:
+        """Close the connections that are not the app's own."""
+        self._broker.close()
+        self._results_without_pickle.close()

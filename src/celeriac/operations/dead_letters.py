@@ -1,0 +1,171 @@
+"""The tasks that workers have given up or do not know: `app.operations.dead_letters`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
+
+from msgspec import Struct
+
+from celeriac.model.errors import DecodeError, InvalidArgument
+from celeriac.model.message import DeadLetter, Message
+from celeriac.model.states import FAILURE
+from celeriac.operations.connections import Connections
+from celeriac.operations.messages import LISTED_MAX, TaskMessage, describe_message, listing_limit
+from celeriac.wire.protocol2 import decode_head, decode_request
+from celeriac.wire.signatures import iter_task_ids
+
+BATCH_SIZE = 500
+"""The most ids in one call to a store, so that no transaction blocks the workers for long."""
+
+
+class DeadTask(Struct, frozen=True):
+    """A dead letter, or a parked message."""
+
+    message: TaskMessage
+    reason: str
+    buried_at: float
+    """POSIX seconds."""
+    crashes: int
+    parked: bool
+    """Whether the task is unknown to the workers. It runs when a worker registers it."""
+
+
+class DeadLetterFilter(Struct, frozen=True, kw_only=True):
+    """A selection of dead letters. Fields that are not set match all, so ``DeadLetterFilter()`` selects every one."""
+
+    queue: str | None = None
+    task: str | None = None
+    """The registered name of the task."""
+    search: str | None = None
+    """A part of the id, task name, reason or arguments. Case is ignored."""
+
+
+ALL = DeadLetterFilter()
+
+
+class DeadLetterOperations:
+    """The tasks that workers have given up or do not know.
+
+    The actions work in batches. If one is interrupted, calling it again handles the rest.
+    """
+
+    def __init__(self, connections: Connections) -> None:
+        self._connections = connections
+
+    def list(self, selection: DeadLetterFilter = ALL, *, limit: int | None = 50) -> Sequence[DeadTask]:
+        """List dead letters and parked messages, newest first.
+
+        Args:
+            selection: Which ones to list. By default, all.
+            limit: The most to list, or None for all, up to a million.
+
+        Raises:
+            InvalidArgument: `limit` is not positive.
+        """
+        return [_describe(letter) for letter in self._matching(selection, listing_limit(limit))]
+
+    def find(self, task_id: str) -> DeadTask | None:
+        """Return the dead letter of a task, or None if it has none."""
+        return next((_describe(letter) for letter in self._matching(ALL) if letter.message.id == task_id), None)
+
+    def revive(self, selection: str | Iterable[str] | DeadLetterFilter) -> int:
+        """Return dead letters to their queues, and reset their crash counts.
+
+        The later tasks of their chains, which failed with them, are PENDING again. `Operations.without_pickle` cannot
+        find those of a pickled message: they stay failed until they have run.
+
+        Args:
+            selection: A task id, several ids, or a filter.
+
+        Returns:
+            The number of revived tasks. An id without a dead letter is not counted.
+
+        Raises:
+            InvalidArgument: `selection` holds something other than ids.
+        """
+        admin, ids = self._connections.admin(), self._ids(selection)
+        buried = {letter.message.id: letter.message for letter in self._matching(ALL) if not letter.parked}
+        count = 0
+        for batch in _batches(ids):
+            # First, because until then no later task can have run, so its failure is the propagated one.
+            self._forget_later_failures([buried[task_id] for task_id in batch if task_id in buried])
+            count += admin.revive(batch)
+        return count
+
+    def drop(self, selection: str | Iterable[str] | DeadLetterFilter) -> int:
+        """Delete dead letters permanently.
+
+        Args:
+            selection: A task id, several ids, or a filter.
+
+        Returns:
+            The number of deleted tasks. An id without a dead letter is not counted.
+
+        Raises:
+            InvalidArgument: `selection` holds something other than ids.
+        """
+        admin = self._connections.admin()
+        return sum(admin.drop(batch) for batch in _batches(self._ids(selection)))
+
+    def _matching(self, selection: DeadLetterFilter, limit: int = LISTED_MAX) -> Iterator[DeadLetter]:
+        """Yield up to `limit` matching dead letters, newest first. The broker can filter only by queue."""
+        is_narrowed = selection != DeadLetterFilter(queue=selection.queue)
+        letters = self._connections.admin().dead(selection.queue, LISTED_MAX if is_narrowed else limit)
+        return islice((letter for letter in letters if _matches(selection, letter)), limit)
+
+    def _ids(self, selection: str | Iterable[str] | DeadLetterFilter) -> Sequence[str]:
+        """Return the distinct ids of a selection. Those of a filter come oldest first."""
+        if isinstance(selection, DeadLetterFilter):
+            selection = [letter.message.id for letter in self._matching(selection)][::-1]
+        ids: Sequence[object] = [selection] if isinstance(selection, str) else list(selection)
+        distinct: dict[str, None] = {}
+        for each in ids:
+            if not isinstance(each, str):
+                raise InvalidArgument("selection", f"expected task ids or a filter, not a {type(each).__name__}")
+            distinct[each] = None
+        return list(distinct)
+
+    def _forget_later_failures(self, messages: Sequence[Message]) -> None:
+        """Delete the failures that these dead letters have propagated to the later tasks of their chains."""
+        accept = self._connections.message_formats()
+        later = [task_id for message in messages for task_id in _chained_ids(message, accept)]
+        if not later or not self._connections.results().keeps_results():
+            return
+        backend = self._connections.results().backend()
+        for ids in _batches(later):
+            if failed := [record.id for record in backend.read(ids) if record is not None and record.state == FAILURE]:
+                backend.forget(failed)
+
+
+def _describe(letter: DeadLetter) -> DeadTask:
+    return DeadTask(describe_message(letter.message), letter.reason, letter.buried_at, letter.crashes, letter.parked)
+
+
+def _matches(selection: DeadLetterFilter, letter: DeadLetter) -> bool:
+    message = letter.message
+    if selection.queue not in {None, message.queue} or selection.task not in {None, message.task}:
+        return False
+    if selection.search is None:
+        return True
+    text = f"{message.id}\n{message.task}\n{letter.reason}\n{describe_message(message).arguments}"
+    return selection.search.lower() in text.lower()
+
+
+def _chained_ids(message: Message, accept: frozenset[str]) -> Iterator[str]:
+    """Yield the ids of the tasks that are chained after a message, or none if it cannot be read."""
+    try:
+        if not decode_head(message, accept).linked:
+            return
+        chain = decode_request(message, accept).chain
+    except DecodeError:
+        return
+    for signature in chain or ():
+        for task_id, _ in iter_task_ids(signature):
+            if task_id != message.id:
+                yield task_id
+
+
+def _batches(ids: Sequence[str]) -> Iterator[Sequence[str]]:
+    for start in range(0, len(ids), BATCH_SIZE):
+        yield ids[start : start + BATCH_SIZE]

@@ -1,0 +1,79 @@
+"""What operations show of a message in the broker."""
+
+from __future__ import annotations
+
+import msgspec
+from msgspec import Struct
+
+from celeriac.model.errors import CeleriacError, InvalidArgument
+from celeriac.model.message import Head, Message, Priority
+from celeriac.result.diagnosis import DATA_FORMATS
+from celeriac.wire.protocol2 import decode_head
+
+LISTED_MAX = 1_000_000
+"""The most messages or dead letters that are read at once, which bounds the memory of a listing."""
+
+
+class TaskMessage(Struct, frozen=True, kw_only=True):
+    """The call that a message holds. Its arguments are given as text, and are never decoded."""
+
+    id: str
+    task: str
+    """The registered name of the task."""
+    name: str
+    """The name to show: the call's `shadow`, or else `task`."""
+    queue: str
+    args: str
+    """The sender's `argsrepr`, or an empty string."""
+    kwargs: str
+    """The sender's `kwargsrepr`, or an empty string."""
+    priority: Priority
+    retries: int
+    parent_id: str | None
+
+    @property
+    def arguments(self) -> str:
+        """`args` and `kwargs` as one text, such as ``(2, 3)``."""
+        if self.kwargs in {"", "{}"}:
+            return self.args
+        return self.kwargs if self.args in {"", "()", "[]"} else f"{self.args} {self.kwargs}"
+
+
+class _Reprs(Struct, frozen=True):
+    argsrepr: str | None = None
+    kwargsrepr: str | None = None
+
+
+def listing_limit(limit: int | None) -> int:
+    """Return how many messages a listing reads. Raises InvalidArgument."""
+    if limit is not None and limit < 1:
+        raise InvalidArgument("limit", f"expected a positive number, or None for all, not {limit!r}")
+    return min(limit or LISTED_MAX, LISTED_MAX)
+
+
+def head_of(message: Message) -> Head:
+    """Return the head of a message. Of a malformed one, return what helps to recognize it."""
+    try:
+        return decode_head(message, DATA_FORMATS)
+    except CeleriacError:
+        try:
+            reprs = msgspec.json.decode(message.headers, type=_Reprs)
+        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+            reprs = _Reprs()
+        return Head(message.id, message.task, argsrepr=reprs.argsrepr or "", kwargsrepr=reprs.kwargsrepr or "")
+
+
+def describe_message(message: Message) -> TaskMessage:
+    """Return the call that a message holds."""
+    head = head_of(message)
+    return TaskMessage(
+        id=message.id,
+        task=message.task,
+        name=head.shadow or head.task,
+        queue=message.queue,
+        args=head.argsrepr,
+        kwargs=head.kwargsrepr,
+        priority=message.priority,
+        retries=head.retries,
+        parent_id=head.parent_id,
+    )

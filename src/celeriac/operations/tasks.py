@@ -1,0 +1,236 @@
+"""Single tasks, wherever they are: `app.operations.tasks`."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from traceback import format_exception_only
+
+from msgspec import Struct
+
+from celeriac.client.control import make_control_channel
+from celeriac.control.client import send_request
+from celeriac.control.messages import Request
+from celeriac.control.revocation import can_revoke_waiting, unclaimed_unfinished_ids
+from celeriac.history import TaskRun
+from celeriac.history.runs import CAUSE_TEXTS
+from celeriac.model.errors import CeleriacError, TaskRevokedError
+from celeriac.model.history import attempt_of, cause_of
+from celeriac.model.ids import one_or_many
+from celeriac.model.message import Record
+from celeriac.model.ports import BrokerAdmin, Bus
+from celeriac.model.process_signals import signal_number
+from celeriac.model.progress import Progress
+from celeriac.model.states import FAILURE, PENDING, READY_STATES, REVOKED
+from celeriac.operations.connections import Connections
+from celeriac.operations.messages import TaskMessage, describe_message
+from celeriac.result.backend import make_record_head
+from celeriac.result.diagnosis import Explainer, Reason, steps_after
+from celeriac.wire.records import encode_failure
+from celeriac.wire.saferepr import saferepr
+
+TEXT_CHARS_MAX = 20_000
+"""The longest text of a result or a traceback."""
+_RESULT_DEPTH_MAX = 8
+_IDS_PER_REQUEST = 5000
+"""The most ids in one control request. Broadcast messages are limited in size, and an id may be about 200 long."""
+
+_STATES = {
+    "running": "RUNNING",
+    "reserved": "RESERVED",
+    "not_due": "SCHEDULED",
+    "unknown_task": "PARKED",
+    "dead_letter": "DEAD",
+    "earlier_step": PENDING,
+}
+"""The state of a task whose message was found, by the kind of reason. The others are QUEUED."""
+
+
+class ResultText(Struct, frozen=True, omit_defaults=True):
+    """A stored result as text of bounded length."""
+
+    state: str
+    text: str | None
+    """The `repr` of the value, or the type and text of the exception. None if it cannot be decoded."""
+    traceback: str | None
+    content_type: str | None = None
+    """The format of a result that cannot be decoded."""
+
+
+class TaskAttempt(Struct, frozen=True):
+    """One finished run of a task."""
+
+    number: int
+    """1 for the first run."""
+    run: TaskRun
+    earlier_starts: int
+    """How often the same message was started before without an outcome."""
+    earlier_cause: str | None
+    """Why the last of those starts had no outcome."""
+
+
+class TaskDetails(Struct, frozen=True, kw_only=True):
+    """All that is known about a task. What no source has is None."""
+
+    id: str
+    name: str | None
+    queue: str | None
+    args: str | None
+    """The sender's `argsrepr`."""
+    kwargs: str | None
+    parent_id: str | None
+    state: str
+    """QUEUED, SCHEDULED, RESERVED, RUNNING, PARKED or DEAD if its message was found, else the stored state."""
+    why: Reason
+    progress: Progress | None
+    result: ResultText | None
+    attempts: Sequence[TaskAttempt]
+    """The runs in the task history, oldest first."""
+
+
+class TaskOperations:
+    """Single tasks, wherever they are."""
+
+    def __init__(self, connections: Connections) -> None:
+        self._connections = connections
+
+    def why(self, task_id: str) -> Reason:
+        """Explain why a task has not finished, from the result store, the broker, the workers and the task history.
+
+        It names the limits of a task only if the app has imported that task.
+        """
+        broker = self._connections.broker()
+        reason, state = Reason("not_found", ""), self._final_state(task_id)
+        if isinstance(broker, BrokerAdmin) and state in {None, FAILURE}:  # a failed task may be a dead letter
+            explainer = Explainer(self._connections.app, broker, (task_id,), (), is_thorough=True)
+            reason = explainer.explain(None, None) if state is None else explainer.find_message() or reason
+        if reason.message is not None:
+            return reason
+        state = state or self._final_state(task_id)  # it may have finished during the search
+        if state is not None:
+            return Reason("finished", f"it is not waiting: it has finished with the state {state}")
+        if reason.kind == "running":
+            return reason
+        if reason.text:
+            return Reason(reason.kind, f"its message is not among those that could be searched, but {reason.text}")
+        text = (
+            "it has no result, and its message was not found: the id is wrong, or its result is ignored or has expired"
+        )
+        if not (isinstance(broker, BrokerAdmin) and broker.facts.admin_sees_all):
+            text += f", or it is in a queue, which cannot be searched on the {broker.facts.name} broker"
+        return Reason("not_found", text)
+
+    def describe(self, task_id: str) -> TaskDetails:
+        """Return all that the broker, the workers, the result store and the task history know about a task."""
+        reason = self.why(task_id)
+        (record,) = self._connections.records([task_id])
+        runs = [run for run in self._connections.related_runs({task_id}) if run.id == task_id]
+        call: TaskMessage | TaskRun | None = runs[-1] if runs else None
+        if reason.message is not None and reason.message.id == task_id:
+            call = describe_message(reason.message)
+        name = None if call is None else call.name
+        if call is None and reason.message is not None:  # an earlier step, whose message names this one
+            steps = steps_after(self._connections.app, reason.message)
+            name = next((step.name for step in steps if step.id == task_id), None)
+        if reason.message is not None or reason.kind == "running":
+            state = _STATES.get(reason.kind, "QUEUED")
+        else:
+            state = record.state if record is not None else runs[-1].state if runs else PENDING
+        return TaskDetails(
+            id=task_id,
+            name=name,
+            queue=None if call is None else call.queue,
+            args=None if call is None else call.args,
+            kwargs=None if call is None else call.kwargs,
+            parent_id=None if call is None else call.parent_id,
+            state=state,
+            why=reason,
+            progress=self._connections.progress(record),
+            result=None if record is None else self._result_text(record),
+            attempts=[
+                TaskAttempt(number, run, attempt_of(run.starts) - 1, CAUSE_TEXTS.get(cause_of(run.starts)))
+                for number, run in enumerate(runs, 1)
+            ],
+        )
+
+    def revoke(
+        self,
+        task_id: str | Sequence[str],
+        *,
+        terminate: bool = False,
+        signal: str | None = None,
+        send: Callable[[Request], object] | None = None,
+    ) -> None:
+        """Revoke tasks: store the cancellations, notify the workers, and write REVOKED for those that are waiting.
+
+        The outcome of a task that a worker already holds is written by that worker.
+
+        Args:
+            task_id: One task id or a sequence of ids.
+            terminate: Whether to also terminate tasks that are already running.
+            signal: The name of the signal used to terminate them. SIGTERM by default.
+            send: Sends a request to the workers, in place of a broadcast to all. `app.control.revoke` uses it to
+                select workers and to collect their replies.
+
+        Raises:
+            ValueError: `signal` is not a signal.
+        """
+        app, ids = self._connections.app, one_or_many(task_id)
+        if not ids:
+            return
+        if signal is not None:
+            signal_number(signal)
+        broker = app.producer.broker()  # senders revoke too, and need no second connection for it
+        if not isinstance(broker, BrokerAdmin):
+            raise NotImplementedError(f"the {broker.facts.name} broker cannot store cancellations")
+        if not (broker.facts.cancels or isinstance(broker, Bus)):
+            raise NotImplementedError(
+                f"the {broker.facts.name} broker supports neither cancellations nor broadcast; set state_backend"
+            )
+        broker.cancel(ids)
+        if isinstance(broker, Bus):
+            send = send or partial(send_request, make_control_channel(app, broker))
+            options: dict[str, object] = {"terminate": terminate, "stored": broker.facts.cancels}
+            options |= {} if signal is None else {"signal": str(signal)}
+            for start in range(0, len(ids), _IDS_PER_REQUEST):
+                send(Request("revoke", {"task_id": ids[start : start + _IDS_PER_REQUEST], **options}))
+        if can_revoke_waiting(broker):
+            self._write_revoked(broker, ids)
+
+    def _write_revoked(self, broker: BrokerAdmin, ids: Sequence[str]) -> None:
+        results = self._connections.results()
+        if not results.keeps_results():
+            return
+        backend = results.backend()
+        if backend.facts.addressed:
+            return  # the worker that discards the task sends the reply
+        error, now = TaskRevokedError("revoked"), time.time()
+        backend.write(
+            [
+                encode_failure(make_record_head(self._connections.app, task_id, None), error, None, now, REVOKED)
+                for task_id in unclaimed_unfinished_ids(broker, backend, ids)
+            ]
+        )
+
+    def _final_state(self, task_id: str) -> str | None:
+        """Return the state in which a task has finished, without decoding its result."""
+        (record,) = self._connections.records([task_id])
+        if record is not None:
+            return record.state if record.state in READY_STATES else None
+        with suppress(CeleriacError):  # the history is optional
+            for run in self._connections.history().runs(task_id)[-1:]:
+                return run.state if run.state in {*READY_STATES, "IGNORED"} else None
+        return None
+
+    def _result_text(self, record: Record) -> ResultText:
+        try:
+            meta = self._connections.decode(record)
+        except CeleriacError:
+            return ResultText(record.state, None, None, record.content_type)
+        if isinstance(meta.result, BaseException):
+            text = "".join(format_exception_only(meta.result)).strip()[:TEXT_CHARS_MAX]
+        else:
+            text = saferepr(meta.result, TEXT_CHARS_MAX, _RESULT_DEPTH_MAX)
+        return ResultText(meta.status, text, meta.traceback and str(meta.traceback)[-TEXT_CHARS_MAX:])
