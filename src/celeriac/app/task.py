@@ -13,7 +13,7 @@ from contextvars import Token
 from datetime import datetime
 from functools import partial
 from types import CoroutineType
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Literal, ParamSpec, TypeVar, overload
 from uuid import UUID
 
 from celeriac._state import task_named
@@ -564,7 +564,13 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
 
         return replace_task(self, sig)
 
-    def add_to_chord(self, sig: Mapping[str, Any], lazy: bool = False) -> Any:
+    @overload
+    def add_to_chord(self, sig: Mapping[str, Any], lazy: Literal[False] = False) -> Result[Any]: ...
+    @overload
+    def add_to_chord(self, sig: Mapping[str, Any], lazy: Literal[True]) -> Signature[Any]: ...
+    @overload
+    def add_to_chord(self, sig: Mapping[str, Any], lazy: bool) -> Result[Any] | Signature[Any]: ...
+    def add_to_chord(self, sig: Mapping[str, Any], lazy: bool = False) -> Result[Any] | Signature[Any]:
         """Add a task to the header of the chord that the current task belongs to.
 
         Args:

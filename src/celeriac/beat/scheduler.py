@@ -353,7 +353,9 @@ class Scheduler:
         except Exception as exc:
             logger.exception("Message Error: %s", exc, extra={"action": "beat.not_sent"})  # noqa: TRY401 - for searches
 
-    def apply_async(self, entry: ScheduleEntry, producer: Any = None, advance: bool = True, **kwargs: Any) -> Any:
+    def apply_async(
+        self, entry: ScheduleEntry, producer: Any = None, advance: bool = True, **kwargs: Any
+    ) -> AsyncResult[Any] | None:
         """Send an entry's task and return its `AsyncResult`. With `advance`, call `reserve` first.
 
         Raises:

@@ -54,6 +54,7 @@ from celeriac.model.errors import (
     SchemaTooNew,
 )
 from celeriac.model.ids import random_id
+from celeriac.result import AsyncResult
 from celeriac.runtime.backoff import Backoff
 from celeriac.runtime.throttle import LogOnce
 from celeriac.schedules import BaseSchedule, clocked, crontab
@@ -444,7 +445,9 @@ class StoreScheduler(Scheduler):
             if self._send_error is not None:
                 raise self._send_error
 
-    def apply_async(self, entry: ScheduleEntry, producer: Any = None, advance: bool = True, **kwargs: Any) -> Any:
+    def apply_async(
+        self, entry: ScheduleEntry, producer: Any = None, advance: bool = True, **kwargs: Any
+    ) -> AsyncResult[Any] | None:
         """Send an entry's task. Runs are recorded by `tick`, so `advance` has no effect."""
         try:
             return super().apply_async(entry, producer, advance=False)

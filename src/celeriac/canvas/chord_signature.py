@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
 
 from msgspec.structs import replace
 
@@ -143,8 +143,7 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
         is_batched = current_batch() is not None or "transaction" in options
         if lazy is None or is_empty(lazy[0].body) or is_batched or app.conf["task_always_eager"]:
             return super().apply_async(args, kwargs, route_name, **options)
-        result: AsyncResult[R] = stream_chord(*lazy, app, tuple(args or ()), kwargs or {}, options)
-        return result
+        return cast("AsyncResult[R]", stream_chord(*lazy, app, tuple(args or ()), kwargs or {}, options))
 
     def _chord(self) -> Chord:
         assert isinstance(self.node, Chord)

@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import count
 from math import inf
-from typing import Any, TypeVar, overload
+from typing import Any, TypeVar, cast, overload
 
 from msgspec.structs import replace
 
@@ -163,8 +163,7 @@ class group(Signature[list[R]], node=Group):  # noqa: N801 - Celery's public nam
             TypeError: `link` was given. A group has no result of its own to pass to a callback. See `Task.apply_async`
                 for other errors.
         """
-        result: GroupResult[R] = send_node(self.node, self.app, args or (), kwargs or {}, options)
-        return result
+        return cast("GroupResult[R]", send_node(self.node, self.app, args or (), kwargs or {}, options))
 
     async def adelay(self, *args: Any, **kwargs: Any) -> GroupResult[R]:  # type: ignore[override]
         """Send the group like `delay`, without blocking the event loop."""
@@ -174,15 +173,13 @@ class group(Signature[list[R]], node=Group):  # noqa: N801 - Celery's public nam
         self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
     ) -> GroupResult[R]:
         """Send the group like `apply_async`, without blocking the event loop."""
-        result: GroupResult[R] = await aapply_node(self.node, self.app, args or (), kwargs or {}, options)
-        return result
+        return cast("GroupResult[R]", await aapply_node(self.node, self.app, args or (), kwargs or {}, options))
 
     def apply(  # type: ignore[override]
         self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
     ) -> GroupResult[R]:
         """Run the members one after the other in this process, and return their results. See `Signature.apply`."""
-        result: GroupResult[R] = apply_node(self.node, self.app, args or (), kwargs or {}, options)
-        return result
+        return cast("GroupResult[R]", apply_node(self.node, self.app, args or (), kwargs or {}, options))
 
     def __invert__(self) -> list[R]:
         return self.apply_async().get()

@@ -19,6 +19,7 @@ from celeriac.model.call import RequestFields
 from celeriac.model.context import amend_fields
 from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.errors import ImproperlyConfigured, Replaced
+from celeriac.result import AsyncResult
 from celeriac.wire.signatures import node_of
 
 
@@ -65,7 +66,7 @@ def _describe_replaced_task(fields: RequestFields) -> ReplacedTask:
     )
 
 
-def add_to_chord(task: TaskLike, sig: Mapping[str, Any], lazy: bool) -> Any:
+def add_to_chord(task: TaskLike, sig: Mapping[str, Any], lazy: bool) -> Signature[Any] | AsyncResult[Any]:
     """Implement `Task.add_to_chord`."""
     fields = task.request.fields
     if fields is None or not fields.chord or not fields.group:

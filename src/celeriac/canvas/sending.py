@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 import warnings
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, cast
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -53,7 +53,7 @@ WORKFLOW_OPTIONS = frozenset({"task_id", "link", "link_error", "add_to_parent"})
 
 def send_node(
     node: Node, app: AppLike, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
-) -> Any:
+) -> ResultBase | None:
     """Send the first tasks of a workflow and return its result, or None for an empty chain.
 
     Raises the same errors as `Task.apply_async`, in which case nothing was sent.
@@ -83,7 +83,9 @@ def send_node(
     return ready.send(app, options)
 
 
-def _send_flat_chain(steps: Sequence[Node], app: AppLike, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+def _send_flat_chain(
+    steps: Sequence[Node], app: AppLike, args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> ResultBase | None:
     """Send a chain of single tasks in one pass over it, where `_prepare_workflow` takes five, and return its result.
 
     Returns None, and sends nothing, if a step is anything but a registered task without callbacks and models.
@@ -125,7 +127,7 @@ class _PreparedWorkflow(Struct, frozen=True):
         if self.headers:  # a worker needs the header size to count a finished task
             app.result_consumer.register_chords(self.headers)
 
-    def send(self, app: AppLike, options: Mapping[str, Any]) -> Any:
+    def send(self, app: AppLike, options: Mapping[str, Any]) -> ResultBase:
         """Send the first calls in one batch and return the workflow's result."""
         child = self.result
         if self.is_chain and len(self.sends) == 1:
@@ -139,7 +141,7 @@ class _PreparedWorkflow(Struct, frozen=True):
         return self.result
 
 
-def send_call(app: AppLike, send: SendCall) -> Any:
+def send_call(app: AppLike, send: SendCall) -> AsyncResult[Any]:
     """Send one of the first calls of a workflow and return its result."""
     options = options_of(send)
     options["add_to_parent"] = False
@@ -181,7 +183,7 @@ def split_start_actions(app: AppLike, actions: Iterable[StartAction]) -> tuple[l
 
 async def aapply_node(
     node: Node, app: AppLike, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
-) -> Any:
+) -> ResultBase | None:
     """Send a workflow like `send_node`, without blocking the event loop. Concurrent sends are published together."""
     if app.conf["task_always_eager"]:
         return await run_in_thread(lambda: send_node(node, app, args, kwargs, options))
@@ -201,7 +203,7 @@ async def aapply_node(
 
 def apply_node(
     node: Node, app: AppLike, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
-) -> Any:
+) -> ResultBase | None:
     """Run a whole workflow in this process and return its result, or None for an empty chain.
 
     With the `throw` option (default: the `task_eager_propagates` setting), the first exception of a task is raised at
@@ -217,7 +219,8 @@ def apply_node(
     if isinstance(node, Leaf):
         leaf = apply_partial(node, tuple(args), kwargs, options)
         assert isinstance(leaf, Leaf)
-        return app.tasks[leaf.task].apply(leaf.args, dict(leaf.kwargs), throw=throw, **options_of(SendCall(leaf)))
+        task = app.tasks[leaf.task]
+        return cast("ResultBase", task.apply(leaf.args, dict(leaf.kwargs), throw=throw, **options_of(SendCall(leaf))))
     frozen, _ = validate_and_freeze(node, app, options, warn_long_chains=make_plan_builder(app, new_id) is None)
     if handle_of(frozen) is None:
         return None
@@ -304,7 +307,7 @@ def check_node_options(node: Node, app: AppLike, *, warn_long_chains: bool) -> b
 
 def send_leaf(
     app: AppLike, send: SendCall, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
-) -> Any:
+) -> AsyncResult[Any]:
     """Merge arguments and options into a single call and send it, through its task object if that is registered."""
     leaf, chosen = send.leaf, merge_node_options(options_of(send), options)
     if not leaf.immutable:
@@ -314,12 +317,14 @@ def send_leaf(
     return _send(app, replace(leaf, args=args, kwargs=kwargs), chosen)
 
 
-def _send(app: AppLike, leaf: Leaf, options: Mapping[str, Any]) -> Any:
+def _send(app: AppLike, leaf: Leaf, options: Mapping[str, Any]) -> AsyncResult[Any]:
     """Send the call with exactly these options, without merging those of the leaf."""
     task = app.tasks.get(leaf.task)
     if task is None:
-        return app.send_task(leaf.task, leaf.args, leaf.kwargs, **options)
-    return task.apply_async(leaf.args, leaf.kwargs, **options)
+        result = app.send_task(leaf.task, leaf.args, leaf.kwargs, **options)
+    else:
+        result = task.apply_async(leaf.args, leaf.kwargs, **options)
+    return cast("AsyncResult[Any]", result)
 
 
 def add_to_parent_task(result: ResultBase, options: Mapping[str, Any]) -> None:

@@ -235,8 +235,7 @@ class Signature(NodeMapping, Generic[R_co]):
         Returns:
             The result of the task or workflow, or None for an empty chain.
         """
-        result: AsyncResult[R_co] = send_node(self.node, self.app, args or (), kwargs or {}, options)
-        return result
+        return cast("AsyncResult[R_co]", send_node(self.node, self.app, args or (), kwargs or {}, options))
 
     async def adelay(self, *args: Any, **kwargs: Any) -> AsyncResult[R_co]:
         """Send the signature like `delay`, without blocking the event loop."""
@@ -246,8 +245,7 @@ class Signature(NodeMapping, Generic[R_co]):
         self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
     ) -> AsyncResult[R_co]:
         """Send the signature like `apply_async`, without blocking the event loop."""
-        result: AsyncResult[R_co] = await aapply_node(self.node, self.app, args or (), kwargs or {}, options)
-        return result
+        return cast("AsyncResult[R_co]", await aapply_node(self.node, self.app, args or (), kwargs or {}, options))
 
     def apply(
         self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
@@ -266,8 +264,7 @@ class Signature(NodeMapping, Generic[R_co]):
         Raises:
             NotRegistered: A task is not registered in this process.
         """
-        result: AsyncResult[R_co] = apply_node(self.node, self.app, args or (), kwargs or {}, options)
-        return result
+        return cast("AsyncResult[R_co]", apply_node(self.node, self.app, args or (), kwargs or {}, options))
 
     def __invert__(self) -> R_co:
         """Send the signature, wait for it, and return its value: ``~signature``."""

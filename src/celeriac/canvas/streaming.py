@@ -32,6 +32,7 @@ from celeriac.model.chords import ChordHeader
 from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.ids import new_id
 from celeriac.model.plans import PlanBuilder, PlanPage
+from celeriac.result import ResultBase
 
 _FLUSH_S = 0.05
 """Members that are generated within this time are published as one batch."""
@@ -148,7 +149,7 @@ def stream_chord(
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
     options: Mapping[str, Any],
-) -> Any:
+) -> ResultBase:
     """Send `chord`, whose own header is empty, with the members of `source`; return the result of its body.
 
     If this raises, members that were already published still run, and the body never does.

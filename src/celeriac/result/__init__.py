@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
 
 from celeriac.client.protocols import AppLike
 from celeriac.result.async_result import AsyncResult
@@ -30,7 +30,7 @@ for _class in (ResultBase, AsyncResult, EagerResult, ResultSet, GroupResult):
     _class.__module__ = __name__
 
 
-def result_from_tuple(value: Any, app: AppLike | None = None) -> Any:
+def result_from_tuple(value: Any, app: AppLike | None = None) -> AsyncResult[Any] | GroupResult[Any]:
     """Rebuild a result from the value that `as_tuple` returned.
 
     Args:
@@ -41,7 +41,7 @@ def result_from_tuple(value: Any, app: AppLike | None = None) -> Any:
         A GroupResult if the tuple lists members, otherwise an AsyncResult.
     """
     if isinstance(value, ResultBase):
-        return value
+        return cast("AsyncResult[Any] | GroupResult[Any]", value)
     head, members = value
     known_id, parent = head if isinstance(head, (list, tuple)) else (head, None)
     before = result_from_tuple(parent, app) if parent else None

@@ -661,7 +661,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
         return (_unpickled, (entries, result))
 
 
-def _unpickled(lineage: list[tuple[Any, ...]], before: ResultBase | None) -> Any:
+def _unpickled(lineage: list[tuple[Any, ...]], before: ResultBase | None) -> ResultBase | None:
     for cls, task_id, name, ignored in reversed(lineage):
         before = cls(task_id, None, name, None, before, ignored)
     return before

@@ -11,6 +11,7 @@ from celeriac.client.listener import ResultSubscription
 from celeriac.client.loops import dispatch_calls
 from celeriac.client.protocols import AppLike
 from celeriac.model.errors import CeleriacError
+from celeriac.model.result_handle import ResultHandle
 from celeriac.model.states import PROPAGATE_STATES
 from celeriac.result.outcomes import rebuild_error
 from celeriac.runtime.event_loop import running_loop
@@ -39,7 +40,7 @@ class ResultCallbacks:
 
     def __init__(
         self,
-        handle: Any,
+        handle: ResultHandle,
         callback: Callable[[Any], object],
         on_error: Callable[[BaseException], object] | None,
         weak: bool,
