@@ -838,11 +838,9 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             if isinstance(getattr(type(self), name, None), property):
                 return object.__getattribute__(self, name)  # the property failed; raise its own error
             raise AttributeError(missing_attribute_message(self, name))
-        resolved, app = self._resolved, self.app
-        if resolved is None or resolved.version != app.conf.version + app.producer.generation:
-            resolved = self.resolved()
-            if name in self.__dict__:  # task_annotations has just set it on this task
-                return self.__dict__[name]
+        resolved = self.resolved()
+        if name in self.__dict__:  # task_annotations has just set it on this task
+            return self.__dict__[name]
         return resolved.from_settings[name]
 
     def __setattr__(self, name: str, value: Any) -> None:

@@ -63,22 +63,10 @@ class Batch:
         """Return whether the batch takes the messages of a caller with this `ImplicitTransactions.current`."""
         return self._implicit is None or inside in (None, self._began_in)
 
-    def add(self, message: Message, retries: PublishRetries, on_published: Callable[[], None] | None = None) -> bool:
-        """Add a message. Return False, without adding it, if the batch has ended or does not cover the caller."""
-        if self._implicit is not None and not self.covers(self._implicit.current()):
-            return False
-        with self._lock:
-            if self._is_open:
-                self._messages.append(message)
-                if on_published is not None:
-                    self.on_published.append(on_published)
-                self.retries = retries
-            return self._is_open
-
-    def add_all(
+    def add(
         self, messages: Sequence[Message], retries: PublishRetries, on_published: Sequence[Callable[[], None]] = ()
     ) -> bool:
-        """Add several messages. Return False, without adding them, as `add` does."""
+        """Add messages. Return False, without adding them, if the batch has ended or does not cover the caller."""
         if self._implicit is not None and not self.covers(self._implicit.current()):
             return False
         with self._lock:
@@ -242,7 +230,7 @@ class MessageProducer:
         if batch is not None:
             if batch.sender is not self:
                 batch = self._own_batch()
-            if batch is not None and batch.add(message, retries, on_published):
+            if batch is not None and batch.add((message,), retries, () if on_published is None else (on_published,)):
                 return
         began_at = time.monotonic()
         # `_attempt` is inlined here because every message takes this path.
@@ -276,7 +264,7 @@ class MessageProducer:
             return
         if current_batch() is not None:
             batch = self._own_batch()
-            if batch is not None and batch.add_all(messages, retries, on_published):
+            if batch is not None and batch.add(messages, retries, on_published):
                 return
         self._publish(list(messages), retries)
         _call_all(on_published)

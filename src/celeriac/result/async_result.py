@@ -393,13 +393,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
             propagate: Raise the exception of a failed task. If false, return the exception.
             callback: Called with the task id and the value before the value is returned.
         """
-        meta = self._meta()
-        if propagate:
-            throw(meta, states.PROPAGATE_STATES)
-        value = self.value_of(meta)
-        if callback is not None:
-            callback(self.id, value)
-        return value
+        return self.deliver(self._meta(), propagate, callback)
 
     maybe_reraise = maybe_throw
 
@@ -618,6 +612,15 @@ class AsyncResult(ResultBase, Generic[R_co]):
         value = meta.result
         if type(value) in ENCODED_MODEL_TYPES and self._name is not None and meta.status == states.SUCCESS:
             return as_annotated(self.app, self._name, value)
+        return value
+
+    def deliver(self, meta: ResultMeta, propagate: bool, callback: Callable[[str, Any], object] | None = None) -> Any:
+        """For internal use: raise a failure if `propagate` is true, else pass the value to `callback` and return it."""
+        if propagate:
+            throw(meta)
+        value = self.value_of(meta)
+        if callback is not None:
+            callback(self.id, value)
         return value
 
     def _meta(self) -> ResultMeta:

@@ -18,7 +18,7 @@ from celeriac.result.base import ResultBase
 from celeriac.result.callbacks import ResultCallbacks, call_when_ended
 from celeriac.result.chord_errors import watch_header
 from celeriac.result.in_tasks import assert_will_not_block
-from celeriac.result.outcomes import as_dict, throw
+from celeriac.result.outcomes import as_dict
 from celeriac.result.sync_wait import PendingResults, wait_for_ends
 from celeriac.wire.records import ResultMeta
 
@@ -206,10 +206,7 @@ class ResultSet(ResultBase, Generic[R_co]):
                 meta = ResultMeta(task_id=leaf.id, status=states.PENDING)
             else:
                 meta = known if isinstance(known, ResultMeta) else app.decode_result(known)
-            if propagate:
-                throw(meta)
-            if callback is not None:
-                callback(leaf.id, leaf.value_of(meta))
+            leaf.deliver(meta, propagate, callback)
 
     maybe_reraise = maybe_throw
 
@@ -259,11 +256,7 @@ class ResultSet(ResultBase, Generic[R_co]):
                 self._ends(timeout, interval, on_message, on_interval, single_wait=True, followed=followed)
             ) as ends:
                 for leaf, meta in ends:
-                    if propagate:
-                        throw(meta)
-                    value = values[leaf.id] = leaf.value_of(meta)
-                    if callback is not None:
-                        callback(leaf.id, value)
+                    values[leaf.id] = leaf.deliver(meta, propagate, callback)
         except (ChordError, TimeoutError) as error:
             if header is not None:
                 header.explain(error, timeout)
@@ -298,9 +291,7 @@ class ResultSet(ResultBase, Generic[R_co]):
             TimeoutError: `timeout` has passed.
         """
         for leaf, meta in self._ends(timeout, interval, None, None):
-            if propagate:
-                throw(meta)
-            yield leaf.value_of(meta)
+            yield leaf.deliver(meta, propagate)
 
     def iter_native(
         self,
@@ -399,12 +390,8 @@ class ResultSet(ResultBase, Generic[R_co]):
         values: dict[str, Any] = {}
         async with aclosing(self._await_ends(timeout, on_message, single_wait=True, followed=followed)) as ends:
             async for leaf, meta in ends:
-                if propagate:
-                    throw(meta)
                 leaf.cache_if_successful(meta)
-                value = values[leaf.id] = leaf.value_of(meta)
-                if callback is not None:
-                    callback(leaf.id, value)
+                values[leaf.id] = leaf.deliver(meta, propagate, callback)
         return cast("list[R_co]", self._in_order(values))
 
     def __await__(self) -> Generator[Any, None, list[R_co]]:
