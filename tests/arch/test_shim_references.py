@@ -9,6 +9,7 @@ import ast
 import importlib
 import re
 import runpy
+import sys
 from collections.abc import Iterator
 
 import pytest
@@ -40,6 +41,15 @@ INTERNALS = {
 
 FOREIGN = {"_decoders", "_encoders", "_exit", "_getframe", "_reraise_as_library_errors"}
 """The private names of kombu and the standard library that the package uses."""
+
+
+@pytest.fixture(autouse=True, scope="module")
+def without_django_afterwards() -> Iterator[None]:
+    """Unload the Django integration, whose presence makes later tests of this process use Django's connections."""
+    was_loaded = "celeriac.app.django" in sys.modules
+    yield
+    if not was_loaded:
+        sys.modules.pop("celeriac.app.django", None)
 
 
 def exists(path: str, attribute: str = "") -> bool:
