@@ -47,13 +47,13 @@ from celeriac.app.loader import (
 from celeriac.app.queue_selection import QueueSelection
 from celeriac.app.registry import TaskRegistry
 from celeriac.app.report import bugreport
+from celeriac.app.sending import publish_call
 from celeriac.app.task import CoroutineTask, TaskBase
 from celeriac.app.task import Task as BaseTask
 from celeriac.canvas.factories import signature
 from celeriac.canvas.signature import Signature
 from celeriac.client.blobs import make_blobs, make_body_offloader
 from celeriac.client.blocking import LoopAwareBatchBlock, blocking_detector
-from celeriac.client.calls import make_call, record_child, send_unique
 from celeriac.client.options import resolve_options_by_name
 from celeriac.client.producer import MessageProducer
 from celeriac.client.resolved import ResolvedOptions
@@ -639,20 +639,7 @@ class Celeriac(MissingAttributeHints):
         if "task_id" in options:
             options["task_id"] = as_text(options["task_id"])
         resolved = resolve_options_by_name(self, name)
-        message, retries, ignored, on_published = make_call(
-            self, resolved, args or (), kwargs or {}, options, self.tasks.get(name)
-        )
-        result: Result[Any] = Result(message.id, None, message.task, self, None, ignored, sent=True)
-        if not message.exchange:  # otherwise the queue is only a label
-            result.destination = (message.queue, message.eta_at)
-        if resolved.policy.unique is None:
-            self.producer.send(message, retries, on_published)
-        else:
-            task_id = send_unique(self.tasks[name], message, retries, on_published, args or (), kwargs or {}, options)
-            if task_id != message.id:
-                result = Result(task_id, None, message.task, self, None, ignored, sent=True)
-        record_child(result, resolved, options)
-        return result
+        return publish_call(self, resolved, args or (), kwargs or {}, options, self.tasks.get(name))
 
     def signature(self, *args: Any, **kwargs: Any) -> Signature[Any]:
         """Create a signature that is bound to this app. The arguments are those of `celeriac.signature`."""

@@ -20,12 +20,13 @@ from celeriac._state import task_named
 from celeriac.app.call_options import aapply_async_signature, apply_async_signature, typed_as
 from celeriac.app.custom_call import CustomCall, warn_of_awaited_wrapper
 from celeriac.app.retry import collect_retry, raise_original
+from celeriac.app.sending import publish_call
 from celeriac.canvas.errbacks import takes_errors
 from celeriac.canvas.signature import Signature
 from celeriac.canvas.workflow_form import make_plan_builder
 from celeriac.client.blobs import make_blobs
 from celeriac.client.blocking import blocking_detector, run_in_thread, warn_if_send_blocks
-from celeriac.client.calls import can_roll_back, make_call, make_follow_ups, record_child, send_unique
+from celeriac.client.calls import can_roll_back, make_follow_ups
 from celeriac.client.options import (
     FROM_SETTINGS,
     HOOKS,
@@ -51,7 +52,6 @@ from celeriac.model.context import (
     enter_run,
     get_current_run,
     leave_run,
-    peek_run,
 )
 from celeriac.model.errors import BackendUnavailable, Retry
 from celeriac.model.ids import as_text
@@ -231,17 +231,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             if resolved.models is not None:
                 resolved.models.plain(args, kwargs, options.get("serializer") or resolved.serializer.name)  # raises
             return app.send_task(self.name, args, kwargs, **options)
-        message, retries, ignored, on_published = make_call(app, resolved, args, kwargs, options, self)
-        result: Result[R] = Result(message.id, None, message.task, app, None, ignored, sent=True)
-        if not message.exchange:  # otherwise the queue is only a label
-            result.destination = (message.queue, message.eta_at)
-        if resolved.policy.unique is None:
-            app.producer.send(message, retries, on_published)
-        elif (task_id := send_unique(self, message, retries, on_published, args, kwargs, options)) != message.id:
-            result = Result(task_id, None, message.task, app, None, ignored, sent=True)
-        if peek_run() is not None:
-            record_child(result, resolved, options)
-        return result
+        return publish_call(app, resolved, args, kwargs, options, self)
 
     @typed_as(aapply_async_signature)
     async def aapply_async(

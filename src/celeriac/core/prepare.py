@@ -203,7 +203,7 @@ def _expires(expires: float | datetime | timedelta | str, now: float) -> datetim
         warnings.warn(
             f"expires={moment.isoformat()} is in the past: the task will be revoked instead of run",
             CeleriacWarning,
-            stacklevel=5,
+            stacklevel=6,
         )
     return moment
 

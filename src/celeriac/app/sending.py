@@ -1,0 +1,38 @@
+"""Sending of one call, which `Task.apply_async` and `Celeriac.send_task` share."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from celeriac.client.calls import make_call, record_child, send_unique
+from celeriac.client.protocols import AppLike, TaskLike
+from celeriac.client.resolved import ResolvedOptions
+from celeriac.model.context import peek_run
+from celeriac.result import AsyncResult
+
+
+def publish_call(
+    app: AppLike,
+    resolved: ResolvedOptions,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    options: Mapping[str, Any],
+    task: TaskLike | None,
+) -> AsyncResult[Any]:
+    """Encode and publish a call, and return its result. `task` is None if the task is known only by name.
+
+    For a duplicate of a unique call, nothing is published, and the result is that of the earlier call.
+    """
+    message, retries, ignored, on_published = make_call(app, resolved, args, kwargs, options, task)
+    task_id = message.id
+    if task is None or resolved.policy.unique is None:
+        app.producer.send(message, retries, on_published)
+    else:
+        task_id = send_unique(task, message, retries, on_published, args, kwargs, options)
+    result = AsyncResult(task_id, None, message.task, app, None, ignored, sent=True)
+    if task_id == message.id and not message.exchange:  # with an exchange, the queue is only a label
+        result.destination = (message.queue, message.eta_at)
+    if peek_run() is not None:
+        record_child(result, resolved, options)
+    return result
