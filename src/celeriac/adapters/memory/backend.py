@@ -64,8 +64,7 @@ class MemoryBackend:
 
     def read(self, ids: Sequence[str]) -> Sequence[Record | None]:
         """Return the records in the order of `ids`, with None for unknown or expired ones."""
-        if not self._is_open:
-            self._check_open()
+        self._check_open()
         return self._store.results.read(ids)
 
     def forget(self, ids: Sequence[str]) -> None:
@@ -75,8 +74,7 @@ class MemoryBackend:
 
     def wait(self, ids: Sequence[str], wait_s: float, final: bool = False) -> Sequence[Record]:
         """Block until one of `ids` has a record (with `final`, in a ready state). Return nothing after about `wait_s`."""
-        if not self._is_open:
-            self._check_open()
+        self._check_open()
         return self._store.results.wait(ids, wait_s, final)
 
     def register_chords(self, headers: Sequence[ChordHeader]) -> None:
@@ -133,8 +131,7 @@ class MemoryBackend:
 
     def watch(self) -> ResultWatch:
         """Return a new watch, a long-lived wait for many results."""
-        if not self._is_open:
-            self._check_open()
+        self._check_open()
         return self._store.results.watch()
 
     def _check_open(self) -> None:

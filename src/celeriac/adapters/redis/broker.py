@@ -188,14 +188,12 @@ class RedisBroker:
 
     def publish(self, messages: Sequence[Message]) -> None:
         """Store all of `messages`, or raise and store none."""
-        if not self._is_open:
-            self._check_open()
+        self._check_open()
         self._publisher.publish(messages)
 
     def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
         """Claim up to `limit` messages. Return as soon as there is one, or an empty sequence after about `wait_s`."""
-        if not self._is_open:
-            self._check_open()
+        self._check_open()
         listener = self._listener
         listens = listener is not None and listener.is_listening
         if listens and not self._buffered:
@@ -215,8 +213,7 @@ class RedisBroker:
 
     def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
         """Commit verdicts, result records and follow-ups, and claim the next messages, in one atomic step."""
-        if not self._is_open:
-            self._check_open()
+        self._check_open()
         if then_take is None:
             return self._claims.step(settlements, NO_DEMAND) if settlements else SettleResult()
         buffered = self._take_buffered(then_take.queues, then_take.limit)

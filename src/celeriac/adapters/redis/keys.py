@@ -33,7 +33,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from functools import lru_cache
 
 from celeriac.adapters.base.errors import StoreRejected
 from celeriac.adapters.redis.client.scripts import script
@@ -82,10 +81,9 @@ class RedisKeys:
         self.replies = own_prefix + "replies"
         self.binding_deadlines = prefix + "_kombu.binding_deadlines"
         """The expiry times of exchange bindings that are not permanent."""
-        self.list_of = lru_cache(maxsize=4096)(self._list_of)
-        """Returns the list key of a queue and priority step: `list_of(queue, step)`."""
 
-    def _list_of(self, queue: str, step: int) -> str:
+    def list_of(self, queue: str, step: int) -> str:
+        """Return the list key of a queue and priority step."""
         return f"{self.prefix}{queue}{self.sep}{step}" if step else self.prefix + queue
 
     def lists_of(self, queue: str) -> tuple[str, ...]:

@@ -59,7 +59,6 @@ class RedisPublisher:
         self._listed_at = self._unanswered_at = 0.0
         self._can_kill = True
         self._due: dict[str, float] = {}
-        self._default_step = priority_step(None, keys.steps)
         self._begin()
         _publishers.add(self)
 
@@ -167,7 +166,7 @@ class RedisPublisher:
         envelope = encode_envelope(message, tag=tag, reply_to=self._reply_to)
         if message.eta_at is not None:
             self.note_due(message.queue, message.eta_at)
-        step = self._default_step if message.priority is None else priority_step(message.priority, self._keys.steps)
+        step = priority_step(message.priority, self._keys.steps)
         return self._keys.list_of(message.queue, step), envelope
 
     def _pushes(self, messages: Sequence[Message], tag: str) -> list[Command]:

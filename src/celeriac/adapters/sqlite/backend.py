@@ -77,8 +77,7 @@ class SqliteBackend:
 
     def read(self, ids: Sequence[str]) -> Sequence[Record | None]:
         """Return the records in the order of `ids`, with None for unknown or expired ones."""
-        if not self._is_open:
-            self._check_open()
+        self._check_open()
         return self._store.read_records(ids)
 
     def forget(self, ids: Sequence[str]) -> None:
@@ -88,8 +87,7 @@ class SqliteBackend:
 
     def wait(self, ids: Sequence[str], wait_s: float, final: bool = False) -> Sequence[Record]:
         """Block until one of `ids` has a record (with `final`, in a ready state). Return nothing after about `wait_s`."""
-        if not self._is_open:
-            self._check_open()
+        self._check_open()
         return self._store.result_listener.wait(self._store.oid, ids, wait_s, final)
 
     # ---------------------------------------------------------------- ChordStore
@@ -184,6 +182,5 @@ class SqliteBackend:
 
     def watch(self) -> ResultWatch:
         """Return a new watch, a long-lived wait for many results."""
-        if not self._is_open:
-            self._check_open()
+        self._check_open()
         return self._store.result_listener.watch(self._store.oid)

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import msgspec
 
 from celeriac.adapters.base.errors import StoreRejected
-from celeriac.adapters.base.priorities import LEVELS, NORMAL, validate_message
+from celeriac.adapters.base.priorities import LEVELS, validate_message
 from celeriac.adapters.sqlite.connection import SqliteConnection
 from celeriac.adapters.sqlite.leases import SqliteLeaseOwner, lease_now
 from celeriac.model.history import Cause, after
@@ -33,10 +33,6 @@ _TAKE = (
     "select r.key, r.rank, r.attempt, r.crashes, m.data, m.history from ready r cross join message m on m.key=r.key "
     "where r.queue=? order by r.rank, r.key limit ?"
 )
-_NORMAL_RANK = LEVELS - 1 - NORMAL
-# A named tuple's constructor is a Python function; calling the native one is faster.
-_new_packed = tuple.__new__
-_new_receipt = tuple.__new__
 
 QueueStatus = tuple[str, int, int, int, int, "float | None"]
 
@@ -83,11 +79,9 @@ def pack(messages: Iterable[Message]) -> list[PackedMessage]:
     """Validate and encode messages. Raises BrokerRejected."""
     packed_messages: list[PackedMessage] = []
     for one in messages:
-        priority = one.priority
-        # Fast path for the default priority. Anything else is validated.
-        rank = _NORMAL_RANK if priority is None and one.queue else LEVELS - 1 - validate_message(one)
+        rank = LEVELS - 1 - validate_message(one)
         try:
-            packed_messages.append(_new_packed(PackedMessage, (one.queue, rank, one.eta_at, _encode(one))))
+            packed_messages.append(PackedMessage(one.queue, rank, one.eta_at, _encode(one)))
         except (TypeError, ValueError, OverflowError) as exc:
             raise StoreRejected(
                 f"message {one.id!r} cannot be stored: {exc}; its fields must have their declared types"
@@ -133,7 +127,7 @@ def insert(conn: sqlite3.Connection, queues: QueueIds, packed_messages: Sequence
     now_us = time.time_ns() // 1000
     now = now_us / 1e6
     known = queues.known()
-    if len(packed_messages) == 1:
+    if len(packed_messages) == 1:  # saves one statement of three
         name, rank, eta_at, data = packed_messages[0]
         number = known.get(name) or queues.declare(conn, name)
         last = conn.execute(
@@ -295,7 +289,7 @@ def decode_deliveries(claimed_rows: ClaimedRows) -> tuple[list[Delivery], list[D
     bad: list[DamagedRow] = []
     cancelled = claimed_rows.cancelled
     for key, _, before, crashes, data, history in claimed_rows.rows:
-        receipt = _new_receipt(Receipt, (key, before + 1))
+        receipt = Receipt(key, before + 1)
         try:
             message = _decode(data)
         except UNREADABLE as exc:

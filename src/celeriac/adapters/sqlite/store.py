@@ -138,9 +138,6 @@ class SqliteStore:
                 self._leader_lock.release()
         else:
             self._publish_grouped(_Batch(packed_messages))
-        if len(packed_messages) == 1:
-            self.wakeups.notify(queue_fifo_name(packed_messages[0].queue))
-            return
         for queue in {packed.queue for packed in packed_messages}:
             self.wakeups.notify(queue_fifo_name(queue))
 

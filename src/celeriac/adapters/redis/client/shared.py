@@ -157,10 +157,8 @@ class SharedRedisConnection:
     def _acquire(self, timeout_s: float) -> None:
         """Take the lock and shield this thread from time limits. Raises `StoreUnavailable` if the lock is busy."""
         guard = shield.mine
-        guard.inside += 1
+        guard.enter()
         try:
-            if guard.pending_interrupt is not None:
-                guard.raise_if_sent()
             me = threading.get_ident()
             # A signal handler that interrupts its own thread's exchange would deadlock on the lock.
             is_mine = self._owner == me
@@ -178,10 +176,7 @@ class SharedRedisConnection:
         if self._owner:  # after a fork the lock has been replaced by an unlocked one
             self._owner = 0
             self._lock.release()
-        guard = shield.mine
-        guard.inside -= 1
-        if guard.pending_interrupt is not None:
-            guard.out()
+        shield.mine.leave()
 
     def _ensure_connected(self, deadline: float) -> bool:
         """Connect if necessary. Return True if the existing connection was kept."""
