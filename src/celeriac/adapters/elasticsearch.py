@@ -26,6 +26,7 @@ from celeriac.adapters.base.options import parse_seconds_option
 from celeriac.adapters.base.stored_fields import error_of_status, to_json
 from celeriac.model.facts import BackendFacts
 from celeriac.model.urls import parse_url
+from celeriac.runtime.batches import batched
 
 _VALUE = "celeriac_value"
 _EXPIRY = "celeriac_expires_ms"
@@ -105,7 +106,7 @@ class ElasticsearchBackend(AtomicKeyValueBackend):
         return _stored(self._request("GET", self._path(key), None, {404}))
 
     def _get_many(self, keys: Sequence[str]) -> Sequence[Stored | None]:
-        pages = ({"ids": keys[start : start + _PAGE]} for start in range(0, len(keys), _PAGE))
+        pages = ({"ids": some} for some in batched(keys, _PAGE))
         return [_stored(each) for page in pages for each in self._request("POST", f"{self._index}/_mget", page)["docs"]]
 
     def _document(self, key: str, value: bytes, ttl_s: float | None) -> dict[str, Any]:

@@ -16,6 +16,7 @@ from celeriac.adapters.base.queues import QueueItem, Received, Traits
 from celeriac.adapters.base.simple_broker import SimpleBroker
 from celeriac.model.message import Depth
 from celeriac.model.urls import netloc, parse_url
+from celeriac.runtime.batches import batched
 
 _BATCH = 100
 _TRAITS = Traits(
@@ -76,8 +77,8 @@ class IronMqBroker(SimpleBroker):
 
     def _send(self, queue: str, messages: Sequence[QueueItem]) -> None:
         items = [{"body": each.data.decode(errors="replace"), "delay": math.ceil(each.delay_s)} for each in messages]
-        for start in range(0, len(items), _BATCH):
-            self._request("POST", queue, "/messages", {"messages": items[start : start + _BATCH]}, absent=())
+        for some in batched(items, _BATCH):
+            self._request("POST", queue, "/messages", {"messages": some}, absent=())
 
     def _receive(self, queue: str, limit: int, lease_s: float, wait_s: float) -> Sequence[Received]:
         wanted = {"n": min(limit, _BATCH), "timeout": self._timeout(lease_s)}

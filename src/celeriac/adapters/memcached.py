@@ -24,6 +24,7 @@ from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
 from celeriac.model.states import FAILURE
 from celeriac.model.urls import parse_urls
+from celeriac.runtime.batches import batched
 
 T = TypeVar("T")
 
@@ -165,8 +166,8 @@ class MemcachedBackend(AtomicKeyValueBackend):
             by_server[self._server_of(key)].append(key)
         found: dict[str, bytes] = {}
         for server, names in by_server.items():
-            for start in range(0, len(names), _KEYS_PER_GET):
-                read = methodcaller("get_many", names[start : start + _KEYS_PER_GET])
+            for some in batched(names, _KEYS_PER_GET):
+                read = methodcaller("get_many", some)
                 try:
                     found |= self._request(server, read)
                 except (_ServerLost, *_NO_ANSWER):

@@ -27,6 +27,7 @@ from celeriac.adapters.base.options import parse_seconds_option
 from celeriac.adapters.base.queues import QueueItem, Received, Traits
 from celeriac.adapters.base.tls import TlsOptions, parse_tls_options
 from celeriac.model.urls import Url, parse_urls
+from celeriac.runtime.batches import batched
 
 _TRAITS = Traits(
     "qpid",
@@ -189,8 +190,8 @@ class _Connection:
         with self._using():
             if queue not in self._senders or self._senders[queue].state & proton.Endpoint.REMOTE_CLOSED:
                 self._senders[queue] = self._link(queue, is_sender=True)
-            for start in range(0, len(messages), _WINDOW):
-                self._send(self._senders[queue], messages[start : start + _WINDOW])
+            for some in batched(messages, _WINDOW):
+                self._send(self._senders[queue], some)
 
     def _send(self, link: Any, messages: Sequence[QueueItem]) -> None:
         sent = [proton.Message(each.data, durable=True, inferred=True).send(link) for each in messages]

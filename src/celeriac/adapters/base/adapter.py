@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 from celeriac.adapters.base.errors import StoreUnavailable
-from celeriac.adapters.base.options import parse_seconds_option
+from celeriac.adapters.base.options import DEFAULT_CONNECT_TIMEOUT_S, parse_seconds_option
 from celeriac.adapters.base.tls import tls_error
 from celeriac.model.errors import CeleriacError
 from celeriac.model.urls import mask_url
@@ -29,7 +29,7 @@ class BaseAdapter:
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         self.url = url
         self.options = options
-        self.timeout_s = parse_seconds_option(options, ("connect_timeout_s",), 4.0)
+        self.timeout_s = parse_seconds_option(options, ("connect_timeout_s",), DEFAULT_CONNECT_TIMEOUT_S)
         """The limit for connecting, and a suitable limit for one request."""
         self._is_open = self._is_connected = False
         self._opening = threading.RLock()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
@@ -67,3 +68,9 @@ class AuditLog(Protocol):
     def damage(self) -> str:
         """Return a description of any corruption in the store, or an empty string."""
         ...
+
+
+def check_mark(mark: str, chars_max: int) -> None:
+    """Raise ValueError unless a prefix of audited task ids is safe in SQL text and in patterns."""
+    if not re.fullmatch(f"[a-z0-9-]{{4,{chars_max}}}", mark):
+        raise ValueError(f"mark={mark!r} must be 4 to {chars_max} of a-z, 0-9 and -")

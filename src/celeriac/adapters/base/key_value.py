@@ -20,7 +20,7 @@ from celeriac.adapters.base.adapter import BaseAdapter
 from celeriac.adapters.base.errors import StoreRejected, StoreUnavailable
 from celeriac.adapters.base.kv import add_to_counter, check_entry, check_key, check_swap, check_ttl
 from celeriac.adapters.base.kv_chords import CountedChords, PolledChords, rejection
-from celeriac.adapters.base.records import record_of, value_of
+from celeriac.adapters.base.records import TASK_KEY, key_prefix, record_of, value_of
 from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
@@ -28,7 +28,6 @@ from celeriac.model.states import FAILURE, READY_STATES, SUCCESS
 from celeriac.wire.records import SAVED_GROUP
 from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
 
-_TASK = "celery-task-meta-"
 KV_PREFIX = "celeriac-kv-"
 _NAME_CHARS_MAX = 180
 """With its prefixes, a key of this length fits in a file name and in a memcached key."""
@@ -61,8 +60,7 @@ class KeyValueBackend(BaseAdapter):
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         super().__init__(url, options)
-        prefix = str(options.get("global_keyprefix") or "")
-        self.prefix = prefix if not prefix or prefix.endswith((":", "_", "-", ".")) else f"{prefix}_"
+        self.prefix = key_prefix(str(options.get("global_keyprefix") or ""))
         """The start of every key, from ``global_keyprefix``."""
         self.formats: ResultFormats = options.get("result_formats", JSON_ONLY)
 
@@ -142,12 +140,12 @@ class KeyValueBackend(BaseAdapter):
         with self._calling():
             for key in self._keys(f"{self.prefix}celer"):
                 name = key.removeprefix(self.prefix)
-                stored = self._get(key) if name.startswith((_TASK, SAVED_GROUP, KV_PREFIX)) else None
+                stored = self._get(key) if name.startswith((TASK_KEY, SAVED_GROUP, KV_PREFIX)) else None
                 if stored is not None and _is_expired(_unwrap(stored) if name.startswith(KV_PREFIX) else stored):
                     self._delete(key)
 
     def _record_key(self, task_id: str) -> str:
-        return f"{self.prefix}{'' if task_id.startswith(SAVED_GROUP) else _TASK}{self._escape(task_id)}"
+        return f"{self.prefix}{'' if task_id.startswith(SAVED_GROUP) else TASK_KEY}{self._escape(task_id)}"
 
     def _record(self, task_id: str, stored: Stored | None) -> Record | None:
         return None if stored is None or _is_expired(stored) else record_of(task_id, stored.value, self.formats)

@@ -12,8 +12,13 @@ import math
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
-from celeriac.adapters.base.errors import StoreMisconfigured
+from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
 from celeriac.model.tls import find_tls_options
+
+DEFAULT_CONNECT_TIMEOUT_S = 4.0
+DEFAULT_LEASE_S = 6.0
+DEFAULT_DEAD_EXPIRES_S = 30 * 86400.0
+"""The defaults of the options of the same names, for an adapter that is created without an app's settings."""
 
 TLS_SWITCHES = ("ssl", "tls", "use_ssl", "broker_use_ssl", "redis_backend_use_ssl")
 """The options that turn TLS on. The value is a flag, or a dictionary of further TLS options."""
@@ -55,7 +60,10 @@ def parse_seconds_option(options: Mapping[str, Any], names: tuple[str, ...], def
 
 
 def load_credential_provider(provider: Any) -> Callable[[], tuple[str, str]] | None:
-    """Return a function that fetches user and password from an object, a class, or the dotted path of either."""
+    """Return a function that fetches user and password from an object, a class, or the dotted path of either.
+
+    That function raises StoreUnavailable if the provider fails.
+    """
     if not provider:
         return None
     try:
@@ -72,9 +80,12 @@ def load_credential_provider(provider: Any) -> Callable[[], tuple[str, str]] | N
         ) from exc
 
     def pair() -> tuple[str, str]:
-        values = get()
-        # A password without a user belongs to the default user.
-        user, password = values if len(values) == 2 else ("", values[0])
+        try:
+            values = get()
+            # A password without a user belongs to the default user.
+            user, password = values if len(values) == 2 else ("", values[0])
+        except Exception as exc:
+            raise StoreUnavailable(f"the credential_provider failed: {exc!r}") from exc
         return str(user or ""), str(password)
 
     return pair

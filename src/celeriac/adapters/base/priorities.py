@@ -1,6 +1,8 @@
-"""The mapping from a message's priority to one of ten levels, shared by the built-in stores."""
+"""The order of delivery in the built-in stores: ten levels of priority, and queues that take turns."""
 
 from __future__ import annotations
+
+from collections.abc import Sequence
 
 from celeriac.model.errors import BrokerRejected
 from celeriac.model.message import Message, Priority
@@ -30,3 +32,9 @@ def validate_message(message: Message) -> int:
     if not message.queue:
         raise BrokerRejected(f"message {message.id!r}: queue is empty; name the queue to publish to")
     return priority_level(message.priority)
+
+
+def rotated(queues: Sequence[str], turn: int) -> tuple[str, ...]:
+    """Return `queues` with another one first at each turn, so that a busy queue never starves the others."""
+    first = turn % len(queues) if queues else 0
+    return (*queues[first:], *queues[:first])

@@ -20,6 +20,9 @@ from celeriac.model.states import FAILURE
 from celeriac.wire.records import COMPRESSED_MARK, SAVED_GROUP, decompress_record
 from celeriac.wire.result_formats import JSON_ONLY, ResultFormats, built_in_type
 
+TASK_KEY = "celery-task-meta-"
+"""The start of the key of a task's record, after the prefix."""
+
 _JSON = "application/json"
 _MSGPACK = "application/x-msgpack"
 _PICKLE = "application/x-python-serialize"
@@ -42,6 +45,12 @@ class _Status(msgspec.Struct):
 
 _decode_json = msgspec.json.Decoder(_Status).decode
 _decode_msgpack = msgspec.msgpack.Decoder(_Status).decode
+
+
+def key_prefix(global_keyprefix: str) -> str:
+    """Return the start of a result backend's keys. As in Celery, it ends in a separator unless it is empty."""
+    needs_separator = global_keyprefix and not global_keyprefix.endswith((":", "_", "-", "."))
+    return f"{global_keyprefix}_" if needs_separator else global_keyprefix
 
 
 def value_of(record: Record, formats: ResultFormats = JSON_ONLY) -> bytes:

@@ -26,7 +26,7 @@ from celeriac.adapters.base.dead_letters import DEAD_QUEUE, PARKED_QUEUE, DeadLe
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.options import parse_seconds_option
 from celeriac.adapters.base.outages import OutageWatch
-from celeriac.adapters.base.priorities import LEVELS, NORMAL, priority_level, validate_message
+from celeriac.adapters.base.priorities import LEVELS, NORMAL, priority_level, rotated, validate_message
 from celeriac.adapters.base.queues import QueueHooks, QueueItem, Received, Traits
 from celeriac.model.facts import BrokerFacts
 from celeriac.model.history import Cause, after
@@ -264,8 +264,7 @@ class SimpleBroker(QueueHooks):
     def _fill(self, queues: Sequence[str], limit: int, wait_s: float) -> bool:
         """Receive until `limit` undelivered messages are due. Return whether anything was received."""
         wanted, has_received = limit - len(self._due(queues)), False
-        first = next(self._turn) % max(1, len(queues))  # no queue may starve
-        for queue in (*queues[first:], *queues[:first]):
+        for queue in rotated(queues, next(self._turn)):
             for source in self._sources(queue):
                 if wanted <= 0:
                     return has_received

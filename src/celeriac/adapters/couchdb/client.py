@@ -10,6 +10,7 @@ from celeriac.adapters.base.endpoint import HttpEndpoint, basic_authorization
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.base.http import HttpClient
 from celeriac.model.urls import parse_url
+from celeriac.runtime.batches import batched
 
 VALUE_BYTES_MAX = 5760 * 1024
 """As base64, this fits into the 8 MB that are the default of the server's ``max_document_size``."""
@@ -48,8 +49,8 @@ class CouchDatabase:
     def get_many(self, ids: Sequence[str]) -> list[Document | None]:
         """Return documents in the order of `ids`, with None for missing ones."""
         found: list[Document | None] = []
-        for start in range(0, len(ids), _BATCH):
-            query = {"keys": ids[start : start + _BATCH], "include_docs": True}
+        for some in batched(ids, _BATCH):
+            query = {"keys": some, "include_docs": True}
             for row in self.request("POST", "/_all_docs", json=query).json()["rows"]:
                 if row.get("error", "not_found") != "not_found":
                     raise StoreUnavailable(f"{self.url}: cannot read {row['key']}: {row['error']}")
@@ -59,8 +60,8 @@ class CouchDatabase:
     def save(self, documents: Sequence[Document]) -> list[bool]:
         """Create, replace or delete documents. Return for each one False if its ``_rev`` is not the current one."""
         saved: list[bool] = []
-        for start in range(0, len(documents), _BATCH):
-            for row in self.request("POST", "/_bulk_docs", json={"docs": documents[start : start + _BATCH]}).json():
+        for some in batched(documents, _BATCH):
+            for row in self.request("POST", "/_bulk_docs", json={"docs": some}).json():
                 error = row.get("error")
                 if error not in {None, "conflict"}:
                     kind = StoreMisconfigured if error in {"forbidden", "unauthorized"} else StoreUnavailable

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from celeriac.adapters.base.options import DEFAULT_LEASE_S
 from celeriac.adapters.memory import admin
 from celeriac.adapters.memory.store import MemoryLeaseOwner, get_memory_store
 from celeriac.model.facts import BrokerFacts
@@ -23,8 +24,6 @@ from celeriac.model.message import (
 from celeriac.model.ports import Subscription
 from celeriac.model.urls import parse_url
 from celeriac.runtime.wakeup import Wakeup
-
-DEFAULT_LEASE_S = 6.0
 
 
 class MemoryBroker:

@@ -12,7 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
 
-from celeriac.adapters.base.priorities import validate_message
+from celeriac.adapters.base.priorities import rotated, validate_message
 from celeriac.adapters.memory.bus import MemoryTopics
 from celeriac.adapters.memory.chords import MemoryChordStore
 from celeriac.adapters.memory.kv import MemoryKv
@@ -185,10 +185,8 @@ class MemoryStore:
         queues = claim.queues
         if not queues or claim.limit <= 0:
             return deliveries
-        # Each call starts with a different queue, so that a busy queue never starves the others.
         self._rotation += 1
-        start = self._rotation % len(queues)
-        for name in queues[start:] + queues[:start]:
+        for name in rotated(queues, self._rotation):
             queue_state = self.queues_by_name.get(name)
             if queue_state is None or queue_state.paused:
                 continue

@@ -34,6 +34,7 @@ from celeriac.adapters.mongodb.client import (
 from celeriac.model.errors import CeleriacError
 from celeriac.model.message import Depth
 from celeriac.model.urls import parse_url
+from celeriac.runtime.batches import batched
 
 _TRAITS = document_traits("mongodb", "power", message_bytes_max=VALUE_BYTES_MAX)
 _ORDER = [("priority", 1), ("_id", 1)]
@@ -81,8 +82,8 @@ class MongoBroker(SimpleBroker):
         return isinstance(exc, pymongo.errors.ServerSelectionTimeoutError)
 
     def _send(self, queue: str, messages: Sequence[QueueItem]) -> None:
-        for start in range(0, len(messages), _BATCH):
-            journaled(self._messages).insert_many([_document(queue, each) for each in messages[start : start + _BATCH]])
+        for some in batched(messages, _BATCH):
+            journaled(self._messages).insert_many([_document(queue, each) for each in some])
 
     def _make_due_ready(self, queue: str) -> None:
         """Make messages ready whose delay or lease has ended."""

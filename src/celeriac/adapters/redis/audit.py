@@ -11,7 +11,7 @@ import threading
 from collections.abc import Mapping
 from typing import Any
 
-from celeriac.adapters.base.audit import ClaimEntry, RecordEntry
+from celeriac.adapters.base.audit import ClaimEntry, RecordEntry, check_mark
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.redis.client.connection import RedisConnection
 from celeriac.adapters.redis.client.errors import ServerError
@@ -21,7 +21,6 @@ from celeriac.adapters.redis.client.url import RedisAddress
 from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.adapters.redis.results import RecordLayout
 
-_MARK = re.compile(r"[a-z0-9-]{4,64}")
 _RECEIVE_S = 0.5
 _SCAN = 1000
 _JOIN_S = 10.0
@@ -44,8 +43,7 @@ class RedisAuditLog:
     reply_to: str = ""
 
     def __init__(self, url: str, mark: str, id_length: int, options: Mapping[str, Any] | None = None) -> None:
-        if not _MARK.fullmatch(mark):
-            raise ValueError(f"mark={mark!r} must be 4 to 64 of a-z, 0-9 and -")
+        check_mark(mark, chars_max=64)
         self._address = RedisAddress.parse(url, dict(options or {}))
         self._keys = RedisKeys(self._address.prefix)
         self._shared = SharedRedisConnection(self._address, "celeriac-book")

@@ -16,6 +16,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected
+from celeriac.adapters.base.options import DEFAULT_DEAD_EXPIRES_S, DEFAULT_LEASE_S
+from celeriac.adapters.base.priorities import rotated
 from celeriac.adapters.redis.admin import RedisAdmin
 from celeriac.adapters.redis.bus import RedisBus
 from celeriac.adapters.redis.claims import STEP_S, RedisClaims
@@ -53,7 +55,6 @@ from celeriac.model.message import (
 )
 from celeriac.model.ports import Subscription
 
-DEFAULT_LEASE_S = 6.0
 _DAY_S = 86400.0
 _SWEEP_S = 0.5
 """Interval between sweeps while `take` blocks, for programs that run no node."""
@@ -109,7 +110,7 @@ class RedisBroker:
             keys,
             claims.janitor_id,
             lease_s=self._lease_s,
-            dead_expires_s=float(options.get("dead_expires_s") or 30 * _DAY_S),
+            dead_expires_s=float(options.get("dead_expires_s") or DEFAULT_DEAD_EXPIRES_S),
             visibility_s=parse_visibility_timeout(options),
         )
         self._lock = threading.Lock()
@@ -240,8 +241,8 @@ class RedisBroker:
         claims = self._claims
         now = time.time()
         if len(queues) > 1:
-            self._turn = turn = (self._turn + 1) % len(queues)
-            queues = (*queues[turn:], *queues[:turn])
+            self._turn += 1
+            queues = rotated(queues, self._turn)
         settled = claims.step(settlements, ClaimDemand(queues, limit))
         if limit > len(settled.deliveries):
             # Every message that was due has been claimed. Future due times are kept.

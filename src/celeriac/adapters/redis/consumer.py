@@ -17,6 +17,7 @@ from math import inf
 from typing import Any
 
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
+from celeriac.adapters.base.priorities import rotated
 from celeriac.adapters.redis.claims import RedisClaims, UnconfirmedClaim
 from celeriac.adapters.redis.client.connection import RedisConnection
 from celeriac.adapters.redis.client.errors import ServerError, translate_error
@@ -271,11 +272,8 @@ class RedisQueueListener:
         if not conn.is_open or waiter.owner is not claims.owner:
             self._prepare(waiter)
         owner = claims.owner
-        queues = self._queues
-        if len(queues) > 1:
-            # Rotate the queues, so that none starves.
-            self._turn = turn = (self._turn + 1) % len(queues)
-            queues = queues[turn:] + queues[:turn]
+        self._turn += 1
+        queues = rotated(self._queues, self._turn)
         waiter.owner, waiter.queues = owner, queues
         waiter.number = claims.new_number()
         step, queue = waiter.inbox

@@ -13,7 +13,7 @@ from typing import Any
 from msgspec import Struct
 
 from celeriac.adapters.base.errors import StoreUnavailable
-from celeriac.adapters.base.records import record_of, value_of
+from celeriac.adapters.base.records import TASK_KEY, key_prefix, record_of, value_of
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Argument, Command
@@ -27,8 +27,6 @@ from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
 
 _WHEN_FULL_BYTES_MAX = 256 * 1024
 """A larger value is a blob, which has a fallback and which a script would copy twice."""
-_TASK = "celery-task-meta-"
-_ENDS_OF_PREFIXES = (":", "_", "-", ".")
 _CHUNK = 1000
 """The maximum number of keys per command, because a command blocks the server."""
 _SWAPS_MAX = 100
@@ -52,12 +50,10 @@ class RecordLayout(Struct, frozen=True):
     def of(cls, url: str, options: Mapping[str, Any]) -> RecordLayout:
         """Return the layout of the result backend with this URL and options. Raises `StoreMisconfigured`."""
         address = RedisAddress.parse(url, options)
-        prefix = address.prefix
-        if prefix and not prefix.endswith(_ENDS_OF_PREFIXES):
-            prefix += "_"
+        prefix = key_prefix(address.prefix)
         ordered = merge_url_options(url, options).get("result_chord_ordered")
         formats = options.get("result_formats", JSON_ONLY)
-        return cls(address, prefix, f"{prefix}{_TASK}".encode(), ordered is None or bool(ordered), formats)
+        return cls(address, prefix, f"{prefix}{TASK_KEY}".encode(), ordered is None or bool(ordered), formats)
 
     @property
     def db(self) -> int:

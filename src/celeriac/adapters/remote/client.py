@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from celeriac.adapters.base.adapter import BaseAdapter
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.kv import check_entry, check_swap
-from celeriac.adapters.base.options import parse_seconds_option
+from celeriac.adapters.base.options import DEFAULT_LEASE_S, parse_seconds_option
 from celeriac.adapters.base.priorities import validate_message
 from celeriac.adapters.remote import calls
 from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
@@ -61,7 +61,10 @@ class RemoteStore(BaseAdapter):
         self._new_session()
 
     def _new_session(self) -> None:
-        lease_s, keep_s = parse_seconds_option(self.options, ("lease_s",), 6.0), self.options.get("dead_expires_s")
+        lease_s, keep_s = (
+            parse_seconds_option(self.options, ("lease_s",), DEFAULT_LEASE_S),
+            self.options.get("dead_expires_s"),
+        )
         self._session = calls.Session(uuid.uuid4().hex, self._address.store, lease_s, self._durability, keep_s)
         self._idle: list[calls.RemoteConnection] = []
 

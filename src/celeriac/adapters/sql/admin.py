@@ -8,7 +8,7 @@ from typing import Any
 
 import sqlalchemy as sa
 
-from celeriac.adapters.sql.database import batches, put
+from celeriac.adapters.sql.database import BATCH_ROWS, put
 from celeriac.adapters.sql.dialects import NOW
 from celeriac.adapters.sql.messages import decode_message, in_state, m, notify_queues
 from celeriac.adapters.sql.schema import (
@@ -23,6 +23,7 @@ from celeriac.adapters.sql.schema import (
     paused_queue,
 )
 from celeriac.model.message import DeadLetter, Depth, MessageState, PeekedMessage
+from celeriac.runtime.batches import batched
 
 _IS_DUE = in_state(DELAYED) & (m.due_at <= NOW)
 """Such a message counts as ready, although only a consumer changes its state."""
@@ -89,14 +90,17 @@ def parked_tasks(conn: sa.Connection) -> set[str]:
 
 def revive(conn: sa.Connection, ids: Sequence[str], tasks: Sequence[str]) -> list[str]:
     """Requeue the dead letters with these task ids and the parked messages of these tasks. Return their task ids."""
-    conditions = [_IS_BURIED & m.task_id.in_(some) for some in batches(ids)]
-    conditions += [_IS_PARKED & m.task.in_(some) for some in batches(tasks)]
+    conditions = [_IS_BURIED & m.task_id.in_(some) for some in batched(ids, BATCH_ROWS)]
+    conditions += [_IS_PARKED & m.task.in_(some) for some in batched(tasks, BATCH_ROWS)]
     return [task_id for condition in conditions for task_id in _requeue(conn, condition)]
 
 
 def drop(conn: sa.Connection, ids: Sequence[str]) -> int:
     """Delete dead letters and return their number."""
-    return sum(conn.execute(message.delete().where(_IS_BURIED, m.task_id.in_(some))).rowcount for some in batches(ids))
+    return sum(
+        conn.execute(message.delete().where(_IS_BURIED, m.task_id.in_(some))).rowcount
+        for some in batched(ids, BATCH_ROWS)
+    )
 
 
 def pause(conn: sa.Connection, queue: str, paused: bool) -> None:
@@ -112,13 +116,13 @@ def cancel(conn: sa.Connection, ids: Sequence[str], keep_s: float) -> None:
     """Mark tasks as cancelled and requeue their parked messages."""
     for task_id in sorted(set(ids)):
         put(conn, cancellation.c.task_id, task_id, keep_s=keep_s, expires_at=NOW + float(keep_s))
-    for some in batches(ids):
+    for some in batched(ids, BATCH_ROWS):
         _requeue(conn, _IS_PARKED & m.task_id.in_(some))
 
 
 def _requeue(conn: sa.Connection, condition: sa.ColumnElement[bool]) -> list[str]:
     rows = conn.execute(sa.select(m.id, m.queue, m.task_id).where(condition).with_for_update()).all()
-    for keys in batches([row.id for row in rows]):
+    for keys in batched([row.id for row in rows], BATCH_ROWS):
         conn.execute(message.update().where(m.id.in_(keys)).values(state=READY, due_at=NOW, crashes=0, reason=None))
     notify_queues(conn, (row.queue for row in rows))
     return [row.task_id for row in rows]

@@ -7,20 +7,17 @@ Triggers write the log inside the audited transactions, so it contains exactly w
 
 from __future__ import annotations
 
-import re
 import zlib
 from contextlib import suppress
 from typing import Any
 
 import sqlalchemy as sa
 
-from celeriac.adapters.base.audit import ClaimEntry, RecordEntry
+from celeriac.adapters.base.audit import ClaimEntry, RecordEntry, check_mark
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured
 from celeriac.adapters.sql.database import Database
 from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL
 from celeriac.adapters.sql.schema import DEAD
-
-_ID_PREFIX = re.compile(r"[a-z0-9-]{4,40}")
 
 _IS_AUDITED = "left({0}task_id, {{length}}) = '{{mark}}'".format
 
@@ -87,8 +84,7 @@ class SqlAuditLog:
     reply_to: str = ""
 
     def __init__(self, url: str, mark: str) -> None:
-        if not _ID_PREFIX.fullmatch(mark):
-            raise ValueError(f"mark={mark!r} must be 4 to 40 of a-z, 0-9 and -")
+        check_mark(mark, chars_max=40)
         self._db = Database(url, {})
         family = self._db.family
         if family not in _CREATE:

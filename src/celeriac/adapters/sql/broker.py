@@ -13,8 +13,14 @@ from typing import Any
 import sqlalchemy as sa
 
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
-from celeriac.adapters.base.options import parse_seconds_option, reject_misspelled_options
+from celeriac.adapters.base.options import (
+    DEFAULT_DEAD_EXPIRES_S,
+    DEFAULT_LEASE_S,
+    parse_seconds_option,
+    reject_misspelled_options,
+)
 from celeriac.adapters.base.outages import OutageWatch
+from celeriac.adapters.base.priorities import rotated
 from celeriac.adapters.sql import admin, bus, leases, schema
 from celeriac.adapters.sql.backend import backend_database
 from celeriac.adapters.sql.database import BATCH_ROWS, ENGINE_OPTIONS, Database, Row
@@ -100,12 +106,12 @@ class SqlBroker:
             self._results and self._results.tables,
         )
         self.sql_tables = schema.Tables(db, self._may_create, components, unversioned or ())
-        self._lease_s = parse_seconds_option(options, ("lease_s",), 6.0)
+        self._lease_s = parse_seconds_option(options, ("lease_s",), DEFAULT_LEASE_S)
         # A silent connection must leave the thread that renews the lease enough time to try another.
         renewal_s = min(db.fixed_timeout.first_s, max(self._lease_s / 3, _RENEWAL_TIMEOUT_MIN_S))
         self._lease_timeout = Timeout(renewal_s, STALL_S)
         self._outages = OutageWatch(self._lease_s, renewal_s)
-        self._dead_expires_s = options.get("dead_expires_s", 30 * _DAY_S)
+        self._dead_expires_s = options.get("dead_expires_s", DEFAULT_DEAD_EXPIRES_S)
         self._messages = Messages(db)
         self._bounds = self._messages.bounds
         self._listener = Listener(db, lambda: CHANNEL, options)
@@ -229,9 +235,7 @@ class SqlBroker:
         return deliveries
 
     def _rotated(self, claim: Claim) -> Claim:
-        """Start with another queue each time, so that a busy queue never starves the others."""
-        start = next(self._turn) % max(len(claim.queues), 1)
-        return Claim(claim.queues[start:] + claim.queues[:start], claim.limit) if start else claim
+        return Claim(rotated(claim.queues, next(self._turn)), claim.limit)
 
     def _promote_if_due(self) -> None:
         """Make the delayed messages of all queues ready if they are due. Most calls do nothing."""

@@ -6,7 +6,7 @@ import inspect
 import random
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Literal, TypeVar, cast
 
@@ -17,7 +17,7 @@ from sqlalchemy.dialects import postgresql
 from sqlalchemy.engine.default import DefaultDialect
 
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
-from celeriac.adapters.base.options import load_credential_provider, parse_seconds_option
+from celeriac.adapters.base.options import DEFAULT_CONNECT_TIMEOUT_S, load_credential_provider, parse_seconds_option
 from celeriac.adapters.sql import dialects
 from celeriac.adapters.sql.deadlines import Timeout, WatchedCall, current_call, socket_of
 from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL, SQLITE
@@ -90,7 +90,7 @@ class Database:
         self.is_shared = not dialects.is_in_memory(self.family, self.url)
         self._where = f"the database {self.store_id.partition('#')[0]}"
         self._options = options
-        self._timeout_s = parse_seconds_option(options, ("connect_timeout_s",), 4.0)
+        self._timeout_s = parse_seconds_option(options, ("connect_timeout_s",), DEFAULT_CONNECT_TIMEOUT_S)
         self.fixed_timeout = Timeout(self._timeout_s)
         self._growing_timeout = Timeout(self._timeout_s, dialects.STALL_S)
         self._grown_s: dict[object, float] = {}
@@ -353,11 +353,6 @@ def notify(conn: sa.Connection, notifications: Sequence[tuple[str, str]]) -> Non
         conn.execute(_NOTIFY, _lists(notifications))
 
 
-def batches(items: Sequence[T]) -> Iterator[list[T]]:
-    """Split `items` into lists of at most `BATCH_ROWS`."""
-    return (list(items[start : start + BATCH_ROWS]) for start in range(0, len(items), BATCH_ROWS))
-
-
 def delete_some(conn: sa.Connection, key: sa.Column[Any], *conditions: sa.ColumnElement[bool]) -> int:
     """Delete up to `BATCH_ROWS` rows of the table of `key` that meet the conditions, and return their number."""
     keys = conn.scalars(sa.select(key).where(*conditions).limit(BATCH_ROWS)).all()
@@ -385,10 +380,7 @@ def _connect(
     """Open a driver's connection within the time that the caller has left."""
 
     def connect() -> Any:
-        try:
-            login = {} if credentials is None else dict(zip(("user", "password"), credentials(), strict=True))
-        except Exception as exc:
-            raise StoreUnavailable(f"the credential_provider failed: {exc!r}") from exc
+        login = {} if credentials is None else dict(zip(("user", "password"), credentials(), strict=True))
         return dialect.connect(*args, **(kwargs | {name: value for name, value in login.items() if value}))
 
     if (call := current_call.get()) is None:

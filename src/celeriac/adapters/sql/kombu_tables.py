@@ -9,10 +9,11 @@ from typing import Any
 import sqlalchemy as sa
 
 from celeriac.adapters.base.errors import StoreRejected
-from celeriac.adapters.sql.database import Database, batches
+from celeriac.adapters.sql.database import BATCH_ROWS, Database
 from celeriac.adapters.sql.schema import has_table
 from celeriac.model.facts import BrokerFacts
 from celeriac.model.message import Ack, Claim, Delivery, Message, Receipt, Settlement, SettleResult
+from celeriac.runtime.batches import batched
 from celeriac.wire.envelope import decode_envelope
 
 
@@ -90,8 +91,8 @@ class KombuTables:
 
     def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
         """Delete the acknowledged messages. The others stay as they are."""
-        for ids in batches(
-            [each.receipt.key for each in settlements if each.receipt and isinstance(each.verdict, Ack)]
+        for ids in batched(
+            [each.receipt.key for each in settlements if each.receipt and isinstance(each.verdict, Ack)], BATCH_ROWS
         ):
             self._db.write(sa.engine.Connection.execute, self._message.delete().where(self._message.c.id.in_(ids)))
         return SettleResult()

@@ -7,9 +7,10 @@ from collections.abc import Sequence
 import sqlalchemy as sa
 
 from celeriac.adapters.base.kv import add_to_counter
-from celeriac.adapters.sql.database import BATCH_ROWS, batches, delete_some, put
+from celeriac.adapters.sql.database import BATCH_ROWS, delete_some, put
 from celeriac.adapters.sql.dialects import NOW, expiry
 from celeriac.adapters.sql.schema import kv
+from celeriac.runtime.batches import batched
 
 _IS_ALIVE = kv.c.expires_at > NOW
 
@@ -18,7 +19,7 @@ def get_many(conn: sa.Connection, keys: Sequence[str]) -> list[bytes | None]:
     """Return the values in the order of `keys`, with None for missing keys."""
     names = [key.encode() for key in keys]
     found: dict[bytes, bytes] = {}
-    for some in batches(names):
+    for some in batched(names, BATCH_ROWS):
         rows = conn.execute(sa.select(kv.c.name, kv.c.data).where(kv.c.name.in_(some), _IS_ALIVE))
         found |= {row.name: row.data or b"" for row in rows}  # Oracle stores an empty value as NULL
     return [found.get(name) for name in names]
@@ -31,7 +32,7 @@ def set_value(conn: sa.Connection, key: str, value: bytes, ttl_s: float | None) 
 
 def delete_many(conn: sa.Connection, keys: Sequence[str]) -> None:
     """Delete keys."""
-    for some in batches([key.encode() for key in keys]):
+    for some in batched([key.encode() for key in keys], BATCH_ROWS):
         conn.execute(kv.delete().where(kv.c.name.in_(some)))
 
 

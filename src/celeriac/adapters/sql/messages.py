@@ -17,7 +17,7 @@ import sqlalchemy as sa
 
 from celeriac.adapters.base.priorities import LEVELS, validate_message
 from celeriac.adapters.sql.bounds import ScanBounds
-from celeriac.adapters.sql.database import BATCH_ROWS, BulkInsert, Database, Row, batches, notify
+from celeriac.adapters.sql.database import BATCH_ROWS, BulkInsert, Database, Row, notify
 from celeriac.adapters.sql.dialects import NOW, POSTGRESQL, SECONDS
 from celeriac.adapters.sql.schema import (
     CLAIMED,
@@ -33,6 +33,7 @@ from celeriac.adapters.sql.schema import (
 from celeriac.model.errors import BrokerRejected
 from celeriac.model.history import after
 from celeriac.model.message import Ack, Bury, Claim, Delivery, Message, Receipt, Release, Verdict
+from celeriac.runtime.batches import batched
 
 CHANNEL = "celeriac"
 """The channel of all notifications of brokers. A payload is one of the following, a queue's or a topic's."""
@@ -182,7 +183,7 @@ class Messages:
         """Return those of `queues` from which a message can be claimed, with one statement for a thousand queues."""
         if spans := self.bounds.spans_of(queues):
             return tuple(filter(self.bounds.ready_queues(conn, spans).__contains__, queues))
-        found = [key for some in batches(queues) for key in conn.execute(_first_ready(tuple(some))).one()]
+        found = [key for some in batched(queues, BATCH_ROWS) for key in conn.execute(_first_ready(tuple(some))).one()]
         return tuple(queue for queue, key in zip(queues, found, strict=True) if key is not None)
 
     def claim(self, conn: sa.Connection, owner: str, lease_s: float, claim: Claim) -> list[Delivery]:
@@ -211,12 +212,15 @@ class Messages:
         return len(receipts) == sum(
             conn.execute(self._delete, {"ids": ids, "me": owner, "number": attempt}).rowcount
             for attempt, keys in by_attempt.items()
-            for ids in batches(keys)
+            for ids in batched(keys, BATCH_ROWS)
         )
 
     def apply(self, conn: sa.Connection, owner: str, verdicts: Sequence[tuple[Receipt, Verdict]]) -> list[bool]:
         """Apply verdicts, and return for each whether its receipt was still held."""
-        found = (conn.execute(self._held, {"ids": ids, "me": owner}) for ids in batches([r.key for r, _ in verdicts]))
+        found = (
+            conn.execute(self._held, {"ids": ids, "me": owner})
+            for ids in batched([r.key for r, _ in verdicts], BATCH_ROWS)
+        )
         held = {Receipt(row.id, row.attempt): row for rows in found for row in rows}
         rows = [held.pop(receipt, None) for receipt, _ in verdicts]
         acked: list[Receipt] = []

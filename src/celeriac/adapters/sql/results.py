@@ -20,12 +20,13 @@ from sqlalchemy.dialects import postgresql
 
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured
 from celeriac.adapters.sql import chords, schema
-from celeriac.adapters.sql.database import BATCH_ROWS, BulkInsert, Database, Row, batches, column_parameter, delete_some
+from celeriac.adapters.sql.database import BATCH_ROWS, BulkInsert, Database, Row, column_parameter, delete_some
 from celeriac.adapters.sql.dialects import BYTES, MOMENT, MYSQL, NEVER, POSTGRESQL, SECONDS, SERIAL, TEXT, name_type
 from celeriac.adapters.sql.rows import columns_of, record_of
 from celeriac.model.errors import BackendRejected
 from celeriac.model.message import Record
 from celeriac.model.states import PENDING, READY_STATES, SUCCESS
+from celeriac.runtime.batches import batched
 from celeriac.wire.records import SAVED_GROUP, RecordHead, encode_failure
 from celeriac.wire.result_formats import JSON_ONLY
 from celeriac.wire.serialization.serializers import serializer_named
@@ -125,7 +126,11 @@ class ResultTable:
         # Sorted, so that concurrent writers lock in the same order.
         new = {key: {name: rows[key].get(name) for name in self._names} | {self._key.name: key} for key in sorted(rows)}
         if not self._upserts:
-            states = {row[0]: row[1] for ids in batches(list(new)) for row in conn.execute(self._lock, {"ids": ids})}
+            states = {
+                row[0]: row[1]
+                for ids in batched(list(new), BATCH_ROWS)
+                for row in conn.execute(self._lock, {"ids": ids})
+            }
             found = [key for key in states if key in new]
             if found:
                 # Changes nothing, but lets the audit log of a chaos test see the writes that a SUCCESS refuses.
@@ -140,12 +145,12 @@ class ResultTable:
         if len(ids) == 1:  # the usual case, for which an array costs more than the lookup
             found = [conn.execute(self._read_one, {"key": ids[0], "now": time.time()})]
         else:
-            found = [conn.execute(self._read, {"ids": some, "now": time.time()}) for some in batches(ids)]
+            found = [conn.execute(self._read, {"ids": some, "now": time.time()}) for some in batched(ids, BATCH_ROWS)]
         return {row[self._key.name]: row for rows in found for row in rows.mappings().all()}
 
     def delete(self, conn: sa.Connection, ids: Sequence[str], keep_success: bool = False) -> None:
         """Delete the rows with these ids."""
-        for some in batches(ids):
+        for some in batched(ids, BATCH_ROWS):
             conn.execute(self._delete_replaceable if keep_success else self._delete, {"ids": some, "now": time.time()})
 
     def delete_expired(self, conn: sa.Connection, expires_s: float) -> int:

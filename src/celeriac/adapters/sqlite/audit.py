@@ -9,13 +9,11 @@ claim and each result costs one extra row.
 
 from __future__ import annotations
 
-import re
 import sqlite3
 
-from celeriac.adapters.base.audit import ClaimEntry, RecordEntry
+from celeriac.adapters.base.audit import ClaimEntry, RecordEntry, check_mark
 from celeriac.adapters.sqlite.connection import SqliteConnection
 
-_ID_PREFIX = re.compile(r"[a-z0-9-]{4,64}")
 _TIMEOUT_S = 20.0
 """Generous, because the log is read while many processes write."""
 
@@ -57,8 +55,7 @@ class SqliteAuditLog:
     reply_to: str = ""
 
     def __init__(self, path: str, mark: str, id_length: int) -> None:
-        if not _ID_PREFIX.fullmatch(mark):
-            raise ValueError(f"mark={mark!r} must be 4 to 64 of a-z, 0-9 and -")
+        check_mark(mark, chars_max=64)
         self._mark = mark
         self._id_length = id_length
         self._connection = SqliteConnection(path, _TIMEOUT_S, durable=False)

@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Any
 
 from celeriac.adapters.base.errors import STORE_ERRORS
+from celeriac.adapters.base.options import DEFAULT_DEAD_EXPIRES_S, DEFAULT_LEASE_S
 from celeriac.adapters.sqlite import admin
 from celeriac.adapters.sqlite.bus import SqliteSubscription, publish_topic
 from celeriac.adapters.sqlite.connection import database_path
@@ -33,7 +34,6 @@ from celeriac.model.message import (
 )
 from celeriac.model.ports import Subscription
 
-DEFAULT_LEASE_S = 6.0
 DEFAULT_TIMEOUT_S = 4.0
 _DAY_S = 86400.0
 _DURABILITIES = ("process", "power")
@@ -58,7 +58,9 @@ class SqliteBroker:
         lease_s = float(options.get("lease_s", DEFAULT_LEASE_S))
         self._owner = SqliteLeaseOwner(path, lease_s, self._store.oid)
         self._store.owners.add(self._owner)
-        self._sweeper = SqliteSweeper(self._store, float(options.get("dead_expires_s", 30 * _DAY_S)), lease_s)
+        self._sweeper = SqliteSweeper(
+            self._store, float(options.get("dead_expires_s", DEFAULT_DEAD_EXPIRES_S)), lease_s
+        )
         self._listener: FifoListener | None = None
         self._seen_version = -1
         self._notified = False

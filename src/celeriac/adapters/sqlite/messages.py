@@ -14,7 +14,7 @@ from typing import NamedTuple
 import msgspec
 
 from celeriac.adapters.base.errors import StoreRejected
-from celeriac.adapters.base.priorities import LEVELS, validate_message
+from celeriac.adapters.base.priorities import LEVELS, rotated, validate_message
 from celeriac.adapters.sqlite.connection import SqliteConnection
 from celeriac.adapters.sqlite.leases import SqliteLeaseOwner, lease_now
 from celeriac.model.history import Cause, after
@@ -206,8 +206,7 @@ def claim(
     taken: list[TakenRow] = []
     more: list[str] = []
     any_cancelled = 0
-    start = rotation % len(names)
-    for name in names[start:] + names[:start] if start else names:
+    for name in rotated(names, rotation):
         remaining = request.limit - len(taken)
         row = seen.get(name)
         if row is None or remaining <= 0 or not (row[2] or row[3]):

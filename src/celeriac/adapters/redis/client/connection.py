@@ -266,10 +266,7 @@ class RedisConnection(RedisTransport):
 def _get_credentials(address: RedisAddress, target: Target) -> tuple[str, str]:
     if address.credentials is None:
         return address.logins[address.endpoints.index(target)] if address.logins else (address.user, address.password)
-    try:
-        return address.credentials()
-    except Exception as exc:
-        raise StoreUnavailable(f"the credential_provider failed: {exc!r}") from exc
+    return address.credentials()
 
 
 def _is_too_old(version: str) -> bool:

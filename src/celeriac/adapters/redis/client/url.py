@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.base.options import (
+    DEFAULT_CONNECT_TIMEOUT_S,
     load_credential_provider,
     parse_flag,
     parse_seconds_option,
@@ -27,7 +28,6 @@ from celeriac.model.urls import Url, mask_url, parse_urls
 
 DEFAULT_PORT = 6379
 SENTINEL_PORT = 26379
-DEFAULT_CONNECT_TIMEOUT_S = 4.0
 DEFAULT_TIMEOUT_S = 5.0
 CLUSTER_PREFIX = "{celeriac}:"
 """Default key prefix on a cluster. Its hash tag keeps all keys on one node."""
