@@ -31,11 +31,8 @@ def depth(conn: sqlite3.Connection, queues: Sequence[str]) -> list[Depth]:
     if queues:
         rows = [
             conn.execute(f"{_DEPTH} where q.name=:name", {"now": now, "name": name}).fetchone()
+            or (name, 0, 0, 0, 0, 0, 0)
             for name in sorted(set(queues))
-        ]
-        rows = [
-            row or (name, 0, 0, 0, 0, 0, 0)
-            for row, name in zip(rows, sorted(set(queues)))  # noqa: B905
         ]
     else:
         rows = conn.execute(f"{_DEPTH} order by q.name", {"now": now}).fetchall()
@@ -48,7 +45,7 @@ def depth(conn: sqlite3.Connection, queues: Sequence[str]) -> list[Depth]:
 def _decode_or_placeholder(key: int, data: bytes) -> Message:
     """Decode a stored message, or return a placeholder if its bytes are damaged."""
     try:
-        return messages_sql.unpack(data)
+        return messages_sql.decode_message(data)
     except messages_sql.UNREADABLE:
         return messages_sql.damaged_message(key, data)
 
@@ -150,9 +147,7 @@ def _dead_rows(conn: sqlite3.Connection, where: str, value: str) -> list[tuple[i
 def drop(conn: sqlite3.Connection, ids: Iterable[str]) -> int:
     """Delete dead letters permanently and return their number."""
     keys = {row[0] for task_id in ids for row in _dead_rows(conn, "task_id=?", task_id)}
-    messages_sql.start_cancellation_expiry(conn, keys)
-    conn.executemany("delete from dead where key=?", [(key,) for key in keys])
-    conn.executemany("delete from message where key=?", [(key,) for key in keys])
+    messages_sql.delete_dead(conn, keys)
     return len(keys)
 
 

@@ -7,16 +7,12 @@ from typing import Any
 
 from celeriac.adapters.base.kv import check_entry, check_key, check_swap, check_ttl
 from celeriac.adapters.sqlite import chords, kv, results, sorted_keys
-from celeriac.adapters.sqlite.connection import database_path
 from celeriac.adapters.sqlite.store import get_sqlite_store
 from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
-from celeriac.model.errors import BackendMisconfigured, BackendUnavailable
+from celeriac.model.errors import BackendUnavailable
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
 from celeriac.model.ports import KeyRange, ResultWatch
-
-DEFAULT_TIMEOUT_S = 4.0
-_DURABILITIES = ("process", "power")
 
 
 class SqliteBackend:
@@ -28,21 +24,15 @@ class SqliteBackend:
     """
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
-        path = database_path(url, options.get("base_dir", ""))
-        durability = options.get("durability", "process")
-        if durability not in _DURABILITIES:
-            raise BackendMisconfigured(f"durability={durability!r} is unknown; use one of {_DURABILITIES}")
-        self._store = get_sqlite_store(
-            path, float(options.get("connect_timeout_s", DEFAULT_TIMEOUT_S)), durable=durability == "power"
-        )
+        self._store = get_sqlite_store(url, options)
         self._is_open = False
         self._facts = BackendFacts(
             name="sqlite",
             shared=True,
-            durability=durability,
+            durability=options.get("durability", "process"),
             expires=True,
             pushes=True,
-            store_id=f"sqlite://{path}",
+            store_id=f"sqlite://{self._store.path}",
         )
 
     @property
@@ -83,7 +73,7 @@ class SqliteBackend:
     def forget(self, ids: Sequence[str]) -> None:
         """Delete records; unknown ids are ignored."""
         self._check_open()
-        self._store.main.write(lambda conn: results.forget_records(conn, ids))
+        self._store.main.write(results.forget_records, ids)
 
     def wait(self, ids: Sequence[str], wait_s: float, final: bool = False) -> Sequence[Record]:
         """Block until one of `ids` has a record (with `final`, in a ready state). Return nothing after about `wait_s`."""

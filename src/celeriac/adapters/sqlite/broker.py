@@ -13,12 +13,11 @@ from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.base.options import DEFAULT_DEAD_EXPIRES_S, DEFAULT_LEASE_S
 from celeriac.adapters.sqlite import admin
 from celeriac.adapters.sqlite.bus import SqliteSubscription, publish_topic
-from celeriac.adapters.sqlite.connection import database_path
 from celeriac.adapters.sqlite.leases import UNIT_BYTES, SqliteLeaseOwner
 from celeriac.adapters.sqlite.store import get_sqlite_store
 from celeriac.adapters.sqlite.sweep import SqliteSweeper
 from celeriac.adapters.sqlite.wakeup import FifoListener, queue_fifo_name
-from celeriac.model.errors import BrokerMisconfigured, BrokerUnavailable
+from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.facts import BrokerFacts
 from celeriac.model.message import (
     Claim,
@@ -34,9 +33,7 @@ from celeriac.model.message import (
 )
 from celeriac.model.ports import Subscription
 
-DEFAULT_TIMEOUT_S = 4.0
 _DAY_S = 86400.0
-_DURABILITIES = ("process", "power")
 
 
 class SqliteBroker:
@@ -48,15 +45,9 @@ class SqliteBroker:
     """
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
-        path = database_path(url, options.get("base_dir", ""))
-        durability = options.get("durability", "process")
-        if durability not in _DURABILITIES:
-            raise BrokerMisconfigured(f"durability={durability!r} is unknown; use one of {_DURABILITIES}")
-        self._store = get_sqlite_store(
-            path, float(options.get("connect_timeout_s", DEFAULT_TIMEOUT_S)), durable=durability == "power"
-        )
+        self._store = get_sqlite_store(url, options)
         lease_s = float(options.get("lease_s", DEFAULT_LEASE_S))
-        self._owner = SqliteLeaseOwner(path, lease_s, self._store.oid)
+        self._owner = SqliteLeaseOwner(self._store.path, lease_s, self._store.oid)
         self._store.owners.add(self._owner)
         self._sweeper = SqliteSweeper(
             self._store, float(options.get("dead_expires_s", DEFAULT_DEAD_EXPIRES_S)), lease_s
@@ -67,7 +58,7 @@ class SqliteBroker:
         self._facts = BrokerFacts(
             name="sqlite",
             lease="timed",
-            durability=durability,
+            durability=options.get("durability", "process"),
             shared=True,
             ordered=True,
             priorities=10,
@@ -77,7 +68,7 @@ class SqliteBroker:
             claims_in_settle=True,
             counts_crashes=True,
             cancels=True,
-            store_id=f"sqlite://{path}",
+            store_id=f"sqlite://{self._store.path}",
         )
 
     @property
@@ -143,32 +134,32 @@ class SqliteBroker:
     def depth(self, queues: Sequence[str] = ()) -> Sequence[Depth]:
         """Return the message counts per queue, sorted by name."""
         self._check_open()
-        return self._store.main.read(lambda conn: admin.depth(conn, queues))
+        return self._store.main.read(admin.depth, queues)
 
     def peek(self, queue: str, limit: int, state: MessageState | None = None) -> Sequence[PeekedMessage]:
         """Return the next messages in delivery order, optionally only those in `state`."""
         self._check_open()
-        return self._store.main.read(lambda conn: admin.peek(conn, queue, limit, state))
+        return self._store.main.read(admin.peek, queue, limit, state)
 
     def purge(self, queue: str) -> int:
         """Delete the ready and delayed messages of a queue and return their number."""
         self._check_open()
         total = 0
-        while count := self._store.main.write(lambda conn: admin.purge(conn, queue)):
+        while count := self._store.main.write(admin.purge, queue):
             total += count
         return total
 
     def dead(self, queue: str | None, limit: int) -> Sequence[DeadLetter]:
         """Return dead letters, including parked ones, newest first."""
         self._check_open()
-        return self._store.main.read(lambda conn: admin.dead(conn, queue, limit))
+        return self._store.main.read(admin.dead, queue, limit)
 
     def revive(self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = ()) -> int:
         """Requeue dead letters, clearing their crash counts and failure results. Return their number."""
         self._check_open()
         if not ids and not self._store.main.read(admin.has_parked):
             return 0
-        queues = self._store.main.write(lambda conn: admin.revive(conn, ids, parked_tasks))
+        queues = self._store.main.write(admin.revive, ids, parked_tasks)
         for queue in set(queues):
             self.wake_listener(queue)
         return len(queues)
@@ -176,18 +167,18 @@ class SqliteBroker:
     def drop(self, ids: Sequence[str]) -> int:
         """Delete dead letters permanently and return their number."""
         self._check_open()
-        return self._store.main.write(lambda conn: admin.drop(conn, ids))
+        return self._store.main.write(admin.drop, ids)
 
     def pause(self, queue: str, paused: bool) -> None:
         """Pause or resume deliveries from a queue."""
         self._check_open()
-        self._store.main.write(lambda conn: admin.pause(conn, queue, paused))
+        self._store.main.write(admin.pause, queue, paused)
         self.wake_listener(queue)
 
     def cancel(self, ids: Sequence[str], keep_s: float = _DAY_S) -> None:
         """Flag tasks as cancelled and requeue their parked messages."""
         self._check_open()
-        queues = self._store.main.write(lambda conn: admin.cancel(conn, ids, keep_s))
+        queues = self._store.main.write(admin.cancel, ids, keep_s)
         for queue in set(queues):
             self.wake_listener(queue)
 
@@ -228,7 +219,7 @@ class SqliteBroker:
 
     def next_due_at(self, queues: Sequence[str]) -> float | None:
         """Return the wall-clock time at which the next delayed message is due, or None."""
-        return self._store.main.read(lambda conn: admin.next_due_at(conn, queues))
+        return self._store.main.read(admin.next_due_at, queues)
 
     def wake_listener(self, queue: str) -> None:
         """Wake another listener of this queue."""
@@ -249,7 +240,7 @@ class SqliteBroker:
                 it, but do not close it.
         """
         self._check_open()
-        return self._store.main.write(lambda conn: self._owner.register_owner(conn, slot_table_bytes))
+        return self._store.main.write(self._owner.register_owner, slot_table_bytes)
 
     def is_registered(self) -> bool:
         """Return False if the nodes file was replaced, so that other processes no longer see this owner as alive."""

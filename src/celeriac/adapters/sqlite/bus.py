@@ -14,6 +14,7 @@ from pathlib import Path
 from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.sqlite.leases import BOOT_ID, lease_now
 from celeriac.adapters.sqlite.store import POLL_INTERVAL_S, SqliteStore
+from celeriac.adapters.sqlite.wakeup import wait_for_wakeup
 from celeriac.model.ids import random_id
 
 # A subscriber that has not called `receive` for this long is considered dead.
@@ -87,11 +88,7 @@ class SqliteSubscription:
             left_s = deadline - time.monotonic()
             if messages or left_s <= 0:
                 return messages
-            sleep_s = min(left_s, POLL_INTERVAL_S)
-            if self._listener is not None:
-                self._listener.wait(sleep_s)
-            else:
-                time.sleep(sleep_s)
+            wait_for_wakeup(self._listener, min(left_s, POLL_INTERVAL_S))
         return ()
 
     def _read_messages(self, conn: sqlite3.Connection) -> list[tuple[str, bytes]]:

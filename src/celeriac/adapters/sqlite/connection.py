@@ -24,6 +24,7 @@ from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, Sto
 from celeriac.adapters.sqlite.schema import MIGRATIONS, MigrationStep, check_version, migrate
 from celeriac.model.shield import shield
 from celeriac.model.urls import mask_url, parse_url
+from celeriac.runtime.backoff import Backoff
 from celeriac.runtime.system import read_proc
 
 # The sleep grows from a fraction of a typical transaction to an interval that costs almost no CPU.
@@ -51,7 +52,7 @@ class WriterLock:
 
     def acquire(self, deadline: float) -> None:
         """Acquire the lock. Raises StoreUnavailable if it is still busy at the monotonic time `deadline`."""
-        sleep_s = _FIRST_SLEEP_S
+        backoff = Backoff(_FIRST_SLEEP_S, _LONGEST_SLEEP_S)
         while True:
             try:
                 fcntl.flock(self.fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -62,8 +63,7 @@ class WriterLock:
                     ) from None
             else:
                 return
-            time.sleep(sleep_s)
-            sleep_s = min(sleep_s * 1.5, _LONGEST_SLEEP_S)
+            time.sleep(backoff.next_delay())
 
     def leave(self) -> None:
         """Release the lock."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sqlite3
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -23,7 +23,8 @@ from celeriac.model.message import Ack, Bury, Claim, Delivery, Message, Receipt,
 _encode = msgspec.msgpack.Encoder().encode
 UNREADABLE = (msgspec.DecodeError, UnicodeDecodeError)
 """The exceptions raised by decoding damaged bytes."""
-_decode = msgspec.msgpack.Decoder(Message).decode
+decode_message = msgspec.msgpack.Decoder(Message).decode
+"""Decodes a stored message. Raises one of `UNREADABLE`."""
 
 # Due messages promoted per claim, so that a flood of them never holds the writer lock for long.
 _PROMOTE_MAX = 256
@@ -87,11 +88,6 @@ def pack(messages: Iterable[Message]) -> list[PackedMessage]:
                 f"message {one.id!r} cannot be stored: {exc}; its fields must have their declared types"
             ) from exc
     return packed_messages
-
-
-def unpack(data: bytes) -> Message:
-    """Decode a stored message. Raises one of `UNREADABLE`."""
-    return _decode(data)
 
 
 class QueueIds:
@@ -258,7 +254,7 @@ def _cancelled(conn: sqlite3.Connection, taken: Iterable[TakenRow]) -> frozenset
     keys: set[int] = set()
     for key, _, _, _, data, _ in taken:
         with suppress(*UNREADABLE):
-            task_id = _decode(data).id
+            task_id = decode_message(data).id
             if conn.execute(
                 "select 1 from cancel where id=? and (upto>=? or until_at*1e6>?)", (task_id, key, key)
             ).fetchone():
@@ -290,7 +286,7 @@ def decode_deliveries(claimed_rows: ClaimedRows) -> tuple[list[Delivery], list[D
     for key, _, before, crashes, data, history in claimed_rows.rows:
         receipt = Receipt(key, before + 1)
         try:
-            message = _decode(data)
+            message = decode_message(data)
         except UNREADABLE as exc:
             bad.append(DamagedRow(receipt, f"the stored message is damaged: {exc}", data))
             continue
@@ -362,7 +358,7 @@ def _apply_verdict(conn: sqlite3.Connection, receipt: Receipt, row: tuple[int, i
         conn.execute("delete from message where key=?", (key,))
     elif isinstance(verdict, Bury):
         (data,) = conn.execute("select data from message where key=?", (key,)).fetchone()
-        message = _decode(data)
+        message = decode_message(data)
         if not verdict.parked:
             conn.execute("update message set history=0 where key=? and history", (key,))
         conn.execute(
@@ -408,6 +404,14 @@ def release(conn: sqlite3.Connection, key: int | str, row: tuple[int, int, int, 
         )
 
 
+def delete_dead(conn: sqlite3.Connection, keys: Collection[int]) -> None:
+    """Delete dead letters and their messages."""
+    start_cancellation_expiry(conn, keys)
+    rows = [(key,) for key in keys]
+    conn.executemany("delete from dead where key=?", rows)
+    conn.executemany("delete from message where key=?", rows)
+
+
 def start_cancellation_expiry(conn: sqlite3.Connection, keys: Iterable[int | str]) -> None:
     """Start the expiry period of any cancellation that covers these messages, which are about to be deleted."""
     if not any_cancellation(conn):
@@ -417,7 +421,7 @@ def start_cancellation_expiry(conn: sqlite3.Connection, keys: Iterable[int | str
         row = conn.execute("select data from message where key=?", (key,)).fetchone()
         if row is not None:
             with suppress(*UNREADABLE):
-                task_id = _decode(row[0]).id
+                task_id = decode_message(row[0]).id
                 conn.execute(
                     "update cancel set until_at=?+keep_s where id=? and (upto>=? or until_at*1e6>?)",
                     (now, task_id, key, key),

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import NamedTuple
 
 from celeriac.adapters.base.errors import StoreMisconfigured
@@ -65,6 +66,8 @@ create table chord_header(chord integer primary key, saved blob not null);
 create table chord_part(chord int not null, task_id text not null, place int, announced int not null default 0,
                         entry blob, primary key(chord, task_id)) without rowid;
 """
+_RUN_HISTORY = "alter table message add column history int not null default 0"
+_TASK_HISTORY = "create table task_history(key blob not null unique, value blob not null)"
 # cancel.upto is the largest key at the time of cancelling. A cancellation covers all keys up to it, and all messages
 # published before `until_at`.
 # rank is 9 minus the priority level, so that ascending order is delivery order.
@@ -93,33 +96,13 @@ def _create(conn: sqlite3.Connection) -> None:
     conn.execute(f"pragma application_id={APPLICATION_ID}")
 
 
-def _add_kv(conn: sqlite3.Connection) -> None:
-    _run(conn, _KV)
-
-
-def _drop_result_expiry_index(conn: sqlite3.Connection) -> None:
-    _run(conn, _UNINDEXED_RESULTS)
-
-
-def _add_chords(conn: sqlite3.Connection) -> None:
-    _run(conn, _CHORDS)
-
-
-def _add_history(conn: sqlite3.Connection) -> None:
-    conn.execute("alter table message add column history int not null default 0")
-
-
-def _add_task_history(conn: sqlite3.Connection) -> None:
-    conn.execute("create table task_history(key blob not null unique, value blob not null)")
-
-
 MIGRATIONS: tuple[MigrationStep, ...] = (
     MigrationStep(_create, is_compatible=False),
-    MigrationStep(_add_kv, is_compatible=False),
-    MigrationStep(_drop_result_expiry_index, is_compatible=False),
-    MigrationStep(_add_chords, is_compatible=False),
-    MigrationStep(_add_history, is_compatible=False),
-    MigrationStep(_add_task_history, is_compatible=True),
+    MigrationStep(partial(_run, statements=_KV), is_compatible=False),
+    MigrationStep(partial(_run, statements=_UNINDEXED_RESULTS), is_compatible=False),
+    MigrationStep(partial(_run, statements=_CHORDS), is_compatible=False),
+    MigrationStep(partial(_run, statements=_RUN_HISTORY), is_compatible=False),
+    MigrationStep(partial(_run, statements=_TASK_HISTORY), is_compatible=True),
 )
 """Entry n migrates version n to n + 1. Never change a released migration; add a new one."""
 

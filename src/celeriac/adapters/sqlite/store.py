@@ -13,13 +13,15 @@ import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from typing import Any
 
-from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreUnavailable
+from celeriac.adapters.base.options import DEFAULT_CONNECT_TIMEOUT_S
 from celeriac.adapters.sqlite import admin
 from celeriac.adapters.sqlite import messages as messages_sql
-from celeriac.adapters.sqlite.connection import SqliteConnection, check_location
+from celeriac.adapters.sqlite.connection import SqliteConnection, check_location, database_path
 from celeriac.adapters.sqlite.leases import SqliteLeaseOwner
 from celeriac.adapters.sqlite.listener import DatagramSender, SqliteResultListener
 from celeriac.adapters.sqlite.messages import (
@@ -35,7 +37,13 @@ from celeriac.adapters.sqlite.messages import (
 )
 from celeriac.adapters.sqlite.results import read_records, write_records
 from celeriac.adapters.sqlite.settle import SettleTransaction
-from celeriac.adapters.sqlite.wakeup import FifoListener, FifoWakeups, clean_runtime_dir, queue_fifo_name, runtime_dir
+from celeriac.adapters.sqlite.wakeup import (
+    FifoWakeups,
+    clean_runtime_dir,
+    queue_fifo_name,
+    runtime_dir,
+    wait_for_wakeup,
+)
 from celeriac.model.ids import random_id
 from celeriac.model.message import Claim, Delivery, Message, Receipt, Record, Settlement, SettleResult
 
@@ -43,6 +51,7 @@ from celeriac.model.message import Claim, Delivery, Message, Receipt, Record, Se
 _GROUP_COMMIT_MAX = 4096
 # How often a blocked `take` polls without a wakeup. Writers that run as another user cannot notify this process.
 POLL_INTERVAL_S = 0.05
+_DURABILITIES = ("process", "power")
 
 
 class _Batch:
@@ -242,7 +251,7 @@ class SqliteStore:
                 left_s = deadline - time.monotonic()
                 if deliveries or left_s <= 0 or not owner.is_open:
                     return deliveries
-                self._wait_for_wakeup(listener, min(left_s, self._until_due_s(request.queues)))
+                wait_for_wakeup(listener, min(left_s, self._until_due_s(request.queues)))
                 on_idle()
         finally:
             if listener is not None:
@@ -250,22 +259,15 @@ class SqliteStore:
 
     def _until_due_s(self, queues: Sequence[str]) -> float:
         """Return how long to wait for a wakeup. Due messages and other users' writes cause none, so the wait is short."""
-        due_at = self.main.read(lambda conn: admin.next_due_at(conn, queues))
+        due_at = self.main.read(admin.next_due_at, queues)
         return POLL_INTERVAL_S if due_at is None else min(max(due_at - time.time(), 0.001), POLL_INTERVAL_S)
-
-    @staticmethod
-    def _wait_for_wakeup(listener: FifoListener | None, sleep_s: float) -> None:
-        if listener is not None:
-            listener.wait(sleep_s)
-        else:
-            time.sleep(sleep_s)
 
     def _decode_claimed(self, owner: SqliteLeaseOwner, claimed_rows: ClaimedRows) -> list[Delivery]:
         good, damaged = decode_deliveries(claimed_rows)
         if damaged:
             # If dead-lettering fails, the rows stay claimed and are detected again by the next claim that gets them.
             with suppress(*STORE_ERRORS):
-                self.main.write(lambda conn: messages_sql.bury_damaged(conn, owner.node, damaged))
+                self.main.write(messages_sql.bury_damaged, owner.node, damaged)
         for queue in claimed_rows.more:
             self.wakeups.notify(queue_fifo_name(queue))
         return good
@@ -335,8 +337,17 @@ _lock = threading.Lock()
 _closed_for_fork: list[SqliteConnection] = []
 
 
-def get_sqlite_store(path: str, timeout_s: float, *, durable: bool) -> SqliteStore:
-    """Return this process's store for `path`, creating it if needed. The strictest options of all callers apply."""
+def get_sqlite_store(url: str, options: Mapping[str, Any]) -> SqliteStore:
+    """Return this process's store for a URL, creating it if needed. The strictest options of all callers apply.
+
+    Raises:
+        StoreMisconfigured: The URL or the option ``durability`` is invalid.
+    """
+    path = database_path(url, options.get("base_dir", ""))
+    durability = options.get("durability", "process")
+    if durability not in _DURABILITIES:
+        raise StoreMisconfigured(f"durability={durability!r} is unknown; use one of {_DURABILITIES}")
+    timeout_s, durable = float(options.get("connect_timeout_s", DEFAULT_CONNECT_TIMEOUT_S)), durability == "power"
     with _lock:
         store = _stores.get(path)
         if store is None:

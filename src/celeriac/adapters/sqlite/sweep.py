@@ -99,9 +99,7 @@ class SqliteSweeper:
         return {one.node for one in lost if one.is_dead or now - self._expired_since[one.node] >= _RENEW_WITHIN_S}
 
     def _reclaim(self, fd: int) -> tuple[int, set[str]]:
-        reclaimable = self._reclaimable(
-            self._store.main.read(lambda conn: find_lost_owners(conn, fd, self._store.path))
-        )
+        reclaimable = self._reclaimable(self._store.main.read(find_lost_owners, fd, self._store.path))
         if not reclaimable:
             return 0, set()
 
@@ -154,9 +152,7 @@ class SqliteSweeper:
         dead_letters = conn.execute(
             "select key from dead where buried_at<=? limit ?", (now - self._dead_expires_s, _EXPIRE_MAX)
         ).fetchall()
-        messages_sql.start_cancellation_expiry(conn, [key for (key,) in dead_letters])
-        conn.executemany("delete from dead where key=?", dead_letters)
-        conn.executemany("delete from message where key=?", dead_letters)
+        messages_sql.delete_dead(conn, [key for (key,) in dead_letters])
         flags = conn.execute(
             f"delete from cancel where id in (select id from cancel where {_CANCEL_EXPIRED} limit ?)",  # noqa: S608
             (now, _EXPIRE_MAX),

@@ -266,3 +266,11 @@ class FifoListener:
         """Close the inherited descriptors in a forked child, regardless of locks held by the parent's threads."""
         self._lock = threading.Lock()
         self.close()
+
+
+def wait_for_wakeup(listener: FifoListener | None, wait_s: float) -> None:
+    """Wait up to `wait_s` for a notification, or sleep for that long if wakeups are unavailable."""
+    if listener is None:
+        time.sleep(wait_s)
+    else:
+        listener.wait(wait_s)
