@@ -48,7 +48,7 @@ def backend_database(url: str, options: Mapping[str, Any]) -> tuple[Database, di
     if callback is not None and not callable(callback):
         raise StoreMisconfigured(f"database_engine_callback={callback!r} must be a function or its dotted path")
     engine_options = {**(options.get("database_engine_options") or {}), **(options.get("engine_options") or {})}
-    merged = {"engine_callback": callback, **options, "engine_options": engine_options}
+    merged = {**options, "database_engine_callback": callback, "engine_options": engine_options}
     return Database(url, merged), merged
 
 

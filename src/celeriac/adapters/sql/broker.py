@@ -67,10 +67,7 @@ _DUE_CHECK_S = 0.5
 _LOCKED_RETRY_S = 0.01
 _RENEWAL_TIMEOUT_MIN_S = 2.0
 _SLOWEST_ROWS_PER_S = 2000
-_OPTIONS = (
-    "schema", "create_tables", "engine_options", "engine_callback", "credential_provider", "listen_url",
-    "polling_interval",
-)  # fmt: skip
+_OPTIONS = ("schema", "create_tables", "engine_options", "credential_provider", "listen_url", "polling_interval")
 
 
 class _StaleReceiptError(Exception):

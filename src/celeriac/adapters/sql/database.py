@@ -35,7 +35,7 @@ BATCH_ROWS = 1000
 """The most rows that one statement looks up or cleans up. Oracle accepts no longer list."""
 ENGINE_OPTIONS = ("connect_args", "echo", "max_overflow", "pool_recycle", "pool_size", "pool_timeout", "poolclass")
 """Arguments of `sqlalchemy.create_engine` that are also accepted outside ``engine_options``, as in Celery."""
-_CONNECTION_OPTIONS = ("engine_callback", "engine_setup", "credential_provider", "ssl")
+_CONNECTION_OPTIONS = ("database_engine_callback", "engine_setup", "credential_provider", "ssl")
 """The beginnings of the names of the other options that affect a connection."""
 _RECYCLE_S = 3600
 """As in the default of ``database_engine_options``, so that a broker and a backend can share their connections."""
@@ -75,10 +75,10 @@ class Database:
     Args:
         url: A SQLAlchemy URL, optionally after ``db+``, ``sqla+`` or ``sqlalchemy+``.
         options: ``connect_timeout_s``, ``base_dir``, ``credential_provider``, ``schema`` (also accepted in the URL),
-            the TLS options, ``engine_options`` for `sqlalchemy.create_engine`, and ``engine_callback``, which is called
-            with each new engine. ``engine_setup`` is an adapter's own callback, and is called first. ``join_caller`` is
-            called with this object and whether the next body only reads. It returns None, or a function that takes the
-            body and its arguments and runs it in a transaction of the caller.
+            the TLS options, ``engine_options`` for `sqlalchemy.create_engine`, and ``database_engine_callback``, which
+            is called with each new engine. ``engine_setup`` is an adapter's own callback, and is called first.
+            ``join_caller`` is called with this object and whether the next body only reads. It returns None, or a
+            function that takes the body and its arguments and runs it in a transaction of the caller.
     """
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
@@ -178,8 +178,8 @@ class Database:
             event.listen(engine, "before_cursor_execute", _fit_mysql_packet, retval=True)
         if engine.driver == "psycopg" and may_prepare:
             event.listen(engine, "connect", _prepare_statements_if_direct)
-        if self._options.get("engine_callback"):
-            self._options["engine_callback"](engine)
+        if self._options.get("database_engine_callback"):
+            self._options["database_engine_callback"](engine)
         if self.family != SQLITE:  # after the callback, whose handlers may change the arguments
             credentials = load_credential_provider(self._options.get("credential_provider"))
             event.listen(engine, "do_connect", partial(_connect, credentials))

@@ -213,8 +213,9 @@ _FIXES: tuple[tuple[set[object], tuple[str, ...], str], ...] = (
 """Error codes, parts of messages that come without a code, and the fix."""
 
 
-def _code(error: BaseException) -> object:
+def _code(exc: BaseException) -> object:
     """Return the error number of a MySQL error, the SQLSTATE of a PostgreSQL error, or None."""
+    error: BaseException = getattr(exc, "orig", None) or exc
     if error.args and isinstance(error.args[0], int):
         return error.args[0]
     return getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
@@ -222,7 +223,7 @@ def _code(error: BaseException) -> object:
 
 def is_conflict(exc: Exception) -> bool:
     """Return whether a transaction lost a race, by a deadlock or a duplicate key, and can be repeated."""
-    return isinstance(exc, sa_exc.IntegrityError) or _code(getattr(exc, "orig", None) or exc) in _CONFLICTS
+    return isinstance(exc, sa_exc.IntegrityError) or _code(exc) in _CONFLICTS
 
 
 def is_lost_connection(family: str, exc: BaseException) -> bool:
@@ -231,13 +232,13 @@ def is_lost_connection(family: str, exc: BaseException) -> bool:
         return False
     # After a reset, psycopg may leave the connection open and refuse all further statements. Only the client's own
     # errors have no SQLSTATE.
-    is_of_client = family == POSTGRESQL and isinstance(exc, sa_exc.OperationalError) and _code(exc.orig or exc) is None
+    is_of_client = family == POSTGRESQL and isinstance(exc, sa_exc.OperationalError) and _code(exc) is None
     return exc.connection_invalidated or is_of_client
 
 
 def is_lock_timeout(exc: Exception) -> bool:
     """Return whether the server has given up waiting for a lock."""
-    return _code(getattr(exc, "orig", None) or exc) in _LOCK_TIMEOUTS
+    return _code(exc) in _LOCK_TIMEOUTS
 
 
 def needs_new_connection(exc: Exception) -> bool:
@@ -245,13 +246,13 @@ def needs_new_connection(exc: Exception) -> bool:
 
     Either the server is no longer the primary, or the type of a column has changed since the statement was prepared.
     """
-    return _code(getattr(exc, "orig", None) or exc) in {"0A000", *_READ_ONLY}
+    return _code(exc) in {"0A000", *_READ_ONLY}
 
 
 def translate(exc: Exception, where: str) -> Exception:
     """Return the store error for an error of SQLAlchemy or a driver. `where` names the database."""
     error: BaseException = getattr(exc, "orig", None) or exc
-    code, text = _code(error), str(error).strip().partition("\n")[0][:300]
+    code, text = _code(exc), str(error).strip().partition("\n")[0][:300]
     if code in _TOO_LARGE or isinstance(exc, (sa_exc.DataError, sa_exc.IntegrityError, ValueError)):
         return StoreRejected(f"{where} refuses a value: {text}; store less, or enlarge the column that it names")
     for codes, fix in _TRANSIENT_FIXES:
