@@ -43,7 +43,7 @@ class _Claims(NamedTuple):
     """A summary of the claims in Celery's registry."""
 
     counts: dict[bytes, int]
-    """Claim counts by kind, as defined in ``claims.lua``."""
+    """Claim counts by kind, as defined in ``count_claims.lua``."""
     values: list[bytes]
 
 
@@ -176,7 +176,7 @@ class RedisAdmin:
     def _count_not_due(self, queue: str, lengths: Sequence[int]) -> int:
         """Count the messages in a queue's lists that are not due yet."""
         calls = [
-            script("late_on").command([key], [first, last, 0])
+            script("find_delayed").command([key], [first, last, 0])
             for key, length in zip(self._keys.lists_of(queue), lengths, strict=True)
             for first, last in _index_ranges(length, SCANNED_MAX)
         ]
@@ -190,7 +190,7 @@ class RedisAdmin:
         for first in count(0, _CLAIMS_CHUNK):
             last = first + _CLAIMS_CHUNK - 1
             seen, number, *rest = self._shared.eval(
-                script("claims"), names, [first, last, limit - len(found.values), *kinds]
+                script("count_claims"), names, [first, last, limit - len(found.values), *kinds]
             )
             for kind, claims in zip(rest[: 2 * number : 2], rest[1 : 2 * number : 2], strict=True):
                 found.counts[kind] = found.counts.get(kind, 0) + claims
@@ -255,7 +255,7 @@ class RedisAdmin:
         lengths = self._run([("LLEN", key) for key in lists])
         for key, length in zip(lists, lengths, strict=True):
             for first, last in _index_ranges(length, max(SCANNED_MAX, limit)):
-                _, *raws = self._shared.eval(script("late_on"), [key], [first, last, limit])
+                _, *raws = self._shared.eval(script("find_delayed"), [key], [first, last, limit])
                 views += [_view(raw, queue, "delayed") for raw in raws]
         views.sort(key=lambda view: view.due_at or 0.0)
         return views[:limit]

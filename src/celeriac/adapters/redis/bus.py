@@ -307,7 +307,7 @@ class _Replies(_Subscription):
         self._renew_at = time.monotonic() + _REPLY_LIFE_S / 2
         keys = (self._binding, self._replies, self._deadlines)
         arguments = (self._member, self._entry, _REPLY_LIFE_S, self._exchange, BINDINGS_TTL_MS)
-        self._shared.eval(script("ask"), keys, arguments)
+        self._shared.eval(script("bind_reply_queue"), keys, arguments)
 
     def _read(self, wait_s: float) -> Sequence[tuple[str, bytes]]:
         if time.monotonic() >= self._renew_at:

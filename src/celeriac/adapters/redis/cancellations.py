@@ -96,7 +96,7 @@ class CancellationExpirer:
         """Scan one chunk and advance. Return the number of messages seen, plus one for the cost of the call."""
         keys = self._keys
         cursor, seen = self._shared.eval(
-            script("cancelled_seen"),
+            script("renew_cancellations"),
             [keys.cancelled, location.key],
             [location.kind, scan.cursor, _CHUNK, f"{scan.began_at:.6f}", KEEP_S],
         )
@@ -108,5 +108,8 @@ class CancellationExpirer:
     def _remove(self, before: float) -> None:
         keys = self._keys
         names = [keys.cancelled, f"{keys.own_prefix}letters:ids"]
-        while self._shared.eval(script("cancelled_over"), names, [f"{before:.6f}", KEEP_S, _REMOVE_MAX]) >= _REMOVE_MAX:
+        while (
+            self._shared.eval(script("expire_cancellations"), names, [f"{before:.6f}", KEEP_S, _REMOVE_MAX])
+            >= _REMOVE_MAX
+        ):
             pass

@@ -53,7 +53,7 @@ class RedisChordStore:
         """Increase a chord's size by one task. Idempotent per task."""
         base = self._layout.group_key(group_id)
         keys = [f"{base}.t", f"{base}.celeriac:1:more"]
-        self._shared.eval(script("chord_more"), keys, [task_id, _seconds(expires_s), int(COMPLETED_CHORD_TTL_S)])
+        self._shared.eval(script("chord_add_task"), keys, [task_id, _seconds(expires_s), int(COMPLETED_CHORD_TTL_S)])
 
     def add_result(self, part: HeaderResult) -> CompletedHeader | None:
         """Record one header result. Return all results if it completed the chord, otherwise None."""
@@ -70,7 +70,7 @@ class RedisChordStore:
             milliseconds(results_ttl_s(part.expires_s)),
             int(COMPLETED_CHORD_TTL_S),
         ]
-        status, *rest = self._shared.eval(script("chord_part"), keys, args)
+        status, *rest = self._shared.eval(script("chord_add_result"), keys, args)
         if status != 1:
             return None
         entries, saved = rest
@@ -85,7 +85,7 @@ class RedisChordStore:
             # The server's msgpack has no binary type, so the entries are separate arguments.
             names = msgspec.msgpack.encode(([part.task_id for part in some], list(map(_score, some))))
             args: list[Argument] = [names, int(self._ordered), ttl_s, base + _LAST, *[part.entry for part in some]]
-            refused += self._shared.eval(script("chord_add"), keys, args)
+            refused += self._shared.eval(script("chord_add_results"), keys, args)
         return [task_id.decode() for task_id in refused]
 
 

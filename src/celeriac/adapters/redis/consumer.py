@@ -302,7 +302,7 @@ class RedisQueueListener:
         replies = conn.run(
             (
                 ("SCRIPT", "LOAD", claims.scripts.step.text),
-                ("SCRIPT", "LOAD", script("when_full").text),
+                ("SCRIPT", "LOAD", script("run_at_maxmemory").text),
                 self._keys.even_when_full("HSET", self._keys.node(owner.name), f"i{step}:{queue}", 1),
             ),
             claims.step_timeout_s,

@@ -1,4 +1,4 @@
-"""Dead and parked letters on Redis. ``letters.lua`` describes their storage."""
+"""Dead and parked letters on Redis. ``dead_letters.lua`` describes their storage."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ class RedisDeadLetters:
 
     def remove_expired(self, keep_s: float) -> int:
         """Delete a batch of dead letters older than `keep_s` seconds and return their number."""
-        return int(self._shared.eval(script("letters_over"), [self._keys.own_prefix], [keep_s, _EXPIRE_MAX]))
+        return int(self._shared.eval(script("expire_dead_letters"), [self._keys.own_prefix], [keep_s, _EXPIRE_MAX]))
 
     def _remove(self, what: str, ids: Sequence[str], tasks: Sequence[str] = ()) -> int:
         selections = [(some, list[str]()) for some in batched(ids, _IDS_MAX)]
@@ -105,11 +105,13 @@ class RedisDeadLetters:
         where = ("", db, db) if failures is None else (failures.prefix, failures.db, db)
         keys = self._keys
         moved, more, *unsure = self._shared.eval(
-            script("letters_out"), [keys.own_prefix, keys.prefix], [what, keys.sep, *where, len(ids), *ids, *tasks]
+            script("remove_dead_letters"),
+            [keys.own_prefix, keys.prefix],
+            [what, keys.sep, *where, len(ids), *ids, *tasks],
         )
         for key, value in zip(unsure[::2], unsure[1::2], strict=True):
             if failures is not None and record_of("", value, failures.formats).state != SUCCESS:
-                self._shared.eval(script("give_up"), [key], [value, *where[1:]])
+                self._shared.eval(script("delete_if_equal"), [key], [value, *where[1:]])
         return int(moved), int(more)
 
 

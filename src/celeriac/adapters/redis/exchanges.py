@@ -213,7 +213,9 @@ class RedisExchanges:
             for key in ("", self._entities().default_routing_key):
                 member = encode_binding(key, queue.name, keys.sep)
                 entry = self._entry(exchange.name, queue.name, key)
-                self._shared.eval(script("ask"), script_keys, (member, entry, life_s, exchange.name, BINDINGS_TTL_MS))
+                self._shared.eval(
+                    script("bind_reply_queue"), script_keys, (member, entry, life_s, exchange.name, BINDINGS_TTL_MS)
+                )
 
     # ---------------------------------------------------------------- internals
 

@@ -19,7 +19,7 @@ broker.
 - ``listed`` (set, expiring): lists that a consumer polls. A producer that pushes to one publishes a wakeup.
 - ``paused`` (set): paused queues.
 - ``cancelled`` (zset): task id -> server time at which the cancellation expires.
-- ``letters`` and related keys: dead and parked letters, described in ``letters.lua``.
+- ``letters`` and related keys: dead and parked letters, described in ``dead_letters.lua``.
 - ``history:keys`` (zset) and ``history:values`` (hash): the task history, described in ``sorted_keys.py``.
 - ``swept``, ``grace`` (strings, expiring): exist after each sweep, and for one lease after an outage.
 - ``janitor`` (string, expiring): the id of the process that currently does the maintenance.
@@ -136,7 +136,7 @@ class RedisKeys:
 
     def even_when_full(self, command: str, key: str, *args: str | bytes | int) -> Command:
         """Return a form of a small write command that a server at ``maxmemory`` accepts."""
-        return script("when_full").command([key], [self.own_prefix, command, *args])
+        return script("run_at_maxmemory").command([key], [self.own_prefix, command, *args])
 
     def sent(self, client: str) -> str:
         """Return the key that holds the number of a publisher's last batch."""

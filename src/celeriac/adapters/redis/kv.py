@@ -90,7 +90,7 @@ class RedisKv:
             milliseconds(ttl_s),
             self._key("\0"),
         ]
-        return bool(self._shared.eval(script("swap"), [self._key(key)], args))
+        return bool(self._shared.eval(script("compare_and_set"), [self._key(key)], args))
 
 
 def _expiry_arguments(ttl_s: float | None) -> tuple[bytes | int, ...]:

@@ -94,7 +94,7 @@ class RecordLayout(Struct, frozen=True):
                 if old is None:  # deleted in the meantime
                     if not shared.eval(script("write_records"), [key], [value, expires_ms]):
                         break
-                elif shared.eval(script("swap_record"), [key], [old, value, expires_ms]):
+                elif shared.eval(script("replace_record"), [key], [old, value, expires_ms]):
                     break
             else:
                 raise StoreUnavailable(f"the record of {record.id} changed {_SWAPS_MAX} times while it was written")
@@ -147,7 +147,7 @@ def set_command(key: str | bytes, value: bytes, *options: Argument) -> Command:
     if len(value) > _WHEN_FULL_BYTES_MAX or get_current_run() is None:
         return ("SET", key, value, *options)
     prefix = key + b"\0" if isinstance(key, bytes) else f"{key}\0"
-    return script("when_full").command([key], [prefix, "SET", value, *options])
+    return script("run_at_maxmemory").command([key], [prefix, "SET", value, *options])
 
 
 def run_repeatable(shared: SharedRedisConnection, commands: Sequence[Command]) -> list[Any]:

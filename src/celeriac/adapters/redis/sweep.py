@@ -68,7 +68,7 @@ class Restorer:
         keys, shared = self._keys, self._shared
         token = secrets.token_hex(16)
         names = [keys.own_prefix, keys.unacked_mutex, keys.unacked, keys.unacked_index]
-        held, *response = shared.eval(script("overdue"), names, [token, _MUTEX_MS, self._visibility_s, _BATCH])
+        held, *response = shared.eval(script("list_overdue"), names, [token, _MUTEX_MS, self._visibility_s, _BATCH])
         if not held:
             return 0
         count, bindings = 0, RedisBindings(shared, keys)
@@ -95,7 +95,7 @@ class Restorer:
                 if time.monotonic() > ends_at:
                     break
         finally:
-            shared.eval(script("give_up"), [keys.unacked_mutex], [token])
+            shared.eval(script("delete_if_equal"), [keys.unacked_mutex], [token])
         return count
 
     def _destination(self, value: bytes, bindings: RedisBindings) -> _Destination:
@@ -259,7 +259,7 @@ class RedisJanitor:
         """Give up the janitor role. Raises `StoreUnavailable`."""
         if self.is_janitor:
             self.is_janitor = False
-            self._shared.eval(script("give_up"), [self._keys.janitor], [self._owner])
+            self._shared.eval(script("delete_if_equal"), [self._keys.janitor], [self._owner])
 
     # ---------------------------------------------------------------- internals
 
@@ -337,7 +337,7 @@ class RedisJanitor:
         if work.replies:
             endings = [f"{self._keys.sep}{step}" for step in self._keys.steps if step]
             self._shared.eval(
-                script("replies_over"), [self._keys.replies, self._keys.own_prefix], [_REPLIES_MAX, *endings]
+                script("expire_reply_queues"), [self._keys.replies, self._keys.own_prefix], [_REPLIES_MAX, *endings]
             )
         return 0
 
@@ -351,7 +351,7 @@ class RedisJanitor:
 
     def _requeue_batches(self, owners: Sequence[str]) -> list[tuple[int, int]]:
         """Requeue one batch per expired owner. Return, for each, the number requeued and whether more remain."""
-        keys, requeue = self._keys, script("return_claims")
+        keys, requeue = self._keys, script("requeue_claims")
         names = [keys.own_prefix, keys.prefix, keys.unacked, keys.unacked_index]
         rest: list[str | float] = [keys.sep, _RETURN_MAX, _INBOX_FOR_S, _PAUSE_AFTER_CRASH_S, *keys.steps]
         replies = check_replies(self._shared.run([requeue.command(names, [owner, *rest]) for owner in owners]))

@@ -36,7 +36,7 @@ class Store:
         self.admin = RedisAdmin(self.line, self.keys, FailureKeys("celery-task-meta-", RESULTS_DB))
         self.bury_script = register_script(
             "bury in a test",
-            script("letters").text
+            script("dead_letters").text
             + "\nbury(KEYS[1], tonumber(ARGV[7]), ARGV[1], 3, ARGV[2], ARGV[3], ARGV[4], ARGV[5], ARGV[6] == '1', 2, 1)",
         )
 

@@ -7,7 +7,7 @@ local own, prefix = KEYS[1], KEYS[2]
 local queue, sep = ARGV[1], ARGV[2]
 local clock = redis.call('TIME')
 local at = string.format('%.6f', clock[1] + clock[2] / 1000000)
-local told = {
+local result = {
   redis.call('ZCOUNT', own .. 'due:' .. queue, '-inf', at),
   redis.call('ZCOUNT', own .. 'due:' .. queue, '(' .. at, '+inf'),
   redis.call('ZCARD', own .. 'dead:' .. queue),
@@ -15,13 +15,13 @@ local told = {
   redis.call('SISMEMBER', own .. 'paused', queue),
   0,
 }
-for _, holder in ipairs(redis.call('ZRANGE', own .. 'nodes', 0, -1)) do
+for _, owner in ipairs(redis.call('ZRANGE', own .. 'nodes', 0, -1)) do
   for place = 3, #ARGV do
-    local inbox = own .. 'inbox:' .. holder .. ':' .. ARGV[place] .. ':' .. queue
-    told[6] = told[6] + redis.call('LLEN', inbox)
+    local inbox = own .. 'inbox:' .. owner .. ':' .. ARGV[place] .. ':' .. queue
+    result[6] = result[6] + redis.call('LLEN', inbox)
   end
 end
 for place = 3, #ARGV do
-  told[#told + 1] = redis.call('LLEN', list_key(prefix, sep, queue, ARGV[place]))
+  result[#result + 1] = redis.call('LLEN', list_key(prefix, sep, queue, ARGV[place]))
 end
-return told
+return result

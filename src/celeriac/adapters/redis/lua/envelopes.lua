@@ -1,14 +1,14 @@
 -- Envelope helpers. Celeriac's envelopes begin with a marker (see celeriac.wire.envelope). Other envelopes are parsed
 -- only if they may contain an ETA.
 
-local FRESH = '{"celeriac": [1, null, 0, 0, 0], '
+local FRESH_MARKER = '{"celeriac": [1, null, 0, 0, 0], '
 
 -- Counts are capped at this value, so that they fit the fields that they are written to.
 local COUNT_MAX = 2147483647
 
 -- Return the marker's due time (or false), deliveries, crashes and history. Without a marker: false, 0, 0, 0.
 local function read_marker(raw)
-  if string.sub(raw, 1, 33) == FRESH then
+  if string.sub(raw, 1, 33) == FRESH_MARKER then
     return false, 0, 0, 0
   end
   local eta, deliveries, crashes, history = string.match(raw, '^{"celeriac": %[1, ([^,]+), (%d+), (%d+), (%d+)%], ')
@@ -24,9 +24,9 @@ end
 
 -- Return the envelope with these counts in its marker. A value that is not a JSON object is returned unchanged.
 local function with_marker(raw, eta, deliveries, crashes, history)
-  local told = eta and string.format('%.6f', eta) or 'null'
+  local eta_text = eta and string.format('%.6f', eta) or 'null'
   deliveries, crashes, history = math.min(deliveries, COUNT_MAX), math.min(crashes, COUNT_MAX), math.min(history, COUNT_MAX)
-  local mark = string.format('{"celeriac": [1, %s, %d, %d, %d], ', told, deliveries, crashes, history)
+  local mark = string.format('{"celeriac": [1, %s, %d, %d, %d], ', eta_text, deliveries, crashes, history)
   local last = select(2, string.find(raw, '^{"celeriac": %[1, [^,]+, %d+, %d+, %d+%], '))
   if last then
     return mark .. string.sub(raw, last + 1)
@@ -37,23 +37,23 @@ local function with_marker(raw, eta, deliveries, crashes, history)
 end
 
 -- Seconds before retrying a message that could not be pushed to its list.
-local LATER = 10
+local RETRY_DELAY = 10
 
 -- Keys of the wrong type, or a key, a newline and another problem. The caller logs them.
-local strange = {}
+local bad_keys = {}
 
 -- Return whether an error means that the key holds the wrong kind of value.
-local function is_misplaced(told)
-  local text = told['err']
+local function is_wrong_type(reply)
+  local text = reply['err']
   return string.find(text, 'WRONGTYPE', 1, true)
     or string.find(text, 'not an integer', 1, true)
     or string.find(text, 'would overflow', 1, true)
 end
 
--- Return whether a reply is an error, and if so, add the key to `strange`.
-local function is_strange(told, key)
-  if type(told) == 'table' and told['err'] then
-    strange[#strange + 1] = is_misplaced(told) and key or key .. '\n' .. told['err']
+-- Return whether a reply is an error, and if so, add the key to `bad_keys`.
+local function is_bad_key(reply, key)
+  if type(reply) == 'table' and reply['err'] then
+    bad_keys[#bad_keys + 1] = is_wrong_type(reply) and key or key .. '\n' .. reply['err']
     return true
   end
   return false
@@ -61,14 +61,14 @@ end
 
 -- Run a command on one of Celeriac's own keys when it must not fail, because the message has nowhere else to go. A
 -- value of the wrong type is first renamed to <key>:put-aside.
-local function surely(command, key, ...)
-  local told = redis.pcall(command, key, ...)
-  if not is_strange(told, key) then
-    return told
+local function call_or_repair(command, key, ...)
+  local reply = redis.pcall(command, key, ...)
+  if not is_bad_key(reply, key) then
+    return reply
   end
-  if is_misplaced(told) then
+  if is_wrong_type(reply) then
     redis.call('RENAME', key, key .. ':put-aside')
-    strange[#strange] = key .. '\nput aside'
+    bad_keys[#bad_keys] = key .. '\nput aside'
   end
   return redis.call(command, key, ...)
 end
@@ -117,8 +117,8 @@ local function due_of(raw)
       return false
     end
   until string.find(raw, '^%s*"', at + 1)
-  local ok, told = pcall(cjson.decode, raw)
-  local headers = ok and type(told) == 'table' and told['headers']
+  local ok, reply = pcall(cjson.decode, raw)
+  local headers = ok and type(reply) == 'table' and reply['headers']
   local eta = type(headers) == 'table' and headers['eta']
   return type(eta) == 'string' and posix_of(eta)
 end
@@ -129,8 +129,8 @@ local function id_of(raw)
   if id then
     return id
   end
-  local ok, told = pcall(cjson.decode, raw)
-  local properties = ok and type(told) == 'table' and told['properties']
+  local ok, reply = pcall(cjson.decode, raw)
+  local properties = ok and type(reply) == 'table' and reply['properties']
   local found = type(properties) == 'table' and properties['correlation_id']
   return type(found) == 'string' and found or ''
 end
@@ -149,18 +149,18 @@ local function value_end(queue)
 end
 
 -- Extract the envelope from such a value.
-local function opened(value, queue)
+local function envelope_of(value, queue)
   return string.sub(value, 2, -1 - #value_end(queue))
 end
 
 -- Add an envelope to the queue's due set. Messages with the same due time keep their arrival order.
 local function put_due(own, queue, step, raw, at)
-  local number = surely('INCR', own .. 'count')
+  local number = call_or_repair('INCR', own .. 'count')
   local member = string.format('%016x %d ', number, step) .. raw
-  local told = string.format('%.6f', at)
-  surely('ZADD', own .. 'due:' .. queue, told, member)
-  surely('ZADD', own .. 'soonest', 'LT', told, queue)
-  surely('SADD', own .. 'queues', queue)
+  local score = string.format('%.6f', at)
+  call_or_repair('ZADD', own .. 'due:' .. queue, score, member)
+  call_or_repair('ZADD', own .. 'soonest', 'LT', score, queue)
+  call_or_repair('SADD', own .. 'queues', queue)
 end
 
 -- Return the place of an envelope, or nil, and the index of the last byte before it. A message that was put into its
@@ -188,7 +188,7 @@ local function to_front(list, raw)
     first_place = -(clock[1] * 1000000 + clock[2])
   end
   first_place = first_place - 1
-  return not is_strange(redis.pcall('RPUSH', list, with_place(raw, first_place)), list)
+  return not is_bad_key(redis.pcall('RPUSH', list, with_place(raw, first_place)), list)
 end
 
 -- Return the step if it is configured, otherwise 0, so that the message goes to a list that is consumed.
@@ -206,7 +206,7 @@ end
 local function promote(prefix, own, sep, steps, queue, now, limit)
   local due = own .. 'due:' .. queue
   local first = redis.pcall('ZRANGE', due, 0, 0, 'WITHSCORES')
-  if is_strange(first, due) or not first[2] then
+  if is_bad_key(first, due) or not first[2] then
     return 0, false
   elseif tonumber(first[2]) > now then
     return 0, tonumber(first[2])
@@ -219,7 +219,7 @@ local function promote(prefix, own, sep, steps, queue, now, limit)
     if to_front(list_key(prefix, sep, queue, known_step(steps, step or 0)), raw or members[at]) then
       moved[#moved + 1] = members[at]
     else
-      redis.call('ZADD', due, string.format('%.6f', now + LATER), members[at])
+      redis.call('ZADD', due, string.format('%.6f', now + RETRY_DELAY), members[at])
     end
   end
   -- Remove last, and never by rank. See the note on truncated append-only files in step.lua.
@@ -232,9 +232,9 @@ local function promote(prefix, own, sep, steps, queue, now, limit)
   end
   first = redis.call('ZRANGE', due, 0, 0, 'WITHSCORES')
   if first[2] then
-    surely('ZADD', own .. 'soonest', first[2], queue)
+    call_or_repair('ZADD', own .. 'soonest', first[2], queue)
   else
-    surely('ZREM', own .. 'soonest', queue)
+    call_or_repair('ZREM', own .. 'soonest', queue)
   end
   return #members, first[2] and tonumber(first[2]) or false
 end

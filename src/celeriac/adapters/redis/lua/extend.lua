@@ -1,6 +1,6 @@
 -- Renew an owner's lease and report which of its claims are gone.
 --
--- ARGV[1] is msgpack: {holder, joins, lease, tags, renewed, keys, idle}
+-- ARGV[1] is msgpack: {owner, join_state, lease, tags, renewed, keys, idle}
 --   renewed     tags whose score in the index must be refreshed
 --   keys        all claim keys that the owner knows about, as strings, or nil
 --   idle        the longer lease for an owner that knows of no claims, or nil. It is refused while the last claim is
@@ -10,32 +10,32 @@
 -- If `keys` is given, the owner's other claims are requeued. Recent ones are skipped, as their reply may be in transit.
 
 --@include envelopes
---@include ringing
---@include full
+--@include wakeups
+--@include maxmemory
 
 local OWN = PREFIX .. 'celeriac:1:'
 local CHUNK = 500
 
 local request = cmsgpack.unpack(ARGV[1])
-local holder, joins, lease, tags, renewed, keys = request[1], request[2], request[3], request[4], request[5], request[6]
+local owner, join_state, lease, tags, renewed, keys = request[1], request[2], request[3], request[4], request[5], request[6]
 local idle = request[7]
 local AGE = 15
-also_when_full(OWN)
+allow_at_maxmemory(OWN)
 local clock = redis.call('TIME')
 local now = tonumber(clock[1]) + tonumber(clock[2]) / 1e6
 
-if joins < 2 and not redis.call('ZSCORE', OWN .. 'nodes', holder) then
+if join_state < 2 and not redis.call('ZSCORE', OWN .. 'nodes', owner) then
   return 'lost'
 end
 if idle then
-  local claimed_at = redis.call('HGET', OWN .. 'node:' .. holder, 'a')
+  local claimed_at = redis.call('HGET', OWN .. 'node:' .. owner, 'a')
   if claimed_at and tonumber(claimed_at) > now - AGE then
-    redis.call('ZADD', OWN .. 'nodes', string.format('%.6f', now + lease), holder)
+    redis.call('ZADD', OWN .. 'nodes', string.format('%.6f', now + lease), owner)
     return 'short'
   end
   lease = idle
 end
-redis.call('ZADD', OWN .. 'nodes', string.format('%.6f', now + lease), holder)
+redis.call('ZADD', OWN .. 'nodes', string.format('%.6f', now + lease), owner)
 local gone = {}
 for at = 1, #tags, CHUNK do
   local scores = redis.call('ZMSCORE', INDEX, unpack(tags, at, math.min(at + CHUNK - 1, #tags)))
@@ -46,11 +46,11 @@ for at = 1, #tags, CHUNK do
   end
 end
 local ahead = math.max(300, lease * 3)
-local lead = string.format('%d', now + ahead)
+local claim_score = string.format('%d', now + ahead)
 for at = 1, #renewed, CHUNK do
   local pairs_of = {}
   for index = at, math.min(at + CHUNK - 1, #renewed) do
-    pairs_of[#pairs_of + 1] = lead
+    pairs_of[#pairs_of + 1] = claim_score
     pairs_of[#pairs_of + 1] = renewed[index]
   end
   redis.call('ZADD', INDEX, 'XX', unpack(pairs_of))
@@ -60,20 +60,20 @@ if keys then
   for _, key in ipairs(keys) do
     known[key] = true
   end
-  local mine = 'celeriac:' .. holder .. ':'
+  local tag_prefix = 'celeriac:' .. owner .. ':'
   -- Only Celeriac's claims have scores this far ahead. Known claims are refreshed before they drop out of this range.
   for _, tag in ipairs(redis.call('ZRANGEBYSCORE', INDEX, now + ahead - 150, now + ahead - AGE)) do
-    if string.sub(tag, 1, #mine) == mine then
-      local key, step, queue = string.match(tag, '^(%d+):(%d+):(.*)$', #mine + 1)
+    if string.sub(tag, 1, #tag_prefix) == tag_prefix then
+      local key, step, queue = string.match(tag, '^(%d+):(%d+):(.*)$', #tag_prefix + 1)
       local value = key and not known[key] and redis.call('HGET', UNACKED, tag)
       if value then
         redis.call('ZREM', INDEX, tag)
         redis.call('HDEL', UNACKED, tag)
-        local list, raw = list_key(PREFIX, SEP, queue, step), opened(value, queue)
+        local list, raw = list_key(PREFIX, SEP, queue, step), envelope_of(value, queue)
         if not to_front(list, raw) then
-          put_due(OWN, queue, step, raw, now + LATER)
+          put_due(OWN, queue, step, raw, now + RETRY_DELAY)
         end
-        ring(OWN, list)
+        notify_pollers(OWN, list)
       end
     end
   end

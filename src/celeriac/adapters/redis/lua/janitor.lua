@@ -7,24 +7,24 @@
 -- the same two values; the numbers of overdue Celery claims, expired cancellations and expired reply lists; and three
 -- lists: owners with an expired lease, dead owners whose inboxes are still checked, and unusable keys.
 --@include envelopes
---@include full
---@include ringing
+--@include maxmemory
+--@include wakeups
 local own, prefix, index = KEYS[1], KEYS[2], KEYS[3]
-local holders = redis.call('ZCARD', own .. 'nodes')
+local owners = redis.call('ZCARD', own .. 'nodes')
 local parked = redis.call('EXISTS', own .. 'parked-tasks')
-also_when_full(own)
+allow_at_maxmemory(own)
 -- If a live process could not sweep, no owner could renew its lease. The sweep after that never counts as late, or a
 -- program that sweeps rarely would never find a dead owner.
-local is_back = ARGV[7] ~= '0' and redis.call('EXISTS', own .. 'swept') == 0
-redis.call('SET', own .. 'swept', 1, 'PX', is_back and 3600000 or ARGV[6])
-if is_back then
+local had_outage = ARGV[7] ~= '0' and redis.call('EXISTS', own .. 'swept') == 0
+redis.call('SET', own .. 'swept', 1, 'PX', had_outage and 3600000 or ARGV[6])
+if had_outage then
   redis.call('SET', own .. 'grace', 1, 'PX', ARGV[7])
 end
 local janitor = redis.pcall('GET', own .. 'janitor')
 if type(janitor) == 'string' and janitor ~= ARGV[1] then
   local left = redis.call('PTTL', own .. 'janitor')
   if left >= 0 and left <= 60000 then -- terms are short, so any other value was not set by a janitor
-    return {0, holders, parked}
+    return {0, owners, parked}
   end
 end
 redis.call('SET', own .. 'janitor', ARGV[1], 'PX', ARGV[2])
@@ -36,8 +36,8 @@ local steps = {unpack(ARGV, 8)}
 
 -- Return a command's reply, or `nothing` on error, so that one bad key does not stop the other checks.
 local function seen(nothing, command, key, ...)
-  local told = redis.pcall(command, key, ...)
-  return is_strange(told, key) and nothing or told
+  local reply = redis.pcall(command, key, ...)
+  return is_bad_key(reply, key) and nothing or reply
 end
 
 for _, queue in ipairs(seen({}, 'ZRANGEBYSCORE', own .. 'soonest', '-inf', at, 'LIMIT', 0, 64)) do
@@ -45,7 +45,7 @@ for _, queue in ipairs(seen({}, 'ZRANGEBYSCORE', own .. 'soonest', '-inf', at, '
   left = left - count
   if count > 0 then
     for _, step in ipairs(steps) do
-      ring(own, list_key(prefix, ARGV[3], queue, step))
+      notify_pollers(own, list_key(prefix, ARGV[3], queue, step))
     end
   elseif next_at then
     redis.call('ZADD', own .. 'soonest', string.format('%.6f', next_at), queue)
@@ -61,9 +61,9 @@ if redis.call('EXISTS', own .. 'grace') == 0 then
   gone = redis.call('ZRANGEBYSCORE', own .. 'nodes', '-inf', at, 'LIMIT', 0, 64)
 end
 local before = seen({}, 'ZRANGE', own .. 'gone', 0, 255)
-local told = {
+local result = {
   1,
-  holders,
+  owners,
   parked,
   seen(0, 'ZCOUNT', index, '-inf', string.format('%.6f', now - tonumber(ARGV[4]))),
   seen(0, 'ZCOUNT', own .. 'cancelled', '-inf', at),
@@ -71,5 +71,5 @@ local told = {
   gone,
   before,
 }
-told[#told + 1] = strange
-return told
+result[#result + 1] = bad_keys
+return result

@@ -5,19 +5,19 @@
 -- Returns {1 if the request ran, otherwise 0; its stale positions, separated by spaces}.
 
 --@include envelopes
---@include full
+--@include maxmemory
 
 local OWN = PREFIX .. 'celeriac:1:'
-local holder, slot, number = ARGV[1], ARGV[2], tonumber(ARGV[3])
-also_when_full(OWN)
-local NODE = OWN .. 'node:' .. holder
-if redis.call('ZSCORE', OWN .. 'nodes', holder) then
+local owner, slot, number = ARGV[1], ARGV[2], tonumber(ARGV[3])
+allow_at_maxmemory(OWN)
+local NODE = OWN .. 'node:' .. owner
+if redis.call('ZSCORE', OWN .. 'nodes', owner) then
   redis.call('HSET', NODE, 'f' .. slot, number)
 end
-local told = redis.call('HMGET', NODE, 'n', 's', 'c' .. slot)
+local reply = redis.call('HMGET', NODE, 'n', 's', 'c' .. slot)
 
-if told[3] then
-  local claimed = cmsgpack.unpack(told[3])
+if reply[3] then
+  local claimed = cmsgpack.unpack(reply[3])
   local made, first, queues, runs = claimed[1], claimed[2], claimed[3], claimed[4]
   if made == number then
     local key = first
@@ -26,7 +26,7 @@ if told[3] then
       local step, queue = runs[at], queues[runs[at + 1]]
       for _ = 1, runs[at + 2] do
         key = key + 1
-        tags[#tags + 1] = 'celeriac:' .. holder .. ':' .. string.format('%d', key) .. ':' .. string.format('%d', step) .. ':' .. queue
+        tags[#tags + 1] = 'celeriac:' .. owner .. ':' .. string.format('%d', key) .. ':' .. string.format('%d', step) .. ':' .. queue
         places[#places + 1] = {step, queue}
       end
     end
@@ -34,12 +34,12 @@ if told[3] then
       local value = redis.call('HGET', UNACKED, tags[at])
       if value then
         local step, queue = places[at][1], places[at][2]
-        local raw = opened(value, queue)
+        local raw = envelope_of(value, queue)
         redis.call('ZREM', INDEX, tags[at])
         redis.call('HDEL', UNACKED, tags[at])
         if not to_front(list_key(PREFIX, SEP, queue, step), raw) then
           local clock = redis.call('TIME')
-          put_due(OWN, queue, step, raw, tonumber(clock[1]) + LATER)
+          put_due(OWN, queue, step, raw, tonumber(clock[1]) + RETRY_DELAY)
         end
       end
     end
@@ -47,9 +47,9 @@ if told[3] then
   end
 end
 if ARGV[4] then
-  local box = OWN .. 'inbox:' .. holder .. ':' .. ARGV[4] .. ':' .. ARGV[5]
+  local inbox_key = OWN .. 'inbox:' .. owner .. ':' .. ARGV[4] .. ':' .. ARGV[5]
   local list = list_key(PREFIX, SEP, ARGV[5], ARGV[4])
-  while type(redis.pcall('LMOVE', box, list, 'LEFT', 'RIGHT')) == 'string' do end
+  while type(redis.pcall('LMOVE', inbox_key, list, 'LEFT', 'RIGHT')) == 'string' do end
 end
-local done = slot == '0' and told[1] and tonumber(told[1]) == number
-return {done and 1 or 0, done and told[2] or ''}
+local done = slot == '0' and reply[1] and tonumber(reply[1]) == number
+return {done and 1 or 0, done and reply[2] or ''}

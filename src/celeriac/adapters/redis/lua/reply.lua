@@ -4,8 +4,8 @@
 -- seconds.
 -- Only lists with the same suffix as the likely one are used, and at most LISTS_MAX of them. Otherwise anyone who can
 -- write a binding could make a task queue expire with all its messages.
---@include full
-also_when_full(ARGV[1] .. 'celeriac:1:')
+--@include maxmemory
+allow_at_maxmemory(ARGV[1] .. 'celeriac:1:')
 local LISTS_MAX = 16
 local ending = string.sub(ARGV[4], #ARGV[3] + 1)
 local lists = {}
@@ -23,11 +23,11 @@ else
     end
   end
 end
-local heard = 0
+local pushed = 0
 for _, name in ipairs(lists) do
   if type(redis.pcall('LPUSH', ARGV[1] .. name, ARGV[5])) == 'number' then
     redis.call('EXPIRE', ARGV[1] .. name, ARGV[6])
-    heard = heard + 1
+    pushed = pushed + 1
   end
 end
-return heard
+return pushed

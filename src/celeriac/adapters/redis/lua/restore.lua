@@ -3,8 +3,8 @@
 -- ARGV: the mutex token; the tag; the expected value; the visibility timeout in seconds; the envelope to push. If there is
 -- no destination list, also the queue, step, task id, task name and reason of the dead letter that it becomes.
 -- Returns 1 if it was restored, otherwise 0.
---@include letters
---@include ringing
+--@include dead_letters
+--@include wakeups
 local own, mutex, registry, index = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local tag, raw = ARGV[2], ARGV[5]
 local clock = redis.call('TIME')
@@ -30,7 +30,7 @@ redis.call('ZREM', index, tag)
 redis.call('HDEL', registry, tag)
 for place = 5, #KEYS do
   redis.call('RPUSH', KEYS[place], raw)
-  ring(own, KEYS[place])
+  notify_pollers(own, KEYS[place])
 end
 if #KEYS == 4 then
   bury(own, now, ARGV[6], tonumber(ARGV[7]), raw, ARGV[8], ARGV[9], ARGV[10], false, 1, 0)

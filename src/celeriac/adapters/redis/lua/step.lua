@@ -1,9 +1,9 @@
 -- One step of a lease owner: settle messages, store result records, publish follow-ups and claim the next messages.
 --
 -- celeriac.adapters.redis.step prepends PREFIX, SEP, STEPS, UNACKED, INDEX, RESULT_DB and BROKER_DB.
--- ARGV[1] is msgpack: {holder, joins, lease, slot, number, tags, others, records, seen, queues, limit, inbox, base, watcher}
---   holder      the id of the lease owner
---   joins       0: the owner holds claims, 1: it holds none, 2: it is not registered yet
+-- ARGV[1] is msgpack: {owner, join_state, lease, slot, number, tags, others, records, seen, queues, limit, inbox, base, janitor}
+--   owner       the id of the lease owner
+--   join_state  0: the owner holds claims, 1: it holds none, 2: it is not registered yet
 --   tags        the tags of all receipts to settle
 --   others      for each verdict other than an ack: {position in tags, verdict, step, queue, ...}, with
 --               'R', after, deliveries, crashes, history, place; 'P', due time;
@@ -13,25 +13,25 @@
 --   seen        SHA-1 -> 1, for stored records that are known not to be a SUCCESS; or 0
 --   inbox       {step, queue} of the waiting connection that makes the request, or nil
 --   base        the last key known to this owner, because a server may have lost its latest writes
---   watcher     the name of this process as janitor
+--   janitor     the name of this process as janitor
 -- Returns 'lost', or
---   {first key, stale positions, runs, envelopes, cancelled positions, unsure records, due, now, strange keys}
+--   {first key, stale positions, runs, envelopes, cancelled positions, unsure records, due, now, bad keys}
 --   runs        {step, position in queues, count, ...} flat: the lists that the envelopes came from
 --   unsure      {position of a record, stored value, ...} flat: if there are any, nothing was settled or claimed
 --   due         {position in queues, time as text, ...} flat
 
 --@include envelopes
---@include letters
+--@include dead_letters
 --@include records
---@include ringing
---@include full
+--@include wakeups
+--@include maxmemory
 
 local OWN = PREFIX .. 'celeriac:1:'
 local CHUNK = 500
 local KEEP_CANCELLED = 86400
 -- The maximum number of messages examined per step, even if none is due, because a script blocks the server. A
 -- connection that blocks on a list with messages left wakes immediately.
-local LOOKED_MAX = 2000
+local EXAMINED_MAX = 2000
 -- A step claims no more once its messages have this many bytes. Each is copied several times, which is much slower when
 -- the copies do not fit in the CPU's cache or in memory that the server already has.
 local BYTES_MAX = 1500000
@@ -39,36 +39,36 @@ local BYTES_MAX = 1500000
 local AHEAD_MAX, AHEAD_BYTES_MAX = 4096, 16000000
 
 local request = cmsgpack.unpack(ARGV[1])
-local holder, joins, lease, slot, number = request[1], request[2], request[3], request[4], request[5]
+local owner, join_state, lease, slot, number = request[1], request[2], request[3], request[4], request[5]
 local tags, others, last_record = request[6], request[7], 1 + request[8]
 local seen, queues, limit, inbox, base = request[9], request[10], request[11], request[12], request[13]
-also_when_full(OWN)
-local NODE = OWN .. 'node:' .. holder
+allow_at_maxmemory(OWN)
+local NODE = OWN .. 'node:' .. owner
 local clock = redis.call('TIME')
 local now = tonumber(clock[1]) + tonumber(clock[2]) / 1e6
 
 -- A script that fails halfway is not rolled back. So the shared keys that it will write are probed first, and a wrong
 -- type or a missing permission is reported before anything changes.
-local function refusal(told, key, kind)
-  if type(told) == 'table' and told['err'] then
-    if string.find(told['err'], 'WRONGTYPE', 1, true) then
+local function refusal(reply, key, kind)
+  if type(reply) == 'table' and reply['err'] then
+    if string.find(reply['err'], 'WRONGTYPE', 1, true) then
       return redis.error_reply('WRONGTYPE the key "' .. key .. '" is no ' .. kind .. ': rename or delete it')
     end
-    return told
+    return reply
   end
 end
 local refused = refusal(redis.pcall('HLEN', UNACKED), UNACKED, 'hash')
 if limit > 0 then -- without a claim, the index is the first key written anyway
   refused = refused or refusal(redis.pcall('ZADD', INDEX, 'XX', 0, ''), INDEX, 'sorted set')
 end
-local looked_at = nil
+local probed = nil
 for at = last_record + 2, #ARGV, 3 do
-  if ARGV[at] ~= looked_at then
-    looked_at = ARGV[at]
-    refused = refused or refusal(redis.pcall('LLEN', looked_at), looked_at, 'list')
+  if ARGV[at] ~= probed then
+    probed = ARGV[at]
+    refused = refused or refusal(redis.pcall('LLEN', probed), probed, 'list')
   end
 end
-local ends_at = redis.pcall('ZSCORE', OWN .. 'nodes', holder)
+local ends_at = redis.pcall('ZSCORE', OWN .. 'nodes', owner)
 refused = refused or refusal(ends_at, OWN .. 'nodes', 'sorted set')
 if refused then
   return refused
@@ -83,15 +83,15 @@ end
 
 -- ------------------------------------------------------------------------------------------------ lease
 
-local box = inbox and OWN .. 'inbox:' .. holder .. ':' .. inbox[1] .. ':' .. inbox[2]
+local inbox_key = inbox and OWN .. 'inbox:' .. owner .. ':' .. inbox[1] .. ':' .. inbox[2]
 
 -- Move the messages in the inbox back to their list.
 local function empty_inbox()
   local list = list_key(PREFIX, SEP, inbox[2], inbox[1])
-  while type(redis.pcall('LMOVE', box, list, 'LEFT', 'RIGHT')) == 'string' do end
+  while type(redis.pcall('LMOVE', inbox_key, list, 'LEFT', 'RIGHT')) == 'string' do end
 end
 
-if not ends_at and joins < 2 then
+if not ends_at and join_state < 2 then
   if inbox then
     empty_inbox()
   end
@@ -105,10 +105,10 @@ if known[2] and number <= tonumber(known[2]) then
   end
   return {0, {}, {}, {}, {}, {}, {}, clock, {}}
 end
-if joins > 0 then
+if join_state > 0 then
   -- An owner without claims may have let its lease expire, so it starts a new one here.
   if not ends_at or tonumber(ends_at) < now + lease * 0.75 then
-    redis.call('ZADD', OWN .. 'nodes', string.format('%.6f', now + lease), holder)
+    redis.call('ZADD', OWN .. 'nodes', string.format('%.6f', now + lease), owner)
   end
 elseif tonumber(ends_at) < now then
   -- The lease has expired, so its claims may be reclaimed at any time. It may settle, but must renew before it claims.
@@ -120,12 +120,12 @@ end
 local gone, stale = {}, {}
 local removed = 0
 for at = 1, #tags, CHUNK do
-  local told = redis.pcall('ZREM', INDEX, unpack(tags, at, math.min(at + CHUNK - 1, #tags)))
-  refused = refusal(told, INDEX, 'sorted set')
+  local reply = redis.pcall('ZREM', INDEX, unpack(tags, at, math.min(at + CHUNK - 1, #tags)))
+  refused = refusal(reply, INDEX, 'sorted set')
   if refused then
     return refused
   end
-  removed = removed + told
+  removed = removed + reply
 end
 if removed < #tags then
   -- The hash still shows which tags are stale, because it always changes together with the index.
@@ -138,7 +138,7 @@ if removed < #tags then
 end
 
 -- An integer, because a small sorted set stores scores as text and parses fractions slowly.
-local lead = string.format('%d', now + math.max(300, lease * 3))
+local claim_score = string.format('%d', now + math.max(300, lease * 3))
 
 -- Records come first. A stored SUCCESS is never replaced, so if the script cannot read a stored record's state, nothing
 -- is settled: the caller decodes that record and repeats the step.
@@ -166,19 +166,19 @@ end
 if #unsure > 0 then
   for at = 1, #tags do
     if not gone[at] then
-      redis.call('ZADD', INDEX, lead, tags[at])
+      redis.call('ZADD', INDEX, claim_score, tags[at])
     end
   end
-  return {0, {}, {}, {}, {}, unsure, {}, clock, strange}
+  return {0, {}, {}, {}, {}, unsure, {}, clock, bad_keys}
 end
 
 -- Merge released messages into the front of their list, by place. The list grows first and is then overwritten from the
 -- front, so that no prefix of these commands loses a message (see the note on append-only files below).
-local function to_places(list, released)
+local function merge_by_place(list, released)
   table.sort(released, function(one, other) return one.place < other.place end)
   local merged, ahead, bytes = {}, 0, 0
   local raw = redis.pcall('LINDEX', list, -1)
-  local is_open = not is_strange(raw, list)
+  local is_open = not is_bad_key(raw, list)
   for _, one in ipairs(released) do
     while is_open and raw and ahead < AHEAD_MAX and bytes < AHEAD_BYTES_MAX and (place_of(raw) or 1 / 0) < one.place do
       merged[#merged + 1] = raw
@@ -188,20 +188,20 @@ local function to_places(list, released)
     merged[#merged + 1] = one.raw
   end
   for at = #released, 1, -1 do
-    is_open = is_open and not is_strange(redis.pcall('RPUSH', list, merged[at]), list)
+    is_open = is_open and not is_bad_key(redis.pcall('RPUSH', list, merged[at]), list)
   end
   for at = #released + 1, #merged do
-    is_open = is_open and not is_strange(redis.pcall('LSET', list, -at, merged[at]), list)
+    is_open = is_open and not is_bad_key(redis.pcall('LSET', list, -at, merged[at]), list)
   end
   return is_open
 end
 
-local back = {}
+local requeued = {}
 for _, one in ipairs(others) do
   local at, verdict, step, queue = one[1], one[2], one[3], one[4]
   local value = not gone[at] and redis.call('HGET', UNACKED, tags[at])
   if value then
-    local raw = opened(value, queue)
+    local raw = envelope_of(value, queue)
     if verdict == 'R' then
       local after, deliveries, crashes = one[5], one[6], one[7]
       raw = with_marker(raw, (read_marker(raw)), deliveries, crashes, one[8])
@@ -209,9 +209,9 @@ for _, one in ipairs(others) do
         put_due(OWN, queue, step, raw, now + after)
       else
         local list = list_key(PREFIX, SEP, queue, step)
-        back[list] = back[list] or {}
+        requeued[list] = requeued[list] or {}
         local place = place_of(raw) or one[9]
-        table.insert(back[list], {raw = with_place(raw, place), place = place, queue = queue, step = step})
+        table.insert(requeued[list], {raw = with_place(raw, place), place = place, queue = queue, step = step})
       end
     elseif verdict == 'P' then
       put_due(OWN, queue, step, raw, one[5])
@@ -220,19 +220,19 @@ for _, one in ipairs(others) do
     end
   end
 end
-for list, those in pairs(back) do
-  if not to_places(list, those) then
-    for _, one in ipairs(those) do
-      put_due(OWN, one.queue, one.step, one.raw, now + LATER)
+for list, released in pairs(requeued) do
+  if not merge_by_place(list, released) then
+    for _, one in ipairs(released) do
+      put_due(OWN, one.queue, one.step, one.raw, now + RETRY_DELAY)
     end
   end
-  ring(OWN, list)
+  notify_pollers(OWN, list)
 end
 
 for at = last_record + 1, #ARGV, 3 do
   if not gone[tonumber(ARGV[at])] then
     redis.call('LPUSH', ARGV[at + 1], ARGV[at + 2])
-    ring(OWN, ARGV[at + 1])
+    notify_pollers(OWN, ARGV[at + 1])
   end
 end
 in_chunks('HDEL', UNACKED, tags)
@@ -252,47 +252,47 @@ if limit <= 0 then
     empty_inbox()
     due = {-1, '0'}
   end
-  return {0, stale, runs, envelopes, cancelled, unsure, due, clock, strange}
+  return {0, stale, runs, envelopes, cancelled, unsure, due, clock, bad_keys}
 end
 
 -- Usually nothing is paused, cancelled or delayed, and one command confirms that.
-local rare = {OWN .. 'paused', OWN .. 'cancelled'}
+local rare_keys = {OWN .. 'paused', OWN .. 'cancelled'}
 for at = 1, math.min(#queues, CHUNK) do
-  rare[#rare + 1] = OWN .. 'due:' .. queues[at]
+  rare_keys[#rare_keys + 1] = OWN .. 'due:' .. queues[at]
 end
-local is_plain = #queues <= CHUNK and redis.pcall('EXISTS', unpack(rare)) == 0
+local is_plain = #queues <= CHUNK and redis.pcall('EXISTS', unpack(rare_keys)) == 0
 local paused, any_cancelled = false, false
 if not is_plain then
   -- Return whether the key exists with this type.
-  local function is_there(key, kind)
-    local told = redis.call('TYPE', key)['ok']
-    if told ~= kind and told ~= 'none' then
-      strange[#strange + 1] = key
+  local function exists(key, kind)
+    local reply = redis.call('TYPE', key)['ok']
+    if reply ~= kind and reply ~= 'none' then
+      bad_keys[#bad_keys + 1] = key
     end
-    return told == kind
+    return reply == kind
   end
 
-  paused = is_there(OWN .. 'paused', 'set')
-  any_cancelled = is_there(OWN .. 'cancelled', 'zset')
+  paused = exists(OWN .. 'paused', 'set')
+  any_cancelled = exists(OWN .. 'cancelled', 'zset')
 end
-local open, parked, looked, bytes = {}, false, 0, 0
+local open, parked, examined, bytes = {}, false, 0, 0
 
 -- A server that dies while writing its append-only file may keep the first part of a step and replay it at a later
 -- start (see docs/adr/0004). A removal by position would then hit other messages. So messages are removed from their
 -- lists last, when nothing is left to truncate. Before Redis 7, reading the end of a long list is slow, so they are
 -- popped at once.
-local looks = rawget(redis, 'REDIS_VERSION_NUM') ~= nil -- older versions do not define it
+local reads_first = rawget(redis, 'REDIS_VERSION_NUM') ~= nil -- older versions do not define it
 local taken, emptied = {}, {}
 
--- Return up to `wish` next messages of a list, or false if the key is not a list.
-local function next_of(list, wish)
-  if not looks then
-    local raws = redis.pcall('RPOP', list, wish) or {}
-    return not is_strange(raws, list) and raws
+-- Return up to `wanted` next messages of a list, or false if the key is not a list.
+local function next_of(list, wanted)
+  if not reads_first then
+    local raws = redis.pcall('RPOP', list, wanted) or {}
+    return not is_bad_key(raws, list) and raws
   end
   local before = taken[list] or 0
-  local raws = redis.pcall('LRANGE', list, -before - wish, -before - 1)
-  if is_strange(raws, list) then
+  local raws = redis.pcall('LRANGE', list, -before - wanted, -before - 1)
+  if is_bad_key(raws, list) then
     return false
   end
   local count = #raws
@@ -311,13 +311,13 @@ end
 -- Claim these envelopes from one list, and move those that are not due yet to the due set.
 local function claim(position, step, raws)
   local queue = queues[position]
-  local base = 'celeriac:' .. holder .. ':'
+  local base = 'celeriac:' .. owner .. ':'
   local tail = ':' .. string.format('%d', step) .. ':' .. queue
   local ending = value_end(queue)
   local values, scores, claimed = {}, {}, 0
   for index = 1, #raws do
     local raw = raws[index]
-    local at = string.sub(raw, 1, 33) ~= FRESH and due_of(raw)
+    local at = string.sub(raw, 1, 33) ~= FRESH_MARKER and due_of(raw)
     if at and at > now then
       put_due(OWN, queue, step, raw, at)
       parked = true
@@ -344,7 +344,7 @@ local function claim(position, step, raws)
   if claimed > 0 then
     -- Insert in reverse, so that each member sorts before the existing ones and a small set need not be traversed.
     for index = claimed, 1, -1 do
-      scores[#scores + 1] = lead
+      scores[#scores + 1] = claim_score
       scores[#scores + 1] = values[2 * index - 1]
     end
     redis.call('ZADD', INDEX, unpack(scores))
@@ -355,18 +355,18 @@ local function claim(position, step, raws)
   end
 end
 
-local brought = nil
+local inbox_items = nil
 if inbox then
   -- The inbox is claimed first. If it is empty, the wait ended without a message and nothing is claimed.
   if paused and redis.call('SISMEMBER', OWN .. 'paused', inbox[2]) == 1 then
     empty_inbox()
-    return {first, stale, runs, envelopes, cancelled, unsure, {-1, '0'}, clock, strange}
+    return {first, stale, runs, envelopes, cancelled, unsure, {-1, '0'}, clock, bad_keys}
   end
-  brought = redis.call('LRANGE', box, 0, CHUNK - 1)
-  if #brought == 0 then
-    return {first, stale, runs, envelopes, cancelled, unsure, due, clock, strange}
+  inbox_items = redis.call('LRANGE', inbox_key, 0, CHUNK - 1)
+  if #inbox_items == 0 then
+    return {first, stale, runs, envelopes, cancelled, unsure, due, clock, bad_keys}
   end
-  redis.call('HSET', NODE, 'k', string.format('%d', first + limit + #brought))
+  redis.call('HSET', NODE, 'k', string.format('%d', first + limit + #inbox_items))
 end
 
 -- Everything that can fail runs before anything is claimed.
@@ -381,14 +381,14 @@ for position, queue in ipairs(queues) do
   end
 end
 
-if brought then
+if inbox_items then
   local position = 1
   for at, queue in ipairs(queues) do
     if queue == inbox[2] then
       position = at
     end
   end
-  claim(position, inbox[1], brought)
+  claim(position, inbox[1], inbox_items)
 end
 if limit > 0 then
   -- Usually the lists are empty, and one EXISTS for all is cheaper than one read per list.
@@ -400,30 +400,30 @@ if limit > 0 then
   end
   for at = 1, #lists, CHUNK do
     local last = math.min(at + CHUNK - 1, #lists)
-    local told = redis.pcall('EXISTS', unpack(lists, at, last))
-    filled = filled + (type(told) == 'number' and told or last - at + 1)
+    local reply = redis.pcall('EXISTS', unpack(lists, at, last))
+    filled = filled + (type(reply) == 'number' and reply or last - at + 1)
   end
   for at, list in ipairs(lists) do
     if filled == 0 then
       break
     end
-    local is_there = false
-    while #envelopes < limit and looked < LOOKED_MAX and bytes < BYTES_MAX do
+    local exists = false
+    while #envelopes < limit and examined < EXAMINED_MAX and bytes < BYTES_MAX do
       -- Read a few messages first. Their size shows how many more are likely to fit.
       local fit = bytes > 0 and math.ceil((BYTES_MAX - bytes) * #envelopes / bytes) or CHUNK
-      local wish = math.min(CHUNK, limit - #envelopes, 1 + 15 * looked, fit)
-      local raws = next_of(list, wish)
-      is_there = is_there or not raws or #raws > 0
+      local wanted = math.min(CHUNK, limit - #envelopes, 1 + 15 * examined, fit)
+      local raws = next_of(list, wanted)
+      exists = exists or not raws or #raws > 0
       if not raws then
         break -- the key is not a list
       end
-      looked = looked + #raws
+      examined = examined + #raws
       claim(open[(at - 1) % #open + 1], STEPS[math.ceil(at / #open)], raws)
-      if #raws < wish then
+      if #raws < wanted then
         break
       end
     end
-    if is_there then
+    if exists then
       filled = filled - 1
     end
   end
@@ -449,15 +449,15 @@ end
 if #envelopes > 0 then
   -- Shorten a long idle lease. This also applies to a connection that began to wait while claims were still held.
   if ends_at and tonumber(ends_at) > now + lease then
-    redis.call('ZADD', OWN .. 'nodes', string.format('%.6f', now + lease), holder)
+    redis.call('ZADD', OWN .. 'nodes', string.format('%.6f', now + lease), owner)
   end
   -- `a` is the time of the last claim. An owner that believes it is idle may not have read this reply yet.
   redis.call('HSET', NODE, 'c' .. slot, cmsgpack.pack({number, first, queues, runs}), 'a', clock[1])
 end
-if brought then
-  redis.call('LTRIM', box, #brought, -1)
+if inbox_items then
+  redis.call('LTRIM', inbox_key, #inbox_items, -1)
 end
 for _, list in ipairs(emptied) do
   redis.call('LTRIM', list, 0, -taken[list] - 1)
 end
-return {first, stale, runs, envelopes, cancelled, unsure, due, clock, strange}
+return {first, stale, runs, envelopes, cancelled, unsure, due, clock, bad_keys}

@@ -2,8 +2,8 @@
 -- KEYS: the exchange's bindings; the `replies` set; Celery's binding deadlines.
 -- ARGV: the binding; the entry that lists the keys for the janitor to delete; its lifetime in seconds; the exchange;
 -- the milliseconds for which bindings are kept after the last one was added.
---@include full
-also_when_full(KEYS[2])
+--@include maxmemory
+allow_at_maxmemory(KEYS[2])
 local now = redis.call('TIME')
 redis.call('SADD', KEYS[1], ARGV[1])
 redis.call('ZADD', KEYS[2], tonumber(now[1]) + tonumber(ARGV[3]), ARGV[2])

@@ -2,25 +2,25 @@
 -- KEYS: the prefix of Celeriac's own keys; the mutex; Celery's claim registry; its index.
 -- ARGV: the mutex token; its lifetime in milliseconds; the visibility timeout in seconds; the maximum number of claims.
 -- Returns 0 if the mutex is taken. Otherwise returns 1, and then the tag and value of each claim.
---@include full
+--@include maxmemory
 local own, mutex, registry, index = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local clock = redis.call('TIME')
 local now = clock[1] + clock[2] / 1000000
 local before = string.format('%.6f', now - tonumber(ARGV[3]))
 local tags = redis.call('ZRANGEBYSCORE', index, '-inf', before, 'LIMIT', 0, ARGV[4])
-also_when_full(own)
+allow_at_maxmemory(own)
 if not redis.call('SET', mutex, ARGV[1], 'NX', 'PX', ARGV[2]) then
   return {0}
 end
-local told = {1}
+local result = {1}
 for _, tag in ipairs(tags) do
-  local holder = string.match(tag, '^celeriac:([^:]*):')
+  local owner = string.match(tag, '^celeriac:([^:]*):')
   local value = redis.call('HGET', registry, tag)
   if not value then
     redis.call('ZREM', index, tag)
-  elseif not (holder and redis.call('ZSCORE', own .. 'nodes', holder)) then
-    told[#told + 1] = tag
-    told[#told + 1] = value
+  elseif not (owner and redis.call('ZSCORE', own .. 'nodes', owner)) then
+    result[#result + 1] = tag
+    result[#result + 1] = value
   end
 end
-return told
+return result

@@ -3,17 +3,17 @@
 -- priority.
 -- Returns the number of entries removed.
 local clock = redis.call('TIME')
-local over = redis.call('ZRANGEBYSCORE', KEYS[1], '-inf', clock[1], 'LIMIT', 0, ARGV[1])
-for _, member in ipairs(over) do
-  local fine, told = pcall(cjson.decode, member)
-  fine = fine and type(told) == 'table'
-  if fine and type(told[1]) == 'string' and type(told[2]) == 'string' and type(told[3]) == 'string' then
-    redis.call('DEL', told[1])
+local expired = redis.call('ZRANGEBYSCORE', KEYS[1], '-inf', clock[1], 'LIMIT', 0, ARGV[1])
+for _, member in ipairs(expired) do
+  local is_valid, decoded = pcall(cjson.decode, member)
+  is_valid = is_valid and type(decoded) == 'table'
+  if is_valid and type(decoded[1]) == 'string' and type(decoded[2]) == 'string' and type(decoded[3]) == 'string' then
+    redis.call('DEL', decoded[1])
     for place = 2, #ARGV do
-      redis.call('DEL', told[1] .. ARGV[place])
+      redis.call('DEL', decoded[1] .. ARGV[place])
     end
-    redis.pcall('SREM', told[2], told[3])
-    local own, queue = KEYS[2], told[4]
+    redis.pcall('SREM', decoded[2], decoded[3])
+    local own, queue = KEYS[2], decoded[4]
     if type(queue) == 'string' then
       redis.call('DEL', own .. 'due:' .. queue)
       redis.pcall('ZREM', own .. 'soonest', queue)
@@ -24,4 +24,4 @@ for _, member in ipairs(over) do
   end
   redis.call('ZREM', KEYS[1], member)
 end
-return #over
+return #expired

@@ -2,8 +2,8 @@
 -- KEYS: the key. ARGV: '=' followed by the old value ('' for absent); the new value in the same form; its lifetime in
 -- milliseconds ('0' for none); a prefix for also_when_full.
 -- Returns 1, or 0 if the current value differs.
---@include full
-also_when_full(ARGV[4])
+--@include maxmemory
+allow_at_maxmemory(ARGV[4])
 local old = redis.call('GET', KEYS[1])
 if ARGV[1] == '' then
   if old then

@@ -1,14 +1,14 @@
 -- Delete dead letters, or requeue them at the front with their crash counts and failure records cleared.
 -- KEYS: the prefix of Celeriac's own keys; the global prefix.
--- ARGV: "drop", "revive" or "cancelled" (parked letters only); the priority separator; the result key prefix or ''; the
--- result database; the broker database; the number of task ids; the ids; the task names whose parked letters to include.
+-- ARGV: "drop", "revive" or "cancelled" (parked messages only); the priority separator; the result key prefix or ''; the
+-- result database; the broker database; the number of task ids; the ids; the task names whose parked messages to include.
 -- Handles at most 256 dead letters per id or name. Returns the number moved; 1 if more may remain; and then the key and
 -- value of each compressed record, whose state the script cannot read.
---@include letters
+--@include dead_letters
 --@include envelopes
---@include full
+--@include maxmemory
 --@include records
---@include ringing
+--@include wakeups
 local own, prefix = KEYS[1], KEYS[2]
 local what, sep, results, results_db, our_db = ARGV[1], ARGV[2], ARGV[3], ARGV[4], ARGV[5]
 local named = tonumber(ARGV[6])
@@ -35,11 +35,11 @@ for place = 7 + named, #ARGV do
 end
 -- Push the oldest last, so that it ends up at the front.
 table.sort(numbers, function(one, other) return one > other end)
-also_when_full(own)
-local moved, back, seen, unsure = 0, {}, {}, {}
+allow_at_maxmemory(own)
+local moved, requeued, seen, unsure = 0, {}, {}, {}
 for _, number in ipairs(numbers) do
   if what ~= 'cancelled' or is_parked(own, number) then
-    local header, raw = dig_out(own, number)
+    local header, raw = remove_dead_letter(own, number)
     if header then
       moved = moved + 1
       if what ~= 'drop' then
@@ -49,22 +49,22 @@ for _, number in ipairs(numbers) do
         raw = with_marker(raw, false, deliveries, 0, header[6] == 1 and select(4, read_marker(raw)) or 0)
         if not to_front(list, raw) then
           local clock = redis.call('TIME')
-          put_due(own, queue, step, raw, tonumber(clock[1]) + LATER)
+          put_due(own, queue, step, raw, tonumber(clock[1]) + RETRY_DELAY)
         end
-        ring(own, list)
+        notify_pollers(own, list)
         if not seen[header[3]] then
           seen[header[3]] = true
-          back[#back + 1] = header[3]
+          requeued[#requeued + 1] = header[3]
         end
       end
     end
   end
 end
-if what == 'revive' and results ~= '' and #back > 0 then
+if what == 'revive' and results ~= '' and #requeued > 0 then
   if results_db ~= our_db then
     redis.call('SELECT', results_db)
   end
-  for _, id in ipairs(back) do
+  for _, id in ipairs(requeued) do
     local success = success_at(results .. id)
     if success == 0 then
       redis.call('DEL', results .. id)

@@ -1,13 +1,13 @@
 -- Record one finished header task of a chord in Celery's keys. The task that completes the chord takes all results.
--- KEYS: parts (zset or list), extra (number), size (number), counted (set), claim, saved group; and Celeriac's own keys
+-- KEYS: results (zset or list), extra (number), size (number), counted (set), claim, saved group; and Celeriac's own keys
 -- of this task: taken (the results), last (a marker that it took them).
 -- ARGV: the task's member in `counted`; its result entry; '1' if results are ordered; its score; the minimum lifetime
 -- of the keys in seconds ('0' leaves it unchanged); that of `taken` in milliseconds; that of `last` in seconds.
 -- Returns {-1} if another task took the results, {0} if some are missing, or {1, entries, saved group or ''}. The task
 -- that took the results gets them again until they expire, so that it can be rerun after a crash.
---@include full
-local parts, extra, size, counted, claim, saved, taken, last = unpack(KEYS)
-also_when_full(taken)
+--@include maxmemory
+local results, extra, size, counted, claim, saved, taken, last = unpack(KEYS)
+allow_at_maxmemory(taken)
 
 local function kind_of(key)
   return redis.call('TYPE', key)['ok']
@@ -23,14 +23,14 @@ end
 if redis.call('EXISTS', taken, last) > 0 then
   return {1, all_of(taken), redis.call('GET', saved) or ''}
 end
-local holder = redis.call('GET', claim)
-if holder == 'done' then
+local claimant = redis.call('GET', claim)
+if claimant == 'done' then
   return {-1}
 end
 
-local kind = kind_of(parts)
-local here_by = {none = true, zset = true, list = true}
-if not here_by[kind] then
+local kind = kind_of(results)
+local valid_kinds = {none = true, zset = true, list = true}
+if not valid_kinds[kind] then
   return redis.error_reply('WRONGTYPE the parts of this chord are a ' .. kind)
 end
 local wanted = tonumber(redis.call('GET', size) or '')
@@ -39,9 +39,9 @@ redis.call('GET', saved)
 local ordered = kind == 'zset' or (kind == 'none' and ARGV[3] == '1')
 if redis.call('SADD', counted, ARGV[1]) == 1 then
   if ordered then
-    redis.call('ZADD', parts, ARGV[4], ARGV[2])
+    redis.call('ZADD', results, ARGV[4], ARGV[2])
   else
-    redis.call('RPUSH', parts, ARGV[2])
+    redis.call('RPUSH', results, ARGV[2])
   end
 end
 if ARGV[5] ~= '0' then
@@ -53,20 +53,20 @@ if ARGV[5] ~= '0' then
   redis.call('EXPIRE', saved, life)
 end
 
-local here = ordered and redis.call('ZCARD', parts) or redis.call('LLEN', parts)
-if not wanted or here < wanted + more then
+local stored = ordered and redis.call('ZCARD', results) or redis.call('LLEN', results)
+if not wanted or stored < wanted + more then
   return {0}
 end
-if holder then
+if claimant then
   return {-1}
 end
-local whole = {1, all_of(parts), redis.call('GET', saved) or ''} -- read first: a short lifetime can end at once
+local completed = {1, all_of(results), redis.call('GET', saved) or ''} -- read first: a short lifetime can end at once
 redis.call('SET', last, 1, 'EX', ARGV[7])
-redis.call('RENAME', parts, taken)
+redis.call('RENAME', results, taken)
 redis.call('PEXPIRE', taken, ARGV[6])
 redis.call('DEL', extra, size, counted)
 if ARGV[5] ~= '0' then
   redis.call('EXPIRE', saved, ARGV[5] + 1) -- rounded up, so that it outlasts `taken`
 end
 redis.call('SET', claim, 'done', 'EX', 300)
-return whole
+return completed

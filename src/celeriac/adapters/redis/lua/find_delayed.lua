@@ -4,14 +4,14 @@
 --@include envelopes
 local clock = redis.call('TIME')
 local now = clock[1] + clock[2] / 1000000
-local told = {0}
+local result = {0}
 for _, raw in ipairs(redis.call('LRANGE', KEYS[1], ARGV[1], ARGV[2])) do
   local due_at = due_of(raw)
   if due_at and due_at > now then
-    told[1] = told[1] + 1
-    if told[1] <= tonumber(ARGV[3]) then
-      told[#told + 1] = raw
+    result[1] = result[1] + 1
+    if result[1] <= tonumber(ARGV[3]) then
+      result[#result + 1] = raw
     end
   end
 end
-return told
+return result

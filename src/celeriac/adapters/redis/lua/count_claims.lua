@@ -28,12 +28,12 @@ for _, tag in ipairs(tags) do
     end
   end
 end
-local told = {#tags, #kinds}
+local result = {#tags, #kinds}
 for _, kind in ipairs(kinds) do
-  told[#told + 1] = kind
-  told[#told + 1] = counts[kind]
+  result[#result + 1] = kind
+  result[#result + 1] = counts[kind]
 end
 for _, value in ipairs(found) do
-  told[#told + 1] = value
+  result[#result + 1] = value
 end
-return told
+return result

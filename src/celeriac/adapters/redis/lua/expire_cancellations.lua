@@ -5,12 +5,12 @@
 redis.call('ZREM', KEYS[1], '') -- a server at maxmemory allows this write, and then all later ones
 local clock = redis.call('TIME')
 local until_at = string.format('%.6f', clock[1] + clock[2] / 1000000 + tonumber(ARGV[2]))
-local over = redis.call('ZRANGEBYSCORE', KEYS[1], '-inf', ARGV[1], 'LIMIT', 0, ARGV[3])
-for _, id in ipairs(over) do
+local expired = redis.call('ZRANGEBYSCORE', KEYS[1], '-inf', ARGV[1], 'LIMIT', 0, ARGV[3])
+for _, id in ipairs(expired) do
   if redis.call('HEXISTS', KEYS[2], id) == 1 then
     redis.call('ZADD', KEYS[1], until_at, id)
   else
     redis.call('ZREM', KEYS[1], id)
   end
 end
-return #over
+return #expired

@@ -3,18 +3,18 @@
 -- ARGV: "registry", "due" or "list"; the cursor; the chunk size; the expiry cutoff time; the renewal in seconds.
 -- Returns the next cursor ("0" at the end) and the number of messages seen.
 local kind, from, count = ARGV[1], ARGV[2], tonumber(ARGV[3])
-local over, keep = tonumber(ARGV[4]), tonumber(ARGV[5])
+local expired, keep = tonumber(ARGV[4]), tonumber(ARGV[5])
 local raws, on = {}, '0'
 if kind == 'list' then
   -- Scan from the producers' end, so that concurrent pushes only cause some messages to be seen twice.
   raws = redis.pcall('LRANGE', KEYS[2], from, from + count - 1)
   on = #raws == count and string.format('%d', from + count) or '0'
 else
-  local told = redis.pcall(kind == 'due' and 'ZSCAN' or 'HSCAN', KEYS[2], from, 'COUNT', count)
-  if told[2] then -- otherwise the key has the wrong type and holds no messages
-    on = told[1]
-    for place = kind == 'due' and 1 or 2, #told[2], 2 do
-      raws[#raws + 1] = told[2][place]
+  local reply = redis.pcall(kind == 'due' and 'ZSCAN' or 'HSCAN', KEYS[2], from, 'COUNT', count)
+  if reply[2] then -- otherwise the key has the wrong type and holds no messages
+    on = reply[1]
+    for place = kind == 'due' and 1 or 2, #reply[2], 2 do
+      raws[#raws + 1] = reply[2][place]
     end
   end
 end
@@ -38,7 +38,7 @@ local clock = redis.call('TIME')
 local until_at = string.format('%.6f', clock[1] + clock[2] / 1000000 + keep)
 for _, id in ipairs(ids) do
   local score = redis.call('ZSCORE', KEYS[1], id)
-  if score and tonumber(score) <= over then
+  if score and tonumber(score) <= expired then
     redis.call('ZADD', KEYS[1], until_at, id)
   end
 end

@@ -3,7 +3,7 @@
 local any_listed = nil
 
 -- Publish a wakeup for this list if a consumer polls it.
-local function ring(own, list)
+local function notify_pollers(own, list)
   if any_listed == nil then
     any_listed = redis.call('EXISTS', own .. 'listed') == 1
   end

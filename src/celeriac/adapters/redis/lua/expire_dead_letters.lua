@@ -1,7 +1,7 @@
--- Delete expired dead and parked letters.
+-- Delete expired dead letters and parked messages.
 -- KEYS: the prefix of Celeriac's own keys. ARGV: the retention in seconds; the maximum number per kind and queue.
 -- Returns the number deleted.
---@include letters
+--@include dead_letters
 local own = KEYS[1]
 local clock = redis.call('TIME')
 local before = string.format('%.6f', clock[1] + clock[2] / 1000000 - tonumber(ARGV[1]))
@@ -10,7 +10,7 @@ for _, queue in ipairs(redis.call('SMEMBERS', own .. 'queues')) do
   for _, kind in ipairs({'dead:', 'parked:'}) do
     local numbers = redis.pcall('ZRANGEBYSCORE', own .. kind .. queue, '-inf', before, 'LIMIT', 0, ARGV[2])
     for _, number in ipairs(numbers) do
-      if not dig_out(own, number) then
+      if not remove_dead_letter(own, number) then
         -- The entry refers to a missing or malformed dead letter.
         redis.call('ZREM', own .. kind .. queue, number)
         redis.call('HDEL', own .. 'letters', number)

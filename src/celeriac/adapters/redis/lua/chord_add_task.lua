@@ -1,8 +1,8 @@
 -- Increase a chord's size by one in Celery's counter, once per task.
 -- KEYS: the extra count; the set of tasks already added (Celeriac's own key).
 -- ARGV: the task id; the lifetime in seconds ('0' for none); the minimum lifetime of the set in seconds.
---@include full
-also_when_full(KEYS[2])
+--@include maxmemory
+allow_at_maxmemory(KEYS[2])
 if redis.call('SADD', KEYS[2], ARGV[1]) == 1 then
   redis.call('INCRBY', KEYS[1], 1)
 end

@@ -1,15 +1,15 @@
 -- Record several finished header tasks of one chord in Celery's keys, but never the one that would complete it.
--- KEYS: parts (zset or list), extra (number), size (number), counted (set), claim, saved group; as in chord_part.lua.
+-- KEYS: results (zset or list), extra (number), size (number), counted (set), claim, saved group; as in chord_add_result.lua.
 -- ARGV: msgpack of {ids, scores}; '1' if results are ordered; the minimum lifetime of the keys in seconds ('0' leaves it
 -- unchanged); the prefix of the `last` keys; the result entry of each task.
--- Returns the ids of the tasks that must be counted by chord_part.lua instead.
+-- Returns the ids of the tasks that must be counted by chord_add_result.lua instead.
 
---@include full
+--@include maxmemory
 
-local parts, extra, size, counted, claim, saved = unpack(KEYS)
+local results, extra, size, counted, claim, saved = unpack(KEYS)
 local ids, scores = unpack(cmsgpack.unpack(ARGV[1]))
 -- A worker counts before it commits, so a refusal would keep it from draining a full server.
-also_when_full(ARGV[4])
+allow_at_maxmemory(ARGV[4])
 
 local members = {}
 for at, id in ipairs(ids) do
@@ -41,14 +41,14 @@ if redis.call('EXISTS', claim) == 1 then
   return refused
 end
 
-local kind = redis.call('TYPE', parts)['ok']
+local kind = redis.call('TYPE', results)['ok']
 local ordered = kind == 'zset' or (kind == 'none' and ARGV[2] == '1')
-local here = redis.call(ordered and 'ZCARD' or 'LLEN', parts)
+local stored = redis.call(ordered and 'ZCARD' or 'LLEN', results)
 local wanted = tonumber(redis.call('GET', size) or '') or math.huge
-local room = wanted + (tonumber(redis.call('GET', extra) or '0') or 0) - here - 1
+local capacity = wanted + (tonumber(redis.call('GET', extra) or '0') or 0) - stored - 1
 local added, values = {}, {}
 for index, at in ipairs(new) do
-  if index > room then
+  if index > capacity then
     refused[#refused + 1] = ids[at]
   else
     added[index] = members[at]
@@ -60,10 +60,10 @@ for index, at in ipairs(new) do
 end
 if #added > 0 then
   redis.call('SADD', counted, unpack(added))
-  redis.call(ordered and 'ZADD' or 'RPUSH', parts, unpack(values))
+  redis.call(ordered and 'ZADD' or 'RPUSH', results, unpack(values))
   if ARGV[3] ~= '0' then
     local life = math.max(tonumber(ARGV[3]), redis.call('TTL', size))
-    for _, key in ipairs({parts, extra, size, counted, saved}) do
+    for _, key in ipairs({results, extra, size, counted, saved}) do
       redis.call('EXPIRE', key, life)
     end
   end

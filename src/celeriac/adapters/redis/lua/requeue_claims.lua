@@ -5,58 +5,58 @@
 -- checked; the delay in seconds after a second crash; the steps.
 -- Returns the number of messages requeued, and 1 if more remain.
 --@include envelopes
---@include full
---@include ringing
+--@include maxmemory
+--@include wakeups
 local own, prefix, registry, index = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
-local holder, sep, limit = ARGV[1], ARGV[2], tonumber(ARGV[3])
+local owner, sep, limit = ARGV[1], ARGV[2], tonumber(ARGV[3])
 local steps = {unpack(ARGV, 6)}
 local clock = redis.call('TIME')
 local now = clock[1] + clock[2] / 1000000
-local node = own .. 'node:' .. holder
-local lease_end = redis.call('ZSCORE', own .. 'nodes', holder)
+local node = own .. 'node:' .. owner
+local lease_end = redis.call('ZSCORE', own .. 'nodes', owner)
 if lease_end and tonumber(lease_end) > now then
-  redis.pcall('ZREM', own .. 'gone', holder)
+  redis.pcall('ZREM', own .. 'gone', owner)
   return {0, 0}
 end
-also_when_full(own)
-local back = 0
+allow_at_maxmemory(own)
+local requeued = 0
 for _, field in ipairs(redis.pcall('HKEYS', node)) do
   local step, queue = string.match(field, '^i(%d+):(.*)$')
   if step then
-    local inbox = own .. 'inbox:' .. holder .. ':' .. step .. ':' .. queue
+    local inbox = own .. 'inbox:' .. owner .. ':' .. step .. ':' .. queue
     local list = list_key(prefix, sep, queue, known_step(steps, step))
-    while back < limit do
-      local told = redis.pcall('LMOVE', inbox, list, 'LEFT', 'RIGHT')
-      if is_strange(told, list) then
+    while requeued < limit do
+      local reply = redis.pcall('LMOVE', inbox, list, 'LEFT', 'RIGHT')
+      if is_bad_key(reply, list) then
         local raw = redis.pcall('LPOP', inbox)
         if type(raw) == 'string' then
-          put_due(own, queue, known_step(steps, step), raw, now + LATER)
+          put_due(own, queue, known_step(steps, step), raw, now + RETRY_DELAY)
         end
-        told = type(raw) == 'string'
+        reply = type(raw) == 'string'
       end
-      if not told then
+      if not reply then
         break
       end
-      back = back + 1
-      ring(own, list)
+      requeued = requeued + 1
+      notify_pollers(own, list)
     end
   end
 end
 if not lease_end then
   -- Its claims have already been requeued.
-  local until_at = redis.pcall('ZSCORE', own .. 'gone', holder)
+  local until_at = redis.pcall('ZSCORE', own .. 'gone', owner)
   if type(until_at) ~= 'string' or tonumber(until_at) < now then
-    redis.pcall('ZREM', own .. 'gone', holder)
+    redis.pcall('ZREM', own .. 'gone', owner)
     redis.call('DEL', node)
   end
-  return {back, 0}
+  return {requeued, 0}
 end
 local running = {}
-local told = redis.pcall('HGET', node, 'r')
-for key in string.gmatch(type(told) == 'string' and told or '', '%d+') do
+local reply = redis.pcall('HGET', node, 'r')
+for key in string.gmatch(type(reply) == 'string' and reply or '', '%d+') do
   running[key] = true
 end
-local begin = 'celeriac:' .. holder .. ':'
+local begin = 'celeriac:' .. owner .. ':'
 local claims = {}
 -- Celeriac's claims have scores in the future and are refreshed, so this range skips the older claims of Celery
 -- workers.
@@ -75,7 +75,7 @@ for place = 1, math.min(#claims, limit) do
   redis.call('ZREM', index, tag)
   redis.call('HDEL', registry, tag)
   if value then
-    local raw = opened(value, queue)
+    local raw = envelope_of(value, queue)
     local eta, deliveries, crashes, history = read_marker(raw)
     if running[key] then
       crashes = crashes + 1
@@ -87,17 +87,17 @@ for place = 1, math.min(#claims, limit) do
     if running[key] and crashes == 2 then
       put_due(own, queue, step, raw, now + tonumber(ARGV[5]))
     elseif to_front(list, raw) then
-      ring(own, list)
+      notify_pollers(own, list)
     else
-      put_due(own, queue, step, raw, now + LATER)
+      put_due(own, queue, step, raw, now + RETRY_DELAY)
     end
-    back = back + 1
+    requeued = requeued + 1
   end
 end
 if #claims > limit then
-  return {back, 1}
+  return {requeued, 1}
 end
-redis.call('ZREM', own .. 'nodes', holder)
+redis.call('ZREM', own .. 'nodes', owner)
 redis.pcall('HDEL', node, 'r')
-surely('ZADD', own .. 'gone', string.format('%.6f', now + tonumber(ARGV[4])), holder)
-return {back, 0}
+call_or_repair('ZADD', own .. 'gone', string.format('%.6f', now + tonumber(ARGV[4])), owner)
+return {requeued, 0}

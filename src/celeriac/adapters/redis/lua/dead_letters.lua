@@ -1,20 +1,20 @@
--- Storage of dead and parked letters. Every key begins with `own`: the global prefix and "celeriac:1:".
+-- Storage of dead letters and parked messages. Every key begins with `own`: the global prefix and "celeriac:1:".
 --   letters            hash    number -> header, newline, raw envelope; the header is a JSON array:
 --                              [queue, step, task id, task, reason, parked 0|1, deliveries, crashes]
 --   letters:ids        hash    task id -> the number of its dead letter, or '' if it has several
 --   letters-of:<id>    set     the numbers of a task id that has several
 --   letters:last       string  the last number issued; numbers have 16 digits, so that they sort as text
 --   dead:<queue>       zset    number -> the time at which it was dead-lettered
---   parked:<queue>     zset    the same for parked letters
---   parked-task:<task> zset    the same for the parked letters of one task name
---   parked-tasks       set     the task names that have parked letters
+--   parked:<queue>     zset    the same for parked messages
+--   parked-task:<task> zset    the same for the parked messages of one task name
+--   parked-tasks       set     the task names that have parked messages
 --   queues             set     every queue for which Celeriac has stored anything
 
 --@include envelopes
 
 -- Store an envelope as a dead letter. `now` is the server's time in seconds, and `parked` is a boolean.
 local function bury(own, now, queue, step, raw, id, task, reason, parked, deliveries, crashes)
-  local last = surely('INCR', own .. 'letters:last')
+  local last = call_or_repair('INCR', own .. 'letters:last')
   if last == 1 then
     -- The counter may have been lost, so restart it from a number that no existing dead letter can have.
     last = math.floor(now * 1e6)
@@ -22,21 +22,21 @@ local function bury(own, now, queue, step, raw, id, task, reason, parked, delive
   end
   local number = string.format('%016d', last)
   local header = cjson.encode({queue, step, id, task, reason, parked and 1 or 0, deliveries, crashes})
-  surely('HSET', own .. 'letters', number, header .. '\n' .. raw)
-  local other = surely('HGET', own .. 'letters:ids', id)
+  call_or_repair('HSET', own .. 'letters', number, header .. '\n' .. raw)
+  local other = call_or_repair('HGET', own .. 'letters:ids', id)
   if other then
-    surely('SADD', own .. 'letters-of:' .. id, number, other ~= '' and other or number)
+    call_or_repair('SADD', own .. 'letters-of:' .. id, number, other ~= '' and other or number)
   end
   redis.call('HSET', own .. 'letters:ids', id, other and '' or number)
   local at = string.format('%.6f', now)
   if parked then
-    surely('ZADD', own .. 'parked:' .. queue, at, number)
-    surely('ZADD', own .. 'parked-task:' .. task, at, number)
-    surely('SADD', own .. 'parked-tasks', task)
+    call_or_repair('ZADD', own .. 'parked:' .. queue, at, number)
+    call_or_repair('ZADD', own .. 'parked-task:' .. task, at, number)
+    call_or_repair('SADD', own .. 'parked-tasks', task)
   else
-    surely('ZADD', own .. 'dead:' .. queue, at, number)
+    call_or_repair('ZADD', own .. 'dead:' .. queue, at, number)
   end
-  surely('SADD', own .. 'queues', queue)
+  call_or_repair('SADD', own .. 'queues', queue)
 end
 
 -- Return up to `limit` dead letter numbers of a task id.
@@ -49,19 +49,19 @@ local function numbers_of(own, id, limit)
 end
 
 -- Return a dead letter's header and the offset at which it ends, or nil if it is malformed.
-local function header_of(letter)
-  local cut = letter and string.find(letter, '\n', 1, true)
-  local fine, header = pcall(cjson.decode, string.sub(letter or '', 1, (cut or 1) - 1))
-  if cut and fine and type(header) == 'table' and type(header[1]) == 'string' and type(header[3]) == 'string' then
+local function header_of(dead_letter)
+  local cut = dead_letter and string.find(dead_letter, '\n', 1, true)
+  local is_valid, header = pcall(cjson.decode, string.sub(dead_letter or '', 1, (cut or 1) - 1))
+  if cut and is_valid and type(header) == 'table' and type(header[1]) == 'string' and type(header[3]) == 'string' then
     return header, cut
   end
   return nil
 end
 
 -- Remove a dead letter from all keys. Return its header (a table) and raw envelope, or nil if it does not exist.
-local function dig_out(own, number)
-  local letter = redis.call('HGET', own .. 'letters', number)
-  local header, cut = header_of(letter)
+local function remove_dead_letter(own, number)
+  local dead_letter = redis.call('HGET', own .. 'letters', number)
+  local header, cut = header_of(dead_letter)
   if not header then
     return nil
   end
@@ -79,7 +79,7 @@ local function dig_out(own, number)
   if redis.call('EXISTS', several) == 0 then
     redis.pcall('HDEL', own .. 'letters:ids', header[3])
   end
-  return header, string.sub(letter, cut + 1)
+  return header, string.sub(dead_letter, cut + 1)
 end
 
 -- Return whether a dead letter is parked, waiting for a worker that knows its task. Return nil if it does not exist.
