@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-import importlib
+import ast
+import importlib.util
 import os
+import pkgutil
 import sys
 import warnings
 from collections.abc import Iterator, Sequence
@@ -14,6 +16,7 @@ from typing import TYPE_CHECKING, Any, TextIO
 import click
 
 from celeriac import __version__
+from celeriac.cli import commands
 from celeriac.cli.command import DeferredRun, GlobalOptionHint, check_command
 from celeriac.cli.extensions import extension_context, installed_commands, load_command
 from celeriac.cli.failure import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, CommandError, to_command_error
@@ -24,38 +27,21 @@ from celeriac.runtime.restart import remember_launch
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
 
-COMMANDS: dict[str, str] = {
-    "worker": "Start a worker that runs tasks from the queues.",
-    "beat": "Start a scheduler that sends periodic tasks.",
-    "schedule": "List and change periodic tasks.",
-    "call": "Send a task and print its id or result.",
-    "result": "Print the result of a task.",
-    "why": "Explain why a task has not finished.",
-    "gateway": "Serve an HTTP interface for calling tasks.",
-    "status": "List the nodes that are online.",
-    "inspect": "Query workers: ping, active, stats, ...",
-    "control": "Remote control: revoke, shutdown, ...",
-    "events": "Monitor worker and task events.",
-    "console": "Serve the web console.",
-    "queues": "Show and manage queues and dead letters.",
-    "purge": "Delete waiting messages from the queues.",
-    "migrate": "Copy or move waiting messages to another broker.",
-    "schema": "Create or upgrade the tables in SQL databases.",
-    "serve": "Serve a SQLite store to other machines.",
-    "list": "List the bindings of queues to exchanges.",
-    "multi": "Start and stop several workers in the background.",
-    "chaos": "Check that no task is lost while processes are killed.",
-    "logtool": "Summarize the log files of workers.",
-    "shell": "Start a Python shell with the app and its tasks loaded.",
-    "graph": "Draw the bootsteps or the workers as a Graphviz graph.",
-    "report": "Print versions, settings and queues for a bug report.",
-    "doctor": "Check a project, its packages and its servers.",
-    "upgrade": "Check Celery settings for compatibility.",
-}
-"""Help line for each command, kept here so that ``--help`` imports none. Each is defined in the module of its name."""
+_HELP_ORDER = (
+    "worker", "beat", "schedule", "call", "result", "why", "gateway", "status", "inspect", "control", "events",
+    "console", "queues", "purge", "migrate", "schema", "serve", "list", "multi", "chaos", "logtool", "shell",
+    "graph", "report", "doctor", "upgrade",
+)  # fmt: skip
+"""The order of the commands in ``--help``. Those that are not named here follow alphabetically."""
 
 _HIDDEN = ("worker-child",)
 """Internal commands, omitted from ``--help``."""
+
+_MODULES = {found.name.replace("_", "-"): found.name for found in pkgutil.iter_modules(commands.__path__)}
+"""The name of each built-in command's module, and of the click command in it."""
+
+COMMANDS = (*_HELP_ORDER, *sorted(_MODULES.keys() - {*_HELP_ORDER, *_HIDDEN}))
+"""The names of the built-in commands that ``--help`` lists."""
 
 _WARN_NO_EFFECT = ("worker", "beat", "report")
 """Commands that warn about settings without effect. Frequently used commands do not repeat the warnings."""
@@ -105,13 +91,13 @@ class _LazyGroup(GlobalOptionHint, click.Group):
 
     def _extensions(self) -> list[str]:
         """Return the names of the commands that other packages add. They cannot replace a built-in command."""
-        return sorted({*self.commands, *installed_commands()} - {*COMMANDS, *_HIDDEN})
+        return sorted({*self.commands, *installed_commands()} - _MODULES.keys())
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        if cmd_name not in {*COMMANDS, *_HIDDEN}:
+        if cmd_name not in _MODULES:
             return self.commands.get(cmd_name) or load_command(cmd_name)
-        name = cmd_name.replace("-", "_")
-        command: click.Command = getattr(importlib.import_module(f"celeriac.cli.commands.{name}"), name)
+        name = _MODULES[cmd_name]
+        command: click.Command = getattr(importlib.import_module(f"{commands.__name__}.{name}"), name)
         return command
 
     def resolve_command(
@@ -120,17 +106,24 @@ class _LazyGroup(GlobalOptionHint, click.Group):
         name = args[0]
         if name in _UNSUPPORTED:
             raise CommandError(f"`celeriac {name}` is not supported.", _UNSUPPORTED[name], EXIT_USAGE)
-        if name not in {*COMMANDS, *_HIDDEN}:
+        if name not in _MODULES:
             check_command(name, self.list_commands(ctx))
         return super().resolve_command(ctx, args)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the list of commands without importing them."""
         with formatter.section("Commands"):
-            formatter.write_dl(list(COMMANDS.items()))
+            formatter.write_dl([(name, _summary(name)) for name in COMMANDS])
         if extensions := self._extensions():
             with formatter.section("Commands of other packages"):
                 formatter.write_dl([(name, f"See {ctx.command_path} {name} --help.") for name in extensions])
+
+
+def _summary(name: str) -> str:
+    """Return the first line of the docstring of a command's module, without importing that."""
+    spec: Any = importlib.util.find_spec(f"{commands.__name__}.{_MODULES[name]}")
+    source = spec.loader.get_source(spec.name)
+    return (ast.get_docstring(ast.parse(source or "")) or "").partition("\n")[0]
 
 
 def _show_version(ctx: click.Context, _param: click.Parameter, value: bool) -> None:
@@ -228,7 +221,7 @@ def program(ctx: click.Context, /, **params: Any) -> None:
         warnings.simplefilter("ignore", NoEffectWarning)
     if ctx.invoked_subcommand is None:
         click.echo(ctx.get_help())
-    elif ctx.invoked_subcommand not in {*COMMANDS, *_HIDDEN}:
+    elif ctx.invoked_subcommand not in _MODULES:
         ctx.obj = extension_context(ctx.obj)
 
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -43,6 +45,17 @@ def test_help_teaches_every_verb_and_shows_examples(capsys: pytest.CaptureFixtur
     assert "worker-child" not in text
     assert main([]) == 0
     assert capsys.readouterr().out == text
+
+
+def test_a_module_in_the_package_of_commands_needs_no_registration(tmp_path: Path):
+    (tmp_path / "greet.py").write_text('"""Say hello."""\nimport click\ngreet = click.command("greet")(lambda: 7)\n')
+    code = (
+        f"import sys; from celeriac.cli import commands, main; commands.__path__.append({str(tmp_path)!r});"
+        "main(['--help']); sys.exit(main(['greet']))"
+    )
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=False)
+    assert (done.returncode, done.stderr) == (7, "")
+    assert ["greet", "Say", "hello."] in [line.split() for line in done.stdout.splitlines()]
 
 
 @pytest.mark.parametrize("verb", ["worker", "call", "result", "queues", "purge"])

@@ -1,4 +1,4 @@
-"""The ``celeriac beat`` command, which sends periodic tasks when they are due."""
+"""Start a scheduler that sends periodic tasks."""
 
 from __future__ import annotations
 

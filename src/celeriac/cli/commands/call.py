@@ -1,4 +1,4 @@
-"""The ``celeriac call`` command, which sends one task."""
+"""Send a task and print its id or result."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The ``celeriac chaos`` command, which checks that no task is lost when processes are killed."""
+"""Check that no task is lost while processes are killed."""
 
 from __future__ import annotations
 

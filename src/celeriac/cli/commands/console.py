@@ -1,4 +1,4 @@
-"""The ``celeriac console`` command, which serves the web console."""
+"""Serve the web console."""
 
 from __future__ import annotations
 

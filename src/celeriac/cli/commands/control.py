@@ -1,4 +1,4 @@
-"""The ``celeriac control`` command, which sends remote control commands to workers."""
+"""Remote control: revoke, shutdown, ..."""
 
 from __future__ import annotations
 

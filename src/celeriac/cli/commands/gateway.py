@@ -1,4 +1,4 @@
-"""The ``celeriac gateway`` command, which lets programs in any language call tasks over HTTP."""
+"""Serve an HTTP interface for calling tasks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The ``celeriac graph`` command, which prints the bootsteps or the workers in the Graphviz DOT language."""
+"""Draw the bootsteps or the workers as a Graphviz graph."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The ``celeriac inspect`` command, which queries the state of workers."""
+"""Query workers: ping, active, stats, ..."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The ``celeriac list`` command, which shows the bindings of queues to exchanges."""
+"""List the bindings of queues to exchanges."""
 
 from __future__ import annotations
 

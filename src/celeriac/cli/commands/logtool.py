@@ -1,4 +1,4 @@
-"""The ``celeriac logtool`` command, which summarizes worker logs."""
+"""Summarize the log files of workers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The ``celeriac migrate`` command, which copies or moves waiting messages to another broker."""
+"""Copy or move waiting messages to another broker."""
 
 from __future__ import annotations
 

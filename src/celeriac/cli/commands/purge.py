@@ -1,4 +1,4 @@
-"""The ``celeriac purge`` command, which deletes waiting messages."""
+"""Delete waiting messages from the queues."""
 
 from __future__ import annotations
 

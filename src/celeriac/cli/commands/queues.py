@@ -1,4 +1,4 @@
-"""The ``celeriac queues`` command, which inspects and manages queues and dead letters."""
+"""Show and manage queues and dead letters."""
 
 from __future__ import annotations
 

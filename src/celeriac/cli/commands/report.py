@@ -1,4 +1,4 @@
-"""The ``celeriac report`` command, which prints diagnostics for bug reports."""
+"""Print versions, settings and queues for a bug report."""
 
 from __future__ import annotations
 

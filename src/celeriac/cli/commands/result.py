@@ -1,4 +1,4 @@
-"""The ``celeriac result`` command, which prints a task's result."""
+"""Print the result of a task."""
 
 from __future__ import annotations
 

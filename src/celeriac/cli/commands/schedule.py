@@ -1,4 +1,4 @@
-"""The ``celeriac schedule`` command, which lists and changes periodic tasks."""
+"""List and change periodic tasks."""
 
 from __future__ import annotations
 

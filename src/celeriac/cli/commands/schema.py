@@ -1,4 +1,4 @@
-"""The ``celeriac schema`` command, which creates and upgrades the tables in SQL databases."""
+"""Create or upgrade the tables in SQL databases."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The ``celeriac serve`` command, which makes an embedded store available to other machines."""
+"""Serve a SQLite store to other machines."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The ``celeriac shell`` command, an interactive interpreter with the app preloaded."""
+"""Start a Python shell with the app and its tasks loaded."""
 
 from __future__ import annotations
 

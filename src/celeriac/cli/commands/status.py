@@ -1,4 +1,4 @@
-"""The ``celeriac status`` command, which lists the nodes that are online."""
+"""List the nodes that are online."""
 
 from __future__ import annotations
 

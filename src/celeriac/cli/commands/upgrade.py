@@ -1,4 +1,4 @@
-"""The ``celeriac upgrade`` command, which checks a Celery configuration for compatibility."""
+"""Check Celery settings for compatibility."""
 
 from __future__ import annotations
 

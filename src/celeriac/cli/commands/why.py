@@ -1,4 +1,4 @@
-"""The ``celeriac why`` command, which explains why a task has not finished."""
+"""Explain why a task has not finished."""
 
 from __future__ import annotations
 

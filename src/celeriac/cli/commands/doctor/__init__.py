@@ -1,4 +1,4 @@
-"""The ``celeriac doctor`` command, which checks a project, the packages that depend on Celery, and the servers."""
+"""Check a project, its packages and its servers."""
 
 from __future__ import annotations
 

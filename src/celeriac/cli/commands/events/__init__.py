@@ -1,4 +1,4 @@
-"""The ``celeriac events`` command, which shows events as lines or a live table, or passes them to a camera."""
+"""Monitor worker and task events."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The ``celeriac multi`` command, which starts and stops several workers in the background."""
+"""Start and stop several workers in the background."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The ``celeriac worker`` command, which builds the worker configuration and starts the worker."""
+"""Start a worker that runs tasks from the queues."""
 
 from __future__ import annotations
 
