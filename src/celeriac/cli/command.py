@@ -105,7 +105,7 @@ class CliCommand(GlobalOptionHint):
 
 
 class CliGroup(GlobalOptionHint, click.Group):
-    """A command that runs on its own and also has subcommands."""
+    """The class of a command that has subcommands."""
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import re
 
 DEFAULT_NAME = "celery"
 """The default for the part before the @. It matches Celery's, so that Celery tools find these nodes."""
@@ -17,21 +17,8 @@ def node_name(template: str | None, host: str) -> str:
     if not template:
         return f"{DEFAULT_NAME}@{host}"
     first, _, domain = host.partition(".")
-    text = _expand(template, {"h": host, "n": first, "d": domain})
+    values = {"%h": host, "%n": first, "%d": domain, "%%": "%"}
+    text = re.sub("%[hnd%]", lambda code: values[code[0]], template)
     if "@" not in text:
         return f"{text}@{host}"
     return f"{DEFAULT_NAME}{text}" if text.startswith("@") else text
-
-
-def _expand(template: str, values: Mapping[str, str]) -> str:
-    """Replace the known %x placeholders in one pass, so that substituted text is not expanded again."""
-    parts: list[str] = []
-    rest = template
-    while rest:
-        before, percent, after = rest.partition("%")
-        parts.append(before)
-        if not percent:
-            break
-        key, rest = after[:1], after[1:]
-        parts.append("%" if key == "%" else values.get(key, f"%{key}"))
-    return "".join(parts)

@@ -17,6 +17,7 @@ from celeriac.cli.command import CliCommand, GlobalOptionHint, check_command
 from celeriac.cli.failure import EXIT_CONFIG, EXIT_FAILED, EXIT_UNAVAILABLE, EXIT_USAGE, CommandError
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, import_app, notice
+from celeriac.cli.output.text import counted
 from celeriac.control.client import ControlReplies
 from celeriac.control.commands import Argument, BadArguments, Command, Kind, check_argument, commands_of, find_command
 from celeriac.worker.control.custom import CUSTOM_COMMANDS, CustomCommand
@@ -137,8 +138,7 @@ def warn_missing_replies(invocation: Invocation, received: NodeReplies, remote: 
     wanted = received.listeners if remote.destination is None else len(remote.destination)
     missing = (wanted or 0) - received.replies
     if missing > 0:
-        nodes = "1 node" if missing == 1 else f"{missing} nodes"
-        click.echo(f"{nodes} did not answer within {remote.timeout_s:g} s.", err=True)
+        click.echo(f"{counted(missing, 'node')} did not answer within {remote.timeout_s:g} s.", err=True)
     duplicates = received.replies - len(received.answers)
     if duplicates > 0:
         click.echo("Several nodes have the same name: give each its own with `celeriac worker -n`.", err=True)
@@ -176,8 +176,7 @@ def _reply_for_scripts(answer: Any) -> str:
 
 def print_count(received: NodeReplies) -> None:
     """Print how many nodes have replied."""
-    count = len(received.answers)
-    click.echo(f"\n{count} node{'' if count == 1 else 's'} online.")
+    click.echo(f"\n{counted(len(received.answers), 'node')} online.")
 
 
 RemoteRunner = Callable[[Invocation, Command, dict[str, Any], RemoteOptions], int]

@@ -10,7 +10,6 @@ from celeriac.cli.output.banner import (
     DURABILITY_DESCRIPTIONS,
     WIDTH,
     BannerFacts,
-    BannerStyle,
     format_banner,
 )
 from celeriac.model.policy import EnginePolicy, PoolPolicy
@@ -32,11 +31,10 @@ FACTS = BannerFacts(
     backend="redis://user:secret@host/1",
     tasks=("proj.add", "proj.mail"),
 )
-PLAIN = BannerStyle(color=False)
 
 
-def banner(look: BannerStyle = PLAIN, config: WorkerConfig = CONFIG, **changes: Any) -> str:
-    return format_banner(config, structs.replace(FACTS, **changes), look)
+def banner(color: bool = False, config: WorkerConfig = CONFIG, **changes: Any) -> str:
+    return format_banner(config, structs.replace(FACTS, **changes), color=color)
 
 
 def test_it_tells_who_where_and_what():
@@ -97,7 +95,7 @@ def test_an_address_longer_than_a_line_stays_whole():
 
 
 def test_colour_changes_nothing_but_the_colour():
-    colored = banner(BannerStyle(color=True))
+    colored = banner(color=True)
     assert "\x1b[" in colored
     for code in ("\x1b[0m", "\x1b[1m", "\x1b[2m", "\x1b[32m"):
         colored = colored.replace(code, "")

@@ -22,6 +22,7 @@ from celeriac.chaos.workers import COMMAND, ChaosError
 from celeriac.cli.command import CliCommand, DeferredRun
 from celeriac.cli.failure import EXIT_FAILED, EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, load_app, notice
+from celeriac.cli.output.text import counted
 from celeriac.model.urls import parse_url
 from celeriac.settings.adapters import broker_url
 
@@ -206,7 +207,7 @@ def _progress(invocation: Invocation, plan: ChaosPlan, wants_json: bool) -> Iter
     """Show a progress bar on standard error if it is a terminal."""
     if not invocation.quiet and not wants_json:
         click.echo(
-            f"{_pluralize(plan.tasks, 'task')} on {_pluralize(plan.workers, 'worker')} ({plan.pool}, -c {plan.concurrency}), "
+            f"{counted(plan.tasks, 'task')} on {counted(plan.workers, 'worker')} ({plan.pool}, -c {plan.concurrency}), "
             f"one kill every {plan.kill_each_s:g} s, seed {plan.seed}",
             err=True,
         )
@@ -228,10 +229,6 @@ def _progress(invocation: Invocation, plan: ChaosPlan, wants_json: bool) -> Iter
                 bar.update(row, completed=min(progress.done, plan.tasks), kills=progress.kills)
 
         yield watch
-
-
-def _pluralize(count: int, what: str) -> str:
-    return f"{count:,} {what}{'' if count == 1 else 's'}"
 
 
 def _console(invocation: Invocation, *, error: bool = False) -> Console:

@@ -7,7 +7,7 @@ from itertools import pairwise
 
 import click
 
-from celeriac.cli.command import CliCommand, GlobalOptionHint
+from celeriac.cli.command import CliCommand, CliGroup
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.remote import DEFAULT_TIMEOUT_S, RemoteOptions, broadcast_command, error_of
@@ -47,11 +47,7 @@ class _Graph:
         return Drawing(list(self._labels.values()), arrows).dot(name)
 
 
-class _GraphGroup(GlobalOptionHint, click.Group):
-    pass
-
-
-@click.group(cls=_GraphGroup, epilog=_EPILOG)
+@click.group(cls=CliGroup, epilog=_EPILOG)
 def graph() -> None:
     """Draw the bootsteps or the workers as a Graphviz graph."""
 

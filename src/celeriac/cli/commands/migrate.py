@@ -11,6 +11,7 @@ from celeriac.cli import params as cli_params
 from celeriac.cli.command import CliCommand
 from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, load_app
+from celeriac.cli.output.text import counted
 
 _EPILOG = """
 \b
@@ -48,7 +49,7 @@ def migrate(invocation: Invocation, /, source: str, destination: str, **params: 
     except ValueError as exc:
         raise CommandError(f"Cannot migrate: {exc}.", "See `celeriac migrate --help`.", EXIT_USAGE) from exc
     is_move = params["ack_messages"]
-    click.echo(f"{'Moved' if is_move else 'Copied'} {state.count:,} message{'' if state.count == 1 else 's'}.")
+    click.echo(f"{'Moved' if is_move else 'Copied'} {counted(state.count, 'message')}.")
     if is_move and state.delayed:
         text = f"Delayed messages left in the source: {state.delayed:,}. Add -F to move each one when it is due."
         click.echo(text, err=True)

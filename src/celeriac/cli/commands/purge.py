@@ -11,6 +11,7 @@ from celeriac.cli.admin import open_operations
 from celeriac.cli.command import CliCommand
 from celeriac.cli.confirm import confirm
 from celeriac.cli.invocation import Invocation, load_app
+from celeriac.cli.output.text import counted
 
 _EPILOG = """
 \b
@@ -39,15 +40,11 @@ def purge(invocation: Invocation, /, **params: Any) -> int:
     waiting = {depth.queue: depth.ready + depth.delayed for depth in queues.list()}
     if not params["force"]:
         total = sum(waiting.get(name, 0) for name in names)
-        confirm(f"Permanently delete {_messages(total)} from {', '.join(names)}?", "-f")
+        confirm(f"Permanently delete {counted(total, 'message')} from {', '.join(names)}?", "-f")
     count = sum(queues.purge(name) for name in names)
-    click.echo(f"Deleted {_messages(count)} from {', '.join(names)}.")
+    click.echo(f"Deleted {counted(count, 'message')} from {', '.join(names)}.")
     _report_skipped({name: number for name, number in waiting.items() if number and name not in names}, params)
     return 0
-
-
-def _messages(count: int) -> str:
-    return f"{count:,} message{'' if count == 1 else 's'}"
 
 
 def _report_skipped(others: dict[str, int], params: dict[str, Any]) -> None:

@@ -16,6 +16,7 @@ from celeriac.cli.confirm import confirm
 from celeriac.cli.failure import EXIT_FAILED, EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, load_app, suggest_command
 from celeriac.cli.output import as_data
+from celeriac.cli.output.text import counted
 from celeriac.operations import DeadLetterFilter, Depth, NotFound, Operations
 
 if TYPE_CHECKING:
@@ -202,7 +203,7 @@ def drop(invocation: Invocation, /, **params: Any) -> int:
         # By id, so that one that arrives during the question is kept.
         confirmed = [each.message.id for each in dead_letters.list(selection, limit=None)]
         if confirmed:
-            confirm(f"Permanently delete {_format_count(len(confirmed))}?", "-f")
+            confirm(f"Permanently delete {counted(len(confirmed), 'dead letter')}?", "-f")
     return _report_count("Dropped", dead_letters.drop(confirmed), selection)
 
 
@@ -235,20 +236,15 @@ def _selection(params: dict[str, Any]) -> list[str] | DeadLetterFilter:
 
 
 def _report_count(done: str, count: int, selection: list[str] | DeadLetterFilter) -> int:
-    click.echo(f"{done} {_format_count(count)}.")
+    click.echo(f"{done} {counted(count, 'dead letter')}.")
     missing = 0 if isinstance(selection, DeadLetterFilter) else len(selection) - count
     if missing > 0:
-        what = "1 id" if missing == 1 else f"{missing:,} ids"
         raise CommandError(
-            f"No dead letter found for {what}.",
+            f"No dead letter found for {counted(missing, 'id')}.",
             f"`{suggest_command('queues dead')}` lists the dead letters.",
             EXIT_FAILED,
         )
     return 0
-
-
-def _format_count(count: int) -> str:
-    return f"{count:,} dead letter{'' if count == 1 else 's'}"
 
 
 @queues.command(cls=CliCommand)

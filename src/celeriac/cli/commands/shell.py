@@ -5,11 +5,13 @@ from __future__ import annotations
 import importlib
 import importlib.util
 import sys
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
 import click
 
+import celeriac
+from celeriac import canvas
 from celeriac.cli.command import CliCommand
 from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, load_app
@@ -49,7 +51,7 @@ def shell(invocation: Invocation, /, kind: str | None, without_tasks: bool) -> i
         hint = f"Install it in this environment ({sys.prefix}), or use --python."
         raise CommandError(f"{_PACKAGES[kind]} is not installed.", hint, EXIT_USAGE)
     names = namespace(app, with_tasks=not without_tasks)
-    banner = "" if invocation.quiet else _banner(app, names)
+    banner = "" if invocation.quiet else _banner(app)
     _SHELLS[kind](names, banner)
     return 0
 
@@ -72,29 +74,16 @@ def namespace(app: Celeriac, with_tasks: bool = True) -> dict[str, Any]:
             short = name.rpartition(".")[2]
             if short.isidentifier():
                 names[short] = tasks[name]
-    package = importlib.import_module("celeriac")
-    canvas = _canvas()
-    for name in _CANVAS:
-        found = getattr(canvas, name, None) if canvas is not None else None
-        if found is not None:
-            names[name] = found
-    for name in package.__all__:
+    names |= {name: getattr(canvas, name) for name in _CANVAS}
+    for name in celeriac.__all__:
         if not name.startswith("_"):
-            names.setdefault(name, getattr(package, name))
+            names.setdefault(name, getattr(celeriac, name))
     # Added last, so that a task with one of these names cannot shadow the app.
     return {**names, "app": app, "celery": app}
 
 
-def _canvas() -> Any:
-    """Return the canvas module, or None if it is not available."""
-    if importlib.util.find_spec("celeriac.canvas") is None:
-        return None
-    return importlib.import_module("celeriac.canvas")
-
-
-def _banner(app: Celeriac, names: Iterable[str]) -> str:
-    canvas = ", ".join(name for name in _CANVAS if name in set(names))
-    return f"Python {sys.version.split()[0]}, {app!r}\nPreloaded: app, its tasks, AsyncResult{f', {canvas}' if canvas else ''}"
+def _banner(app: Celeriac) -> str:
+    return f"Python {sys.version.split()[0]}, {app!r}\nPreloaded: app, its tasks, AsyncResult, {', '.join(_CANVAS)}"
 
 
 def _python(names: dict[str, Any], banner: str) -> None:

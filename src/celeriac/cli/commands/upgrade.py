@@ -11,10 +11,11 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from celeriac.cli.command import CliCommand, GlobalOptionHint, check_command
+from celeriac.cli.command import CliCommand, CliGroup
 from celeriac.cli.failure import EXIT_FAILED, EXIT_SOFTWARE, EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.output.as_data import dump
+from celeriac.cli.output.text import counted
 
 if TYPE_CHECKING:
     from celeriac.settings.upgrade import SettingFinding, SettingsReview, SettingVerdict
@@ -52,17 +53,7 @@ _OWN_MAX = 12
 """Maximum number of custom names listed; Django settings have hundreds."""
 
 
-class _Upgrade(GlobalOptionHint, click.Group):
-    """A command group that suggests the closest subcommand for an unknown name."""
-
-    def resolve_command(
-        self, ctx: click.Context, args: list[str]
-    ) -> tuple[str | None, click.Command | None, list[str]]:
-        check_command(args[0], self.commands)
-        return super().resolve_command(ctx, args)
-
-
-@click.group(cls=_Upgrade, epilog="Example: celeriac upgrade settings celeryconfig.py")
+@click.group(cls=CliGroup, epilog="Example: celeriac upgrade settings celeryconfig.py")
 def upgrade() -> None:
     """Check a Celery project for compatibility."""
 
@@ -158,7 +149,7 @@ def _parent_in_path(path: Path) -> Iterator[None]:
 def _show(answer: SettingsReview, source: str) -> None:
     """Print the review, starting with the settings that need attention."""
     own = answer.of("own")
-    click.echo(f"{source}: {_count(len(answer.findings) - len(own), 'setting')}")
+    click.echo(f"{source}: {counted(len(answer.findings) - len(own), 'setting')}")
     if answer.error:
         click.echo(f"\n{click.style('Configuration rejected', bold=True)}: {answer.error}")
     for verdict, title in _TITLES:
@@ -203,10 +194,6 @@ def _lines(rows: Sequence[tuple[str, str]]) -> None:
     width = max(len(name) for name, _ in rows)
     for name, explanation in rows:
         click.echo(f"  {name:<{width}}  {explanation}")
-
-
-def _count(number: int, what: str) -> str:
-    return f"{number} {what}{'' if number == 1 else 's'}"
 
 
 def _as_data(answer: SettingsReview) -> dict[str, Any]:

@@ -5,8 +5,10 @@ from __future__ import annotations
 import textwrap
 from collections.abc import Iterable, Sequence
 
+import click
 from msgspec import Struct
 
+from celeriac.cli.output.text import counted
 from celeriac.model.facts import Durability
 from celeriac.model.policy import PoolPolicy
 from celeriac.model.urls import mask_url
@@ -22,24 +24,6 @@ DURABILITY_DESCRIPTIONS: dict[Durability, str] = {
     "power": "survives kill -9 and a power cut",
     "replicas": "survives the loss of a machine",
 }
-
-
-class BannerStyle(Struct, frozen=True):
-    """ANSI styling that can be turned off."""
-
-    color: bool
-
-    def bold(self, text: str) -> str:
-        """Return the text in bold if colour is enabled."""
-        return f"\x1b[1m{text}\x1b[0m" if self.color else text
-
-    def green(self, text: str) -> str:
-        """Return the text in green if colour is enabled."""
-        return f"\x1b[32m{text}\x1b[0m" if self.color else text
-
-    def dim(self, text: str) -> str:
-        """Return the text dimmed if colour is enabled."""
-        return f"\x1b[2m{text}\x1b[0m" if self.color else text
 
 
 class BannerFacts(Struct, frozen=True):
@@ -67,14 +51,15 @@ class _Row(Struct, frozen=True):
     """Whether the row is a dimmed remark on the row above."""
 
 
-def format_banner(config: WorkerConfig, facts: BannerFacts, style: BannerStyle) -> str:
+def format_banner(config: WorkerConfig, facts: BannerFacts, *, color: bool) -> str:
     """Format the banner, wrapped at 80 columns. Longer URLs and names are not split."""
-    title = f"{style.green('●')} {style.bold(f'celeriac {facts.version}')}  {config.hostname}"
+    title = f"{click.style('●', fg='green')} {click.style(f'celeriac {facts.version}', bold=True)}  {config.hostname}"
     lines = ["", f" {title}", ""]
     for row in _rows(config, facts):
-        lines += _lines(row, style)
-    ready = f"{_INDENT}{style.green('ready')} for tasks; Ctrl-C stops the worker after running tasks finish"
-    return "\n".join([*lines, "", ready, ""])
+        lines += _lines(row)
+    ready = f"{_INDENT}{click.style('ready', fg='green')} for tasks; Ctrl-C stops the worker after running tasks finish"
+    text = "\n".join([*lines, "", ready, ""])
+    return text if color else click.unstyle(text)
 
 
 def _rows(config: WorkerConfig, facts: BannerFacts) -> Iterable[_Row]:
@@ -96,20 +81,23 @@ def _rows(config: WorkerConfig, facts: BannerFacts) -> Iterable[_Row]:
     yield _Row("concurrency", _concurrency(config.policy.pools))
     yield _Row("queues", ", ".join(config.queues))
     if facts.purged is not None:
-        yield _Row("purged", f"{facts.purged:,} message{'' if facts.purged == 1 else 's'}")
+        yield _Row("purged", counted(facts.purged, "message"))
     yield _Row("tasks", _tasks(config.loglevel, facts.tasks))
     if config.events.task_events:
         yield _Row("events", "task events on (view with celeriac events)")
     yield _Row("log", _log(config))
 
 
-def _lines(row: _Row, style: BannerStyle) -> list[str]:
+def _lines(row: _Row) -> list[str]:
     # Do not split URLs, so that they can be copied.
     wrapped = textwrap.wrap(
         row.text, WIDTH - len(_INDENT) - _LABEL, break_long_words=False, break_on_hyphens=False
     ) or [""]
-    texts = [style.dim(text) if row.is_remark else text for text in wrapped]
-    heads = [style.dim(f"{row.label:<{_LABEL}}") if row.label else " " * _LABEL, *[" " * _LABEL] * (len(texts) - 1)]
+    texts = [click.style(text, dim=True) if row.is_remark else text for text in wrapped]
+    heads = [
+        click.style(f"{row.label:<{_LABEL}}", dim=True) if row.label else " " * _LABEL,
+        *[" " * _LABEL] * (len(texts) - 1),
+    ]
     return [f"{_INDENT}{head}{text}" for head, text in zip(heads, texts, strict=True)]
 
 

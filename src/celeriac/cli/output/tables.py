@@ -12,6 +12,7 @@ from rich.table import Table
 from rich.text import Text
 
 from celeriac.cli.invocation import Invocation
+from celeriac.cli.output.text import counted
 from celeriac.operations import DeadTask, Depth, TaskMessage, WaitingTask
 
 _MINUTE_S = 60
@@ -120,7 +121,7 @@ def show_dead_letters(display: Display, dead_letters: Iterable[DeadTask]) -> Non
         head.append(f"  {_call(message)}")
         tail = [shorten(message.queue), f"{format_duration(display.now - dead_letter.buried_at)} ago"]
         if dead_letter.crashes:
-            tail.append(f"{dead_letter.crashes} crash{'' if dead_letter.crashes == 1 else 'es'}")
+            tail.append(counted(dead_letter.crashes, "crash", "crashes"))
         head.append(f"  {', '.join(tail)}", style="dim")
         display.console.print(head, soft_wrap=True)
         why = Text("    ")
@@ -139,5 +140,4 @@ def format_duration(seconds: float) -> str:
         return f"{seconds / _MINUTE_S:.0f} min"
     if seconds < _DAY_S:
         return f"{seconds / _HOUR_S:.0f} h"
-    days = round(seconds / _DAY_S)
-    return f"{days} day{'' if days == 1 else 's'}"
+    return counted(round(seconds / _DAY_S), "day")

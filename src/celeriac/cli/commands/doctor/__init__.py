@@ -24,6 +24,7 @@ from celeriac.cli.commands.doctor.source_checks import Finding, Level, Source
 from celeriac.cli.failure import EXIT_FAILED
 from celeriac.cli.invocation import Invocation
 from celeriac.cli.output.as_data import dump
+from celeriac.cli.output.text import counted
 from celeriac.model.errors import CeleriacWarning
 
 if TYPE_CHECKING:
@@ -87,7 +88,7 @@ def doctor(invocation: Invocation, /, paths: Sequence[Path], strict: bool, wants
             if not (invocation.quiet and one["level"] == "note"):
                 where = f"{one['file']}:{one['line']}" if one["file"] else one["check"]
                 click.echo(f"{where}: {click.style(one['level'], bold=True)}: {one['message']}")
-        click.echo(", ".join(f"{count} {level}{'' if count == 1 else 's'}" for level, count in counts.items()))
+        click.echo(", ".join(counted(count, level) for level, count in counts.items()))
     return 0 if is_ok else EXIT_FAILED
 
 

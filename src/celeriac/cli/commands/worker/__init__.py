@@ -29,7 +29,7 @@ from celeriac.cli.failure import EXIT_CONFIG, CommandError
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, is_app_imported, load_app, load_tasks, notice
 from celeriac.cli.node_name import node_name
-from celeriac.cli.output.banner import BannerFacts, BannerStyle, format_banner
+from celeriac.cli.output.banner import BannerFacts, format_banner
 from celeriac.cli.pidfile import remove_pidfiles
 from celeriac.cli.user_options import user_values
 from celeriac.model.policy import GREEN_POOLS, MAIN_POOLS
@@ -282,8 +282,10 @@ def _banner(
         database_is_new=is_new,
         purged=answer.purged,
     )
-    style = BannerStyle(_is_colored(invocation))
-    return lambda final: format_banner(with_pools_of(final, (task.policy for task in app.tasks.values())), facts, style)
+    color = invocation.color is not False and sys.stderr.isatty()
+    return lambda final: format_banner(
+        with_pools_of(final, (task.policy for task in app.tasks.values())), facts, color=color
+    )
 
 
 def _make_worker(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> AppWorker:
@@ -348,7 +350,3 @@ def _describe_app(invocation: Invocation, app: Celeriac) -> str:
 def _backend_address(app: Celeriac) -> str | None:
     url = str(backend_url(app.conf))
     return None if url.partition(":")[0] == "disabled" else url
-
-
-def _is_colored(invocation: Invocation) -> bool:
-    return invocation.color is not False and sys.stderr.isatty()
