@@ -213,8 +213,8 @@ class DeadLetterQueues:
         self._topology = topology
         self._declarer = Declarer(connection)
         self._lock = threading.Lock()
-        self._declared: set[str] = set()
-        self._epoch = -1
+        self._declared: dict[str, int] = {}
+        """Per queue, the epoch of the connection on which it was declared."""
         self._refused_until: dict[str, float] = {}
         """Per queue that the user may not declare, the monotonic time of the next attempt."""
 
@@ -225,32 +225,28 @@ class DeadLetterQueues:
         StoreMisconfigured.
         """
         with self._lock:
-            if self._epoch != self._connection.epoch:
-                self._declared.clear()
             for queue, parked in dead_letters:
                 queue_name = PARKED if parked else dead_queue(queue)
-                if queue_name in self._declared:
-                    continue
-                self._declare(queue_name, self._kind_of(queue))
-                self._declared.add(queue_name)
-                self._epoch = self._connection.epoch
+                if not self._is_declared(queue_name):
+                    self._declare(queue_name, self._kind_of(queue))
 
     def ensure_parked_queue(self) -> None:
         """Declare the `PARKED` queue. Raises as `declare`."""
         with self._lock:
-            if self._epoch != self._connection.epoch or PARKED not in self._declared:
+            if not self._is_declared(PARKED):
                 entities = self._topology.entities
                 kind = (
                     "quorum" if any(entities.queue(name).kind == "quorum" for name in entities.names()) else "classic"
                 )
                 self._declare(PARKED, kind)
-                self._declared = {PARKED} if self._epoch != self._connection.epoch else {*self._declared, PARKED}
-                self._epoch = self._connection.epoch
 
     def forget(self) -> None:
         """Clear the cache, so that each queue is declared again at its next use."""
         with self._lock:
             self._declared.clear()
+
+    def _is_declared(self, queue_name: str) -> bool:
+        return self._declared.get(queue_name) == self._connection.epoch
 
     def _kind_of(self, queue: str) -> str:
         known = self._topology.known(queue)
@@ -274,3 +270,4 @@ class DeadLetterQueues:
             raise DeadLettersRefused(refusal) from exc
         if kind == "quorum":
             self._declarer.flush_if_new([queue_name])
+        self._declared[queue_name] = self._connection.epoch
