@@ -62,9 +62,9 @@ class AmqpAuditLog:
         """Start recording. Raises a store error."""
         channel = self._connection.open_channel(self._on_event)
         declared = methods.queue_declare(channel.number, self.reply_to, arguments={"x-expires": _EXPIRES_MS})
-        consumed = methods.basic_consume(channel.number, self.reply_to, "book", no_ack=True)
+        consumed = methods.basic_consume(channel.number, self.reply_to, "audit-log", no_ack=True)
         channel.calls([(declared, replies.QUEUE_DECLARE_OK), (consumed, replies.BASIC_CONSUME_OK)])
-        self._thread = threading.Thread(target=self._read, name="book", daemon=True)
+        self._thread = threading.Thread(target=self._read, name="audit-log", daemon=True)
         self._thread.start()
 
     def _read(self) -> None:

@@ -275,7 +275,9 @@ class Declarer:
         """
         channel = self._connection.open_channel()
         try:
-            channel.call(methods.basic_consume(channel.number, name, "look"), replies.BASIC_CONSUME_OK, within_s)
+            channel.call(
+                methods.basic_consume(channel.number, name, "leader-check"), replies.BASIC_CONSUME_OK, within_s
+            )
         except StoreUnavailable:
             if not self._connection.is_open:
                 raise

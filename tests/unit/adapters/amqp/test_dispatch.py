@@ -39,7 +39,7 @@ def test_an_early_suspect_waits_like_others():
 
 
 def test_a_suspect_without_crashes_may_run_beside_others_once_it_is_safe():
-    assert fate(is_suspect=True) is Disposition.SECURE
+    assert fate(is_suspect=True) is Disposition.RECORD_START
 
 
 def test_what_somebody_died_with_runs_alone():

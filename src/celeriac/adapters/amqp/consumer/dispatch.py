@@ -3,8 +3,8 @@
 Three cases need special handling: the message was already settled but the acknowledgement was lost with a connection;
 it is not due yet; or a process may have died while holding it. A death shows in one of two ways. A message that was
 relayed to a hold queue comes back with marks that record whether it was running, which counts as a crash. Any other
-message comes back `redelivered` with no record of whether it ran. Such a message is a *suspect*: it is *secured*
-(copied to the hold queue, marked as running) before its task starts, so that another death is counted.
+message comes back `redelivered` with no record of whether it ran. Such a message is a *suspect*: its start is
+recorded (by a copy in the hold queue, marked as running) before its task runs, so that another death is counted.
 
 The decisions are pure functions. `DeliveryDispatcher` applies them under the table's lock and never blocks. Work that needs
 the server, such as publishing a copy or checking an owner, is left in `pending_work` for a thread that may block.
@@ -66,10 +66,10 @@ class Disposition(Enum):
     """Keep it in the process, because it is due very soon."""
     DELAY = 4
     """Republish it with its remaining delay and acknowledge the original."""
-    SECURE = 5
-    """Hand it out as a suspect, which must be secured before it runs."""
+    RECORD_START = 5
+    """Hand it out as a suspect, whose start must be recorded before it runs."""
     ISOLATE = 6
-    """Like `SECURE`, but one such delivery at a time, because it was running during a crash."""
+    """Like `RECORD_START`, but one such delivery at a time, because it was running during a crash."""
 
 
 def hold_queue_name(instance: str, queue: str) -> str:
@@ -142,7 +142,7 @@ def choose_disposition(
         return Disposition.DELAY if left_s >= (_EARLY_AGAIN_S if was_delayed else EARLY_S) else Disposition.KEEP
     if crashes:
         return Disposition.ISOLATE
-    return Disposition.SECURE if is_suspect else Disposition.DELIVER
+    return Disposition.RECORD_START if is_suspect else Disposition.DELIVER
 
 
 class DeliveryDispatcher:
@@ -159,7 +159,7 @@ class DeliveryDispatcher:
         self._former: set[str] = set()
         """This process's earlier owner ids."""
         self.is_node = False
-        """Whether this process is a worker node. Only nodes run tasks, so only they secure suspects."""
+        """Whether this process is a worker node. Only nodes run tasks, so only they record the start of suspects."""
         self.must_claim = False
         """Whether a state store exists in which possible duplicates must be claimed."""
         self.pending_work: deque[tuple[Disposition, UnackedDelivery]] = deque()
@@ -279,7 +279,7 @@ class DeliveryDispatcher:
             crashes=held.crashes,
             is_suspect=is_suspect,
         )
-        is_claimed = disposition in (Disposition.DELIVER, Disposition.SECURE, Disposition.ISOLATE) or (
+        is_claimed = disposition in (Disposition.DELIVER, Disposition.RECORD_START, Disposition.ISOLATE) or (
             marks.follows and disposition is not Disposition.DROP
         )
         if self.must_claim and is_claimed and self._may_be_duplicate(held, owner):

@@ -103,7 +103,7 @@ _OWNER_CHECK_S = 0.25
 """How often to check whether a missing previous owner has reconnected."""
 _WAIT_STEP_S = 1.0
 _UNRECORDED_S = 5.0
-"""How long suspects run unsecured after a copy failed. Each attempt may stall the node for seconds."""
+"""How long suspects run without a start record after a copy failed. Each attempt may stall the node for seconds."""
 
 
 class NodeConsumer:
@@ -221,7 +221,7 @@ class NodeConsumer:
     def record_start(self, suspects: Sequence[UnackedDelivery]) -> None:
         """Mark suspects as running on the server.
 
-        If the server accepts no copies they run unsecured, because draining the queues is what ends a resource alarm.
+        If the server accepts no copies they run unmarked, because draining the queues is what ends a resource alarm.
         """
         if self._publish_connection.is_blocked or time.monotonic() < self._records_starts_at:
             return

@@ -278,7 +278,7 @@ class UnackedDelivery(Struct, gc=False, eq=False):
     needs_claim: bool = False
     """Whether it may be a duplicate and has not been claimed in the state store yet."""
     is_suspect: bool = False
-    """Whether it may have been interrupted. A suspect is secured before it runs, and its copies bypass a backlog."""
+    """Whether it may have been interrupted. Its start is recorded before it runs, and its copies bypass a backlog."""
     is_fetched: bool = False
     """Whether the delivery came from a front queue."""
     history: int = 0

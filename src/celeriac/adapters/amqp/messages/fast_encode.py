@@ -18,7 +18,7 @@ from celeriac.adapters.amqp.messages.segments import CELERY_ORDER, table_segment
 from celeriac.model.message import Message
 from celeriac.wire.headers import UNREADABLE
 
-_SHAPES_MAX = 1000
+_SURROUNDS_MAX = 1000
 
 _length = struct.Struct(">I").pack
 
@@ -62,7 +62,7 @@ def encode_properties_fast(
     return b"".join((surround.before, size, table, surround.modes, message_id, surround.reply_to, app_id))
 
 
-@lru_cache(_SHAPES_MAX)
+@lru_cache(_SURROUNDS_MAX)
 def _build_surround(
     content_type: str, content_encoding: str, delivery_mode: int, number: int, reply_to: str, marked: bool
 ) -> _Surround | None:
