@@ -29,6 +29,7 @@ from celeriac.model.states import PENDING, READY_STATES
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
+    from celeriac.result import AsyncResult
 
 _CLEAR_LINE = "\r\x1b[K"
 
@@ -82,7 +83,7 @@ def _require_stored_results(app: Celeriac) -> None:
         )
 
 
-def _follow(handle: Any, wait_s: float | None, wants_json: bool) -> ResultSnapshot:
+def _follow(handle: AsyncResult[Any], wait_s: float | None, wants_json: bool) -> ResultSnapshot:
     """Print each state change, and return the result when the task finishes or `wait_s` has passed.
 
     On a terminal, progress is one bar that is redrawn in place.

@@ -11,13 +11,12 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from queue import Empty, SimpleQueue
-from typing import Any
 
 from msgspec import Struct
 
 from celeriac.core.engine.state import EngineState
 from celeriac.model.errors import BackendError, ImproperlyConfigured
-from celeriac.model.ports import AtomicKvStore, Backend
+from celeriac.model.ports import AtomicKvStore, StateBackend
 from celeriac.wire.ipc import JobFrame
 from celeriac.worker.child.ticks import OVERLAP_LEASE_S, overlap_lock
 
@@ -38,10 +37,10 @@ class _Hold(Struct):
 class OverlapRenewer:
     """A thread that renews and removes overlap keys. It starts with the first run that has one."""
 
-    def __init__(self, state: EngineState, make_store: Callable[[str], Backend]) -> None:
+    def __init__(self, state: EngineState, make_store: Callable[[str], StateBackend]) -> None:
         self._make_store = make_store
         self._state = state
-        self._store: Any = None
+        self._store: StateBackend | None = None
         self._holds: dict[tuple[str, bytes], _Hold] = {}
         self._changes: SimpleQueue[tuple[tuple[str, bytes], _Hold] | None] = SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="overlap-keys", daemon=True)

@@ -26,6 +26,7 @@ from celeriac.history.writer import HistoryWriter
 from celeriac.logs.errors import log_server_error
 from celeriac.model.errors import CeleriacError, ImproperlyConfigured
 from celeriac.model.message import Bury, Delivery, Head, Message, Release
+from celeriac.model.ports import StateBackend
 from celeriac.model.run import OutcomeSummary
 from celeriac.model.states import FAILURE, SUCCESS
 from celeriac.runtime.throttle import LogOnce
@@ -56,7 +57,7 @@ class HistoryRecorder(NodeObserver):
         store: The state store, which is not yet open.
     """
 
-    def __init__(self, config: WorkerConfig, options: HistoryOptions, store: Any) -> None:
+    def __init__(self, config: WorkerConfig, options: HistoryOptions, store: StateBackend) -> None:
         self._hostname = config.hostname
         self._accept = safe_formats(config)
         self._options = options
@@ -195,7 +196,8 @@ def start_recorder(config: WorkerConfig, app: WorkerApp) -> HistoryRecorder | No
     if config.history is None:
         return None
     try:
-        store = as_history_store(app.make_state_store("worker_task_history"))
+        store = app.make_state_store("worker_task_history")
+        as_history_store(store)
     except ImproperlyConfigured as exc:
         log.warning("No task history is recorded: %s", exc, extra={"action": "history_unavailable"})
         return None
