@@ -105,6 +105,11 @@ def test_a_caller_cannot_change_a_fixed_url_or_its_method(site, hook, task, name
     assert result.id not in hook.requests
 
 
+def test_an_empty_timeout_selects_the_default(hook, webhooks):
+    app = Celeriac(broker="memory://", set_as_current=False, webhook_allowed_hosts=["*"], webhook_timeout_s=0)
+    assert webhooks.HttpDispatch(f"{hook.url}/echo", "POST", {}, app=app).dispatch()["method"] == "POST"
+
+
 def test_a_caller_may_repeat_the_fixed_values(site, hook):
     assert site.app.send_task("hooks.signed", [f"{hook.url}/echo", "post"]).get(WAIT_S)["method"] == "POST"
 
