@@ -31,7 +31,7 @@ from celeriac.settings.adapters import make_backend, make_broker
 from celeriac.testing.conformance.backend_suite import BackendSuite
 from celeriac.testing.conformance.broker_suite import BrokerSuite
 from celeriac.testing.conformance.bus_suite import BusSuite
-from celeriac.testing.conformance.joins_suite import JoinsSuite
+from celeriac.testing.conformance.chord_suite import ChordSuite
 from celeriac.testing.conformance.kv_suite import KvSuite
 from support.servers import catalog
 from support.servers.ports import free_port
@@ -104,7 +104,7 @@ def tests_of(system: System) -> dict[str, Any]:
     if system.role == "broker":
         suites = {"Broker": BrokerSuite, "Bus": BusSuite}
     else:
-        suites = {"Backend": BackendSuite, "Kv": KvSuite, "Chords": JoinsSuite}
+        suites = {"Backend": BackendSuite, "Kv": KvSuite, "Chords": ChordSuite}
     bases = {name: (Conformance, suite) for name, suite in suites.items()}
     bases["EndToEnd"] = (BrokerEndToEnd if system.role == "broker" else StoreEndToEnd,)
     return {f"Test{name}": type(f"Test{name}", each, {"system": system}) for name, each in bases.items()}
@@ -158,7 +158,7 @@ class Conformance(SystemTests):
         backend = self.system.adapter(self.system.settings(Place(Path("/data"), 1)))
         if level in ("BackendWaitTests", "BackendWatchTests") and not isinstance(backend, SupportsWait):
             pytest.skip(f"{self.system.title} cannot wait")
-        if isinstance(self, JoinsSuite) and not isinstance(backend, AtomicKvStore):
+        if isinstance(self, ChordSuite) and not isinstance(backend, AtomicKvStore):
             pytest.skip("the suite is for counted chords, and this store polls them")
 
     def options_for(self, url):

@@ -505,36 +505,36 @@ class RevivesTheDeadByCancelling(Broker):
         self.revive(ids)
 
 
-# ---------------------------------------------------------------- bells
+# ---------------------------------------------------------------- wakeups
 
 
 @caught_by("test_a_listener_hears_a_publish_and_is_quiet_after_looking")
-class RingsOn(Broker):
+class NeverDrainsWakeups(Broker):
     def drain_wakeups(self):
         return True
 
 
-class _RingsNobody(Broker):
-    def quietly(self, verb, *arguments):
+class _WakesNobody(Broker):
+    def quietly(self, method, *arguments):
         wakeups, self._store.wakeups = self._store.wakeups, {}
         try:
-            return verb(*arguments)
+            return method(*arguments)
         finally:
             self._store.wakeups = wakeups
 
 
 @caught_by("test_a_listener_hears_a_release_a_delayed_publish_and_a_resumed_queue")
-class RingsForNoRelease(_RingsNobody):
+class WakesForNoRelease(_WakesNobody):
     def settle(self, settlements, then_take=None):
         return self.quietly(super().settle, settlements, then_take)
 
 
 @caught_by("test_a_listener_hears_others_of_the_same_store")
-class RingsOnlyForItself(_RingsNobody):
+class WakesOnlyItself(_WakesNobody):
     def publish(self, messages):
         self.quietly(super().publish, messages)
-        if self._bell is not None:
-            self._bell.ring()
+        if self._wakeup is not None:
+            self._wakeup.notify()
 
 
 @caught_by("test_changed_sees_each_change_by_others_once")

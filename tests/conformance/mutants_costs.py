@@ -230,7 +230,7 @@ class LooksTwiceForListeners:
         super().publish_topic(topic, data)
 
 
-class Ear:
+class Listener:
     """A subscription in other hands."""
 
     def __init__(self, ear, receive):
@@ -245,7 +245,7 @@ class Ear:
 
 
 def hearing(receive):
-    return {"subscribe": lambda self, topics: Ear(super(type(self), self).subscribe(topics), receive)}
+    return {"subscribe": lambda self, topics: Listener(super(type(self), self).subscribe(topics), receive)}
 
 
 def polling(nap_s):

@@ -5,7 +5,7 @@ from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.testing.conformance.backend_suite import BackendSuite
 from celeriac.testing.conformance.broker_suite import BrokerSuite
 from celeriac.testing.conformance.bus_suite import BusSuite
-from celeriac.testing.conformance.joins_suite import JoinsSuite
+from celeriac.testing.conformance.chord_suite import ChordSuite
 from celeriac.testing.conformance.kv_suite import KvSuite
 from conformance.probes import MemoryProbe
 
@@ -35,5 +35,5 @@ class TestMemoryKv(_Memory, KvSuite):
     adapter = MemoryBackend
 
 
-class TestMemoryJoins(_Memory, JoinsSuite):
+class TestMemoryChords(_Memory, ChordSuite):
     adapter = MemoryBackend

@@ -11,13 +11,13 @@ from celeriac.adapters.sqlite.broker import SqliteBroker
 from celeriac.testing.conformance.backend_suite import BackendSuite
 from celeriac.testing.conformance.broker_suite import BrokerSuite
 from celeriac.testing.conformance.bus_suite import BusSuite
+from celeriac.testing.conformance.chord_suite import ChordSuite
 from celeriac.testing.conformance.clients import MIN_WAIT_VARIABLE, SCALE_VARIABLE
-from celeriac.testing.conformance.joins_suite import JoinsSuite
 from celeriac.testing.conformance.kv_suite import KvSuite
 from celeriac.testing.conformance.mutation import names_of_tests, run_test
-from conformance import mutants_backends, mutants_brokers, mutants_costs, mutants_others  # noqa: F401 - they plant more
+from conformance import mutants_backends, mutants_brokers, mutants_bus_and_kv, mutants_costs  # noqa: F401 - they plant more
 from conformance.mutants import MUTANTS, Bus, SqliteBus
-from conformance.mutants_joins import MemoryChordStoreMutant, SqliteChordStore
+from conformance.mutants_chords import MemoryChords, SqliteChords
 from conformance.mutants_kv import Kv, SqliteKv
 from conformance.probes import MemoryProbe, SqliteProbe
 
@@ -35,7 +35,7 @@ def suite_for(adapter):
     kinds = (
         ((Bus, SqliteBus), BusSuite),
         ((Kv, SqliteKv), KvSuite),
-        ((MemoryChordStoreMutant, SqliteChordStore), JoinsSuite),
+        ((MemoryChords, SqliteChords), ChordSuite),
         ((MemoryBackend, SqliteBackend), BackendSuite),
     )
     kind = next((suite for classes, suite in kinds if issubclass(adapter, classes)), BrokerSuite)
@@ -73,7 +73,7 @@ NO_FAULT = {
 """Sentences of the suites for which no fault can be planted, and why. It only shrinks."""
 
 
-@pytest.mark.parametrize("suite", [BrokerSuite, BackendSuite, BusSuite, KvSuite, JoinsSuite])
+@pytest.mark.parametrize("suite", [BrokerSuite, BackendSuite, BusSuite, KvSuite, ChordSuite])
 def test_each_sentence_of_a_suite_has_a_fault_that_it_catches(suite):
     caught = {test for mutant, test in CASES if issubclass(suite_for(mutant), suite)}
     named = set(names_of_tests(suite))
@@ -94,7 +94,7 @@ def test_many_faults_of_each_kind_are_planted():
     assert kinds.count(BackendSuite) >= 80
     assert kinds.count(BusSuite) >= 25
     assert kinds.count(KvSuite) >= 40
-    assert kinds.count(JoinsSuite) >= 20
+    assert kinds.count(ChordSuite) >= 20
 
 
 # What has no bound on time passes here too, so it is the fault that is caught and not the impatience.
@@ -122,7 +122,7 @@ HONEST = [
         ((Bus, SqliteBus), ("test_a_message_costs_the_same_however_many_listen",)),
         ((Kv, SqliteKv), ("test_each_atomic_verb_is_one_round_trip_whether_it_changes_anything_or_not",)),
         (
-            (MemoryChordStoreMutant, SqliteChordStore),
+            (MemoryChords, SqliteChords),
             (
                 "test_noting_many_chords_is_one_round_trip",
                 "test_each_part_is_one_round_trip_however_many_there_are_and_reading_all_one_more_at_most",
@@ -144,6 +144,6 @@ def test_an_honest_adapter_passes_what_catches_the_others(adapter, test, monkeyp
 
 
 def test_no_name_of_a_test_hides_another():
-    for suite in (BrokerSuite, BackendSuite, BusSuite, KvSuite, JoinsSuite):
+    for suite in (BrokerSuite, BackendSuite, BusSuite, KvSuite, ChordSuite):
         owners = [base for base in suite.__mro__ for name in vars(base) if name.startswith("test_")]
         assert len(owners) == len(names_of_tests(suite)), f"two parts of {suite.__name__} have a test of one name"

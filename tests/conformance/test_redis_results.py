@@ -5,7 +5,7 @@ import pytest
 
 from celeriac.adapters.redis.backend import RedisBackend
 from celeriac.testing.conformance.backend_suite import BackendSuite
-from celeriac.testing.conformance.joins_suite import JoinsSuite
+from celeriac.testing.conformance.chord_suite import ChordSuite
 from celeriac.testing.conformance.kv_suite import KvSuite
 from conformance.probes import RedisResultsProbe
 
@@ -34,5 +34,5 @@ class TestRedisKv(_Redis, KvSuite):
     pass
 
 
-class TestRedisJoins(_Redis, JoinsSuite):
+class TestRedisChords(_Redis, ChordSuite):
     pass

@@ -9,7 +9,7 @@ import pytest
 
 from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.adapters.sql.broker import SqlBroker
-from celeriac.testing.conformance import backend_suite, broker_suite, bus_suite, joins_suite, kv_suite
+from celeriac.testing.conformance import backend_suite, broker_suite, bus_suite, chord_suite, kv_suite
 from conformance.probes import SqlProbe
 from support.servers.sql import sql
 
@@ -90,7 +90,7 @@ class Keys(kv_suite.KvStorageTests, kv_suite.KvAtomicTests, kv_suite.KvConcurren
     adapter = SqlBackend
 
 
-class Chords(joins_suite.JoinsCountingTests, joins_suite.JoinsConcurrencyTests, joins_suite.JoinsModelTests):
+class Chords(chord_suite.ChordCountingTests, chord_suite.ChordConcurrencyTests, chord_suite.ChordModelTests):
     adapter = SqlBackend
 
 
@@ -134,7 +134,7 @@ class TestCostsOfKeys(_Costs, kv_suite.KvCostTests):
     pass
 
 
-class TestCostsOfChords(_Costs, joins_suite.JoinsCostTests):
+class TestCostsOfChords(_Costs, chord_suite.ChordCostTests):
     pass
 
 

@@ -5,7 +5,7 @@ from celeriac.adapters.sqlite.broker import SqliteBroker
 from celeriac.testing.conformance.backend_suite import BackendSuite
 from celeriac.testing.conformance.broker_suite import BrokerSuite
 from celeriac.testing.conformance.bus_suite import BusSuite
-from celeriac.testing.conformance.joins_suite import JoinsSuite
+from celeriac.testing.conformance.chord_suite import ChordSuite
 from celeriac.testing.conformance.kv_suite import KvSuite
 from conformance.probes import SqliteProbe
 
@@ -38,5 +38,5 @@ class TestSqliteKv(_Sqlite, KvSuite):
     adapter = SqliteBackend
 
 
-class TestSqliteJoins(_Sqlite, JoinsSuite):
+class TestSqliteChords(_Sqlite, ChordSuite):
     adapter = SqliteBackend

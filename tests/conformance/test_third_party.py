@@ -36,7 +36,7 @@ import os
 
 from celeriac import Celeriac
 
-app = Celeriac("hello", broker="shelf:///" + os.getcwd() + "/shelf")
+app = Celeriac("hello", broker="folder:///" + os.getcwd() + "/folder")
 
 
 @app.task
@@ -67,7 +67,7 @@ def site(tmp_path: Path) -> Path:
     """A folder into which the package is installed, the way pip would, and nothing else."""
     project = tomllib.loads((PACKAGE / "pyproject.toml").read_text())["project"]
     site = tmp_path / "site"
-    shutil.copytree(PACKAGE / "celeriac_shelf", site / "celeriac_shelf", ignore=shutil.ignore_patterns("__pycache__"))
+    shutil.copytree(PACKAGE / "celeriac_folder", site / "celeriac_folder", ignore=shutil.ignore_patterns("__pycache__"))
     info = site / f"{project['name'].replace('-', '_')}-{project['version']}.dist-info"
     info.mkdir()
     (info / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {project['name']}\nVersion: {project['version']}\n")
@@ -184,7 +184,7 @@ def test_an_unknown_scheme_names_what_there_is_also_of_others_and_where_more_may
     said = refused("shelv://user:secret@x", tmp_path, site)
     assert said.startswith("BrokerMisconfigured broker_url: no installed adapter supports shelv://")
     assert "memory://, " in said
-    assert ", shelf:// (celeriac-shelf 1.0)" in said
+    assert ", folder:// (celeriac-folder 1.0)" in said
     assert "entry point celeriac.brokers" in said
     assert "secret" not in said
 
@@ -200,20 +200,20 @@ def test_a_scheme_whose_driver_is_an_extra_names_the_extra(tmp_path: Path):
 
 
 def test_an_adapter_that_cannot_be_loaded_names_its_distribution(site: Path, tmp_path: Path):
-    (site / "celeriac_shelf" / "broker.py").write_text("import a_driver_that_is_not_there\n")
-    said = refused("shelf:////tmp/never", tmp_path, site)
-    assert "cannot load celeriac_shelf.broker:ShelfBroker of celeriac-shelf 1.0" in said
+    (site / "celeriac_folder" / "broker.py").write_text("import a_driver_that_is_not_there\n")
+    said = refused("folder:////tmp/never", tmp_path, site)
+    assert "cannot load celeriac_folder.broker:FolderBroker of celeriac-folder 1.0" in said
     assert "a_driver_that_is_not_there" in said
 
 
 def test_a_scheme_that_two_distributions_declare_is_refused_with_both(site: Path, tmp_path: Path):
-    other = site / "other_shelf-2.0.dist-info"
+    other = site / "other_folder-2.0.dist-info"
     other.mkdir()
-    (other / "METADATA").write_text("Metadata-Version: 2.1\nName: other-shelf\nVersion: 2.0\n")
-    (other / "entry_points.txt").write_text("[celeriac.brokers]\nshelf = other:Broker\n")
-    said = refused("shelf:////tmp/never", tmp_path, site)
-    assert "celeriac-shelf 1.0" in said
-    assert "other-shelf 2.0" in said
+    (other / "METADATA").write_text("Metadata-Version: 2.1\nName: other-folder\nVersion: 2.0\n")
+    (other / "entry_points.txt").write_text("[celeriac.brokers]\nfolder = other:Broker\n")
+    said = refused("folder:////tmp/never", tmp_path, site)
+    assert "celeriac-folder 1.0" in said
+    assert "other-folder 2.0" in said
 
 
 def test_nobody_replaces_the_adapters_of_the_package(site: Path, tmp_path: Path):
@@ -228,17 +228,17 @@ def test_nobody_replaces_the_adapters_of_the_package(site: Path, tmp_path: Path)
 
 FILES = [
     "pyproject.toml",
-    "celeriac_shelf/shelf.py",
-    "celeriac_shelf/broker.py",
-    "celeriac_shelf/backend.py",
-    "test_shelf.py",
+    "celeriac_folder/store.py",
+    "celeriac_folder/broker.py",
+    "celeriac_folder/backend.py",
+    "test_folder.py",
     "conftest.py",
 ]
 
 
 def test_the_code_on_the_page_is_the_package():
     blocks = re.findall(
-        r"^```(?:python|toml)\n# celeriac-shelf/(\S+)\n(.*?)^```$", PAGE.read_text(), re.MULTILINE | re.DOTALL
+        r"^```(?:python|toml)\n# celeriac-folder/(\S+)\n(.*?)^```$", PAGE.read_text(), re.MULTILINE | re.DOTALL
     )
     assert [name for name, _ in blocks] == FILES
     for name, text in blocks:
@@ -252,7 +252,7 @@ def test_the_route_of_a_newcomer_is_short():
 
 
 def test_the_package_imports_nothing_of_ours_but_the_model():
-    for path in (PACKAGE / "celeriac_shelf").glob("*.py"):
+    for path in (PACKAGE / "celeriac_folder").glob("*.py"):
         imported = re.findall(r"^from (celeriac\.\S+) import", path.read_text(), re.MULTILINE)
         assert all(name.startswith("celeriac.model.") for name in imported), f"{path.name}: {imported}"
 

@@ -129,7 +129,7 @@ _SUITES = re.compile(
     r"test_faults\.py::(\w+::test_a_silence_.*no_error|TestBackendOnPostgres::test_each_call|TestBroker\w+::.*stay_silent)"
     r"|test_server_faults\.py::TestOnPostgres::test_a_(client_keeps|refused_result)|"
     # Quorum queues and the suites of the other brokers and stores remain, as do the end-to-end tests of these adapters.
-    r"test_amqp_kinds\.py::TestPriorityQueues|third_party/test_shelf\.py::"
+    r"test_amqp_kinds\.py::TestPriorityQueues|third_party/test_folder\.py::"
     r"|(Postgres|Sqlite\w+|ClassicQueues|TestBroker)::test_random_histories"
     r"|test_(memcached|filesystem_store)\.py::Test(?!EndToEnd|Backend::)|test_sql\.py::Test(Keys|Topics)On"
 )

@@ -22,7 +22,7 @@ from celeriac.model.errors import CeleriacError
 from celeriac.model.message import Ack, Message, Receipt, Record, Release, Settlement
 from celeriac.model.ports import SupportsReplyQueue
 from celeriac.pools.slot_table import RECORD_BYTES
-from celeriac.testing.conformance.joins import loops
+from celeriac.testing.conformance.chords import loops
 from celeriac.testing.conformance.kv import loops as kv_loops
 
 HEADER = struct.Struct("!I")
@@ -84,7 +84,7 @@ class _CommandHandler:
             "scan": lambda prefix: list(adapter.scan(prefix)),
             **{
                 loop.__name__: functools.partial(loop, adapter)
-                for loop in (kv_loops.add_on, kv_loops.swap_on, kv_loops.lock_on, kv_loops.win_on, loops.tell_on)
+                for loop in (kv_loops.add_on, kv_loops.swap_on, kv_loops.lock_on, kv_loops.win_on, loops.add_results_on)
             },
         }
 

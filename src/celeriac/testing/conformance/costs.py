@@ -50,7 +50,7 @@ class CostProbe(Protocol):
 class CostTestBase(StoreTestBase):
     """Base class for cost tests."""
 
-    looks_a_second_max: ClassVar[int] = 60
+    polls_per_s_max: ClassVar[int] = 60
     """Maximum polls per second by an idle waiter."""
 
     def counted(self, adapter: Any) -> CostProbe:
@@ -74,7 +74,7 @@ class CostTestBase(StoreTestBase):
         sleep_for(IDLE_S)
         polls, took_s = probe.count() - before, time.monotonic() - began
         assert call.running, "the idle wait returned early"
-        allowed = self.looks_a_second_max * took_s + 2
+        allowed = self.polls_per_s_max * took_s + 2
         assert polls <= allowed, f"{polls} polls in {took_s:.2f} s of waiting; {allowed:.0f} are allowed"
 
     def assert_woken_cheaply(
@@ -86,7 +86,7 @@ class CostTestBase(StoreTestBase):
         wake()
         waiting.result(LONG_WAIT_S * scale())
         cost, took_s = probe.count() - before, time.monotonic() - began
-        allowed = trips + self.looks_a_second_max * took_s
+        allowed = trips + self.polls_per_s_max * took_s
         assert cost <= allowed, f"a wake-up cost {cost} round trips; {allowed:.0f} are allowed"
 
 

@@ -217,11 +217,11 @@ class BrokerFaultSuite(FaultTestBase, BrokerTestBase):
         """Of two owners, the one without the claim is the first to reach the server again."""
         self.needs(self.facts.lease == "timed", "has no timed leases")
         for lease_s in growing_durations(_LEASE_S * scale(), "a lease is renewed before and after a silence"):
-            holder, other = (self.open_faulty(timeout_s, lease_s) for _ in range(2))
+            owner, other = (self.open_faulty(timeout_s, lease_s) for _ in range(2))
             self.publish("a")
-            held = [self._taken(holder).receipt]
+            held = [self._taken(owner).receipt]
             began = time.monotonic()
-            lost = _retried(partial(holder.extend, held, lease_s))
+            lost = _retried(partial(owner.extend, held, lease_s))
             taken = _retried(partial(_work_once, other, lease_s))
             with _working(other, lease_s, taken):
                 with self.silence():
@@ -230,13 +230,13 @@ class BrokerFaultSuite(FaultTestBase, BrokerTestBase):
                     began = time.monotonic()
                 sleep_for(lease_s / 4)
             taken += _retried(partial(_work_once, other, lease_s))
-            lost = [*lost, *_retried(partial(holder.extend, held, lease_s))]
+            lost = [*lost, *_retried(partial(owner.extend, held, lease_s))]
             if answered_s + time.monotonic() - began < 0.8 * lease_s:
                 assert not taken, "another owner got the message, although no owner could renew its lease"
                 assert not lost
-                assert not _retried(partial(holder.settle, [Settlement(held[0], Ack())])).stale
+                assert not _retried(partial(owner.settle, [Settlement(held[0], Ack())])).stale
                 return
-            holder.close()
+            owner.close()
             other.close()
             self.url = self.fresh_url()
             self.reopen()

@@ -158,8 +158,10 @@ class BrokerTestBase(StoreTestBase):
 
     def blocked_take(self, queue: str = "q", broker: Broker | None = None) -> BackgroundCall[Sequence[Delivery]]:
         """Start a take of one message on another thread, with a timeout so long that only a wakeup ends it."""
-        taker = broker or self.broker
-        call: BackgroundCall[Sequence[Delivery]] = BackgroundCall(lambda: taker.take([queue], 1, LONG_WAIT_S * scale()))
+        consumer = broker or self.broker
+        call: BackgroundCall[Sequence[Delivery]] = BackgroundCall(
+            lambda: consumer.take([queue], 1, LONG_WAIT_S * scale())
+        )
         # There is no signal that a thread has blocked. This pause usually suffices, and the test is valid if not.
         call.allow_to_block()
         return call

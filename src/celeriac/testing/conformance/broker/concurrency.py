@@ -18,13 +18,13 @@ from celeriac.testing.conformance.broker.base import LONG_WAIT_S, BrokerTestBase
 from celeriac.testing.conformance.clients import BackgroundCall, scale, wait_until
 
 _PUBLISHERS = 3
-_TAKERS = 3
+_CONSUMERS = 3
 _EACH = 120
 _BOUND_S = 20.0
 """Time limit for a whole test. A loaded machine needs about a tenth of it."""
 
 
-class _Ledger:
+class _DeliveryLog:
     """Tracks which messages the threads of a test have claimed and acknowledged."""
 
     def __init__(self, total: int) -> None:
@@ -76,34 +76,34 @@ class BrokerConcurrencyTests(BrokerTestBase):
         return 4 * self.sized(_EACH // 4, least=3)
 
     def test_many_threads_lose_nothing_and_hold_nothing_twice(self) -> None:
-        ledger = _Ledger(_PUBLISHERS * self._each)
-        takers = [BackgroundCall(lambda: self._consume(ledger)) for _ in range(_TAKERS)]
+        delivery_log = _DeliveryLog(_PUBLISHERS * self._each)
+        consumers = [BackgroundCall(lambda: self._consume(delivery_log)) for _ in range(_CONSUMERS)]
         publishers = [BackgroundCall(partial(self._produce, number)) for number in range(_PUBLISHERS)]
         for call in publishers:
             call.result(_BOUND_S * scale())
-        ledger.complete.wait(_BOUND_S * scale())
-        ledger.complete.set()
-        for taker in takers:
-            taker.result(prompt_s())
-        ledger.check()
+        delivery_log.complete.wait(_BOUND_S * scale())
+        delivery_log.complete.set()
+        for consumer in consumers:
+            consumer.result(prompt_s())
+        delivery_log.check()
         self.assert_none(because="everything was acknowledged")
 
     def _produce(self, prefix: int) -> None:
         for number in range(0, self._each, 4):
             self.publish(*(f"{prefix}-{number + index}" for index in range(4)))
 
-    def _consume(self, ledger: _Ledger) -> None:
+    def _consume(self, delivery_log: _DeliveryLog) -> None:
         claim = Claim(("q",), 8)
         deliveries: Sequence[Delivery] = ()
         rounds = 0
-        while not ledger.complete.is_set():
+        while not delivery_log.complete.is_set():
             if not deliveries:
                 deliveries = self.broker.take(claim.queues, claim.limit, 0.1)
-            ledger.taken(deliveries)
+            delivery_log.taken(deliveries)
             rounds += 1
-            settled = self.broker.settle(ledger.settling(deliveries), claim if rounds % 2 else None)
+            settled = self.broker.settle(delivery_log.settling(deliveries), claim if rounds % 2 else None)
             if settled.stale:
-                ledger.violations.append(f"lost while held: {settled.stale}")
+                delivery_log.violations.append(f"lost while held: {settled.stale}")
             deliveries = settled.deliveries
 
     def test_many_processes_lose_nothing_and_hold_nothing_twice(self) -> None:

@@ -31,7 +31,7 @@ _IN_TRANSIT_S = 0.05
 class BusCostTests(BusTestBase, CostTestBase):
     """Level 5 of the bus suite: costs."""
 
-    hear_polls_each_s: ClassVar[float] = 0.05
+    receive_polls_each_s: ClassVar[float] = 0.05
     """Interval at which subscribers poll when not notified. The median wakeup must be well below it."""
 
     def probe(self) -> CostProbe:
@@ -110,4 +110,4 @@ class BusCostTests(BusTestBase, CostTestBase):
             received, woken = wakeups.get(timeout=LONG_WAIT_S * scale())
             assert received == data
             wakes.append((began, ended, woken))
-        summarize_wakeups(wakes, client, ping_s).check(self.hear_polls_each_s)
+        summarize_wakeups(wakes, client, ping_s).check(self.receive_polls_each_s)

@@ -10,7 +10,7 @@ from celeriac.model.chords import CompletedHeader
 from conformance.mutants import caught_by
 
 
-class MemoryChordStoreMutant(MemoryBackend):
+class MemoryChords(MemoryBackend):
     """Marks mutants that are run by the suite of stores that count parts."""
 
     @property
@@ -18,25 +18,25 @@ class MemoryChordStoreMutant(MemoryBackend):
         return self._store.chord_store._chords
 
 
-class SqliteChordStore(SqliteBackend):
+class SqliteChords(SqliteBackend):
     """The same, shared between processes."""
 
 
 @caught_by("test_who_tells_the_last_part_gets_all_in_the_order_of_the_header")
-class KeepsTheOrderOfEnding(MemoryChordStoreMutant):
+class KeepsTheOrderOfEnding(MemoryChords):
     def add_result(self, part):
         return super().add_result(replace(part, index=0, task_id=f"{time.monotonic():020.9f}{part.task_id}"))
 
 
 @caught_by("test_who_tells_the_last_part_gets_all_in_the_order_of_the_header")
-class OrdersPlacesAsText(MemoryChordStoreMutant):
+class OrdersIndexesAsText(MemoryChords):
     def add_result(self, part):
         whole = super().add_result(part)
         return whole and CompletedHeader(tuple(sorted(whole.entries)), whole.saved)
 
 
 @caught_by("test_a_part_told_twice_counts_once", "test_random_histories_agree_with_the_reference")
-class CountsRepeatedParts(MemoryChordStoreMutant):
+class CountsRepeatedResults(MemoryChords):
     count = 0
 
     def add_result(self, part):
@@ -45,7 +45,7 @@ class CountsRepeatedParts(MemoryChordStoreMutant):
 
 
 @caught_by("test_what_a_part_said_first_stands")
-class TakesTheLastWord(MemoryChordStoreMutant):
+class KeepsTheLastResult(MemoryChords):
     def add_result(self, part):
         chord = self.chords.get(part.group_id)
         if chord is not None and part.task_id in chord.parts:
@@ -57,7 +57,7 @@ class TakesTheLastWord(MemoryChordStoreMutant):
     "test_who_got_all_gets_them_again_and_nobody_else_ever_does",
     "test_after_the_death_of_one_who_told_parts_each_chord_is_whole_for_one_part_when_they_are_told_again",
 )
-class GivesAllOnce(SqliteChordStore):
+class GivesAllOnce(SqliteChords):
     def add_result(self, part):
         conn = self._store.main
         taken = conn.read(
@@ -70,7 +70,7 @@ class GivesAllOnce(SqliteChordStore):
     "test_who_got_all_gets_them_again_and_nobody_else_ever_does",
     "test_of_many_threads_that_tell_the_same_parts_one_part_gets_all",
 )
-class GivesAllToWhoeverAsks(MemoryChordStoreMutant):
+class GivesAllToWhoeverAsks(MemoryChords):
     def add_result(self, part):
         chord = self.chords.get(part.group_id)
         if chord is not None and chord.taken_by:
@@ -79,19 +79,19 @@ class GivesAllToWhoeverAsks(MemoryChordStoreMutant):
 
 
 @caught_by("test_a_chord_of_one_part_is_whole_at_once")
-class WaitsForASecondPart(MemoryChordStoreMutant):
+class WaitsForASecondResult(MemoryChords):
     def register_chords(self, headers):
         super().register_chords([replace(header, size=max(2, header.size)) for header in headers])
 
 
 @caught_by("test_parts_without_a_place_stand_behind_the_others")
-class TakesNoPlaceForTheFirst(MemoryChordStoreMutant):
+class TakesNoIndexForTheFirst(MemoryChords):
     def add_result(self, part):
         return super().add_result(replace(part, index=part.index or 0))
 
 
 @caught_by("test_chords_are_kept_apart_whatever_their_ids")
-class ForgetsOddCharacters(MemoryChordStoreMutant):
+class ForgetsOddCharacters(MemoryChords):
     def register_chords(self, headers):
         super().register_chords(
             [replace(one, group_id=one.group_id.encode("ascii", "ignore").decode()) for one in headers]
@@ -102,7 +102,7 @@ class ForgetsOddCharacters(MemoryChordStoreMutant):
 
 
 @caught_by("test_expecting_again_changes_nothing", "test_random_histories_agree_with_the_reference")
-class BeginsAnewWhenExpected(MemoryChordStoreMutant):
+class ResetsWhenRegistered(MemoryChords):
     def register_chords(self, headers):
         for header in headers:
             self.chords.pop(header.group_id, None)
@@ -110,25 +110,25 @@ class BeginsAnewWhenExpected(MemoryChordStoreMutant):
 
 
 @caught_by("test_parts_that_come_before_the_size_is_known_are_counted")
-class DropsWhatComesEarly(MemoryChordStoreMutant):
+class DropsWhatComesEarly(MemoryChords):
     def add_result(self, part):
         return super().add_result(part) if part.group_id in self.chords else None
 
 
 @caught_by("test_a_chord_that_was_enlarged_waits_for_each_added_part_once")
-class EnlargesAgainAndAgain(MemoryChordStoreMutant):
+class AddsAHeaderTaskTwice(MemoryChords):
     def add_header_task(self, group_id, task_id, expires_s):
         super().add_header_task(group_id, f"{task_id}{time.monotonic()}", expires_s)
 
 
 @caught_by("test_a_chord_that_was_enlarged_waits_for_each_added_part_once")
-class EnlargesNothing(MemoryChordStoreMutant):
+class AddsNoHeaderTask(MemoryChords):
     def add_header_task(self, group_id, task_id, expires_s):
         pass
 
 
 @caught_by("test_a_chord_is_forgotten_after_its_lifetime_and_its_id_is_free")
-class CountsForEver(MemoryChordStoreMutant):
+class CountsForEver(MemoryChords):
     def register_chords(self, headers):
         super().register_chords([replace(header, expires_s=None) for header in headers])
 
@@ -137,13 +137,13 @@ class CountsForEver(MemoryChordStoreMutant):
 
 
 @caught_by("test_each_part_renews_the_lifetime_of_its_chord_and_none_shortens_it")
-class KeepsTheFirstLifetimeOfAChord(MemoryChordStoreMutant):
+class KeepsTheFirstLifetimeOfAChord(MemoryChords):
     def add_result(self, part):
         return super().add_result(replace(part, expires_s=None))
 
 
 @caught_by("test_each_part_renews_the_lifetime_of_its_chord_and_none_shortens_it")
-class TakesTheLifetimeOfTheLastPart(MemoryChordStoreMutant):
+class TakesTheLifetimeOfTheLastResult(MemoryChords):
     def add_result(self, part):
         chord = self.chords.get(part.group_id)
         if chord is not None and chord.until is not None and chord.until > time.monotonic():
@@ -152,19 +152,19 @@ class TakesTheLifetimeOfTheLastPart(MemoryChordStoreMutant):
 
 
 @caught_by("test_the_results_of_a_completed_chord_expire_and_no_repeated_part_completes_it_again")
-class KeepsResultsAsLongAsTheChord(MemoryChordStoreMutant):
+class KeepsResultsAsLongAsTheChord(MemoryChords):
     def add_result(self, part):
         return super().add_result(replace(part, expires_s=3600.0))
 
 
 @caught_by("test_two_objects_of_one_store_count_together_and_two_stores_do_not")
-class CountsByItself(MemoryChordStoreMutant):
+class CountsByItself(MemoryChords):
     def __init__(self, url, options):
         super().__init__(f"memory://own-{id(self)}", options)
 
 
 @caught_by("test_a_count_survives_closing_and_opening_if_the_store_is_durable")
-class ForgetsCountsWhenClosed(SqliteChordStore):
+class ForgetsCountsWhenClosed(SqliteChords):
     def close(self):
         if self._is_open:
             self._store.main.write(lambda conn: conn.execute("delete from chord_part"))
@@ -172,7 +172,7 @@ class ForgetsCountsWhenClosed(SqliteChordStore):
 
 
 @caught_by("test_after_close_counting_works_or_raises_our_own_error")
-class RaisesForeignErrorsOfJoins(MemoryChordStoreMutant):
+class RaisesForeignErrorsOfChords(MemoryChords):
     def add_header_task(self, group_id, task_id, expires_s):
         if not self._is_open:
             raise ValueError("closed")
@@ -180,7 +180,7 @@ class RaisesForeignErrorsOfJoins(MemoryChordStoreMutant):
 
 
 @caught_by("test_of_many_processes_that_tell_the_same_parts_one_part_gets_all")
-class KnowsOnlyItsOwnTaker(SqliteChordStore):
+class KnowsOnlyItsOwnCompletion(SqliteChords):
     def add_result(self, part):
         def free(conn):
             conn.execute("update chord set taker=null where id=?", (part.group_id,))
@@ -192,14 +192,14 @@ class KnowsOnlyItsOwnTaker(SqliteChordStore):
 
 
 @caught_by("test_noting_many_chords_is_one_round_trip")
-class NotesOneByOne(MemoryChordStoreMutant):
+class RegistersOneByOne(MemoryChords):
     def register_chords(self, headers):
         for header in headers:
             super().register_chords([header])
 
 
 @caught_by("test_each_part_is_one_round_trip_however_many_there_are_and_reading_all_one_more_at_most")
-class LooksBeforeItCountsAPart(MemoryChordStoreMutant):
+class ReadsBeforeItCounts(MemoryChords):
     def add_result(self, part):
         self.add_header_task("other", part.task_id, 60.0)
         return super().add_result(part)

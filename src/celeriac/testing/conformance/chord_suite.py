@@ -2,7 +2,7 @@
 
 ::
 
-    class TestMyJoins(JoinsSuite):
+    class TestMyChords(ChordSuite):
         adapter = MyBackend  # constructed as MyBackend(url, options); also a Backend
 
         def new_url(self, folder: Path) -> str:
@@ -14,13 +14,13 @@ The notes in `broker_suite` on facts, time scaling, assertions and levels also a
 from __future__ import annotations
 
 from celeriac.testing.conformance import requirements as _needed  # first: its error names what to install
-from celeriac.testing.conformance.joins.concurrency import JoinsConcurrencyTests
-from celeriac.testing.conformance.joins.costs import JoinsCostTests
-from celeriac.testing.conformance.joins.counting import JoinsCountingTests
-from celeriac.testing.conformance.joins.histories import JoinsModelTests
+from celeriac.testing.conformance.chords.concurrency import ChordConcurrencyTests
+from celeriac.testing.conformance.chords.costs import ChordCostTests
+from celeriac.testing.conformance.chords.counting import ChordCountingTests
+from celeriac.testing.conformance.chords.histories import ChordModelTests
 
 
-class JoinsSuite(JoinsCountingTests, JoinsConcurrencyTests, JoinsModelTests, JoinsCostTests):
+class ChordSuite(ChordCountingTests, ChordConcurrencyTests, ChordModelTests, ChordCostTests):
     """All chord store tests: contract, model, concurrency, crashes and costs."""
 
     pytest_version = _needed.PYTEST

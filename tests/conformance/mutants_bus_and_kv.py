@@ -11,7 +11,7 @@ from conformance.mutants import Bus, SqliteBus, caught_by
 from conformance.mutants_kv import Kv, SqliteKv
 
 
-class Ear:
+class Listener:
     """A subscription in other hands."""
 
     def __init__(self, ear, receive=None, close=None):
@@ -30,7 +30,7 @@ def hearing(name, *tests, base=Bus, **ways):
     """A bus whose subscriptions receive or close in another way."""
 
     def subscribe(self, topics):
-        return Ear(super(planted, self).subscribe(topics), **ways)
+        return Listener(super(planted, self).subscribe(topics), **ways)
 
     planted = type(name, (base,), {"subscribe": subscribe, "__module__": __name__})
     globals()[name] = planted
@@ -75,7 +75,7 @@ class HearsOnlyItself(Bus):
 
     def subscribe(self, topics):
         mine = [f"{topic}-{id(self)}" for topic in topics]
-        return Ear(
+        return Listener(
             super().subscribe(mine),
             receive=lambda ear, wait_s: [(name.rsplit("-", 1)[0], data) for name, data in ear.receive(wait_s)],
         )
@@ -100,7 +100,7 @@ class HearsForEachOfItsTopics(Bus):
                 if topic == pair[0] or (topic.endswith("*") and pair[0].startswith(topic[:-1]))
             ]
 
-        return Ear(super().subscribe(topics), receive=receive)
+        return Listener(super().subscribe(topics), receive=receive)
 
 
 @caught_by("test_signs_that_stores_give_a_meaning_to_mean_themselves")
@@ -118,7 +118,7 @@ class GivesRepliesToAll(Bus):
 
 
 @caught_by("test_closed_subscriptions_release_descriptors_and_threads")
-class LeaksWithEachEar(Bus):
+class LeaksWithEachSubscription(Bus):
     def subscribe(self, topics):
         os.dup(0)
         return super().subscribe(topics)
@@ -137,7 +137,7 @@ class HearsOnlyItsOwnProcess(SqliteBus):
 
     def subscribe(self, topics):
         mine = [f"{topic}-{os.getpid()}" for topic in topics]
-        return Ear(
+        return Listener(
             super().subscribe(mine),
             receive=lambda ear, wait_s: [(name.rsplit("-", 1)[0], data) for name, data in ear.receive(wait_s)],
         )
@@ -157,7 +157,7 @@ class SaysItWithTheNext(SqliteBus):
 
 
 @caught_by("test_a_key_whose_lifetime_was_over_is_set_anew")
-class KeepsTombs(Kv):
+class KeepsTombstones(Kv):
     def __init__(self, url, options):
         super().__init__(url, options)
         self.seen = set()

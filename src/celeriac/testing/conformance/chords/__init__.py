@@ -1,0 +1,1 @@
+"""Parts of `celeriac.testing.conformance.chord_suite`."""
