@@ -1,7 +1,7 @@
 """Storage of workflow plans: the remaining steps of a workflow, kept in pages in the result store.
 
 Pages are written before the messages that refer to them and read by the process that runs a task.
-`celeriac.worker.node.consumer` deletes them once a settlement has moved past them. Each process caches recent pages, so a chain
+`celeriac.worker.node.committer` deletes them once a settlement has moved past them. Each process caches recent pages, so a chain
 costs one read per page.
 """
 

@@ -34,7 +34,7 @@ from celeriac.worker.child.main import make_env
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.control.revoked import RevokedTasks, StampsRevoked
 from celeriac.worker.embedded import LivePolicies
-from celeriac.worker.node.consumer import Committer
+from celeriac.worker.node.committer import Committer
 from celeriac.worker.node.permits import LimitKeys, PermitStore
 
 CRASHED = "CRASHED"

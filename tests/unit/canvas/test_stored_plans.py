@@ -16,7 +16,7 @@ from celeriac.model.message import Bury, Settlement
 from celeriac.wire.plans import MARK, PREFIX
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.execute import perform
-from celeriac.worker.node.consumer import Committer
+from celeriac.worker.node.committer import Committer
 
 
 @pytest.fixture(autouse=True)

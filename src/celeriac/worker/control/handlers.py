@@ -10,6 +10,8 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
+from msgspec import Struct
+
 from celeriac.control.commands import BadArguments
 from celeriac.control.revocation import can_revoke_waiting, unclaimed_unfinished_ids
 from celeriac.core.engine.effects import FinalState
@@ -74,13 +76,20 @@ class EventControl(Protocol):
         ...
 
 
-class CommandHandlers:
-    """The remote command handlers of one node. Commands that need a part that is None reply with an error.
+class ControlTargets(Struct, frozen=True):
+    """The parts of a node that remote commands act on. A command whose part is None replies with an error."""
 
-    Args:
-        post: Posts an event to the node's mailbox.
-        state_file: Keeps the revoked ids across restarts.
-    """
+    post: Callable[[Any], object]
+    """Posts an event to the node's mailbox."""
+    emitter: EventControl | None = None
+    scaling: PoolScaling | None = None
+    reloader: Reloader | None = None
+    state_file: StateFile | None = None
+    """Keeps the revoked ids across restarts."""
+
+
+class CommandHandlers:
+    """The remote command handlers of one node."""
 
     def __init__(
         self,
@@ -89,12 +98,7 @@ class CommandHandlers:
         tasks: Mapping[str, Runnable],
         broker: Broker,
         backend: Backend | None,
-        post: Callable[[Any], object],
-        *,
-        emitter: EventControl | None = None,
-        scaling: PoolScaling | None = None,
-        reloader: Reloader | None = None,
-        state_file: StateFile | None = None,
+        targets: ControlTargets,
     ) -> None:
         self._config = config
         self._worker_app = worker_app
@@ -103,16 +107,13 @@ class CommandHandlers:
         self._backend = backend
         self._began_at = time.monotonic()
         self._revoked = RecentSet[str](REVOKED_MAX)
-        self._state_file = state_file
         self._memory = MemoryUse()
         self.queues = config.queues
         """The queues that the node was last asked to consume from."""
         self._defers_queues = False
         """Whether the node must take no task yet, because the receivers of `worker_ready` are running."""
-        self._emitter = emitter
-        self._reloader = reloader
-        self._scaling = scaling
-        self._post = post
+        self._post, self._emitter, self._scaling = targets.post, targets.emitter, targets.scaling
+        self._reloader, self._state_file = targets.reloader, targets.state_file
         self._handlers: dict[str, Callable[[Arguments, NodeSnapshot], Any]] = {
             "ping": lambda _, __: {"ok": "pong"},
             "active": lambda arguments, snapshot: self._infos(arguments, snapshot, snapshot.running),

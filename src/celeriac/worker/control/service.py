@@ -17,7 +17,7 @@ from celeriac.worker.config import WorkerConfig
 from celeriac.worker.control.handlers import REVOKED_MAX, CommandHandlers
 from celeriac.worker.control.responder import ControlRequest, ControlResponder, UserCode
 from celeriac.worker.control.state_file import StateFile
-from celeriac.worker.node.consumer import UNAVAILABLE_ERRORS
+from celeriac.worker.node.committer import UNAVAILABLE_ERRORS
 from celeriac.worker.node.context import NodeContext
 from celeriac.worker.node.threads import ControlListener
 

@@ -15,7 +15,8 @@ from collections.abc import Sequence
 from celeriac.model.message import Delivery, Release, Settlement
 from celeriac.model.ports import Broker, Clock
 from celeriac.runtime.wakeup import Wakeup
-from celeriac.worker.node.consumer import UNAVAILABLE_ERRORS, BrokerConsumer, Committer, ConsumerEvent, ErrorReporter
+from celeriac.worker.node.committer import UNAVAILABLE_ERRORS, Committer, ErrorReporter
+from celeriac.worker.node.consumer import BrokerConsumer, ConsumerEvent
 
 _TAKE_S = 1.0
 """Timeout of one blocking `take`. The call cannot be cancelled when the node's demand ends."""

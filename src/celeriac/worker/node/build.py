@@ -24,19 +24,20 @@ from celeriac.model.run import Runnable
 from celeriac.pools.pool import HostedPool
 from celeriac.worker.autoscale import PoolScaling, PoolSize
 from celeriac.worker.config import UNREACHABLE, UNREACHABLE_HINT, ProbeOptions, WorkerConfig
-from celeriac.worker.control.handlers import CommandHandlers
+from celeriac.worker.control.handlers import CommandHandlers, ControlTargets
 from celeriac.worker.control.service import ControlService, open_state_file
 from celeriac.worker.events.emitter import EventEmitter
 from celeriac.worker.events.gossip import Gossip, mingle
 from celeriac.worker.node.blocking_consumer import BlockingConsumer
-from celeriac.worker.node.consumer import BrokerConsumer, Committer
+from celeriac.worker.node.committer import Committer
+from celeriac.worker.node.consumer import BrokerConsumer
 from celeriac.worker.node.context import NodeContext
 from celeriac.worker.node.loop import Node, NodeServices
 from celeriac.worker.node.overlaps import OverlapRenewer
 from celeriac.worker.node.permits import LimitKeys, PermitService, require_state_store
 from celeriac.worker.node.refusals import RefusedOutcomes
 from celeriac.worker.node.startup import log_broker_notices, open_stores, retry_until_available, revive_known
-from celeriac.worker.node.threads import LeaseRenewer
+from celeriac.worker.node.threads import LeaseHolder, LeaseRenewer
 from celeriac.worker.observers.base import NodeObserver
 from celeriac.worker.observers.events import EventObserver
 from celeriac.worker.observers.history import start_recorder
@@ -143,18 +144,8 @@ def _assemble(
     scaling = PoolScaling(size, context.state.default_pool.policy, config.autoscaler)
     emitter, gossip, channel = _make_broadcasts(worker, context)
     state_file = None if channel is None else open_state_file(config)
-    commands = CommandHandlers(
-        config,
-        app,
-        context.tasks,
-        broker,
-        context.backend,
-        post,
-        emitter=emitter,
-        scaling=scaling,
-        reloader=worker.reloader,
-        state_file=state_file,
-    )
+    targets = ControlTargets(post, emitter, scaling, worker.reloader, state_file)
+    commands = CommandHandlers(config, app, context.tasks, broker, context.backend, targets)
     worker.node = components = UserComponents(
         worker, context, scaling, commands, emitter, host.end_worker, host.notify_main
     )
@@ -195,18 +186,14 @@ def _make_consumer(context: NodeContext, refusals: RefusedOutcomes) -> BrokerCon
 
 
 def _make_renewer(context: NodeContext, host: NodeHost) -> LeaseRenewer:
-    return LeaseRenewer(
-        context.broker,
-        context.config.lease_s,
-        lambda: list(context.held),
-        lambda: context.moved_at,
-        context.mailbox,
-        context.clock,
-        log_server_error,
+    node = LeaseHolder(
+        held=lambda: list(context.held),
         running=context.pool.keys_running,
+        moved_at=lambda: context.moved_at,
         unpark=partial(revive_known, context.broker, host.policies),
         give_up=host.give_up,
     )
+    return LeaseRenewer(context.broker, context.config.lease_s, node, context.mailbox, context.clock, log_server_error)
 
 
 def _make_broadcasts(

@@ -11,50 +11,30 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from math import inf
-from typing import Any, Protocol, Union
+from typing import Protocol, Union
 
 from msgspec import Struct
-from msgspec.structs import replace
 
-from celeriac.core.engine.effects import FinalState
-from celeriac.logs import tasks
 from celeriac.model.errors import (
-    BackendRejected,
     BrokerMisconfigured,
-    BrokerRejected,
     BrokerUnavailable,
-    ImproperlyConfigured,
-    OperationalError,
     SchemaTooNew,
 )
-from celeriac.model.history import Cause
 from celeriac.model.message import (
-    Ack,
-    Bury,
     Claim,
     Delivery,
-    Message,
     Receipt,
-    Record,
-    Release,
     Settlement,
-    SettleResult,
 )
 from celeriac.model.ports import (
-    Backend,
-    BatchChordStore,
-    Broker,
     Clock,
-    KvStore,
-    SupportsFencing,
     SupportsRearm,
     SupportsRedeliveryGuard,
     SupportsWakeup,
 )
-from celeriac.model.states import FAILURE, READY_STATES, SUCCESS
 from celeriac.runtime.backoff import Backoff
 from celeriac.worker.health import ConsumerStatus
-from celeriac.worker.node.chords import PendingHeaderResults
+from celeriac.worker.node.committer import UNAVAILABLE_ERRORS, Commit, Committer, ErrorReporter, log_dropped
 
 
 class Arrived(Struct, frozen=True, gc=False):
@@ -73,44 +53,12 @@ class Committed(Struct, frozen=True, gc=False):
 ConsumerEvent = Union[Arrived, Committed]
 
 
-class ErrorReporter(Protocol):
-    """A callback that logs broker errors."""
-
-    def __call__(self, action: str, text: str, **fields: Any) -> None:
-        """Log `text` under the stable identifier `action`."""
-        ...
-
-
 class MessageSource(SupportsWakeup, Protocol):
     """What a `BrokerConsumer` takes messages from: a broker with wakeups, or a stand-in that provides them."""
 
     def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
         """Claim messages as `Broker.take` does."""
         ...
-
-
-class RefusalHandler(Protocol):
-    """What a `Committer` needs in order to fail a task whose outcome a store refuses."""
-
-    def final_state(self, settlement: Settlement, final: FinalState) -> bool:
-        """Have a child run the failure path for a refused settlement, and settle anew. Return False if none can."""
-        ...
-
-    def encode_failure(self, record: Record, final: FinalState) -> Sequence[Record]:
-        """Return the short record that is written in place of a refused one."""
-        ...
-
-
-class Commit(Struct, frozen=True, gc=False):
-    """The result of committing a batch of settlements."""
-
-    settled: SettleResult
-    left: tuple[Settlement, ...] = ()
-    """Settlements that were not committed and must be retried."""
-    error: Exception | None = None
-    """The error that prevented their commit."""
-    is_unavailable: bool = False
-    """True if the store was unavailable, and False if it rejected the settlements."""
 
 
 _RETRY_FIRST_S = 0.05
@@ -129,211 +77,6 @@ _NO_WAKEUP = (
     f"wakeups are unavailable, so the worker polls for new tasks every {_POLL_S * 1000:.0f} ms: "
     "wakeups need one open file per queue (see ulimit -Hn) and a private directory below $XDG_RUNTIME_DIR or /tmp"
 )
-
-
-UNAVAILABLE_ERRORS = (OperationalError, ImproperlyConfigured)
-"""Errors that a worker retries once it has connected. They include errors that need an operator, such as a moved
-directory or a read-only file, because exiting would lose the uncommitted outcomes.
-"""
-
-
-def _log_dropped(settlements: Sequence[Settlement], reason: str) -> None:
-    """Log each outcome among settlements that are not committed."""
-    for one in settlements:
-        if one.head is not None and not (isinstance(one.verdict, Bury) and one.verdict.parked):
-            tasks.outcome_dropped(one.head, reason)
-
-
-def _refusal(exc: OperationalError) -> FinalState:
-    return FinalState(FAILURE, "BackendRejected", (f"its outcome cannot be stored: {exc}",))
-
-
-class Committer:
-    """The writer of settlements to the broker and the result backend.
-
-    If both share a store, a commit is one transaction. Otherwise records are written first and the acknowledgement
-    last. Follow-ups go with the acknowledgement if the broker supports that, and otherwise before the records.
-    """
-
-    def __init__(
-        self, broker: Broker, backend: Backend | None, report: ErrorReporter, refusals: RefusalHandler | None = None
-    ) -> None:
-        self._broker = broker
-        self._backend = backend
-        self._report = report
-        self._refusals = refusals
-        facts = broker.facts
-        self._fenced = broker if isinstance(broker, SupportsFencing) and not facts.atomic_commit else None
-        self._one_step = facts.atomic_commit and (backend is None or backend.facts.store_id == facts.store_id)
-        self._sends_with_ack = facts.atomic_commit or facts.atomic_follow_ups
-        self._deduplicating = broker if isinstance(broker, SupportsRedeliveryGuard) else None
-        store: object = backend
-        self.chords = PendingHeaderResults(store, report) if isinstance(store, BatchChordStore) else None
-        self.claims = facts.claims_in_settle
-        self.pushes = facts.lease == "connection"
-        self._published: dict[int, tuple[Settlement, Sequence[Message]]] = {}
-        """By `id()`, uncommitted settlements with published follow-ups, and those that a retry has yet to publish."""
-
-    def commit(self, settlements: Sequence[Settlement], claim: Claim | None) -> Commit:
-        """Commit the settlements, then delete the keys that they no longer need.
-
-        A settlement that the store rejects even without its payload is returned in `Commit.left`. One of
-        `UNAVAILABLE_ERRORS` is raised if the store is unavailable, possibly after part of the batch was written.
-        """
-        try:
-            one_step = self._one_step
-            settled = self._broker.settle(settlements, claim) if one_step else self._in_order(settlements, claim)
-        except (BrokerRejected, BackendRejected) as exc:
-            if len(settlements) == 1 and claim is None:
-                return self._commit_rejected(settlements[0], exc)
-            return self._one_by_one(settlements, claim)
-        if settled.stale:
-            _log_dropped([one for one in settlements if one.receipt in settled.stale], tasks.LEASE_LOST)
-        passing = [one for one in settlements if one.obsolete_keys]
-        if passing:
-            self._forget(passing, settled)
-        return Commit(settled)
-
-    def _forget(self, passing: Sequence[Settlement], settled: SettleResult) -> None:
-        """Delete the `obsolete_keys` keys of acknowledged settlements. If this fails or never runs, the keys expire."""
-        acked = [one for one in passing if type(one.verdict) is Ack and one.receipt not in settled.stale]
-        keys = [key for one in acked for key in one.obsolete_keys]
-        store: object = self._backend
-        if keys and isinstance(store, KvStore):
-            with suppress(*UNAVAILABLE_ERRORS):
-                store.delete_many(keys)
-
-    def _one_by_one(self, settlements: Sequence[Settlement], claim: Claim | None) -> Commit:
-        """Commit a rejected batch one settlement at a time, so that the acceptable ones succeed."""
-        stale: list[Receipt] = []
-        refused: list[Settlement] = []
-        error: Exception | None = None
-        for at, settlement in enumerate(settlements):
-            try:
-                done = self.commit((settlement,), None)
-            except UNAVAILABLE_ERRORS as exc:
-                # Report the progress so far. A committed settlement would look stale if it were retried.
-                return Commit(SettleResult(tuple(stale)), (*refused, *settlements[at:]), exc, is_unavailable=True)
-            if done.is_unavailable:
-                return replace(
-                    done, settled=SettleResult(tuple(stale)), left=(*refused, *done.left, *settlements[at + 1 :])
-                )
-            stale.extend(done.settled.stale)
-            refused.extend(done.left)
-            error = done.error or error
-        try:
-            deliveries = () if claim is None else self._broker.settle((), claim).deliveries
-        except UNAVAILABLE_ERRORS as exc:
-            return Commit(SettleResult(tuple(stale)), tuple(refused), exc, is_unavailable=True)
-        return Commit(SettleResult(tuple(stale), deliveries), tuple(refused), error)
-
-    def _in_order(self, settlements: Sequence[Settlement], claim: Claim | None) -> SettleResult:
-        """Commit in several steps, of which the acknowledgement is the last."""
-        lost = self._lost(settlements)
-        if lost:
-            # Another worker owns these messages now, so none of their effects may be written.
-            for one in settlements:
-                if one.receipt in lost:
-                    self._published.pop(id(one), None)
-            settlements = [one for one in settlements if one.receipt not in lost]
-        for settlement in () if self._sends_with_ack else settlements:
-            if messages := self._unpublished(settlement):
-                try:
-                    if self._deduplicating is None or settlement.receipt is None:
-                        self._broker.publish(messages)
-                    else:
-                        self._deduplicating.publish_follow_ups(settlement.receipt, messages)
-                except BrokerRejected as exc:
-                    if exc.refused is not None:
-                        self._published[id(settlement)] = settlement, [messages[at] for at in exc.refused]
-                    raise
-                self._published[id(settlement)] = settlement, ()
-        self._write([record for settlement in settlements for record in settlement.records])
-        if self._sends_with_ack:
-            bare = [
-                Settlement(s.receipt, s.verdict, (), s.follow_ups) for s in settlements if s.receipt or s.follow_ups
-            ]
-        else:
-            bare = [Settlement(s.receipt, s.verdict) for s in settlements if s.receipt is not None]
-        settled = self._broker.settle(bare, claim)
-        for settlement in settlements:
-            self._published.pop(id(settlement), None)
-        return SettleResult((*lost, *settled.stale), settled.deliveries) if lost else settled
-
-    def _write(self, records: Sequence[Record]) -> None:
-        if records and self._backend is not None:
-            self._backend.write(records)
-
-    def _unpublished(self, settlement: Settlement) -> Sequence[Message]:
-        known = self._published.get(id(settlement))
-        return settlement.follow_ups if known is None else known[1]
-
-    def _commit_rejected(self, settlement: Settlement, exc: OperationalError) -> Commit:
-        """Commit the acceptable parts of an individually rejected settlement, and fail the tasks of the others.
-
-        The message becomes a dead letter. If the store rejects that too, the verdict is returned for a retry.
-        """
-        receipt, verdict, head = settlement.receipt, settlement.verdict, settlement.head
-        has_payload = bool(settlement.records or settlement.follow_ups)
-        final, needs_child = self._commit_parts(settlement) if has_payload else (_refusal(exc), False)
-        self._published.pop(id(settlement), None)
-        if final is not None:
-            if has_payload:
-                label = "A task" if head is None else f"Task {head.task}[{head.id}]"
-                self._report("settlement_refused", f"{label}: {final.args[0]}")
-            if needs_child and self._refusals is not None:
-                if self._refusals.final_state(settlement, final):
-                    return Commit(SettleResult())
-                verdict = Release(cause=Cause.NOT_STORED)
-            elif isinstance(verdict, Ack):
-                verdict = Bury(final.args[0])
-        if receipt is None:
-            return Commit(SettleResult())
-        bare = Settlement(receipt, verdict, head=head)
-        try:
-            return Commit(self._broker.settle([bare]))
-        except BrokerRejected as still:
-            return Commit(SettleResult(), (bare if has_payload else settlement,), still)
-        except UNAVAILABLE_ERRORS as away:
-            return Commit(SettleResult(), (bare,), away, is_unavailable=True)
-
-    def _commit_parts(self, settlement: Settlement) -> tuple[FinalState | None, bool]:
-        """Write each record and publish each follow-up by itself.
-
-        Returns:
-            The failure that the refusals mean, if any, and whether it affects other tasks or needs to run hooks.
-        """
-        final, messages = None, self._unpublished(settlement)
-        for record in settlement.records:
-            try:
-                self._write([record])
-            except BackendRejected as exc:
-                if record.state not in READY_STATES:
-                    continue
-                final = _refusal(exc)
-                # A workflow whose next step has been sent goes on without this result.
-                if record.state == SUCCESS and len(messages) == len(settlement.follow_ups):
-                    return final, True
-                with suppress(BackendRejected):  # the store may refuse every record of this task
-                    self._write(() if self._refusals is None else self._refusals.encode_failure(record, final))
-        unsent: list[Message] = []
-        for at, message in enumerate(messages):
-            try:
-                self._broker.publish([message])
-            except BrokerRejected as exc:
-                unsent.append(message)
-                final = FinalState(FAILURE, "BrokerRejected", (f"the next task {message.task} cannot be sent: {exc}",))
-            except UNAVAILABLE_ERRORS:
-                self._published[id(settlement)] = settlement, [*unsent, *messages[at:]]
-                raise
-        return (replace(final, unsent=tuple(unsent)), True) if final and unsent else (final, False)
-
-    def _lost(self, settlements: Sequence[Settlement]) -> tuple[Receipt, ...]:
-        """Return the receipts known to be stale, if the broker can check that before anything is written."""
-        fenced = self._fenced
-        if fenced is None or not any(one.records or one.follow_ups for one in settlements):
-            return ()
-        return tuple(fenced.stale_receipts([one.receipt for one in settlements if one.receipt is not None]))
 
 
 class BrokerConsumer:
@@ -458,7 +201,7 @@ class BrokerConsumer:
         while self.pending and self._clock.monotonic() < deadline:
             time.sleep(_LAST_COMMIT_PAUSE_S)
             self.step()
-        _log_dropped([*self._rejected, *self._pending], "the worker stopped before the outcome could be stored")
+        log_dropped([*self._rejected, *self._pending], "the worker stopped before the outcome could be stored")
 
     def on_wakeup(self) -> None:
         """Handle a readable wakeup descriptor."""

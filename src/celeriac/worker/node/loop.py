@@ -46,7 +46,8 @@ from celeriac.worker.control.revoked import RevokedTasks, SetQueues, StampsRevok
 from celeriac.worker.control.service import ControlService
 from celeriac.worker.health import NodeStatus
 from celeriac.worker.log import log_engine_message
-from celeriac.worker.node.consumer import UNAVAILABLE_ERRORS, Arrived, BrokerConsumer, Committed
+from celeriac.worker.node.committer import UNAVAILABLE_ERRORS
+from celeriac.worker.node.consumer import Arrived, BrokerConsumer, Committed
 from celeriac.worker.node.context import NodeContext
 from celeriac.worker.node.gathering import Gathering
 from celeriac.worker.node.overlaps import OverlapRenewer

@@ -92,5 +92,4 @@ class OverlapRenewer:
             store = self._make_store("periodic tasks")
             store.open()
             self._store = store
-        kv: AtomicKvStore = self._store
-        return kv
+        return self._store

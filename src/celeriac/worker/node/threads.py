@@ -12,6 +12,8 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from msgspec import Struct
+
 from celeriac.control.client import ControlChannel
 from celeriac.control.commands import BadArguments, checked_arguments, find_command
 from celeriac.control.messages import MalformedMessage, Request, control_topic, decode_request
@@ -25,7 +27,7 @@ from celeriac.runtime.throttle import LogOnce
 from celeriac.runtime.wakeup import Wakeup
 from celeriac.worker.control.responder import ControlRequest
 from celeriac.worker.control.revoked import StampsRevoked
-from celeriac.worker.node.consumer import UNAVAILABLE_ERRORS
+from celeriac.worker.node.committer import UNAVAILABLE_ERRORS
 
 log = logging.getLogger("celeriac.worker")
 
@@ -74,36 +76,37 @@ class EventQueue:
         self._wakeup.close()
 
 
-class LeaseRenewer(threading.Thread):
-    """The thread that renews the node's leases and recovers the messages of dead nodes.
+class LeaseHolder(Struct, frozen=True):
+    """The node, as the thread that renews its leases calls it."""
 
-    Args:
-        held: Returns the receipts that the node holds. It is called on this thread.
-        moved_at: Returns the monotonic time of the main thread's last progress.
-        running: Returns the keys of the messages whose tasks have been running for a moment.
-        unpark: Requeues messages that another worker parked as unregistered, if this worker has their task.
-        give_up: Ends the node at once so that another takes over.
-    """
+    held: Callable[[], Sequence[Receipt]]
+    """Returns the receipts that the node holds."""
+    running: Callable[[], Sequence[int]]
+    """Returns the keys of the messages whose tasks have been running for a moment."""
+    moved_at: Callable[[], float]
+    """Returns the monotonic time of the main thread's last progress."""
+    unpark: Callable[[], object]
+    """Requeues messages that another worker parked as unregistered, if this worker has their task."""
+    give_up: Callable[[], object]
+    """Ends the node at once so that another takes over."""
+
+
+class LeaseRenewer(threading.Thread):
+    """The thread that renews the node's leases and recovers the messages of dead nodes."""
 
     def __init__(
         self,
         broker: Broker,
         lease_s: float,
-        held: Callable[[], Sequence[Receipt]],
-        moved_at: Callable[[], float],
+        node: LeaseHolder,
         mailbox: EventQueue,
         clock: Clock,
         report: Callable[..., None],
-        *,
-        running: Callable[[], Sequence[int]],
-        unpark: Callable[[], object],
-        give_up: Callable[[], object],
     ) -> None:
         super().__init__(name="lease-renewer", daemon=True)
         self._broker = broker
         self._lease_s = lease_s
-        self._held = held
-        self._moved_at = moved_at
+        self._node = node
         self._mailbox = mailbox
         self._clock = clock
         self._report = LogOnce(report)
@@ -114,9 +117,6 @@ class LeaseRenewer(threading.Thread):
         self._reported: tuple[int, ...] = ()
         self._sweep_at = self._unpark_at = 0.0
         self._unpark_backoff = Backoff(2 * _SWEEP_S, _UNPARK_MAX_S)
-        self._running = running
-        self._unpark = unpark
-        self._give_up = give_up
 
     def run(self) -> None:
         """Run until stopped. A failure ends the node, which would otherwise lose its leases unnoticed."""
@@ -124,7 +124,7 @@ class LeaseRenewer(threading.Thread):
             self._maintain()
         except BaseException:
             log.critical("lease renewal failed; ending the node", exc_info=True, extra={"action": "keeper_failed"})
-            self._give_up()
+            self._node.give_up()
 
     def _maintain(self) -> None:
         beat_s = self._lease_s / _RENEWALS_PER_LEASE
@@ -146,19 +146,19 @@ class LeaseRenewer(threading.Thread):
         self._stopping.set()
 
     def _renew(self) -> bool:
-        if self._clock.monotonic() - self._moved_at() > max(_STALL_S, 5 * self._lease_s):
+        if self._clock.monotonic() - self._node.moved_at() > max(_STALL_S, 5 * self._lease_s):
             self._report(
                 "node_stalled", "the node's main thread is stuck; ending the node so that its tasks are redelivered"
             )
-            self._give_up()
+            self._node.give_up()
         if self._liveness is not None and not self._liveness.is_registered():
             self._report(
                 "node_displaced",
                 "the file that marks this node as alive was removed or replaced; a new node takes over",
             )
-            self._give_up()
+            self._node.give_up()
         try:
-            lost = self._broker.extend(tuple(self._held()), self._lease_s)
+            lost = self._broker.extend(tuple(self._node.held()), self._lease_s)
         except UNAVAILABLE_ERRORS as exc:
             self._report("lease_not_renewed", f"the lease could not be renewed, trying again: {exc}")
             return False
@@ -169,7 +169,7 @@ class LeaseRenewer(threading.Thread):
 
     def _report_running(self, broker: SupportsRunTracking) -> None:
         """Report the running jobs to the broker. If this node dies, only those are charged a crash."""
-        running = tuple(sorted(self._running()))
+        running = tuple(sorted(self._node.running()))
         if running == self._reported:
             return
         try:
@@ -184,7 +184,7 @@ class LeaseRenewer(threading.Thread):
         try:
             broker.sweep()
             if now >= self._unpark_at:
-                self._unpark()
+                self._node.unpark()
                 if self._liveness is None:
                     # A new worker checks at once. Older ones back off to spare a remote server.
                     self._unpark_at = now + self._unpark_backoff.next_delay()

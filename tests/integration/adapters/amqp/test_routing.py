@@ -15,7 +15,7 @@ from celeriac.core.engine.events import Now
 from celeriac.core.engine.state import EngineState
 from celeriac.exceptions import BrokerRejected
 from celeriac.model.message import Delivery
-from celeriac.worker.control.handlers import CommandHandlers
+from celeriac.worker.control.handlers import CommandHandlers, ControlTargets
 from celeriac.worker.control.revoked import SetQueues
 from celeriac.worker.control.snapshot import take_snapshot
 from celeriac.worker.node.startup import log_broker_notices
@@ -159,7 +159,12 @@ def posted() -> list[object]:
 @pytest.fixture
 def commands(app: Celeriac, posted: list[object]) -> CommandHandlers:
     return CommandHandlers(
-        app.worker_config(hostname="w1@h"), app, app.load_tasks(), app.producer.broker(), None, posted.append
+        app.worker_config(hostname="w1@h"),
+        app,
+        app.load_tasks(),
+        app.producer.broker(),
+        None,
+        ControlTargets(posted.append),
     )
 
 

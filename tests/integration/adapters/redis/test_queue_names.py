@@ -13,7 +13,7 @@ from celeriac.core.engine.events import Now
 from celeriac.core.engine.state import EngineState
 from celeriac.model.errors import BrokerRejected
 from celeriac.model.message import Ack, Message, Settlement
-from celeriac.worker.control.handlers import CommandHandlers
+from celeriac.worker.control.handlers import CommandHandlers, ControlTargets
 from celeriac.worker.control.revoked import SetQueues
 from celeriac.worker.control.snapshot import take_snapshot
 from celeriac.worker.node.startup import log_broker_notices
@@ -54,7 +54,7 @@ def posted():
 def commands(redis_url, posted):
     app = Celeriac("names", broker=redis_url, set_as_current=False)
     config = app.worker_config(hostname="w1@h")
-    made = CommandHandlers(config, app, app.load_tasks(), app.producer.broker(), None, posted.append)
+    made = CommandHandlers(config, app, app.load_tasks(), app.producer.broker(), None, ControlTargets(posted.append))
     yield made
     app.close()
 

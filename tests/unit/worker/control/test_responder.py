@@ -21,7 +21,7 @@ from celeriac.control.messages import Request, control_topic, decode_reply, enco
 from celeriac.core.engine.events import Now, TasksCancelled, TimeLimitsChanged
 from celeriac.core.engine.state import EngineState
 from celeriac.model.clock import SystemClock
-from celeriac.worker.control.handlers import CommandHandlers
+from celeriac.worker.control.handlers import CommandHandlers, ControlTargets
 from celeriac.worker.control.responder import ControlRequest, ControlResponder
 from celeriac.worker.control.revoked import SetQueues, StampsRevoked
 from celeriac.worker.control.snapshot import take_snapshot
@@ -49,8 +49,7 @@ class Office:
             self.app.load_tasks(),
             self.broker,
             self.app.result_consumer.backend(),
-            self.posted.append,
-            emitter=emitter,
+            ControlTargets(self.posted.append, emitter),
         )
         self.ended = 0
         self.desk = ControlResponder(

@@ -15,7 +15,8 @@ from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Ack, Message, Settlement
 from celeriac.model.ports import Broker, SupportsWakeup
 from celeriac.worker.node.blocking_consumer import BlockingConsumer, PollableAdapter
-from celeriac.worker.node.consumer import Arrived, Committer
+from celeriac.worker.node.committer import Committer
+from celeriac.worker.node.consumer import Arrived
 from celeriac.worker.node.threads import EventQueue
 from support.waiting import eventually
 

@@ -11,7 +11,8 @@ from msgspec.structs import replace
 from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.model.errors import BrokerRejected, BrokerUnavailable
 from celeriac.model.message import Ack, Bury, Message, Settlement
-from celeriac.worker.node.consumer import BrokerConsumer, Committed, Committer
+from celeriac.worker.node.committer import Committer
+from celeriac.worker.node.consumer import BrokerConsumer, Committed
 
 
 class Picky:
