@@ -81,12 +81,12 @@ def _echo(url: str, queue: str, ready: Any) -> None:
 
 def main(url: str, queue_type: str, n: int) -> dict[str, float]:
     """Measure; medians in milliseconds."""
-    sender, hearer = Bare(url), Bare(url)
+    sender, listener = Bare(url), Bare(url)
     queue = f"floor.{queue_type}"
     sender.call(methods.queue_declare(1, queue, arguments={"x-queue-type": queue_type}))
     sender.call(methods.confirm_select(1))
-    hearer.call(methods.queue_declare(1, "floor.answers", durable=False, exclusive=False, auto_delete=True))
-    hearer.call(methods.basic_consume(1, "floor.answers", "answers", no_ack=True))
+    listener.call(methods.queue_declare(1, "floor.answers", durable=False, exclusive=False, auto_delete=True))
+    listener.call(methods.basic_consume(1, "floor.answers", "answers", no_ack=True))
     message = publish_frames(
         1,
         "",
@@ -112,7 +112,7 @@ def main(url: str, queue_type: str, n: int) -> dict[str, float]:
         began = time.perf_counter()
         sender.send(message)
         sender.until(PublisherConfirm)
-        hearer.until(Deliver)
+        listener.until(Deliver)
         trips.append(time.perf_counter() - began)
     echo.kill()
     return {"confirm_ms": statistics.median(confirms) * 1e3, "trip_ms": statistics.median(trips) * 1e3}

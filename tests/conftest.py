@@ -116,7 +116,7 @@ def _group_of(item: pytest.Item) -> str:
     params = item.callspec.params if hasattr(item, "callspec") else {}
     if "world" in params:
         return f"interop-{params['world']}"
-    if "rabbit_of_stages" in item.fixturenames or str(params.get("ledger")).startswith("rabbitmq"):
+    if "rabbit_of_stages" in item.fixturenames or str(params.get("inspector")).startswith("rabbitmq"):
         return "restartable-rabbitmq"
     if item.path.name in _LONG_FILES:
         return f"{item.path.stem}-{zlib.crc32(item.name.encode()) % 4}"

@@ -108,15 +108,15 @@ class ServerTests:
 
     def test_a_lease_that_could_not_be_renewed_during_an_outage_is_kept(self, served):
         served.start()
-        holder, other = served.broker(lease_s=0.01), served.broker()
-        holder.publish([message("a")])
-        (held,) = holder.take(["q"], 1, 0)
+        owner, other = served.broker(lease_s=0.01), served.broker()
+        owner.publish([message("a")])
+        (held,) = owner.take(["q"], 1, 0)
         served.kill()
         with pytest.raises(BrokerUnavailable):
-            holder.extend([held.receipt], 60)
+            owner.extend([held.receipt], 60)
         served.start()
         assert not other.take(["q"], 1, 1.5)
-        assert not holder.settle([Settlement(held.receipt, Ack())]).stale
+        assert not owner.settle([Settlement(held.receipt, Ack())]).stale
 
     def test_a_claim_whose_reply_was_lost_is_released_although_the_lease_is_renewed(self, served):
         served.start()

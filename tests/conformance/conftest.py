@@ -27,7 +27,7 @@ PROOF_TESTS = (
     "test_half_of_all_wake_ups_take_no_more_than_a_message_and_no_poll",
     "test_a_backend_that_pushes_wakes_at_once",
     # This one kills processes at arbitrary moments.
-    "test_deaths_of_busy_takers_lose_nothing",
+    "test_deaths_of_busy_consumers_lose_nothing",
 )
 """The shipped suites cannot use our marks, which other projects do not register."""
 

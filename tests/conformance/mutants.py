@@ -92,7 +92,7 @@ class YoungestFirst(Broker):
 @caught_by(
     "test_a_message_is_delivered_once_while_it_is_held",
     "test_many_threads_lose_nothing_and_hold_nothing_twice",
-    "test_a_taker_that_is_one_of_many_objects_of_a_process_sees_each_message_once",
+    "test_a_consumer_that_is_one_of_many_objects_of_a_process_sees_each_message_once",
 )
 class DeliversWhatIsHeld(Broker):
     def take(self, queues, limit, wait_s):
@@ -155,7 +155,7 @@ class AcceptsAnyPriority(Broker):
 
 
 @caught_by(
-    "test_after_close_every_verb_works_or_raises_our_own_error",
+    "test_after_close_every_method_works_or_raises_our_own_error",
     "test_closing_under_load_ends_every_call_in_time_with_our_own_errors_only",
 )
 class RaisesForeignErrors(Broker):
@@ -176,15 +176,15 @@ class LeaksADescriptor(Broker):
 
 
 @caught_by(
-    "test_a_waiting_taker_is_woken_by_a_publish",
-    "test_a_waiting_taker_is_woken_by_a_release",
-    "test_a_waiting_taker_gets_a_delayed_message_when_it_is_due",
-    "test_a_waiting_taker_is_woken_when_its_queue_is_resumed",
-    "test_a_waiting_taker_is_woken_by_a_follow_up",
-    "test_a_waiting_taker_is_woken_by_a_publish_to_any_of_its_queues",
-    "test_a_waiting_taker_is_woken_by_a_revival",
-    "test_a_waiting_taker_is_woken_by_another_object_of_the_same_store",
-    "test_each_of_several_waiting_takers_is_woken_when_there_is_enough_for_all",
+    "test_a_waiting_consumer_is_woken_by_a_publish",
+    "test_a_waiting_consumer_is_woken_by_a_release",
+    "test_a_waiting_consumer_gets_a_delayed_message_when_it_is_due",
+    "test_a_waiting_consumer_is_woken_when_its_queue_is_resumed",
+    "test_a_waiting_consumer_is_woken_by_a_follow_up",
+    "test_a_waiting_consumer_is_woken_by_a_publish_to_any_of_its_queues",
+    "test_a_waiting_consumer_is_woken_by_a_revival",
+    "test_a_waiting_consumer_is_woken_by_another_object_of_the_same_store",
+    "test_each_of_several_waiting_consumers_is_woken_when_there_is_enough_for_all",
 )
 class NeverWakes(Broker):
     def take(self, queues, limit, wait_s):
@@ -386,7 +386,7 @@ class CountsALostLeaseAsACrash(Broker):
 
 @caught_by(
     "test_the_run_history_counts_releases_of_started_tasks_only",
-    "test_a_parked_letter_keeps_its_run_history_and_a_dead_one_does_not",
+    "test_a_parked_message_keeps_its_run_history_and_a_dead_one_does_not",
 )
 class ForgetsStarts(Broker):
     def take(self, queues, limit, wait_s):
@@ -453,7 +453,7 @@ class ListsTheOldestFirst(Broker):
         return super().dead(queue, limit)[::-1]
 
 
-@caught_by("test_a_revived_letter_is_delivered_again_with_its_crashes_forgotten")
+@caught_by("test_a_revived_dead_letter_is_delivered_again_with_its_crashes_forgotten")
 class RemembersCrashesOfTheRevived(Broker):
     def revive(self, ids=(), *, parked_tasks=()):
         crashes = {key: buried.held.crashes for key, buried in self._store.dead.items()}
@@ -480,7 +480,7 @@ class LeavesTheFailureOfTheRevived(Broker):
         return count
 
 
-@caught_by("test_dropped_letters_are_gone")
+@caught_by("test_dropped_dead_letters_are_gone")
 class DropsNothing(Broker):
     def drop(self, ids):
         return sum(letter.message.id in ids for letter in self.dead(None, 1000))
@@ -684,7 +684,7 @@ class CutsLargePayloads(MemoryBackend):
         super().write([replace(record, payload=record.payload[:65536]) for record in records])
 
 
-@caught_by("test_after_close_every_verb_works_or_raises_our_own_error")
+@caught_by("test_after_close_every_method_works_or_raises_our_own_error")
 class BackendRaisesForeignErrors(MemoryBackend):
     def forget(self, ids):
         if not self._is_open:
@@ -727,8 +727,8 @@ class SqliteBus(SqliteBroker):
 @caught_by("test_what_is_published_while_nobody_receives_is_kept_for_the_subscriber")
 class KeepsOnlyTheLatest(Bus):
     def publish_topic(self, topic, data):
-        for ear in self._store.topics._subscriptions:
-            ear.buffer.clear()
+        for listener in self._store.topics._subscriptions:
+            listener.buffer.clear()
         super().publish_topic(topic, data)
 
 
@@ -750,9 +750,9 @@ class CountsWhoListensToAnything(Bus):
 class MatchesPrefixes(Bus):
     def publish_topic(self, topic, data):
         topics = self._store.topics
-        for ear in topics._subscriptions:
-            if any(topic.startswith(name) and topic != name for name in ear.names):
-                ear.buffer.append((topic, data))
+        for listener in topics._subscriptions:
+            if any(topic.startswith(name) and topic != name for name in listener.names):
+                listener.buffer.append((topic, data))
         super().publish_topic(topic, data)
 
 
@@ -765,9 +765,9 @@ class TellsTheLatecomers(Bus):
         super().publish_topic(topic, data)
 
     def subscribe(self, topics):
-        ear = super().subscribe(topics)
-        ear.buffer.extend(pair for pair in self.history if pair[0] in topics)
-        return ear
+        listener = super().subscribe(topics)
+        listener.buffer.extend(pair for pair in self.history if pair[0] in topics)
+        return listener
 
 
 @caught_by("test_every_subscriber_hears_every_message")
@@ -783,17 +783,17 @@ class TellsOnlyOne(Bus):
 @caught_by("test_messages_come_in_the_order_of_publishing_over_all_topics")
 class SortsByTopic(Bus):
     def subscribe(self, topics):
-        ear = super().subscribe(topics)
-        receive = ear.receive
-        ear.receive = lambda wait_s: sorted(receive(wait_s), key=lambda pair: pair[0])
-        return ear
+        listener = super().subscribe(topics)
+        receive = listener.receive
+        listener.receive = lambda wait_s: sorted(receive(wait_s), key=lambda pair: pair[0])
+        return listener
 
 
 @caught_by("test_who_waits_is_woken_by_a_message")
 class SleepsThrough(Bus):
     def subscribe(self, topics):
-        ear = super().subscribe(topics)
-        receive = ear.receive
+        listener = super().subscribe(topics)
+        receive = listener.receive
 
         def late(wait_s):
             if got := receive(0):
@@ -801,14 +801,14 @@ class SleepsThrough(Bus):
             time.sleep(wait_s)
             return receive(0)
 
-        ear.receive = late
-        return ear
+        listener.receive = late
+        return listener
 
 
 # ---------------------------------------------------------------- deaths of processes: on SQLite, which is shared
 
 
-@caught_by("test_each_death_of_a_running_holder_counts_one_crash")
+@caught_by("test_each_death_of_a_running_owner_counts_one_crash")
 class SweepsNothing(SqliteBroker):
     def sweep(self):
         return 0
@@ -823,7 +823,7 @@ class CountsEveryDeathAsACrash(SqliteBroker):
         return [replace(each, crashes=each.crashes + each.redelivered) for each in super().take(queues, limit, wait_s)]
 
 
-@caught_by("test_the_death_of_a_known_holder_is_seen_at_once_and_counts_only_what_ran")
+@caught_by("test_the_death_of_a_known_owner_is_seen_at_once_and_counts_only_what_ran")
 class HandsOutMarksNobodyReads(SqliteBroker):
     def register_owner(self, slot_table_bytes):
         super().register_owner(slot_table_bytes)

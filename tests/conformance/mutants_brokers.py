@@ -99,7 +99,7 @@ class WaitsForTheDelayed(Broker):
         return super().take(queues, limit, wait_s)
 
 
-@caught_by("test_a_taker_gets_nothing_from_queues_it_did_not_name")
+@caught_by("test_a_consumer_gets_nothing_from_queues_it_did_not_name")
 class TakesFromAnywhere(Broker):
     def take(self, queues, limit, wait_s):
         return super().take(list(self._store.queues_by_name) or queues, limit, wait_s)
@@ -112,7 +112,7 @@ class WaitsEvenToLook(Broker):
 
 
 @caught_by(
-    "test_a_taker_of_one_queue_does_not_keep_takers_of_another_asleep",
+    "test_a_consumer_of_one_queue_does_not_keep_consumers_of_another_asleep",
     "test_take_is_prompt_while_another_thread_is_blocked_in_take",
 )
 class LetsOneTakerInAtATime(Broker):
@@ -132,7 +132,7 @@ class UsesKeysAgain(Broker):
         return [replace(each, receipt=Receipt(each.receipt.key % 10, each.receipt.attempt)) for each in got]
 
 
-@caught_by("test_a_waiting_taker_is_woken_by_another_process")
+@caught_by("test_a_waiting_consumer_is_woken_by_another_process")
 class HearsOnlyItsOwnPublishes(OnFile):
     mine = frozenset()
 
@@ -183,7 +183,7 @@ settling(
 )
 
 
-@caught_by("test_a_batch_of_settlements_concludes_each_by_its_own_verdict")
+@caught_by("test_a_batch_of_settlements_settles_each_by_its_own_verdict")
 class SettlesAllByTheFirstVerdict(Broker):
     def settle(self, settlements, then_take=None):
         return super().settle([replace(each, verdict=settlements[0].verdict) for each in settlements], then_take)
@@ -304,7 +304,7 @@ class RenewsNothingOnFile(OnFile):
         return []
 
 
-@caught_by("test_deaths_of_busy_takers_lose_nothing")
+@caught_by("test_deaths_of_busy_consumers_lose_nothing")
 class LosesWhatTheDeadHeld(OnFile):
     def sweep(self):
         self.change(
@@ -314,14 +314,14 @@ class LosesWhatTheDeadHeld(OnFile):
         return super().sweep()
 
 
-@caught_by("test_each_death_of_a_running_holder_counts_one_crash")
+@caught_by("test_each_death_of_a_running_owner_counts_one_crash")
 class SweepsAndSaysNothing(OnFile):
     def sweep(self):
         super().sweep()
         return 0
 
 
-@caught_by("test_a_holder_that_joined_is_seen_by_itself_too")
+@caught_by("test_an_owner_that_registered_is_seen_by_itself_too")
 class NeverSeesItself(OnFile):
     def is_registered(self):
         return False
@@ -361,7 +361,7 @@ class RefusesQueuesThatHaveBegun(Broker):
             raise BrokerRejected(f"queue {queue!r} is a key of another kind")
 
 
-@caught_by("test_the_death_of_a_holder_counts_only_what_it_said_was_running")
+@caught_by("test_the_death_of_an_owner_counts_only_what_it_said_was_running")
 class ForgetsWhatRuns(OnFile):
     def report_running(self, keys):
         pass
@@ -444,21 +444,21 @@ class PeeksBeyondItsLimit(Broker):
         return super().peek(queue, limit + 1, *state)
 
 
-@caught_by("test_only_the_named_letters_are_revived")
+@caught_by("test_only_the_named_dead_letters_are_revived")
 class RevivesAll(Broker):
     def revive(self, ids=(), *, parked_tasks=()):
         everything = [letter.message.id for letter in self.dead(None, 1000)] if ids else ()
         return super().revive(everything, parked_tasks=parked_tasks)
 
 
-@caught_by("test_parked_letters_are_revived_by_the_name_of_their_task_and_failed_ones_are_not")
+@caught_by("test_parked_messages_are_revived_by_the_name_of_their_task_and_failed_ones_are_not")
 class RevivesTheFailedByName(Broker):
     def revive(self, ids=(), *, parked_tasks=()):
         named = [letter.message.id for letter in self.dead(None, 1000) if letter.message.task in parked_tasks]
         return super().revive([*ids, *named])
 
 
-@caught_by("test_parked_letters_are_listed_as_parked")
+@caught_by("test_parked_messages_are_listed_as_parked")
 class ListsTheParkedAsDead(Broker):
     def dead(self, queue, limit):
         return [replace(each, parked=False) for each in super().dead(queue, limit)]
@@ -508,7 +508,7 @@ class RevivesTheDeadByCancelling(Broker):
 # ---------------------------------------------------------------- wakeups
 
 
-@caught_by("test_a_listener_hears_a_publish_and_is_quiet_after_looking")
+@caught_by("test_a_listener_is_woken_by_a_publish_and_is_quiet_after_looking")
 class NeverDrainsWakeups(Broker):
     def drain_wakeups(self):
         return True
@@ -523,13 +523,13 @@ class _WakesNobody(Broker):
             self._store.wakeups = wakeups
 
 
-@caught_by("test_a_listener_hears_a_release_a_delayed_publish_and_a_resumed_queue")
+@caught_by("test_a_listener_is_woken_by_a_release_a_delayed_publish_and_a_resumed_queue")
 class WakesForNoRelease(_WakesNobody):
     def settle(self, settlements, then_take=None):
         return self.quietly(super().settle, settlements, then_take)
 
 
-@caught_by("test_a_listener_hears_others_of_the_same_store")
+@caught_by("test_a_listener_is_woken_by_others_of_the_same_store")
 class WakesOnlyItself(_WakesNobody):
     def publish(self, messages):
         self.quietly(super().publish, messages)
@@ -537,13 +537,13 @@ class WakesOnlyItself(_WakesNobody):
             self._wakeup.notify()
 
 
-@caught_by("test_changed_sees_each_change_by_others_once")
+@caught_by("test_has_changed_sees_each_change_by_others_once")
 class ChangesAllTheTime(Broker):
     def has_changed(self):
         return True
 
 
-@caught_by("test_changed_sees_each_change_by_others_once")
+@caught_by("test_has_changed_sees_each_change_by_others_once")
 class SeesNoChange(OnFile):
     def has_changed(self):
         return False

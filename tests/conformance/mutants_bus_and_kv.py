@@ -14,16 +14,16 @@ from conformance.mutants_kv import Kv, SqliteKv
 class Listener:
     """A subscription in other hands."""
 
-    def __init__(self, ear, receive=None, close=None):
-        self._ear = ear
-        self._receive = receive or (lambda ear, wait_s: ear.receive(wait_s))
-        self._close = close or (lambda ear: ear.close())
+    def __init__(self, listener, receive=None, close=None):
+        self._listener = listener
+        self._receive = receive or (lambda listener, wait_s: listener.receive(wait_s))
+        self._close = close or (lambda listener: listener.close())
 
     def receive(self, wait_s):
-        return self._receive(self._ear, wait_s)
+        return self._receive(self._listener, wait_s)
 
     def close(self):
-        self._close(self._ear)
+        self._close(self._listener)
 
 
 def hearing(name, *tests, base=Bus, **ways):
@@ -37,29 +37,29 @@ def hearing(name, *tests, base=Bus, **ways):
     caught_by(*tests)(planted)
 
 
-def _holding_the_lock(ear, wait_s):
-    with ear._arrived:
+def _holding_the_lock(listener, wait_s):
+    with listener._arrived:
         deadline = time.monotonic() + min(wait_s, 1.0)
-        while not (got := ear.receive(0.0)) and time.monotonic() < deadline:
+        while not (got := listener.receive(0.0)) and time.monotonic() < deadline:
             time.sleep(0.01)
         return got
 
 
-hearing("HearsAfterItsEnd", "test_a_closed_subscription_hears_nothing_and_disturbs_nobody", close=lambda ear: None)
+hearing("HearsAfterItsEnd", "test_a_closed_subscription_hears_nothing_and_disturbs_nobody", close=lambda listener: None)
 hearing(
     "EndsNoWait",
     "test_closing_a_subscription_ends_a_thread_that_waits_in_it",
-    close=lambda ear: ear._topics.leave(ear),
+    close=lambda listener: listener._topics.leave(listener),
 )
 hearing(
     "GivesUpHearingAtOnce",
     "test_receiving_nothing_returns_empty_after_about_its_wait",
-    receive=lambda ear, wait_s: ear.receive(0.0),
+    receive=lambda listener, wait_s: listener.receive(0.0),
 )
 hearing(
     "SortsByData",
     "test_messages_of_many_threads_are_all_heard_each_thread_in_its_order",
-    receive=lambda ear, wait_s: sorted(ear.receive(wait_s), key=lambda pair: pair[1]),
+    receive=lambda listener, wait_s: sorted(listener.receive(wait_s), key=lambda pair: pair[1]),
 )
 hearing(
     "HoldsTheLockWhileItHears",
@@ -77,25 +77,27 @@ class HearsOnlyItself(Bus):
         mine = [f"{topic}-{id(self)}" for topic in topics]
         return Listener(
             super().subscribe(mine),
-            receive=lambda ear, wait_s: [(name.rsplit("-", 1)[0], data) for name, data in ear.receive(wait_s)],
+            receive=lambda listener, wait_s: [
+                (name.rsplit("-", 1)[0], data) for name, data in listener.receive(wait_s)
+            ],
         )
 
 
 @caught_by("test_a_topic_that_ends_in_a_star_stands_for_all_that_begin_like_it")
 class TakesStarsForStars(Bus):
     def subscribe(self, topics):
-        ear = super().subscribe(topics)
-        ear._prefixes = ()
-        return ear
+        listener = super().subscribe(topics)
+        listener._prefixes = ()
+        return listener
 
 
 @caught_by("test_a_subscriber_of_a_topic_and_of_all_like_it_hears_each_message_once")
 class HearsForEachOfItsTopics(Bus):
     def subscribe(self, topics):
-        def receive(ear, wait_s):
+        def receive(listener, wait_s):
             return [
                 pair
-                for pair in ear.receive(wait_s)
+                for pair in listener.receive(wait_s)
                 for topic in topics
                 if topic == pair[0] or (topic.endswith("*") and pair[0].startswith(topic[:-1]))
             ]
@@ -106,9 +108,9 @@ class HearsForEachOfItsTopics(Bus):
 @caught_by("test_signs_that_stores_give_a_meaning_to_mean_themselves")
 class TakesTopicsForGlobs(Bus):
     def subscribe(self, topics):
-        ear = super().subscribe(topics)
-        ear.matches = lambda topic: any(fnmatchcase(topic, name) for name in topics)
-        return ear
+        listener = super().subscribe(topics)
+        listener.matches = lambda topic: any(fnmatchcase(topic, name) for name in topics)
+        return listener
 
 
 @caught_by("test_a_reply_is_heard_by_whoever_asked")
@@ -139,7 +141,9 @@ class HearsOnlyItsOwnProcess(SqliteBus):
         mine = [f"{topic}-{os.getpid()}" for topic in topics]
         return Listener(
             super().subscribe(mine),
-            receive=lambda ear, wait_s: [(name.rsplit("-", 1)[0], data) for name, data in ear.receive(wait_s)],
+            receive=lambda listener, wait_s: [
+                (name.rsplit("-", 1)[0], data) for name, data in listener.receive(wait_s)
+            ],
         )
 
 
@@ -190,7 +194,7 @@ class ScansAnywhereInAKey(Kv):
         return iter([key for key in super().scan("") if prefix in key])
 
 
-@caught_by("test_after_close_atomic_verbs_work_or_raise_our_own_error")
+@caught_by("test_after_close_atomic_methods_work_or_raise_our_own_error")
 class RaisesForeignErrorsOfNumbers(Kv):
     def incr(self, key, by, ttl_s):
         if not self._is_open:

@@ -22,20 +22,20 @@ class SqliteChords(SqliteBackend):
     """The same, shared between processes."""
 
 
-@caught_by("test_who_tells_the_last_part_gets_all_in_the_order_of_the_header")
+@caught_by("test_who_adds_the_last_result_gets_all_in_the_order_of_the_header")
 class KeepsTheOrderOfEnding(MemoryChords):
     def add_result(self, part):
         return super().add_result(replace(part, index=0, task_id=f"{time.monotonic():020.9f}{part.task_id}"))
 
 
-@caught_by("test_who_tells_the_last_part_gets_all_in_the_order_of_the_header")
+@caught_by("test_who_adds_the_last_result_gets_all_in_the_order_of_the_header")
 class OrdersIndexesAsText(MemoryChords):
     def add_result(self, part):
         whole = super().add_result(part)
         return whole and CompletedHeader(tuple(sorted(whole.entries)), whole.saved)
 
 
-@caught_by("test_a_part_told_twice_counts_once", "test_random_histories_agree_with_the_reference")
+@caught_by("test_a_result_added_twice_counts_once", "test_random_histories_agree_with_the_reference")
 class CountsRepeatedResults(MemoryChords):
     count = 0
 
@@ -44,7 +44,7 @@ class CountsRepeatedResults(MemoryChords):
         return super().add_result(replace(part, task_id=f"{part.task_id}{self.count:05}"))
 
 
-@caught_by("test_what_a_part_said_first_stands")
+@caught_by("test_the_first_result_of_a_task_stands")
 class KeepsTheLastResult(MemoryChords):
     def add_result(self, part):
         chord = self.chords.get(part.group_id)
@@ -55,7 +55,7 @@ class KeepsTheLastResult(MemoryChords):
 
 @caught_by(
     "test_who_got_all_gets_them_again_and_nobody_else_ever_does",
-    "test_after_the_death_of_one_who_told_parts_each_chord_is_whole_for_one_part_when_they_are_told_again",
+    "test_after_the_death_of_one_who_added_results_each_chord_completes_for_one_task_when_they_are_added_again",
 )
 class GivesAllOnce(SqliteChords):
     def add_result(self, part):
@@ -68,7 +68,7 @@ class GivesAllOnce(SqliteChords):
 
 @caught_by(
     "test_who_got_all_gets_them_again_and_nobody_else_ever_does",
-    "test_of_many_threads_that_tell_the_same_parts_one_part_gets_all",
+    "test_of_many_threads_that_add_the_same_results_one_gets_all",
 )
 class GivesAllToWhoeverAsks(MemoryChords):
     def add_result(self, part):
@@ -78,13 +78,13 @@ class GivesAllToWhoeverAsks(MemoryChords):
         return super().add_result(part)
 
 
-@caught_by("test_a_chord_of_one_part_is_whole_at_once")
+@caught_by("test_a_chord_of_one_task_is_complete_at_once")
 class WaitsForASecondResult(MemoryChords):
     def register_chords(self, headers):
         super().register_chords([replace(header, size=max(2, header.size)) for header in headers])
 
 
-@caught_by("test_parts_without_a_place_stand_behind_the_others")
+@caught_by("test_results_without_an_index_stand_behind_the_others")
 class TakesNoIndexForTheFirst(MemoryChords):
     def add_result(self, part):
         return super().add_result(replace(part, index=part.index or 0))
@@ -109,19 +109,19 @@ class ResetsWhenRegistered(MemoryChords):
         super().register_chords(headers)
 
 
-@caught_by("test_parts_that_come_before_the_size_is_known_are_counted")
+@caught_by("test_results_that_come_before_the_size_is_known_are_counted")
 class DropsWhatComesEarly(MemoryChords):
     def add_result(self, part):
         return super().add_result(part) if part.group_id in self.chords else None
 
 
-@caught_by("test_a_chord_that_was_enlarged_waits_for_each_added_part_once")
+@caught_by("test_a_chord_waits_for_each_added_task_once")
 class AddsAHeaderTaskTwice(MemoryChords):
     def add_header_task(self, group_id, task_id, expires_s):
         super().add_header_task(group_id, f"{task_id}{time.monotonic()}", expires_s)
 
 
-@caught_by("test_a_chord_that_was_enlarged_waits_for_each_added_part_once")
+@caught_by("test_a_chord_waits_for_each_added_task_once")
 class AddsNoHeaderTask(MemoryChords):
     def add_header_task(self, group_id, task_id, expires_s):
         pass
@@ -136,13 +136,13 @@ class CountsForEver(MemoryChords):
         return super().add_result(replace(part, expires_s=None))
 
 
-@caught_by("test_each_part_renews_the_lifetime_of_its_chord_and_none_shortens_it")
+@caught_by("test_each_result_renews_the_lifetime_of_its_chord_and_none_shortens_it")
 class KeepsTheFirstLifetimeOfAChord(MemoryChords):
     def add_result(self, part):
         return super().add_result(replace(part, expires_s=None))
 
 
-@caught_by("test_each_part_renews_the_lifetime_of_its_chord_and_none_shortens_it")
+@caught_by("test_each_result_renews_the_lifetime_of_its_chord_and_none_shortens_it")
 class TakesTheLifetimeOfTheLastResult(MemoryChords):
     def add_result(self, part):
         chord = self.chords.get(part.group_id)
@@ -151,7 +151,7 @@ class TakesTheLifetimeOfTheLastResult(MemoryChords):
         return super().add_result(part)
 
 
-@caught_by("test_the_results_of_a_completed_chord_expire_and_no_repeated_part_completes_it_again")
+@caught_by("test_the_results_of_a_completed_chord_expire_and_no_repeated_result_completes_it_again")
 class KeepsResultsAsLongAsTheChord(MemoryChords):
     def add_result(self, part):
         return super().add_result(replace(part, expires_s=3600.0))
@@ -179,7 +179,7 @@ class RaisesForeignErrorsOfChords(MemoryChords):
         super().add_header_task(group_id, task_id, expires_s)
 
 
-@caught_by("test_of_many_processes_that_tell_the_same_parts_one_part_gets_all")
+@caught_by("test_of_many_processes_that_add_the_same_results_one_gets_all")
 class KnowsOnlyItsOwnCompletion(SqliteChords):
     def add_result(self, part):
         def free(conn):
@@ -198,7 +198,7 @@ class RegistersOneByOne(MemoryChords):
             super().register_chords([header])
 
 
-@caught_by("test_each_part_is_one_round_trip_however_many_there_are_and_reading_all_one_more_at_most")
+@caught_by("test_each_result_is_one_round_trip_however_many_there_are_and_reading_all_one_more_at_most")
 class ReadsBeforeItCounts(MemoryChords):
     def add_result(self, part):
         self.add_header_task("other", part.task_id, 60.0)

@@ -122,7 +122,7 @@ class LooksQueueByQueue:
         return super().take(queues, limit, wait_s) if wait_s > 0 else []
 
 
-@brokers("test_an_idle_taker_looks_rarely")
+@brokers("test_an_idle_consumer_looks_rarely")
 class LooksAllTheTime:
     def take(self, queues, limit, wait_s):
         deadline = time.monotonic() + wait_s
@@ -140,7 +140,7 @@ class TakersOnlyPoll:
         return got
 
 
-@brokers("test_a_taker_is_woken_with_few_round_trips")
+@brokers("test_a_consumer_is_woken_with_few_round_trips")
 class LooksTwentyTimesWhenWoken:
     def take(self, queues, limit, wait_s):
         got = super().take(queues, limit, wait_s)
@@ -233,15 +233,15 @@ class LooksTwiceForListeners:
 class Listener:
     """A subscription in other hands."""
 
-    def __init__(self, ear, receive):
-        self._ear = ear
+    def __init__(self, listener, receive):
+        self._listener = listener
         self._receive = receive
 
     def receive(self, wait_s):
-        return self._receive(self._ear, wait_s)
+        return self._receive(self._listener, wait_s)
 
     def close(self):
-        self._ear.close()
+        self._listener.close()
 
 
 def hearing(receive):
@@ -249,19 +249,19 @@ def hearing(receive):
 
 
 def polling(nap_s):
-    def receive(ear, wait_s):
+    def receive(listener, wait_s):
         deadline = time.monotonic() + wait_s
-        while not (got := ear.receive(0.0)) and time.monotonic() < deadline:
+        while not (got := listener.receive(0.0)) and time.monotonic() < deadline:
             time.sleep(nap_s)
         return got
 
     return receive
 
 
-def again_and_again(ear, wait_s):
-    got = ear.receive(wait_s)
+def again_and_again(listener, wait_s):
+    got = listener.receive(wait_s)
     for _ in range(20 if got else 0):
-        ear.receive(0.0)
+        listener.receive(0.0)
     return got
 
 
@@ -299,13 +299,13 @@ class DeletesOneByOne:
             super().delete_many([key])
 
 
-@stores_of_keys("test_each_atomic_verb_is_one_round_trip_whether_it_changes_anything_or_not")
+@stores_of_keys("test_each_atomic_method_is_one_round_trip_whether_it_changes_anything_or_not")
 class LooksThenAdds:
     def add_if_absent(self, key, value, ttl_s):
         return self.get_many([key])[0] is None and super().add_if_absent(key, value, ttl_s)
 
 
-@stores_of_keys("test_each_atomic_verb_is_one_round_trip_whether_it_changes_anything_or_not")
+@stores_of_keys("test_each_atomic_method_is_one_round_trip_whether_it_changes_anything_or_not")
 class CountsBySwapping:
     def incr(self, key, by, ttl_s):
         old = self.get_many([key])[0]

@@ -53,7 +53,7 @@ class KeepsKeysToItself(Kv):
         super().__init__(f"memory://own-{id(self)}", options)
 
 
-@caught_by("test_after_close_every_verb_works_or_raises_our_own_error")
+@caught_by("test_after_close_every_method_works_or_raises_our_own_error")
 class RaisesForeignErrorsOfKeys(Kv):
     def get_many(self, keys):
         if not self._is_open:
@@ -106,7 +106,7 @@ class KeepsTheFirstLifetimeOfAKey(Kv):
             self._store.kv._entries[key] = (value, old[1])
 
 
-@caught_by("test_a_key_whose_lifetime_is_over_counts_as_absent_for_every_verb")
+@caught_by("test_a_key_whose_lifetime_is_over_counts_as_absent_for_every_method")
 class AddsOnlyWhatWasNeverThere(Kv):
     def add_if_absent(self, key, value, ttl_s):
         return key not in self._store.kv._entries and super().add_if_absent(key, value, ttl_s)
@@ -304,7 +304,7 @@ class SwapsWithinTheOldLifetime(Kv):
         return done
 
 
-@caught_by("test_what_no_store_can_hold_is_rejected_by_every_verb")
+@caught_by("test_what_no_store_can_hold_is_rejected_by_every_method")
 class AddsUnderTheEmptyKey(Kv):
     def add_if_absent(self, key, value, ttl_s):
         return super().add_if_absent(key or "empty", value, ttl_s)

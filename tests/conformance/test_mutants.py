@@ -21,14 +21,14 @@ from conformance.mutants_chords import MemoryChords, SqliteChords
 from conformance.mutants_kv import Kv, SqliteKv
 from conformance.probes import MemoryProbe, SqliteProbe
 
-IMPATIENT = "0.2"
+SHORT_WAITS = "0.2"
 PATIENT = os.environ.get(SCALE_VARIABLE, "1")
 
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch):
     """A fault shows as a wait in vain: let it be short. Honest adapters are tested with full patience elsewhere."""
-    monkeypatch.setenv(SCALE_VARIABLE, IMPATIENT)
+    monkeypatch.setenv(SCALE_VARIABLE, SHORT_WAITS)
 
 
 def suite_for(adapter):
@@ -61,7 +61,7 @@ CASES = [(mutant, test) for mutant in MUTANTS for test in mutant.CAUGHT_BY]
 @pytest.mark.parametrize(("mutant", "test"), CASES, ids=[f"{mutant.__name__}-{test}" for mutant, test in CASES])
 def test_a_planted_fault_is_caught(mutant, test, monkeypatch):
     monkeypatch.delenv(MIN_WAIT_VARIABLE)
-    monkeypatch.setenv(SCALE_VARIABLE, getattr(mutant, "SCALE", IMPATIENT))
+    monkeypatch.setenv(SCALE_VARIABLE, getattr(mutant, "SCALE", SHORT_WAITS))
     outcome = run_test(suite_for(mutant), test)
     assert outcome.kind == "failed", f"{mutant.__name__} is not caught by {test}: {outcome}"
 
@@ -109,7 +109,7 @@ HONEST = [
                 "test_publishing_a_batch_is_one_round_trip_however_many_messages_and_queues",
                 "test_settling_a_batch_is_one_round_trip_whatever_the_verdicts",
                 "test_settling_and_claiming_what_comes_next_is_one_round_trip",
-                "test_an_idle_taker_looks_rarely",
+                "test_an_idle_consumer_looks_rarely",
             ),
         ),
         (
@@ -120,12 +120,12 @@ HONEST = [
             ),
         ),
         ((Bus, SqliteBus), ("test_a_message_costs_the_same_however_many_listen",)),
-        ((Kv, SqliteKv), ("test_each_atomic_verb_is_one_round_trip_whether_it_changes_anything_or_not",)),
+        ((Kv, SqliteKv), ("test_each_atomic_method_is_one_round_trip_whether_it_changes_anything_or_not",)),
         (
             (MemoryChords, SqliteChords),
             (
                 "test_noting_many_chords_is_one_round_trip",
-                "test_each_part_is_one_round_trip_however_many_there_are_and_reading_all_one_more_at_most",
+                "test_each_result_is_one_round_trip_however_many_there_are_and_reading_all_one_more_at_most",
             ),
         ),
     )

@@ -28,7 +28,7 @@ class TestRedisBroker(BrokerSuite):
     def cost_probe(self, adapter):
         return RedisBrokerProbe(adapter)
 
-    def test_a_listener_hears_a_publish_and_is_quiet_after_looking(self):
+    def test_a_listener_is_woken_by_a_publish_and_is_quiet_after_looking(self):
         if KVROCKS:
             pytest.skip("without CLIENT UNBLOCK a listener subscribes, and the confirmation counts as one more wakeup")
-        super().test_a_listener_hears_a_publish_and_is_quiet_after_looking()
+        super().test_a_listener_is_woken_by_a_publish_and_is_quiet_after_looking()

@@ -183,7 +183,7 @@ def letters():
 
 
 @pytest.mark.parametrize("raw", [*letters()])
-def test_a_captured_letter_is_read_and_written_byte_for_byte(raw):
+def test_a_captured_broadcast_message_is_read_and_written_byte_for_byte(raw):
     letter, told = decode_broadcast_envelope(raw), json.loads(raw)
     assert (letter.body, dict(letter.headers)) == (json.loads(base64.b64decode(told["body"])), told["headers"])
     sent = told["properties"]

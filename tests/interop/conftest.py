@@ -115,7 +115,7 @@ def fleet(request: pytest.FixtureRequest, world: World, tmp_path_factory: pytest
         sides = os.environ.get("INTEROP_SIDES", f"{OURS},{THEIRS}").split(",")
         for worker in [stage.start(side) for side in sides]:
             worker.ready()
-        stage.await_ears(stage.client(sides[0], sides[0]))
+        stage.await_subscribers(stage.client(sides[0], sides[0]))
         known[world.name] = stage
     return known[world.name]
 

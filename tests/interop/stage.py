@@ -258,7 +258,7 @@ class Stage:
             known = self._clients[side, default_queue] = Client(self.place, side, default_queue)
         return known
 
-    def await_ears(self, client: Client) -> None:
+    def await_subscribers(self, client: Client) -> None:
         """Wait until all workers hear what is said to all: Celery's says that it is ready a moment before."""
         names = {worker.name for worker in self.workers}
 

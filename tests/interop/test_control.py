@@ -209,7 +209,7 @@ def test_a_worker_of_celery_that_starts_learns_from_ours_what_is_revoked(make_st
     client.play("revoke", task_id=task_id)
     eventually(lambda: task_id in (ask(stage, THEIRS, OURS, "revoked")), what="ours knows")
     stage.start(THEIRS, "-c", "1").ready()
-    stage.await_ears(client)
+    stage.await_subscribers(client)
     assert task_id in ask(stage, THEIRS, THEIRS, "revoked")
     ended = client.play("ending_of", task_id=task_id)
     assert (ended["state"], ended["type"]) == ("REVOKED", "TaskRevokedError")

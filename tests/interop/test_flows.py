@@ -74,7 +74,9 @@ def test_a_chord_with_a_chain_in_its_header_goes_on_behind_its_body(client: Clie
 
 
 @on(REDIS, BOTH)
-def test_a_chord_with_a_failed_part_fails_by_name_and_its_errback_is_called(client: Client, fleet: Stage) -> None:
+def test_a_chord_with_a_failed_header_task_fails_by_name_and_its_errback_is_called(
+    client: Client, fleet: Stage
+) -> None:
     ended = client.play("chord_that_fails")
     assert (ended["state"], ended["type"]) == ("FAILURE", "ChordError")
     assert "ValueError" in ended["args"][0]
@@ -101,7 +103,7 @@ def test_our_chords_with_compound_bodies_succeed_on_celery_workers(fleet: Stage)
 
 @on(REDIS, BOTH)
 @pytest.mark.parametrize("side", [OURS, THEIRS])
-def test_a_chord_whose_parts_run_on_workers_of_both_sides_is_counted_once(fleet: Stage, side: str) -> None:
+def test_a_chord_whose_header_tasks_run_on_workers_of_both_sides_is_counted_once(fleet: Stage, side: str) -> None:
     for queue in (OURS, THEIRS):
         for _ in range(3):
             assert fleet.client(side, queue).play("chord_over", queues=[OURS, THEIRS], count=10) == 45
@@ -132,7 +134,7 @@ def test_groups_in_a_header_are_taken_apart_and_come_in_order_from_our_client(fl
 
 
 @on(REDIS, BOTH)
-def test_parts_of_a_chord_that_retry_are_counted_once(client: Client) -> None:
+def test_header_tasks_of_a_chord_that_retry_are_counted_once(client: Client) -> None:
     assert client.play("chord_with_retries") == 3
 
 

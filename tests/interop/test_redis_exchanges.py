@@ -56,5 +56,5 @@ def fleet_of_both(make_stage: Callable[..., Stage]) -> Stage:
         stage.start(side, "-c", "1", name=f"{side}-{len(stage.workers)}", queues="plain,everyone")
     for worker in stage.workers:
         worker.ready()
-    stage.await_ears(stage.client(OURS, "plain"))
+    stage.await_subscribers(stage.client(OURS, "plain"))
     return stage

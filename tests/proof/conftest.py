@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from support.scenarios.stage import empty_stage, ledger
+from support.scenarios.stage import empty_stage, inspector
 from support.workers import folder, jobs
 
-__all__ = ["empty_stage", "folder", "jobs", "ledger"]
+__all__ = ["empty_stage", "folder", "inspector", "jobs"]

@@ -9,8 +9,18 @@ import pytest
 from celeriac.chaos.runner import ChaosPlan, as_json, run
 from celeriac.testing.proxy import FaultyProxy
 from proof.test_proof_workers import sized
-from support.scenarios import clients, clusters, kills, leases, letters, links, promptness, stops, traces
-from support.scenarios.links import proxy
+from support.scenarios import (
+    clients,
+    clusters,
+    dead_letters,
+    kills,
+    leaks,
+    leases,
+    network_faults,
+    promptness,
+    shutdown,
+)
+from support.scenarios.network_faults import proxy
 from support.scenarios.stage import Stage, on_rabbitmq, on_rabbitmq_with_redis
 from support.servers.rabbit import Vhost
 from support.servers.rabbit_cluster import cluster
@@ -22,12 +32,12 @@ pytestmark = [pytest.mark.proof, pytest.mark.timeout(7200)]
 
 
 @on_rabbitmq
-def test_two_hundred_faults_of_link_and_server_lose_nothing_and_work_is_taken_up(stage: Stage, proxy: FaultyProxy):
-    links.faults_of_the_link_lose_nothing(stage, proxy, faults=sized(200, 5), longest_s=30.0, seed=221)
+def test_two_hundred_faults_of_network_and_server_lose_nothing_and_work_is_taken_up(stage: Stage, proxy: FaultyProxy):
+    network_faults.network_faults_lose_nothing(stage, proxy, faults=sized(200, 5), longest_s=30.0, seed=221)
 
 
 @pytest.mark.parametrize("how", ["killed", "stopped"])
-def test_work_goes_on_while_each_server_of_a_cluster_is_away_in_turn(stage: Stage, how: str):
+def test_work_goes_on_while_each_server_of_a_cluster_is_down_in_turn(stage: Stage, how: str):
     """Fails at times on RabbitMQ 3.10, which may hold back delayed tasks after an election; the guide says so."""
     with cluster(stage.folder) as members:
         clusters.work_goes_on_without_each_server(stage, members, losses=sized(6, 3), kills=how == "killed", delay_s=3)
@@ -35,22 +45,24 @@ def test_work_goes_on_while_each_server_of_a_cluster_is_away_in_turn(stage: Stag
 
 @on_rabbitmq
 def test_sending_to_a_dead_server_fails_in_time_dozens_of_times(stage: Stage):
-    links.sending_to_a_dead_server_fails_in_time(stage, calls=sized(30, 3), timeout_s=1.0)
+    network_faults.sending_to_a_dead_server_fails_in_time(stage, calls=sized(30, 3), timeout_s=1.0)
 
 
 @on_rabbitmq_with_redis
 def test_what_was_confirmed_survives_fifty_deaths_of_the_server(stage: Stage):
-    links.what_was_confirmed_survives_the_death_of_the_server(stage, rounds=sized(50, 3), seed=222)
+    network_faults.what_was_confirmed_survives_the_death_of_the_server(stage, rounds=sized(50, 3), seed=222)
 
 
 @on_rabbitmq_with_redis
 def test_cuts_between_the_ends_of_tasks_and_their_acknowledgements_count_once(stage: Stage, proxy: FaultyProxy):
-    links.a_cut_between_the_end_of_a_task_and_its_acknowledgement_counts_once(stage, proxy, rounds=sized(40, 3))
+    network_faults.a_cut_between_the_end_of_a_task_and_its_acknowledgement_counts_once(
+        stage, proxy, rounds=sized(40, 3)
+    )
 
 
 @on_rabbitmq
 def test_ten_thousand_waits_end_while_connections_are_dropped_at_random(stage: Stage, proxy: FaultyProxy):
-    links.every_wait_ends(stage, proxy, waits=sized(10_000, 300), threads=16, seed=223)
+    network_faults.every_wait_ends(stage, proxy, waits=sized(10_000, 300), threads=16, seed=223)
 
 
 @on_rabbitmq
@@ -77,7 +89,7 @@ def test_ten_minute_tasks_run_once(stage: Stage):
 
 @on_rabbitmq_with_redis
 def test_a_long_storm_of_stops(stage: Stage):
-    stops.stop_storm_repeats_nothing(stage, tasks=sized(10_000, 300), stops=sized(100, 6), run_s=0.02, seed=226)
+    shutdown.stop_storm_repeats_nothing(stage, tasks=sized(10_000, 300), stops=sized(100, 6), run_s=0.02, seed=226)
 
 
 @on_rabbitmq_with_redis
@@ -87,12 +99,12 @@ def test_what_a_hundred_dying_clients_were_told_is_stored(stage: Stage):
 
 @on_rabbitmq
 def test_forty_dead_letters_are_found_and_revived(stage: Stage):
-    letters.dead_letters_are_found_and_revived(stage, letters=sized(40, 3))
+    dead_letters.dead_letters_are_found_and_revived(stage, letters=sized(40, 3))
 
 
 @on_rabbitmq_with_redis
 def test_hundreds_of_tasks_cancelled_without_workers_never_run(stage: Stage):
-    letters.cancelled_tasks_never_run(stage, tasks=sized(500, 5), workers=10)
+    dead_letters.cancelled_tasks_never_run(stage, tasks=sized(500, 5), workers=10)
 
 
 @on_rabbitmq
@@ -100,15 +112,15 @@ def test_nobody_waits_beside_a_free_slot_for_minutes(stage: Stage):
     promptness.nobody_waits_while_a_slot_is_free(stage, rounds=sized(100, 5), seed=228)
 
 
-@pytest.mark.parametrize("ledger", ["sqlite", "redis", "rabbitmq"], indirect=True)
+@pytest.mark.parametrize("inspector", ["sqlite", "redis", "rabbitmq"], indirect=True)
 def test_an_urgent_task_behind_a_million_others_is_the_next_one(stage: Stage):
     promptness.an_urgent_task_is_the_next_one(stage, others=sized(1_000_000, 3000))
 
 
 @pytest.mark.parametrize("kept", [False, True], ids=["ignored", "kept"])
-@pytest.mark.parametrize("ledger", ["rabbitmq with rpc"], indirect=True)
+@pytest.mark.parametrize("inspector", ["rabbitmq with rpc"], indirect=True)
 def test_a_million_calls_that_nobody_waits_for_leave_nothing_behind(stage: Stage, kept: bool):
-    traces.calls_leave_nothing_on_rabbitmq(stage, calls=sized(1_000_000, 5_000), kept=kept, growth_kib_max=4096)
+    leaks.calls_leave_nothing_on_rabbitmq(stage, calls=sized(1_000_000, 5_000), kept=kept, growth_kib_max=4096)
 
 
 @pytest.mark.parametrize("kind", ["classic", "quorum"])

@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from support.scenarios import clients, faults, kills, leases, letters, promptness, stops, weights
+from support.scenarios import clients, dead_letters, faults, footprint, kills, leases, promptness, shutdown
 from support.scenarios.stage import Stage, on_all_stores
 from support.waiting import SCALE
 
@@ -50,12 +50,12 @@ def test_a_hundred_thousand_future_tasks_survive_fifty_rolling_kills(stage: Stag
 
 @on_all_stores
 def test_a_long_storm_of_stops(stage: Stage) -> None:
-    stops.stop_storm_repeats_nothing(stage, tasks=sized(10_000, 300), stops=sized(100, 6), run_s=0.02, seed=44)
+    shutdown.stop_storm_repeats_nothing(stage, tasks=sized(10_000, 300), stops=sized(100, 6), run_s=0.02, seed=44)
 
 
 @on_all_stores
 def test_many_stops_in_a_long_grace_period(stage: Stage) -> None:
-    stops.stopping_finishes_what_fits(stage, grace_s=max(1.0, 10 * SIZE), rounds=sized(10, 4))
+    shutdown.stopping_finishes_what_fits(stage, grace_s=max(1.0, 10 * SIZE), rounds=sized(10, 4))
 
 
 @on_all_stores
@@ -69,7 +69,7 @@ def test_clients_die_while_they_wait(stage: Stage) -> None:
 
 
 @pytest.mark.parametrize("fault", sorted(clients.FAULTS))
-def test_a_store_that_is_away_for_a_minute(stage: Stage, fault: str) -> None:
+def test_a_store_that_is_down_for_a_minute(stage: Stage, fault: str) -> None:
     clients.sending_without_a_store_fails_in_time(stage, fault=fault, calls=sized(30, 3), absent_s=max(3.0, 60 * SIZE))
 
 
@@ -79,12 +79,12 @@ def test_ten_thousand_waits_end_while_the_database_is_locked_at_random(stage: St
 
 @on_all_stores
 def test_forty_dead_letters_are_found_and_revived(stage: Stage) -> None:
-    letters.dead_letters_are_found_and_revived(stage, letters=sized(40, 3))
+    dead_letters.dead_letters_are_found_and_revived(stage, letters=sized(40, 3))
 
 
 @on_all_stores
 def test_hundreds_of_tasks_cancelled_without_workers_never_run(stage: Stage) -> None:
-    letters.cancelled_tasks_never_run(stage, tasks=sized(500, 5), workers=10)
+    dead_letters.cancelled_tasks_never_run(stage, tasks=sized(500, 5), workers=10)
 
 
 @on_all_stores
@@ -95,12 +95,12 @@ def test_no_child_idles_during_a_million_tasks(stage: Stage) -> None:
 
 
 def test_a_minute_of_import_starts_fine(stage: Stage) -> None:
-    weights.slow_imports_start_fine(stage, import_s=max(2.0, 60 * SIZE))
+    footprint.slow_imports_start_fine(stage, import_s=max(2.0, 60 * SIZE))
 
 
 @on_all_stores
 def test_a_million_tasks_due_next_week_weigh_nothing(stage: Stage) -> None:
-    weights.future_tasks_weigh_nothing(
+    footprint.delayed_tasks_use_no_worker_memory(
         stage, tasks=sized(1_000_000, 10_000), watched_s=max(2.0, 60 * SIZE), growth_kib_max=4096
     )
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from proof.test_proof_workers import sized
-from support.scenarios import joins
+from support.scenarios import chords
 from support.workflows import flows, folder, on_stores, start
 
 __all__ = ["flows", "folder", "start"]
@@ -14,10 +14,10 @@ pytestmark = [pytest.mark.proof, pytest.mark.timeout(7200)]
 
 
 @on_stores
-def test_ten_thousand_joins_of_a_hundred_fire_once_each(flows, start, folder) -> None:
-    joins.every_join_fires_once(flows, start, folder, chords=sized(10_000, 20), width=100, kills=sized(200, 4))
+def test_ten_thousand_chords_of_a_hundred_fire_once_each(flows, start, folder) -> None:
+    chords.every_chord_fires_once(flows, start, folder, chords=sized(10_000, 20), width=100, kills=sized(200, 4))
 
 
 @on_stores
 def test_a_chord_of_a_hundred_thousand_takes_time_and_memory_linear_in_its_width(flows, start) -> None:
-    joins.a_wide_chord_costs_as_much_per_part_as_a_narrow_one(flows, start("-c", "1"), sized(100_000, 1_000))
+    chords.a_wide_chord_costs_as_much_per_task_as_a_narrow_one(flows, start("-c", "1"), sized(100_000, 1_000))

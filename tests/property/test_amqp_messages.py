@@ -166,7 +166,7 @@ def both_ways(header, body):
 
 
 @given(calls, st.none() | marks, st.integers(1, 2), texts, st.integers(0, 255))
-def test_what_is_written_quickly_is_what_is_written_with_patience(call, mark, mode, reply_to, number):
+def test_what_is_written_quickly_is_what_is_written_by_the_general_encoder(call, mark, mode, reply_to, number):
     call = replace(call, priority=None, properties={})
     message = replace(protocol2.encode_call(call), reply_to=reply_to)
     quick = encode_properties_fast(message, mark, mode, number)
@@ -266,7 +266,9 @@ def tried(build):
 
 
 @given(usual, st.booleans(), st.binary(max_size=20), st.sampled_from(["", "reply"]), st.none() | marks, st.booleans())
-def test_what_is_read_quickly_is_what_is_read_with_patience(headers, is_sorted, body, reply_to, mark, other_id):
+def test_what_is_read_quickly_is_what_is_read_by_the_general_decoder(
+    headers, is_sorted, body, reply_to, mark, other_id
+):
     table = tried(lambda: tables_of(headers, is_sorted))
     assume(table is not None)
     known = headers["id"] if isinstance(headers["id"], str) else headers["id"].decode("utf-8", "replace")
@@ -394,13 +396,13 @@ def heard(data):
 
 @given(st.binary(max_size=200))
 @example(b'{"body": "W10=", "properties": {}}')
-def test_what_is_no_letter_comes_back_to_the_byte(data):
+def test_what_is_no_broadcast_message_comes_back_to_the_byte(data):
     assume(not data.startswith(b'{"body": "'))
     assert heard(data) == data
 
 
 @given(plain, st.dictionaries(shorts, plain, max_size=4), st.booleans())
-def test_a_letter_says_the_same_when_it_is_heard(body, headers, persistent):
+def test_a_broadcast_message_says_the_same_when_it_is_heard(body, headers, persistent):
     data = tried(lambda: encode_broadcast_envelope(body, headers, exchange="e", routing_key="k", persistent=persistent))
     assume(data is not None)
     said, found = decode_broadcast_envelope(data), decode_broadcast_envelope(heard(data))

@@ -179,13 +179,13 @@ letter_bodies = values.filter(lambda body: not isinstance(body, bytes))  # bytes
 
 
 @given(letter_bodies, st.dictionaries(keys, values, max_size=3), texts, texts, tags, st.booleans())
-def test_a_letter_comes_back_as_it_was(body, told, exchange, key, tag, persistent):
+def test_a_broadcast_message_comes_back_as_it_was(body, told, exchange, key, tag, persistent):
     raw = encode_broadcast_envelope(body, told, exchange=exchange, routing_key=key, tag=tag, persistent=persistent)
     assert decode_broadcast_envelope(raw) == (body, told, exchange, key)
     assert json.loads(raw)["properties"]["delivery_mode"] == (2 if persistent else 1)
 
 
 @given(values)
-def test_a_letter_takes_json_text_as_it_is(body):
+def test_a_broadcast_message_takes_json_text_as_it_is(body):
     raw = encode_broadcast_envelope(JSON.dumps(body), {}, exchange="x", tag="t")
     assert decode_broadcast_envelope(raw).body == body

@@ -202,7 +202,7 @@ def test_on_rabbitmq_alone_the_state_is_a_local_file_and_the_start_says_so(site,
 
 @pytest.mark.proof
 @pytest.mark.parametrize("broker", ["sqlite", "redis"])
-def test_three_schedulers_of_which_one_is_killed_every_two_seconds_neither_skip_nor_double_a_run(site, broker, request):
+def test_three_schedulers_of_which_one_is_killed_every_two_seconds_neither_skip_nor_repeat_a_run(site, broker, request):
     here = site(*([request.getfixturevalue("redis_url")] if broker == "redis" else []))
     here.worker("-c", "2")
     lease_s, settings = 3, {"EVERY_S": "0.05", "LEASE_S": "3"}

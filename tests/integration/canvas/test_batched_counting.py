@@ -35,7 +35,7 @@ def store(flows):
 
 
 @on_stores
-def test_a_batch_is_counted_once_and_leaves_the_last_result_to_join(store):
+def test_a_batch_is_counted_once_and_leaves_the_last_result_to_add_result(store):
     store.register_chords([ChordHeader("g", 1200, b"", 3600.0)])
     parts = [part(index) for index in reversed(range(1200))]
     assert not store.add_results([*parts[:3], parts[0]])

@@ -6,7 +6,7 @@ import pytest
 
 from celeriac.canvas import chain, chord, group
 from celeriac.exceptions import ChordError, TaskRevokedError, WorkerLostError
-from support.scenarios import joins
+from support.scenarios import chords
 from support.workflows import on_stores
 
 WAIT_S = 20
@@ -24,7 +24,7 @@ def test_chords_in_all_places_come_to_their_ends(flows, start):
     assert many.get(timeout=WAIT_S) == [[[2 * i, i + 1] for i in range(20)]]
 
 
-def test_a_part_that_is_killed_again_and_again_or_revoked_fails_the_chord(flows, start):
+def test_a_header_task_that_is_killed_again_and_again_or_revoked_fails_the_chord(flows, start):
     dying = chord([flows.add.s(1, 1), flows.die.s()])(flows.total.s())
     revoked = chord([flows.add.s(1, 1), flows.add.s(1, 1) | flows.add.s(1)])(flows.total.s())
     revoked.parent.results[1].parent.revoke()
@@ -39,5 +39,5 @@ def test_a_part_that_is_killed_again_and_again_or_revoked_fails_the_chord(flows,
 @pytest.mark.proof
 @pytest.mark.timeout(240)
 @on_stores
-def test_joins_whose_workers_are_killed_fire_once_each(flows, start, folder):
-    joins.every_join_fires_once(flows, start, folder, chords=60, width=10, kills=6)
+def test_chords_whose_workers_are_killed_fire_once_each(flows, start, folder):
+    chords.every_chord_fires_once(flows, start, folder, chords=60, width=10, kills=6)

@@ -284,7 +284,7 @@ def test_broken_workers_are_found_out_on_redis(tmp_path: Path, make_redis: Calla
     assert any(found("stores_before_it_acknowledges_on_redis", "doubled") for _ in range(4))
 
 
-def test_with_a_backlog_no_more_is_sent_than_there_is_room_for() -> None:
+def test_with_a_backlog_no_more_is_sent_than_there_is_capacity_for() -> None:
     seen: list[ChaosProgress] = []
     outcome = run(ChaosPlan(tasks=200, workers=1, task_s=0.001, kill_each_s=3600, backlog=50), seen.append)
     shutil.rmtree(outcome.folder)  # kept, since nothing is proven without a kill

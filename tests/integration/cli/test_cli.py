@@ -147,7 +147,7 @@ def test_the_worker_loads_neither_rich_nor_a_driver_in_its_main_process(folder: 
     assert done.returncode == 40, done.stderr
 
 
-def test_help_loads_no_verb_no_rich_no_driver(folder: Path):
+def test_help_loads_no_command_no_rich_no_driver(folder: Path):
     program = (
         "import sys\n"
         "from celeriac.cli import main\n"

@@ -116,7 +116,7 @@ def test_a_hung_node_gives_its_work_to_others(jobs: ModuleType, start: Start, fo
     assert result.state == "SUCCESS"
 
 
-def test_a_node_that_others_cannot_see_live_makes_room_for_one_they_can(
+def test_a_node_that_others_cannot_see_live_steps_down_for_one_they_can(
     jobs: ModuleType, start: Start, folder: Path
 ) -> None:
     """Somebody tidies up and removes the file with the nodes' locks under a running worker."""

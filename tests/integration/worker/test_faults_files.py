@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from support.scenarios import faults
-from support.scenarios.stage import Stage, empty_stage, ledger
+from support.scenarios.stage import Stage, empty_stage, inspector
 
-__all__ = ["empty_stage", "ledger"]
+__all__ = ["empty_stage", "inspector"]
 
 
 def test_a_full_disk_is_said_and_waited_out(stage: Stage) -> None:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from support.scenarios import faults
-from support.scenarios.stage import Stage, empty_stage, ledger
+from support.scenarios.stage import Stage, empty_stage, inspector
 from support.waiting import SCALE
 
-__all__ = ["empty_stage", "ledger"]
+__all__ = ["empty_stage", "inspector"]
 
 
 def test_a_leaking_task_that_the_kernel_kills_is_buried_alone(stage: Stage) -> None:

@@ -7,9 +7,9 @@ import random
 import pytest
 
 from support.scenarios import clients
-from support.scenarios.stage import Stage, empty_stage, ledger, on_all_stores
+from support.scenarios.stage import Stage, empty_stage, inspector, on_all_stores
 
-__all__ = ["empty_stage", "ledger"]
+__all__ = ["empty_stage", "inspector"]
 
 
 @pytest.mark.proof

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from support.scenarios import kills
-from support.scenarios.stage import Stage, empty_stage, ledger, on_all_stores
+from support.scenarios.stage import Stage, empty_stage, inspector, on_all_stores
 
-__all__ = ["empty_stage", "ledger"]
+__all__ = ["empty_stage", "inspector"]
 
 
 @pytest.mark.proof

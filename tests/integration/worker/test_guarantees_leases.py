@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from support.scenarios import leases
-from support.scenarios.stage import Stage, empty_stage, ledger, on_all_stores
+from support.scenarios.stage import Stage, empty_stage, inspector, on_all_stores
 
-__all__ = ["empty_stage", "ledger"]
+__all__ = ["empty_stage", "inspector"]
 
 
 @on_all_stores

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from support.scenarios import memory
-from support.scenarios.stage import Stage, empty_stage, ledger
+from support.scenarios.stage import Stage, empty_stage, inspector
 
-__all__ = ["empty_stage", "ledger"]
+__all__ = ["empty_stage", "inspector"]
 
 _TASKS = 100_000
 _WARM_UP = 30_000

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from support.scenarios import promptness, weights
-from support.scenarios.stage import Stage, empty_stage, ledger, on_all_stores
+from support.scenarios import footprint, promptness
+from support.scenarios.stage import Stage, empty_stage, inspector, on_all_stores
 
-__all__ = ["empty_stage", "ledger"]
+__all__ = ["empty_stage", "inspector"]
 
 
 @pytest.mark.proof
@@ -17,4 +17,4 @@ def test_no_task_waits_while_a_slot_is_free(stage: Stage) -> None:
 
 
 def test_a_slow_import_is_waited_for_however_children_start(stage: Stage) -> None:
-    weights.slow_imports_start_fine(stage, import_s=1.5)
+    footprint.slow_imports_start_fine(stage, import_s=1.5)

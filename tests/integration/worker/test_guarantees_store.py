@@ -4,23 +4,23 @@ from __future__ import annotations
 
 import pytest
 
-from support.scenarios import letters, weights
-from support.scenarios.stage import Stage, empty_stage, ledger, on_all_stores
+from support.scenarios import dead_letters, footprint
+from support.scenarios.stage import Stage, empty_stage, inspector, on_all_stores
 
-__all__ = ["empty_stage", "ledger"]
+__all__ = ["empty_stage", "inspector"]
 
 
 @on_all_stores
 def test_dead_letters_are_found_and_revived_one_by_one_and_in_bulk(stage: Stage) -> None:
-    letters.dead_letters_are_found_and_revived(stage, letters=4)
+    dead_letters.dead_letters_are_found_and_revived(stage, letters=4)
 
 
 @on_all_stores
 def test_tasks_cancelled_without_workers_never_run(stage: Stage) -> None:
-    letters.cancelled_tasks_never_run(stage, tasks=5, workers=3)
+    dead_letters.cancelled_tasks_never_run(stage, tasks=5, workers=3)
 
 
 @pytest.mark.proof
 @on_all_stores
 def test_tasks_due_next_week_weigh_nothing(stage: Stage) -> None:
-    weights.future_tasks_weigh_nothing(stage, tasks=20_000, watched_s=1.5, growth_kib_max=4096)
+    footprint.delayed_tasks_use_no_worker_memory(stage, tasks=20_000, watched_s=1.5, growth_kib_max=4096)

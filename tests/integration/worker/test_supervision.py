@@ -105,7 +105,7 @@ def test_a_worker_that_starts_while_the_database_is_locked_waits_for_it(
             worker.kill_all()
 
 
-def test_a_node_that_dies_while_its_store_is_away_is_replaced_when_the_store_is_back(
+def test_a_node_that_dies_while_its_store_is_down_is_replaced_when_the_store_is_back(
     folder: Path, jobs: ModuleType, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     place, away = folder / "place", folder / "away"
@@ -122,7 +122,7 @@ def test_a_node_that_dies_while_its_store_is_away_is_replaced_when_the_store_is_
     assert worker.stop() == 0
 
 
-def test_a_worker_that_can_hang_no_bells_says_so_once_and_polls(jobs: ModuleType, start: Start) -> None:
+def test_a_worker_that_can_create_no_wakeup_files_says_so_once_and_polls(jobs: ModuleType, start: Start) -> None:
     queues = ",".join(["celery", *(f"queue-{number}" for number in range(120))])
     worker = start("-c", "1", "-Q", queues, environment={"JOBS_FILES_MAX": "90"})
     assert [jobs.add.delay(number, 1).get(timeout=10) for number in range(5)] == [1, 2, 3, 4, 5]

@@ -173,7 +173,7 @@ class JustVerdicts:
                 world.violation(f"{task} crashed too often, but is no dead letter")
 
 
-class PatienceWithCrashes:
+class CrashLimit:
     """Checks that a task whose process dies is neither given up early nor retried forever."""
 
     def __init__(self) -> None:
@@ -280,7 +280,7 @@ def safety_checkers() -> list[Watcher]:
         OneOutcome(),
         AtMostOnce(),
         JustVerdicts(),
-        PatienceWithCrashes(),
+        CrashLimit(),
         HandsOff(),
         Interrupts(),
         CancelledStays(),

@@ -59,7 +59,7 @@ class SimNode:
         self.children: dict[int, SimChild] = {}
         self.held: dict[Receipt, str] = {}
         """Claims of this node that it has not settled: what it renews."""
-        self.hunger = 0
+        self.demand = 0
         self.claiming = False
         self.stop_while_claiming: float | None = None
         """A grace: stop with it when the next messages are on their way here."""
@@ -187,17 +187,17 @@ class SimNode:
 
     def _take(self, effect: RequestMessages) -> None:
         self._tell("take", number=float(effect.limit))
-        self.hunger = effect.limit
+        self.demand = effect.limit
         if effect.limit:
             self.world.after(self.world.lag(_CLAIM_S), self.claim)
 
     def claim(self) -> None:
         """The store has something and this node is hungry: claim, and let it arrive in a moment."""
-        if not self.alive or self.hung or not self.hunger or self.claiming or self.exiting:
+        if not self.alive or self.hung or not self.demand or self.claiming or self.exiting:
             return
         if self.world.store.down_until > self.world.now:
             return
-        deliveries = self.world.store.take(self.id, self.hunger, self.world.now)
+        deliveries = self.world.store.take(self.id, self.demand, self.world.now)
         if deliveries:
             self.claiming = True
             if self.stop_while_claiming is not None:
@@ -209,7 +209,7 @@ class SimNode:
 
     def _arrive(self, deliveries: list[Delivery]) -> None:
         self.claiming = False
-        self.hunger = 0
+        self.demand = 0
         self.hear(Delivered(tuple(self._arrival(delivery) for delivery in deliveries)))
 
     def _arrival(self, delivery: Delivery) -> Arrival:
@@ -293,7 +293,7 @@ class SimNode:
     def _exit(self, effect: ExitNode) -> None:
         self._tell("exit")
         self.exiting = True
-        self.hunger = 0
+        self.demand = 0
         # Acknowledgements at start that were never confirmed must not be committed after the last word.
         kept = [item for item in self._to_settle if not item.confirm]
         for item in self._to_settle:

@@ -176,7 +176,7 @@ def clock_jumps_do_no_harm(stage: Stage, *, jumps: list[int], lease_s: float, ta
     offset.write_text("0")
     jobs = stage.jobs
     jobs.noop.delay()
-    stage.open_book()
+    stage.open_audit_log()
     environment = {"LD_PRELOAD": str(library), "CLOCK_OFFSET": str(offset)}
     for _ in range(2):
         stage.start("-c", "2", settings=[f"worker_lease_s={lease}"], environment=environment)
@@ -225,7 +225,7 @@ def any_death_at_any_moment(stage: Stage, *, victim: str, loaded: bool) -> None:
     """One victim, idle or under load: afterwards everything sent is done, once but for what was running."""
     jobs = stage.jobs
     jobs.noop.delay()
-    stage.open_book()
+    stage.open_audit_log()
     worker = stage.start("-c", "2")
     assert jobs.add.delay(1, 1).get(timeout=10 * SCALE) == 2
     ids: list[str] = []

@@ -24,7 +24,7 @@ def random_kills_lose_nothing(stage: Stage, *, tasks: int, kills: int, run_s: fl
     is final, an interrupted one goes on within the lease and a slack, no completion is recorded twice."""
     jobs = stage.jobs
     jobs.noop.delay()
-    stage.open_book()
+    stage.open_audit_log()
     chance = random.Random(seed)
     for _ in range(2):
         stage.start("-c", "2")
@@ -67,9 +67,9 @@ def _judge(stage: Stage, ids: Sequence[str]) -> None:
         of_one = runs[task_id]
         for run, following in pairwise(of_one):
             _assert_prompt(stage, run, following.at)
-        if not stage.ledger.has_book:
+        if not stage.inspector.has_audit_log:
             continue
-        entries, repeats = finals[task_id], stage.ledger.may_repeat
+        entries, repeats = finals[task_id], stage.inspector.may_repeat
         final = entries[-1]
         assert len(entries) == 1 or (repeats and len(entries) <= len(of_one)), entries
         # Who dies soon after a first delivery may leave no word of what was running.
@@ -81,7 +81,7 @@ def _judge(stage: Stage, ids: Sequence[str]) -> None:
 def _assert_prompt(stage: Stage, run: Run, again_at: float) -> None:
     """Something was killed after `run` began, and the next run began soon after the last such kill."""
     # Without a state store, a kill while RabbitMQ's message is being copied leaves two, and both run afterwards.
-    since = run.at - 0.5 if stage.ledger.has_book else 0.0
+    since = run.at - 0.5 if stage.inspector.has_audit_log else 0.0
     causes = [at for at in stage.kills if since <= at <= again_at]
     assert causes, f"{run} was repeated at {again_at} though nobody was killed"
     assert again_at - max(causes) < (_LEASE_S + _SLACK_S) * SCALE, (run, again_at, max(causes))
@@ -120,7 +120,7 @@ def future_tasks_fire_once(stage: Stage, *, tasks: int, kills: int, due_in_s: fl
     """Tasks wait for their time while workers are killed one after the other: each fires once, none early."""
     jobs = stage.jobs
     jobs.noop.delay()
-    stage.open_book()
+    stage.open_audit_log()
     ids: dict[str, float] = {}
     due_at = time.time() + due_in_s * SCALE
     for start in range(0, tasks, 1000):

@@ -16,7 +16,7 @@ def long_tasks_run_once(stage: Stage, *, lease_s: float, task_s: float) -> None:
     """Two workers, a lease much shorter than the tasks: started at once, started from the future, and prefetched
     behind another one. Each runs exactly once while its worker lives."""
     stage.jobs.noop.delay()
-    stage.open_book()
+    stage.open_audit_log()
     # Who stands still for longer than a lease loses it, rightly: a busy machine gets more, as far as tasks outlast it.
     lease_s = min(lease_s * SCALE, max(lease_s, task_s / 2))
     settings = [f"worker_lease_s={lease_s}", "worker_prefetch_multiplier=2"]
@@ -36,7 +36,7 @@ def late_words_of_a_stopped_node_count_for_nothing(stage: Stage, *, rounds: int,
     """A node is stopped between the end of its tasks and their acknowledgement, others take over, the node goes on:
     each completion is recorded once, by one of the two."""
     stage.jobs.noop.delay()
-    stage.open_book()
+    stage.open_audit_log()
     settings = [f"worker_lease_s={lease_s}"]
     chance = random.Random(seed)
     ids: list[str] = []

@@ -6,7 +6,7 @@ import random
 import threading
 import time
 
-from support.scenarios.rabbit import RabbitLedger
+from support.scenarios.rabbit import RabbitInspector
 from support.scenarios.stage import Stage
 from support.waiting import SCALE, eventually
 
@@ -68,8 +68,8 @@ def _longest_idle_wait(stage: Stage, sent: dict[str, float], slots: int) -> tupl
 
 def an_urgent_task_is_the_next_one(stage: Stage, *, others: int) -> None:
     """Behind very many that are not urgent, which a worker is at: only what it has in hand already comes before it."""
-    if isinstance(stage.ledger, RabbitLedger):
-        stage.ledger.vhost.declare("celery", x_max_priority=10)
+    if isinstance(stage.inspector, RabbitInspector):
+        stage.inspector.vhost.declare("celery", x_max_priority=10)
     jobs = stage.jobs
     for start in range(0, others, 10_000):
         with jobs.app.batch():

@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Any
 
 from celeriac.model.errors import BackendUnavailable
-from support.scenarios.ledgers import FINAL, Counts, Entry, RedisLedger
+from support.scenarios.inspectors import FINAL, Counts, Entry, RedisInspector
 from support.servers.rabbit import RabbitError, RabbitServer, Vhost
 
 _QUEUE = "celery"
@@ -22,7 +22,7 @@ _SETTLE_S = 0.5
 """What was done so long ago is in the counts of a server of stages."""
 
 
-class RabbitLedger:
+class RabbitInspector:
     """The queue `celery` of a virtual host.
 
     :param vhost: of a server that counts several times a second
@@ -31,12 +31,12 @@ class RabbitLedger:
 
     may_repeat = True
 
-    def __init__(self, server: RabbitServer, vhost: Vhost, kept: RedisLedger | None = None) -> None:
+    def __init__(self, server: RabbitServer, vhost: Vhost, kept: RedisInspector | None = None) -> None:
         self.server = server
         """For what is done to servers."""
         self.vhost = vhost
         self.kept = kept
-        self.has_book = kept is not None
+        self.has_audit_log = kept is not None
         self.app: Any = None
         """The client, which is asked for results where nobody else knows them."""
         self._finals: set[str] = set()
@@ -46,9 +46,9 @@ class RabbitLedger:
         """The addresses of the broker, at the port of a proxy perhaps and with options, and of the results."""
         return self.vhost.url(port=port, **options), self.kept.urls()[1] if self.kept else "rpc://"
 
-    def open_book(self) -> None:
+    def open_audit_log(self) -> None:
         if self.kept:
-            self.kept.open_book()
+            self.kept.open_audit_log()
 
     def entries(self) -> list[Entry]:
         return self.kept.entries() if self.kept else []

@@ -20,8 +20,8 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from support.scenarios.ledgers import FINAL, Entry, Ledger, RedisLedger, SqliteLedger
-from support.scenarios.rabbit import RabbitLedger
+from support.scenarios.inspectors import FINAL, Entry, RedisInspector, SqliteInspector, StoreInspector
+from support.scenarios.rabbit import RabbitInspector
 from support.servers.rabbit import RabbitServer
 from support.servers.redis import RedisServer
 from support.servers.vhosts import vhosts_of
@@ -45,15 +45,15 @@ class Stage:
 
     :param jobs: the module of tasks
     :param folder: the working directory
-    :param ledger: shows the store
+    :param inspector: shows the store
     """
 
-    def __init__(self, jobs: ModuleType, folder: Path, ledger: Ledger) -> None:
+    def __init__(self, jobs: ModuleType, folder: Path, inspector: StoreInspector) -> None:
         self.jobs: Any = jobs
         self.folder = folder
-        self.ledger = ledger
-        if isinstance(ledger, RabbitLedger):
-            ledger.app = jobs.app
+        self.inspector = inspector
+        if isinstance(inspector, RabbitInspector):
+            inspector.app = jobs.app
         self.workers: list[Worker] = []
         self.kills: list[float] = []
         """Wall clock of every kill."""
@@ -62,7 +62,7 @@ class Stage:
         """End all workers."""
         for worker in self.workers:
             worker.kill_all()
-        self.ledger.close()
+        self.inspector.close()
 
     def start(
         self,
@@ -96,41 +96,41 @@ class Stage:
     @property
     def database(self) -> Path:
         """The file, for what is done to files."""
-        assert isinstance(self.ledger, SqliteLedger)
-        return self.ledger.database
+        assert isinstance(self.inspector, SqliteInspector)
+        return self.inspector.database
 
     @database.setter
     def database(self, path: Path) -> None:
-        assert isinstance(self.ledger, SqliteLedger)
-        self.ledger.database = path
+        assert isinstance(self.inspector, SqliteInspector)
+        self.inspector.database = path
 
-    def open_book(self) -> None:
+    def open_audit_log(self) -> None:
         """From now on every record that is written leaves an entry; the store must be there."""
-        self.ledger.open_book()
+        self.inspector.open_audit_log()
 
-    def book(self) -> list[Entry]:
+    def audit_log(self) -> list[Entry]:
         """All entries, in order."""
-        return self.ledger.entries()
+        return self.inspector.entries()
 
     def finals(self) -> dict[str, list[Entry]]:
         """The final entries of each task."""
         found: dict[str, list[Entry]] = defaultdict(list)
-        for entry in self.book():
+        for entry in self.audit_log():
             if entry.state in FINAL:
                 found[entry.id].append(entry)
         return found
 
     def count(self, place: str) -> int:
         """Messages that are `ready`, `due`, `claimed` or `dead`."""
-        return int(getattr(self.ledger.counts(), place))
+        return int(getattr(self.inspector.counts(), place))
 
     def states(self) -> Counter[str]:
         """How many results are in which state."""
-        return self.ledger.states()
+        return self.inspector.states()
 
     def waiting(self) -> int:
         """Messages that are not done with, dead ones apart."""
-        return self.ledger.counts().waiting
+        return self.inspector.counts().waiting
 
     def runs(self, name: str = "runs") -> dict[str, list[Run]]:
         """What the tasks `trace` noted: the runs of each, in order."""
@@ -151,7 +151,7 @@ class Stage:
         missing = wanted
         while True:
             if self.waiting() == 0:
-                missing = self.ledger.without_final(wanted)
+                missing = self.inspector.without_final(wanted)
                 if not missing:
                     return
             if time.monotonic() > deadline:
@@ -159,12 +159,12 @@ class Stage:
             time.sleep(_LOOK_S)
         raise AssertionError(
             f"after {within_s * SCALE:.1f} s {len(missing)} of {len(wanted)} tasks are not final, "
-            f"{self.ledger.counts()}: {sorted(missing)[:5]}\n{self.logs()}"
+            f"{self.inspector.counts()}: {sorted(missing)[:5]}\n{self.logs()}"
         )
 
     def assert_sound(self) -> None:
         """The store is whole."""
-        self.ledger.assert_sound()
+        self.inspector.assert_sound()
 
     def assert_never_two_at_a_time(self) -> None:
         """No run of a task began while another one of the same task went on."""
@@ -221,26 +221,28 @@ class Stage:
         return kind
 
 
-on_all_stores = pytest.mark.parametrize("ledger", ["sqlite", "redis"], indirect=True)
+on_all_stores = pytest.mark.parametrize("inspector", ["sqlite", "redis"], indirect=True)
 """For a test whose stage is on each store in turn; without it, the stage is on a file."""
-on_redis = pytest.mark.parametrize("ledger", ["redis"], indirect=True)
-on_rabbitmq = pytest.mark.parametrize("ledger", ["rabbitmq", "rabbitmq with rpc"], indirect=True)
+on_redis = pytest.mark.parametrize("inspector", ["redis"], indirect=True)
+on_rabbitmq = pytest.mark.parametrize("inspector", ["rabbitmq", "rabbitmq with rpc"], indirect=True)
 """With results on Redis, and with those that come to who has sent the task."""
-on_rabbitmq_with_redis = pytest.mark.parametrize("ledger", ["rabbitmq"], indirect=True)
-on_rabbitmq_with_rpc = pytest.mark.parametrize("ledger", ["rabbitmq with rpc"], indirect=True)
+on_rabbitmq_with_redis = pytest.mark.parametrize("inspector", ["rabbitmq"], indirect=True)
+on_rabbitmq_with_rpc = pytest.mark.parametrize("inspector", ["rabbitmq with rpc"], indirect=True)
 """The small forms run with either; the full ones with both, where both can."""
 
 
 @pytest.fixture
-def ledger(request: pytest.FixtureRequest, folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Ledger]:
+def inspector(
+    request: pytest.FixtureRequest, folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[StoreInspector]:
     """The store of the stage. A Redis is a fresh one, which keeps what it accepted when it is killed; a RabbitMQ is a
     virtual host of one that stages of a test process share, and may restart, freeze and configure."""
     store = getattr(request, "param", "sqlite")
     if store == "sqlite":
-        yield SqliteLedger(folder / "celeriac.db")
+        yield SqliteInspector(folder / "celeriac.db")
         return
     with ExitStack() as stack:
-        shown: Ledger
+        shown: StoreInspector
         if store == "redis":
             shown = stack.enter_context(_on_redis(folder))
             urls = shown.urls()
@@ -249,7 +251,7 @@ def ledger(request: pytest.FixtureRequest, folder: Path, monkeypatch: pytest.Mon
             kept = None if store == "rabbitmq with rpc" else stack.enter_context(_on_redis(folder))
             # It may lie as a test has left it.
             server.start()
-            shown = RabbitLedger(server, stack.enter_context(vhosts_of(server).lent(has_delays=True)), kept)
+            shown = RabbitInspector(server, stack.enter_context(vhosts_of(server).lent(has_delays=True)), kept)
             stack.callback(server.start)
             urls = shown.urls()
         for name, url in zip(("CELERIAC_BROKER_URL", "CELERIAC_RESULT_BACKEND"), urls, strict=True):
@@ -258,20 +260,20 @@ def ledger(request: pytest.FixtureRequest, folder: Path, monkeypatch: pytest.Mon
 
 
 @contextmanager
-def _on_redis(folder: Path) -> Iterator[RedisLedger]:
+def _on_redis(folder: Path) -> Iterator[RedisInspector]:
     # Its log keeps all that it was ever told: where something is missing in the end, that says who took it.
     server = RedisServer(folder / "redis", {"appendonly": "yes", "auto-aof-rewrite-percentage": "0"})
     server.start()
     try:
-        yield RedisLedger(server.url(), server)
+        yield RedisInspector(server.url(), server)
     finally:
         server.kill()
 
 
 @pytest.fixture(name="stage")
-def empty_stage(ledger: Ledger, jobs: ModuleType, folder: Path) -> Iterator[Stage]:
+def empty_stage(inspector: StoreInspector, jobs: ModuleType, folder: Path) -> Iterator[Stage]:
     """A stage without workers; all that it started are ended after the test."""
-    stage = Stage(jobs, folder, ledger)
+    stage = Stage(jobs, folder, inspector)
     yield stage
     stage.close()
     # Shown when the test has failed.

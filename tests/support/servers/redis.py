@@ -151,7 +151,7 @@ class Sentinel(RedisServer):
         self.config.write_text("".join(kept))
 
 
-_PATIENT_MS = 30_000
+_LONG_TIMEOUT_MS = 30_000
 """A master that stood still with the whole machine is not deposed."""
 _ALERT_MS = 700
 """While a test waits for another master."""
@@ -174,7 +174,7 @@ class SentinelTrio:
         name = self.master_name
         lines = [
             f"monitor {name} {HOST} {first} 2",
-            f"down-after-milliseconds {name} {_PATIENT_MS}",
+            f"down-after-milliseconds {name} {_LONG_TIMEOUT_MS}",
             f"failover-timeout {name} 5000",
             f"parallel-syncs {name} 1",
         ]
@@ -222,7 +222,7 @@ class SentinelTrio:
         """Return the master that came after `old`, which is dead or says nothing."""
         self._depose_after(_ALERT_MS)
         new = self._await_another(old)
-        self._depose_after(_PATIENT_MS)
+        self._depose_after(_LONG_TIMEOUT_MS)
         return new
 
     def _await_another(self, old: RedisServer) -> RedisServer:

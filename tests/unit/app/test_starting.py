@@ -94,7 +94,7 @@ def test_a_connection_tells_whether_the_broker_is_there(app):
     assert connection.as_uri() == app.conf.broker_url
 
 
-def test_a_broker_that_is_away_is_tried_again_and_then_told(app):
+def test_a_broker_that_is_down_is_tried_again_and_then_told(app):
     told = []
     connection = app.connection_for_write("redis://user:secret@127.0.0.1:1/0")
     assert "secret" not in repr(connection)

@@ -17,7 +17,7 @@ def make(**settings) -> Celeriac:
     return Celeriac("options", set_as_current=False, **{"broker": "memory://options", **settings})
 
 
-def test_an_app_is_a_home_for_workers():
+def test_an_app_provides_what_workers_need():
     home: WorkerApp = make()
     assert isinstance(home.make_broker(), MemoryBroker)
     assert isinstance(home.make_backend(), MemoryBackend)

@@ -111,7 +111,7 @@ def test_options_of_a_chord_are_for_its_header_and_its_body_but_its_delay_for_th
     assert "countdown" not in first.chord["options"]
 
 
-def test_a_failed_part_fails_the_body_once_and_names_the_task_that_has_failed(app, t, drain):
+def test_a_failed_header_task_fails_the_body_once_and_names_the_task_that_has_failed(app, t, drain):
     body = t.total.s().on_error(t.on_error3.s()) | t.add.s(1)
     result = chord([t.add.s(1, 1), t.add.s(1, 1) | t.fail.s() | t.add.s(1), t.fail.s()], body).delay()
     drain(app)
@@ -139,7 +139,7 @@ def test_the_failure_of_an_inner_chord_fails_the_outer_one_whatever_stands_behin
     ],
     ids=lambda final: final.error,
 )
-def test_a_part_that_never_runs_to_an_end_is_counted_as_failed(app, t, run_next, final):
+def test_a_header_task_that_never_runs_to_an_end_is_counted_as_failed(app, t, run_next, final):
     result = chord([t.add.s(1, 1) | t.add.s(1)], t.total.s()).delay()
     run_next(final=final)
     with pytest.raises(ChordError, match=final.error):
@@ -147,7 +147,7 @@ def test_a_part_that_never_runs_to_an_end_is_counted_as_failed(app, t, run_next,
 
 
 @pytest.mark.parametrize("raised", [Ignore(), Reject("no", requeue=False)], ids=["ignored", "rejected"])
-def test_a_part_that_leaves_no_result_does_not_keep_the_others_waiting(app, t, drain, raised):
+def test_a_header_task_that_leaves_no_result_does_not_keep_the_others_waiting(app, t, drain, raised):
     @app.task
     def leave():
         raise raised
@@ -168,7 +168,7 @@ def test_a_run_that_is_repeated_is_counted_once_and_begins_the_same_body(app, t,
     assert result.get(timeout=1) == 13
 
 
-def test_parts_that_retry_are_counted_when_they_are_done(app, t, drain):
+def test_header_tasks_that_retry_are_counted_when_they_are_done(app, t, drain):
     @app.task(bind=True, max_retries=5)
     def flaky(self, times):
         if self.request.retries < times:
@@ -201,7 +201,7 @@ def test_a_chord_that_nobody_could_count_is_refused_at_the_call_and_names_the_se
     assert works[0].apply().get() == 6
 
 
-def test_parts_may_end_days_after_each_other_whenever_results_expire(app, tasks):
+def test_header_tasks_may_end_days_after_each_other_whenever_results_expire(app, tasks):
     app.conf["result_expires"] = 60
     with Sandbox(app) as sandbox:
         chord([tasks.add.s(1, 1), tasks.add.s(2, 2).set(countdown=3 * 86400)])(tasks.keep.s())
@@ -209,7 +209,7 @@ def test_parts_may_end_days_after_each_other_whenever_results_expire(app, tasks)
     assert tasks.seen[-1] == ("keep", [2, 4])
 
 
-def test_the_end_of_a_part_that_cannot_be_counted_now_is_not_told_in_part(app, t, run_next, monkeypatch):
+def test_the_end_of_a_header_task_that_cannot_be_counted_now_is_not_told_in_part(app, t, run_next, monkeypatch):
     def away(part):
         raise BackendUnavailable("away")
 

@@ -139,7 +139,9 @@ def test_the_exception_of_a_replacement_is_an_ignore():
     assert issubclass(Replaced, Ignore)
 
 
-def test_a_replacement_whose_parts_nobody_could_count_fails_the_task_and_names_the_setting(app, t, drain, monkeypatch):
+def test_a_replacement_whose_header_tasks_nobody_could_count_fails_the_task_and_names_the_setting(
+    app, t, drain, monkeypatch
+):
     t.by = lambda x: group(t.add.s(x, 1), t.add.s(x, 2))
     result = t.swap.delay(1)
     assert app.result_consumer.has_chord_store()

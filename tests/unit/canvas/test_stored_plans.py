@@ -161,7 +161,7 @@ def test_a_page_that_is_gone_is_told_to_every_task_behind_it(tasks, work, pages)
     assert all("cannot be found in the result store" in str(handle.result) for handle in handles[ran:])
 
 
-def test_a_chord_whose_part_has_lost_its_plan_fails_and_is_not_waited_for(tasks, same, work, pages):
+def test_a_chord_whose_header_task_has_lost_its_plan_fails_and_is_not_waited_for(tasks, same, work, pages):
     long = chain(tasks.add.s(0, 1), *(tasks.add.s(1) for _ in range(50)))
     result = chord([long, tasks.add.s(1, 1)])(same.s())
     tasks.app.result_consumer.backend().delete_many([page for page in pages() if page.endswith("-1")])
@@ -179,7 +179,7 @@ def test_a_chord_whose_own_plan_is_gone_fails_by_name(tasks, same, work, pages):
             handle.get(timeout=1)
 
 
-def test_the_parts_of_a_wide_chord_do_not_carry_its_body(tasks, same, work, pages):
+def test_the_header_tasks_of_a_wide_chord_do_not_carry_its_body(tasks, same, work, pages):
     text = "a long argument of the body " * 100
     work_ = group(tasks.add.s(n, n) for n in range(50)) | same.s(text=text) | same.s(text=text)
     result = work_.delay()

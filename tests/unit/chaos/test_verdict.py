@@ -93,7 +93,7 @@ def test_a_result_that_no_run_has_returned_is_not_believed():
     assert _judged(runs=begun) == ["a result that no run has returned"]
 
 
-def test_a_book_that_has_not_seen_a_result_is_not_believed():
+def test_an_audit_log_that_has_not_seen_a_result_is_not_believed():
     blind = [one for one in _GOOD.completions if one.id != "b"]
     assert _judged(completions=blind) == ["a result whose record is missing from the audit log"]
 

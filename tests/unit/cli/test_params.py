@@ -68,7 +68,7 @@ def test_the_example_moment_is_itself_valid_and_in_the_future():
     assert moment > datetime.now(timezone.utc) + timedelta(minutes=30)
 
 
-def test_names_lose_blanks_doubles_and_empty_ones():
+def test_names_lose_blanks_duplicates_and_empty_ones():
     assert convert(params.NAMES, " a, b,,a ,") == ("a", "b")
     for text in ("", " , "):
         with pytest.raises(click.BadParameter, match="no name"):

@@ -37,7 +37,7 @@ def config(app: Celeriac, *words: str, invocation: Invocation | None = None) -> 
     return _make_worker(invocation or Invocation(), app, params).config
 
 
-def test_help_teaches_every_verb_and_shows_examples(capsys: pytest.CaptureFixture[str]):
+def test_help_teaches_every_command_and_shows_examples(capsys: pytest.CaptureFixture[str]):
     assert main(["--help"]) == 0
     text = capsys.readouterr().out
     for words in ("worker", "call", "result", "queues", "purge", "report", "-A, --app", "Examples:", "CELERY_APP"):
@@ -59,7 +59,7 @@ def test_a_module_in_the_package_of_commands_needs_no_registration(tmp_path: Pat
 
 
 @pytest.mark.parametrize("verb", ["worker", "call", "result", "queues", "purge"])
-def test_the_help_of_a_verb_has_examples_of_it(verb: str, capsys: pytest.CaptureFixture[str]):
+def test_the_help_of_a_command_has_examples_of_it(verb: str, capsys: pytest.CaptureFixture[str]):
     assert main([verb, "--help"]) == 0
     assert f"celeriac -A proj {verb}" in capsys.readouterr().out
 
@@ -78,13 +78,13 @@ def test_version(capsys: pytest.CaptureFixture[str]):
         (["queues", "pek", "q"], "Did you mean `peek`?"),
     ],
 )
-def test_an_unknown_verb_ends_with_a_hint(words: list[str], hint: str, capsys: pytest.CaptureFixture[str]):
+def test_an_unknown_command_ends_with_a_hint(words: list[str], hint: str, capsys: pytest.CaptureFixture[str]):
     assert main(words) == 2
     assert hint in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("option", ["-A", "--app", "-b", "--broker", "--workdir", "--config", "--result-backend"])
-def test_a_global_option_after_the_verb_is_explained(option: str, capsys: pytest.CaptureFixture[str]):
+def test_a_global_option_after_the_command_is_explained(option: str, capsys: pytest.CaptureFixture[str]):
     assert main(["worker", option, "x"]) == 2
     error = capsys.readouterr().err
     assert f"{option} must come before the command" in error
@@ -187,7 +187,7 @@ def test_a_worker_of_an_app_that_was_handed_in_forks_its_children(app: Celeriac)
     assert config(app, invocation=Invocation(app_path="proj")).app_path == "proj"
 
 
-def test_options_of_a_verb_come_from_the_environment():
+def test_options_of_a_command_come_from_the_environment():
     os.environ["CELERY_WORKER_CONCURRENCY"] = "6"
     context = worker.make_context("worker", [], auto_envvar_prefix="CELERY_WORKER")
     assert context.params["concurrency"] == 6

@@ -40,7 +40,7 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
 
 
 @pytest.mark.parametrize("verb", ["status", "inspect", "control", "shell", "result"])
-def test_the_help_of_a_verb_has_examples_of_it(verb: str, capsys: pytest.CaptureFixture[str]):
+def test_the_help_of_a_command_has_examples_of_it(verb: str, capsys: pytest.CaptureFixture[str]):
     assert main([verb, "--help"]) == 0
     shown = capsys.readouterr().out
     assert f"celeriac -A proj {verb}" in shown
@@ -120,7 +120,7 @@ def test_words_that_cannot_be_meant_are_refused(words: list[str], said: str, cap
 @pytest.mark.parametrize(
     ("typed", "offered"), [("celeriac inspect act", {"active", "active_queues"}), ("celeriac sta", {"status"})]
 )
-def test_the_tab_key_completes_verbs_and_commands(
+def test_the_tab_key_completes_commands_and_subcommands(
     typed: str, offered: set[str], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ):
     monkeypatch.setitem(os.environ, "_CELERIAC_COMPLETE", "bash_complete")

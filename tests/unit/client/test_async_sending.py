@@ -21,7 +21,7 @@ from celeriac.model.message import Message
 from support.paths import SOURCE
 
 
-class Whimsical(MemoryBroker):
+class FlakyBroker(MemoryBroker):
     """A broker that notes how many come at once, refuses tasks named "bad", and is away for a while if told so."""
 
     numbers = itertools.count()
@@ -31,11 +31,11 @@ class Whimsical(MemoryBroker):
         self.batches = []
         self.away = 0
         self.maybe_sent = False
-        self.open_door = threading.Event()
-        self.open_door.set()
+        self.open_producer = threading.Event()
+        self.open_producer.set()
 
     def publish(self, messages):
-        assert self.open_door.wait(20)
+        assert self.open_producer.wait(20)
         self.batches.append([message.task for message in messages])
         if self.away:
             self.away -= 1
@@ -48,9 +48,9 @@ class Whimsical(MemoryBroker):
 
 
 @pytest.fixture
-def whim(app):
+def flaky(app):
     """An app on a whimsical broker, and that broker."""
-    broker = Whimsical()
+    broker = FlakyBroker()
     app.producer = MessageProducer(lambda: broker)
     return broker
 
@@ -99,38 +99,38 @@ def test_what_is_wrong_with_a_call_is_raised_as_by_delay(app, add, peek):
     assert peek(app) == []
 
 
-def test_those_who_send_at_once_share_one_publish(whim, add):
+def test_those_who_send_at_once_share_one_publish(flaky, add):
     async def main():
         await asyncio.gather(*(add.adelay(n, 1) for n in range(200)))
         await add.adelay(0, 0)
 
     asyncio.run(main())
-    assert [len(batch) for batch in whim.batches] == [200, 1]
-    assert len(queued(whim)) == 201
+    assert [len(batch) for batch in flaky.batches] == [200, 1]
+    assert len(queued(flaky)) == 201
 
 
-def test_messages_of_a_loop_arrive_in_the_order_they_were_sent(whim, add):
+def test_messages_of_a_loop_arrive_in_the_order_they_were_sent(flaky, add):
     async def main():
         return [result.id for result in await asyncio.gather(*(add.adelay(n, 1) for n in range(3000)))]
 
-    assert asyncio.run(main()) == queued(whim)
-    assert max(len(batch) for batch in whim.batches) <= 1024
+    assert asyncio.run(main()) == queued(flaky)
+    assert max(len(batch) for batch in flaky.batches) <= 1024
 
 
-def test_the_loop_goes_on_while_the_broker_works(whim, add):
+def test_the_loop_goes_on_while_the_broker_works(flaky, add):
     async def main():
-        whim.open_door.clear()
+        flaky.open_producer.clear()
         sending = asyncio.ensure_future(add.adelay(1, 1))
         for _ in range(50):
             await asyncio.sleep(0.001)
         assert not sending.done()
-        whim.open_door.set()
+        flaky.open_producer.set()
         await sending
 
     asyncio.run(main())
 
 
-def test_a_refused_message_fails_its_own_sender_only(app, whim, add):
+def test_a_refused_message_fails_its_own_sender_only(app, flaky, add):
     async def main():
         return await asyncio.gather(
             *(app.asend_task("bad") if n % 10 == 3 else add.adelay(n, 1) for n in range(40)), return_exceptions=True
@@ -140,24 +140,24 @@ def test_a_refused_message_fails_its_own_sender_only(app, whim, add):
     errors = [outcome for outcome in outcomes if isinstance(outcome, BrokerRejected)]
     assert [n for n, outcome in enumerate(outcomes) if isinstance(outcome, BrokerRejected)] == [3, 13, 23, 33]
     assert len({id(error) for error in errors}) == 4, "each has an error of his own"
-    assert queued(whim) == [outcome.id for outcome in outcomes if not isinstance(outcome, BrokerRejected)]
+    assert queued(flaky) == [outcome.id for outcome in outcomes if not isinstance(outcome, BrokerRejected)]
 
 
-def test_a_broker_that_is_away_for_a_moment_is_tried_again(app, whim, add):
-    whim.away = 2
+def test_a_broker_that_is_down_for_a_moment_is_tried_again(app, flaky, add):
+    flaky.away = 2
     app.conf.task_publish_retry_policy = {"max_retries": 3, "interval_start": 0.001, "interval_step": 0.001}
 
     async def main():
         await asyncio.gather(*(add.adelay(n, 1) for n in range(5)))
 
     asyncio.run(main())
-    assert [len(batch) for batch in whim.batches] == [5, 5, 5]
-    assert len(queued(whim)) == 5
+    assert [len(batch) for batch in flaky.batches] == [5, 5, 5]
+    assert len(queued(flaky)) == 5
 
 
-def test_what_may_have_been_stored_is_not_sent_again(whim, add):
-    whim.away = 1
-    whim.maybe_sent = True
+def test_what_may_have_been_stored_is_not_sent_again(flaky, add):
+    flaky.away = 1
+    flaky.maybe_sent = True
 
     async def main():
         return await asyncio.gather(add.adelay(1, 1), return_exceptions=True)
@@ -165,11 +165,11 @@ def test_what_may_have_been_stored_is_not_sent_again(whim, add):
     (outcome,) = asyncio.run(main())
     assert isinstance(outcome, BrokerUnavailable)
     assert outcome.maybe_sent
-    assert len(whim.batches) == 1
+    assert len(flaky.batches) == 1
 
 
-def test_a_broker_that_stays_away_is_an_error_after_the_senders_own_retries(whim, add):
-    whim.away = 1000
+def test_a_broker_that_stays_down_is_an_error_after_the_senders_own_retries(flaky, add):
+    flaky.away = 1000
 
     async def main():
         once = add.aapply_async((1, 1), retry=False)
@@ -178,12 +178,12 @@ def test_a_broker_that_stays_away_is_an_error_after_the_senders_own_retries(whim
 
     outcomes = asyncio.run(main())
     assert [type(outcome) for outcome in outcomes] == [BrokerUnavailable, BrokerUnavailable]
-    assert [len(batch) for batch in whim.batches] == [2, 1, 1]
-    assert queued(whim) == []
+    assert [len(batch) for batch in flaky.batches] == [2, 1, 1]
+    assert queued(flaky) == []
 
 
-def test_a_refusal_and_an_absence_in_one_batch_reach_their_own(app, whim, add):
-    class LeavesAfterFirst(Whimsical):
+def test_a_refusal_and_an_absence_in_one_batch_reach_their_own(app, flaky, add):
+    class LeavesAfterFirst(FlakyBroker):
         def publish(self, messages):
             if len(self.batches) == 1:
                 self.away = 100
@@ -201,35 +201,35 @@ def test_a_refusal_and_an_absence_in_one_batch_reach_their_own(app, whim, add):
     assert len(broker.batches) < 10, "an absent broker is not asked once more for everybody"
 
 
-def test_with_much_on_its_way_senders_wait_until_there_is_room(whim, add, monkeypatch):
+def test_with_much_on_its_way_senders_wait_until_there_is_capacity(flaky, add, monkeypatch):
     monkeypatch.setattr(async_producer, "_PENDING_MAX", 10)
     most = 0
 
     async def main():
         nonlocal most
-        whim.open_door.clear()
+        flaky.open_producer.clear()
         sending = [asyncio.ensure_future(add.adelay(n, 1)) for n in range(100)]
         for _ in range(20):
             await asyncio.sleep(0)
-        (gate,) = whim_gates(add.app)
+        (gate,) = flaky_gates(add.app)
         most = gate._pending_count
         for task in sending[5:40]:  # some on their way, some waiting
             task.cancel()
-        whim.open_door.set()
+        flaky.open_producer.set()
         outcomes = await asyncio.gather(*sending, return_exceptions=True)
         assert gate._pending_count == gate._bytes == 0
         return sum(not isinstance(outcome, asyncio.CancelledError) for outcome in outcomes)
 
-    def whim_gates(app):
+    def flaky_gates(app):
         return list(app.producer._async_producer._buffers.values())
 
     arrived = asyncio.run(main())
     assert most == 10
     assert arrived == 65
-    assert len(queued(whim)) >= 65
+    assert len(queued(flaky)) >= 65
 
 
-def test_who_is_cancelled_in_the_moment_in_which_there_is_room_is_cancelled_and_no_more(monkeypatch):
+def test_who_is_cancelled_in_the_moment_in_which_there_is_capacity_is_cancelled_and_no_more(monkeypatch):
     monkeypatch.setattr(async_producer, "_PENDING_MAX", 1)
     message = Message("i", "t", "q", b"", b"")
 
@@ -252,34 +252,34 @@ def test_who_is_cancelled_in_the_moment_in_which_there_is_room_is_cancelled_and_
     asyncio.run(main())
 
 
-def test_large_bodies_wait_for_room_too(whim, add, monkeypatch):
+def test_large_bodies_wait_for_capacity_too(flaky, add, monkeypatch):
     monkeypatch.setattr(async_producer, "_BYTES_MAX", 10_000)
 
     async def main():
         await asyncio.gather(*(add.app.asend_task("large", ("x" * 6000,)) for _ in range(6)))
 
     asyncio.run(main())
-    assert [len(batch) for batch in whim.batches] == [2, 2, 2]
+    assert [len(batch) for batch in flaky.batches] == [2, 2, 2]
 
 
-def test_a_cancelled_sender_leaves_the_others_alone(whim, add):
+def test_a_cancelled_sender_leaves_the_others_alone(flaky, add):
     async def main():
-        whim.open_door.clear()
+        flaky.open_producer.clear()
         sending = [asyncio.ensure_future(add.adelay(n, 1)) for n in range(10)]
         await asyncio.sleep(0)
         sending[0].cancel()
         for _ in range(5):
             await asyncio.sleep(0)
         sending[1].cancel()
-        whim.open_door.set()
+        flaky.open_producer.set()
         outcomes = await asyncio.gather(*sending, return_exceptions=True)
         assert [isinstance(outcome, asyncio.CancelledError) for outcome in outcomes] == [True] * 2 + [False] * 8
-        assert {outcome.id for outcome in outcomes[2:]} <= set(queued(whim))
+        assert {outcome.id for outcome in outcomes[2:]} <= set(queued(flaky))
 
     asyncio.run(main())
 
 
-def test_loops_in_several_threads_send_at_once_through_one_thread(whim, add):
+def test_loops_in_several_threads_send_at_once_through_one_thread(flaky, add):
     seen = set()
 
     def client():
@@ -295,30 +295,30 @@ def test_loops_in_several_threads_send_at_once_through_one_thread(whim, add):
         each.start()
     for each in clients:
         each.join(timeout=30)
-    assert len(queued(whim)) == 800
+    assert len(queued(flaky)) == 800
     assert threads().count("celeriac-door") <= 1
     add.app.close()
     assert "celeriac-door" not in threads()
 
 
-def test_closing_waits_for_what_is_on_its_way_and_the_next_send_opens_anew(whim, add):
+def test_closing_waits_for_what_is_on_its_way_and_the_next_send_opens_anew(flaky, add):
     async def main():
         sending = [asyncio.ensure_future(add.adelay(n, 1)) for n in range(10)]
         for _ in range(5):
             await asyncio.sleep(0)
         add.app.close()
-        assert len(whim.batches) == 1
+        assert len(flaky.batches) == 1
         await asyncio.gather(*sending)
         await add.adelay(1, 1)
 
     asyncio.run(main())
-    assert [len(batch) for batch in whim.batches] == [10, 1]
+    assert [len(batch) for batch in flaky.batches] == [10, 1]
     add.app.close()
 
 
-def test_closing_is_heard_together_with_what_was_sent_just_before(whim, add):
+def test_closing_is_heard_together_with_what_was_sent_just_before(flaky, add):
     async def main():
-        whim.open_door.clear()
+        flaky.open_producer.clear()
         first = asyncio.ensure_future(add.adelay(1, 1))
         await until(lambda: "celeriac-door" in threads())
         arriving = add.app.producer._async_producer._arriving
@@ -326,7 +326,7 @@ def test_closing_is_heard_together_with_what_was_sent_just_before(whim, add):
         second = asyncio.ensure_future(add.adelay(2, 2))
         closing = asyncio.ensure_future(asyncio.to_thread(add.app.close))
         await until(lambda: arriving.qsize() == 2)
-        whim.open_door.set()
+        flaky.open_producer.set()
         await asyncio.gather(first, second, closing)
         assert "celeriac-door" not in threads()
 
@@ -335,7 +335,7 @@ def test_closing_is_heard_together_with_what_was_sent_just_before(whim, add):
             await asyncio.sleep(0.001)
 
     asyncio.run(main())
-    assert [len(batch) for batch in whim.batches] == [1, 1]
+    assert [len(batch) for batch in flaky.batches] == [1, 1]
 
 
 def test_a_loop_that_is_gone_is_not_kept(app, add):
@@ -352,15 +352,15 @@ def test_a_loop_that_is_gone_is_not_kept(app, add):
     assert [loop() for loop in loops] == [None, None, None]
 
 
-def test_a_batch_takes_what_coroutines_send_inside_and_leaves_as_one(whim, add):
+def test_a_batch_takes_what_coroutines_send_inside_and_leaves_as_one(flaky, add):
     async def main():
         async with add.app.batch():
             results = [await add.adelay(n, 1) for n in range(20)]
             results.append(add.delay(20, 1))
             with pytest.raises(RuntimeError, match="has not been sent"):
                 await results[0]
-            assert whim.batches == []
-        assert [len(batch) for batch in whim.batches] == [21]
+            assert flaky.batches == []
+        assert [len(batch) for batch in flaky.batches] == [21]
         with pytest.raises(ZeroDivisionError):
             async with add.app.batch():
                 await add.adelay(1, 1)
@@ -371,7 +371,7 @@ def test_a_batch_takes_what_coroutines_send_inside_and_leaves_as_one(whim, add):
             pass
 
     asyncio.run(main())
-    assert [len(batch) for batch in whim.batches] == [21, 1]
+    assert [len(batch) for batch in flaky.batches] == [21, 1]
 
 
 def test_what_a_class_does_in_apply_async_is_done_for_coroutines_too(app, peek):
@@ -490,21 +490,21 @@ print(len(found), all("; use a" in str(w.message) and "HERE" in lines[w.lineno -
     assert done.stdout.split() == [str(warned), "True"], done.stdout + done.stderr
 
 
-def test_a_sender_sends_many_as_one(whim, app, add):
+def test_a_sender_sends_many_as_one(flaky, app, add):
     with app.batch():
         add.delay(1, 1)
         add.delay(2, 2)
-    messages = [waiting.message for waiting in whim.peek("celery", 5)]
+    messages = [waiting.message for waiting in flaky.peek("celery", 5)]
     app.producer.send_many(messages, NO_RETRIES)
     app.producer.send_many([], NO_RETRIES)
-    assert [len(batch) for batch in whim.batches] == [2, 2]
+    assert [len(batch) for batch in flaky.batches] == [2, 2]
     with app.batch():
         app.producer.send_many(messages, NO_RETRIES)
-        assert len(whim.batches) == 2
-    assert [len(batch) for batch in whim.batches] == [2, 2, 2]
+        assert len(flaky.batches) == 2
+    assert [len(batch) for batch in flaky.batches] == [2, 2, 2]
 
 
-def test_the_thread_that_sends_ends_when_idle_and_comes_back(whim, add, monkeypatch):
+def test_the_thread_that_sends_ends_when_idle_and_comes_back(flaky, add, monkeypatch):
     monkeypatch.setattr(async_producer, "_IDLE_S", 0.001)
 
     async def main():
@@ -518,4 +518,4 @@ def test_the_thread_that_sends_ends_when_idle_and_comes_back(whim, add, monkeypa
 
     asyncio.run(main())
     assert "celeriac-door" not in threads()
-    assert len(queued(whim)) == 60
+    assert len(queued(flaky)) == 60

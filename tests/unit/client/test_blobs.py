@@ -70,7 +70,7 @@ def test_a_large_body_comes_back_and_a_small_one_stays(blobs):
     assert blobs.offload_messages(only_small) is only_small
 
 
-def test_what_is_put_away_once_is_not_put_away_again(blobs):
+def test_what_is_offloaded_once_is_not_offloaded_again(blobs):
     sent = blobs.offload_messages([replace(message(200), body=bytes(range(200)))])
     again = BlobOffloader(blobs._open_store, 1, DAY_S, blobs._clock).offload_messages(sent)
     assert list(again) == list(sent)

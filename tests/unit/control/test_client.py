@@ -40,12 +40,12 @@ class Node(threading.Thread):
         super().__init__(name=name, daemon=True)
         self.bus = bus
         self.answer = answer
-        self.ear = bus.subscribe([CONTROL_TOPIC])
+        self.listener = bus.subscribe([CONTROL_TOPIC])
         self.heard: list[Request] = []
         self.start()
 
     def run(self) -> None:
-        while words := self.ear.receive(LONG_S):
+        while words := self.listener.receive(LONG_S):
             for _, data in words:
                 request = decode_request(data)
                 self.heard.append(request)
@@ -56,7 +56,7 @@ class Node(threading.Thread):
                     )
 
     def end(self) -> None:
-        self.ear.close()
+        self.listener.close()
         self.join(10)
 
 
@@ -81,7 +81,7 @@ def node(bus: MemoryBroker) -> Iterator[Callable[..., Node]]:
         one.end()
 
 
-def ears(bus: MemoryBroker) -> int:
+def listeners(bus: MemoryBroker) -> int:
     """How many listen, to whatever."""
     return len(bus._store.topics._subscriptions)
 
@@ -141,7 +141,7 @@ def test_replies_to_others_and_nonsense_are_passed_over(bus: MemoryBroker, node:
     assert [(reply.node, reply.answer) for reply in replies] == [("a", "mine")]
 
 
-def test_asking_leaves_no_ear_behind_whatever_happens(bus: MemoryBroker, node: Callable[..., Node]):
+def test_asking_leaves_no_subscription_behind_whatever_happens(bus: MemoryBroker, node: Callable[..., Node]):
     node("a")
 
     def stop(_: Reply) -> None:
@@ -152,7 +152,7 @@ def test_asking_leaves_no_ear_behind_whatever_happens(bus: MemoryBroker, node: C
     ask(bus, Request("ping"), LONG_S)
     with pytest.raises(EncodeError, match="object"):
         ask(bus, Request("ping", {"x": object()}), LONG_S)
-    assert ears(bus) == 1  # the node's own
+    assert listeners(bus) == 1  # the node's own
 
 
 def test_every_request_ends_some_time_also_one_that_wants_no_reply(bus: MemoryBroker, node: Callable[..., Node]):

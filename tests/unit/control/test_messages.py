@@ -69,7 +69,7 @@ def test_a_pattern_that_could_take_for_ever_concerns_nobody():
 
 
 @given(st.binary(max_size=200))
-def test_bytes_that_are_no_word_are_malformed_and_nothing_else(data: bytes):
+def test_bytes_that_are_no_control_message_are_malformed_and_nothing_else(data: bytes):
     for decode in (decode_request, decode_reply):
         try:
             decode(data)

@@ -52,7 +52,7 @@ def test_an_event_travels_under_its_type_with_dots():
     assert json.loads(b64decode(envelope["body"]))["type"] == "worker-heartbeat"
 
 
-def test_a_list_travels_as_one_letter_and_comes_back_in_order():
+def test_a_list_travels_as_one_broadcast_message_and_comes_back_in_order():
     events = [ORIGIN.event("task-started", 1.0, number, {"uuid": str(number)}) for number in range(5)]
     topic, data = encode_events(events)
     assert topic == "celeryev/task.multi"

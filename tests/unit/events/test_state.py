@@ -47,7 +47,7 @@ def test_a_task_goes_from_sent_to_success():
         ("halfway", "HALFWAY"),
     ],
 )
-def test_the_word_says_the_state(kind: str, expected: str):
+def test_the_event_says_the_state(kind: str, expected: str):
     state = State()
     told(state, f"task-{kind}", "a")
     assert state.tasks["a"].state == expected

@@ -10,13 +10,13 @@ import pytest
 from celeriac.model.logical_clock import VALUE_MAX, LogicalClock
 
 
-def test_each_word_that_is_sent_has_the_next_number():
+def test_each_event_that_is_sent_has_the_next_number():
     clock = LogicalClock()
     assert [clock.forward() for _ in range(3)] == [1, 2, 3]
     assert clock.value == 3
 
 
-def test_what_follows_from_a_word_has_a_larger_number_than_it():
+def test_what_follows_from_an_event_has_a_larger_number_than_it():
     clock = LogicalClock(5)
     assert clock.adjust(41) == 42
     assert clock.adjust(7) == 43
@@ -28,7 +28,7 @@ def test_nonsense_is_one_step_and_no_more(other: Any):
     assert LogicalClock(5).adjust(other) == 6
 
 
-def test_no_word_makes_numbers_that_do_not_fit_where_they_are_written():
+def test_no_event_makes_numbers_that_do_not_fit_where_they_are_written():
     clock = LogicalClock()
     clock.adjust((1 << 63) - 2)
     assert [clock.forward() for _ in range(3)][-1] < 1 << 63

@@ -139,7 +139,7 @@ class Hosting:
         self._seqs = itertools.count(1)
         self.pool.start(CHILD, mode.pool)
         try:
-            self.until(lambda: self.said(ReadyFrame))
+            self.until(lambda: self.frames_of(ReadyFrame))
         except BaseException:
             self.close()
             raise
@@ -194,14 +194,14 @@ class Hosting:
             if time.monotonic() > deadline:
                 pytest.fail(f"did not come true; heard {self.frames[-5:]}, gone: {self.gone}, running {self.running()}")
 
-    def said(self, kind: type, seq: int | None = None) -> list[Any]:
+    def frames_of(self, kind: type, seq: int | None = None) -> list[Any]:
         """The frames of this kind, in the order heard."""
         return [frame for frame in self.frames if isinstance(frame, kind) and (seq is None or frame.seq == seq)]
 
     def done(self) -> dict[int, DoneFrame]:
         """Outcomes by job; fails if there are two of one."""
         found: dict[int, DoneFrame] = {}
-        for frame in self.said(DoneFrame):
+        for frame in self.frames_of(DoneFrame):
             assert frame.seq not in found, f"two outcomes of job {frame.seq}"
             found[frame.seq] = frame
         return found
@@ -230,10 +230,10 @@ class Hosting:
 
     def recalled(self, seqs: Sequence[int]) -> set[int]:
         """Recall these; those that have not begun."""
-        before = len(self.said(ReturnedFrame))
+        before = len(self.frames_of(ReturnedFrame))
         self.pool.recall(CHILD, seqs)
-        self.until(lambda: len(self.said(ReturnedFrame)) > before)
-        return set(self.said(ReturnedFrame)[before].seqs)
+        self.until(lambda: len(self.frames_of(ReturnedFrame)) > before)
+        return set(self.frames_of(ReturnedFrame)[before].seqs)
 
     def left(self, within_s: float | None = None) -> ChildExit:
         """Wait until the child is gone."""

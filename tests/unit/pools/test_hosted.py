@@ -86,7 +86,7 @@ def test_children_of_several_kinds_have_records_of_their_own(made):
     assert max(set().union(*taken)) < marks.records
 
 
-def test_children_are_asked_to_stay_while_half_of_their_pools_room_is_in_use(made):
+def test_children_are_asked_to_stay_while_half_of_their_pools_capacity_is_in_use(made):
     pool, spawner, marks, _ = made
     for child, name in enumerate(["threads", *["asyncio"] * 6]):
         assert not any(marks.is_asked_to_stay(first) for _, _, first in spawner.spawned)

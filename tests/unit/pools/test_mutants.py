@@ -24,7 +24,7 @@ from celeriac.pools.slots import SlotRegistry
 from celeriac.wire.ipc import ReturnedFrame
 from celeriac.worker.child.env import ExecutionSlot
 from celeriac.worker.child.main import run_child
-from unit.pools import conftest, test_break_ins, test_running
+from unit.pools import conftest, test_interrupts, test_running
 from unit.pools.conftest import MODES, Hosting, Mode
 
 pytestmark = pytest.mark.proof
@@ -153,13 +153,13 @@ FAULTS = [
     Fault(
         "marks nothing",
         _set(SlotTable, "begin", _nothing),
-        test_running.test_marks_show_what_runs_and_nothing_when_all_is_done,
+        test_running.test_the_slot_table_shows_what_runs_and_nothing_when_all_is_done,
         "threads",
     ),
     Fault(
         "clears no mark",
         _set(SlotTable, "clear", _nothing),
-        test_running.test_marks_show_what_runs_and_nothing_when_all_is_done,
+        test_running.test_the_slot_table_shows_what_runs_and_nothing_when_all_is_done,
         "asyncio",
     ),
     Fault(
@@ -227,55 +227,55 @@ FAULTS = [
     Fault(
         "only cancels",
         _set(InterruptibleCoroutine, "_reason_for", _cancels_only),
-        test_break_ins.test_a_soft_break_in_ends_the_body_with_its_exception,
+        test_interrupts.test_a_soft_break_in_ends_the_body_with_its_exception,
         "asyncio",
         ("hold",),
     ),
     Fault(
         "never uses force",
         _set(AsyncioHost, "_on_signal", _nothing),
-        test_break_ins.test_a_soft_break_in_ends_the_body_with_its_exception,
+        test_interrupts.test_a_soft_break_in_ends_the_body_with_its_exception,
         "asyncio",
         ("spin",),
     ),
     Fault(
         "forgets that a hard limit has ended it",
         _set(ExecutionSlot, "accept_interrupt", _forgets_who_ended_it),
-        test_break_ins.test_a_hard_break_in_is_never_retried,
+        test_interrupts.test_a_hard_break_in_is_never_retried,
         "threads",
     ),
     Fault(
         "does not take back what it has sent",
         _plant_no_taking_back,
-        test_break_ins.test_break_ins_near_the_end_hit_only_the_job_they_name,
+        test_interrupts.test_break_ins_near_the_end_hit_only_the_job_they_name,
         "threads",
         ("short",),
     ),
     Fault(
         "sends without looking",
         _set(ThreadGuard, "strike", _sends_whatever),
-        test_break_ins.test_break_ins_near_the_end_hit_only_the_job_they_name,
+        test_interrupts.test_break_ins_near_the_end_hit_only_the_job_they_name,
         "threads",
         ("short",),
     ),
     Fault(
         "ignores the shield",
         _set(Guard, "interrupt", _ignores_the_shield),
-        test_break_ins.test_break_ins_near_the_end_hit_only_the_job_they_name,
+        test_interrupts.test_break_ins_near_the_end_hit_only_the_job_they_name,
         "threads",
         ("store",),
     ),
     Fault(
         "strikes whatever the slot runs",
         _set(ThreadExecutor, "_is_done", _strikes_the_slot),
-        test_break_ins.test_break_ins_near_the_end_hit_only_the_job_they_name,
+        test_interrupts.test_break_ins_near_the_end_hit_only_the_job_they_name,
         "threads",
         ("short",),
     ),
     Fault(
         "breaks in outside of bodies",
         _set(ExecutionSlot, "accept_interrupt", _opens_always),
-        test_break_ins.test_break_ins_near_the_end_hit_only_the_job_they_name,
+        test_interrupts.test_break_ins_near_the_end_hit_only_the_job_they_name,
         "threads",
         ("short",),
     ),
@@ -289,7 +289,7 @@ def test_one_who_breaks_in_slowly_hits_nothing_else(many: Mode):
 
     hosting = Hosting(many, be)
     try:
-        test_break_ins.test_break_ins_near_the_end_hit_only_the_job_they_name(lambda *_: hosting, many, "short")
+        test_interrupts.test_break_ins_near_the_end_hit_only_the_job_they_name(lambda *_: hosting, many, "short")
     finally:
         hosting.close()
 

@@ -43,10 +43,10 @@ def test_jobs_begin_in_order(host, mode):
     hosting = host(mode, slots=1)
     seqs = hosting.jobs(30, "note")
     hosting.ended(*seqs)
-    assert [frame.seq for frame in hosting.said(DoneFrame)] == seqs
+    assert [frame.seq for frame in hosting.frames_of(DoneFrame)] == seqs
 
 
-def test_marks_show_what_runs_and_nothing_when_all_is_done(host, mode):
+def test_the_slot_table_shows_what_runs_and_nothing_when_all_is_done(host, mode):
     hosting = host(mode)
     assert not hosting.running()
     seqs = hosting.jobs(mode.slots, "hold")
@@ -153,7 +153,7 @@ def test_only_functions_in_prefork_inherit_the_variables_of_another_run(host, mo
     assert found == (list(range(15)) if (mode.pool, mode.kind) == ("prefork", "sync") else [0] * 15)
 
 
-def test_the_failure_of_a_run_elsewhere_is_concluded_without_a_body(host, mode):
+def test_the_failure_of_a_run_elsewhere_is_finalized_without_a_body(host, mode):
     hosting = host(mode)
     seq = hosting.job("note", final_state=("FAILURE", "WorkerLostError", ("signal 9",), ()))
     (error,) = hosting.ended(seq)
@@ -176,7 +176,7 @@ def test_a_job_that_waits_is_told_once_however_often_it_waits_and_lets_another_o
     hosting = host(mode)
     waiting = hosting.jobs(mode.slots, "wait")
     hosting.begun(*waiting)
-    hosting.until(lambda: len(hosting.said(WaitingFrame)) == mode.slots)
+    hosting.until(lambda: len(hosting.frames_of(WaitingFrame)) == mode.slots)
     others = hosting.jobs(5, "note")
     if mode.slots > 1:
         # The child has room for as many more; where it has one slot, another child runs them.
@@ -206,7 +206,7 @@ def test_what_has_no_slot_begins_when_another_one_waits(host, many):
 def test_when_all_that_waited_goes_on_no_more_than_the_slots_begin(host, many):
     hosting = host(many)
     waiting = hosting.jobs(many.slots, "wait")
-    hosting.until(lambda: len(hosting.said(WaitingFrame)) == many.slots)
+    hosting.until(lambda: len(hosting.frames_of(WaitingFrame)) == many.slots)
     hosting.go()
     hosting.ended(*waiting)
     board[GO] = 0
@@ -240,7 +240,7 @@ def test_jobs_of_both_kinds_together_fill_the_slots_and_no_more(host):
 
 
 @pytest.mark.parametrize("how", ["exit", "memory", "interrupt", "segfault", "kill", "close"])
-def test_what_ends_the_process_shows_its_job_in_the_marks(host, mode, how):
+def test_what_ends_the_process_shows_its_job_in_the_slot_table(host, mode, how):
     hosting = host(mode)
     before = hosting.jobs(3, "note")
     hosting.ended(*before)
@@ -395,7 +395,7 @@ def test_what_is_left_on_the_loop_may_take_its_time_to_end_also_when_others_had_
 
 
 @pytest.mark.parametrize("how", ["exit", "error"])
-def test_trouble_of_what_was_left_on_the_loop_ends_nothing(host, how):
+def test_an_error_of_what_was_left_on_the_loop_ends_nothing(host, how):
     hosting = host(MODES["asyncio"])
     hosting.ended(hosting.job("leave_behind", how))
     seqs = hosting.jobs(5, "note")

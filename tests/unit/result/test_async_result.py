@@ -202,14 +202,14 @@ def test_a_revoked_task_does_not_run_and_its_result_says_so(app, drain):
     ran = []
     app.task(name="never")(lambda: ran.append(1))
     result = app.tasks["never"].delay()
-    ear = app.producer.broker().subscribe([CONTROL_TOPIC])
+    listener = app.producer.broker().subscribe([CONTROL_TOPIC])
     result.revoke(terminate=True, signal="SIGKILL")
     assert result.state == "REVOKED"
     with pytest.raises(TaskRevokedError, match="revoked"):
         result.get(timeout=1)
     assert isinstance(result.get(timeout=1, propagate=False), TaskRevokedError)
-    heard = ear.receive(5)
-    ear.close()
+    heard = listener.receive(5)
+    listener.close()
     said = decode_request(heard[0][1])
     expected = {"task_id": [result.id], "terminate": True, "signal": "SIGKILL", "stored": True}
     assert (said.command, dict(said.arguments)) == ("revoke", expected)
@@ -420,13 +420,13 @@ def test_errors_of_a_task_whose_result_is_ignored_are_kept_if_it_says_so(app, dr
 
 
 def test_tasks_are_revoked_by_their_stamps_from_a_handle(app):
-    ear = app.producer.broker().subscribe([CONTROL_TOPIC])
+    listener = app.producer.broker().subscribe([CONTROL_TOPIC])
     handle = app.AsyncResult("an-id")
     handle.revoke_by_stamped_headers({"customer": ["acme"]}, terminate=True)
-    said = decode_request(ear.receive(5)[0][1])
+    said = decode_request(listener.receive(5)[0][1])
     handle.revoke_by_stamped_headers({"customer": ["acme"]}, wait=True, timeout=0.01)
-    assert decode_request(ear.receive(5)[0][1]).reply_to
+    assert decode_request(listener.receive(5)[0][1]).reply_to
     assert said.reply_to
-    ear.close()
+    listener.close()
     assert said.command == "revoke_by_stamped_headers"
     assert dict(said.arguments) == {"headers": {"customer": ["acme"]}, "terminate": True, "signal": "SIGTERM"}

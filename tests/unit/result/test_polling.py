@@ -102,7 +102,7 @@ def test_coroutines_wait_and_follow_too(app, plain, later):
     asyncio.run(main())
 
 
-def test_a_backend_that_is_away_is_told_to_all_who_wait(app, plain, later):
+def test_a_backend_that_is_down_is_told_to_all_who_wait(app, plain, later):
     plain.fails = True
 
     async def main():

@@ -103,7 +103,7 @@ def test_the_day_and_the_weekday_must_both_match():
         ((10, 31), "0 *", "02:00+0200 02:00+0100 03:00+0100"),
     ],
 )
-def test_clock_changes_neither_lose_nor_double_a_run(day, text, expected):
+def test_clock_changes_neither_lose_nor_repeat_a_run(day, text, expected):
     start = datetime(2027, *day, 1, 20, tzinfo=BERLIN)
     assert shown(crontab.from_string(f"{text} * * *"), start, 3) == expected
 

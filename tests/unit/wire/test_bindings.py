@@ -48,5 +48,5 @@ def test_a_star_is_one_word_and_a_hash_any_number_of_them(pattern, taken, left):
     assert [key for key in (*taken, *left) if matches_topic(pattern, key)] == taken
 
 
-def test_a_pattern_that_has_a_great_many_ways_to_match_is_no_trouble():
+def test_a_pattern_that_has_a_great_many_ways_to_match_is_no_error():
     assert not matches_topic("#.a." * 2000 + "b", "a." * 120 + "c")

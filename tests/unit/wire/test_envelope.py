@@ -232,20 +232,20 @@ def test_a_body_that_came_as_text_is_those_bytes():
 # ---------------------------------------------------------------- letters
 
 
-def test_a_letter_in_a_serializer_that_is_not_listed_is_refused_unread():
+def test_a_broadcast_message_in_a_serializer_that_is_not_listed_is_refused_unread():
     told = json.loads(encode_broadcast_envelope({"a": 1}, {}, exchange="x", tag="t"))
     told["content-type"] = SERIALIZERS["pickle"].content_type
     with pytest.raises(DecodeError, match="pickle"):
         decode_broadcast_envelope(json.dumps(told).encode())
 
 
-def test_a_letter_has_a_fresh_tag_unless_one_is_given():
+def test_a_broadcast_message_has_a_fresh_tag_unless_one_is_given():
     tags = {json.loads(encode_broadcast_envelope(1, {}, exchange="x"))["properties"]["delivery_tag"] for _ in range(3)}
     assert len(tags) == 3
 
 
 @pytest.mark.parametrize("raw", [b"", b"[]", b"null", b'{"body": 5}', b'{"body": "x", "headers": [1]}'])
-def test_what_is_no_letter_is_refused_with_a_decode_error(raw):
+def test_what_is_no_broadcast_message_is_refused_with_a_decode_error(raw):
     with pytest.raises(DecodeError):
         decode_broadcast_envelope(raw)
 

@@ -269,7 +269,7 @@ class BrokerFaultSuite(FaultTestBase, BrokerTestBase):
     def test_a_refused_login_is_tried_again(self) -> None:
         self._assert_outlasts(self.password_changed(), BrokerMisconfigured, reset=True)
 
-    def test_a_full_server_is_unavailable_until_there_is_room(self) -> None:
+    def test_a_full_server_is_unavailable_until_there_is_capacity(self) -> None:
         self._assert_outlasts(self.full(), BrokerUnavailable, reset=False)
 
 
@@ -380,5 +380,5 @@ class BackendFaultSuite(FaultTestBase, BackendTestBase):
     def test_a_refused_login_is_tried_again(self) -> None:
         self._assert_outlasts(self.password_changed(), BackendMisconfigured, reset=True)
 
-    def test_a_full_server_is_unavailable_until_there_is_room(self) -> None:
+    def test_a_full_server_is_unavailable_until_there_is_capacity(self) -> None:
         self._assert_outlasts(self.full(), BackendUnavailable, reset=False)

@@ -47,10 +47,10 @@ def broker(rabbit_url: str) -> Iterator[AmqpBroker]:
     broker.close()
 
 
-def heard(ear: Subscription) -> list[tuple[str, bytes]]:
+def heard(listener: Subscription) -> list[tuple[str, bytes]]:
     ends_at = time.monotonic() + WAIT_S
     while time.monotonic() < ends_at:
-        if found := ear.receive(1.0):
+        if found := listener.receive(1.0):
             return list(found)
     raise AssertionError("nothing was heard")
 
@@ -138,10 +138,10 @@ def test_exchanges_that_exist_with_other_properties_are_used_as_they_are(
     for name, kind in (("celery.pidbox", "fanout"), ("reply.celery.pidbox", "direct")):
         rabbit_vhost.server.http("PUT", f"exchanges/{rabbit_vhost.quoted}/{name}", {"type": kind, "durable": True})
     for topic in ("celery.pidbox", "reply.celery.pidbox/1a"):
-        ear = broker.subscribe([topic])
+        listener = broker.subscribe([topic])
         other = made(rabbit_vhost.url())
         other.publish_topic(topic, b"1")
-        assert heard(ear) == [(topic, b"1")]
+        assert heard(listener) == [(topic, b"1")]
         other.close()
 
 
@@ -149,12 +149,12 @@ def test_a_requester_has_the_queue_of_its_name_unless_a_dead_one_still_has_it(ra
     first = made(rabbit_vhost.url())
     second = made(rabbit_vhost.url())
     topic = "reply.celery.pidbox/1a"
-    ears = [broker.subscribe([topic]) for broker in (first, second)]
+    listeners = [broker.subscribe([topic]) for broker in (first, second)]
     names = rabbit_vhost.names()
     assert "1a.reply.celery.pidbox" in names
     assert len(names) == 2
     first.publish_topic(topic, b"1")
-    assert [heard(ear) for ear in ears] == [[(topic, b"1")]] * 2
+    assert [heard(listener) for listener in listeners] == [[(topic, b"1")]] * 2
     first.close()
     second.close()
     eventually(lambda: not rabbit_vhost.names(), what="their queues are gone")
@@ -167,15 +167,15 @@ def test_a_lost_connection_is_told_to_who_listens_and_a_new_subscription_hears_a
     rabbit_vhost: Vhost, proxy: FaultyProxy
 ) -> None:
     broker = made(rabbit_vhost.url(port=proxy.port))
-    ear = broker.subscribe(["t"])
-    call = BackgroundCall(lambda: ear.receive(WAIT_S))
+    listener = broker.subscribe(["t"])
+    call = BackgroundCall(lambda: listener.receive(WAIT_S))
     call.allow_to_block()
     proxy.reset()
     with pytest.raises(BrokerUnavailable):
         call.result(WAIT_S)
     with pytest.raises(BrokerUnavailable):
-        ear.receive(0.0)
-    ear.close()
+        listener.receive(0.0)
+    listener.close()
     again = broker.subscribe(["t"])
     broker.publish_topic("t", b"1")
     assert heard(again) == [("t", b"1")]
@@ -183,9 +183,9 @@ def test_a_lost_connection_is_told_to_who_listens_and_a_new_subscription_hears_a
 
 
 def test_a_queue_that_somebody_deletes_is_told_to_who_listens(broker: AmqpBroker, rabbit_vhost: Vhost) -> None:
-    ear = broker.subscribe(["t"])
+    listener = broker.subscribe(["t"])
     (name,) = rabbit_vhost.names()
-    call = BackgroundCall(lambda: ear.receive(WAIT_S))
+    call = BackgroundCall(lambda: listener.receive(WAIT_S))
     call.allow_to_block()
     # Nobody else may; a node of a cluster that goes down does the same.
     channel = broker.consume_connection.open_channel(lambda event: None)
@@ -198,19 +198,19 @@ def test_a_listener_lives_longer_than_the_beats_of_its_connection(rabbit_vhost: 
     # The server hangs up when it has missed two or three.
     beat_s = max(1, round(SCALE))
     broker = made(rabbit_vhost.url(), heartbeat=beat_s)
-    ear = broker.subscribe(["t"])
-    assert not ear.receive(4.0 * beat_s)
+    listener = broker.subscribe(["t"])
+    assert not listener.receive(4.0 * beat_s)
     broker.publish_topic("t", b"1")
-    assert heard(ear) == [("t", b"1")]
+    assert heard(listener) == [("t", b"1")]
     broker.close()
 
 
 def test_where_a_node_attends_the_connection_a_listener_only_waits(broker: AmqpBroker) -> None:
-    ear = broker.subscribe(["t"])
+    listener = broker.subscribe(["t"])
     link = broker.consume_connection
     link.has_reader = True
     link.last_tick_at = float("inf")  # as by the node; else a thread of the process would read in its place
-    call = BackgroundCall(lambda: ear.receive(WAIT_S))
+    call = BackgroundCall(lambda: listener.receive(WAIT_S))
     call.allow_to_block()
     broker.publish_topic("t", b"1")
     assert select.select([link.fileno()], [], [], WAIT_S)[0], "it has come"
@@ -224,21 +224,21 @@ def test_of_what_a_slow_listener_leaves_the_oldest_is_lost(
     broker: AmqpBroker, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(bus, "_WAITING_MAX", 3)
-    ear: Any = broker.subscribe(["t"])
+    listener: Any = broker.subscribe(["t"])
     for number in range(5):
         broker.publish_topic("t", str(number).encode())
 
     def have_come() -> bool:
         broker.consume_connection.poll_events()
-        return ear._lost + len(ear._buffer) == 5
+        return listener._lost + len(listener._buffer) == 5
 
     eventually(have_come)
-    assert [data for _, data in heard(ear)] == [b"2", b"3", b"4"]
+    assert [data for _, data in heard(listener)] == [b"2", b"3", b"4"]
     assert "2 broadcast messages were lost" in caplog.text
 
 
-def test_letters_of_many_threads_wait_for_no_confirm_and_are_all_heard(broker: AmqpBroker) -> None:
-    ear = broker.subscribe(["t"])
+def test_broadcast_messages_of_many_threads_wait_for_no_confirm_and_are_all_heard(broker: AmqpBroker) -> None:
+    listener = broker.subscribe(["t"])
     threads = [
         threading.Thread(target=lambda: [broker.publish_topic("t", b"x" * 100) for _ in range(200)]) for _ in range(4)
     ]
@@ -246,7 +246,7 @@ def test_letters_of_many_threads_wait_for_no_confirm_and_are_all_heard(broker: A
         thread.start()
     count, ends_at = 0, time.monotonic() + WAIT_S
     while count < 800 and time.monotonic() < ends_at:
-        count += len(ear.receive(1.0))
+        count += len(listener.receive(1.0))
     for thread in threads:
         thread.join(WAIT_S)
     assert count == 800

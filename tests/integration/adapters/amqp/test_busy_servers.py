@@ -40,13 +40,13 @@ def message(name: str, queue: str = "q") -> Message:
 
 def heard(broker: AmqpBroker, count: int, queues: Sequence[str] = ("q",)) -> list[Delivery]:
     """What a node takes: it polls the bell."""
-    bell = broker.listen(queues)
+    wakeup_fd = broker.listen(queues)
     got: list[Delivery] = []
 
     def enough() -> bool:
         got.extend(broker.take(queues, count, 0.0))
         if len(got) < count:
-            select.select([bell], [], [], 0.1)
+            select.select([wakeup_fd], [], [], 0.1)
             broker.drain_wakeups()
         return len(got) >= count
 

@@ -9,11 +9,11 @@ import pytest
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.model.message import Message
 from support.scenarios import clusters
-from support.scenarios.stage import Stage, empty_stage, ledger
+from support.scenarios.stage import Stage, empty_stage, inspector
 from support.servers.rabbit_cluster import cluster
 from support.workers import folder, jobs
 
-__all__ = ["empty_stage", "folder", "jobs", "ledger"]
+__all__ = ["empty_stage", "folder", "inspector", "jobs"]
 
 
 @pytest.mark.proof

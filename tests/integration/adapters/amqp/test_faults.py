@@ -13,21 +13,28 @@ import pytest
 
 from celeriac.exceptions import CeleriacError, OperationalError
 from celeriac.testing.proxy import FaultyProxy
-from support.scenarios.rabbit import RabbitLedger
-from support.scenarios.stage import Background, Stage, empty_stage, ledger, on_rabbitmq_with_redis, on_rabbitmq_with_rpc
+from support.scenarios.rabbit import RabbitInspector
+from support.scenarios.stage import (
+    Background,
+    Stage,
+    empty_stage,
+    inspector,
+    on_rabbitmq_with_redis,
+    on_rabbitmq_with_rpc,
+)
 from support.servers.rabbit import RabbitError, RabbitServer
 from support.waiting import SCALE, eventually
 from support.workers import folder, jobs
 
-__all__ = ["empty_stage", "folder", "jobs", "ledger"]
+__all__ = ["empty_stage", "folder", "inspector", "jobs"]
 
 RESUME_S = 5.0
 
 
-def rabbit(stage: Stage) -> RabbitLedger:
-    """The ledger of the stage."""
-    assert isinstance(stage.ledger, RabbitLedger)
-    return stage.ledger
+def rabbit(stage: Stage) -> RabbitInspector:
+    """The inspector of the stage."""
+    assert isinstance(stage.inspector, RabbitInspector)
+    return stage.inspector
 
 
 class Sender:
@@ -87,24 +94,24 @@ def test_channels_that_the_server_closes_are_opened_again_and_consumption_goes_o
 @pytest.mark.proof
 @on_rabbitmq_with_rpc
 def test_connections_that_an_administrator_closes_are_made_again_and_work_goes_on(stage: Stage):
-    ledger = rabbit(stage)
+    inspector = rabbit(stage)
     with busy(stage):
         closed = 0
         for _ in range(3):
-            closed += eventually(ledger.vhost.close_connections, 10)
+            closed += eventually(inspector.vhost.close_connections, 10)
             resumed(stage)
         assert closed >= 3
 
 
 @on_rabbitmq_with_redis
 def test_a_queue_that_somebody_deletes_is_declared_again_and_consumed(stage: Stage):
-    ledger = rabbit(stage)
+    inspector = rabbit(stage)
     for _ in range(2):
         stage.start("-c", "1")
     for _ in range(3):
         stage.await_final([stage.jobs.trace.delay().id], 20)
-        ledger.vhost.delete("celery")
-        ledger.await_consumers(2, RESUME_S * SCALE + 2)
+        inspector.vhost.delete("celery")
+        inspector.await_consumers(2, RESUME_S * SCALE + 2)
         sent = stage.jobs.trace.delay()
         stage.await_final([sent.id], RESUME_S)
     assert all(worker.process.poll() is None for worker in stage.workers)
@@ -131,7 +138,7 @@ ALARMS: dict[str, Callable[[RabbitServer], AbstractContextManager[None]]] = {
 @on_rabbitmq_with_redis
 @pytest.mark.parametrize("alarm", sorted(ALARMS))
 def test_under_an_alarm_what_is_there_is_worked_off_and_senders_are_told_in_time(stage: Stage, alarm: str):
-    ledger, jobs = rabbit(stage), stage.jobs
+    inspector, jobs = rabbit(stage), stage.jobs
     worker = stage.start("-c", "1")
     waiting = [jobs.trace.delay(0.2).id for _ in range(15)]
     eventually(stage.runs, 10)
@@ -139,7 +146,7 @@ def test_under_an_alarm_what_is_there_is_worked_off_and_senders_are_told_in_time
     jobs.app.producer.close()
     jobs.app.conf.update(broker_connection_timeout=1)
     waiting.append(eventually(lambda: _sent(stage), 20).id)
-    with ALARMS[alarm](ledger.server):
+    with ALARMS[alarm](inspector.server):
         refusals: list[str] = []
         for _ in range(4):
             began_at = time.monotonic()
@@ -164,10 +171,10 @@ def _sent(stage: Stage) -> Any:
 @pytest.mark.proof
 @on_rabbitmq_with_rpc
 def test_an_alarm_that_comes_and_goes_loses_nothing(stage: Stage):
-    ledger = rabbit(stage)
+    inspector = rabbit(stage)
     with busy(stage):
         for _ in range(2):
-            with ledger.server.short_of_memory():
+            with inspector.server.short_of_memory():
                 threading.Event().wait(3.0)
             resumed(stage)
 
@@ -175,10 +182,10 @@ def test_an_alarm_that_comes_and_goes_loses_nothing(stage: Stage):
 @on_rabbitmq_with_redis
 def test_under_an_alarm_suspects_are_worked_off_too(stage: Stage):
     """No copy of them is taken then; and after a crash of the server they are all that fills it."""
-    ledger = rabbit(stage)
+    inspector = rabbit(stage)
     waiting = [stage.jobs.trace.delay().id for _ in range(15)]
-    eventually(lambda: len(ledger.vhost.look("celery")) == len(waiting))
-    with ledger.server.short_of_memory():
+    eventually(lambda: len(inspector.vhost.look("celery")) == len(waiting))
+    with inspector.server.short_of_memory():
         stage.start("-c", "1")
         eventually(lambda: set(stage.runs()) == set(waiting), 30)
 
@@ -186,12 +193,12 @@ def test_under_an_alarm_suspects_are_worked_off_too(stage: Stage):
 @pytest.mark.proof
 @on_rabbitmq_with_redis
 def test_a_worker_that_starts_before_its_server_takes_up_work_when_it_is_there(stage: Stage):
-    ledger = rabbit(stage)
-    ledger.server.stop()
+    inspector = rabbit(stage)
+    inspector.server.stop()
     worker = stage.begin("-c", "1")
     threading.Event().wait(3.0)
     assert worker.process.poll() is None
-    ledger.server.start()
+    inspector.server.start()
     sent = eventually(lambda: _sent(stage), 10)
     stage.await_final([sent.id], RESUME_S + 10)
 
@@ -200,10 +207,10 @@ def test_a_worker_that_starts_before_its_server_takes_up_work_when_it_is_there(s
 def test_a_worker_starts_again_under_a_name_whose_dead_connection_still_has_its_queues(stage: Stage):
     """A worker that is frozen and killed leaves connections that the server takes for living ones; its successor of the same
     name listens, answers and works beside them."""
-    ledger = rabbit(stage)
-    with FaultyProxy(("127.0.0.1", ledger.server.port)) as proxy:
+    inspector = rabbit(stage)
+    with FaultyProxy(("127.0.0.1", inspector.server.port)) as proxy:
         # What the server gives to the dead comes back when it has missed two heartbeats.
-        broker, backend = ledger.urls(port=proxy.port, heartbeat=3)
+        broker, backend = inspector.urls(port=proxy.port, heartbeat=3)
         environment = {"CELERIAC_BROKER_URL": broker, "CELERIAC_RESULT_BACKEND": backend}
         first = stage.start("-c", "1", "-n", "same@here", environment=environment)
         stage.await_final([stage.jobs.trace.delay().id], 20)
@@ -218,13 +225,13 @@ def test_a_worker_starts_again_under_a_name_whose_dead_connection_still_has_its_
 
 @on_rabbitmq_with_redis
 def test_a_virtual_host_that_is_made_anew_is_worked_on_again(stage: Stage):
-    ledger = rabbit(stage)
+    inspector = rabbit(stage)
     worker = stage.start("-c", "1")
     stage.await_final([stage.jobs.trace.delay().id], 20)
-    ledger.vhost.drop()
+    inspector.vhost.drop()
     threading.Event().wait(1.0)
     try:
-        ledger.server.make_vhost(ledger.vhost.name)
+        inspector.server.make_vhost(inspector.vhost.name)
     except RabbitError as exc:
         pytest.fail(str(exc))
     sent = eventually(lambda: _sent(stage), 20)

@@ -5,51 +5,51 @@ from __future__ import annotations
 import pytest
 
 from celeriac.testing.proxy import FaultyProxy
-from support.scenarios import links
-from support.scenarios.links import proxy
+from support.scenarios import network_faults
+from support.scenarios.network_faults import proxy
 from support.scenarios.stage import (
     Stage,
     empty_stage,
-    ledger,
+    inspector,
     on_rabbitmq,
     on_rabbitmq_with_redis,
     on_rabbitmq_with_rpc,
 )
 from support.workers import folder, jobs
 
-__all__ = ["empty_stage", "folder", "jobs", "ledger", "proxy"]
+__all__ = ["empty_stage", "folder", "inspector", "jobs", "proxy"]
 
 
 @pytest.mark.proof
 @on_rabbitmq
-def test_faults_of_every_kind_of_link_and_server_lose_nothing_and_work_is_taken_up(stage: Stage, proxy: FaultyProxy):
-    links.faults_of_the_link_lose_nothing(stage, proxy, faults=20, longest_s=3.0, seed=21)
+def test_faults_of_every_kind_of_network_and_server_lose_nothing_and_work_is_taken_up(stage: Stage, proxy: FaultyProxy):
+    network_faults.network_faults_lose_nothing(stage, proxy, faults=20, longest_s=3.0, seed=21)
 
 
 @pytest.mark.proof
 @on_rabbitmq_with_rpc
 def test_sending_to_a_dead_server_fails_in_time_every_time(stage: Stage):
-    links.sending_to_a_dead_server_fails_in_time(stage, calls=3, timeout_s=1.0)
+    network_faults.sending_to_a_dead_server_fails_in_time(stage, calls=3, timeout_s=1.0)
 
 
 @pytest.mark.proof
 @on_rabbitmq_with_redis
 def test_what_was_confirmed_survives_the_death_of_the_server_in_mid_burst(stage: Stage):
-    links.what_was_confirmed_survives_the_death_of_the_server(stage, rounds=2, seed=22)
+    network_faults.what_was_confirmed_survives_the_death_of_the_server(stage, rounds=2, seed=22)
 
 
 @on_rabbitmq_with_redis
 def test_a_cut_between_the_end_of_a_task_and_its_acknowledgement_counts_once(stage: Stage, proxy: FaultyProxy):
-    links.a_cut_between_the_end_of_a_task_and_its_acknowledgement_counts_once(stage, proxy, rounds=4)
+    network_faults.a_cut_between_the_end_of_a_task_and_its_acknowledgement_counts_once(stage, proxy, rounds=4)
 
 
 @pytest.mark.proof
 @on_rabbitmq
 def test_every_wait_ends_while_connections_are_dropped_at_random(stage: Stage, proxy: FaultyProxy):
-    links.every_wait_ends(stage, proxy, waits=200, threads=8, seed=23)
+    network_faults.every_wait_ends(stage, proxy, waits=200, threads=8, seed=23)
 
 
 @on_rabbitmq_with_redis
 def test_a_task_that_takes_its_whole_worker_down_is_given_up_after_four_times(stage: Stage):
     # Who dies soon after a first delivery has left no word of what was running.
-    links.a_node_that_dies_with_its_task_again_and_again_is_given_up(stage, lease_s=1.5, deaths=4)
+    network_faults.a_node_that_dies_with_its_task_again_and_again_is_given_up(stage, lease_s=1.5, deaths=4)

@@ -6,18 +6,18 @@ import random
 
 import pytest
 
-from support.scenarios import clients, kills, leases, letters, promptness, stops
+from support.scenarios import clients, dead_letters, kills, leases, promptness, shutdown
 from support.scenarios.stage import (
     Stage,
     empty_stage,
-    ledger,
+    inspector,
     on_rabbitmq,
     on_rabbitmq_with_redis,
     on_rabbitmq_with_rpc,
 )
 from support.workers import folder, jobs
 
-__all__ = ["empty_stage", "folder", "jobs", "ledger"]
+__all__ = ["empty_stage", "folder", "inspector", "jobs"]
 
 
 @pytest.mark.proof
@@ -47,7 +47,7 @@ def test_long_tasks_run_once(stage: Stage):
 @pytest.mark.proof
 @on_rabbitmq_with_redis
 def test_a_storm_of_stops_loses_and_repeats_nothing(stage: Stage):
-    stops.stop_storm_repeats_nothing(stage, tasks=300, stops=5, run_s=0.02, seed=26)
+    shutdown.stop_storm_repeats_nothing(stage, tasks=300, stops=5, run_s=0.02, seed=26)
 
 
 @pytest.mark.proof
@@ -58,12 +58,12 @@ def test_what_was_confirmed_is_stored_whenever_the_client_dies(stage: Stage):
 
 @on_rabbitmq_with_redis
 def test_dead_letters_are_found_and_revived_one_by_one_and_in_bulk(stage: Stage):
-    letters.dead_letters_are_found_and_revived(stage, letters=3)
+    dead_letters.dead_letters_are_found_and_revived(stage, letters=3)
 
 
 @on_rabbitmq_with_redis
 def test_tasks_cancelled_without_workers_never_run(stage: Stage):
-    letters.cancelled_tasks_never_run(stage, tasks=5, workers=3)
+    dead_letters.cancelled_tasks_never_run(stage, tasks=5, workers=3)
 
 
 @pytest.mark.proof

@@ -42,10 +42,10 @@ def message(name: str, **fields: Any) -> Message:
 
 def heard(broker: AmqpBroker, wait_s: float = 0.1) -> list[str]:
     """What a node takes that polls the bell once, each acknowledged."""
-    bell = broker.listen(["q"])
+    wakeup_fd = broker.listen(["q"])
     got = broker.take(["q"], 100, 0.0)
     if not got:
-        select.select([bell], [], [], wait_s)
+        select.select([wakeup_fd], [], [], wait_s)
         broker.drain_wakeups()
     broker.settle([Settlement(each.receipt, Ack()) for each in got])
     return [each.message.id for each in got]
@@ -376,7 +376,7 @@ def test_nothing_is_used_that_rabbitmq_4_has_removed(rabbit_vhost: Vhost) -> Non
         app.send_task("t.later", queue="q", countdown=60)
         (held,) = wait_until(lambda: broker.listen(["q"]) and broker.take(["q"], 1, 1.0), BOUND_S * scale(), "it comes")
         broker.report_running([held.receipt.key])
-        ears = [
+        listeners = [
             broker.subscribe([topic]) for topic in ("celery.pidbox", "reply.celery.pidbox/a", "celeryev/#", "other")
         ]
         broker.dead("q", 10)
@@ -389,6 +389,6 @@ def test_nothing_is_used_that_rabbitmq_4_has_removed(rabbit_vhost: Vhost) -> Non
         assert len(queues) > 30
         assert [each["name"] for each in queues if not (each["durable"] or each["exclusive"])] == []
         assert {each.get("global_prefetch_count", 0) for each in channels} == {0}
-        for ear in ears:
-            ear.close()
+        for listener in listeners:
+            listener.close()
     broker.close()

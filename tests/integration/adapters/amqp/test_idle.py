@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from support.scenarios import idlers
+from support.scenarios import idle_workers
 from support.servers.rabbit import Vhost
 
 
 @pytest.mark.proof
 def test_an_idle_worker_says_something_to_its_server_each_few_seconds_and_no_more(rabbit_vhost: Vhost) -> None:
-    idlers.idle_workers_say_next_to_nothing(rabbit_vhost, workers=20, watched_s=8.0, each_max_per_s=0.5)
+    idle_workers.idle_workers_send_almost_nothing(rabbit_vhost, workers=20, watched_s=8.0, each_max_per_s=0.5)

@@ -39,7 +39,7 @@ def opened(rabbit_url, kind, open_broker):
 
 
 @pytest.fixture
-def holder(rabbit_url, kind):
+def owner(rabbit_url, kind):
     """Another process with a broker, to be killed."""
     clients = []
 
@@ -62,13 +62,13 @@ def message(name, queue="q", **fields):
 
 def heard(broker, count, limit=100, queues=("q",)):
     """What a node takes: it polls the bell."""
-    bell = broker.listen(list(queues))
+    wakeup_fd = broker.listen(list(queues))
     got = []
 
     def enough():
         got.extend(broker.take(list(queues), limit, 0.0))
         if len(got) < count:
-            select.select([bell], [], [], 0.1)
+            select.select([wakeup_fd], [], [], 0.1)
             broker.drain_wakeups()
         return len(got) >= count
 
@@ -123,10 +123,10 @@ def test_a_node_that_hears_nothing_wanted_hands_it_back_for_others(opened):
     assert all(each.crashes == 0 for each in seen)
 
 
-def test_what_a_dead_node_was_running_counts_one_crash_and_what_only_waited_none(opened, holder, rabbit_vhost):
+def test_what_a_dead_node_was_running_counts_one_crash_and_what_only_waited_none(opened, owner, rabbit_vhost):
     broker = opened()
     broker.publish([message("ran"), message("waited")])
-    client = holder()
+    client = owner()
     held = {}
     while len(held) < 2:
         held.update({each.message.id: each.receipt for each in client.call("take", ["q"], 2, 2.0)})
@@ -137,10 +137,10 @@ def test_what_a_dead_node_was_running_counts_one_crash_and_what_only_waited_none
     assert back == {"ran": 1, "waited": 0}
 
 
-def test_a_suspect_is_safe_in_a_hold_queue_before_it_runs_and_no_sooner(opened, holder, rabbit_vhost):
+def test_a_suspect_is_safe_in_a_hold_queue_before_it_runs_and_no_sooner(opened, owner, rabbit_vhost):
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message("a")])
-    client = holder()
+    client = owner()
     assert client.call("take", ["q"], 1, 2.0)
     client.kill()
     (got,) = heard(broker, 1)
@@ -284,14 +284,14 @@ def test_a_flood_is_taken_and_settled_whole_and_once(opened, count):
     names = [f"m{number}" for number in range(count)]
     broker.publish([message(name) for name in names])
     seen, held = [], []
-    bell = broker.listen(["q"])
+    wakeup_fd = broker.listen(["q"])
     deadline = time.monotonic() + 2 * BOUND_S * scale()
     while len(seen) < count and time.monotonic() < deadline:
         got = broker.take(["q"], 64 - len(held), 0.0)
         seen += [each.message.id for each in got]
         held += got
         if not got:
-            select.select([bell], [], [], 0.1)
+            select.select([wakeup_fd], [], [], 0.1)
             broker.drain_wakeups()
         broker.settle([Settlement(each.receipt, Ack()) for each in held])
         held = []
@@ -440,7 +440,7 @@ def test_a_node_that_wants_nothing_leaves_what_comes_to_others(opened):
     assert [each.message.id for each in heard(busy, 1)] == ["a"]
 
 
-def test_who_has_room_looks_again_when_his_consumer_has_brought_all_that_it_may(opened):
+def test_who_has_capacity_looks_again_when_his_consumer_has_brought_all_that_it_may(opened):
     """The server pushes no more then, so nothing rings."""
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message("a"), message("b")])
@@ -448,7 +448,7 @@ def test_who_has_room_looks_again_when_his_consumer_has_brought_all_that_it_may(
     assert broker.has_changed()
 
 
-def test_what_has_come_is_taken_without_a_word_from_the_server(rabbit_vhost, rabbit_server, open_broker):
+def test_what_has_come_is_taken_without_a_reply_from_the_server(rabbit_vhost, rabbit_server, open_broker):
     with FaultyProxy(("127.0.0.1", rabbit_server.port)) as proxy:
         broker = open_broker(rabbit_vhost.url(port=proxy.port), timeout_s=3 * BOUND_S)
         broker.publish([message("a"), message("b")])
@@ -543,7 +543,7 @@ def test_a_consumer_is_not_cancelled_before_the_server_has_confirmed_it(rabbit_v
         broker.close()
 
 
-def test_with_a_state_store_a_death_in_the_middle_of_a_large_hand_back_doubles_nothing(opened, tmp_path):
+def test_with_a_state_store_a_death_in_the_middle_of_a_large_hand_back_duplicates_nothing(opened, tmp_path):
     def node():
         state = SqliteBackend(f"sqlite:///{tmp_path}/state.db", {})
         return opened(queue_type="quorum", amqp_relay_s=600.0, amqp_hold_ttl_s=600.0, state=state)

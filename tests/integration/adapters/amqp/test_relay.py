@@ -10,7 +10,7 @@ from types import ModuleType
 
 import pytest
 
-from support.scenarios.rabbit import RabbitLedger
+from support.scenarios.rabbit import RabbitInspector
 from support.scenarios.stage import Stage
 from support.servers.rabbit import RabbitServer
 from support.servers.vhosts import vhosts_of
@@ -21,7 +21,7 @@ __all__ = ["folder", "jobs"]
 
 _TIMEOUT_MS = 6000
 """The server closes the channel of who has held a delivery for so long; it looks once a second."""
-_IMPATIENCE = {"consumer_timeout": _TIMEOUT_MS, "channel_tick_interval": 1000}
+_SHORT_TIMEOUTS = {"consumer_timeout": _TIMEOUT_MS, "channel_tick_interval": 1000}
 _RELAY_S = 2.0
 _TTL_S = 1.0
 _RESTART_S = 5.0
@@ -34,8 +34,8 @@ def impatient(rabbit_of_stages: RabbitServer) -> Iterator[RabbitServer]:
     server = rabbit_of_stages
     # It may lie as a test has left it.
     server.start()
-    before = {name: server.evaluate(f"element(2, application:get_env(rabbit, {name})).") for name in _IMPATIENCE}
-    for name, value in _IMPATIENCE.items():
+    before = {name: server.evaluate(f"element(2, application:get_env(rabbit, {name})).") for name in _SHORT_TIMEOUTS}
+    for name, value in _SHORT_TIMEOUTS.items():
         server.evaluate(f"application:set_env(rabbit, {name}, {value}).")
     yield server
     for name, usual in before.items():
@@ -57,12 +57,12 @@ def stage(
     """A stage on that server."""
     with vhosts_of(impatient).lent(has_delays=True) as vhost:
         vhost.declare("celery", x_queue_type=getattr(request, "param", "classic"))
-        ledger = RabbitLedger(impatient, vhost)
-        broker, backend = ledger.urls(amqp_relay_s=_RELAY_S, amqp_relay_running_s=0.5, amqp_hold_ttl_s=_TTL_S)
+        inspector = RabbitInspector(impatient, vhost)
+        broker, backend = inspector.urls(amqp_relay_s=_RELAY_S, amqp_relay_running_s=0.5, amqp_hold_ttl_s=_TTL_S)
         for name, url in (("CELERIAC_BROKER_URL", broker), ("CELERIAC_RESULT_BACKEND", backend)):
             monkeypatch.setenv(name, url)
         jobs.app.conf.update(broker_url=broker, result_backend=backend)
-        made = Stage(jobs, folder, ledger)
+        made = Stage(jobs, folder, inspector)
         yield made
         made.close()
         print(made.logs())
@@ -75,13 +75,13 @@ def begun(stage: Stage, name: str = "long") -> int:
 
 def is_relayed(stage: Stage) -> bool:
     """Whether all that workers have lies in hold queues."""
-    assert isinstance(stage.ledger, RabbitLedger)
-    held = {name for name, told in stage.ledger.queues().items() if told.get("messages_unacknowledged")}
+    assert isinstance(stage.inspector, RabbitInspector)
+    held = {name for name, told in stage.inspector.queues().items() if told.get("messages_unacknowledged")}
     return bool(held) and all(name.startswith("celeriac.hold.") for name in held)
 
 
 @on_both_kinds
-def test_a_task_that_outlasts_the_server_s_patience_by_far_runs_once(stage: Stage) -> None:
+def test_a_task_that_outlasts_the_consumer_timeout_by_far_runs_once(stage: Stage) -> None:
     worker = stage.start("-c", "1")
     sent = stage.jobs.trace.delay(2.5 * _TIMEOUT_MS / 1000, "long")
     assert sent.get(timeout=60 * SCALE)
@@ -93,7 +93,7 @@ def test_a_task_that_outlasts_the_server_s_patience_by_far_runs_once(stage: Stag
 
 @on_both_kinds
 @pytest.mark.proof
-def test_a_task_of_a_minute_outlasts_a_patience_of_six_seconds_and_runs_once(stage: Stage) -> None:
+def test_a_task_of_a_minute_outlasts_a_consumer_timeout_of_six_seconds_and_runs_once(stage: Stage) -> None:
     worker = stage.start("-c", "1")
     sent = stage.jobs.trace.delay(60.0, "long")
     assert sent.get(timeout=60 + 60 * SCALE)
@@ -123,7 +123,7 @@ def test_the_task_of_a_killed_node_runs_again_within_seconds(stage: Stage) -> No
     eventually(lambda: stage.waiting() == 0)
 
 
-def test_what_was_reserved_behind_a_long_task_outlasts_the_server_s_patience_and_runs_once(stage: Stage) -> None:
+def test_what_was_reserved_behind_a_long_task_outlasts_the_consumer_timeout_and_runs_once(stage: Stage) -> None:
     stage.start("-c", "1", settings=["worker_prefetch_multiplier=8"])
     sent = [stage.jobs.trace.delay(1.5 * _TIMEOUT_MS / 1000, "long")]
     sent += [stage.jobs.trace.delay() for _ in range(6)]
@@ -171,7 +171,7 @@ def test_what_a_killed_node_had_only_reserved_comes_back_without_a_crash(stage: 
     assert {taken[result.id] for result in waited if result.id in taken} <= {0}
 
 
-def test_a_delay_beyond_the_server_s_patience_needs_no_setting(stage: Stage) -> None:
+def test_a_delay_beyond_the_consumer_timeout_needs_no_setting(stage: Stage) -> None:
     worker = stage.start("-c", "1")
     sent_at = time.time()
     sent = stage.jobs.trace.apply_async(countdown=1.5 * _TIMEOUT_MS / 1000)

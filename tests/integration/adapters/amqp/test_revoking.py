@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 
 from celeriac.exceptions import TaskRevokedError
-from support.scenarios.stage import Stage, empty_stage, ledger
+from support.scenarios.stage import Stage, empty_stage, inspector
 from support.waiting import SCALE, eventually
 from support.workers import folder, jobs, lines
 
-__all__ = ["empty_stage", "folder", "jobs", "ledger"]
+__all__ = ["empty_stage", "folder", "inspector", "jobs"]
 
-on_rabbitmq_with_rpc = pytest.mark.parametrize("ledger", ["rabbitmq with rpc"], indirect=True)
+on_rabbitmq_with_rpc = pytest.mark.parametrize("inspector", ["rabbitmq with rpc"], indirect=True)
 
 
 @on_rabbitmq_with_rpc

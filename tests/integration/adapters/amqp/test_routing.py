@@ -169,8 +169,8 @@ def commands(app: Celeriac, posted: list[object]) -> CommandHandlers:
 
 
 def ask(commands: CommandHandlers, name: str, **arguments):
-    sight = take_snapshot(EngineState(commands._config.policy, {}), {}, {}, Now(0.0, time.time()))
-    return commands.answer(name, arguments, sight)
+    snapshot = take_snapshot(EngineState(commands._config.policy, {}), {}, {}, Now(0.0, time.time()))
+    return commands.answer(name, arguments, snapshot)
 
 
 def test_a_node_is_told_to_take_what_an_exchange_has_for_a_key(

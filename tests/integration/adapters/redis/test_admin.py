@@ -150,7 +150,7 @@ def test_peek_looks_as_far_as_its_limit(store):
     assert store.peek(11_500)[-1] == "m11499"
 
 
-def test_peek_looks_through_all_that_is_set_aside(store):
+def test_peek_looks_through_all_that_is_deferred(store):
     now = time.time()
     with store.client.pipeline() as pipe:
         for number in range(3000):
@@ -213,7 +213,7 @@ def test_an_unreadable_message_is_shown_as_such(store):
 # ---------------------------------------------------------------- doing
 
 
-def test_purge_deletes_the_lists_of_all_priorities_and_what_is_set_aside(store):
+def test_purge_deletes_the_lists_of_all_priorities_and_what_is_deferred(store):
     for priority in ("high", "normal", "low"):
         store.push(f"{priority}", priority=priority)
     store.client.zadd(store.keys.due("q"), {b"%016x 0 " % 1 + store.envelope("later"): time.time() + 60})
@@ -223,7 +223,7 @@ def test_purge_deletes_the_lists_of_all_priorities_and_what_is_set_aside(store):
     assert store.depth("q2") == Depth("q2", ready=1)
 
 
-def test_revived_letters_stand_in_front_on_the_list_of_their_priority_the_oldest_first(store):
+def test_revived_dead_letters_stand_in_front_on_the_list_of_their_priority_the_oldest_first(store):
     store.push("waiting")
     for name in ("a", "b", "c"):
         store.bury(name)
@@ -234,7 +234,7 @@ def test_revived_letters_stand_in_front_on_the_list_of_their_priority_the_oldest
     assert [each.message.id for each in store.admin.dead("q", 10)] == ["b"]
 
 
-def test_letters_of_the_same_task_are_kept_and_revived_together(store):
+def test_dead_letters_of_the_same_task_are_kept_and_revived_together(store):
     store.bury("a", at=1.0)
     store.bury("a", at=2.0)
     assert [each.buried_at for each in store.admin.dead("q", 10)] == [2.0, 1.0]
@@ -242,7 +242,7 @@ def test_letters_of_the_same_task_are_kept_and_revived_together(store):
     assert store.depth() == Depth("q", ready=2)
 
 
-def test_a_great_many_parked_letters_are_revived_all_and_in_order(store):
+def test_a_great_many_parked_messages_are_revived_all_and_in_order(store):
     for number in range(600):
         store.bury(f"m{number:03}", task=f"task{number % 2}", parked=True, at=float(number))
     store.bury("failed", task="task0")
@@ -251,7 +251,7 @@ def test_a_great_many_parked_letters_are_revived_all_and_in_order(store):
     assert store.peek(3) == ["m000", "m002", "m004"]
 
 
-def test_nothing_is_left_of_letters_that_are_gone(store):
+def test_nothing_is_left_of_dead_letters_that_are_gone(store):
     before = set(store.client.scan_iter())
     store.bury("a")
     store.bury("b", parked=True)
@@ -284,15 +284,15 @@ def test_records_that_are_compressed_are_looked_into_before_they_are_deleted(sto
     assert store.depth().ready == 2
 
 
-def test_who_only_looks_at_a_list_now_and_then_is_rung_for_when_letters_come_back(store):
+def test_who_only_looks_at_a_list_now_and_then_is_woken_when_dead_letters_come_back(store):
     store.bury("a")
     place = store.keys.list_of("q", 3)
     store.client.sadd(store.keys.listed, place)
-    with store.client.pubsub() as ear:
-        ear.subscribe(store.keys.wakeup_channel)
-        ear.get_message(timeout=5)
+    with store.client.pubsub() as listener:
+        listener.subscribe(store.keys.wakeup_channel)
+        listener.get_message(timeout=5)
         store.admin.revive(["a"])
-        heard = ear.get_message(timeout=5)
+        heard = listener.get_message(timeout=5)
     assert heard is not None
     assert heard["data"] == place.encode()
 

@@ -168,7 +168,7 @@ class TestClaims:
         (again,) = take(broker, 1)
         assert (again.receipt.attempt, again.crashes, again.redelivered) == (2, 1, True)
 
-    def test_what_ran_when_its_holder_died_counts_a_crash_and_what_waited_does_not(self, make):
+    def test_what_ran_when_its_owner_died_counts_a_crash_and_what_waited_does_not(self, make):
         owner, other = make(lease_s=0.5), make()
         owner.publish([message("ran"), message("waited"), message("rested")])
         by_id = {each.message.id: each.receipt.key for each in take(owner, 3)}
@@ -202,7 +202,7 @@ class TestClaims:
             ((_, ends_at),) = outside.zrange("celeriac:1:nodes", 0, -1, withscores=True)
             assert began < ends_at <= time.time() + 2.0
 
-    def test_a_holder_that_lost_everything_goes_on_as_another_one(self, make, outside):
+    def test_an_owner_that_lost_everything_goes_on_as_another_one(self, make, outside):
         owner, other = make(lease_s=0.5), make()
         owner.publish([message("a")])
         (old,) = take(owner, 1)
@@ -304,7 +304,7 @@ class TestClaims:
             broker.settle([Settlement(got.receipt, Ack(), (encode_success(head, 1, 1.0),))])
         assert (outside.hlen("unacked"), outside.zcard("unacked_index")) == (1, 1)
 
-    def test_what_a_step_brings_is_given_though_something_else_cannot_be_put_away(self, broker, outside):
+    def test_what_a_step_brings_is_given_though_something_else_cannot_be_stored(self, broker, outside):
         told = json.loads(foreign("later"))
         due = datetime.now(timezone.utc) + timedelta(hours=1)
         body = {"id": "later", "task": "t", "args": [], "kwargs": {}, "eta": due.isoformat()}
@@ -384,21 +384,21 @@ class TestMoments:
 
 
 class TestWaiting:
-    def test_one_of_many_lists_rings_for_our_senders(self, make):
+    def test_one_of_many_lists_wakes_for_our_senders(self, make):
         taker, sender = make(), make()
         queues = [f"q{number}" for number in range(20)]
-        bell = taker.listen(queues)
-        assert bell is not None
+        wakeup_fd = taker.listen(queues)
+        assert wakeup_fd is not None
         for name in (queues[0], queues[-1]):
             time.sleep(1.1)  # senders look each second who wants to be rung for
             sender.publish([message("warm", "elsewhere")])
             taker.drain_wakeups()
             sender.publish([message("a", name)])
-            assert select.select([bell], [], [], SOON_S)[0], f"nothing rang for {name}"
+            assert select.select([wakeup_fd], [], [], SOON_S)[0], f"nothing rang for {name}"
             assert taker.drain_wakeups()
             assert ids(taker.take(queues, 1, 0.0)) == ["a"]
 
-    def test_lists_that_are_too_many_to_wait_for_are_looked_at_since_others_ring_no_bell(self, make, outside):
+    def test_lists_that_are_too_many_to_wait_for_are_looked_at_since_others_send_no_wakeup(self, make, outside):
         taker = make()
         queues = [f"q{number}" for number in range(20)]
         before = waits(outside)
@@ -410,10 +410,10 @@ class TestWaiting:
 
     def test_a_message_of_a_queue_that_is_paused_meanwhile_stays_and_comes_when_it_is_resumed(self, make, outside):
         taker, tool = make(), make()
-        bell = taker.listen(["q"])
+        wakeup_fd = taker.listen(["q"])
         tool.pause("q", True)
         tool.publish([message("a")])
-        assert select.select([bell], [], [], SOON_S)[0]
+        assert select.select([wakeup_fd], [], [], SOON_S)[0]
         taker.drain_wakeups()
         assert not taker.take(["q"], 1, 0.0)
         assert outside.llen("q") == 1
@@ -425,11 +425,11 @@ class TestWaiting:
         taker = make()
         taker.publish([message("held")])
         (held,) = take(taker, 1)
-        bell = taker.listen(["q"])
+        wakeup_fd = taker.listen(["q"])
         ((name, _),) = outside.zrange("celeriac:1:nodes", 0, -1, withscores=True)
         outside.zadd("celeriac:1:nodes", {name: time.time() - 1})
         taker.publish([message("a")])
-        assert select.select([bell], [], [], SOON_S)[0]
+        assert select.select([wakeup_fd], [], [], SOON_S)[0]
         taker.drain_wakeups()
         assert not taker.extend([held.receipt], 30.0)
         got: list[Delivery] = []
@@ -444,9 +444,9 @@ class TestWaiting:
 
     def test_who_stops_listening_gives_back_what_came_and_it_counts_for_nothing(self, make, outside):
         taker, other = make(), make()
-        bell = taker.listen(["q"])
+        wakeup_fd = taker.listen(["q"])
         other.publish([message("a"), message("b")])
-        assert select.select([bell], [], [], SOON_S)[0]
+        assert select.select([wakeup_fd], [], [], SOON_S)[0]
         assert taker.drain_wakeups()
         taker.listen(())
         assert not outside.exists("unacked")
@@ -463,11 +463,11 @@ class TestWaiting:
         assert ids(take(taker, 1)) == ["a"]
 
     def test_waiting_goes_on_after_the_connections_were_cut(self, far, proxy, broker):
-        bell = far.listen(["q"])
+        wakeup_fd = far.listen(["q"])
         far.publish([message("warm")])
         assert ids(take(far, 1)) == ["warm"]
         proxy.reset()
-        assert bell is not None
+        assert wakeup_fd is not None
         broker.publish([message("a")])
         got: list[str] = []
 
@@ -581,8 +581,8 @@ class TestUnanswered:
     def test_what_is_handed_back_while_an_answer_is_missing_goes_back(self, far, proxy, broker, outside):
         far.publish([message("a"), message("b")])
         (got,) = far.take(["q"], 1, 0.0)
-        bell = far.listen(["q"])
-        assert select.select([bell], [], [], SOON_S)[0]
+        wakeup_fd = far.listen(["q"])
+        assert select.select([wakeup_fd], [], [], SOON_S)[0]
         assert far.drain_wakeups()
         batch = [Settlement(got.receipt, Ack())]
         assert isinstance(self.cut(proxy, "to_client", lambda: far.settle(batch)), BrokerUnavailable)
@@ -624,7 +624,7 @@ class TestUnanswered:
         assert [(each.message.id, each.receipt.attempt) for each in got] == [("a", 1)]
         assert outside.hlen("unacked") == 1
 
-    def test_after_a_trouble_what_is_claimed_and_known_to_nobody_goes_back(self, broker, outside, monkeypatch):
+    def test_after_an_error_what_is_claimed_and_known_to_nobody_goes_back(self, broker, outside, monkeypatch):
         monkeypatch.setattr(leases, "_CHECK_S", 0.0)
         broker.publish([message("known"), message("unknown")])
         known, unknown = broker.take(["q"], 2, 0.0)
@@ -640,7 +640,7 @@ class TestUnanswered:
         assert [(each.message.id, each.receipt.attempt) for each in take(broker, 1)] == [("unknown", 1)]
         assert outside.hlen("unacked") == 2
 
-    def test_who_has_become_idle_since_the_trouble_makes_sure_too(self, broker, outside, monkeypatch):
+    def test_who_has_become_idle_since_the_error_makes_sure_too(self, broker, outside, monkeypatch):
         monkeypatch.setattr(leases, "_CHECK_S", 0.0)
         broker.publish([message("unknown")])
         (unknown,) = broker.take(["q"], 1, 0.0)
@@ -654,7 +654,7 @@ class TestUnanswered:
         assert ids(take(broker, 1)) == ["unknown"]
 
 
-class TestKeeper:
+class TestLeaseRenewal:
     def test_who_renews_a_lease_waits_for_no_other_answer_longer_than_for_a_step(self, make, proxy, monkeypatch):
         monkeypatch.setattr(redis_broker, "STEP_S", 0.5 * scale())
         broker = make(f"redis://{proxy.host}:{proxy.port}/0", socket_timeout=30)

@@ -53,14 +53,14 @@ def open_bus(redis_url: str) -> Iterator[Open]:
 
 def heard(outside: redis.Redis, pattern: str, say: Callable[[], object]) -> list[tuple[str, bytes]]:
     """What an outsider hears of what `say` says."""
-    ears = outside.pubsub(ignore_subscribe_messages=True)
-    ears.psubscribe(pattern)
-    ears.get_message(timeout=5)
+    listeners = outside.pubsub(ignore_subscribe_messages=True)
+    listeners.psubscribe(pattern)
+    listeners.get_message(timeout=5)
     say()
     got: list[tuple[str, bytes]] = []
-    while message := ears.get_message(timeout=1 if not got else 0.05):
+    while message := listeners.get_message(timeout=1 if not got else 0.05):
         got.append((message["channel"].decode(), message["data"]))
-    ears.close()
+    listeners.close()
     return got
 
 
@@ -77,9 +77,9 @@ def test_what_is_said_to_all_is_published_where_celery_listens(open_bus: Open, o
 def test_the_number_of_the_database_is_in_the_channel(open_bus: Open, outside: redis.Redis, redis_server: RedisServer):
     bus = open_bus(redis_server.url(3))
     assert heard(outside, "*", lambda: bus.publish("t", b"1")) == [("/3.t", b"1")]
-    ear = open_bus().subscribe(["t"])
+    listener = open_bus().subscribe(["t"])
     assert bus.publish("t", b"1") == 0
-    assert not ear.receive(0.05)
+    assert not listener.receive(0.05)
 
 
 @pytest.mark.parametrize(
@@ -95,10 +95,10 @@ def test_channels_follow_celerys_options(open_bus: Open, outside: redis.Redis, o
     bus = open_bus(**options)
     letter = encode_broadcast_envelope({}, {}, exchange="celeryev", routing_key="a")
     assert heard(outside, "*", lambda: bus.publish("celeryev/a", letter)) == [(channel, letter)]
-    ear = bus.subscribe(["celeryev/*"])
+    listener = bus.subscribe(["celeryev/*"])
     other = bus.subscribe(["celeryev/b*"])
     bus.publish("celeryev/a", letter)
-    assert list(ear.receive(5)) == [("celeryev/a", letter)]
+    assert list(listener.receive(5)) == [("celeryev/a", letter)]
     assert not other.receive(0.05)
 
 
@@ -113,16 +113,16 @@ def test_replies_are_heard_alone(open_bus: Open):
 
 
 def test_whoever_asks_is_found_by_a_binding_and_leaves_nothing(open_bus: Open, outside: redis.Redis):
-    ear = open_bus().subscribe([TO])
+    listener = open_bus().subscribe([TO])
     assert outside.smembers(BINDINGS) == {f"key-of-mine{SEP}{SEP}{LIST}".encode()}
     ((entry, ends),) = outside.zrange("celeriac:1:replies", 0, -1, withscores=True)
     assert json.loads(entry) == [LIST, BINDINGS, f"key-of-mine{SEP}{SEP}{LIST}"]
     assert 0 < ends - outside.time()[0] <= 20
     outside.lpush(LIST, b"1")
     outside.lpush(LIST, b"2")
-    assert list(ear.receive(5)) == [(TO, b"1"), (TO, b"2")]
+    assert list(listener.receive(5)) == [(TO, b"1"), (TO, b"2")]
     outside.lpush(LIST, b"3")
-    ear.close()
+    listener.close()
     assert outside.keys("*") == []
 
 
@@ -171,10 +171,10 @@ def test_a_reply_goes_into_lists_of_replies_whatever_is_bound(open_bus: Open, ou
 
 def test_replies_under_a_prefix_stay_under_it(open_bus: Open, outside: redis.Redis):
     bus = open_bus(global_keyprefix="shop:")
-    ear = bus.subscribe([TO])
+    listener = bus.subscribe([TO])
     bus.publish(TO, b"1")
     assert all(key.startswith(b"shop:") for key in outside.keys("*"))
-    assert list(ear.receive(5)) == [(TO, b"1")]
+    assert list(listener.receive(5)) == [(TO, b"1")]
 
 
 def test_celerys_sweep_of_old_bindings_is_put_off_where_there_is_one(open_bus: Open, outside: redis.Redis):
@@ -189,10 +189,10 @@ def test_celerys_sweep_of_old_bindings_is_put_off_where_there_is_one(open_bus: O
 
 def test_a_node_on_redis_is_asked_and_answers(open_bus: Open, outside: redis.Redis):
     node, client = open_bus(), open_bus()
-    ear = node.subscribe([CONTROL_TOPIC])
+    listener = node.subscribe([CONTROL_TOPIC])
 
     def answer() -> None:
-        ((_, data),) = ear.receive(10)
+        ((_, data),) = listener.receive(10)
         request = decode_request(data)
         node.publish(request.reply_to, encode_reply(Reply(request.ticket, "w1@h", request.command), request.reply_to))
 
@@ -202,17 +202,17 @@ def test_a_node_on_redis_is_asked_and_answers(open_bus: Open, outside: redis.Red
     thread.join()
     assert [(reply.node, reply.answer) for reply in answers.replies] == [("w1@h", "ping")]
     assert answers.listeners == 1
-    ear.close()
+    listener.close()
     assert outside.keys("*") == []
 
 
 def test_a_subscription_tells_that_its_connection_ended_and_the_next_one_hears(open_bus: Open, outside: redis.Redis):
     bus = open_bus()
-    ear = bus.subscribe(["t"])
+    listener = bus.subscribe(["t"])
     outside.client_kill_filter(_type="pubsub")
     with pytest.raises(StoreUnavailable):
-        ear.receive(5)
-    ear.close()
+        listener.receive(5)
+    listener.close()
     again = bus.subscribe(["t"])
     bus.publish("t", b"1")
     assert list(again.receive(5)) == [("t", b"1")]
@@ -220,18 +220,20 @@ def test_a_subscription_tells_that_its_connection_ended_and_the_next_one_hears(o
 
 def test_whoever_waits_for_replies_goes_on_after_a_lost_connection(open_bus: Open, outside: redis.Redis):
     bus = open_bus()
-    ear = bus.subscribe([TO])
-    assert not ear.receive(0.01)
+    listener = bus.subscribe([TO])
+    assert not listener.receive(0.01)
     outside.client_kill_filter(_type="normal", skipme=True)
     with pytest.raises(StoreUnavailable):
-        ear.receive(5)
+        listener.receive(5)
     open_bus().publish(TO, b"1")
-    assert list(ear.receive(5)) == [(TO, b"1")]
+    assert list(listener.receive(5)) == [(TO, b"1")]
 
 
-def test_a_forked_child_that_closes_its_bus_leaves_the_parents_ears_alone(open_bus: Open, outside: redis.Redis):
+def test_a_forked_child_that_closes_its_bus_leaves_the_parents_subscriptions_alone(
+    open_bus: Open, outside: redis.Redis
+):
     bus = open_bus()
-    ears = [bus.subscribe([TO]), bus.subscribe(["t"])]
+    listeners = [bus.subscribe([TO]), bus.subscribe(["t"])]
     pid = os.fork()
     if pid == 0:
         bus.close()
@@ -240,17 +242,17 @@ def test_a_forked_child_that_closes_its_bus_leaves_the_parents_ears_alone(open_b
     assert outside.exists(BINDINGS)
     bus.publish(TO, b"1")
     bus.publish("t", b"2")
-    assert [list(ear.receive(5)) for ear in ears] == [[(TO, b"1")], [("t", b"2")]]
+    assert [list(listener.receive(5)) for listener in listeners] == [[(TO, b"1")], [("t", b"2")]]
 
 
 def test_a_silent_server_is_asked_whether_it_is_there(open_bus: Open, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("celeriac.adapters.redis.bus._SILENCE_S", 0.02)
     bus = open_bus()
-    ear = bus.subscribe(["t"])
+    listener = bus.subscribe(["t"])
     for _ in range(5):
-        assert not ear.receive(0.05)
+        assert not listener.receive(0.05)
     bus.publish("t", b"1")
-    assert list(ear.receive(5)) == [("t", b"1")]
+    assert list(listener.receive(5)) == [("t", b"1")]
 
 
 def test_a_server_that_does_not_answer_is_given_up(
@@ -259,12 +261,12 @@ def test_a_server_that_does_not_answer_is_given_up(
     monkeypatch.setattr("celeriac.adapters.redis.bus._SILENCE_S", 0.05)
     monkeypatch.setattr("celeriac.adapters.redis.bus._PONG_S", 0.2)
     server = make_redis()
-    ear = open_bus(server.url()).subscribe(["t"])
+    listener = open_bus(server.url()).subscribe(["t"])
     server.freeze()
     try:
         with pytest.raises(StoreUnavailable, match="has not answered"):
             for _ in range(100):
-                ear.receive(0.05)
+                listener.receive(0.05)
     finally:
         server.thaw()
 
@@ -285,8 +287,10 @@ def test_a_node_hears_again_once_the_way_is_free(
         broker = RedisBroker(f"redis://{proxy.host}:{proxy.port}/0", {"connect_timeout_s": 1.0 * SCALE})
         broker.open()
         voice = ControlChannel(broker, LogicalClock())
-        ear = ControlListener(voice, "w1@h", heard, SystemClock(), lambda action, text: troubles.append((action, text)))
-        ear.start()
+        listener = ControlListener(
+            voice, "w1@h", heard, SystemClock(), lambda action, text: troubles.append((action, text))
+        )
+        listener.start()
 
         def is_heard() -> bool:
             send_request(ControlChannel(asker, LogicalClock()), Request("ping"))
@@ -297,8 +301,8 @@ def test_a_node_hears_again_once_the_way_is_free(
         eventually(lambda: troubles, what="the node notices")
         proxy.heal()
         eventually(is_heard, what="it hears again")
-        ear.stop()
-        ear.join(10)
+        listener.stop()
+        listener.join(10)
         broker.close()
     asker.close()
     heard.close()

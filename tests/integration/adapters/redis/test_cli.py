@@ -73,7 +73,7 @@ def address(
         yield url, url
 
 
-class Verbs:
+class Commands:
     """Runs verbs as a user does, and looks for the secret in all that they say."""
 
     def __init__(self, folder: Path, broker: str, backend: str) -> None:
@@ -105,27 +105,27 @@ class Verbs:
         return json.loads(self(*words, "--json"))
 
 
-def test_every_verb_works_there_and_shows_no_password(address: tuple[str, str], folder: Path):
+def test_every_command_works_there_and_shows_no_password(address: tuple[str, str], folder: Path):
     broker, backend = address
-    verbs = Verbs(folder, broker, backend)
-    verbs("call", "jobs.add", "--args", "[1, 2]")
-    verbs("call", "jobs.add", "--args", "[1, 2]")
-    waiting = verbs.json("queues")
+    commands = Commands(folder, broker, backend)
+    commands("call", "jobs.add", "--args", "[1, 2]")
+    commands("call", "jobs.add", "--args", "[1, 2]")
+    waiting = commands.json("queues")
     assert "celery" in json.dumps(waiting)
-    assert verbs("purge", "-f")
-    assert "2" not in json.dumps([each for each in verbs.json("queues") if each.get("ready")])
+    assert commands("purge", "-f")
+    assert "2" not in json.dumps([each for each in commands.json("queues") if each.get("ready")])
 
-    worker = Worker(folder, "-c", "1", "-n", "w1@h", environment=verbs.environment)
+    worker = Worker(folder, "-c", "1", "-n", "w1@h", environment=commands.environment)
     try:
         worker.ready()
-        assert "pong" in verbs.ask("inspect", "ping")
-        assert "1 node online" in verbs.ask("status")
-        assert "jobs.add" in verbs.ask("inspect", "registered")
-        verbs.ask("inspect", "stats")
-        verbs.ask("inspect", "conf")
-        assert verbs("call", "jobs.add", "--args", "[2, 3]")
+        assert "pong" in commands.ask("inspect", "ping")
+        assert "1 node online" in commands.ask("status")
+        assert "jobs.add" in commands.ask("inspect", "registered")
+        commands.ask("inspect", "stats")
+        commands.ask("inspect", "conf")
+        assert commands("call", "jobs.add", "--args", "[2, 3]")
     finally:
         worker.stop()
-    verbs("report")
-    assert SECRET not in verbs.said
+    commands("report")
+    assert SECRET not in commands.said
     assert SECRET not in worker.output()

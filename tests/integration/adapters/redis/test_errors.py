@@ -416,7 +416,7 @@ def test_a_task_that_may_have_been_sent_is_not_sent_again_by_itself(server):
         assert client.llen("celery") <= 2
 
 
-def test_a_server_that_forgets_its_scripts_is_no_trouble(server, app, broker, backend):
+def test_a_server_that_forgets_its_scripts_is_no_error(server, app, broker, backend):
     for number in range(3):
         with server.client() as client:
             client.script_flush()

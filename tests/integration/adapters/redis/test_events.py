@@ -31,14 +31,14 @@ class Outsider:
 
     def __init__(self, server: RedisServer, pattern: str) -> None:
         self._client = server.client()
-        self._ear = self._client.pubsub()
-        self._ear.psubscribe(pattern)
+        self._listener = self._client.pubsub()
+        self._listener.psubscribe(pattern)
         self.heard: list[tuple[str, dict[str, Any]]] = []
         eventually(self._client.pubsub_numpat)
 
     def listen(self) -> list[tuple[str, dict[str, Any]]]:
         """(channel, envelope) of all that was said so far."""
-        while (word := self._ear.get_message(timeout=0.01)) is not None:
+        while (word := self._listener.get_message(timeout=0.01)) is not None:
             if word["type"] == "pmessage":
                 self.heard.append((word["channel"].decode(), json.loads(word["data"])))
         return self.heard
@@ -48,7 +48,7 @@ class Outsider:
         return [envelope for heard, envelope in self.listen() if heard == channel]
 
     def close(self) -> None:
-        self._ear.close()
+        self._listener.close()
         self._client.close()
 
 

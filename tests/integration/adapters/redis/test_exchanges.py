@@ -126,7 +126,7 @@ def test_what_nobody_would_get_is_an_error_at_the_send_and_nothing_of_its_batch_
     assert not outside.exists("celery")
 
 
-def test_every_worker_gets_a_copy_of_what_is_for_all_also_while_it_is_away(app, serve):
+def test_every_worker_gets_a_copy_of_what_is_for_all_also_while_it_is_down(app, serve):
     (one, own), (other, others) = serve(), serve()
     assert own != others
     app.send_task("hello", queue="news")
@@ -149,11 +149,11 @@ def test_workers_of_celery_are_told_on_the_channel_on_which_they_listen(app, ser
         serve()
     # As such a worker binds the queue that it never reads.
     outside.sadd("_kombu.binding.news", f"its-default{SEP}{SEP}bcast.1a2b")
-    with outside.pubsub() as ear:
-        ear.psubscribe("/0.news/its-default")
-        assert ear.get_message(timeout=10)["type"] == "psubscribe"
+    with outside.pubsub() as listener:
+        listener.psubscribe("/0.news/its-default")
+        assert listener.get_message(timeout=10)["type"] == "psubscribe"
         app.send_task("hello", queue="news")
-        heard = ear.get_message(timeout=10)
+        heard = listener.get_message(timeout=10)
     assert json.loads(heard["data"])["headers"]["task"] == "hello"
     assert not outside.exists("bcast.1a2b")
 

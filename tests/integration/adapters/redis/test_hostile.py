@@ -97,7 +97,7 @@ def test_a_message_whose_queue_could_not_be_declared_does_not_stay(broker, clien
     assert not client.exists("new")
 
 
-def test_waiting_for_a_queue_that_is_no_list_is_no_trouble(broker, client):
+def test_waiting_for_a_queue_that_is_no_list_is_no_error(broker, client):
     client.set("other", "x")
     began = time.process_time()
     assert not broker.take(QUEUES, 1, 1.5)
@@ -241,7 +241,7 @@ def test_a_key_of_ours_that_is_something_else_stops_no_sweep(broker, client, key
     assert all_of(broker) == ["m"]
 
 
-def test_a_dead_holder_whose_own_key_is_something_else_is_relieved(broker, client):
+def test_a_dead_owner_whose_own_key_is_something_else_is_relieved(broker, client):
     tag = "celeriac:dead:1:0:q"
     client.hset("unacked", tag, b"[" + envelope("m") + b',"","q"]')
     client.zadd("unacked_index", {tag: time.time() + 300})
@@ -251,7 +251,7 @@ def test_a_dead_holder_whose_own_key_is_something_else_is_relieved(broker, clien
     assert all_of(broker) == ["m"]
 
 
-def test_what_a_dead_holder_was_given_of_a_queue_that_is_no_list_waits_until_it_is_one(broker, client):
+def test_what_a_dead_owner_was_given_of_a_queue_that_is_no_list_waits_until_it_is_one(broker, client):
     client.set("other", "x")
     client.hset(OURS + "node:dead", "i0:other", 1)
     client.lpush(OURS + "inbox:dead:0:other", envelope("m", queue="other"))
@@ -317,28 +317,28 @@ def test_forged_due_messages_cost_the_others_nothing(broker, client):
     assert len(got) == 6, "what has no form is delivered, to be found no message"
 
 
-def test_forged_claims_keep_no_dead_holder_from_being_relieved(broker, client):
-    for holder in ("dead", "gone"):
-        tag = f"celeriac:{holder}:1:0:q"
-        client.hset("unacked", tag, b"[" + envelope(holder) + b',"","q"]')
-        client.zadd("unacked_index", {tag: time.time() + 300, f"celeriac:{holder}:x": time.time() + 300})
-        client.zadd(OURS + "nodes", {holder: time.time() - 1})
+def test_forged_claims_keep_no_dead_owner_from_being_relieved(broker, client):
+    for owner in ("dead", "gone"):
+        tag = f"celeriac:{owner}:1:0:q"
+        client.hset("unacked", tag, b"[" + envelope(owner) + b',"","q"]')
+        client.zadd("unacked_index", {tag: time.time() + 300, f"celeriac:{owner}:x": time.time() + 300})
+        client.zadd(OURS + "nodes", {owner: time.time() - 1})
     broker.sweep()
     assert sorted(all_of(broker)) == ["dead", "gone"]
 
 
 def test_steps_that_nobody_reads_are_the_first_one(broker, client):
-    for step, holder in ((7, "one"), (99, "two")):
-        tag = f"celeriac:{holder}:1:{step}:q"
-        client.hset("unacked", tag, b"[" + envelope(holder) + b',"","q"]')
+    for step, owner in ((7, "one"), (99, "two")):
+        tag = f"celeriac:{owner}:1:{step}:q"
+        client.hset("unacked", tag, b"[" + envelope(owner) + b',"","q"]')
         client.zadd("unacked_index", {tag: time.time() + 300})
-        client.zadd(OURS + "nodes", {holder: time.time() - 1})
+        client.zadd(OURS + "nodes", {owner: time.time() - 1})
     client.zadd(OURS + "due:q", {b"%016x 5 " % 1 + envelope("due"): 1.0})
     broker.sweep()
     assert sorted(all_of(broker)) == ["due", "one", "two"]
 
 
-def test_forged_letters_are_shown_and_go_when_they_are_old(redis_url, client):
+def test_forged_dead_letters_are_shown_and_go_when_they_are_old(redis_url, client):
     old = RedisBroker(redis_url, {"dead_expires_s": 1000.0})
     old.open()
     forged = {"0000000000000001": "no letter", "0000000000000002": "[]\n{}", "x": "{}\n", "y": "[1,2,3,4,5,6]\nx"}
@@ -393,7 +393,7 @@ def test_forged_reply_lists_do_not_end_a_sweep(broker, client):
 
 
 @pytest.mark.parametrize("end", [".j", ".s", ".t", ".d", ".c", ""])
-def test_a_part_of_a_chord_whose_keys_are_something_else_is_refused_and_changes_nothing(redis_url, client, end):
+def test_a_header_task_of_a_chord_whose_keys_are_something_else_is_refused_and_changes_nothing(redis_url, client, end):
     base = "celery-taskset-meta-g"
     for key, value in ((".s", "1"), (end, None)):
         client.delete(base + key)
@@ -423,7 +423,7 @@ def test_a_user_who_may_not_for_a_while_loses_nothing_and_goes_on_afterwards(red
     made.open()
     got = []
     try:
-        bell = made.listen(["q"])
+        wakeup_fd = made.listen(["q"])
         client.execute_command("ACL", "SETUSER", "default", f"-{command}")
         try:
             made.publish([message("m")])
@@ -440,7 +440,7 @@ def test_a_user_who_may_not_for_a_while_loses_nothing_and_goes_on_afterwards(red
                 break
             time.sleep(0.05)
         assert [each.message.id for each in got] == ["m"]
-        assert bell is not None
+        assert wakeup_fd is not None
     finally:
         made.close()
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from support.scenarios.idlers import cost_of_idle_workers
+from support.scenarios.idle_workers import cost_of_idle_workers
 from support.servers.redis import RedisServer
 
 _WORKERS = 20

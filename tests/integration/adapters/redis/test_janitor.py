@@ -33,11 +33,11 @@ class Store:
         self.line = SharedRedisConnection(RedisAddress.parse(url, {}))
         self.admin = RedisAdmin(self.line, self.keys)
 
-    def janitor(self, holder="me", *, lease_s=30.0, visibility_s=3600.0, dead_expires_s=1000.0, line=None):
+    def janitor(self, owner="me", *, lease_s=30.0, visibility_s=3600.0, dead_expires_s=1000.0, line=None):
         return RedisJanitor(
             line or self.line,
             self.keys,
-            holder,
+            owner,
             lease_s=lease_s,
             dead_expires_s=dead_expires_s,
             visibility_s=visibility_s,
@@ -68,7 +68,7 @@ class Store:
         """(id, deliveries, crashes) on a list, in the order of delivery."""
         return [(each.message.id, each.attempt, each.crashes) for each in self.admin.peek(queue, 1000, "ready")]
 
-    def holder(self, name, claims=(), *, ended_s=1.0, running=(), inbox=(), queue="q"):
+    def owner(self, name, claims=(), *, ended_s=1.0, running=(), inbox=(), queue="q"):
         """One of ours whose lease ended so long ago."""
         for key, task_id in enumerate(claims, 1):
             tag = claim_tag(name, key, 0, queue)
@@ -118,7 +118,7 @@ def store(redis_server, redis_url, monkeypatch):
 def test_one_janitor_works_and_the_others_leave_it_to_it(store):
     first, second = store.janitor("first"), store.janitor("second")
     first.sweep()
-    store.holder("dead", ["a"])
+    store.owner("dead", ["a"])
     assert second.sweep() == 0
     assert first.sweep() == 1
     assert (first.is_janitor, second.is_janitor) == (True, False)
@@ -137,7 +137,7 @@ def test_whoever_sweeps_learns_whether_tasks_are_parked(store):
         first.leave()
 
 
-def test_a_janitor_that_leaves_makes_room_at_once_and_one_that_is_none_changes_nothing(store):
+def test_a_janitor_that_leaves_steps_down_at_once_and_one_that_is_none_changes_nothing(store):
     first, second = store.janitor("first"), store.janitor("second")
     first.sweep()
     second.leave()
@@ -149,10 +149,10 @@ def test_a_janitor_that_leaves_makes_room_at_once_and_one_that_is_none_changes_n
 
 def test_a_janitor_that_died_is_replaced_when_its_term_is_over(store):
     store.janitor("dead", lease_s=0.2).sweep()
-    heir = store.janitor("heir")
-    store.holder("other", ["a"])
-    eventually(heir.sweep, 5, "the heir takes over")
-    assert heir.is_janitor
+    successor = store.janitor("heir")
+    store.owner("other", ["a"])
+    eventually(successor.sweep, 5, "the heir takes over")
+    assert successor.is_janitor
 
 
 def test_who_is_not_the_janitor_asks_no_more_than_now_and_then(store, monkeypatch):
@@ -179,23 +179,23 @@ def test_an_idle_sweep_is_one_round_trip(store):
 # ---------------------------------------------------------------- what dead holders had
 
 
-def test_claims_of_a_dead_holder_come_back_oldest_first_and_before_what_waits(store):
+def test_claims_of_a_dead_owner_come_back_oldest_first_and_before_what_waits(store):
     store.push("waiting")
-    store.holder("dead", ["a", "b", "c"])
+    store.owner("dead", ["a", "b", "c"])
     assert store.janitor().sweep() == 3
     assert store.ids() == ["a", "b", "c", "waiting"]
     assert store.client.hlen("unacked") == store.client.zcard("unacked_index") == 0
     assert store.marks()[:3] == [("a", 1, 0), ("b", 1, 0), ("c", 1, 0)]
 
 
-def test_a_holder_that_lives_keeps_its_claims(store):
-    store.holder("alive", ["a"], ended_s=-60)
+def test_an_owner_that_lives_keeps_its_claims(store):
+    store.owner("alive", ["a"], ended_s=-60)
     assert store.janitor().sweep() == 0
     assert store.client.hlen("unacked") == 1
 
 
-def test_what_a_dead_holder_was_running_counts_a_crash_and_nothing_else_does(store):
-    store.holder("dead", ["ran", "waited"], running=[1])
+def test_what_a_dead_owner_was_running_counts_a_crash_and_nothing_else_does(store):
+    store.owner("dead", ["ran", "waited"], running=[1])
     store.janitor().sweep()
     assert sorted(store.marks()) == [("ran", 1, 1), ("waited", 1, 0)]
 
@@ -203,34 +203,34 @@ def test_what_a_dead_holder_was_running_counts_a_crash_and_nothing_else_does(sto
 def test_after_the_second_crash_a_message_pauses_for_a_moment(store):
     store.push("a")
     raw = store.client.rpop("q").replace(b"[1, null, 0, 0, 0]", b"[1, null, 1, 1, 0]")
-    store.holder("dead", ["x"], running=[1])
+    store.owner("dead", ["x"], running=[1])
     store.client.hset("unacked", claim_tag("dead", 1, 0, "q"), b"[" + raw + b',"","q"]')
     store.janitor().sweep()
     (later,) = store.admin.peek("q", 10, "delayed")
     assert (later.message.id, later.crashes, later.attempt) == ("a", 2, 2)
 
 
-def test_what_waiting_connections_of_a_dead_holder_were_given_comes_back_uncounted_and_behind_its_claims(store):
+def test_what_waiting_connections_of_a_dead_owner_were_given_comes_back_uncounted_and_behind_its_claims(store):
     store.push("waiting")
-    store.holder("dead", ["claimed"], inbox=["given first", "given next"])
+    store.owner("dead", ["claimed"], inbox=["given first", "given next"])
     assert store.janitor().sweep() == 3
     assert store.marks() == [("claimed", 1, 0), ("given first", 0, 0), ("given next", 0, 0), ("waiting", 0, 0)]
 
 
-def test_what_a_dead_holder_is_given_after_its_end_comes_back_too(store):
+def test_what_a_dead_owner_is_given_after_its_end_comes_back_too(store):
     # The server serves a waiting connection until it notices that its machine is gone.
     janitor = store.janitor()
-    store.holder("dead", ["a"])
+    store.owner("dead", ["a"])
     janitor.sweep()
     store.client.lpush(store.keys.inbox("dead", 0, "q"), store.envelope("late"))
     assert janitor.sweep() == 1
     assert store.ids() == ["late", "a"]
 
 
-def test_nothing_is_left_of_a_dead_holder_in_the_end(store, monkeypatch):
+def test_nothing_is_left_of_a_dead_owner_in_the_end(store, monkeypatch):
     monkeypatch.setattr(sweep, "_INBOX_FOR_S", 0.0)
     janitor = store.janitor()
-    store.holder("dead", ["a"], inbox=["b"])
+    store.owner("dead", ["a"], inbox=["b"])
     janitor.sweep()
     janitor.sweep()
     left = {key.decode() for key in store.client.scan_iter()}
@@ -240,14 +240,14 @@ def test_nothing_is_left_of_a_dead_holder_in_the_end(store, monkeypatch):
 def test_many_claims_come_back_in_batches_and_in_order(store, monkeypatch):
     monkeypatch.setattr(sweep, "_RETURN_MAX", 7)
     names = [f"m{number:02}" for number in range(30)]
-    store.holder("dead", names)
+    store.owner("dead", names)
     assert store.janitor().sweep() == 30
     assert store.ids() == names
 
 
 def test_names_of_queues_may_hold_what_separates_other_names(store):
     queue = 'a:b, "c" \\d/é'
-    store.holder("dead", [])
+    store.owner("dead", [])
     tag = claim_tag("dead", 1, 3, queue)
     # As scripts write it: a slash is escaped.
     ending = (',"",' + json.dumps(queue, ensure_ascii=False).replace("/", "\\/") + "]").encode()
@@ -258,15 +258,15 @@ def test_names_of_queues_may_hold_what_separates_other_names(store):
     assert store.ids(queue, 3) == ["a"]
 
 
-def test_claims_of_celery_are_left_alone_when_a_holder_dies(store):
+def test_claims_of_celery_are_left_alone_when_an_owner_dies(store):
     store.celery_claim("theirs", 10)
-    store.holder("dead", ["ours"])
+    store.owner("dead", ["ours"])
     assert store.janitor().sweep() == 1
     assert store.client.hkeys("unacked") == [b"tag-of-theirs"]
 
 
 def test_a_server_that_is_full_lets_the_janitor_work(store):
-    store.holder("dead", ["a", "b"])
+    store.owner("dead", ["a", "b"])
     store.celery_claim("c", 4000)
     store.set_aside("due", time.time() - 1)
     store.client.config_set("maxmemory", "100kb")
@@ -398,15 +398,15 @@ def test_the_count_of_deliveries_of_a_message_of_ours_that_a_celery_worker_held_
     assert store.marks() == [("a", 1, 0)]
 
 
-def test_claims_of_a_holder_that_lives_are_never_restored_however_short_the_timeout(store):
-    store.holder("alive", ["a"], ended_s=-60)
+def test_claims_of_an_owner_that_lives_are_never_restored_however_short_the_timeout(store):
+    store.owner("alive", ["a"], ended_s=-60)
     store.client.zadd("unacked_index", {claim_tag("alive", 1, 0, "q"): time.time() - 100})
     assert store.janitor(visibility_s=1.0).sweep() == 0
     assert store.client.hlen("unacked") == 1
 
 
-def test_claims_of_a_holder_nobody_knows_any_more_come_back_after_the_timeout(store):
-    store.holder("lost", ["a"])
+def test_claims_of_an_owner_nobody_knows_any_more_come_back_after_the_timeout(store):
+    store.owner("lost", ["a"])
     store.client.zrem(store.keys.nodes, "lost")
     store.client.zadd("unacked_index", {claim_tag("lost", 1, 0, "q"): time.time() - 4000})
     assert store.janitor().sweep() == 1
@@ -424,7 +424,7 @@ def test_a_batch_at_a_distant_server_ends_in_time_and_goes_on_later(store):
 # ---------------------------------------------------------------- what is over
 
 
-def test_letters_are_kept_for_their_time_and_no_longer(store):
+def test_dead_letters_are_kept_for_their_time_and_no_longer(store):
     store.celery_claim("old", 4000, exchange="gone")
     janitor = store.janitor(dead_expires_s=1000)
     janitor.sweep()
@@ -443,7 +443,7 @@ def places_of(store):
         "a list of low priority": lambda: store.push("a", priority="low"),
         "behind many others": lambda: ([store.push(f"m{number}") for number in range(600)], store.push("a")),
         "set aside for later": lambda: store.set_aside("a", time.time() + 3600),
-        "claimed by one of ours": lambda: store.holder("alive", ["a"], ended_s=-60),
+        "claimed by one of ours": lambda: store.owner("alive", ["a"], ended_s=-60),
         "claimed by a Celery worker": lambda: store.celery_claim("a", 5),
         "among the letters": lambda: (
             store.celery_claim("a", 4000, exchange="gone"),

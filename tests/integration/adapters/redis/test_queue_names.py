@@ -65,8 +65,8 @@ def message(name, queue):
 
 def add(commands, queue):
     arguments = {"queue": queue, "exchange": None, "exchange_type": "direct", "routing_key": None}
-    sight = take_snapshot(EngineState(commands._config.policy, {}), {}, {}, Now(0.0, time.time()))
-    return commands.answer("add_consumer", arguments, sight)
+    snapshot = take_snapshot(EngineState(commands._config.policy, {}), {}, {}, Now(0.0, time.time()))
+    return commands.answer("add_consumer", arguments, snapshot)
 
 
 @pytest.mark.parametrize("name", TAKEN)

@@ -79,12 +79,12 @@ def subscribed(client, *ids):
 
 
 def test_a_record_stands_under_celerys_key_for_its_lifetime_and_is_told_on_the_channel_of_that_name(backend, outsider):
-    ear = outsider.pubsub()
-    ear.subscribe(KEY + "id-1")
-    assert ear.get_message(timeout=5)["type"] == "subscribe"
+    listener = outsider.pubsub()
+    listener.subscribe(KEY + "id-1")
+    assert listener.get_message(timeout=5)["type"] == "subscribe"
     record = success("id-1", expires_s=100.0)
     backend.write([record])
-    told = ear.get_message(timeout=5)
+    told = listener.get_message(timeout=5)
     assert (told["channel"], told["data"]) == ((KEY + "id-1").encode(), record.payload)
     assert outsider.get(KEY + "id-1") == record.payload
     assert 95 <= outsider.ttl(KEY + "id-1") <= 100

@@ -18,7 +18,7 @@ from support.waiting import SCALE, eventually
 
 Program = Callable[..., "subprocess.Popen[str]"]
 
-HOLDER = """
+OWNER = """
     import mmap, struct
     broker = opened(lease_s=float(sys.argv[2]))
     fd = broker.register_owner(65536)
@@ -46,15 +46,15 @@ def crashes(deliveries: list[Delivery] | tuple[Delivery, ...]) -> dict[str, int]
     return {one.message.id: one.crashes for one in deliveries}
 
 
-def test_a_killed_holder_is_seen_at_once_and_only_what_ran_counts_a_crash(
+def test_a_killed_owner_is_seen_at_once_and_only_what_ran_counts_a_crash(
     broker: SqliteBroker, program: Program
 ) -> None:
     broker.publish([message(one) for one in "abcd"])
-    holder = program(HOLDER, 3600)
-    assert holder.stdout is not None
-    assert holder.stdout.readline() == "a b c\n"
+    owner = program(OWNER, 3600)
+    assert owner.stdout is not None
+    assert owner.stdout.readline() == "a b c\n"
     assert broker.sweep() == 0, "it lives"
-    holder.kill()
+    owner.kill()
     eventually(swept(broker), 2.0, "the sweep takes back what the dead one held")
     taken = broker.take(["q"], 9, 0)
     assert [one.message.id for one in taken] == ["a", "b", "c", "d"], "each at its old place"
@@ -67,11 +67,11 @@ def test_the_second_crash_waits_a_second_and_the_third_is_delivered_at_once(
 ) -> None:
     broker.publish([message("x"), message("poison"), message("y")])
     for expected, delayed in ((1, 0), (2, 1), (3, 0)):
-        holder = program(HOLDER, 3600)
-        assert holder.stdout is not None
-        assert holder.stdout.readline() == "x poison y\n"
-        holder.kill()
-        holder.wait()
+        owner = program(OWNER, 3600)
+        assert owner.stdout is not None
+        assert owner.stdout.readline() == "x poison y\n"
+        owner.kill()
+        owner.wait()
         began = time.monotonic()
         eventually(swept(broker), 2.0)
         found = broker.depth(["q"])[0].delayed
@@ -81,22 +81,22 @@ def test_the_second_crash_waits_a_second_and_the_third_is_delivered_at_once(
         assert views == {"x": 0, "poison": expected, "y": 0}
 
 
-def test_a_holder_that_hangs_loses_its_claims_with_its_lease_and_learns_it(
+def test_an_owner_that_hangs_loses_its_claims_with_its_lease_and_learns_it(
     broker: SqliteBroker, program: Program
 ) -> None:
     broker.publish([message(one) for one in "abc"])
-    holder = program(HOLDER, 0.5)
-    assert holder.stdout is not None
-    assert holder.stdin is not None
-    assert holder.stdout.readline() == "a b c\n"
-    holder.send_signal(signal.SIGSTOP)
+    owner = program(OWNER, 0.5)
+    assert owner.stdout is not None
+    assert owner.stdin is not None
+    assert owner.stdout.readline() == "a b c\n"
+    owner.send_signal(signal.SIGSTOP)
     eventually(swept(broker), 5.0, "the lease ends")
     taken = broker.take(["q"], 9, 5)
     assert [one.message.id for one in taken] == ["a", "b", "c"]
-    holder.send_signal(signal.SIGCONT)
-    holder.stdin.close()
-    assert holder.stdout.readline() == "3\n", "all three are lost to it"
-    holder.stdin = None
+    owner.send_signal(signal.SIGCONT)
+    owner.stdin.close()
+    assert owner.stdout.readline() == "3\n", "all three are lost to it"
+    owner.stdin = None
 
 
 def test_a_region_is_used_again_after_its_owner_is_gone(broker: SqliteBroker, program: Program, path: Path) -> None:
@@ -104,28 +104,28 @@ def test_a_region_is_used_again_after_its_owner_is_gone(broker: SqliteBroker, pr
     assert broker.register_owner(64) is not None
     assert broker.slot_table_offset == 0
     for _ in range(3):
-        holder = program(HOLDER, 3600)
-        assert holder.stdout is not None
-        holder.stdout.readline()
-        holder.kill()
-        holder.wait()
+        owner = program(OWNER, 3600)
+        assert owner.stdout is not None
+        owner.stdout.readline()
+        owner.kill()
+        owner.wait()
         broker.sweep()
     assert Path(f"{path}-nodes").stat().st_size == 2 * 65536
 
 
-def test_marks_of_a_dead_holder_are_safe_until_they_are_swept(broker: SqliteBroker, program: Program) -> None:
+def test_slot_tables_of_a_dead_owner_are_safe_until_they_are_swept(broker: SqliteBroker, program: Program) -> None:
     broker.publish([message("a"), message("b"), message("c")])
-    holder = program(HOLDER, 3600)
-    assert holder.stdout is not None
-    holder.stdout.readline()
-    holder.kill()
-    holder.wait()
+    owner = program(OWNER, 3600)
+    assert owner.stdout is not None
+    owner.stdout.readline()
+    owner.kill()
+    owner.wait()
     broker.register_owner(64)
     assert broker.sweep() == 3
     assert crashes(list(broker.take(["q"], 9, 0))) == {"a": 0, "b": 1, "c": 0}
 
 
-def test_the_death_of_one_holder_does_not_shorten_the_moment_another_has(
+def test_the_death_of_one_owner_does_not_shorten_the_moment_another_has(
     broker: SqliteBroker, make: Callable[..., SqliteBroker]
 ) -> None:
     slow = make()
@@ -150,7 +150,7 @@ def test_a_claim_from_before_the_machine_started_again_comes_back(
     assert [one.receipt.attempt for one in broker.take(["q"], 1, 0)] == [2]
 
 
-def test_a_holder_whose_lease_is_over_gets_a_moment_to_renew_it(broker: SqliteBroker) -> None:
+def test_an_owner_whose_lease_is_over_gets_a_moment_to_renew_it(broker: SqliteBroker) -> None:
     broker.publish([message("a")])
     (held,) = broker.take(["q"], 1, 0)
     broker._store.main.write(lambda conn: conn.execute("update node set lease_until=0").rowcount)
@@ -161,7 +161,7 @@ def test_a_holder_whose_lease_is_over_gets_a_moment_to_renew_it(broker: SqliteBr
     assert broker.settle([Settlement(held.receipt, Ack())]).stale == ()
 
 
-def test_a_holder_that_was_swept_away_goes_on_under_a_new_row(broker: SqliteBroker) -> None:
+def test_an_owner_that_was_swept_away_goes_on_under_a_new_row(broker: SqliteBroker) -> None:
     broker.publish([message("a"), message("b")])
     (lost,) = broker.take(["q"], 1, 0)
     broker._store.main.write(lambda conn: conn.execute("update node set lease_until=0").rowcount)
@@ -219,14 +219,14 @@ TAKER = """
 
 
 @pytest.mark.parametrize("round_number", range(3))
-def test_killing_all_producers_and_takers_at_once_loses_nothing(
+def test_killing_all_producers_and_consumers_at_once_loses_nothing(
     round_number: int, tmp_path: Path, url: str, broker: SqliteBroker, program: Program
 ) -> None:
     log = tmp_path / "log"
     with log.open("wb") as out:
         source = f"os.dup2(os.open({str(log)!r}, os.O_WRONLY | os.O_APPEND), 1)\n"
         out.flush()
-        crew = [
+        workers = [
             program(source + _dedented(PRODUCER), "p1"),
             program(source + _dedented(PRODUCER), "p2"),
             program(source + _dedented(TAKER)),
@@ -234,9 +234,9 @@ def test_killing_all_producers_and_takers_at_once_loses_nothing(
         ]
         goal = 300 * (round_number + 1)
         eventually(lambda: log.read_bytes().count(b"got") > goal, 20.0, "messages flow")
-    for process in crew:
+    for process in workers:
         os.kill(process.pid, signal.SIGKILL)
-    for process in crew:
+    for process in workers:
         process.wait()
     lines = [line.split() for line in log.read_text().splitlines() if len(line.split()) == 2]
     accepted = {name for verb, name in lines if verb == "put"}
@@ -261,7 +261,7 @@ def test_killing_all_producers_and_takers_at_once_loses_nothing(
 def test_a_subscriber_that_was_killed_is_not_counted_and_nothing_is_kept_for_it(
     broker: SqliteBroker, program: Program
 ) -> None:
-    ear = broker.subscribe(["t"])
+    listener = broker.subscribe(["t"])
     other = program("ear = opened().subscribe(['t', 'u'])\nsay('listening')\near.receive(60)")
     assert other.stdout is not None
     assert other.stdout.readline() == "listening\n"
@@ -271,10 +271,10 @@ def test_a_subscriber_that_was_killed_is_not_counted_and_nothing_is_kept_for_it(
     other.wait()
     assert broker.publish_topic("t", b"2") == 1
     assert broker.publish_topic("u", b"2") == 0
-    assert [data for _, data in ear.receive(1.0)] == [b"1", b"2"]
+    assert [data for _, data in listener.receive(1.0)] == [b"1", b"2"]
     kept = broker._store.main.read(lambda conn: conn.execute("select count(*) from word").fetchone())
     assert kept == (3,)
-    ear.close()
+    listener.close()
 
 
 def _dedented(source: str) -> str:

@@ -98,7 +98,7 @@ def test_a_database_locked_by_another_program_is_an_error_in_time(
 def test_a_process_that_stops_within_its_turn_at_the_gate_is_an_error_in_time(
     broker: SqliteBroker, program: Callable[..., object], path: Path
 ) -> None:
-    holder = program(
+    owner = program(
         """
         import fcntl
         gate = open(sys.argv[2], "r+")
@@ -108,11 +108,11 @@ def test_a_process_that_stops_within_its_turn_at_the_gate_is_an_error_in_time(
         """,
         f"{path}-gate",
     )
-    assert holder.stdout.readline() == "in\n"  # type: ignore[attr-defined]
+    assert owner.stdout.readline() == "in\n"  # type: ignore[attr-defined]
     with pytest.raises(BrokerUnavailable, match="timed out waiting for other"):
         broker.publish([message("a")])
-    holder.kill()  # type: ignore[attr-defined]
-    holder.wait()  # type: ignore[attr-defined]
+    owner.kill()  # type: ignore[attr-defined]
+    owner.wait()  # type: ignore[attr-defined]
     broker.publish([message("b")])
     assert [one.message.id for one in broker.take(["q"], 9, 0)] == ["b"]
 

@@ -59,7 +59,7 @@ def test_the_last_one_out_removes_the_directory_and_the_next_one_makes_it_again(
     assert folder.exists()
 
 
-def test_the_bells_of_a_database_that_is_gone_for_long_are_removed(
+def test_the_wakeup_files_of_a_database_that_is_gone_for_long_are_removed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     base = Path("/dev/shm") / f"gone-{os.getpid()}"
@@ -101,7 +101,7 @@ def test_a_runtime_directory_that_somebody_else_may_have_made_is_not_used(
         base.rmdir()
 
 
-WITHOUT_BELLS = """
+WITHOUT_WAKEUPS = """
     broker, backend = opened(), SqliteBackend(url, {})
     backend.open()
     assert broker._store.folder is None
@@ -123,7 +123,7 @@ def test_everything_works_without_a_runtime_directory(
     waiter.start()
     try:
         broker.publish([message("a", reply_to=backend.address)])
-        assert output(WITHOUT_BELLS, XDG_RUNTIME_DIR=str(base)) == "done\n"
+        assert output(WITHOUT_WAKEUPS, XDG_RUNTIME_DIR=str(base)) == "done\n"
         waiter.join(10 * SCALE)
         assert [one.payload for one in found] == [b"1"]
     finally:
@@ -131,46 +131,48 @@ def test_everything_works_without_a_runtime_directory(
         base.rmdir()
 
 
-def test_a_ring_lasts_until_it_is_heard_and_says_who_was_faster(broker: SqliteBroker) -> None:
-    bell = broker.listen(["q"])
-    assert bell is not None
+def test_a_wakeup_lasts_until_it_is_drained_and_says_who_was_faster(broker: SqliteBroker) -> None:
+    wakeup_fd = broker.listen(["q"])
+    assert wakeup_fd is not None
     assert not broker.drain_wakeups()
     broker.publish([message("a"), message("b")])
-    assert select.select([bell], [], [], 5)[0] == [bell]
+    assert select.select([wakeup_fd], [], [], 5)[0] == [wakeup_fd]
     assert broker.drain_wakeups()
     assert not broker.drain_wakeups()
-    assert select.select([bell], [], [], 0)[0] == []
+    assert select.select([wakeup_fd], [], [], 0)[0] == []
 
 
-def test_who_takes_less_than_there_is_rings_on(broker: SqliteBroker, make: Callable[..., SqliteBroker]) -> None:
+def test_who_takes_less_than_there_is_wakes_the_next_listener(
+    broker: SqliteBroker, make: Callable[..., SqliteBroker]
+) -> None:
     other = make()
-    bell = other.listen(["q"])
-    assert bell is not None
+    wakeup_fd = other.listen(["q"])
+    assert wakeup_fd is not None
     broker.publish([message("a"), message("b"), message("c")])
     assert other.drain_wakeups()
     assert len(broker.take(["q"], 1, 0)) == 1
-    assert select.select([bell], [], [], 5)[0] == [bell]
+    assert select.select([wakeup_fd], [], [], 5)[0] == [wakeup_fd]
     assert other.drain_wakeups()
     assert len(broker.take(["q"], 2, 0)) == 2
     assert not other.drain_wakeups(), "nothing was left to ring for"
 
 
-def test_a_bell_whose_file_was_cleaned_away_is_found_again(tmp_path: Path) -> None:
-    ringer, hearer = FifoWakeups(str(tmp_path), "x.db"), FifoWakeups(str(tmp_path), "x.db")
-    first = hearer.listen(["b"])
+def test_a_wakeup_whose_file_was_cleaned_away_is_found_again(tmp_path: Path) -> None:
+    notifier, listener = FifoWakeups(str(tmp_path), "x.db"), FifoWakeups(str(tmp_path), "x.db")
+    first = listener.listen(["b"])
     assert first is not None
-    ringer.notify("b")
+    notifier.notify("b")
     assert first.wait(5)
     (tmp_path / "b").unlink()
-    second = hearer.listen(["b"])
+    second = listener.listen(["b"])
     assert second is not None
 
     def heard() -> bool:
-        ringer.notify("b")
+        notifier.notify("b")
         return second.wait(0.01)
 
     eventually(heard, 10.0)
-    for one in (first, second, ringer):
+    for one in (first, second, notifier):
         one.close()
 
 
@@ -335,7 +337,7 @@ def test_a_damaged_message_is_buried_with_its_reason_and_its_neighbours_go_on(br
     assert broker.drop([letter.message.id]) == 1
 
 
-def test_what_has_expired_is_swept_in_batches_and_its_room_is_used_again(
+def test_what_has_expired_is_swept_in_batches_and_its_space_is_used_again(
     broker: SqliteBroker, backend: SqliteBackend, make: Callable[..., SqliteBroker]
 ) -> None:
     def count(table: str) -> int:

@@ -59,7 +59,7 @@ def test_hold_queues_of_two_queues_or_nodes_differ():
     assert len(names) == 6
 
 
-def test_what_comes_back_from_no_hold_queue_has_no_holder():
+def test_what_comes_back_from_no_hold_queue_has_no_owner():
     assert hold_queue_owner([]) is None
     assert hold_queue_owner([("celery_delayed_1", "expired", 1)]) is None
 
@@ -67,7 +67,7 @@ def test_what_comes_back_from_no_hold_queue_has_no_holder():
 @pytest.mark.parametrize(
     "name", ["celeriac.hold." + 250 * "a", "celeriac.hold.", "celeriac.hold.x.q", "celeriac.hold.c0ffeec0ffee"]
 )
-def test_what_only_looks_like_a_hold_queue_has_no_holder(name):
+def test_what_only_looks_like_a_hold_queue_has_no_owner(name):
     assert hold_queue_owner([(name, "expired", 1)]) is None
 
 

@@ -10,7 +10,7 @@ def test_a_consumer_begins_with_what_is_wished_for():
     assert first_window(4, 1) == 4
 
 
-def test_several_consumers_share_the_wish_and_each_may_have_one():
+def test_several_consumers_share_the_demand_and_each_may_have_one():
     assert [first_window(4, 3), first_window(1, 9), first_window(0, 1)] == [2, 1, 1]
 
 
@@ -25,11 +25,11 @@ def test_a_window_that_holds_up_at_once_doubles_and_ends_at_what_the_worker_woul
     assert len(seen) <= 8
 
 
-def test_a_window_that_lasted_is_followed_by_one_of_the_wish_alone():
+def test_a_window_that_lasted_is_followed_by_one_of_the_demand_alone():
     assert grown_window(4, 4, 4, 1, is_quick=False) == 1
 
 
-def test_a_window_stays_while_the_server_has_room_in_it_or_nobody_wishes_for_more():
+def test_a_window_stays_while_the_server_has_capacity_in_it_or_nobody_wishes_for_more():
     assert grown_window(8, 7, 7, 100, is_quick=True) is None
     assert grown_window(8, 8, 8, 0, is_quick=True) is None
 
@@ -43,9 +43,9 @@ def test_past_what_cannot_be_taken_yet_a_node_looks_slowly_and_not_far():
 
 
 @given(counts, counts, counts, counts, st.booleans())
-def test_a_new_window_holds_the_wish_and_is_never_unbounded(window, out, held, wish, is_quick):
+def test_a_new_window_holds_the_demand_and_is_never_unbounded(window, out, held, demand, is_quick):
     window = max(1, min(window, WINDOW_MAX))
-    grown = grown_window(window, out, held, wish, is_quick)
-    assert grown is None or min(wish, WINDOW_MAX) <= grown <= WINDOW_MAX
-    assert grown is None or grown <= max(wish, held + wish)
-    assert 1 <= first_window(wish, 1) <= WINDOW_MAX
+    grown = grown_window(window, out, held, demand, is_quick)
+    assert grown is None or min(demand, WINDOW_MAX) <= grown <= WINDOW_MAX
+    assert grown is None or grown <= max(demand, held + demand)
+    assert 1 <= first_window(demand, 1) <= WINDOW_MAX

@@ -167,7 +167,7 @@ def test_of_too_much_the_oldest_is_dropped(monkeypatch: pytest.MonkeyPatch) -> N
     assert (len(kept), kept.get("a")) == (0, None)
 
 
-def test_what_is_waited_for_is_kept_even_if_there_is_no_room(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_what_is_waited_for_is_kept_even_if_there_is_no_capacity(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listener, "RECORDS_MAX", 1)
     kept = ReplyCache({"a", "b"}, None)
     kept.put(record("a"))

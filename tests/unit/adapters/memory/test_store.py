@@ -118,7 +118,7 @@ def test_release_later_waits_for_its_time_and_counts_the_crash(broker: MemoryBro
     assert [d.crashes for d in broker.take(["q"], 1, 0)] == [1]
 
 
-def test_a_revived_letter_is_pending_again(broker: MemoryBroker, backend: MemoryBackend) -> None:
+def test_a_revived_dead_letter_is_pending_again(broker: MemoryBroker, backend: MemoryBackend) -> None:
     broker.publish([message("a")])
     (held,) = broker.take(["q"], 1, 0)
     broker.settle([Settlement(held.receipt, Bury("why"), (Record("a", "FAILURE", b"x"),))])

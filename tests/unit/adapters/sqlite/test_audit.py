@@ -31,11 +31,11 @@ def broker(tmp_path: Path) -> Iterator[SqliteBroker]:
 
 
 @pytest.fixture
-def book(broker: SqliteBroker, tmp_path: Path) -> Iterator[SqliteAuditLog]:
-    book = SqliteAuditLog(f"{tmp_path}/book.db", _MARK, len(_MARK) + 1)
-    book.open()
-    yield book
-    book.close()
+def audit_log(broker: SqliteBroker, tmp_path: Path) -> Iterator[SqliteAuditLog]:
+    audit_log = SqliteAuditLog(f"{tmp_path}/book.db", _MARK, len(_MARK) + 1)
+    audit_log.open()
+    yield audit_log
+    audit_log.close()
 
 
 def _take(broker: SqliteBroker, count: int = 1):
@@ -44,34 +44,34 @@ def _take(broker: SqliteBroker, count: int = 1):
     return deliveries
 
 
-def test_claims_and_their_ends_are_told_in_order(broker: SqliteBroker, book: SqliteAuditLog):
+def test_claims_and_their_ends_are_told_in_order(broker: SqliteBroker, audit_log: SqliteAuditLog):
     broker.publish([_message(f"{_MARK}a"), _message("another")])
-    assert book.waiting() == 1
+    assert audit_log.waiting() == 1
     first, other = _take(broker, 2)
     broker.settle([Settlement(first.receipt, Release())])
     (again,) = _take(broker)
     broker.settle([Settlement(again.receipt, Ack()), Settlement(other.receipt, Ack())])
-    entries = book.claims()
+    entries = audit_log.claims()
     assert {entry.id for entry in entries} == {f"{_MARK}a"}
     assert [entry.node is not None for entry in entries] == [True, False, True, False]
     assert [entry.at for entry in entries] == sorted(entry.at for entry in entries)
-    assert book.waiting() == 0
+    assert audit_log.waiting() == 0
 
 
-def test_a_second_success_that_the_store_does_not_keep_is_told(broker: SqliteBroker, book: SqliteAuditLog):
+def test_a_second_success_that_the_store_does_not_keep_is_told(broker: SqliteBroker, audit_log: SqliteAuditLog):
     task_id = f"{_MARK}a"
     broker.publish([_message(task_id), _message(task_id)])
     for number, delivery in enumerate(_take(broker, 2)):
         broker.settle([Settlement(delivery.receipt, Ack(), records=(_success(task_id, b"%d" % number),))])
-    assert [(entry.id, entry.state, entry.payload) for entry in book.records()] == [
+    assert [(entry.id, entry.state, entry.payload) for entry in audit_log.records()] == [
         (task_id, "SUCCESS", b"0"),
         (task_id, "SUCCESS", b"1"),
     ]
-    assert book.completed() == 2
+    assert audit_log.completed() == 2
 
 
 def test_what_a_late_settlement_carried_is_not_told_for_it_was_not_committed(
-    broker: SqliteBroker, book: SqliteAuditLog
+    broker: SqliteBroker, audit_log: SqliteAuditLog
 ):
     task_id = f"{_MARK}a"
     broker.publish([_message(task_id)])
@@ -81,26 +81,26 @@ def test_what_a_late_settlement_carried_is_not_told_for_it_was_not_committed(
     settled = broker.settle([Settlement(late.receipt, Ack(), records=(_success(task_id, b"late"),))])
     assert settled.stale
     broker.settle([Settlement(current.receipt, Ack(), records=(_success(task_id, b"good"),))])
-    assert [entry.payload for entry in book.records()] == [b"good"]
+    assert [entry.payload for entry in audit_log.records()] == [b"good"]
 
 
-def test_what_others_do_is_not_told(broker: SqliteBroker, book: SqliteAuditLog):
+def test_what_others_do_is_not_told(broker: SqliteBroker, audit_log: SqliteAuditLog):
     broker.publish([_message("another")])
     (delivery,) = _take(broker)
     broker.settle([Settlement(delivery.receipt, Ack(), records=(_success("another", b"1"),))])
-    assert (book.claims(), book.records()) == ([], [])
+    assert (audit_log.claims(), audit_log.records()) == ([], [])
 
 
-def test_erased_it_leaves_nothing_of_its_own_and_everything_of_others(broker: SqliteBroker, book: SqliteAuditLog):
+def test_erased_it_leaves_nothing_of_its_own_and_everything_of_others(broker: SqliteBroker, audit_log: SqliteAuditLog):
     broker.publish([_message(f"{_MARK}a"), _message(f"{_MARK}b"), _message("c")])
     _take(broker, 1)
-    book.erase("other")
+    audit_log.erase("other")
     assert [one.message.id for one in broker.peek("q", 10)] == ["c"]
     broker.publish([_message(f"{_MARK}a")])
     assert len(broker.peek("q", 10)) == 2
 
 
-def test_one_that_an_earlier_proof_has_left_gives_way(broker: SqliteBroker, book: SqliteAuditLog, tmp_path: Path):
+def test_one_that_an_earlier_proof_has_left_gives_way(broker: SqliteBroker, audit_log: SqliteAuditLog, tmp_path: Path):
     newer = SqliteAuditLog(f"{tmp_path}/book.db", "proof-2-", 9)
     newer.open()
     broker.publish([_message(f"{_MARK}a"), _message("proof-2-a")])
@@ -108,8 +108,8 @@ def test_one_that_an_earlier_proof_has_left_gives_way(broker: SqliteBroker, book
     newer.close()
 
 
-def test_the_file_is_found_whole(book: SqliteAuditLog):
-    assert book.damage() == ""
+def test_the_file_is_found_whole(audit_log: SqliteAuditLog):
+    assert audit_log.damage() == ""
 
 
 def test_a_mark_that_could_be_more_than_text_is_refused(tmp_path: Path):

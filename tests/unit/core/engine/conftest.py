@@ -28,21 +28,21 @@ TASKS = {
 WALL = 1_700_000_000.0
 
 
-class Desk:
+class EngineDriver:
     def __init__(self, *, children=1, slots=1, pools=None, **policy) -> None:
         one = PoolPolicy("prefork" if slots == 1 else "threads", children, slots, kills=slots == 1)
         self.policy = EnginePolicy(pools=pools or (one,), **policy)
         self.state = new_state(self.policy, TASKS)
         self.t = 1000.0
         self.keys = 0
-        self.said = start(self.state, self.now())
+        self.effects = start(self.state, self.now())
 
     def now(self):
         return Now(self.t, WALL + self.t)
 
     def step(self, *events):
-        self.said = step(self.state, events, self.now())
-        return self.said
+        self.effects = step(self.state, events, self.now())
+        return self.effects
 
     def tick(self, after_s=0.0):
         self.t += after_s
@@ -80,7 +80,7 @@ class Desk:
     # what it said last
 
     def of(self, kind):
-        return [effect for effect in self.said if isinstance(effect, kind)]
+        return [effect for effect in self.effects if isinstance(effect, kind)]
 
     def jobs(self, child=None):
         return [job for run in self.of(RunJobs) if child in (None, run.child) for job in run.jobs]
@@ -98,6 +98,6 @@ class Desk:
 
 
 @pytest.fixture
-def desk():
+def driver():
     """Makes a desk of the given policy."""
-    return Desk
+    return EngineDriver

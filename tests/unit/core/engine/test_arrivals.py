@@ -12,8 +12,8 @@ WALL = 1_700_000_000.0
 
 
 @pytest.fixture
-def node(desk):
-    made = desk(children=2)
+def node(driver):
+    made = driver(children=2)
     made.up(1, 2)
     return made
 
@@ -68,15 +68,15 @@ def test_an_unknown_name_is_shown_and_kept_shortened_however_long_it_is(node):
     assert all(len(name) < 1000 for name in node.state.unknown_noted)
 
 
-def test_a_message_of_unknown_name_fails_at_once_where_that_is_set(desk):
-    node = desk(task_unknown="fail")
+def test_a_message_of_unknown_name_fails_at_once_where_that_is_set(driver):
+    node = driver(task_unknown="fail")
     node.up()
     node.deliver("who")
     assert node.item().verdict == Ack()
     assert node.item().final == FinalState(FAILURE, "NotRegistered", ("who",))
 
 
-def test_a_message_that_has_crashed_too_often_is_concluded_and_buried(node):
+def test_a_message_that_has_crashed_too_often_is_finalized_and_buried(node):
     (job,) = node.deliver("late", crashes=3)
     assert job.final_state.error == "WorkerLostError"
     node.finished(job, child=1, state=FAILURE)

@@ -38,15 +38,15 @@ KILLED = "signal 9 (SIGKILL)"
 
 
 @pytest.fixture
-def node(desk):
-    made = desk(children=2)
+def node(driver):
+    made = driver(children=2)
     made.up(1, 2)
     return made
 
 
-def pinned(desk, **policy):
+def pinned(driver, **policy):
     """A node whose one child holds a running job and three that wait."""
-    node = desk(prefetch_multiplier=4, **policy)
+    node = driver(prefetch_multiplier=4, **policy)
     node.up()
     return node, node.deliver(*["late"] * 4)
 
@@ -62,7 +62,7 @@ def test_a_crash_is_counted_and_retried_after_a_pause(node, crashes, delay_s):
     assert [note.action for note in node.of(LogMessage)] == ["child_died"]
 
 
-def test_the_third_crash_is_concluded_in_another_child_and_buried(node):
+def test_the_third_crash_is_finalized_in_another_child_and_buried(node):
     (job,) = node.deliver("late", crashes=2)
     node.step(ChildDied(1, (job.seq,), KILLED))
     (conclusion,) = node.jobs(2)
@@ -83,8 +83,8 @@ def test_a_child_that_dies_over_a_failure_path_settles_it_bare(node):
 
 
 @pytest.mark.parametrize("slots", [1, 4])
-def test_a_linked_failure_path_that_overruns_its_own_limit_is_given_up_after_some_tries(desk, slots):
-    node = desk(children=1, slots=slots)
+def test_a_linked_failure_path_that_overruns_its_own_limit_is_given_up_after_some_tries(driver, slots):
+    node = driver(children=1, slots=slots)
     node.up(1, slots=slots)
     child, tries = 1, 0
     (job,) = node.deliver("limited", linked=True)
@@ -104,8 +104,8 @@ def test_a_linked_failure_path_that_overruns_its_own_limit_is_given_up_after_som
     assert "failure_path_given_up" in [note.action for note in node.of(LogMessage)]
 
 
-def test_a_failure_path_that_shared_its_process_with_what_was_ended_is_tried_anew(desk):
-    node = desk(children=1, slots=2)
+def test_a_failure_path_that_shared_its_process_with_what_was_ended_is_tried_anew(driver):
+    node = driver(children=1, slots=2)
     node.up(1, slots=2)
     child = 1
     (path,) = node.deliver("final", linked=True)
@@ -126,8 +126,8 @@ def test_a_failure_path_that_shared_its_process_with_what_was_ended_is_tried_ane
         assert not [item for item in node.items() if item.head.id == "id1"]
 
 
-def test_a_failure_path_that_finds_no_child_in_time_is_settled_bare(desk):
-    node = desk()
+def test_a_failure_path_that_finds_no_child_in_time_is_settled_bare(driver):
+    node = driver()
     node.up()
     (job,) = node.deliver("late", crashes=2)
     node.step(ChildDied(1, (job.seq,), KILLED))
@@ -138,8 +138,8 @@ def test_a_failure_path_that_finds_no_child_in_time_is_settled_bare(desk):
     assert node.item().final.error == "WorkerLostError"
 
 
-def test_what_the_dead_child_had_not_begun_is_not_penalised(desk):
-    node, jobs = pinned(desk, children=2)
+def test_what_the_dead_child_had_not_begun_is_not_penalised(driver):
+    node, jobs = pinned(driver, children=2)
     node.up(2)
     node.step(ChildDied(1, (jobs[0].seq,), KILLED))
     assert [item.receipt for item in node.items()] == [Receipt(1, 1)]
@@ -189,8 +189,8 @@ def test_the_pause_before_a_new_start_grows_to_its_bound():
     assert respawn_delay_s(10**6, 10.0) == 10.0
 
 
-def test_a_child_that_keeps_dying_at_its_start_is_started_with_growing_pauses(desk):
-    node = desk()
+def test_a_child_that_keeps_dying_at_its_start_is_started_with_growing_pauses(driver):
+    node = driver()
     child = 1
     pauses = []
     for _ in range(5):
@@ -219,8 +219,8 @@ def test_more_children_are_started_at_once(node):
     assert len(node.of(SpawnChild)) == 2
 
 
-def test_idle_children_go_first_and_the_others_when_they_have_nothing_left(desk):
-    node = desk(children=3)
+def test_idle_children_go_first_and_the_others_when_they_have_nothing_left(driver):
+    node = driver(children=3)
     node.up(1, 2, 3)
     one, two = node.deliver("late", "late")
     node.started(one)
@@ -236,8 +236,8 @@ def test_idle_children_go_first_and_the_others_when_they_have_nothing_left(desk)
     assert not node.of(SpawnChild)
 
 
-def test_children_that_are_starting_or_awaited_go_before_all_others(desk):
-    node = desk(children=2)
+def test_children_that_are_starting_or_awaited_go_before_all_others(driver):
+    node = driver(children=2)
     node.up(1)
     node.step(ResizeRequested(1))
     assert [kill.child for kill in node.of(KillChild)] == [2]
@@ -249,16 +249,16 @@ def test_children_that_are_starting_or_awaited_go_before_all_others(desk):
     assert not node.of(SpawnChild)
 
 
-def test_what_a_leaving_child_has_not_begun_is_asked_back(desk):
-    node, jobs = pinned(desk)
+def test_what_a_leaving_child_has_not_begun_is_asked_back(driver):
+    node, jobs = pinned(driver)
     node.step(JobStarted(1, jobs[0].seq, node.t))
     node.step(ResizeRequested(0))
     (recall,) = node.of(RecallJobs)
     assert recall.seqs == tuple(job.seq for job in jobs[1:])
 
 
-def test_with_no_child_left_nothing_is_kept(desk):
-    node, jobs = pinned(desk)
+def test_with_no_child_left_nothing_is_kept(driver):
+    node, jobs = pinned(driver)
     node.step(ResizeRequested(0))
     node.step(JobsReturned(1, tuple(job.seq for job in jobs)))
     node.step(ChildDied(1, (), "exit code 0"))
@@ -269,8 +269,8 @@ def test_with_no_child_left_nothing_is_kept(desk):
 # ---------------------------------------------------------------- the end
 
 
-def test_a_stop_withdraws_the_hunger_and_asks_back_what_has_not_begun(desk):
-    node, jobs = pinned(desk, children=2)
+def test_a_stop_withdraws_the_demand_and_asks_back_what_has_not_begun(driver):
+    node, jobs = pinned(driver, children=2)
     node.up(2)
     assert node.asked()
     node.step(JobStarted(1, jobs[0].seq, node.t), JobStarted(1, jobs[1].seq, node.t), StopRequested(10.0))
@@ -287,8 +287,8 @@ def test_what_comes_while_it_stops_goes_straight_back(node):
     assert not node.jobs()
 
 
-def test_what_waited_here_goes_back_at_once(desk):
-    node = desk()
+def test_what_waited_here_goes_back_at_once(driver):
+    node = driver()
     node.up()
     node.deliver("late", "late")
     node.step(StopRequested(None))
@@ -333,7 +333,7 @@ def test_a_second_stop_without_grace_interrupts_at_once(node):
     assert node.of(InterruptJob)
 
 
-def test_a_child_that_dies_of_the_end_of_its_job_is_no_trouble_of_its_own(node):
+def test_a_child_that_dies_of_the_end_of_its_job_is_no_error_of_its_own(node):
     (job,) = node.deliver("limited")
     node.started(job)
     node.tick(2.0)
@@ -342,13 +342,13 @@ def test_a_child_that_dies_of_the_end_of_its_job_is_no_trouble_of_its_own(node):
     assert [(note.level, note.action) for note in node.of(LogMessage)] == [("info", "child_ended")]
 
 
-def test_an_idle_child_that_dies_by_itself_is_trouble(node):
+def test_an_idle_child_that_dies_by_itself_is_an_error(node):
     node.step(ChildDied(1, (), KILLED))
     assert [(note.level, note.action) for note in node.of(LogMessage)] == [("error", "child_died")]
 
 
-def test_children_that_are_starting_are_killed(desk):
-    node = desk()
+def test_children_that_are_starting_are_killed(driver):
+    node = driver()
     node.step(StopRequested(None))
     assert node.of(KillChild)
     node.step(ChildReady(1, 1), ChildDied(1, (), KILLED))
@@ -417,12 +417,12 @@ def test_the_settlements_of_the_last_step_come_before_the_exit(node):
     node.started(job)
     node.step(StopRequested(0.0))
     node.step(ChildDied(2, (), KILLED))
-    said = node.step(ChildDied(1, (job.seq,), KILLED))
-    assert [type(effect) for effect in said][-2:] == [Settle, ExitNode]
+    effects = node.step(ChildDied(1, (job.seq,), KILLED))
+    assert [type(effect) for effect in effects][-2:] == [Settle, ExitNode]
 
 
-def test_a_failure_path_waits_for_a_child_within_the_grace(desk):
-    node = desk()
+def test_a_failure_path_waits_for_a_child_within_the_grace(driver):
+    node = driver()
     node.up()
     (job,) = node.deliver("late", crashes=2)
     node.step(StopRequested(10.0))
@@ -431,8 +431,8 @@ def test_a_failure_path_waits_for_a_child_within_the_grace(desk):
     assert node.of(ExitNode)
 
 
-def test_what_is_acknowledged_and_waits_for_a_child_is_published_anew_at_the_end(desk):
-    node = desk()
+def test_what_is_acknowledged_and_waits_for_a_child_is_published_anew_at_the_end(driver):
+    node = driver()
     node.up()
     node.deliver("once")
     node.step(ChildDied(1, (), KILLED))
@@ -449,16 +449,16 @@ def test_a_child_is_up_only_once(node):
     assert node.state.children[1].slots == 1
 
 
-def test_a_child_that_comes_up_after_it_was_sent_away_does_no_work(desk):
-    node = desk()
+def test_a_child_that_comes_up_after_it_was_sent_away_does_no_work(driver):
+    node = driver()
     node.step(ResizeRequested(0))
     node.step(ChildReady(1, 1))
     assert node.asked() is None
     assert not node.of(RetireChild), "it is being killed already"
 
 
-def test_a_failure_path_that_waits_at_the_end_is_kept_within_the_grace_and_settled_after_it(desk):
-    node = desk(children=2)
+def test_a_failure_path_that_waits_at_the_end_is_kept_within_the_grace_and_settled_after_it(driver):
+    node = driver(children=2)
     node.up(1, 2)
     one, two = node.deliver("late", "late", crashes=2)
     node.step(JobStarted(2, two.seq, node.t))
@@ -469,14 +469,14 @@ def test_a_failure_path_that_waits_at_the_end_is_kept_within_the_grace_and_settl
     assert [item.final.error for item in node.items()] == ["WorkerLostError"]
 
 
-def test_a_child_that_dies_at_its_start_while_it_stops_is_no_trouble(desk):
-    node = desk()
+def test_a_child_that_dies_at_its_start_while_it_stops_is_no_error(driver):
+    node = driver()
     node.step(StopRequested(None), ChildDied(1, (), "exit code 1"))
     assert [note.level for note in node.of(LogMessage)] == ["debug"]
 
 
-def test_what_is_handed_back_late_does_not_take_along_what_came_later(desk):
-    node = desk()
+def test_what_is_handed_back_late_does_not_take_along_what_came_later(driver):
+    node = driver()
     node.up()
     node.deliver("late", "late")
     node.tick(0.02)

@@ -24,9 +24,9 @@ KILLED = "signal 9 (SIGKILL)"
 
 
 @pytest.fixture
-def node(desk):
+def node(driver):
     """One child with two slots."""
-    made = desk(slots=2)
+    made = driver(slots=2)
     made.up(1, slots=2)
     return made
 
@@ -43,7 +43,7 @@ def over_its_limit(node, task="limited"):
 
 
 @pytest.mark.parametrize("state", [FAILURE, RETRY])
-def test_a_run_that_was_ended_for_its_limit_is_concluded_as_such(node, state):
+def test_a_run_that_was_ended_for_its_limit_is_finalized_as_such(node, state):
     job = over_its_limit(node)
     node.finished(job, state=state)
     assert not node.items(), "what the body made of it is not what became of it"
@@ -75,8 +75,8 @@ def test_a_run_that_is_through_when_it_is_told_to_end_is_a_success(node):
         (2, Bury("it exceeded its hard time limit (1.0 s)", crashed=True, by_task=True)),
     ],
 )
-def test_a_timeout_that_is_not_acknowledged_counts_as_a_crash(desk, slots, crashes, verdict):
-    node = desk(children=2, slots=slots)
+def test_a_timeout_that_is_not_acknowledged_counts_as_a_crash(driver, slots, crashes, verdict):
+    node = driver(children=2, slots=slots)
     node.up(1, 2, slots=slots)
     node.deliver("back", crashes=crashes)
     if not node.jobs():  # the last attempt has a process of its own
@@ -109,8 +109,8 @@ def test_a_run_whose_lease_was_lost_is_settled_by_nobody(node):
 
 
 @pytest.mark.parametrize("cause", ["recycled", "stuck"])
-def test_a_child_for_which_the_slot_table_has_no_room_starts_when_another_has_exited(desk, cause):
-    node = desk(slots=2, interrupt_wait_s=0.001)
+def test_a_child_for_which_the_slot_table_has_no_capacity_starts_when_another_has_exited(driver, cause):
+    node = driver(slots=2, interrupt_wait_s=0.001)
     most = node.policy.pools[0].children_max
     for child in range(1, most + 1):
         assert node.of(SpawnChild) == [SpawnChild(child, "threads")]
@@ -140,7 +140,7 @@ def test_a_child_for_which_the_slot_table_has_no_room_starts_when_another_has_ex
         ("late", {"crashes": 3}, "WorkerLostError"),
     ],
 )
-def test_the_end_of_a_linked_message_that_never_ran_is_concluded_in_a_child(node, task, options, error):
+def test_the_end_of_a_linked_message_that_never_ran_is_finalized_in_a_child(node, task, options, error):
     (conclusion,) = node.deliver(task, linked=True, **options)
     assert conclusion.final_state.error == error
     assert not node.items()
@@ -154,15 +154,15 @@ def test_a_linked_end_that_cannot_be_told_now_goes_back_and_is_told_later(node):
     assert (node.item().verdict, node.item().final) == (Release(5.0), None)
 
 
-def test_an_unknown_linked_task_that_fails_is_concluded_in_a_child(desk):
-    node = desk(task_unknown="fail")
+def test_an_unknown_linked_task_that_fails_is_finalized_in_a_child(driver):
+    node = driver(task_unknown="fail")
     node.up()
     (conclusion,) = node.deliver("who", linked=True)
     assert conclusion.final_state.error == "NotRegistered"
 
 
-def test_a_linked_job_that_is_cancelled_before_it_begins_is_concluded_in_a_child(desk):
-    node = desk(prefetch_multiplier=2)
+def test_a_linked_job_that_is_cancelled_before_it_begins_is_finalized_in_a_child(driver):
+    node = driver(prefetch_multiplier=2)
     node.up()
     first, second = node.deliver("late", "late", linked=True)
     node.step(TasksCancelled(("id2",)))
@@ -178,8 +178,8 @@ def test_what_is_not_linked_ends_without_a_child(node):
     assert node.item().verdict == Ack()
 
 
-def test_a_linked_end_waits_for_a_child_as_long_as_it_takes(desk):
-    node = desk()
+def test_a_linked_end_waits_for_a_child_as_long_as_it_takes(driver):
+    node = driver()
     node.up()
     (job,) = node.deliver("late", crashes=2, linked=True)
     node.step(ChildDied(1, (job.seq,), KILLED))
@@ -189,8 +189,8 @@ def test_a_linked_end_waits_for_a_child_as_long_as_it_takes(desk):
     assert node.jobs(2)[0].final_state.error == "WorkerLostError"
 
 
-def test_a_linked_end_that_the_next_delivery_finds_again_does_not_wait_here_for_long(desk):
-    node = desk()
+def test_a_linked_end_that_the_next_delivery_finds_again_does_not_wait_here_for_long(driver):
+    node = driver()
     node.up()
     (job,) = node.deliver("late")
     node.started(job)
@@ -199,8 +199,8 @@ def test_a_linked_end_that_the_next_delivery_finds_again_does_not_wait_here_for_
     assert node.item().verdict == Release()
 
 
-def test_at_the_end_a_linked_end_goes_back_with_its_crash(desk):
-    node = desk()
+def test_at_the_end_a_linked_end_goes_back_with_its_crash(driver):
+    node = driver()
     node.up()
     (job,) = node.deliver("late", crashes=2, linked=True)
     node.step(StopRequested(10.0))
@@ -209,8 +209,8 @@ def test_at_the_end_a_linked_end_goes_back_with_its_crash(desk):
     assert node.item().final is None
 
 
-def test_without_any_child_to_come_a_linked_end_goes_back(desk):
-    node = desk()
+def test_without_any_child_to_come_a_linked_end_goes_back(driver):
+    node = driver()
     node.up()
     (job,) = node.deliver("late", crashes=2, linked=True)
     node.step(ResizeRequested(0))
@@ -218,8 +218,8 @@ def test_without_any_child_to_come_a_linked_end_goes_back(desk):
     assert node.item().verdict == Release(crashed=True)
 
 
-def test_a_linked_end_that_kills_its_children_is_bare_after_some_tries(desk):
-    node = desk()
+def test_a_linked_end_that_kills_its_children_is_bare_after_some_tries(driver):
+    node = driver()
     node.up()
     (job,) = node.deliver("late", crashes=2, linked=True)
     node.step(ChildDied(1, (job.seq,), KILLED))
@@ -242,7 +242,7 @@ def test_a_linked_message_that_comes_while_it_stops_goes_back(node):
     assert node.item().verdict == Release()
 
 
-def test_a_finished_conclusion_is_settled_by_the_verdict_that_was_reached_before(node):
+def test_a_finished_failure_path_is_settled_by_the_verdict_that_was_reached_before(node):
     (job,) = node.deliver("late", crashes=3, linked=True)
     node.step(JobFinished(1, job.seq, FAILURE, Ack(), 0.0))
     assert isinstance(node.item().verdict, Bury)

@@ -26,30 +26,30 @@ def reserve(node, each_s, rounds=12):
     return jobs
 
 
-def test_nothing_is_asked_for_before_a_child_is_up(desk):
-    node = desk()
+def test_nothing_is_asked_for_before_a_child_is_up(driver):
+    node = driver()
     assert node.asked() is None
     node.up()
     assert node.asked() == 1
 
 
-def test_one_take_is_out_at_a_time(desk):
-    node = desk(children=2)
+def test_one_take_is_out_at_a_time(driver):
+    node = driver(children=2)
     node.up(1, 2)
     assert node.asked() == 2
     node.tick()
     assert node.asked() is None
 
 
-def test_a_take_is_replaced_when_more_slots_are_idle_than_it_asks_for(desk):
-    node = desk(children=2)
+def test_a_take_is_replaced_when_more_slots_are_idle_than_it_asks_for(driver):
+    node = driver(children=2)
     node.up(1)
     node.up(2)
     assert node.asked() == 2
 
 
-def test_the_reserve_starts_with_one_job_per_slot_and_doubles_at_most(desk):
-    node = desk()
+def test_the_reserve_starts_with_one_job_per_slot_and_doubles_at_most(driver):
+    node = driver()
     node.up()
     asked = []
     jobs = node.deliver("late")
@@ -60,14 +60,14 @@ def test_the_reserve_starts_with_one_job_per_slot_and_doubles_at_most(desk):
     assert asked == [2, 4, 8, 16, 32, 64]
 
 
-def test_the_reserve_is_about_a_tenth_of_a_second_of_work(desk):
-    node = desk()
+def test_the_reserve_is_about_a_tenth_of_a_second_of_work(driver):
+    node = driver()
     node.up()
     assert 8 <= len(reserve(node, 0.01)) <= 10
 
 
-def test_the_reserve_is_bounded_by_depth_and_batch(desk):
-    node = desk(depth_max=40, batch_max=16)
+def test_the_reserve_is_bounded_by_depth_and_batch(driver):
+    node = driver(depth_max=40, batch_max=16)
     node.up()
     for _ in range(12):
         reserve(node, 1e-6)
@@ -75,8 +75,8 @@ def test_the_reserve_is_bounded_by_depth_and_batch(desk):
     assert len(node.state.children[1].in_flight) <= 40
 
 
-def test_a_pinned_prefetch_is_exact(desk):
-    node = desk(prefetch_multiplier=4)
+def test_a_pinned_prefetch_is_exact(driver):
+    node = driver(prefetch_multiplier=4)
     node.up()
     assert node.asked() == 4
     node.deliver(*["late"] * 4)
@@ -84,14 +84,14 @@ def test_a_pinned_prefetch_is_exact(desk):
     assert node.asked() is None
 
 
-def test_an_unlimited_prefetch_takes_up_to_the_greatest_depth(desk):
-    node = desk(prefetch_multiplier=0, depth_max=100)
+def test_an_unlimited_prefetch_takes_up_to_the_greatest_depth(driver):
+    node = driver(prefetch_multiplier=0, depth_max=100)
     node.up()
     assert node.asked() == 100
 
 
-def test_a_job_that_overruns_gets_those_behind_it_recalled_once(desk):
-    node = desk()
+def test_a_job_that_overruns_gets_those_behind_it_recalled_once(driver):
+    node = driver()
     node.up()
     jobs = reserve(node, 0.01)
     node.tick(0.051)
@@ -101,8 +101,8 @@ def test_a_job_that_overruns_gets_those_behind_it_recalled_once(desk):
     assert not node.of(RecallJobs)
 
 
-def test_hunger_is_withdrawn_while_every_child_is_blocked(desk):
-    node = desk()
+def test_demand_is_withdrawn_while_every_child_is_blocked(driver):
+    node = driver()
     node.up()
     jobs = reserve(node, 0.001)
     work_off(node, jobs[: len(jobs) * 2 // 3], 0.001)
@@ -111,8 +111,8 @@ def test_hunger_is_withdrawn_while_every_child_is_blocked(desk):
     assert node.asked() == 0
 
 
-def test_what_comes_back_goes_to_idle_slots_of_other_children_at_once(desk):
-    node = desk(children=2)
+def test_what_comes_back_goes_to_idle_slots_of_other_children_at_once(driver):
+    node = driver(children=2)
     node.up(1)
     jobs = reserve(node, 0.01)
     node.tick(0.051)
@@ -121,8 +121,8 @@ def test_what_comes_back_goes_to_idle_slots_of_other_children_at_once(desk):
     assert [job.seq for job in node.jobs(2)] == [jobs[1].seq]
 
 
-def test_what_finds_no_slot_goes_back_to_the_broker_un_penalised_in_time(desk):
-    node = desk()
+def test_what_finds_no_slot_goes_back_to_the_broker_un_penalised_in_time(driver):
+    node = driver()
     node.up()
     jobs = reserve(node, 0.01)
     began_at = node.t
@@ -136,8 +136,8 @@ def test_what_finds_no_slot_goes_back_to_the_broker_un_penalised_in_time(desk):
     assert len(node.items()) == len(jobs) - 1
 
 
-def test_with_a_pinned_prefetch_what_comes_back_waits_here(desk):
-    node = desk(prefetch_multiplier=4)
+def test_with_a_pinned_prefetch_what_comes_back_waits_here(driver):
+    node = driver(prefetch_multiplier=4)
     node.up()
     jobs = node.deliver(*["late"] * 4)
     node.tick(0.05)
@@ -148,8 +148,8 @@ def test_with_a_pinned_prefetch_what_comes_back_waits_here(desk):
     assert [job.seq for job in node.jobs()] == [job.seq for job in jobs[1:]]
 
 
-def test_surplus_deliveries_are_run_or_released(desk):
-    node = desk()
+def test_surplus_deliveries_are_run_or_released(driver):
+    node = driver()
     node.up()
     (first,) = node.deliver("late", "late", "late")
     node.tick(0.031)
@@ -158,8 +158,8 @@ def test_surplus_deliveries_are_run_or_released(desk):
     assert node.item().verdict == Ack()
 
 
-def test_a_settlement_comes_after_the_work_and_before_the_next_claim(desk):
-    node = desk()
+def test_a_settlement_comes_after_the_work_and_before_the_next_claim(driver):
+    node = driver()
     node.up()
     (first,) = node.deliver("late", "late")
     assert [type(effect) for effect in node.finished(first)] == [RunJobs, Settle]
@@ -168,8 +168,8 @@ def test_a_settlement_comes_after_the_work_and_before_the_next_claim(desk):
     assert [type(effect) for effect in node.finished(second)] == [Settle, RequestMessages]
 
 
-def test_a_reservation_that_waits_too_long_is_recalled_though_nobody_overruns(desk):
-    node = desk()
+def test_a_reservation_that_waits_too_long_is_recalled_though_nobody_overruns(driver):
+    node = driver()
     node.up()
     jobs = reserve(node, 0.001)
     assert len(jobs) > 20
@@ -183,8 +183,8 @@ def test_a_reservation_that_waits_too_long_is_recalled_though_nobody_overruns(de
     assert recalled
 
 
-def test_an_idle_engine_needs_no_tick(desk):
-    node = desk()
+def test_an_idle_engine_needs_no_tick(driver):
+    node = driver()
     node.up()
     assert wake_at(node.state, node.now()) is None
     (job,) = node.deliver("late")
@@ -197,8 +197,8 @@ def test_an_idle_engine_needs_no_tick(desk):
 # ---------------------------------------------------------------- at most once
 
 
-def test_an_at_most_once_task_runs_only_when_its_acknowledgement_is_confirmed(desk):
-    node = desk()
+def test_an_at_most_once_task_runs_only_when_its_acknowledgement_is_confirmed(driver):
+    node = driver()
     node.up()
     assert not node.deliver("once")
     item = node.item()
@@ -211,8 +211,8 @@ def test_an_at_most_once_task_runs_only_when_its_acknowledgement_is_confirmed(de
     assert node.item().records
 
 
-def test_a_stale_acknowledgement_means_that_it_does_not_run(desk):
-    node = desk()
+def test_a_stale_acknowledgement_means_that_it_does_not_run(driver):
+    node = driver()
     node.up()
     node.deliver("once")
     node.step(Confirmed((), (node.item().receipt,)))
@@ -221,14 +221,14 @@ def test_a_stale_acknowledgement_means_that_it_does_not_run(desk):
     assert node.asked() == 1
 
 
-def test_a_confirmation_that_is_not_awaited_changes_nothing(desk):
-    node = desk()
+def test_a_confirmation_that_is_not_awaited_changes_nothing(driver):
+    node = driver()
     node.up()
     assert node.step(Confirmed((Receipt(7, 1),), (Receipt(8, 1),))) == []
 
 
-def test_an_at_most_once_task_waits_for_an_empty_slot_and_nothing_overtakes_it(desk):
-    node = desk()
+def test_an_at_most_once_task_waits_for_an_empty_slot_and_nothing_overtakes_it(driver):
+    node = driver()
     node.up()
     jobs = reserve(node, 0.01, rounds=3)
     node.deliver("once", "late")
@@ -240,8 +240,8 @@ def test_an_at_most_once_task_waits_for_an_empty_slot_and_nothing_overtakes_it(d
     assert [job.arrival.delivery.message.task for job in node.jobs()] == ["once", "late"]
 
 
-def test_an_at_most_once_task_that_finds_no_empty_slot_goes_back(desk):
-    node = desk()
+def test_an_at_most_once_task_that_finds_no_empty_slot_goes_back(driver):
+    node = driver()
     node.up()
     reserve(node, 0.01, rounds=3)
     node.deliver("once")
@@ -251,8 +251,8 @@ def test_an_at_most_once_task_that_finds_no_empty_slot_goes_back(desk):
     assert [item.verdict for item in node.items()] == [Release()]
 
 
-def test_where_all_tasks_promise_at_most_once_nothing_is_reserved(desk):
-    node = desk(children=2)
+def test_where_all_tasks_promise_at_most_once_nothing_is_reserved(driver):
+    node = driver(children=2)
     node.up(1, 2)
     for _ in range(40):
         node.deliver("once")
@@ -266,8 +266,8 @@ def test_where_all_tasks_promise_at_most_once_nothing_is_reserved(desk):
     assert node.state.children[1].depth > 10
 
 
-def test_at_most_once_tasks_are_forgotten_when_no_more_come(desk):
-    node = desk()
+def test_at_most_once_tasks_are_forgotten_when_no_more_come(driver):
+    node = driver()
     node.up()
     node.deliver("once")
     node.step(Confirmed((node.item().receipt,), ()))
@@ -277,9 +277,9 @@ def test_at_most_once_tasks_are_forgotten_when_no_more_come(desk):
     assert node.state.default_pool.once_share == 0.0
 
 
-def test_losing_the_lease_while_an_acknowledgement_is_under_way_says_nothing(desk):
+def test_losing_the_lease_while_an_acknowledgement_is_under_way_says_nothing(driver):
     """A renewal does not find what was just acknowledged; only the confirmation tells."""
-    node = desk()
+    node = driver()
     node.up()
     node.deliver("once")
     receipt = node.item().receipt
@@ -287,21 +287,21 @@ def test_losing_the_lease_while_an_acknowledgement_is_under_way_says_nothing(des
     node.step(Confirmed((receipt,), ()))
     (job,) = node.jobs()
     node.step(LeaseLost((receipt,)))
-    assert not node.said
+    assert not node.effects
     node.finished(job)
     assert node.item().records
 
 
-def test_deliveries_of_a_batch_mix_promises(desk):
-    node = desk(children=2)
+def test_deliveries_of_a_batch_mix_promises(driver):
+    node = driver(children=2)
     node.up(1, 2)
     node.step(Delivered((node.arrival("once"), node.arrival("late"))))
     assert len(node.jobs()) == 1
     assert node.item().confirm
 
 
-def test_cancelled_while_its_acknowledgement_is_under_way_it_is_revoked(desk):
-    node = desk()
+def test_cancelled_while_its_acknowledgement_is_under_way_it_is_revoked(driver):
+    node = driver()
     node.up()
     node.deliver("once")
     receipt = node.item().receipt

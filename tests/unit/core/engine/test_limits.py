@@ -34,9 +34,9 @@ LIMITED = (
 
 
 @pytest.fixture
-def make(desk):
+def make(driver):
     def make_node(children=1, **policy):
-        node = desk(children=children, **policy)
+        node = driver(children=children, **policy)
         node.state.tasks = {**node.state.tasks, **{policy.name: policy for policy in LIMITED}}
         node.up(*range(1, children + 1))
         return node

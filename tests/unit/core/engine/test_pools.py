@@ -24,18 +24,18 @@ ON_DEMAND = (PoolPolicy("prefork"), PoolPolicy("asyncio", 1, 20, kills=False, on
 
 
 @pytest.fixture
-def node(desk):
+def node(driver):
     """Two children of one slot each, and a third one of twenty."""
-    made = desk(pools=BOTH)
+    made = driver(pools=BOTH)
     made.up(1, 2)
     made.up(3, slots=20)
     return made
 
 
 @pytest.fixture
-def sleeping(desk):
+def sleeping(driver):
     """One child of one slot, and a pool that nobody has wanted yet."""
-    made = desk(pools=ON_DEMAND)
+    made = driver(pools=ON_DEMAND)
     made.up(1)
     return made
 
@@ -52,8 +52,8 @@ def released(node):
     return [item.verdict for item in node.items() if isinstance(item.verdict, Release)]
 
 
-def test_each_pool_is_started_with_its_children(desk):
-    node = desk(pools=BOTH)
+def test_each_pool_is_started_with_its_children(driver):
+    node = driver(pools=BOTH)
     assert [(spawn.child, spawn.pool) for spawn in node.of(SpawnChild)] == [
         (1, "prefork"),
         (2, "prefork"),
@@ -84,7 +84,7 @@ def test_resizing_concerns_the_pool_that_is_named_and_else_the_default_one(node)
     node.step(ResizeRequested(2, "asyncio"), ResizeRequested(3))
     assert [spawn.pool for spawn in node.of(SpawnChild)] == ["asyncio", "prefork"]
     node.step(ResizeRequested(5, "gevent"))
-    assert not node.said
+    assert not node.effects
 
 
 # ---------------------------------------------------------------- on demand
@@ -134,29 +134,29 @@ def test_resizing_a_pool_that_sleeps_does_not_wake_it(sleeping):
     assert len(sleeping.of(SpawnChild)) == 3
 
 
-def test_the_default_pool_is_never_on_demand(desk):
-    node = desk(pools=(PoolPolicy("asyncio", 1, 20, kills=False, on_demand=True),))
+def test_the_default_pool_is_never_on_demand(driver):
+    node = driver(pools=(PoolPolicy("asyncio", 1, 20, kills=False, on_demand=True),))
     assert node.of(SpawnChild)
 
 
 # ---------------------------------------------------------------- a full pool
 
 
-def test_nothing_is_asked_for_before_a_child_is_up(desk):
-    node = desk(pools=ON_DEMAND)
+def test_nothing_is_asked_for_before_a_child_is_up(driver):
+    node = driver(pools=ON_DEMAND)
     assert node.asked() is None
     node.tick(1.0)
     assert node.asked() is None
 
 
-def test_no_more_is_asked_for_than_may_be_set_aside_and_than_the_fullest_pool_has_room_for(desk):
-    node = desk(pools=(PoolPolicy("prefork"), PoolPolicy("asyncio", 1, 500, kills=False)), deferrals_per_s_max=100)
+def test_no_more_is_asked_for_than_may_be_deferred_and_than_the_fullest_pool_has_capacity_for(driver):
+    node = driver(pools=(PoolPolicy("prefork"), PoolPolicy("asyncio", 1, 500, kills=False)), deferrals_per_s_max=100)
     node.up(1)
     node.up(2, slots=500)
     assert node.state.asked == 1 + 50, "half a second's budget"
 
 
-def test_what_finds_its_pool_full_is_set_aside_while_the_others_get_their_work(node):
+def test_what_finds_its_pool_full_is_deferred_while_the_others_get_their_work(node):
     fill_prefork(node)
     node.deliver("late", "await", "late")
     assert len(node.jobs(3)) == 1
@@ -167,8 +167,8 @@ def test_what_finds_its_pool_full_is_set_aside_while_the_others_get_their_work(n
     assert node.t < 1000.1, "it was not kept for long"
 
 
-def test_past_a_full_pool_the_node_looks_again_when_its_budget_is_whole(desk):
-    node = desk(pools=BOTH, deferrals_per_s_max=40)
+def test_past_a_full_pool_the_node_looks_again_when_its_budget_is_whole(driver):
+    node = driver(pools=BOTH, deferrals_per_s_max=40)
     node.up(1, 2)
     node.up(3, slots=20)
     fill_prefork(node)
@@ -185,7 +185,7 @@ def test_past_a_full_pool_the_node_looks_again_when_its_budget_is_whole(desk):
     assert node.state.asked == 20
 
 
-def test_after_something_was_set_aside_others_may_have_it_for_a_while(node):
+def test_after_something_was_deferred_others_may_have_it_for_a_while(node):
     fill_prefork(node)
     node.deliver("late")
     while not node.items():
@@ -212,8 +212,8 @@ def test_what_stands_behind_a_returned_job_goes_back_with_it_and_is_not_taken_ag
     assert node.t - at > 0.15
 
 
-def test_however_much_is_handed_back_the_next_look_is_a_second_away_at_most(desk):
-    node = desk(pools=BOTH, deferrals_per_s_max=40)
+def test_however_much_is_handed_back_the_next_look_is_a_second_away_at_most(driver):
+    node = driver(pools=BOTH, deferrals_per_s_max=40)
     node.up(1, 2)
     node.up(3, slots=20)
     fill_prefork(node)
@@ -235,8 +235,8 @@ def test_a_look_past_a_full_pool_goes_on_while_the_budget_lasts(node):
     assert asked == [256, 256, 256, 256]
 
 
-def test_a_node_that_waits_for_its_budget_does_not_wake_for_it_once_it_stops(desk):
-    node = desk(pools=BOTH, deferrals_per_s_max=40)
+def test_a_node_that_waits_for_its_budget_does_not_wake_for_it_once_it_stops(driver):
+    node = driver(pools=BOTH, deferrals_per_s_max=40)
     node.up(1, 2)
     node.up(3, slots=20)
     fill_prefork(node)
@@ -249,8 +249,8 @@ def test_a_node_that_waits_for_its_budget_does_not_wake_for_it_once_it_stops(des
     assert wake is None or wake > node.t
 
 
-def test_when_the_full_pool_has_room_again_it_is_asked_for_at_once(desk):
-    node = desk(pools=BOTH, deferrals_per_s_max=40)
+def test_when_the_full_pool_has_capacity_again_it_is_asked_for_at_once(driver):
+    node = driver(pools=BOTH, deferrals_per_s_max=40)
     node.up(1, 2)
     node.up(3, slots=20)
     one, _ = fill_prefork(node)
@@ -261,8 +261,8 @@ def test_when_the_full_pool_has_room_again_it_is_asked_for_at_once(desk):
     assert node.asked() > 0
 
 
-def test_where_prefetch_is_pinned_what_is_beyond_it_is_set_aside_too(desk):
-    node = desk(pools=BOTH, prefetch_multiplier=1)
+def test_where_prefetch_is_pinned_what_is_beyond_it_is_deferred_too(driver):
+    node = driver(pools=BOTH, prefetch_multiplier=1)
     node.up(1, 2)
     node.up(3, slots=20)
     fill_prefork(node)
@@ -272,8 +272,8 @@ def test_where_prefetch_is_pinned_what_is_beyond_it_is_set_aside_too(desk):
     assert released(node)
 
 
-def test_with_one_pool_nothing_is_put_off(desk):
-    node = desk()
+def test_with_one_pool_nothing_is_put_off(driver):
+    node = driver()
     node.up()
     node.deliver("late", "late")
     while not node.items():
@@ -312,9 +312,9 @@ def test_a_pool_without_children_keeps_nothing(node):
 
 
 @pytest.fixture
-def shared(desk):
+def shared(driver):
     """One child of four slots."""
-    made = desk(slots=4)
+    made = driver(slots=4)
     made.up(1, slots=4)
     return made
 
@@ -347,8 +347,8 @@ def test_runs_before_that_are_runs_in_company(shared, crashes):
     assert len(shared.jobs(1)) == 1
 
 
-def test_where_each_child_has_one_slot_every_run_is_alone_anyway(desk):
-    node = desk()
+def test_where_each_child_has_one_slot_every_run_is_alone_anyway(driver):
+    node = driver()
     node.up()
     node.deliver("late", crashes=2)
     assert len(node.jobs(1)) == 1
@@ -408,8 +408,8 @@ def test_a_child_for_suspects_that_dies_at_its_start_is_started_with_growing_pau
 # ---------------------------------------------------------------- blame in shared processes
 
 
-def test_who_dies_of_a_job_that_was_broken_off_leaves_innocent_neighbours(desk):
-    node = desk(slots=2)
+def test_who_dies_of_a_job_that_was_broken_off_leaves_innocent_neighbours(driver):
+    node = driver(slots=2)
     node.up(slots=2)
     bad, good = node.deliver("limited", "late")
     node.started(bad)
@@ -419,8 +419,8 @@ def test_who_dies_of_a_job_that_was_broken_off_leaves_innocent_neighbours(desk):
     assert node.item().verdict == Release(cause=Cause.NEIGHBOUR)
 
 
-def test_once_the_job_that_was_broken_off_has_ended_a_death_has_another_cause(desk):
-    node = desk(slots=2)
+def test_once_the_job_that_was_broken_off_has_ended_a_death_has_another_cause(driver):
+    node = driver(slots=2)
     node.up(slots=2)
     bad, good = node.deliver("limited", "late")
     node.started(bad)
@@ -465,8 +465,8 @@ class Line:
 
 @pytest.mark.parametrize("slots", [4, 500])
 @pytest.mark.parametrize(("count", "within_s"), [(100, 0.1), (300, 0.1), (1000, 0.1)])
-def test_what_is_far_behind_messages_for_a_full_pool_is_found_all_the_same(desk, count, within_s, slots):
-    node = desk(pools=(PoolPolicy("prefork", 2), PoolPolicy("asyncio", 1, slots, kills=False)))
+def test_what_is_far_behind_messages_for_a_full_pool_is_found_all_the_same(driver, count, within_s, slots):
+    node = driver(pools=(PoolPolicy("prefork", 2), PoolPolicy("asyncio", 1, slots, kills=False)))
     node.up(1, 2)
     node.up(3, slots=slots)
     fill_prefork(node)
@@ -477,8 +477,8 @@ def test_what_is_far_behind_messages_for_a_full_pool_is_found_all_the_same(desk,
         assert node.t - began_at < within_s
 
 
-def test_what_comes_behind_many_that_were_seen_is_found_by_the_next_look(desk):
-    node = desk(pools=BOTH)
+def test_what_comes_behind_many_that_were_seen_is_found_by_the_next_look(driver):
+    node = driver(pools=BOTH)
     node.up(1, 2)
     node.up(3, slots=20)
     fill_prefork(node)

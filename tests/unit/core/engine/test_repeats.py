@@ -8,9 +8,9 @@ from celeriac.model.history import Cause
 from celeriac.model.message import Release
 
 
-def test_the_outcome_of_a_run_that_lost_its_lease_is_reported_as_dropped(desk):
+def test_the_outcome_of_a_run_that_lost_its_lease_is_reported_as_dropped(driver):
     for end in ("finished", "died"):
-        node = desk()
+        node = driver()
         node.up()
         (job,) = node.deliver("late")
         node.started(job)
@@ -22,8 +22,8 @@ def test_the_outcome_of_a_run_that_lost_its_lease_is_reported_as_dropped(desk):
         assert (node.of(OutcomeDropped), node.items()) == ([OutcomeDropped(job.arrival.head)], [])
 
 
-def test_jobs_whose_outcomes_may_be_in_corrupt_output_are_counted_as_started(desk):
-    node = desk(prefetch_multiplier=2)
+def test_jobs_whose_outcomes_may_be_in_corrupt_output_are_counted_as_started(driver):
+    node = driver(prefetch_multiplier=2)
     node.up()
     first, second = node.deliver("late", "late")
     node.step(ChildDied(1, (second.seq,), "signal 9", garbled=True))

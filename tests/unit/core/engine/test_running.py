@@ -31,8 +31,8 @@ from celeriac.model.states import FAILURE, REVOKED
 
 
 @pytest.fixture
-def node(desk):
-    made = desk(children=2)
+def node(driver):
+    made = driver(children=2)
     made.up(1, 2)
     return made
 
@@ -117,8 +117,8 @@ def test_the_limit_of_the_message_goes_before_that_of_the_task(node, head, expec
     assert interrupts(node)[-1] == (job.seq, "hard")
 
 
-def test_the_limit_of_the_worker_is_the_last_to_be_asked(desk):
-    node = desk(time_limit_s=0.7)
+def test_the_limit_of_the_worker_is_the_last_to_be_asked(driver):
+    node = driver(time_limit_s=0.7)
     node.up()
     (job,) = node.deliver("late")
     node.started(job)
@@ -135,8 +135,8 @@ def test_a_task_whose_timeouts_are_not_acknowledged_goes_back(node):
     assert node.item().final is None
 
 
-def test_neighbours_of_a_job_that_does_not_end_may_finish_while_a_replacement_starts(desk):
-    node = desk(slots=3)
+def test_neighbours_of_a_job_that_does_not_end_may_finish_while_a_replacement_starts(driver):
+    node = driver(slots=3)
     node.up(slots=3)
     bad, good, slow = node.deliver("limited", "late", "late")
     for job in (bad, good, slow):
@@ -158,8 +158,8 @@ def test_neighbours_of_a_job_that_does_not_end_may_finish_while_a_replacement_st
     assert not node.of(SpawnChild)
 
 
-def test_a_condemned_child_is_killed_as_soon_as_its_neighbours_are_through(desk):
-    node = desk(slots=2)
+def test_a_condemned_child_is_killed_as_soon_as_its_neighbours_are_through(driver):
+    node = driver(slots=2)
     node.up(slots=2)
     bad, good = node.deliver("limited", "late")
     node.started(bad)
@@ -170,8 +170,8 @@ def test_a_condemned_child_is_killed_as_soon_as_its_neighbours_are_through(desk)
     assert [kill.child for kill in node.of(KillChild)] == [1]
 
 
-def test_what_a_condemned_child_has_not_begun_is_asked_back(desk):
-    node = desk(slots=2, prefetch_multiplier=2)
+def test_what_a_condemned_child_has_not_begun_is_asked_back(driver):
+    node = driver(slots=2, prefetch_multiplier=2)
     node.up(slots=2)
     bad, good, waiting = node.deliver("limited", "late", "late")
     node.started(bad)
@@ -186,8 +186,8 @@ def test_what_a_condemned_child_has_not_begun_is_asked_back(desk):
 # ---------------------------------------------------------------- cancellation
 
 
-def test_what_waits_here_is_revoked_at_once(desk):
-    node = desk()
+def test_what_waits_here_is_revoked_at_once(driver):
+    node = driver()
     node.up()
     node.deliver("late", "late")
     node.step(TasksCancelled(("id2",)))
@@ -235,8 +235,8 @@ def test_a_task_that_turns_out_to_run_after_all_is_terminated(node):
     assert interrupts(node) == [(job.seq, "terminate")]
 
 
-def test_a_terminated_job_in_a_shared_process_costs_the_process_if_it_does_not_obey(desk):
-    node = desk(slots=4)
+def test_a_terminated_job_in_a_shared_process_costs_the_process_if_it_does_not_obey(driver):
+    node = driver(slots=4)
     node.up(slots=4)
     (job,) = node.deliver("late")
     node.started(job)
@@ -248,8 +248,8 @@ def test_a_terminated_job_in_a_shared_process_costs_the_process_if_it_does_not_o
 # ---------------------------------------------------------------- leases
 
 
-def test_what_waits_here_and_is_no_longer_ours_is_forgotten(desk):
-    node = desk()
+def test_what_waits_here_and_is_no_longer_ours_is_forgotten(driver):
+    node = driver()
     node.up()
     node.deliver("late", "late")
     node.step(LeaseLost((Receipt(2, 1),)))
@@ -308,8 +308,8 @@ def test_events_of_children_and_jobs_that_are_gone_change_nothing(node):
         assert not node.step(event)
 
 
-def test_a_retiring_child_gets_nothing_new_and_what_it_returns_runs_elsewhere(desk):
-    node = desk(children=2)
+def test_a_retiring_child_gets_nothing_new_and_what_it_returns_runs_elsewhere(driver):
+    node = driver(children=2)
     node.up(1)
     (first,) = node.deliver("late")
     node.t += 0.001
@@ -377,13 +377,13 @@ def test_a_hard_limit_after_a_lost_lease_adds_nothing(node):
     node.started(job)
     node.step(LeaseLost((Receipt(1, 1),)))
     node.tick(0.99)
-    assert not node.said
+    assert not node.effects
     node.tick(1.01)
     assert not node.of(InterruptJob)
 
 
-def test_a_leaving_child_with_long_jobs_is_not_killed_for_being_late(desk):
-    node = desk(slots=2)
+def test_a_leaving_child_with_long_jobs_is_not_killed_for_being_late(driver):
+    node = driver(slots=2)
     node.up(slots=2)
     short, long = node.deliver("late", "late")
     node.started(short)
@@ -398,8 +398,8 @@ def test_a_leaving_child_with_long_jobs_is_not_killed_for_being_late(desk):
     assert not node.of(SpawnChild)
 
 
-def test_a_child_cannot_report_what_it_was_never_given(desk):
-    node = desk()
+def test_a_child_cannot_report_what_it_was_never_given(driver):
+    node = driver()
     node.up()
     node.deliver("once")
     seq = next(iter(node.state.children[1].in_flight))
@@ -420,8 +420,8 @@ def test_a_terminated_job_that_ignores_the_signal_costs_its_process(node):
     assert [kill.child for kill in node.of(KillChild)] == [1]
 
 
-def test_what_was_on_its_way_to_a_child_that_ends_is_asked_back(desk):
-    node = desk(slots=2, prefetch_multiplier=2)
+def test_what_was_on_its_way_to_a_child_that_ends_is_asked_back(driver):
+    node = driver(slots=2, prefetch_multiplier=2)
     node.up(slots=2)
     short, long, *waiting = node.deliver("late", "late", "late", "late")
     node.started(short)
@@ -430,8 +430,8 @@ def test_what_was_on_its_way_to_a_child_that_ends_is_asked_back(desk):
     assert [recall.seqs for recall in node.of(RecallJobs)] == [tuple(job.seq for job in waiting)]
 
 
-def test_other_limits_hold_for_what_comes_and_what_has_not_begun(desk):
-    node = desk(slots=2, prefetch_multiplier=2)
+def test_other_limits_hold_for_what_comes_and_what_has_not_begun(driver):
+    node = driver(slots=2, prefetch_multiplier=2)
     node.up(slots=2)
     first, second = node.deliver("late", "late")
     node.started(first)
@@ -456,8 +456,8 @@ def test_limits_of_a_message_stand_above_those_that_were_told(node):
     assert [one.how for one in node.of(InterruptJob)] == ["soft"]
 
 
-def test_limits_that_are_taken_back_are_the_workers_own(desk):
-    node = desk(soft_time_limit_s=3.0)
+def test_limits_that_are_taken_back_are_the_workers_own(driver):
+    node = driver(soft_time_limit_s=3.0)
     node.up()
     node.step(TimeLimitsChanged("limited"), TimeLimitsChanged("nobody", 1.0, 1.0))
     (job,) = node.deliver("limited")

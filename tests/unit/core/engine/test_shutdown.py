@@ -16,8 +16,8 @@ ENDS = [(1, "dies"), (1, "goes on"), (2, FAILURE), (2, RETRY), (2, "goes on")]
 """The slots of a child, and what its job does after the interrupt."""
 
 
-def running(desk, task, slots=1):
-    node = desk(slots=slots)
+def running(driver, task, slots=1):
+    node = driver(slots=slots)
     node.up(slots=slots)
     node.deliver(task, linked=True)
     if task == "once":
@@ -37,8 +37,8 @@ def until(node, kind):
     pytest.fail(f"no {kind.__name__}")
 
 
-def interrupted(desk, task, slots, end):
-    node, job = running(desk, task, slots)
+def interrupted(driver, task, slots, end):
+    node, job = running(driver, task, slots)
     node.step(StopRequested(10.0))
     assert until(node, InterruptJob) == 10.0
     assert node.of(InterruptJob) == [InterruptJob(1, job.seq, "shutdown")]
@@ -56,21 +56,21 @@ def interrupted(desk, task, slots, end):
 
 
 @pytest.mark.parametrize(("slots", "end"), ENDS)
-def test_an_interrupted_job_returns_to_its_queue_without_a_crash_or_a_record(desk, slots, end):
-    node = interrupted(desk, "late", slots, end)
+def test_an_interrupted_job_returns_to_its_queue_without_a_crash_or_a_record(driver, slots, end):
+    node = interrupted(driver, "late", slots, end)
     assert (node.item().verdict, node.item().records, node.item().final) == (Release(cause=Cause.SHUTDOWN), (), None)
     assert not node.of(SpawnChild)
 
 
 @pytest.mark.parametrize("task", ["late", "once"])
-def test_an_interrupted_job_that_returns_has_succeeded(desk, task):
-    node = interrupted(desk, task, 1, SUCCESS)
+def test_an_interrupted_job_that_returns_has_succeeded(driver, task):
+    node = interrupted(driver, task, 1, SUCCESS)
     assert (node.item().verdict, node.item().records[0].state) == (Ack(), SUCCESS)
 
 
 @pytest.mark.parametrize(("slots", "end"), ENDS)
-def test_an_interrupted_job_that_is_acknowledged_has_its_failure_path_run(desk, slots, end):
-    node = interrupted(desk, "once", slots, end)
+def test_an_interrupted_job_that_is_acknowledged_has_its_failure_path_run(driver, slots, end):
+    node = interrupted(driver, "once", slots, end)
     assert not node.items()
     (child,) = node.state.children
     if node.of(SpawnChild):
@@ -84,8 +84,8 @@ def test_an_interrupted_job_that_is_acknowledged_has_its_failure_path_run(desk, 
 
 
 @pytest.mark.parametrize("is_up", [False, True])
-def test_a_failure_path_that_takes_too_long_is_given_up_before_the_node_is_killed(desk, is_up):
-    node = interrupted(desk, "once", 1, "dies")
+def test_a_failure_path_that_takes_too_long_is_given_up_before_the_node_is_killed(driver, is_up):
+    node = interrupted(driver, "once", 1, "dies")
     if is_up:
         node.up(2)
         node.started(node.jobs(2)[0], 2)
@@ -98,8 +98,8 @@ def test_a_failure_path_that_takes_too_long_is_given_up_before_the_node_is_kille
     assert node.of(ExitNode)
 
 
-def test_children_that_cannot_start_do_not_hold_up_a_shutdown_without_a_limit(desk):
-    node, job = running(desk, "once")
+def test_children_that_cannot_start_do_not_hold_up_a_shutdown_without_a_limit(driver):
+    node, job = running(driver, "once")
     node.step(StopRequested(None))
     node.step(ChildDied(1, (job.seq,), KILLED))
     for child in range(2, 2 + FAILURE_PATH_TRIES_MAX):
@@ -109,8 +109,8 @@ def test_children_that_cannot_start_do_not_hold_up_a_shutdown_without_a_limit(de
     assert node.of(ExitNode)
 
 
-def test_the_failure_path_of_an_acknowledged_step_waits_for_a_child_and_survives_a_crash(desk):
-    node, job = running(desk, "once")
+def test_the_failure_path_of_an_acknowledged_step_waits_for_a_child_and_survives_a_crash(driver):
+    node, job = running(driver, "once")
     node.step(ChildDied(1, (job.seq,), KILLED))
     node.tick(60.0)
     node.up(2)
@@ -119,8 +119,8 @@ def test_the_failure_path_of_an_acknowledged_step_waits_for_a_child_and_survives
     assert node.jobs(3)[0].final_state.error == "WorkerLostError"
 
 
-def test_a_job_that_was_not_seen_to_start_is_interrupted_once_its_child_keeps_it(desk):
-    node = desk(prefetch_multiplier=2)
+def test_a_job_that_was_not_seen_to_start_is_interrupted_once_its_child_keeps_it(driver):
+    node = driver(prefetch_multiplier=2)
     node.up()
     first, second = node.deliver("late", "late")
     node.step(StopRequested(0.0))

@@ -18,17 +18,17 @@ from celeriac.model.policy import PoolPolicy
 
 
 @pytest.fixture
-def node(desk):
+def node(driver):
     """One child with one slot."""
-    made = desk()
+    made = driver()
     made.up()
     return made
 
 
 @pytest.fixture
-def shared(desk):
+def shared(driver):
     """One child with two slots."""
-    made = desk(slots=2)
+    made = driver(slots=2)
     made.up(1, slots=2)
     return made
 
@@ -52,8 +52,8 @@ def test_another_child_stands_in_for_one_whose_job_waits(node):
     assert len(node.jobs(other)) == 1
 
 
-def test_what_stands_behind_a_job_that_waits_is_asked_back_at_once(desk):
-    node = desk(prefetch_multiplier=3)
+def test_what_stands_behind_a_job_that_waits_is_asked_back_at_once(driver):
+    node = driver(prefetch_multiplier=3)
     node.up()
     parent, *behind = node.deliver("late", "late", "late")
     node.step(JobWaiting(1, parent.seq))
@@ -143,8 +143,8 @@ def test_a_spare_child_takes_the_place_of_one_that_dies(node):
     assert len(node.jobs(other)) == 1
 
 
-def test_stand_ins_are_bounded_and_what_is_beyond_is_noted_once_a_minute(desk):
-    node = desk(extra_max=2)
+def test_stand_ins_are_bounded_and_what_is_beyond_is_noted_once_a_minute(driver):
+    node = driver(extra_max=2)
     node.up()
     child = 1
     (job,) = node.deliver("late")
@@ -254,8 +254,8 @@ def test_a_shared_child_gets_one_more_for_each_that_waits(shared):
     assert not shared.state.asked, "three run in two slots, one of which waits"
 
 
-def test_extra_slots_are_bounded(desk):
-    node = desk(slots=2, extra_max=3)
+def test_extra_slots_are_bounded(driver):
+    node = driver(slots=2, extra_max=3)
     node.up(1, slots=2)
     for _ in range(5):
         for job in node.deliver(*["late"] * (node.state.asked or 0)):
@@ -264,8 +264,8 @@ def test_extra_slots_are_bounded(desk):
     assert (child.slots, len(child.in_flight), node.state.asked) == (5, 5, 0)
 
 
-def test_a_shared_child_of_one_slot_that_retires_while_a_job_waits_in_it_is_replaced_at_once(desk):
-    node = desk(pools=(PoolPolicy("threads", kills=False),))
+def test_a_shared_child_of_one_slot_that_retires_while_a_job_waits_in_it_is_replaced_at_once(driver):
+    node = driver(pools=(PoolPolicy("threads", kills=False),))
     node.up()
     (parent,) = node.deliver("late")
     node.step(JobWaiting(1, parent.seq))

@@ -327,7 +327,7 @@ def test_wrong_arguments_are_a_failure():
     assert isinstance(meta.result, TypeError)
 
 
-def test_concluding_calls_the_hooks_with_the_rebuilt_exception_and_never_the_body():
+def test_finalizing_calls_the_hooks_with_the_rebuilt_exception_and_never_the_body():
     task = SampleTask(lambda: 1 / 0)
     final = FinalState("FAILURE", "WorkerLostError", ("signal 9 (SIGKILL)",))
     performed = perform({"sample": task}, message_of(args=(1,)), seat_of(), final_state=final)
@@ -340,7 +340,7 @@ def test_concluding_calls_the_hooks_with_the_rebuilt_exception_and_never_the_bod
     assert get_current_run() is None
 
 
-def test_concluding_a_revoked_task_records_it_and_calls_no_hook():
+def test_finalizing_a_revoked_task_records_it_and_calls_no_hook():
     task = SampleTask(lambda: 1)
     final = FinalState("REVOKED", "TaskRevokedError", ("terminated",))
     performed = perform({"sample": task}, message_of(), seat_of(), final_state=final)
@@ -348,18 +348,18 @@ def test_concluding_a_revoked_task_records_it_and_calls_no_hook():
     assert (meta.status, type(meta.result), task.hooks) == ("REVOKED", TaskRevokedError, [])
 
 
-def test_concluding_an_ignored_task_leaves_no_record():
+def test_finalizing_an_ignored_task_leaves_no_record():
     final = FinalState("FAILURE", "WorkerLostError", ("x",))
     performed = perform({"sample": SampleTask(None)}, message_of(ignore_result=True), seat_of(), final_state=final)
     assert performed.records == ()
 
 
-def test_concluding_an_unknown_task_records_why_it_ended():
+def test_finalizing_an_unknown_task_records_why_it_ended():
     performed = perform({}, message_of(), seat_of(), final_state=FinalState("FAILURE", "WorkerLostError", ("x",)))
     assert isinstance(decode_record(performed.records[0]).result, WorkerLostError)
 
 
-def test_concluding_what_cannot_be_decoded_records_why_it_ended():
+def test_finalizing_what_cannot_be_decoded_records_why_it_ended():
     message = msgspec.structs.replace(message_of(), body=b"?")
     final = FinalState("FAILURE", "WorkerLostError", ("x",))
     performed = perform({"sample": SampleTask(None)}, message, seat_of(), final_state=final)

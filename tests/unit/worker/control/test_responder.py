@@ -33,7 +33,7 @@ _numbers = itertools.count()
 REPLY_TO = "reply.celery.pidbox/x"
 
 
-class Office:
+class ControlNode:
     """A desk with everything behind it but a node."""
 
     def __init__(self, emitter: Emits | None = None) -> None:
@@ -52,44 +52,44 @@ class Office:
             ControlTargets(self.posted.append, emitter),
         )
         self.ended = 0
-        self.desk = ControlResponder(
+        self.responder = ControlResponder(
             "w1@h", self.commands, ControlChannel(self.broker, self.app.clock), self.end, time.time
         )
         self.state = EngineState(config.policy, {})
-        self.ear = self.broker.subscribe([REPLY_TO])
-        self.desk.start()
+        self.listener = self.broker.subscribe([REPLY_TO])
+        self.responder.start()
 
     def end(self) -> None:
         self.ended += 1
 
     def hand(self, command: str, arguments: Mapping[str, Any] | None = None, expires_at: float | None = None) -> None:
         request = Request(command, arguments or {}, ticket="t", reply_to=REPLY_TO, expires_at=expires_at)
-        sight = take_snapshot(self.state, {}, {"proj.add": 3}, Now(0.0, time.time()))
-        self.desk.submit([ControlRequest(request)], sight)
+        snapshot = take_snapshot(self.state, {}, {"proj.add": 3}, Now(0.0, time.time()))
+        self.responder.submit([ControlRequest(request)], snapshot)
 
     def ask(self, command: str, **arguments: Any) -> Any:
         self.hand(command, arguments)
-        (word,) = self.ear.receive(10)
+        (word,) = self.listener.receive(10)
         reply = decode_reply(word[1])
         assert (reply.ticket, reply.node) == ("t", "w1@h")
         return reply.answer
 
     def close(self) -> None:
-        self.ear.close()
-        self.desk.close()
-        assert not self.desk.is_alive()
+        self.listener.close()
+        self.responder.close()
+        assert not self.responder.is_alive()
         self.app.close()
 
 
 @pytest.fixture
-def office() -> Iterator[Office]:
-    made = Office()
+def control_node() -> Iterator[ControlNode]:
+    made = ControlNode()
     yield made
     made.close()
 
 
-def test_stats_have_celerys_keys(office: Office):
-    stats = office.ask("stats")
+def test_stats_have_celerys_keys(control_node: ControlNode):
+    stats = control_node.ask("stats")
     assert stats["total"] == {"proj.add": 3}
     assert stats["clock"].isdigit()
     assert set(stats) >= {"pid", "uptime", "pool", "broker", "prefetch_count", "rusage"}
@@ -98,31 +98,31 @@ def test_stats_have_celerys_keys(office: Office):
     assert stats["rusage"]["maxrss"] > 0
 
 
-def test_registered_shows_names_with_attributes(office: Office):
+def test_registered_shows_names_with_attributes(control_node: ControlNode):
     # Shared tasks of whatever else was imported into this process are in the registry, too.
-    assert [line for line in office.ask("registered") if line.startswith("proj.")] == ["proj.add"]
-    lines = office.ask("registered", taskinfoitems=["max_retries", "no_such"])
+    assert [line for line in control_node.ask("registered") if line.startswith("proj.")] == ["proj.add"]
+    lines = control_node.ask("registered", taskinfoitems=["max_retries", "no_such"])
     assert [line for line in lines if line.startswith("proj.")] == ["proj.add [max_retries=7]"]
 
 
-def test_settings_are_shown_without_secrets(office: Office):
-    office.app.conf.security_key_password = "hunter2"
-    office.app.conf.result_backend = "redis://user:hunter3@host/1"
-    shown = str(office.ask("conf")) + office.ask("report")["ok"]
+def test_settings_are_shown_without_secrets(control_node: ControlNode):
+    control_node.app.conf.security_key_password = "hunter2"
+    control_node.app.conf.result_backend = "redis://user:hunter3@host/1"
+    shown = str(control_node.ask("conf")) + control_node.ask("report")["ok"]
     assert "hunter" not in shown
     assert "security_key_password" in shown
-    assert len(office.ask("conf", with_defaults=True)) > len(office.ask("conf"))
+    assert len(control_node.ask("conf", with_defaults=True)) > len(control_node.ask("conf"))
 
 
-def test_values_of_settings_that_json_has_no_form_for_are_shown_as_text(office: Office):
-    office.app.conf.task_routes = [lambda name, *_: None]
-    assert "function" in office.ask("conf")["task_routes"][0]
+def test_values_of_settings_that_json_has_no_form_for_are_shown_as_text(control_node: ControlNode):
+    control_node.app.conf.task_routes = [lambda name, *_: None]
+    assert "function" in control_node.ask("conf")["task_routes"][0]
 
 
-def test_delayed_tasks_are_scheduled_and_ready_ones_are_not(office: Office):
-    office.app.send_task("proj.add", (1,))
-    later = office.app.send_task("proj.add", (2,), {"deep": "x"}, countdown=100, priority=3)
-    (entry,) = office.ask("scheduled")
+def test_delayed_tasks_are_scheduled_and_ready_ones_are_not(control_node: ControlNode):
+    control_node.app.send_task("proj.add", (1,))
+    later = control_node.app.send_task("proj.add", (2,), {"deep": "x"}, countdown=100, priority=3)
+    (entry,) = control_node.ask("scheduled")
     assert entry["priority"] == 6
     assert entry["eta"].endswith("+00:00")
     assert entry["request"] == {
@@ -139,29 +139,29 @@ def test_delayed_tasks_are_scheduled_and_ready_ones_are_not(office: Office):
     }
 
 
-def test_arguments_are_shown_as_text_to_whoever_wants_no_values(office: Office):
-    office.app.send_task("proj.add", (2,), {"deep": "x"}, countdown=100)
-    ((entry),) = office.ask("scheduled", safe=True)
+def test_arguments_are_shown_as_text_to_whoever_wants_no_values(control_node: ControlNode):
+    control_node.app.send_task("proj.add", (2,), {"deep": "x"}, countdown=100)
+    ((entry),) = control_node.ask("scheduled", safe=True)
     assert (entry["request"]["args"], entry["request"]["kwargs"]) == ("(2,)", "{'deep': 'x'}")
 
 
-def test_what_only_running_code_would_read_is_shown_as_text(office: Office):
-    office.app.conf.accept_content = ["json", "pickle"]
-    office.app.send_task("proj.add", (2,), countdown=100, serializer="pickle")
-    ((entry),) = office.ask("scheduled")
+def test_what_only_running_code_would_read_is_shown_as_text(control_node: ControlNode):
+    control_node.app.conf.accept_content = ["json", "pickle"]
+    control_node.app.send_task("proj.add", (2,), countdown=100, serializer="pickle")
+    ((entry),) = control_node.ask("scheduled")
     assert entry["request"]["args"] == "(2,)"
 
 
-def test_an_unknown_command_is_answered_with_an_error(office: Office):
-    assert office.ask("no_such") == {"error": "KeyError('no_such')"}
-    assert "no argument 'x'" in office.ask("ping", x=1)["error"]
+def test_an_unknown_command_is_answered_with_an_error(control_node: ControlNode):
+    assert control_node.ask("no_such") == {"error": "KeyError('no_such')"}
+    assert "no argument 'x'" in control_node.ask("ping", x=1)["error"]
 
 
-def test_long_names_and_many_failures_do_not_fill_the_log(office: Office, caplog: pytest.LogCaptureFixture):
+def test_long_names_and_many_failures_do_not_fill_the_log(control_node: ControlNode, caplog: pytest.LogCaptureFixture):
     with caplog.at_level(logging.WARNING):
-        answer = office.ask("x" * 100_000)
+        answer = control_node.ask("x" * 100_000)
         for number in range(50):
-            assert "KeyError" in office.ask(f"no_such_{number}")["error"]
+            assert "KeyError" in control_node.ask(f"no_such_{number}")["error"]
     assert len(answer["error"]) < 200
     lines = [record.getMessage() for record in caplog.records if record.name == "celeriac.worker"]
     assert lines[1] == "the remote command 'no_such_0' failed: there is no such command"
@@ -170,71 +170,73 @@ def test_long_names_and_many_failures_do_not_fill_the_log(office: Office, caplog
 
 
 def test_a_command_that_fails_is_answered_with_an_error_and_the_next_one_with_its_answer(
-    office: Office, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    control_node: ControlNode, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ):
     def broken() -> str:
         raise RuntimeError("no report today")
 
-    monkeypatch.setattr(office.app, "bugreport", broken, raising=True)
+    monkeypatch.setattr(control_node.app, "bugreport", broken, raising=True)
     with caplog.at_level(logging.WARNING):
-        assert "no report today" in office.ask("report")["error"]
+        assert "no report today" in control_node.ask("report")["error"]
     assert "report" in caplog.text
-    assert office.ask("ping") == {"ok": "pong"}
+    assert control_node.ask("ping") == {"ok": "pong"}
 
 
-def test_an_answer_that_cannot_be_written_is_answered_with_an_error(office: Office, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(office.app, "bugreport", lambda: "\ud800 half a character")
-    assert "error" in office.ask("report")
-    assert office.ask("ping") == {"ok": "pong"}
+def test_an_answer_that_cannot_be_written_is_answered_with_an_error(
+    control_node: ControlNode, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(control_node.app, "bugreport", lambda: "\ud800 half a character")
+    assert "error" in control_node.ask("report")
+    assert control_node.ask("ping") == {"ok": "pong"}
 
 
-def test_an_expired_request_is_neither_answered_nor_obeyed(office: Office):
-    office.hand("shutdown", expires_at=time.time() - 60)
-    assert office.ask("ping") == {"ok": "pong"}
-    assert office.ended == 0
+def test_an_expired_request_is_neither_answered_nor_obeyed(control_node: ControlNode):
+    control_node.hand("shutdown", expires_at=time.time() - 60)
+    assert control_node.ask("ping") == {"ok": "pong"}
+    assert control_node.ended == 0
 
 
-def test_shutdown_is_answered_first_and_done_once(office: Office):
-    assert "ok" in office.ask("shutdown")
-    assert "ok" in office.ask("shutdown")
-    office.ask("ping")
-    assert office.ended == 1
+def test_shutdown_is_answered_first_and_done_once(control_node: ControlNode):
+    assert "ok" in control_node.ask("shutdown")
+    assert "ok" in control_node.ask("shutdown")
+    control_node.ask("ping")
+    assert control_node.ended == 1
 
 
-def test_a_worker_that_ends_already_is_not_hastened(office: Office):
-    office.state.stopping = True
-    office.ask("shutdown")
-    office.ask("ping")
-    assert office.ended == 0
+def test_a_worker_that_ends_already_is_not_hastened(control_node: ControlNode):
+    control_node.state.stopping = True
+    control_node.ask("shutdown")
+    control_node.ask("ping")
+    assert control_node.ended == 0
 
 
-def test_revoke_by_another_client_is_marked_in_the_store_and_told_to_the_node(office: Office):
-    sent = office.app.send_task("proj.add", (1,))
-    assert office.ask("revoke", task_id=[sent.id]) == {"ok": f"tasks {{'{sent.id}'}} flagged as revoked"}
-    assert office.posted == [TasksCancelled((sent.id,), False, "SIGTERM")]
+def test_revoke_by_another_client_is_marked_in_the_store_and_told_to_the_node(control_node: ControlNode):
+    sent = control_node.app.send_task("proj.add", (1,))
+    assert control_node.ask("revoke", task_id=[sent.id]) == {"ok": f"tasks {{'{sent.id}'}} flagged as revoked"}
+    assert control_node.posted == [TasksCancelled((sent.id,), False, "SIGTERM")]
     assert sent.state == "REVOKED"
-    assert office.broker.take(["celery"], 1, 0.0)[0].cancelled
-    assert office.ask("revoked") == [sent.id]
+    assert control_node.broker.take(["celery"], 1, 0.0)[0].cancelled
+    assert control_node.ask("revoked") == [sent.id]
 
 
-def test_a_task_that_a_node_has_is_not_revoked_in_its_result(office: Office):
-    sent = office.app.send_task("proj.add", (1,))
-    (delivery,) = office.broker.take(["celery"], 1, 0.0)
+def test_a_task_that_a_node_has_is_not_revoked_in_its_result(control_node: ControlNode):
+    sent = control_node.app.send_task("proj.add", (1,))
+    (delivery,) = control_node.broker.take(["celery"], 1, 0.0)
     assert delivery.message.id == sent.id
-    assert "flagged" in office.ask("revoke", task_id=[sent.id, "other"])["ok"]
+    assert "flagged" in control_node.ask("revoke", task_id=[sent.id, "other"])["ok"]
     assert sent.state == "PENDING"
-    assert office.app.AsyncResult("other").state == "REVOKED"
+    assert control_node.app.AsyncResult("other").state == "REVOKED"
 
 
-def test_revoke_by_our_own_client_is_not_marked_again(office: Office):
-    assert "flagged" in office.ask("revoke", task_id=["x"], stored=True)["ok"]
-    assert office.posted == []
-    assert office.app.AsyncResult("x").state == "PENDING"
+def test_revoke_by_our_own_client_is_not_marked_again(control_node: ControlNode):
+    assert "flagged" in control_node.ask("revoke", task_id=["x"], stored=True)["ok"]
+    assert control_node.posted == []
+    assert control_node.app.AsyncResult("x").state == "PENDING"
 
 
-def test_terminating_what_is_not_here_says_so_and_a_bad_signal_is_refused(office: Office):
-    assert office.ask("terminate", task_id=["x"], signal="KILL") == {"ok": "terminate: tasks unknown"}
-    assert "not a signal" in office.ask("revoke", task_id=["x"], terminate=True, signal="SIGNONSENSE")["error"]
+def test_terminating_what_is_not_here_says_so_and_a_bad_signal_is_refused(control_node: ControlNode):
+    assert control_node.ask("terminate", task_id=["x"], signal="KILL") == {"ok": "terminate: tasks unknown"}
+    assert "not a signal" in control_node.ask("revoke", task_id=["x"], terminate=True, signal="SIGNONSENSE")["error"]
 
 
 def test_the_engine_is_told_at_once_what_the_store_has_already():
@@ -252,86 +254,92 @@ def test_the_engine_is_told_at_once_what_the_store_has_already():
         assert cancelled_by(other) is None
 
 
-def test_a_node_that_starts_learns_what_is_revoked_and_tells(office: Office):
-    waiting = office.app.send_task("proj.add", (1,))
-    answer = office.ask("hello", from_node="other@h", revoked=[waiting.id, 7])
+def test_a_node_that_starts_learns_what_is_revoked_and_tells(control_node: ControlNode):
+    waiting = control_node.app.send_task("proj.add", (1,))
+    answer = control_node.ask("hello", from_node="other@h", revoked=[waiting.id, 7])
     assert answer["revoked"] == [waiting.id]
     assert answer["clock"] > 0
-    assert office.posted == [TasksCancelled((waiting.id,))]
-    assert office.broker.take(["celery"], 1, 0.0)[0].cancelled
-    assert office.ask("revoked") == [waiting.id]
-    assert office.ask("hello", from_node="w1@h", revoked=["mine"]) is None
+    assert control_node.posted == [TasksCancelled((waiting.id,))]
+    assert control_node.broker.take(["celery"], 1, 0.0)[0].cancelled
+    assert control_node.ask("revoked") == [waiting.id]
+    assert control_node.ask("hello", from_node="w1@h", revoked=["mine"]) is None
 
 
-def test_older_nodes_that_start_tell_and_get_revoked_ids_with_times(office: Office):
-    answer = office.ask("hello", from_node="other@h", revoked={"a": [12.5, "a"]})
+def test_older_nodes_that_start_tell_and_get_revoked_ids_with_times(control_node: ControlNode):
+    answer = control_node.ask("hello", from_node="other@h", revoked={"a": [12.5, "a"]})
     ((task_id, (at, again)),) = answer["revoked"].items()
     assert (task_id, again) == ("a", "a")
     assert isinstance(at, float)
-    assert office.ask("hello", from_node="third@h", revoked={})["revoked"].keys() == {"a"}
-    assert len(office.posted) == 1
+    assert control_node.ask("hello", from_node="third@h", revoked={})["revoked"].keys() == {"a"}
+    assert len(control_node.posted) == 1
 
 
-def test_clocks_of_nodes_go_on_with_each_answer(office: Office):
-    first, second = office.ask("clock")["clock"], office.ask("clock")["clock"]
+def test_clocks_of_nodes_go_on_with_each_answer(control_node: ControlNode):
+    first, second = control_node.ask("clock")["clock"], control_node.ask("clock")["clock"]
     assert first < second
 
 
-def test_who_asks_by_a_pattern_that_cannot_be_used_is_told_so_and_nothing_is_done(office: Office):
+def test_who_asks_by_a_pattern_that_cannot_be_used_is_told_so_and_nothing_is_done(control_node: ControlNode):
     mailbox = EventQueue()
-    voice = ControlChannel(office.broker, office.app.clock)
-    ear = ControlListener(voice, "w1@h", mailbox, SystemClock(), lambda *_: None)
+    voice = ControlChannel(control_node.broker, control_node.app.clock)
+    listener = ControlListener(voice, "w1@h", mailbox, SystemClock(), lambda *_: None)
     endless = Request("shutdown", pattern=".*" * 60 + "!", matcher="pcre", ticket="t", reply_to=REPLY_TO)
-    ear.start()
+    listener.start()
     deadline = time.monotonic() + 30
     asked: list[ControlRequest] = []
     while not asked and time.monotonic() < deadline:
-        office.broker.publish_topic(control_topic(), encode_request(endless))
+        control_node.broker.publish_topic(control_topic(), encode_request(endless))
         select.select([mailbox], [], [], 0.2)
         asked = mailbox.collect()
-    ear.stop()
-    ear.join(10)
+    listener.stop()
+    listener.join(10)
     mailbox.close()
-    office.desk.submit(asked[:1], take_snapshot(office.state, {}, {}, Now(0.0, time.time())))
-    (word,) = office.ear.receive(10)
+    control_node.responder.submit(asked[:1], take_snapshot(control_node.state, {}, {}, Now(0.0, time.time())))
+    (word,) = control_node.listener.receive(10)
     error = decode_reply(word[1]).answer["error"]
     assert "shutdown" in error
     assert "pattern" in error
-    assert not office.ended
+    assert not control_node.ended
 
 
-def test_memory_is_shown_for_people(office: Office):
-    assert re.fullmatch(r"[0-9.]+[kMG]B", office.ask("memsample"))
-    assert office.ask("memdump", samples=1).count("- rss (sample): ") == 1
-    assert office.ask("memdump", samples=0).startswith("- rss (end): ")
+def test_memory_is_shown_for_people(control_node: ControlNode):
+    assert re.fullmatch(r"[0-9.]+[kMG]B", control_node.ask("memsample"))
+    assert control_node.ask("memdump", samples=1).count("- rss (sample): ") == 1
+    assert control_node.ask("memdump", samples=0).startswith("- rss (end): ")
 
 
-def test_queues_are_added_and_cancelled_and_shown(office: Office):
-    assert office.ask("add_consumer", queue="late", exchange=None, exchange_type="direct", routing_key=None) == {
+def test_queues_are_added_and_cancelled_and_shown(control_node: ControlNode):
+    assert control_node.ask("add_consumer", queue="late", exchange=None, exchange_type="direct", routing_key=None) == {
         "ok": "add consumer late"
     }
-    assert office.ask("add_consumer", queue="late", exchange="late", routing_key="late") == {"ok": "add consumer late"}
-    assert [record["name"] for record in office.ask("active_queues")] == ["celery", "late"]
-    assert office.ask("stats")["queues"] == ["celery", "late"]
-    assert office.ask("cancel_consumer", queue="celery") == {"ok": "no longer consuming from celery"}
-    assert office.ask("cancel_consumer", queue="unknown") == {"ok": "no longer consuming from unknown"}
-    assert office.posted == [SetQueues(("celery", "late")), SetQueues(("late",))]
-    assert "does not support exchange bindings" in office.ask("add_consumer", queue="q", exchange="ex2")["error"]
-    assert "does not support exchange bindings" in office.ask("add_consumer", queue="q", routing_key="a.#")["error"]
-    assert "not a valid queue name" in office.ask("add_consumer", queue="\n")["error"]
+    assert control_node.ask("add_consumer", queue="late", exchange="late", routing_key="late") == {
+        "ok": "add consumer late"
+    }
+    assert [record["name"] for record in control_node.ask("active_queues")] == ["celery", "late"]
+    assert control_node.ask("stats")["queues"] == ["celery", "late"]
+    assert control_node.ask("cancel_consumer", queue="celery") == {"ok": "no longer consuming from celery"}
+    assert control_node.ask("cancel_consumer", queue="unknown") == {"ok": "no longer consuming from unknown"}
+    assert control_node.posted == [SetQueues(("celery", "late")), SetQueues(("late",))]
+    assert "does not support exchange bindings" in control_node.ask("add_consumer", queue="q", exchange="ex2")["error"]
+    assert (
+        "does not support exchange bindings" in control_node.ask("add_consumer", queue="q", routing_key="a.#")["error"]
+    )
+    assert "not a valid queue name" in control_node.ask("add_consumer", queue="\n")["error"]
 
 
-def test_time_limits_are_told_to_the_engine(office: Office):
-    assert office.ask("time_limit", task_name="proj.add", soft=60, hard=120) == {"ok": "time limits set successfully"}
-    assert office.ask("time_limit", task_name="proj.add") == {"ok": "time limits set successfully"}
-    assert office.posted == [TimeLimitsChanged("proj.add", 60, 120), TimeLimitsChanged("proj.add", None, None)]
-    assert office.ask("time_limit", task_name="nope", soft=1) == {"error": "unknown task"}
+def test_time_limits_are_told_to_the_engine(control_node: ControlNode):
+    assert control_node.ask("time_limit", task_name="proj.add", soft=60, hard=120) == {
+        "ok": "time limits set successfully"
+    }
+    assert control_node.ask("time_limit", task_name="proj.add") == {"ok": "time limits set successfully"}
+    assert control_node.posted == [TimeLimitsChanged("proj.add", 60, 120), TimeLimitsChanged("proj.add", None, None)]
+    assert control_node.ask("time_limit", task_name="nope", soft=1) == {"error": "unknown task"}
 
 
-def test_stamps_are_told_to_the_node(office: Office):
+def test_stamps_are_told_to_the_node(control_node: ControlNode):
     said = "headers {'tenant': ['acme', 'other']} flagged as revoked, but not terminated"
-    assert office.ask("revoke_by_stamped_headers", headers={"tenant": ["acme", "other"]}) == {"ok": said}
-    answer = office.ask("revoke_by_stamped_headers", headers={"tenant": "acme"}, terminate=True, signal="KILL")
+    assert control_node.ask("revoke_by_stamped_headers", headers={"tenant": ["acme", "other"]}) == {"ok": said}
+    answer = control_node.ask("revoke_by_stamped_headers", headers={"tenant": "acme"}, terminate=True, signal="KILL")
     assert answer == {"ok": "headers {'tenant': ['acme']} were not terminated"}
     for arguments, applied in (
         ({"headers": {"tenant": ["acme", "other"]}}, StampsRevoked({"tenant": ["acme", "other"]})),
@@ -340,7 +348,8 @@ def test_stamps_are_told_to_the_node(office: Office):
     ):
         assert cancelled_by(Request("revoke_by_stamped_headers", arguments)) == applied
     assert (
-        "is not a signal" in office.ask("revoke_by_stamped_headers", headers={"a": "b"}, signal="SIGNONSENSE")["error"]
+        "is not a signal"
+        in control_node.ask("revoke_by_stamped_headers", headers={"a": "b"}, signal="SIGNONSENSE")["error"]
     )
 
 
@@ -361,10 +370,10 @@ class Emits:
         self.beats += 1
 
 
-def test_events_are_switched_on_and_off_and_heartbeats_sent(office: Office):
+def test_events_are_switched_on_and_off_and_heartbeats_sent(control_node: ControlNode):
     for command in ("enable_events", "disable_events", "heartbeat"):
-        assert "sends no events" in office.ask(command)["error"]
-    with closing(Office(emits := Emits())) as emitting:
+        assert "sends no events" in control_node.ask(command)["error"]
+    with closing(ControlNode(emits := Emits())) as emitting:
         assert emitting.ask("enable_events") == {"ok": "task events enabled"}
         assert emitting.ask("enable_events") == {"ok": "task events already enabled"}
         assert emitting.ask("disable_events") == {"ok": "task events disabled"}
@@ -390,11 +399,13 @@ def test_events_are_switched_on_and_off_and_heartbeats_sent(office: Office):
         ("election", {"id": "x", "topic": "task", "action": {"task": "t"}}, "cannot"),
     ],
 )
-def test_what_a_node_cannot_do_it_says_and_does_not(office: Office, command: str, arguments: dict[str, Any], said: str):
-    answer = office.ask(command, **arguments)
+def test_what_a_node_cannot_do_it_says_and_does_not(
+    control_node: ControlNode, command: str, arguments: dict[str, Any], said: str
+):
+    answer = control_node.ask(command, **arguments)
     assert answer.keys() == {"error"}
     assert said in answer["error"]
-    assert office.posted == []
+    assert control_node.posted == []
 
 
 def vectors() -> list[str]:
@@ -402,12 +413,12 @@ def vectors() -> list[str]:
 
 
 @pytest.mark.parametrize("case", vectors())
-def test_every_request_that_celery_sends_is_understood(office: Office, case: str):
+def test_every_request_that_celery_sends_is_understood(control_node: ControlNode, case: str):
     for decoded in json.loads((VECTORS / case).read_text())["decoded"]["requests"]:
         body = decoded["body"]
         if "reply_to" not in body:
             continue
-        answer = office.ask(body["method"], **body["arguments"])
+        answer = control_node.ask(body["method"], **body["arguments"])
         text = str(answer.get("error", "")) if isinstance(answer, dict) else ""
         if case.startswith(("control-unknown", "control-bad-arguments")):
             assert text
@@ -417,10 +428,10 @@ def test_every_request_that_celery_sends_is_understood(office: Office, case: str
             ), text
 
 
-def test_a_flood_of_requests_is_dropped_not_kept(office: Office, caplog: pytest.LogCaptureFixture):
+def test_a_flood_of_requests_is_dropped_not_kept(control_node: ControlNode, caplog: pytest.LogCaptureFixture):
     with caplog.at_level(logging.WARNING):
         for _ in range(5000):
-            office.hand("ping")
+            control_node.hand("ping")
     assert [record for record in caplog.records if getattr(record, "action", "") == "control_flooded"]
-    eventually(lambda: not office.ear.receive(0.2), what="what was taken is answered")
-    assert office.ask("ping") == {"ok": "pong"}
+    eventually(lambda: not control_node.listener.receive(0.2), what="what was taken is answered")
+    assert control_node.ask("ping") == {"ok": "pong"}

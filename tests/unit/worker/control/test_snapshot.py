@@ -63,9 +63,9 @@ def test_what_has_begun_runs_and_what_has_not_waits():
     state = node(2, Delivered(arrivals(4)), multiplier=2)
     first = next(iter(state.children[1].in_flight))
     step(state, [JobStarted(1, first, 2.0)], now(2.0))
-    sight = seen(state)
-    assert (sight.running_count, sight.waiting_count) == (1, 3)
-    (running,) = [task_info(held, "w1@h", sight.now) for held in sight.running]
+    snapshot = seen(state)
+    assert (snapshot.running_count, snapshot.waiting_count) == (1, 3)
+    (running,) = [task_info(held, "w1@h", snapshot.now) for held in snapshot.running]
     assert running == {
         "id": "id0",
         "name": "t",
@@ -78,7 +78,7 @@ def test_what_has_begun_runs_and_what_has_not_waits():
         "delivery_info": {"exchange": "", "routing_key": "q", "priority": 4, "redelivered": True},
         "worker_pid": 4711,
     }
-    waiting = [task_info(held, "w1@h", sight.now) for held in sight.waiting]
+    waiting = [task_info(held, "w1@h", snapshot.now) for held in snapshot.waiting]
     assert ids(waiting) == {"id1", "id2", "id3"}
     assert {(info["time_start"], info["worker_pid"]) for info in waiting} == {(None, None)}
 
@@ -94,10 +94,10 @@ def test_what_is_shown_has_a_bound_and_what_is_counted_has_none():
     state = node(count, Delivered(arrivals(count)))
     for seq in tuple(state.children[1].in_flight)[: SHOWN_MAX + 100]:
         step(state, [JobStarted(1, seq, 2.0)], now(2.0))
-    sight = seen(state)
-    assert len(sight.running) == SHOWN_MAX
-    assert sight.running_count == SHOWN_MAX + 100
-    assert len(sight.waiting) == sight.waiting_count == 400
+    snapshot = seen(state)
+    assert len(snapshot.running) == SHOWN_MAX
+    assert snapshot.running_count == SHOWN_MAX + 100
+    assert len(snapshot.waiting) == snapshot.waiting_count == 400
 
 
 def test_looking_changes_nothing():

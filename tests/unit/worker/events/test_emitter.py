@@ -157,7 +157,7 @@ def test_an_event_that_cannot_be_written_costs_itself_only(air: Air, make: Calla
     eventually(lambda: air.of("task-started"))
 
 
-def test_an_end_comes_in_time_while_the_broker_is_away(air: Air, make: Callable[..., EventEmitter]):
+def test_an_end_comes_in_time_while_the_broker_is_down(air: Air, make: Callable[..., EventEmitter]):
     emitter = make(heartbeat_s=0.01)
     air.away = True
     emitter.start()

@@ -21,7 +21,7 @@ from celeriac.worker.node.threads import EventQueue
 from support.waiting import eventually
 
 
-class SixVerbs:
+class MinimalBroker:
     """A broker that has nothing but those."""
 
     def __init__(self, name: str) -> None:
@@ -46,7 +46,7 @@ class SixVerbs:
 
 @pytest.fixture
 def broker(request):
-    broker = SixVerbs(request.node.name)
+    broker = MinimalBroker(request.node.name)
     broker.open()
     yield broker
     broker.close()
@@ -103,7 +103,7 @@ def test_it_needs_no_more_than_a_broker(broker):
     assert isinstance(PollableAdapter(broker), SupportsWakeup)
 
 
-def test_what_is_there_comes_at_once_and_what_is_published_later_rings(broker, link):
+def test_what_is_there_comes_at_once_and_what_is_published_later_wakes_the_node(broker, link):
     broker.publish([message("a"), message("b")])
     link.want(10)
     assert [one.message.id for one in turn(link, lambda got: len(got) == 2)] == ["a", "b"]
@@ -127,7 +127,7 @@ def test_a_hungry_node_asks_rarely_while_nothing_comes(broker, link):
     assert broker.takes - before <= 3 * took_s / 0.5
 
 
-def test_what_came_when_the_hunger_was_over_goes_back_unpenalised(broker, link):
+def test_what_came_when_the_demand_was_over_goes_back_unpenalised(broker, link):
     link.want(1)
     turn(link, lambda _: broker.takes >= 2)
     link.want(0)
@@ -139,7 +139,7 @@ def test_what_came_when_the_hunger_was_over_goes_back_unpenalised(broker, link):
     assert (again.message.id, again.crashes, again.receipt.attempt) == ("a", 0, 2)
 
 
-def test_what_came_when_the_hunger_was_over_is_there_if_it_comes_back_soon(broker, link):
+def test_what_came_when_the_demand_was_over_is_there_if_it_comes_back_soon(broker, link):
     link.want(1)
     turn(link, lambda _: broker.takes >= 2)
     link.want(0)
@@ -150,7 +150,7 @@ def test_what_came_when_the_hunger_was_over_is_there_if_it_comes_back_soon(broke
     assert not broker.settle([Settlement(got.receipt, Ack())]).stale
 
 
-def test_a_broker_that_is_away_is_told_once_and_back_again(broker, link, told):
+def test_a_broker_that_is_down_is_told_once_and_back_again(broker, link, told):
     link.want(1)
     turn(link, lambda _: broker.takes >= 2)
     broker.away = True

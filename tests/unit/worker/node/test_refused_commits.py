@@ -126,7 +126,7 @@ def test_large_messages_are_taken_a_few_at_a_time_until_small_ones_follow(broker
     assert counts == [3, 2, 2, 2, 3]
 
 
-def test_what_was_committed_before_the_broker_went_away_is_told_and_not_taken_for_lost(broker, link, held):
+def test_what_was_committed_before_the_broker_went_down_is_told_and_not_taken_for_lost(broker, link, held):
     broker.refuses = {held[0]}
     broker.away_after = 1
     link.settle([Settlement(receipt, Ack()) for receipt in held], held)
@@ -141,7 +141,7 @@ def test_what_was_committed_before_the_broker_went_away_is_told_and_not_taken_fo
     assert broker.depth(["q"])[0].claimed == 0
 
 
-def test_a_broker_that_goes_away_while_it_is_listened_to_is_asked_again_and_what_came_is_told(broker, link, told):
+def test_a_broker_that_goes_down_while_it_is_listened_to_is_asked_again_and_what_came_is_told(broker, link, told):
     broker.publish([Message("a", "t", "q", b"{}", b"[]")])
     broker.is_deaf = True
     link.want(2)

@@ -193,7 +193,7 @@ class BackendStorageTests(BackendTestBase):
         self.backend.close()
         self.assert_releases(self.adapter, use)
 
-    def test_after_close_every_verb_works_or_raises_our_own_error(self) -> None:
+    def test_after_close_every_method_works_or_raises_our_own_error(self) -> None:
         self.backend.close()
         for call in (lambda: self.write("a"), lambda: self.states("a"), lambda: self.backend.forget(["a"])):
             try:

@@ -169,11 +169,11 @@ class BrokerAdminTests(BrokerTestBase):
         assert [each.message.id for each in self.admin.dead(None, 10)] == ["other", "c", "b", "a"]
         assert not self.admin.dead("never", 10)
 
-    def test_parked_letters_are_listed_as_parked(self) -> None:
+    def test_parked_messages_are_listed_as_parked(self) -> None:
         self.bury("a", verdict=Bury("unknown", parked=True))
         assert [(each.message.id, each.parked) for each in self.admin.dead("q", 10)] == [("a", True)]
 
-    def test_a_revived_letter_is_delivered_again_with_its_crashes_forgotten(self) -> None:
+    def test_a_revived_dead_letter_is_delivered_again_with_its_crashes_forgotten(self) -> None:
         self.publish("a", priority="low")
         self.settle(self.take_one().receipt, Release(crashed=True))
         self.settle(self.take_one().receipt, Bury("why"))
@@ -183,7 +183,7 @@ class BrokerAdminTests(BrokerTestBase):
         assert not self.admin.dead(None, 10)
         assert self.admin.revive(["a"]) == 0, "a revived message was revived again"
 
-    def test_a_parked_letter_keeps_its_run_history_and_a_dead_one_does_not(self) -> None:
+    def test_a_parked_message_keeps_its_run_history_and_a_dead_one_does_not(self) -> None:
         self.publish("a")
         held = self.take_one()
         self.needs(held.history is not None, "keeps no run history")
@@ -204,13 +204,13 @@ class BrokerAdminTests(BrokerTestBase):
         assert list(self.settle(old).stale) == [old]
         assert not self.settle(new).stale
 
-    def test_only_the_named_letters_are_revived(self) -> None:
+    def test_only_the_named_dead_letters_are_revived(self) -> None:
         self.bury("a", "b", "c")
         assert self.admin.revive(["b"]) == 1
         assert ids_of(self.take_all(1)) == ["b"]
         assert [each.message.id for each in self.admin.dead("q", 10)] == ["c", "a"]
 
-    def test_parked_letters_are_revived_by_the_name_of_their_task_and_failed_ones_are_not(self) -> None:
+    def test_parked_messages_are_revived_by_the_name_of_their_task_and_failed_ones_are_not(self) -> None:
         self.bury("a", "b", "again", verdict=Bury("unknown", parked=True))
         self.publish("failed", task="task-of-a")
         self.settle(self.take_one().receipt, Bury("it failed"))
@@ -229,7 +229,7 @@ class BrokerAdminTests(BrokerTestBase):
         assert self.admin.revive(["a"]) == 1
         assert list(backend.read(["a"])) == [None]
 
-    def test_dropped_letters_are_gone(self) -> None:
+    def test_dropped_dead_letters_are_gone(self) -> None:
         self.bury("a", "b")
         self.publish("alive")
         assert self.admin.drop(["a", "alive", "unknown"]) == 1

@@ -124,7 +124,7 @@ class BrokerCostTests(BrokerTestBase, CostTestBase):
             is_free = not count or self.facts.lease == "connection"
             assert cost == 1 or (cost == 0 and is_free), f"for {count} messages held"
 
-    def test_an_idle_taker_looks_rarely(self) -> None:
+    def test_an_idle_consumer_looks_rarely(self) -> None:
         probe = self.probe("q", "other")
         if self.facts.delays:
             self.publish("far", eta_at=time.time() + NEVER_S)
@@ -133,7 +133,7 @@ class BrokerCostTests(BrokerTestBase, CostTestBase):
         self.publish("end")
         self.assert_woken(call, "end")
 
-    def test_a_taker_is_woken_with_few_round_trips(self) -> None:
+    def test_a_consumer_is_woken_with_few_round_trips(self) -> None:
         probe = self.probe()
         self.assert_woken_cheaply(probe, self.blocked_take(), lambda: self.publish("a"), _WAKE_TRIPS)
 

@@ -97,7 +97,7 @@ class BrokerCrashTests(BrokerTestBase):
         (again,) = self._claimed_by(client, "b")
         assert not client.call("settle", [Settlement(again.receipt, Ack())]).stale
 
-    def test_the_death_of_a_known_holder_is_seen_at_once_and_counts_only_what_ran(self) -> None:
+    def test_the_death_of_a_known_owner_is_seen_at_once_and_counts_only_what_ran(self) -> None:
         self.needs(
             isinstance(self.broker, SupportsLiveness) and self.facts.shared, "does not implement SupportsLiveness"
         )
@@ -111,7 +111,7 @@ class BrokerCrashTests(BrokerTestBase):
         back = {each.message.id: each.crashes for each in self._returned(3, _RETURN_S * scale())}
         assert back == {"ran": 1 if self.facts.counts_crashes else 0, "waited": 0, "waited too": 0}
 
-    def test_a_holder_that_joined_is_seen_by_itself_too(self) -> None:
+    def test_an_owner_that_registered_is_seen_by_itself_too(self) -> None:
         broker = self.broker
         if not isinstance(broker, SupportsLiveness):
             pytest.skip(f"{self.facts.name} does not implement SupportsLiveness")
@@ -132,7 +132,7 @@ class BrokerCrashTests(BrokerTestBase):
         (back,) = self._returned(1, _RETURN_S * scale())
         assert back.crashes == 0
 
-    def test_each_death_of_a_running_holder_counts_one_crash(self) -> None:
+    def test_each_death_of_a_running_owner_counts_one_crash(self) -> None:
         self.needs(
             isinstance(self.broker, SupportsLiveness) and self.facts.shared, "does not implement SupportsLiveness"
         )
@@ -148,7 +148,7 @@ class BrokerCrashTests(BrokerTestBase):
             wait_until(self.sweep, _RETURN_S * scale(), "the sweep requeues the message")
         assert self.take(wait_s=prompt_s())[0].crashes == 2
 
-    def test_the_death_of_a_holder_counts_only_what_it_said_was_running(self) -> None:
+    def test_the_death_of_an_owner_counts_only_what_it_said_was_running(self) -> None:
         self.needs(
             isinstance(self.broker, SupportsRunTracking) and self.facts.shared, "does not track running messages"
         )
@@ -212,7 +212,7 @@ class BrokerCrashTests(BrokerTestBase):
             got.extend(ids_of(more))
         return got
 
-    def test_deaths_of_busy_takers_lose_nothing(self) -> None:
+    def test_deaths_of_busy_consumers_lose_nothing(self) -> None:
         self.needs(self.facts.shared, "is not shared")
         ids = {f"m{number}" for number in range(self.sized(200, least=40))}
         clients = [self.client(SHORT_LEASE_S * scale()).ready() for _ in range(3)]

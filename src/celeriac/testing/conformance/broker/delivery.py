@@ -81,7 +81,7 @@ class BrokerDeliveryTests(BrokerTestBase):
         assert sorted(ids_of(self.take_all(2, "one"))) == ["a", "c"]
         assert ids_of(self.take_all(1, "two")) == ["b"]
 
-    def test_a_taker_gets_nothing_from_queues_it_did_not_name(self) -> None:
+    def test_a_consumer_gets_nothing_from_queues_it_did_not_name(self) -> None:
         self.publish("a", queue="other")
         self.assert_none("q", because="the message is in another queue")
 
@@ -313,7 +313,7 @@ class BrokerDeliveryTests(BrokerTestBase):
         self.broker.close()
         self.assert_releases(self.adapter, use)
 
-    def test_after_close_every_verb_works_or_raises_our_own_error(self) -> None:
+    def test_after_close_every_method_works_or_raises_our_own_error(self) -> None:
         self.publish("a")
         receipt = self.take_one().receipt
         self.broker.close()

@@ -49,7 +49,7 @@ class BrokerFactTests(BrokerTestBase):
         )
         assert not client.call("extend", [got[0].receipt], 30.0)
 
-    def test_a_waiting_taker_is_woken_by_another_process(self) -> None:
+    def test_a_waiting_consumer_is_woken_by_another_process(self) -> None:
         self.needs(self.facts.shared, "is not shared")
         client = self.client().ready()
         call = self.blocked_take()
@@ -157,7 +157,7 @@ class BrokerFactTests(BrokerTestBase):
         receipts: list[Receipt] = [delivery.receipt for delivery in self.take_all(50)]
         assert len({receipt.key for receipt in receipts}) == 50
 
-    def test_a_taker_that_is_one_of_many_objects_of_a_process_sees_each_message_once(self) -> None:
+    def test_a_consumer_that_is_one_of_many_objects_of_a_process_sees_each_message_once(self) -> None:
         others = [self.open_broker() for _ in range(3)]
         self.publish(*(f"m{number}" for number in range(40)))
         got: list[str] = []

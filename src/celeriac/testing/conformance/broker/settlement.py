@@ -25,7 +25,7 @@ class BrokerSettlementTests(BrokerTestBase):
         assert not self.settle(self.take_one().receipt).stale
         self.assert_none(because="the message was acknowledged")
 
-    def test_a_batch_of_settlements_concludes_each_by_its_own_verdict(self) -> None:
+    def test_a_batch_of_settlements_settles_each_by_its_own_verdict(self) -> None:
         self.publish("ack", "release", "bury")
         by_id = {delivery.message.id: delivery.receipt for delivery in self.take_all(3)}
         verdicts: dict[str, Verdict] = {"ack": Ack(), "release": Release(), "bury": Bury("why")}

@@ -40,32 +40,32 @@ class BrokerWaitTests(BrokerTestBase):
         assert ids_of(self.take(limit=10, wait_s=LONG_WAIT_S)) == ["a"]
         assert time.monotonic() - began < prompt_s()
 
-    def test_a_waiting_taker_is_woken_by_a_publish(self) -> None:
+    def test_a_waiting_consumer_is_woken_by_a_publish(self) -> None:
         call = self.blocked_take()
         self.publish("a")
         self.assert_woken(call, "a")
 
-    def test_a_waiting_taker_is_woken_by_a_publish_to_any_of_its_queues(self) -> None:
+    def test_a_waiting_consumer_is_woken_by_a_publish_to_any_of_its_queues(self) -> None:
         for queue in ("one", "two", "three"):
             call = BackgroundCall(lambda: self.broker.take(["one", "two", "three"], 1, LONG_WAIT_S * scale()))
             call.allow_to_block()
             self.publish(queue, queue=queue)
             self.assert_woken(call, queue)
 
-    def test_a_waiting_taker_is_woken_by_another_object_of_the_same_store(self) -> None:
+    def test_a_waiting_consumer_is_woken_by_another_object_of_the_same_store(self) -> None:
         other = self.open_broker()
         call = self.blocked_take()
         other.publish([self.message("a")])
         self.assert_woken(call, "a")
 
-    def test_a_waiting_taker_is_woken_by_a_release(self) -> None:
+    def test_a_waiting_consumer_is_woken_by_a_release(self) -> None:
         self.publish("a")
         receipt = self.take_one().receipt
         call = self.blocked_take()
         self.settle(receipt, Release())
         self.assert_woken(call, "a")
 
-    def test_a_waiting_taker_is_woken_by_a_follow_up(self) -> None:
+    def test_a_waiting_consumer_is_woken_by_a_follow_up(self) -> None:
         self.needs(self.facts.atomic_commit, "does not commit follow-ups with a settlement")
         self.publish("a")
         receipt = self.take_one().receipt
@@ -73,7 +73,7 @@ class BrokerWaitTests(BrokerTestBase):
         self.settle(receipt, follow_ups=(self.message("b", "next"),))
         self.assert_woken(call, "b")
 
-    def test_a_waiting_taker_gets_a_delayed_message_when_it_is_due(self) -> None:
+    def test_a_waiting_consumer_gets_a_delayed_message_when_it_is_due(self) -> None:
         self.needs(self.facts.delays, "does not support delayed messages")
         call = self.blocked_take()
         due_at = time.time() + 0.2
@@ -82,7 +82,7 @@ class BrokerWaitTests(BrokerTestBase):
         assert ids_of(call.result(0.2 + prompt_s())) == ["sooner"]
         assert time.time() >= due_at
 
-    def test_a_waiting_taker_is_woken_when_its_queue_is_resumed(self) -> None:
+    def test_a_waiting_consumer_is_woken_when_its_queue_is_resumed(self) -> None:
         admin = self.admin
         self.needs(self.facts.pauses, "cannot pause queues")
         admin.pause("q", True)
@@ -92,7 +92,7 @@ class BrokerWaitTests(BrokerTestBase):
         admin.pause("q", False)
         self.assert_woken(call, "a")
 
-    def test_a_waiting_taker_is_woken_by_a_revival(self) -> None:
+    def test_a_waiting_consumer_is_woken_by_a_revival(self) -> None:
         admin = self.admin
         self.publish("a")
         self.settle(self.take_one().receipt, Bury("why"))
@@ -100,13 +100,13 @@ class BrokerWaitTests(BrokerTestBase):
         admin.revive(["a"])
         self.assert_woken(call, "a")
 
-    def test_each_of_several_waiting_takers_is_woken_when_there_is_enough_for_all(self) -> None:
+    def test_each_of_several_waiting_consumers_is_woken_when_there_is_enough_for_all(self) -> None:
         calls = [self.blocked_take() for _ in range(4)]
         self.publish("a", "b", "c", "d")
         got = [one for call in calls for one in ids_of(call.result(prompt_s()))]
         assert sorted(got) == ["a", "b", "c", "d"]
 
-    def test_a_taker_of_one_queue_does_not_keep_takers_of_another_asleep(self) -> None:
+    def test_a_consumer_of_one_queue_does_not_keep_consumers_of_another_asleep(self) -> None:
         calls = {queue: self.blocked_take(queue) for queue in ("one", "two")}
         for queue in ("two", "one"):
             self.publish(queue, queue=queue)
@@ -148,7 +148,7 @@ class BrokerWaitTests(BrokerTestBase):
 
     # ---------------------------------------------------------------- wakeup descriptors
 
-    def test_a_listener_hears_a_publish_and_is_quiet_after_looking(self) -> None:
+    def test_a_listener_is_woken_by_a_publish_and_is_quiet_after_looking(self) -> None:
         broker = self._pollable()
         wakeup_fd = broker.listen(["q"])
         self.needs(wakeup_fd is not None, "has no wakeup descriptor")
@@ -161,7 +161,7 @@ class BrokerWaitTests(BrokerTestBase):
         assert not broker.drain_wakeups(), "nothing was published since"
         assert not _readable(wakeup_fd, 0.0), "the wakeup descriptor is still readable after heard()"
 
-    def test_a_listener_hears_others_of_the_same_store(self) -> None:
+    def test_a_listener_is_woken_by_others_of_the_same_store(self) -> None:
         broker = self._pollable()
         other = self.open_broker()
         wakeup_fd = broker.listen(["q"])
@@ -170,7 +170,7 @@ class BrokerWaitTests(BrokerTestBase):
         other.publish([self.message("a")])
         assert _readable(wakeup_fd, prompt_s())
 
-    def test_a_listener_hears_a_release_a_delayed_publish_and_a_resumed_queue(self) -> None:
+    def test_a_listener_is_woken_by_a_release_a_delayed_publish_and_a_resumed_queue(self) -> None:
         broker, admin = self._pollable(), self.admin
         wakeup_fd = broker.listen(["q"])
         self.needs(wakeup_fd is not None, "has no wakeup descriptor")
@@ -197,7 +197,7 @@ class BrokerWaitTests(BrokerTestBase):
             step()
             assert _readable(wakeup_fd, prompt_s()), f"{name} did not make the wakeup descriptor readable"
 
-    def test_changed_sees_each_change_by_others_once(self) -> None:
+    def test_has_changed_sees_each_change_by_others_once(self) -> None:
         broker = self._pollable()
         broker.has_changed()
         assert not broker.has_changed(), "has_changed() is true although nothing changed"

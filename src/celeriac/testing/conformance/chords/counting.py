@@ -21,19 +21,19 @@ _ODD = ("ü/é", "é/ü", "a:b", "%", "*", "[a]", "'", '"', "\\", "😀")
 class ChordCountingTests(ChordTestBase):
     """Tests that each header result counts once and that exactly one task receives all results."""
 
-    def test_who_tells_the_last_part_gets_all_in_the_order_of_the_header(self) -> None:
+    def test_who_adds_the_last_result_gets_all_in_the_order_of_the_header(self) -> None:
         self.register_chords("g", 12)
         results = [self.add_result("g", f"t{index}", index) for index in (11, 3, 0, 7, 1, 9, 2, 8, 4, 10, 5, 6)]
         assert results[:-1] == [None] * 11
         assert results[-1] == CompletedHeader(entries_of([f"t{index}" for index in range(12)]))
 
-    def test_a_part_told_twice_counts_once(self) -> None:
+    def test_a_result_added_twice_counts_once(self) -> None:
         self.register_chords("g", 3)
         assert [self.add_result("g", "a", 0) for _ in range(3)] == [None] * 3
         assert [self.add_result("g", "b", 1) for _ in range(2)] == [None] * 2
         assert self.add_result("g", "c", 2) == CompletedHeader(entries_of("abc"))
 
-    def test_what_a_part_said_first_stands(self) -> None:
+    def test_the_first_result_of_a_task_stands(self) -> None:
         self.register_chords("g", 2)
         self.add_result("g", "a", 0)
         self.store.add_result(HeaderResult("g", "a", 0, b'[1, "a", "FAILURE", null]', HOUR_S))
@@ -49,11 +49,11 @@ class ChordCountingTests(ChordTestBase):
         assert self.add_result("g", "c", 2) == first
         assert self.add_result("g", "stranger", 3) is None
 
-    def test_a_chord_of_one_part_is_whole_at_once(self) -> None:
+    def test_a_chord_of_one_task_is_complete_at_once(self) -> None:
         self.register_chords("g", 1)
         assert self.add_result("g", "a", 0) == CompletedHeader(entries_of("a"))
 
-    def test_parts_without_a_place_stand_behind_the_others(self) -> None:
+    def test_results_without_an_index_stand_behind_the_others(self) -> None:
         self.register_chords("g", 3)
         self.add_result("g", "a", None)
         self.add_result("g", "b", 1)
@@ -78,13 +78,13 @@ class ChordCountingTests(ChordTestBase):
         assert self.add_result("g", "b", 1) is None
         assert self.add_result("g", "c", 2) == results
 
-    def test_parts_that_come_before_the_size_is_known_are_counted(self) -> None:
+    def test_results_that_come_before_the_size_is_known_are_counted(self) -> None:
         assert self.add_result("g", "a", 0) is None
         assert self.add_result("g", "b", 1) is None
         self.register_chords("g", 3)
         assert self.add_result("g", "c", 2) == CompletedHeader(entries_of("abc"))
 
-    def test_a_chord_that_was_enlarged_waits_for_each_added_part_once(self) -> None:
+    def test_a_chord_waits_for_each_added_task_once(self) -> None:
         self.register_chords("g", 2)
         self.add_result("g", "a", 0)
         for _ in range(2):  # the task that enlarges the chord may run twice
@@ -105,7 +105,7 @@ class ChordCountingTests(ChordTestBase):
         self.register_chords("g", 2)
         assert self.add_result("g", "c", 2) == CompletedHeader(entries_of("bc"))
 
-    def test_the_results_of_a_completed_chord_expire_and_no_repeated_part_completes_it_again(self) -> None:
+    def test_the_results_of_a_completed_chord_expire_and_no_repeated_result_completes_it_again(self) -> None:
         self.register_chords("g", 2)
         self.add_result("g", "a", 0, _SHORT_S)
         assert self.add_result("g", "b", 1, _SHORT_S) is not None
@@ -117,7 +117,7 @@ class ChordCountingTests(ChordTestBase):
             assert completed is not None, "the task that completed the chord must learn that its results are gone"
             assert completed.entries == ()
 
-    def test_each_part_renews_the_lifetime_of_its_chord_and_none_shortens_it(self) -> None:
+    def test_each_result_renews_the_lifetime_of_its_chord_and_none_shortens_it(self) -> None:
         self.register_chords("long", 2, b"saved")
         self.add_result("long", "a", 0, _SHORT_S)
         for life_s in growing_durations(_SHORT_S, "a chord is registered and a header result recorded"):

@@ -64,7 +64,7 @@ class KvAtomicTests(KvTestBase):
                 break
         assert self.value("ever") == b"1"
 
-    def test_a_key_whose_lifetime_is_over_counts_as_absent_for_every_verb(self) -> None:
+    def test_a_key_whose_lifetime_is_over_counts_as_absent_for_every_method(self) -> None:
         kv = self.atomic
         for key in ("add", "incr", "swap"):
             assert kv.add_if_absent(key, b"5", 0.02)
@@ -172,7 +172,7 @@ class KvAtomicTests(KvTestBase):
 
     # ---------------------------------------------------------------- invalid input
 
-    def test_what_no_store_can_hold_is_rejected_by_every_verb(self) -> None:
+    def test_what_no_store_can_hold_is_rejected_by_every_method(self) -> None:
         kv, wrong = self.atomic, "text"
         anything: Any = wrong
         calls: list[tuple[str, Callable[[], object]]] = [
@@ -191,7 +191,7 @@ class KvAtomicTests(KvTestBase):
                 call()
         assert list(self.scan("")) == []
 
-    def test_after_close_atomic_verbs_work_or_raise_our_own_error(self) -> None:
+    def test_after_close_atomic_methods_work_or_raise_our_own_error(self) -> None:
         assert isinstance(self.atomic, AtomicKvStore)
         kv = self.open_kv()
         assert isinstance(kv, AtomicKvStore)

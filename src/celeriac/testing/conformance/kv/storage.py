@@ -188,7 +188,7 @@ class KvStorageTests(KvTestBase):
         client.kill()
         assert sorted(self.scan("k")) == sorted(f"k{number}" for number in range(20))
 
-    def test_after_close_every_verb_works_or_raises_our_own_error(self) -> None:
+    def test_after_close_every_method_works_or_raises_our_own_error(self) -> None:
         kv = self.open_kv()
         self.close(kv)
         calls: tuple[Callable[[], object], ...] = (

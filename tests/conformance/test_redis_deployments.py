@@ -266,12 +266,12 @@ class _Beside:
             results = RedisBackend(redis_server.url(9, global_keyprefix="other:"), {})
             results.open()
             furnish(other, results)
-            ear = other.subscribe(["*"])
+            listener = other.subscribe(["*"])
             before = contents(client)
             yield
             assert contents(client) == before
             assert [key for key in client.keys("*") if not key.startswith((b"other:", b"mine:"))] == []
-            assert list(ear.receive(0.05)) == []
+            assert list(listener.receive(0.05)) == []
             # No bit of it was lost on its owner either.
             assert [each.message.id for each in other.take(["q"], 10, 0)] == ["b", "c"]
         results.close()

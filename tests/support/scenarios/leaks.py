@@ -14,8 +14,8 @@ from typing import Any
 
 import redis
 
-from support.scenarios.ledgers import RedisLedger
-from support.scenarios.rabbit import RabbitLedger
+from support.scenarios.inspectors import RedisInspector
+from support.scenarios.rabbit import RabbitInspector
 from support.scenarios.stage import Stage
 from support.waiting import SCALE, eventually
 
@@ -27,8 +27,8 @@ _CONSTANT = ("_kombu.binding", "celeriac:1:queues", "celeriac:1:nodes", "celeria
 
 def server_of(stage: Stage) -> redis.Redis:
     """An outsider's connection to the stage's server."""
-    assert isinstance(stage.ledger, RedisLedger)
-    return stage.ledger.server.client()
+    assert isinstance(stage.inspector, RedisInspector)
+    return stage.inspector.server.client()
 
 
 CALLER = """
@@ -102,11 +102,11 @@ def _left(server: redis.Redis) -> list[str]:
 def calls_leave_nothing_on_rabbitmq(stage: Stage, *, calls: int, kept: bool, growth_kib_max: int) -> None:
     """Many calls from one process whose results nobody reads: its connections, channels, memory and threads stay, and
     when it has ended so have its queues."""
-    ledger = stage.ledger
-    assert isinstance(ledger, RabbitLedger)
+    inspector = stage.inspector
+    assert isinstance(inspector, RabbitInspector)
     stage.start("-c", "2")
-    eventually(lambda: ledger.channels()[0] > 0, 10)
-    before_it = ledger.names_left()
+    eventually(lambda: inspector.channels()[0] > 0, 10)
+    before_it = inspector.names_left()
     with subprocess.Popen(
         [sys.executable, "-c", CALLER, str(calls), "kept" if kept else "ignored"],
         cwd=stage.folder,
@@ -117,19 +117,19 @@ def calls_leave_nothing_on_rabbitmq(stage: Stage, *, calls: int, kept: bool, gro
         assert client.stdin is not None
         assert client.stdout is not None
         before: dict[str, Any] = json.loads(client.stdout.readline())
-        queues, channels = ledger.names_left(), _steady(ledger.channels, 0.5)
+        queues, channels = inspector.names_left(), _steady(inspector.channels, 0.5)
         client.stdin.write("\n")
         client.stdin.flush()
         after: dict[str, Any] = json.loads(client.stdout.readline())
-        assert _steady(ledger.channels, 0.5) == channels
-        assert ledger.names_left() == queues
+        assert _steady(inspector.channels, 0.5) == channels
+        assert inspector.names_left() == queues
         client.stdin.write("\n")
     print(f"{calls} calls: {before}, then {after}")
     assert after["threads"] == before["threads"]
     assert after["files"] == before["files"]
     assert after["rss_kib"] - before["rss_kib"] < growth_kib_max, (before, after)
     eventually(lambda: stage.waiting() == 0, calls / 500 + 60)
-    assert ledger.names_left() == before_it
+    assert inspector.names_left() == before_it
 
 
 def _steady(look: Callable[[], tuple[int, int]], each_s: float) -> tuple[int, int]:
@@ -154,7 +154,7 @@ def _attached(server: redis.Redis) -> tuple[int, int]:
     return _steady(look, 0.05)
 
 
-def askers_that_die_leave_nothing(stage: Stage, *, askers: int, within_s: float, chance: random.Random) -> None:
+def requesters_that_die_leave_nothing(stage: Stage, *, askers: int, within_s: float, chance: random.Random) -> None:
     """Programs that ask the workers are killed while they ask: when a while has passed, the server has the keys that
     it had before, and the sets of bindings are as they were."""
     worker = stage.start("-c", "1")

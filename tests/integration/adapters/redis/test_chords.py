@@ -147,7 +147,7 @@ def captured_parts(outsider, name):
 # ---------------------------------------------------------------- as Celery does it
 
 
-def test_the_last_part_sends_the_body_that_celery_would_send(app, outsider, perform_next):
+def test_the_last_header_task_sends_the_body_that_celery_would_send(app, outsider, perform_next):
     _, _, (told,) = captured_parts(outsider, "result-chord.redis.json")
     (first,), (last,) = perform_next(), perform_next()
     assert first.follow_ups == ()
@@ -195,7 +195,7 @@ def test_results_are_in_the_order_of_the_header_whoever_ends_first(app, outsider
     assert app.AsyncResult("g-3").get(timeout=5) == 3
 
 
-def test_parts_that_workers_of_celery_counted_count(app, outsider, drain):
+def test_header_tasks_that_workers_of_celery_counted_count(app, outsider, drain):
     send_header(outsider, "g", signature("t.tsum", task_id="b"), ("t.add", 1, 1), size=4)
     outsider.zadd(f"{BASE}g.j", {entry("old", 10): 1, entry("new", 20): 2})
     outsider.sadd(f"{BASE}g.d", "new:2")  # releases before 5.7 do not write this
@@ -231,7 +231,9 @@ def test_a_body_that_is_a_chain_and_one_that_is_immutable_begin_as_they_should(a
 # ---------------------------------------------------------------- failures
 
 
-def test_a_failed_part_fails_the_body_with_the_words_of_celery_and_sends_its_error_callbacks(app, outsider, drain):
+def test_a_failed_header_task_fails_the_body_with_the_words_of_celery_and_sends_its_error_callbacks(
+    app, outsider, drain
+):
     group_id, _, (errback,) = captured_parts(outsider, "result-chord-failure.redis.json")
     ended = drain(app)
     failed = next(meta for meta in ended if meta.state == "FAILURE")
@@ -256,7 +258,7 @@ def test_all_that_follows_a_body_is_told_of_its_failure(app, outsider, drain):
             app.AsyncResult(task_id).get(timeout=5)
 
 
-def test_the_failure_of_a_chord_within_a_chord_is_a_part_of_the_outer_one(app, outsider, drain):
+def test_the_failure_of_a_chord_within_a_chord_is_a_header_task_of_the_outer_one(app, outsider, drain):
     outer = signature("t.tsum", task_id="outer", group_id="o")
     inner = signature("t.tsum", task_id="inner", group_id="o", group_index=1, chord=outer)
     outsider.set(f"{BASE}o.s", 2)
@@ -269,7 +271,7 @@ def test_the_failure_of_a_chord_within_a_chord_is_a_part_of_the_outer_one(app, o
         app.AsyncResult("outer").get(timeout=5)
 
 
-def test_the_body_of_an_inner_chord_is_a_part_of_the_outer_one(app, outsider, drain):
+def test_the_body_of_an_inner_chord_is_a_header_task_of_the_outer_one(app, outsider, drain):
     outer = signature("t.tsum", task_id="outer", group_id="o")
     inner = signature("t.tsum", task_id="inner", group_id="o", group_index=1, chord=outer)
     outsider.set(f"{BASE}o.s", 2)
@@ -279,7 +281,7 @@ def test_the_body_of_an_inner_chord_is_a_part_of_the_outer_one(app, outsider, dr
     assert app.AsyncResult("outer").get(timeout=5) == 12
 
 
-def test_a_part_that_is_ended_without_being_run_counts_as_it_ended(app, outsider, perform_next):
+def test_a_header_task_that_is_ended_without_being_run_counts_as_it_ended(app, outsider, perform_next):
     send_header(outsider, "g", signature("t.tsum", task_id="b"), ("t.add", 1, 1))
     (ended,) = perform_next(FinalState("REVOKED", "TaskRevokedError", ("revoked",)))
     assert [(record.id, record.state) for record in ended.records] == [("g-0", "REVOKED"), ("b", "FAILURE")]
@@ -293,7 +295,7 @@ def test_a_body_that_cannot_be_sent_is_a_failure_that_says_so(app, outsider, dra
         app.AsyncResult("b").get(timeout=5)
 
 
-def test_a_part_that_nobody_can_read_fails_the_body(app, outsider, drain):
+def test_a_header_task_that_nobody_can_read_fails_the_body(app, outsider, drain):
     send_header(outsider, "g", signature("t.tsum", task_id="b"), ("t.add", 1, 1), size=2)
     outsider.zadd(f"{BASE}g.j", {"[1, 2]": 5})
     drain(app)
@@ -314,7 +316,7 @@ def test_a_run_that_is_repeated_after_a_crash_is_counted_once_and_sends_the_same
     assert [decode_request(ended.follow_ups[0]).args for ended in last] == [[[2, 4]]] * 3
 
 
-def test_after_the_body_was_begun_a_part_that_comes_again_begins_nothing(app, outsider, perform_next):
+def test_after_the_body_was_begun_a_header_task_that_comes_again_begins_nothing(app, outsider, perform_next):
     body = signature("t.tsum", task_id="b")
     send_header(outsider, "g", body, ("t.add", 1, 1), ("t.add", 2, 2))
     perform_next()
@@ -342,7 +344,7 @@ def test_what_celery_would_find_after_the_body_was_begun_is_what_it_leaves_itsel
     assert [outsider.ttl(own) > 0 for own in outsider.scan_iter(f"{BASE}g.celeriac:1:*")] == [True, True]
 
 
-def test_a_last_part_that_is_repeated_after_the_results_expired_fails_the_body(app, outsider, perform_next):
+def test_a_last_header_task_that_is_repeated_after_the_results_expired_fails_the_body(app, outsider, perform_next):
     body = signature("t.tsum", task_id="b")
     send_header(outsider, "g", body, ("t.add", 1, 1))
     assert len(perform_next()[0].follow_ups) == 1
@@ -354,7 +356,7 @@ def test_a_last_part_that_is_repeated_after_the_results_expired_fails_the_body(a
     assert (failure.state, b"have expired (result_expires)" in failure.payload) == ("FAILURE", True)
 
 
-def test_of_many_parts_that_end_at_once_exactly_one_gets_all(redis_url, outsider):
+def test_of_many_header_tasks_that_end_at_once_exactly_one_gets_all(redis_url, outsider):
     outsider.set(f"{BASE}g.s", 60)
     got, lock = [], threading.Lock()
 
@@ -376,7 +378,7 @@ def test_of_many_parts_that_end_at_once_exactly_one_gets_all(redis_url, outsider
     assert whole.entries == tuple(b"[]%d" % number for number in range(60))
 
 
-def test_a_part_that_cannot_be_counted_goes_back_to_its_queue_for_a_while_and_leaves_nothing(
+def test_a_header_task_that_cannot_be_counted_goes_back_to_its_queue_for_a_while_and_leaves_nothing(
     app, outsider, perform_next, monkeypatch
 ):
     monkeypatch.setattr(chords, "_UNAVAILABLE_S_MAX", 0.3)
@@ -395,7 +397,7 @@ def test_a_part_that_cannot_be_counted_goes_back_to_its_queue_for_a_while_and_le
 
 
 @pytest.mark.parametrize(("end", "kind"), [(".s", "rpush"), (".j", "set"), (".d", "set")])
-def test_a_part_that_can_never_be_counted_runs_once_and_fails_the_body(app, outsider, perform_next, end, kind):
+def test_a_header_task_that_can_never_be_counted_runs_once_and_fails_the_body(app, outsider, perform_next, end, kind):
     send_header(outsider, "g", signature("t.tsum", task_id="b"), ("t.add", 1, 1))
     outsider.delete(BASE + "g" + end)
     getattr(outsider, kind)(BASE + "g" + end, "x")
@@ -404,7 +406,7 @@ def test_a_part_that_can_never_be_counted_runs_once_and_fails_the_body(app, outs
     assert [(record.id, record.state) for record in ended.records] == [("g-0", "SUCCESS"), ("b", "FAILURE")]
 
 
-def test_a_part_whose_result_is_ignored_counts(app, outsider, drain):
+def test_a_header_task_whose_result_is_ignored_counts(app, outsider, drain):
     app.task(name="t.quiet", ignore_result=True)(lambda: 5)
     send_header(outsider, "g", signature("t.tsum", task_id="b"), ("t.quiet",), ("t.add", 1, 1))
     raw = json.loads(outsider.rpop("celery"))

@@ -42,15 +42,15 @@ class Counts(NamedTuple):
         return self.ready + self.due + self.claimed
 
 
-class Ledger(Protocol):
+class StoreInspector(Protocol):
     """One store, seen from outside."""
 
-    has_book: bool
+    has_audit_log: bool
     """False where records are seen by nobody but who waits for them."""
     may_repeat: bool
     """Whether a task whose worker is killed between its record and its acknowledgement is recorded again."""
 
-    def open_book(self) -> None:
+    def open_audit_log(self) -> None:
         """From now on every record that is written leaves an entry."""
 
     def entries(self) -> list[Entry]:
@@ -75,7 +75,7 @@ class Ledger(Protocol):
         """Look no more."""
 
 
-_BOOK = """
+_AUDIT_LOG = """
 create table if not exists book(what text not null, id text not null, state text not null, at real not null);
 create trigger if not exists book_insert after insert on result begin
   insert into book values('record', new.id, new.state, (julianday('now') - 2440587.5) * 86400); end;
@@ -84,10 +84,10 @@ create trigger if not exists book_update after update on result begin
 """
 
 
-class SqliteLedger:
+class SqliteInspector:
     """A file."""
 
-    has_book = True
+    has_audit_log = True
     may_repeat = False
 
     def __init__(self, database: Path) -> None:
@@ -99,9 +99,9 @@ class SqliteLedger:
         with closing(sqlite3.connect(self.database, timeout=20, isolation_level=None)) as connection:
             yield connection
 
-    def open_book(self) -> None:
+    def open_audit_log(self) -> None:
         with self.look() as connection:
-            connection.executescript(_BOOK)
+            connection.executescript(_AUDIT_LOG)
 
     def entries(self) -> list[Entry]:
         with self.look() as connection:
@@ -136,15 +136,15 @@ class SqliteLedger:
 
 
 _RESULT = "celery-task-meta-"
-_MARK = "mark of a ledger "
+_MARK = "mark of an inspector "
 _LISTS = ("celery", *(f"celery\x06\x16{step}" for step in (3, 6, 9)))
 _OWN = "celeriac:1:"
 
 
-class RedisLedger:
+class RedisInspector:
     """A server, with the queue `celery` and results in one database. Records are seen as they are told to waiters."""
 
-    has_book = True
+    has_audit_log = True
     may_repeat = False
 
     def __init__(self, url: str, server: RedisServer) -> None:
@@ -163,24 +163,24 @@ class RedisLedger:
         url = f"redis://127.0.0.1:{port}/0" if port else self.server.url()
         return url, url
 
-    def open_book(self) -> None:
+    def open_audit_log(self) -> None:
         self._thread = threading.Thread(target=self._listen, args=(self._subscribed(),), daemon=True)
         self._thread.start()
 
     def _subscribed(self) -> redis.client.PubSub:
-        ear = self._client.pubsub(ignore_subscribe_messages=False)
-        ear.psubscribe(f"{_RESULT}*")
-        assert ear.get_message(timeout=5) is not None
-        return ear
+        listener = self._client.pubsub(ignore_subscribe_messages=False)
+        listener.psubscribe(f"{_RESULT}*")
+        assert listener.get_message(timeout=5) is not None
+        return listener
 
-    def _listen(self, ear: redis.client.PubSub) -> None:
+    def _listen(self, listener: redis.client.PubSub) -> None:
         while not self._stopping.is_set():
             try:
-                message = ear.get_message(timeout=0.2)
+                message = listener.get_message(timeout=0.2)
             except redis.RedisError:
                 # The server was killed; what it says before it is heard again is missed.
                 with suppress(redis.RedisError, AssertionError):
-                    ear = self._subscribed()
+                    listener = self._subscribed()
                 self._stopping.wait(0.05)
                 continue
             if message is not None and message["type"] == "pmessage":
@@ -189,7 +189,7 @@ class RedisLedger:
                     self._heard = task_id
                     continue
                 self._entries.append(Entry(task_id, json.loads(message["data"])["status"], time.time()))
-        ear.close()
+        listener.close()
 
     def entries(self) -> list[Entry]:
         if self._thread is not None:

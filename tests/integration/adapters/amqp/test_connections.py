@@ -101,7 +101,7 @@ def is_readable(fd: int, wait_s: float = 0.0) -> bool:
 # ---------------------------------------------------------------- what it brings
 
 
-def test_a_link_opens_at_first_use_and_knows_what_the_server_says_of_itself(link: SharedAmqpConnection) -> None:
+def test_a_connection_opens_at_first_use_and_knows_what_the_server_says_of_itself(link: SharedAmqpConnection) -> None:
     assert (link.is_open, link.epoch) == (False, 0)
 
     channel = link.open_channel(unheard)
@@ -918,7 +918,7 @@ def pair(proxied_address: AmqpAddress) -> Iterator[tuple[SharedAmqpConnection, S
     second.close()
 
 
-def test_a_link_takes_over_a_connection_that_nobody_uses_in_place_of_a_new_one(
+def test_a_shared_connection_takes_over_one_that_nobody_uses_in_place_of_a_new_one(
     pair: tuple[SharedAmqpConnection, SharedAmqpConnection], proxy: FaultyProxy
 ) -> None:
     first, second = pair

@@ -160,7 +160,7 @@ def test_a_server_that_is_frozen_from_the_start_is_given_up_within_the_connect_t
     assert not caught.value.maybe_done
 
 
-def test_a_closed_link_says_so(link):
+def test_a_closed_connection_says_so(link):
     link.close()
 
     with pytest.raises(StoreUnavailable, match="closed") as caught:
@@ -395,7 +395,7 @@ def test_a_child_that_was_forked_while_another_thread_was_waiting_is_free_to_ask
     assert not blocked.is_alive()
 
 
-def test_links_are_not_inherited_by_programs_that_are_started(link):
+def test_connections_are_not_inherited_by_programs_that_are_started(link):
     assert not os.get_inheritable(link.fileno())
 
 
@@ -465,7 +465,7 @@ def test_whatever_a_network_does_each_call_ends_in_time_and_works_when_it_is_ove
     assert far.call("PING") == b"PONG"
 
 
-def test_a_connection_that_was_reset_while_idle_is_replaced_without_a_word(proxy, far):
+def test_a_connection_that_was_reset_while_idle_is_replaced_silently(proxy, far):
     far.call("PING")
     proxy.reset()
     time.sleep(0.05)

@@ -40,7 +40,7 @@ def suspect(broker):
 
 def taken(broker, listens, count):
     """By id, when each came; each is settled at once."""
-    bell = broker.listen(["q"]) if listens else None
+    wakeup_fd = broker.listen(["q"]) if listens else None
     came = {}
 
     def enough():
@@ -49,7 +49,7 @@ def taken(broker, listens, count):
         came.update({each.message.id: time.time() for each in got})
         broker.settle([Settlement(each.receipt, Ack()) for each in got])
         if listens and len(came) < count:
-            select.select([bell], [], [], 0.1)
+            select.select([wakeup_fd], [], [], 0.1)
             broker.drain_wakeups()
         return len(came) >= count
 

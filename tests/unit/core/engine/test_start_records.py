@@ -8,8 +8,8 @@ from celeriac.model.message import Ack, Release
 
 
 @pytest.mark.parametrize("crashes", [0, 1])
-def test_it_runs_when_it_is_secured_and_is_acknowledged_after_its_run(desk, crashes):
-    node = desk()
+def test_it_runs_when_its_start_is_recorded_and_is_acknowledged_after_its_run(driver, crashes):
+    node = driver()
     node.up()
     assert not node.deliver("late", needs_start_record=True, crashes=crashes)
     (asked,) = node.of(RecordStart)
@@ -20,8 +20,8 @@ def test_it_runs_when_it_is_secured_and_is_acknowledged_after_its_run(desk, cras
     assert (node.item().receipt, node.item().verdict) == (asked.receipt, Ack())
 
 
-def test_what_is_only_reserved_is_not_secured(desk):
-    node = desk(prefetch_multiplier=8)
+def test_no_start_is_recorded_for_what_is_only_reserved(driver):
+    node = driver(prefetch_multiplier=8)
     node.up()
     node.deliver("late", "late", "late", needs_start_record=True)
     for _ in range(3):
@@ -33,8 +33,8 @@ def test_what_is_only_reserved_is_not_secured(desk):
     assert node.state.idle()
 
 
-def test_what_is_found_to_be_another_s_does_not_run(desk):
-    node = desk()
+def test_what_is_found_to_be_another_s_does_not_run(driver):
+    node = driver()
     node.up()
     node.deliver("late", needs_start_record=True)
     node.step(Confirmed((), (node.of(RecordStart)[0].receipt,)))
@@ -45,8 +45,8 @@ def test_what_is_found_to_be_another_s_does_not_run(desk):
 @pytest.mark.parametrize(
     "meanwhile", [ChildDied(1, (), "signal 9"), StopRequested(10.0)], ids=["its child dies", "the node stops"]
 )
-def test_what_loses_its_slot_meanwhile_goes_back_without_a_crash(desk, meanwhile):
-    node = desk()
+def test_what_loses_its_slot_meanwhile_goes_back_without_a_crash(driver, meanwhile):
+    node = driver()
     node.up()
     node.deliver("late", needs_start_record=True)
     (asked,) = node.of(RecordStart)
@@ -55,8 +55,8 @@ def test_what_loses_its_slot_meanwhile_goes_back_without_a_crash(desk, meanwhile
     assert (node.item().receipt, node.item().verdict) == (asked.receipt, Release())
 
 
-def test_what_runs_at_most_once_needs_no_count(desk):
-    node = desk()
+def test_what_runs_at_most_once_needs_no_count(driver):
+    node = driver()
     node.up()
     node.deliver("once", needs_start_record=True)
     assert not node.of(RecordStart)

@@ -72,20 +72,20 @@ class Lying:
 
     text: str
     redelivered: bool = False
-    holder: int | None = None
+    owner: int | None = None
     """Which connection has it, by its number; None: it waits in the queue."""
 
 
 @dataclass(eq=False)
-class Holder:
+class Owner:
     """A node: what it believes to have, and by which connection."""
 
-    doubles: Deduplicator
+    deduplicator: Deduplicator
     connection: int
     believes: list[tuple[Lying, int]] = field(default_factory=list)
 
 
-class DoublesMachine(RuleBasedStateMachine):
+class DuplicatesMachine(RuleBasedStateMachine):
     """One message, some nodes, a broker that gives back what a dead connection had, and a store that may fail."""
 
     honest = False
@@ -96,51 +96,51 @@ class DoublesMachine(RuleBasedStateMachine):
         self.backend, self.store = make_store()
         self.lying = [Lying(self.first())]
         self.connections = count()
-        self.holders = [self.new_holder() for _ in range(3)]
+        self.owners = [self.new_owner() for _ in range(3)]
         self.ends = 0
 
     def first(self) -> str:
         return first_copy()
 
-    def new_holder(self) -> Holder:
-        return Holder(Deduplicator(self.store), next(self.connections))
+    def new_owner(self) -> Owner:
+        return Owner(Deduplicator(self.store), next(self.connections))
 
     def _gone(self, connection: int) -> None:
         for each in self.lying:
-            if each.holder == connection:
-                each.holder, each.redelivered = None, True
+            if each.owner == connection:
+                each.owner, each.redelivered = None, True
 
     def _ack(self, item: tuple[Lying, int]) -> bool:
         """Settled, if the connection by which it came has it still."""
         lying, connection = item
-        if lying in self.lying and lying.holder == connection:
+        if lying in self.lying and lying.owner == connection:
             self.lying.remove(lying)
             return True
         return False
 
-    def _receive(self, holder: Holder, lying: Lying) -> None:
-        lying.holder = holder.connection
+    def _receive(self, owner: Owner, lying: Lying) -> None:
+        lying.owner = owner.connection
         if lying.redelivered or is_copy(lying.text):
             try:
-                (ours,) = holder.doubles.claim([(MESSAGE, lying.text)])
+                (ours,) = owner.deduplicator.claim([(MESSAGE, lying.text)])
             except StoreUnavailable:
-                lying.holder, lying.redelivered = None, True
+                lying.owner, lying.redelivered = None, True
                 return
             if not ours:
-                self._ack((lying, holder.connection))
+                self._ack((lying, owner.connection))
                 return
-        holder.believes.append((lying, holder.connection))
+        owner.believes.append((lying, owner.connection))
 
-    def _pick(self, at: int, which: int) -> tuple[Holder, tuple[Lying, int] | None]:
-        holder = self.holders[at]
-        return holder, holder.believes[which % len(holder.believes)] if holder.believes else None
+    def _pick(self, at: int, which: int) -> tuple[Owner, tuple[Lying, int] | None]:
+        owner = self.owners[at]
+        return owner, owner.believes[which % len(owner.believes)] if owner.believes else None
 
     @rule(at=st.integers(0, 2), which=st.integers(0, 5))
     def deliver(self, at: int, which: int) -> None:
         """The broker gives one that waits to a node."""
-        waiting = [each for each in self.lying if each.holder is None]
+        waiting = [each for each in self.lying if each.owner is None]
         if waiting:
-            self._receive(self.holders[at], waiting[which % len(waiting)])
+            self._receive(self.owners[at], waiting[which % len(waiting)])
 
     @rule(
         at=st.integers(0, 2),
@@ -150,11 +150,11 @@ class DoublesMachine(RuleBasedStateMachine):
     )
     def copy(self, at: int, which: int, dies: str, keeps: bool) -> None:
         """A node publishes a copy and acknowledges the original; it may die before either, and may get the copy itself."""
-        holder, item = self._pick(at, which)
+        owner, item = self._pick(at, which)
         if item is None:
             return
         try:
-            (text,) = holder.doubles.copies([(MESSAGE, item[0].text)])
+            (text,) = owner.deduplicator.copies([(MESSAGE, item[0].text)])
         except StoreUnavailable:
             return
         if text is None:
@@ -169,32 +169,32 @@ class DoublesMachine(RuleBasedStateMachine):
             self.die(at)
             return
         if keeps:
-            self._receive(holder, copied)
-        holder.believes.remove(item)
+            self._receive(owner, copied)
+        owner.believes.remove(item)
         self._ack(item)
 
     @rule(at=st.integers(0, 2), which=st.integers(0, 5))
     def end(self, at: int, which: int) -> None:
         """A node has run it and acknowledges."""
-        holder, item = self._pick(at, which)
+        owner, item = self._pick(at, which)
         if item is not None:
-            holder.believes.remove(item)
+            owner.believes.remove(item)
             self.ends += self._ack(item)
 
     @rule(at=st.integers(0, 2))
     def die(self, at: int) -> None:
         """A node dies, and another one begins."""
-        self._gone(self.holders[at].connection)
-        self.holders[at] = self.new_holder()
+        self._gone(self.owners[at].connection)
+        self.owners[at] = self.new_owner()
 
     @rule(at=st.integers(0, 2), noticed=st.booleans())
     def lose_connection(self, at: int, noticed: bool) -> None:
         """What a node had is given back. It may believe for a while that it has it still."""
-        holder = self.holders[at]
-        self._gone(holder.connection)
-        holder.connection = next(self.connections)
+        owner = self.owners[at]
+        self._gone(owner.connection)
+        owner.connection = next(self.connections)
         if noticed or self.honest:
-            holder.believes.clear()
+            owner.believes.clear()
 
     @precondition(lambda self: not self.honest)
     @rule(fails=st.sampled_from(["before", "after"]))
@@ -244,18 +244,18 @@ class DoublesMachine(RuleBasedStateMachine):
         assert self.ends == 1 if self.honest else self.ends
 
 
-class HonestMachine(DoublesMachine):
+class HonestMachine(DuplicatesMachine):
     honest = True
 
 
-class ForeignMachine(DoublesMachine):
+class ForeignMachine(DuplicatesMachine):
     """The message comes from a sender that says nothing of copies."""
 
     def first(self) -> str:
         return ""
 
 
-class FollowUpMachine(DoublesMachine):
+class FollowUpMachine(DuplicatesMachine):
     """The message was published twice, since the task it follows from was run twice."""
 
     honest = True
@@ -267,13 +267,13 @@ class FollowUpMachine(DoublesMachine):
     def first(self) -> str:
         return follow_copy(0)
 
-    def _receive(self, holder: Holder, lying: Lying) -> None:
+    def _receive(self, owner: Owner, lying: Lying) -> None:
         lying.redelivered = True  # what follows from a task is always claimed
-        super()._receive(holder, lying)
+        super()._receive(owner, lying)
 
 
-@pytest.mark.parametrize("machine", [DoublesMachine, HonestMachine, ForeignMachine, FollowUpMachine])
-def test_of_copies_of_a_message_one_is_run_whatever_fails(machine: type[DoublesMachine]) -> None:
+@pytest.mark.parametrize("machine", [DuplicatesMachine, HonestMachine, ForeignMachine, FollowUpMachine])
+def test_of_copies_of_a_message_one_is_run_whatever_fails(machine: type[DuplicatesMachine]) -> None:
     run_state_machine_as_test(machine)
 
 
@@ -301,18 +301,18 @@ def test_a_node_whose_message_came_back_and_went_on_by_another_makes_no_copy_of_
 
 def test_two_messages_that_were_sent_with_one_id_are_both_run() -> None:
     _, store = make_store()
-    doubles = Deduplicator(store)
-    assert doubles.claim([(MESSAGE, first_copy()), (MESSAGE, first_copy())]) == [True, True]
+    deduplicator = Deduplicator(store)
+    assert deduplicator.claim([(MESSAGE, first_copy()), (MESSAGE, first_copy())]) == [True, True]
 
 
 def test_a_message_that_follows_is_told_from_those_that_follow_with_it_and_from_the_next_attempt() -> None:
     _, store = make_store()
-    doubles = Deduplicator(store)
+    deduplicator = Deduplicator(store)
     again = Message("a", "t", "q", b'{"retries":1}', b"[]")
     replaced = Message("a", "t", "q", b'{"retries":0,"replaced_task_nesting":1}', b"[]")
     pairs = [(MESSAGE, follow_copy(0)), (MESSAGE, follow_copy(1)), (again, follow_copy(0)), (replaced, follow_copy(0))]
-    assert doubles.claim(pairs) == [True] * 4
-    assert doubles.claim([(message, follow_copy(read_ordinal(text))) for message, text in pairs]) == [False] * 4
+    assert deduplicator.claim(pairs) == [True] * 4
+    assert deduplicator.claim([(message, follow_copy(read_ordinal(text))) for message, text in pairs]) == [False] * 4
 
 
 def test_a_copy_whose_headers_a_server_has_sorted_is_known() -> None:
@@ -330,11 +330,11 @@ def read_ordinal(text: str) -> int:
 
 
 def test_without_a_store_every_copy_is_run() -> None:
-    doubles = Deduplicator(None)
-    (copy,) = doubles.copies([(MESSAGE, "")])
+    deduplicator = Deduplicator(None)
+    (copy,) = deduplicator.copies([(MESSAGE, "")])
     assert copy is not None
     assert is_copy(copy)
-    assert doubles.claim([(MESSAGE, ""), (MESSAGE, copy)]) == [True, True]
+    assert deduplicator.claim([(MESSAGE, ""), (MESSAGE, copy)]) == [True, True]
 
 
 @pytest.mark.parametrize("text", ["", "nonsense", "a:b:c:d", "a:1:c", "a:1:c:d:e", "ä:1:b:c", "x" * 200])

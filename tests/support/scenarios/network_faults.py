@@ -19,8 +19,8 @@ from celeriac import Celeriac
 from celeriac.exceptions import CeleriacError, OperationalError
 from celeriac.exceptions import TimeoutError as ResultTimeout
 from celeriac.testing.proxy import FaultyProxy
-from support.scenarios.ledgers import RedisLedger
-from support.scenarios.rabbit import RabbitLedger
+from support.scenarios.inspectors import RedisInspector
+from support.scenarios.rabbit import RabbitInspector
 from support.scenarios.stage import Background, Stage
 from support.servers.rabbit import RabbitServer
 from support.servers.redis import RedisServer
@@ -33,27 +33,27 @@ RESUME_S = 5.0
 
 
 @pytest.fixture
-def proxy(ledger: Any) -> Iterator[FaultyProxy]:
+def proxy(inspector: Any) -> Iterator[FaultyProxy]:
     """A proxy that injects faults between the stage and its server."""
-    with FaultyProxy(("127.0.0.1", ledger.server.port)) as made:
+    with FaultyProxy(("127.0.0.1", inspector.server.port)) as made:
         yield made
 
 
-def served(stage: Stage) -> RedisLedger | RabbitLedger:
-    """The ledger of a stage whose broker is a server."""
-    assert isinstance(stage.ledger, (RedisLedger, RabbitLedger))
-    return stage.ledger
+def served(stage: Stage) -> RedisInspector | RabbitInspector:
+    """The inspector of a stage whose broker is a server."""
+    assert isinstance(stage.inspector, (RedisInspector, RabbitInspector))
+    return stage.inspector
 
 
-class Troubled:
+class FaultInjection:
     """A stage whose workers and client reach the server through a link that can be troubled."""
 
     def __init__(self, stage: Stage, proxy: FaultyProxy) -> None:
-        ledger = served(stage)
+        inspector = served(stage)
         self.stage = stage
         self.proxy = proxy
-        self.server = ledger.server
-        broker, backend = ledger.urls(port=proxy.port)
+        self.server = inspector.server
+        broker, backend = inspector.urls(port=proxy.port)
         self.environment = {"CELERIAC_BROKER_URL": broker, "CELERIAC_RESULT_BACKEND": backend}
         stage.jobs.app.conf.update(broker_url=broker, result_backend=backend, broker_connection_timeout=2)
 
@@ -110,13 +110,11 @@ def _let_pass(seconds: float) -> None:
     threading.Event().wait(seconds)
 
 
-def faults_of_the_link_lose_nothing(
-    stage: Stage, proxy: FaultyProxy, *, faults: int, longest_s: float, seed: int
-) -> None:
+def network_faults_lose_nothing(stage: Stage, proxy: FaultyProxy, *, faults: int, longest_s: float, seed: int) -> None:
     """Restarts of the server, resets, stalls and black holes, one after another, while tasks are sent and run:
     workers take up work within five seconds of the end of each; what was confirmed runs; nothing is recorded twice."""
-    scene = Troubled(stage, proxy)
-    stage.open_book()
+    scene = FaultInjection(stage, proxy)
+    stage.open_audit_log()
     for _ in range(2):
         stage.start("-c", "2", settings=["broker_connection_timeout=2"], environment=scene.environment)
     chance = random.Random(seed)
@@ -155,7 +153,7 @@ def faults_of_the_link_lose_nothing(
     assert not late, "work was taken up late: " + "; ".join(late)
     # Much was sent while nothing could run.
     within_s = 60 + stage.waiting() / _WORKED_OFF_PER_S
-    if stage.ledger.has_book:
+    if stage.inspector.has_audit_log:
         stage.await_final(confirmed, within_s)
     else:
         # Records on their way to who waits for them are gone with a server that dies.
@@ -165,7 +163,7 @@ def faults_of_the_link_lose_nothing(
     # The book hears nothing while its own connection is cut by a restart, so it may miss an entry, but never has two.
     assert all(len(finals[task_id]) <= 1 for task_id in confirmed)
     # Where a lost connection gives back at once what it held, another worker may run it beside who has lost it.
-    for of_one in () if stage.ledger.may_repeat else runs.values():
+    for of_one in () if stage.inspector.may_repeat else runs.values():
         for run, following in pairwise(of_one):
             assert run.ended_at is None or run.ended_at <= following.at, (run, following)
     assert all(worker.process.poll() is None for worker in stage.workers)
@@ -235,8 +233,8 @@ def a_cut_between_the_end_of_a_task_and_its_acknowledgement_counts_once(
 ) -> None:
     """The link breaks when a task has ended and before the store has said that it knows: one completion is recorded,
     and its effect happened as often as runs were begun, one at a time."""
-    scene = Troubled(stage, proxy)
-    stage.open_book()
+    scene = FaultInjection(stage, proxy)
+    stage.open_audit_log()
     worker = stage.start("-c", "1", settings=["worker_lease_s=2"], environment=scene.environment)
     ids: list[str] = []
     for number in range(rounds):
@@ -258,7 +256,7 @@ def a_cut_between_the_end_of_a_task_and_its_acknowledgement_counts_once(
 
 def every_wait_ends(stage: Stage, proxy: FaultyProxy, *, waits: int, threads: int, seed: int) -> None:
     """While connections are dropped at random, each `get` returns its result, or raises TimeoutError when asked to."""
-    scene = Troubled(stage, proxy)
+    scene = FaultInjection(stage, proxy)
     stage.start("-c", "2", environment=scene.environment)
     jobs, chance = stage.jobs, random.Random(seed)
     assert jobs.add.delay(1, 1).get(timeout=10 * SCALE) == 2

@@ -15,7 +15,7 @@ def stop_storm_repeats_nothing(stage: Stage, *, tasks: int, stops: int, run_s: f
     """Workers are started and stopped all the time while there is load: what was started was finished, once."""
     jobs = stage.jobs
     jobs.noop.delay()
-    stage.open_book()
+    stage.open_audit_log()
     chance = random.Random(seed)
     ids: list[str] = []
     started_at = time.monotonic()
@@ -72,7 +72,7 @@ def stopping_finishes_what_fits(stage: Stage, *, grace_s: float, rounds: int) ->
         begun = [line.split()[1] for line in lines(stage.folder / f"short-{number}") if line.startswith("begin")]
         ended = [line.split()[1] for line in lines(stage.folder / f"short-{number}") if line.startswith("end")]
         assert sorted(begun) == sorted(ended), "what had begun and would fit was not finished"
-        assert stage.ledger.crashes_waiting() == 0
+        assert stage.inspector.crashes_waiting() == 0
         assert stage.count("claimed") == 0
     assert len(lines(stage.folder / "long")) == rounds
     assert stage.count("dead") == 0

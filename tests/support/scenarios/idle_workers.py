@@ -72,7 +72,7 @@ def _look(outsider: Any) -> tuple[float, float]:
     return asked, used["used_cpu_sys"] + used["used_cpu_user"]
 
 
-def idle_workers_say_next_to_nothing(vhost: Vhost, *, workers: int, watched_s: float, each_max_per_s: float) -> None:
+def idle_workers_send_almost_nothing(vhost: Vhost, *, workers: int, watched_s: float, each_max_per_s: float) -> None:
     """What a RabbitMQ receives from each of them, without events: a heartbeat now and then."""
     with idle_workers(vhost.url(), workers, "--without-heartbeat"):
 

@@ -88,7 +88,7 @@ def test_a_message_of_celery_comes_back_from_the_dead_as_it_was(opened: Open, ra
     assert back.properties == sent
 
 
-def test_letters_that_the_server_or_celery_dead_lettered_are_shown_and_revived(opened: Open, rabbit_vhost: Vhost):
+def test_dead_letters_that_the_server_or_celery_dead_lettered_are_shown_and_revived(opened: Open, rabbit_vhost: Vhost):
     rabbit_vhost.declare("q", x_dead_letter_exchange="", x_dead_letter_routing_key="q.dead", x_message_ttl=1)
     rabbit_vhost.declare("q.dead")
     rabbit_vhost.put("q", b"[[], {}, {}]", {"headers": {"task": "t", "id": "a"}, "correlation_id": "a"})
@@ -112,7 +112,7 @@ def test_dead_letters_are_kept_as_long_as_is_configured(opened: Open):
     assert dead(lasting) == ["b"], "the server knows no such long lifetimes, so it is kept for good"
 
 
-def test_a_letter_of_a_queue_that_was_deleted_meanwhile_makes_it_anew(opened: Open, rabbit_vhost: Vhost):
+def test_a_dead_letter_of_a_queue_that_was_deleted_meanwhile_makes_it_anew(opened: Open, rabbit_vhost: Vhost):
     broker = opened()
     ended(broker, Bury("why"), "a")
     rabbit_vhost.delete("q")
@@ -147,7 +147,7 @@ def test_names_of_queues_may_be_as_long_as_the_server_takes_them(opened: Open):
     assert taken(broker, queue).message.id == "a"
 
 
-def test_many_letters_are_listed_newest_first_and_revived_in_bulk(opened: Open):
+def test_many_dead_letters_are_listed_newest_first_and_revived_in_bulk(opened: Open):
     broker = opened()
     names = [f"n{number:04}" for number in range(700)]
     broker.publish([message(name) for name in names])
@@ -359,7 +359,7 @@ def test_a_store_that_cannot_keep_state_is_refused(url: str):
         app.make_broker()
 
 
-def test_json_of_a_letter_is_that_of_its_headers(opened: Open, rabbit_vhost: Vhost):
+def test_json_of_a_dead_letter_is_that_of_its_headers(opened: Open, rabbit_vhost: Vhost):
     broker = opened()
     broker.publish([message("first")])
     broker.settle([Settlement(taken(broker).receipt, Ack())])

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import pytest
 
-from support.scenarios import traces
-from support.scenarios.stage import Stage, empty_stage, ledger
+from support.scenarios import leaks
+from support.scenarios.stage import Stage, empty_stage, inspector
 from support.workers import folder, jobs
 
-__all__ = ["empty_stage", "folder", "jobs", "ledger"]
+__all__ = ["empty_stage", "folder", "inspector", "jobs"]
 
 
 @pytest.mark.proof
 @pytest.mark.parametrize(
-    ("ledger", "kept"),
+    ("inspector", "kept"),
     [("rabbitmq with rpc", False), ("rabbitmq with rpc", True), ("rabbitmq", True)],
-    indirect=["ledger"],
+    indirect=["inspector"],
     ids=["ignored", "kept by nobody", "kept on Redis"],
 )
 def test_calls_that_nobody_waits_for_leave_nothing_behind(stage: Stage, kept: bool):
-    traces.calls_leave_nothing_on_rabbitmq(stage, calls=5_000, kept=kept, growth_kib_max=2048)
+    leaks.calls_leave_nothing_on_rabbitmq(stage, calls=5_000, kept=kept, growth_kib_max=2048)

@@ -11,7 +11,7 @@ from support.waiting import SCALE, eventually
 _WEEK_S = 7 * 86400.0
 
 
-def future_tasks_weigh_nothing(stage: Stage, *, tasks: int, watched_s: float, growth_kib_max: int) -> None:
+def delayed_tasks_use_no_worker_memory(stage: Stage, *, tasks: int, watched_s: float, growth_kib_max: int) -> None:
     """Many tasks are due next week: the worker's memory stays flat, its start is not slower, none leaves the store."""
     jobs = stage.jobs
     before_s = _start_s(stage)

@@ -26,7 +26,7 @@ _MB_MIN = 8.0
 """What the memory of processes grows by in any case."""
 
 
-def every_join_fires_once(
+def every_chord_fires_once(
     flows: Any, start: Callable[..., Worker], folder: Path, chords: int, width: int, kills: int
 ) -> None:
     """Parts retry, fail, and are killed with their workers; all bodies complete, or fail and say whose fault it was."""
@@ -74,7 +74,7 @@ def _noted(path: Path) -> int:
     return path.read_bytes().count(b"\n") if path.exists() else 0
 
 
-def a_wide_chord_costs_as_much_per_part_as_a_narrow_one(flows: Any, worker: Worker, width: int) -> None:
+def a_wide_chord_costs_as_much_per_task_as_a_narrow_one(flows: Any, worker: Worker, width: int) -> None:
     """Ten times the parts take no more than twenty times the time, and of memory in any process of the worker."""
 
     def spent(parts: int) -> tuple[float, float]:

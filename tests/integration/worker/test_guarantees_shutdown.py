@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import pytest
 
-from support.scenarios import stops
-from support.scenarios.stage import Stage, empty_stage, ledger, on_all_stores
+from support.scenarios import shutdown
+from support.scenarios.stage import Stage, empty_stage, inspector, on_all_stores
 
-__all__ = ["empty_stage", "ledger"]
+__all__ = ["empty_stage", "inspector"]
 
 
 @pytest.mark.proof
 @on_all_stores
 def test_a_storm_of_stops_loses_and_repeats_nothing(stage: Stage) -> None:
-    stops.stop_storm_repeats_nothing(stage, tasks=300, stops=8, run_s=0.02, seed=11)
+    shutdown.stop_storm_repeats_nothing(stage, tasks=300, stops=8, run_s=0.02, seed=11)
 
 
 @pytest.mark.proof
 @on_all_stores
 def test_what_fits_in_the_grace_period_finishes_and_the_rest_is_handed_back(stage: Stage) -> None:
-    stops.stopping_finishes_what_fits(stage, grace_s=1.0, rounds=4)
+    shutdown.stopping_finishes_what_fits(stage, grace_s=1.0, rounds=4)
