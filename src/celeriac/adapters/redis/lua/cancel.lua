@@ -1,7 +1,7 @@
 -- Mark tasks as cancelled. An existing cancellation that expires later is kept.
 -- KEYS: the cancellations. ARGV: the lifetime in seconds, then the task ids.
-local clock = redis.call('TIME')
-local until_at = string.format('%.6f', clock[1] + clock[2] / 1000000 + tonumber(ARGV[1]))
+--@include clock
+local until_at = string.format('%.6f', server_time() + tonumber(ARGV[1]))
 for place = 2, #ARGV do
   redis.call('ZADD', KEYS[1], 'GT', until_at, ARGV[place])
 end

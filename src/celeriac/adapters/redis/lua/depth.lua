@@ -2,11 +2,11 @@
 -- KEYS: the prefix of Celeriac's own keys; the global prefix. ARGV: the queue; the priority separator; the steps.
 -- Returns the counts of due, not yet due, dead and parked messages, 1 if paused, the count of unclaimed messages in
 -- inboxes, and then the length of each step's list.
+--@include clock
 --@include envelopes
 local own, prefix = KEYS[1], KEYS[2]
 local queue, sep = ARGV[1], ARGV[2]
-local clock = redis.call('TIME')
-local at = string.format('%.6f', clock[1] + clock[2] / 1000000)
+local at = string.format('%.6f', server_time())
 local result = {
   redis.call('ZCOUNT', own .. 'due:' .. queue, '-inf', at),
   redis.call('ZCOUNT', own .. 'due:' .. queue, '(' .. at, '+inf'),

@@ -1,5 +1,6 @@
 -- Envelope helpers. Celeriac's envelopes begin with a marker (see celeriac.wire.envelope). Other envelopes are parsed
 -- only if they may contain an ETA.
+--@include clock
 
 local FRESH_MARKER = '{"celeriac": [1, null, 0, 0, 0], '
 
@@ -189,6 +190,16 @@ local function to_front(list, raw)
   end
   first_place = first_place - 1
   return not is_bad_key(redis.pcall('RPUSH', list, with_place(raw, first_place)), list)
+end
+
+-- Push a message to the front of `list`, its queue's list for `step`, and return true. If that fails, keep it in the due
+-- set for another attempt and return false.
+local function requeue(own, list, queue, step, raw)
+  if to_front(list, raw) then
+    return true
+  end
+  put_due(own, queue, step, raw, server_time() + RETRY_DELAY)
+  return false
 end
 
 -- Return the step if it is configured, otherwise 0, so that the message goes to a list that is consumed.

@@ -2,9 +2,9 @@
 -- KEYS: the cancellations; the dead letters by task id.
 -- ARGV: the expiry cutoff time; the renewal in seconds; the maximum number to process.
 -- Returns the number of expired cancellations processed.
+--@include clock
 redis.call('ZREM', KEYS[1], '') -- a server at maxmemory allows this write, and then all later ones
-local clock = redis.call('TIME')
-local until_at = string.format('%.6f', clock[1] + clock[2] / 1000000 + tonumber(ARGV[2]))
+local until_at = string.format('%.6f', server_time() + tonumber(ARGV[2]))
 local expired = redis.call('ZRANGEBYSCORE', KEYS[1], '-inf', ARGV[1], 'LIMIT', 0, ARGV[3])
 for _, id in ipairs(expired) do
   if redis.call('HEXISTS', KEYS[2], id) == 1 then

@@ -1,10 +1,10 @@
 -- Delete expired dead letters and parked messages.
 -- KEYS: the prefix of Celeriac's own keys. ARGV: the retention in seconds; the maximum number per kind and queue.
 -- Returns the number deleted.
+--@include clock
 --@include dead_letters
 local own = KEYS[1]
-local clock = redis.call('TIME')
-local before = string.format('%.6f', clock[1] + clock[2] / 1000000 - tonumber(ARGV[1]))
+local before = string.format('%.6f', server_time() - tonumber(ARGV[1]))
 local count = 0
 for _, queue in ipairs(redis.call('SMEMBERS', own .. 'queues')) do
   for _, kind in ipairs({'dead:', 'parked:'}) do

@@ -8,6 +8,7 @@
 -- Returns 'lost', 'short' if the longer lease was refused, or the positions in `tags` that are gone.
 --
 -- If `keys` is given, the owner's other claims are requeued. Recent ones are skipped, as their reply may be in transit.
+--@include clock
 
 --@include envelopes
 --@include wakeups
@@ -21,8 +22,7 @@ local owner, join_state, lease, tags, renewed, keys = request[1], request[2], re
 local idle = request[7]
 local AGE = 15
 allow_at_maxmemory(OWN)
-local clock = redis.call('TIME')
-local now = tonumber(clock[1]) + tonumber(clock[2]) / 1e6
+local now = server_time()
 
 if join_state < 2 and not redis.call('ZSCORE', OWN .. 'nodes', owner) then
   return 'lost'
@@ -70,9 +70,7 @@ if keys then
         redis.call('ZREM', INDEX, tag)
         redis.call('HDEL', UNACKED, tag)
         local list, raw = list_key(PREFIX, SEP, queue, step), envelope_of(value, queue)
-        if not to_front(list, raw) then
-          put_due(OWN, queue, step, raw, now + RETRY_DELAY)
-        end
+        requeue(OWN, list, queue, step, raw)
         notify_pollers(OWN, list)
       end
     end

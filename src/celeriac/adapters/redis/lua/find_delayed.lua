@@ -1,9 +1,9 @@
 -- Find the messages in a range of a list that are not due yet.
 -- KEYS: the list. ARGV: the first and last index; the maximum number of envelopes to return.
 -- Returns the number of such messages, and then their envelopes.
+--@include clock
 --@include envelopes
-local clock = redis.call('TIME')
-local now = clock[1] + clock[2] / 1000000
+local now = server_time()
 local result = {0}
 for _, raw in ipairs(redis.call('LRANGE', KEYS[1], ARGV[1], ARGV[2])) do
   local due_at = due_of(raw)

@@ -6,6 +6,7 @@
 -- If another process is the janitor, returns 0, the number of lease owners, and 1 if tasks are parked. Otherwise returns 1;
 -- the same two values; the numbers of overdue Celery claims, expired cancellations and expired reply lists; and three
 -- lists: owners with an expired lease, dead owners whose inboxes are still checked, and unusable keys.
+--@include clock
 --@include envelopes
 --@include maxmemory
 --@include wakeups
@@ -28,8 +29,7 @@ if type(janitor) == 'string' and janitor ~= ARGV[1] then
   end
 end
 redis.call('SET', own .. 'janitor', ARGV[1], 'PX', ARGV[2])
-local clock = redis.call('TIME')
-local now = clock[1] + clock[2] / 1000000
+local now = server_time()
 local at = string.format('%.6f', now)
 local left = tonumber(ARGV[5])
 local steps = {unpack(ARGV, 8)}

@@ -2,10 +2,10 @@
 -- KEYS: the prefix of Celeriac's own keys; the mutex; Celery's claim registry; its index.
 -- ARGV: the mutex token; its lifetime in milliseconds; the visibility timeout in seconds; the maximum number of claims.
 -- Returns 0 if the mutex is taken. Otherwise returns 1, and then the tag and value of each claim.
+--@include clock
 --@include maxmemory
 local own, mutex, registry, index = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
-local clock = redis.call('TIME')
-local now = clock[1] + clock[2] / 1000000
+local now = server_time()
 local before = string.format('%.6f', now - tonumber(ARGV[3]))
 local tags = redis.call('ZRANGEBYSCORE', index, '-inf', before, 'LIMIT', 0, ARGV[4])
 allow_at_maxmemory(own)

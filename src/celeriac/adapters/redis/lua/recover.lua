@@ -37,10 +37,7 @@ if reply[3] then
         local raw = envelope_of(value, queue)
         redis.call('ZREM', INDEX, tags[at])
         redis.call('HDEL', UNACKED, tags[at])
-        if not to_front(list_key(PREFIX, SEP, queue, step), raw) then
-          local clock = redis.call('TIME')
-          put_due(OWN, queue, step, raw, tonumber(clock[1]) + RETRY_DELAY)
-        end
+        requeue(OWN, list_key(PREFIX, SEP, queue, step), queue, step, raw)
       end
     end
     redis.call('HDEL', NODE, 'c' .. slot)

@@ -47,10 +47,7 @@ for _, number in ipairs(numbers) do
         local list = list_key(prefix, sep, queue, step)
         -- A parked message keeps its run history.
         raw = with_marker(raw, false, deliveries, 0, header[6] == 1 and select(4, read_marker(raw)) or 0)
-        if not to_front(list, raw) then
-          local clock = redis.call('TIME')
-          put_due(own, queue, step, raw, tonumber(clock[1]) + RETRY_DELAY)
-        end
+        requeue(own, list, queue, step, raw)
         notify_pollers(own, list)
         if not seen[header[3]] then
           seen[header[3]] = true

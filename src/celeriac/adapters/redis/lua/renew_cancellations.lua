@@ -2,6 +2,7 @@
 -- KEYS: the cancellations; the key to scan.
 -- ARGV: "registry", "due" or "list"; the cursor; the chunk size; the expiry cutoff time; the renewal in seconds.
 -- Returns the next cursor ("0" at the end) and the number of messages seen.
+--@include clock
 local kind, from, count = ARGV[1], ARGV[2], tonumber(ARGV[3])
 local expired, keep = tonumber(ARGV[4]), tonumber(ARGV[5])
 local raws, on = {}, '0'
@@ -34,8 +35,7 @@ for _, raw in ipairs(raws) do
   end
 end
 redis.call('ZREM', KEYS[1], '') -- a server at maxmemory allows this write, and then all later ones
-local clock = redis.call('TIME')
-local until_at = string.format('%.6f', clock[1] + clock[2] / 1000000 + keep)
+local until_at = string.format('%.6f', server_time() + keep)
 for _, id in ipairs(ids) do
   local score = redis.call('ZSCORE', KEYS[1], id)
   if score and tonumber(score) <= expired then

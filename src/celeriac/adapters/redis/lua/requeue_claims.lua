@@ -4,14 +4,14 @@
 -- ARGV: the owner; the priority separator; the maximum number of claims; the seconds for which its inboxes are still
 -- checked; the delay in seconds after a second crash; the steps.
 -- Returns the number of messages requeued, and 1 if more remain.
+--@include clock
 --@include envelopes
 --@include maxmemory
 --@include wakeups
 local own, prefix, registry, index = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local owner, sep, limit = ARGV[1], ARGV[2], tonumber(ARGV[3])
 local steps = {unpack(ARGV, 6)}
-local clock = redis.call('TIME')
-local now = clock[1] + clock[2] / 1000000
+local now = server_time()
 local node = own .. 'node:' .. owner
 local lease_end = redis.call('ZSCORE', own .. 'nodes', owner)
 if lease_end and tonumber(lease_end) > now then
@@ -86,10 +86,8 @@ for place = 1, math.min(#claims, limit) do
     local list = list_key(prefix, sep, queue, step)
     if running[key] and crashes == 2 then
       put_due(own, queue, step, raw, now + tonumber(ARGV[5]))
-    elseif to_front(list, raw) then
+    elseif requeue(own, list, queue, step, raw) then
       notify_pollers(own, list)
-    else
-      put_due(own, queue, step, raw, now + RETRY_DELAY)
     end
     requeued = requeued + 1
   end

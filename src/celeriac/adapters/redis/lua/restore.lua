@@ -3,12 +3,12 @@
 -- ARGV: the mutex token; the tag; the expected value; the visibility timeout in seconds; the envelope to push. If there is
 -- no destination list, also the queue, step, task id, task name and reason of the dead letter that it becomes.
 -- Returns 1 if it was restored, otherwise 0.
+--@include clock
 --@include dead_letters
 --@include wakeups
 local own, mutex, registry, index = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local tag, raw = ARGV[2], ARGV[5]
-local clock = redis.call('TIME')
-local now = clock[1] + clock[2] / 1000000
+local now = server_time()
 local score = redis.call('ZSCORE', index, tag)
 if
   redis.call('GET', mutex) ~= ARGV[1]
