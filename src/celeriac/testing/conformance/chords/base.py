@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, cast
+from typing import Protocol, cast
 
 from celeriac.model.chords import ChordHeader, CompletedHeader
 from celeriac.model.facts import BackendFacts
@@ -19,6 +19,10 @@ def entries_of(tasks: Sequence[str]) -> tuple[bytes, ...]:
     return tuple(map(entry_of, tasks))
 
 
+class ChordBackend(Backend, ChordStore, Protocol):
+    """A backend under test that counts chords."""
+
+
 class ChordTestBase(StoreTestBase):
     """Test base class that opens a backend implementing `ChordStore` on a fresh store."""
 
@@ -31,9 +35,9 @@ class ChordTestBase(StoreTestBase):
         """Return another open instance that is closed after the test."""
         return cast("ChordStore", self.open_adapter(self.adapter, url or self.url))
 
-    def make_store(self, url: str) -> Any:
-        """Return an instance that is not open yet. It implements both `ChordStore` and `Backend`."""
-        return self.adapter(url, self.options_with(30.0, url))
+    def make_store(self, url: str) -> ChordBackend:
+        """Return an instance that is not open yet."""
+        return cast("ChordBackend", self.adapter(url, self.options_with(30.0, url)))
 
     @staticmethod
     def close(store: ChordStore) -> None:

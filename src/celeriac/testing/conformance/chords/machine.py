@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, ClassVar
+from typing import ClassVar
 
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, precondition, rule
@@ -33,7 +33,7 @@ class ChordMachine(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.store: Any = self.suite.make_store(self.suite.fresh_url())
+        self.store = self.suite.make_store(self.suite.fresh_url())
         self.store.open()
         self.model = {group: _Model() for group in _GROUPS}
 
