@@ -6,9 +6,7 @@ from collections.abc import Sequence
 from typing import Protocol, runtime_checkable
 
 from celeriac.model.facts import BackendFacts
-from celeriac.model.message import (
-    Record,
-)
+from celeriac.model.message import Record
 from celeriac.model.ports.stores import AtomicKvStore
 
 

@@ -5,10 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol, runtime_checkable
 
-from celeriac.model.message import (
-    Message,
-    Receipt,
-)
+from celeriac.model.message import Message, Receipt
 
 
 @runtime_checkable
@@ -60,7 +57,7 @@ class SupportsLiveness(SupportsSweep, Protocol):
         """Return whether other processes can still see that this lease owner is alive. True before `register_owner`.
 
         False means that its files were removed or replaced. Other processes then treat its claims as lost, so it must
-        stop and join again.
+        stop and register again.
         """
         ...
 

@@ -6,9 +6,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Protocol, TypeVar, runtime_checkable
 
-from celeriac.model.message import (
-    Message,
-)
+from celeriac.model.message import Message
 
 T = TypeVar("T")
 
