@@ -14,7 +14,7 @@ from typing import NamedTuple
 import msgspec
 
 from celeriac.adapters.base.errors import StoreRejected
-from celeriac.adapters.base.priorities import LEVELS, rotated, validate_message
+from celeriac.adapters.base.priorities import LEVELS, NORMAL, rotated, validate_message
 from celeriac.adapters.sqlite.connection import SqliteConnection
 from celeriac.adapters.sqlite.leases import SqliteLeaseOwner, lease_now
 from celeriac.model.history import Cause, after
@@ -80,7 +80,8 @@ def pack(messages: Iterable[Message]) -> list[PackedMessage]:
     """Validate and encode messages. Raises BrokerRejected."""
     packed_messages: list[PackedMessage] = []
     for one in messages:
-        rank = LEVELS - 1 - validate_message(one)
+        # A message with a queue and the default priority needs no validation.
+        rank = LEVELS - 1 - (NORMAL if one.priority is None and one.queue else validate_message(one))
         try:
             packed_messages.append(PackedMessage(one.queue, rank, one.eta_at, _encode(one)))
         except (TypeError, ValueError, OverflowError) as exc:
@@ -202,7 +203,7 @@ def claim(
     taken: list[TakenRow] = []
     more: list[str] = []
     any_cancelled = 0
-    for name in rotated(names, rotation):
+    for name in rotated(names, rotation) if len(names) > 1 else names:
         remaining = request.limit - len(taken)
         row = seen.get(name)
         if row is None or remaining <= 0 or not (row[2] or row[3]):
