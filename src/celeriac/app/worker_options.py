@@ -93,7 +93,7 @@ def worker_config(
         **_log_fields(conf, log_json),
     }
     if loglevel is not None:
-        fields["loglevel"] = loglevel
+        fields["loglevel"] = str(loglevel)
     unknown = others.keys() - set(WorkerConfig.__struct_fields__)
     if unknown:
         raise TypeError(f"worker_config() has no option {min(unknown)!r}")

@@ -10,6 +10,7 @@ from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.cli.commands.worker import ineffective_options
 from celeriac.exceptions import BackendMisconfigured, ImproperlyConfigured
 from celeriac.model.policy import TaskPolicy
+from celeriac.worker.child.main import make_env
 from celeriac.worker.config import WorkerApp, WorkerConfig, with_pools_of
 
 
@@ -250,3 +251,9 @@ def test_several_addresses_come_later():
     with pytest.raises(ImproperlyConfigured, match="several URLs"):
         make(broker="memory://a;memory://b").make_broker()
     assert make(broker=["memory://a"]).make_broker().facts.store_id == "memory://a"
+
+
+@pytest.mark.parametrize("given", [20, "20", "info", "INFO"])
+def test_a_task_sees_the_log_level_as_a_number_however_it_was_given(app, given):
+    env = make_env(app.worker_config(loglevel=given), {}, lambda: False)
+    assert env.run_environment.loglevel == 20

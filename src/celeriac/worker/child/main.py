@@ -6,7 +6,6 @@ descriptors and one environment variable the state that a forked child inherits 
 
 from __future__ import annotations
 
-import logging
 import mmap
 import os
 import pkgutil
@@ -23,7 +22,7 @@ import msgspec
 from msgspec import Struct
 
 from celeriac.execution.chords import DeferredParts
-from celeriac.logs.setup import setup_logs
+from celeriac.logs.setup import level_of, setup_logs
 from celeriac.model.context import RunEnvironment
 from celeriac.model.errors import (
     ImproperlyConfigured,
@@ -64,7 +63,7 @@ def make_env(
     """Create the state shared by all runs of this process."""
     run_environment = RunEnvironment(
         hostname=config.hostname,
-        loglevel=getattr(logging, config.loglevel.upper(), logging.WARNING),
+        loglevel=level_of(config.loglevel),
         logfile=config.logfile,
         time_limit_s=config.policy.time_limit_s,
         soft_time_limit_s=config.policy.soft_time_limit_s,

@@ -24,7 +24,7 @@ from celeriac.model.blobs import BLOB
 from celeriac.model.ids import new_id
 from celeriac.model.message import Message
 from celeriac.model.policy import TaskLimits
-from celeriac.model.ports import AtomicKvStore, Clock
+from celeriac.model.ports import AtomicKvStore, Clock, StateBackend
 from celeriac.model.run import Runnable
 from celeriac.runtime.throttle import LogOnce
 from celeriac.wire.protocol2 import decode_request
@@ -201,7 +201,7 @@ class PermitService:
     """
 
     def __init__(
-        self, make_store: Callable[[str], Any], lease_s: float, clock: Clock, post: Callable[[Any], object]
+        self, make_store: Callable[[str], StateBackend], lease_s: float, clock: Clock, post: Callable[[Any], object]
     ) -> None:
         self._make_store = make_store
         self._lease_s = lease_s
@@ -210,7 +210,7 @@ class PermitService:
         self._report = LogOnce(log_server_error)
         self._effects: queue.SimpleQueue[RequestPermits | ReleasePermits | None] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
-        self._kv: Any = None
+        self._kv: StateBackend | None = None
         self._permits: PermitStore | None = None
         self.outage_at = -inf
         """The monotonic time at which the store or the broker, which is usually the same server, last failed."""
@@ -249,6 +249,7 @@ class PermitService:
             with suppress(Exception):  # the lease ends by itself
                 self._permits.flush()
                 self._permits.close()
+        if self._kv is not None:
             self._kv.close()
 
     def _carry_out(self, effect: RequestPermits | ReleasePermits) -> None:
