@@ -20,7 +20,7 @@ from celeriac.worker.config import EventOptions
 from celeriac.worker.events.emitter import EventEmitter
 from celeriac.worker.node.committer import Committer
 from celeriac.worker.node.consumer import BrokerConsumer
-from celeriac.worker.node.threads import EventQueue, LeaseHolder, LeaseRenewer
+from celeriac.worker.node.threads import EventQueue, LeaseOwner, LeaseRenewer
 
 QUEUES = ("celery",)
 LEASE_S = 6.0
@@ -43,7 +43,7 @@ class IdleNode:
             self._broker, Committer(self._broker, None, _trouble), QUEUES, self._selector, self._clock, _trouble
         )
         mailbox = EventQueue()
-        node = LeaseHolder(tuple, tuple, self._clock.monotonic, tuple, lambda: os._exit(1))
+        node = LeaseOwner(tuple, tuple, self._clock.monotonic, tuple, lambda: os._exit(1))
         self._renewer = LeaseRenewer(self._broker, LEASE_S, node, mailbox, self._clock, _trouble)
         options = EventOptions(version="bench", heartbeat_s=None if "--without-heartbeat" in sys.argv else 2.0)
         self._emitter = EventEmitter(f"idle{number}@bench", options, self._broker, LogicalClock(), self._clock)

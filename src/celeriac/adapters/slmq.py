@@ -1,7 +1,7 @@
 """The SoftLayer Message Queue broker: ``slmq://USER:API_KEY@host/ACCOUNT``, on the service's REST API, with httpx.
 
 The API can neither renew a claim nor count deliveries. A claim is therefore a delayed copy of the message, which only
-its holder knows the id of, and which carries the count. To renew the claim, the holder replaces that copy.
+its owner knows the id of, and which carries the count. To renew the claim, the owner replaces that copy.
 """
 
 from __future__ import annotations

@@ -188,14 +188,14 @@ def _contradictions(evidence: Evidence, completed: Mapping[str, int]) -> list[st
     for run in evidence.runs:
         if run.ended_at is not None:
             ended[run.id].add(run.name)
-    unfounded = [
+    unexplained = [
         task_id
         for task_id, final in evidence.finals.items()
         if final.state == SUCCESS and final.run not in ended.get(task_id, ())
     ]
     unseen = [task_id for task_id in evidence.finals if task_id not in completed]
     return [
-        *_format_problem("a result that no run has returned", unfounded),
+        *_format_problem("a result that no run has returned", unexplained),
         *_format_problem("a result whose record is missing from the audit log", unseen),
     ]
 

@@ -150,7 +150,7 @@ class ResultConsumer:
         self._lock = threading.Lock()
         self._attempts = OpenAttempts()
         self._backend: Backend | None = None
-        self._is_waiter = self._is_reachable = self._is_chord_store = self._is_kv = False
+        self._supports_wait = self._has_reply_queue = self._is_chord_store = self._is_kv = False
         """Whether the backend is a `SupportsWait`, `SupportsReplyQueue`, `ChordStore` and `KvStore`. Cached: the checks take longer than a read.
         """
         self._is_open = False
@@ -184,7 +184,7 @@ class ResultConsumer:
                 backend = self._ensure_backend()
             except NotImplementedError:
                 return ""
-        return cast("SupportsWait", backend).address if self._is_waiter else ""
+        return cast("SupportsWait", backend).address if self._supports_wait else ""
 
     def before_sends(self) -> Callable[[], None] | None:
         """Return the hook that must run before each send for its result to reach this process, if any.
@@ -196,9 +196,9 @@ class ResultConsumer:
                 self._ensure_backend()
             except NotImplementedError:
                 return None
-        return self._reach if self._is_reachable else None
+        return self._declare_reply_queue if self._has_reply_queue else None
 
-    def _reach(self) -> None:
+    def _declare_reply_queue(self) -> None:
         backend = self._backend if self._is_open and self._backend is not None else self.backend()
         cast("SupportsReplyQueue", backend).declare_reply_queue()
 
@@ -213,7 +213,7 @@ class ResultConsumer:
     def _ensure_backend(self) -> Backend:
         if self._backend is None:
             backend = self._make_backend()
-            self._is_waiter, self._is_reachable = (
+            self._supports_wait, self._has_reply_queue = (
                 isinstance(backend, SupportsWait),
                 isinstance(backend, SupportsReplyQueue),
             )
@@ -328,7 +328,7 @@ class ResultConsumer:
 
         backend, limit_s = self.backend(), max(timeout_s, _READ_S_MIN)
         # A polled backend may be user code that depends on its thread, such as Django's ORM.
-        if not (self._is_waiter or getattr(backend, "reads_on_any_thread", False)):
+        if not (self._supports_wait or getattr(backend, "reads_on_any_thread", False)):
             return backend.read(ids)
         future = run_within(limit_s, partial(backend.read, ids), "celeriac-read")
         if not future.done():
@@ -342,7 +342,7 @@ class ResultConsumer:
             deadline: The monotonic time at which the caller stops waiting, even for a poll that is not answered.
         """
         backend = self.backend()
-        if self._is_waiter:
+        if self._supports_wait:
             return cast("SupportsWait", backend).watch()
         if deadline is None or get_current_run() is not None:
             return PolledWatch(backend.read)
@@ -370,7 +370,7 @@ class ResultConsumer:
         `on_record` is called with each new record, and `on_interval` about every `interval_s` seconds.
         """
         backend = self._backend if self._is_open and self._backend is not None else self.backend()
-        if on_record is not None or not self._is_waiter:
+        if on_record is not None or not self._supports_wait:
             for records in self.wait_many((task_id,), timeout_s, on_record, on_interval, interval_s):
                 return records[0]
             return None

@@ -257,11 +257,11 @@ def join_chords(workflow: ChordWorkflow, ends: Iterable[HeaderOutcome]) -> Itera
             continue
         seen.add((position.group_id, position.task_id))
         try:
-            whole = _count(workflow, end)
-            if whole is None:
+            completed = _count(workflow, end)
+            if completed is None:
                 continue
             new_id = DerivedIds(position.task_id, "JOINED")
-            results, body = _decode_results(workflow, position.group_id, whole), workflow.open(position.following)
+            results, body = _decode_results(workflow, position.group_id, completed), workflow.open(position.following)
             plan_builder = workflow.plan_builder("JOINED")
             actions = body_starts(body.node, results, new_id, position.reply_to, body.rest or None, plan_builder)
         except BackendUnavailable:
@@ -326,15 +326,15 @@ def header_outcome(
     )
 
 
-def _decode_results(workflow: ChordWorkflow, group_id: str, whole: CompletedHeader) -> list[Any]:
-    if not whole.entries:
+def _decode_results(workflow: ChordWorkflow, group_id: str, completed: CompletedHeader) -> list[Any]:
+    if not completed.entries:
         raise ChordError("the header results have expired (result_expires) or were evicted from the result store")
     written = workflow.env.serializer.name
     formats = ResultFormats(written, workflow.env.accept | {written})
     kept = workflow.env.header_values or {}
-    parts = (decode_part(verify_part(group_id, entry), formats) for entry in whole.entries)
+    parts = (decode_part(verify_part(group_id, entry), formats) for entry in completed.entries)
     entries = [HeaderEntry(task_id, state, kept.get(task_id, value)) for task_id, state, value in parts]
-    return results_of(entries, decode_saved_group(whole.saved, formats) if whole.saved else None)
+    return results_of(entries, decode_saved_group(completed.saved, formats) if completed.saved else None)
 
 
 def chord_life_s(expires_s: float | None) -> float | None:

@@ -82,7 +82,7 @@ class _ThreadCall(asyncio.Future[Any]):
 
     def interrupt(self, error: BaseException) -> None:
         """Raise `error` in the call, unless it has ended."""
-        self._guard.strike(error, lambda: self._is_open)
+        self._guard.send_interrupt(error, lambda: self._is_open)
 
 
 def track_thread_calls(loop: asyncio.AbstractEventLoop) -> None:

@@ -15,7 +15,7 @@ class ThreadGuard(Guard):
 
     An exception arrives between two bytecode instructions, never during a C call. It never arrives outside the intended
     body:
-    `strike` checks that the body is running, and `close` cancels an undelivered exception when the body ends.
+    `send_interrupt` checks that the body is running, and `close` cancels an undelivered exception when the body ends.
     """
 
     __slots__ = ("_thread",)
@@ -28,7 +28,7 @@ class ThreadGuard(Guard):
         """Guard the calling thread from now on. Call it while no body is running."""
         self._thread = threading.get_ident()
 
-    def strike(self, error: BaseException, is_open: Callable[[], bool]) -> bool:
+    def send_interrupt(self, error: BaseException, is_open: Callable[[], bool]) -> bool:
         """Interrupt the thread. Return False if `is_open` returns False.
 
         Always call it from the same other thread. The exception loses its arguments unless the guard defers it.

@@ -180,11 +180,11 @@ class AsyncioHost:
         with self._registry.lock:
             slot = self._registry.running.get(order.seq)
         if isinstance(slot, LoopSlot):
-            strike = LoopInterrupt(slot, order, time.monotonic())
-            self._interrupts = [*self._interrupts, strike]
-            self._call(self._cancel, strike)
+            pending = LoopInterrupt(slot, order, time.monotonic())
+            self._interrupts = [*self._interrupts, pending]
+            self._call(self._cancel, pending)
         else:
-            self._executor.strike(slot, order)
+            self._executor.send_interrupt(slot, order)
 
     def resize(self, slots: int) -> None:
         """Run this many jobs at once from now on."""
@@ -199,23 +199,23 @@ class AsyncioHost:
         if not self._interrupts:
             return wait_s
         self._interrupts = [
-            strike for strike in self._interrupts if not strike.is_done and strike.loop_slot.seq == strike.seq
+            pending for pending in self._interrupts if not pending.is_done and pending.loop_slot.seq == pending.seq
         ]
         now = time.monotonic()
-        if any(now - strike.at >= _BLOCKED_S for strike in self._interrupts):
+        if any(now - pending.at >= _BLOCKED_S for pending in self._interrupts):
             signal.pthread_kill(self._thread, SOFT_SIGNAL)
         return _BLOCKED_S if self._interrupts else wait_s
 
     # Interrupts, on the loop's thread.
 
-    def _cancel(self, strike: LoopInterrupt) -> None:
+    def _cancel(self, pending: LoopInterrupt) -> None:
         """Interrupt a coroutine that is suspended at an await."""
-        loop_slot = strike.loop_slot
-        if strike.is_done or loop_slot.seq != strike.seq:
+        loop_slot = pending.loop_slot
+        if pending.is_done or loop_slot.seq != pending.seq:
             return
-        strike.is_done = True
-        if loop_slot.interruptible is not None and loop_slot.runner.accept_interrupt(strike.error):
-            loop_slot.interruptible.break_in(strike.error)
+        pending.is_done = True
+        if loop_slot.interruptible is not None and loop_slot.runner.accept_interrupt(pending.error):
+            loop_slot.interruptible.break_in(pending.error)
 
     def _on_signal(self, _signum: int, frame: FrameType | None) -> None:
         """Raise a pending interrupt directly in its coroutine, if that coroutine is blocking the loop."""
@@ -224,16 +224,16 @@ class AsyncioHost:
         task = asyncio.current_task(self._loop)
         if task is None or (frame is not None and frame.f_code.co_filename == _INTERRUPTIBLE_FILE):
             return
-        for strike in self._interrupts:
-            loop_slot = strike.loop_slot
-            if strike.is_done or loop_slot.seq != strike.seq or loop_slot.task is not task:
+        for pending in self._interrupts:
+            loop_slot = pending.loop_slot
+            if pending.is_done or loop_slot.seq != pending.seq or loop_slot.task is not task:
                 continue
-            if loop_slot.runner.accept_interrupt(strike.error):
-                strike.is_done = True
+            if loop_slot.runner.accept_interrupt(pending.error):
+                pending.is_done = True
                 guard = shield.mine
                 if not guard.inside:
-                    raise strike.error
-                guard.pending_interrupt = strike.error
+                    raise pending.error
+                guard.pending_interrupt = pending.error
 
     # Jobs, on the loop's thread.
 

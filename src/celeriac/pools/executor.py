@@ -167,7 +167,7 @@ class ThreadExecutor:
         else:
             self._busy.add(seq)
 
-    def strike(self, slot: object, order: InterruptFrame) -> None:
+    def send_interrupt(self, slot: object, order: InterruptFrame) -> None:
         """Queue an interrupt for a job of this executor. Called on the control thread, like `retry_interrupts`."""
         if isinstance(slot, _Slot):
             self._interrupts.append(_PendingInterrupt(slot, order.seq, error_of(order)))
@@ -175,7 +175,7 @@ class ThreadExecutor:
     def retry_interrupts(self) -> float | None:
         """Deliver pending interrupts where possible. Return the seconds until the next attempt, or None."""
         now = time.monotonic()
-        self._interrupts = [strike for strike in self._interrupts if not self._is_done(strike, now)]
+        self._interrupts = [pending for pending in self._interrupts if not self._is_done(pending, now)]
         return _RETRY_S if self._interrupts else None
 
     def end(self) -> None:
@@ -189,13 +189,13 @@ class ThreadExecutor:
         for slot in idle:
             slot.thread.join(max(0.0, until - time.monotonic()))
 
-    def _is_done(self, strike: _PendingInterrupt, now: float) -> bool:
-        slot, seq, error = strike.slot, strike.seq, strike.error
+    def _is_done(self, pending: _PendingInterrupt, now: float) -> bool:
+        slot, seq, error = pending.slot, pending.seq, pending.error
         if slot.seq != seq:
             return True
         if now - slot.interrupted_at < _APART_S:
             return False
-        if not slot.guard.strike(error, lambda: slot.seq == seq and slot.runner.accept_interrupt(error)):
+        if not slot.guard.send_interrupt(error, lambda: slot.seq == seq and slot.runner.accept_interrupt(error)):
             return False
         slot.interrupted_at = now
         slot.runner.wake_coroutine()

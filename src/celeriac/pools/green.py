@@ -52,7 +52,7 @@ class GreenGuard(ThreadGuard):
         """Guard the calling greenlet from now on."""
         self._greenlet = getcurrent()
 
-    def strike(self, error: BaseException, is_open: Callable[[], bool]) -> bool:
+    def send_interrupt(self, error: BaseException, is_open: Callable[[], bool]) -> bool:
         """Interrupt the greenlet. Return False if `is_open` returns False."""
 
         def deliver() -> None:

@@ -84,7 +84,7 @@ class ThreadsHost:
         """Interrupt one running job."""
         with self._registry.lock:
             slot = self._registry.running.get(order.seq)
-        self._executor.strike(slot, order)
+        self._executor.send_interrupt(slot, order)
 
     def resize(self, slots: int) -> None:
         """Run this many jobs at once from now on."""

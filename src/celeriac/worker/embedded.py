@@ -71,10 +71,14 @@ class _Thread:
         self.job_slot: JobSlot | None = None
         self.is_abandoned = False
 
-    def strike(self, error: BaseException) -> None:
+    def send_interrupt(self, error: BaseException) -> None:
         """Raise `error` in the running task, if there is one."""
         guard, job_slot = self.guard, self.job_slot
-        if guard is not None and job_slot is not None and guard.strike(error, lambda: job_slot.accept_interrupt(error)):
+        if (
+            guard is not None
+            and job_slot is not None
+            and guard.send_interrupt(error, lambda: job_slot.accept_interrupt(error))
+        ):
             job_slot.wake_coroutine()
 
 
@@ -117,7 +121,7 @@ class _ThreadSpawner:
         if signum == ABANDON:
             self._abandon(child)
         elif thread is not None:
-            thread.strike(error_of_signal(signum))
+            thread.send_interrupt(error_of_signal(signum))
 
     def _abandon(self, child: int) -> None:
         """Report a child as exited without waiting for its thread."""

@@ -74,12 +74,12 @@ def test_what_was_sent_before_is_raised_by_entering_which_then_was_not_done():
         thread_guard = ThreadGuard()
         ready, sent = threading.Event(), threading.Event()
 
-        def strike() -> None:
+        def send_interrupt() -> None:
             ready.wait(10)
-            thread_guard.strike(TimeoutError(), lambda: True)
+            thread_guard.send_interrupt(TimeoutError(), lambda: True)
             sent.set()
 
-        other = threading.Thread(target=strike)
+        other = threading.Thread(target=send_interrupt)
         other.start()
         with pytest.raises(TimeoutError):
             ready.set()
@@ -108,14 +108,14 @@ def test_nothing_is_raised_after_the_end_of_what_it_was_meant_for():
         guard = ThreadGuard()
         is_open = [False]
 
-        def strike() -> None:
+        def send_interrupt() -> None:
             # Once, and only inside the `try`: a second exception could arrive in the handler of the first.
             for _ in range(50):
                 time.sleep(0.0001)
-                if guard.strike(BrokenIn(), lambda: is_open[0]):
+                if guard.send_interrupt(BrokenIn(), lambda: is_open[0]):
                     return
 
-        other = threading.Thread(target=strike)
+        other = threading.Thread(target=send_interrupt)
         other.start()
         try:
             is_open[0] = True

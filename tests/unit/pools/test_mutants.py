@@ -68,10 +68,10 @@ def _ignores_the_shield(self: Guard, error: BaseException, is_open: Callable[[],
     return True
 
 
-def _strikes_the_slot(self: Any, strike: Any, now: float) -> bool:
+def _strikes_the_slot(self: Any, pending: Any, now: float) -> bool:
     """Late, and whatever runs there then."""
     time.sleep(0.004)
-    strike.slot.guard.strike(strike.error, lambda: strike.slot.runner.accept_interrupt(strike.error))
+    pending.slot.guard.send_interrupt(pending.error, lambda: pending.slot.runner.accept_interrupt(pending.error))
     return True
 
 
@@ -253,7 +253,7 @@ FAULTS = [
     ),
     Fault(
         "sends without looking",
-        _set(ThreadGuard, "strike", _sends_whatever),
+        _set(ThreadGuard, "send_interrupt", _sends_whatever),
         test_interrupts.test_break_ins_near_the_end_hit_only_the_job_they_name,
         "threads",
         ("short",),

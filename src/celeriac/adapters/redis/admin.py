@@ -57,7 +57,7 @@ class RedisAdmin:
     def __init__(self, shared: SharedRedisConnection, keys: RedisKeys, failures: FailureKeys | None = None) -> None:
         self._shared = shared
         self._keys = keys
-        self._letters = RedisDeadLetters(shared, keys, failures)
+        self._dead_letters = RedisDeadLetters(shared, keys, failures)
 
     # ---------------------------------------------------------------- inspection
 
@@ -106,7 +106,7 @@ class RedisAdmin:
 
     def dead(self, queue: str | None, limit: int) -> list[DeadLetter]:
         """Return dead and parked letters, newest first. If `queue` is None, include all queues."""
-        return self._letters.list_newest(self._own_queues() if queue is None else [queue], limit)
+        return self._dead_letters.list_newest(self._own_queues() if queue is None else [queue], limit)
 
     def check_queue(self, queue: str) -> None:
         """Raise `StoreRejected` if the queue name is reserved or one of its keys is not a list."""
@@ -128,11 +128,11 @@ class RedisAdmin:
 
     def revive(self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = ()) -> int:
         """Requeue dead letters, clearing their crash counts and failure records. Return their number."""
-        return self._letters.revive(ids, parked_tasks)
+        return self._dead_letters.revive(ids, parked_tasks)
 
     def drop(self, ids: Sequence[str]) -> int:
         """Delete dead letters permanently and return their number."""
-        return self._letters.drop(ids)
+        return self._dead_letters.drop(ids)
 
     def pause(self, queue: str, paused: bool) -> None:
         """Pause or resume deliveries from a queue, which need not exist yet."""
@@ -143,7 +143,7 @@ class RedisAdmin:
         """Mark tasks as cancelled and requeue their parked letters."""
         for some in batched(ids, _IDS_MAX):
             self._shared.eval(script("cancel"), [self._keys.cancelled], [keep_s, *some])
-            self._letters.end_cancelled(some)
+            self._dead_letters.end_cancelled(some)
 
     # ---------------------------------------------------------------- internals
 

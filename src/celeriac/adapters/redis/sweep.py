@@ -176,7 +176,7 @@ _TAKEOVERS_PER_S = 5.0
 _TAKEOVER_PAUSE_MIN_S = 0.4
 _TAKEOVER_PAUSE_MAX_S = 30.0
 # Interval between checks for expired dead letters, whose lifetime is measured in days.
-_LETTERS_EACH_S = 60.0
+_DEAD_LETTERS_EACH_S = 60.0
 _REPLIES_MAX = 200
 _SWEEP_IN_TAKE_EACH_S = 0.5
 # Half a lease without any sweep counts as an outage, but never less than this. Workers sweep twice a second.
@@ -223,11 +223,11 @@ class RedisJanitor:
         """Until then, the lack of recent sweeps only means that no worker was running."""
         self._dead_expires_s = dead_expires_s
         self._visibility_s = visibility_s
-        self._letters = RedisDeadLetters(shared, keys)
+        self._dead_letters = RedisDeadLetters(shared, keys)
         self._cancellations = CancellationExpirer(shared, keys)
         self._restorer = Restorer(shared, keys, visibility_s)
         self._busy = threading.Lock()
-        self._takeover_at = self._swept_at = self._letters_at = 0.0
+        self._takeover_at = self._swept_at = self._dead_letters_at = 0.0
         self._batches = _BATCHES_MAX
         self._ends_at = 0.0
         self.is_janitor = False
@@ -343,10 +343,10 @@ class RedisJanitor:
 
     def _expire_dead_letters(self) -> int:
         now = time.monotonic()
-        if now - self._letters_at > _LETTERS_EACH_S:
-            self._letters_at = now
-            if self._letters.remove_expired(self._dead_expires_s):
-                self._letters_at = 0.0
+        if now - self._dead_letters_at > _DEAD_LETTERS_EACH_S:
+            self._dead_letters_at = now
+            if self._dead_letters.remove_expired(self._dead_expires_s):
+                self._dead_letters_at = 0.0
         return 0
 
     def _requeue_batches(self, owners: Sequence[str]) -> list[tuple[int, int]]:

@@ -76,7 +76,7 @@ def _load(child: ChildState) -> float:
 
 
 def _request_confirmation(state: EngineState, child: ChildState, held: InFlightJob, out: StepOutput) -> None:
-    """Reserve the slot until the broker confirms the job's early acknowledgement, or that the job is secured."""
+    """Reserve the slot until the broker confirms the job's early acknowledgement, or has recorded its start."""
     held.confirming = True
     child.awaiting += 1
     receipt = held.arrival.delivery.receipt
@@ -89,7 +89,7 @@ def _request_confirmation(state: EngineState, child: ChildState, held: InFlightJ
 
 
 def on_confirmed(state: EngineState, event: Confirmed, now: Now, out: StepOutput) -> None:
-    """Run the jobs that the broker has acknowledged early or secured, and drop the stale ones."""
+    """Run the jobs that the broker has acknowledged early or recorded as starting, and drop the stale ones."""
     for receipt in event.stale:
         held = state.confirming.pop(receipt, None)
         if held is not None:

@@ -78,7 +78,7 @@ class InFlightJob(Struct, gc=False):
     acked: bool = False
     """Whether the message is already acknowledged, so that only the result remains to be committed."""
     needs_start_record: bool = False
-    """Whether the message may have crashed a worker. It is secured in the broker once it has a slot, not earlier."""
+    """Whether the message may have crashed a worker. Its start is recorded in the broker once it has a slot, not earlier."""
     confirming: bool = False
     sent_at: float = 0.0
     started_at: float | None = None

@@ -300,7 +300,7 @@ def _working(broker: Broker, lease_s: float, taken: list[Delivery]) -> Iterator[
         call.result(LONG_WAIT_S * scale())
 
 
-def _reach(backend: object) -> None:
+def _declare_reply_queue(backend: object) -> None:
     if isinstance(backend, SupportsReplyQueue):
         _retried(backend.declare_reply_queue)
 
@@ -311,7 +311,7 @@ class BackendFaultSuite(FaultTestBase, BackendTestBase):
     def _connected(self, timeout_s: float = _TIMEOUT_S) -> tuple[Any, Callable[[str], list[Record]]]:
         """Return a faulty backend that has its connections, and a function that builds a record which it can read."""
         backend = self.open_faulty(timeout_s)
-        _reach(backend)
+        _declare_reply_queue(backend)
 
         def records(name: str) -> list[Record]:
             return [Record(name, "SUCCESS", b"1" * 50_000, reply_to=backend.address if self.facts.addressed else "")]
@@ -342,7 +342,7 @@ class BackendFaultSuite(FaultTestBase, BackendTestBase):
 
             for _ in range(2):
                 wait_until(refusal, LONG_WAIT_S * scale(), f"a write raises {error.__name__}")
-        _reach(backend)
+        _declare_reply_queue(backend)
         _retried(lambda: backend.write(records("after")))
         self._assert_arrives(backend, "after")
 

@@ -28,7 +28,7 @@ _END_S = 2.0
 """Seconds to wait for the thread at shutdown."""
 
 
-class PollableAdapter:
+class WakeupAdapter:
     """An adapter that makes any broker `SupportsWakeup` by blocking in `take` on a background thread."""
 
     def __init__(self, broker: Broker) -> None:
@@ -165,23 +165,23 @@ class BlockingConsumer(BrokerConsumer):
         clock: Clock,
         report: ErrorReporter,
     ) -> None:
-        self._pollable = PollableAdapter(broker)
-        super().__init__(self._pollable, committer, queues, selector, clock, report)
+        self._adapter = WakeupAdapter(broker)
+        super().__init__(self._adapter, committer, queues, selector, clock, report)
 
     def want(self, limit: int) -> None:
         """Set how many messages the node wants."""
         super().want(limit)
-        self._pollable.set_demand(limit)
+        self._adapter.set_demand(limit)
 
     def step(self) -> list[ConsumerEvent]:
         """Commit pending settlements, take the wanted messages, and return the resulting events."""
         # Claiming in the commit would overtake the messages that the thread has already buffered.
-        self._claims_in_commit = self._committer.claims and not self._pollable.has_changed()
+        self._claims_in_commit = self._committer.claims and not self._adapter.has_changed()
         events = super().step()
-        self._pollable.set_demand(self._want)
+        self._adapter.set_demand(self._want)
         return events
 
     def close(self) -> None:
         """Stop listening and release buffered messages."""
         super().close()
-        self._pollable.close()
+        self._adapter.close()

@@ -37,7 +37,7 @@ from celeriac.worker.node.overlaps import OverlapRenewer
 from celeriac.worker.node.permits import LimitKeys, PermitService, require_state_store
 from celeriac.worker.node.refusals import RefusedOutcomes
 from celeriac.worker.node.startup import log_broker_notices, open_stores, retry_until_available, revive_known
-from celeriac.worker.node.threads import LeaseHolder, LeaseRenewer
+from celeriac.worker.node.threads import LeaseOwner, LeaseRenewer
 from celeriac.worker.observers.base import NodeObserver
 from celeriac.worker.observers.events import EventObserver
 from celeriac.worker.observers.history import start_recorder
@@ -186,7 +186,7 @@ def _make_consumer(context: NodeContext, refusals: RefusedOutcomes) -> BrokerCon
 
 
 def _make_renewer(context: NodeContext, host: NodeHost) -> LeaseRenewer:
-    node = LeaseHolder(
+    node = LeaseOwner(
         held=lambda: list(context.held),
         running=context.pool.keys_running,
         moved_at=lambda: context.moved_at,

@@ -44,7 +44,7 @@ class Arrived(Struct, frozen=True, gc=False):
 
 
 class Committed(Struct, frozen=True, gc=False):
-    """The result for receipts that were waiting to be confirmed or secured."""
+    """The result for receipts that were waiting for a confirmation or for the record of their start."""
 
     done: tuple[Receipt, ...]
     stale: tuple[Receipt, ...]
@@ -172,7 +172,7 @@ class BrokerConsumer:
         self.due_at = self._retry_at
 
     def record_start(self, receipt: Receipt) -> None:
-        """Queue a receipt to be secured after the next step."""
+        """Queue a receipt whose start is recorded after the next step."""
         self.pending_start_records.append(receipt)
         self.due_at = self._retry_at
 

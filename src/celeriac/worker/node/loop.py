@@ -182,7 +182,7 @@ class Node:
                 if refusals.events:
                     events, refusals.events = list(refusals.events), []
                 if consumer.pending_start_records:
-                    # Secure after the commit, so that finished jobs are not charged a crash if one of these kills the
+                    # Record starts after the commit, so that finished jobs are not charged a crash if one of these kills the
                     # node.
                     results.append(consumer.record_pending_starts())
                 for one in results:
@@ -310,12 +310,12 @@ class Node:
 
     def _from_spawner(self, events: list[ev.Event]) -> None:
         try:
-            news = self._pool.spawner.receive()
+            received = self._pool.spawner.receive()
         except EOFError:
             log.critical("the main process is gone; the node is exiting", extra={"action": "main_gone"})
             self._context.exit_code = 1
             return
-        for item in news:
+        for item in received:
             if isinstance(item, Spawned):
                 self._pool.adopt(item)
             elif isinstance(item, Exited):
@@ -431,10 +431,10 @@ class Node:
             )
         self._consumer.settle(settlements, confirm)
 
-    def _confirmed(self, news: Committed) -> ev.Confirmed:
-        for receipt in news.stale:
+    def _confirmed(self, committed: Committed) -> ev.Confirmed:
+        for receipt in committed.stale:
             self._held.pop(receipt, None)
-        return ev.Confirmed(news.done, news.stale)
+        return ev.Confirmed(committed.done, committed.stale)
 
     def _write_records(self) -> None:
         """Write STARTED and later intermediate states. They are informational, so a failure is only logged."""

@@ -76,7 +76,7 @@ class EventQueue:
         self._wakeup.close()
 
 
-class LeaseHolder(Struct, frozen=True):
+class LeaseOwner(Struct, frozen=True):
     """The node, as the thread that renews its leases calls it."""
 
     held: Callable[[], Sequence[Receipt]]
@@ -98,7 +98,7 @@ class LeaseRenewer(threading.Thread):
         self,
         broker: Broker,
         lease_s: float,
-        node: LeaseHolder,
+        node: LeaseOwner,
         mailbox: EventQueue,
         clock: Clock,
         report: Callable[..., None],

@@ -14,7 +14,7 @@ from celeriac.model.clock import SystemClock
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Ack, Message, Settlement
 from celeriac.model.ports import Broker, SupportsWakeup
-from celeriac.worker.node.blocking_consumer import BlockingConsumer, PollableAdapter
+from celeriac.worker.node.blocking_consumer import BlockingConsumer, WakeupAdapter
 from celeriac.worker.node.committer import Committer
 from celeriac.worker.node.consumer import Arrived
 from celeriac.worker.node.threads import EventQueue
@@ -84,9 +84,9 @@ def turn(link, until, within_s=5.0):
     got = []
     while not until(got):
         assert time.monotonic() < ends_at, f"in vain; got {got}"
-        for news in link.step():
-            if isinstance(news, Arrived):
-                got += news.deliveries
+        for event in link.step():
+            if isinstance(event, Arrived):
+                got += event.deliveries
         for _ in link.selector.select(max(0.0, min(link.due_at - time.monotonic(), 0.05))):
             link.on_wakeup()
     return got
@@ -100,7 +100,7 @@ def claimed(broker):
 def test_it_needs_no_more_than_a_broker(broker):
     assert isinstance(broker, Broker)
     assert not isinstance(broker, SupportsWakeup)
-    assert isinstance(PollableAdapter(broker), SupportsWakeup)
+    assert isinstance(WakeupAdapter(broker), SupportsWakeup)
 
 
 def test_what_is_there_comes_at_once_and_what_is_published_later_wakes_the_node(broker, link):
@@ -211,10 +211,10 @@ def test_what_the_thread_has_claimed_arrives_with_a_commit_that_could_claim_itse
     (ended,) = broker.take(["q"], 1, 0.0)
     link.want(2)
     assert link.step() == []
-    assert not link._pollable.has_changed()
+    assert not link._adapter.has_changed()
     broker.publish([Message("rung for", "t", "q", b"{}", b"[]")])
     assert link.selector.select(30)
     link.on_wakeup()
-    assert link._pollable.has_changed()
+    assert link._adapter.has_changed()
     link.settle([Settlement(ended.receipt, Ack())], [])
-    assert [each.message.id for news in link.step() for each in news.deliveries] == ["rung for"]
+    assert [each.message.id for event in link.step() for each in event.deliveries] == ["rung for"]

@@ -95,10 +95,10 @@ def held(broker):
 def test_what_is_refused_is_kept_and_tried_again_and_all_else_is_committed_and_told(broker, link, told, held, verdict):
     broker.refuses = {held[1]}
     link.settle([Settlement(held[0], Ack()), Settlement(held[1], verdict), Settlement(held[2], Ack())], held)
-    (news,) = link.step()
-    assert isinstance(news, Committed)
-    assert set(news.done) == {held[0], held[2]}
-    assert news.stale == ()
+    (event,) = link.step()
+    assert isinstance(event, Committed)
+    assert set(event.done) == {held[0], held[2]}
+    assert event.stale == ()
     assert link.pending == 1
     assert broker.depth(["q"])[0].claimed == 1
     assert told.count("settlement_kept") == 1
@@ -109,8 +109,8 @@ def test_what_is_refused_is_kept_and_tried_again_and_all_else_is_committed_and_t
     assert told.count("settlement_kept") == 1, "nor told all the time"
     broker.refuses = set()
     link.clock.now += 1.1
-    (news,) = link.step()
-    assert news.done == (held[1],)
+    (event,) = link.step()
+    assert event.done == (held[1],)
     assert link.pending == 0
     depth = broker.depth(["q"])[0]
     assert (depth.claimed, depth.dead) == (0, isinstance(verdict, Bury))
@@ -122,7 +122,7 @@ def test_large_messages_are_taken_a_few_at_a_time_until_small_ones_follow(broker
     counts = []
     for _ in range(5):
         link.want(3)
-        counts += [len(news.deliveries) for news in link.step()]
+        counts += [len(event.deliveries) for event in link.step()]
     assert counts == [3, 2, 2, 2, 3]
 
 
@@ -130,14 +130,14 @@ def test_what_was_committed_before_the_broker_went_down_is_told_and_not_taken_fo
     broker.refuses = {held[0]}
     broker.away_after = 1
     link.settle([Settlement(receipt, Ack()) for receipt in held], held)
-    (news,) = link.step()
-    assert (news.done, news.stale) == ((held[1],), ())
+    (event,) = link.step()
+    assert (event.done, event.stale) == ((held[1],), ())
     assert link.pending == 2
     broker.refuses, broker.away_after = set(), None
     link.clock.now += 5.0
-    (news,) = link.step()
-    assert set(news.done) == {held[0], held[2]}
-    assert news.stale == ()
+    (event,) = link.step()
+    assert set(event.done) == {held[0], held[2]}
+    assert event.stale == ()
     assert broker.depth(["q"])[0].claimed == 0
 
 
@@ -145,8 +145,8 @@ def test_a_broker_that_goes_down_while_it_is_listened_to_is_asked_again_and_what
     broker.publish([Message("a", "t", "q", b"{}", b"[]")])
     broker.is_deaf = True
     link.want(2)
-    (news,) = link.step()
-    assert [delivery.message.id for delivery in news.deliveries] == ["a"]
+    (event,) = link.step()
+    assert [delivery.message.id for delivery in event.deliveries] == ["a"]
     assert "broker_away" in told
     broker.is_deaf = False
     link.want(2)
@@ -174,8 +174,8 @@ def test_what_is_kept_is_not_told_as_done_when_something_else_is(broker, link, h
     link.settle([Settlement(held[0], Ack())], held[:1])
     assert not [one for one in link.step() if one.done]
     link.settle([Settlement(held[1], Ack())], held[1:2])
-    (news,) = link.step()
-    assert news.done == (held[1],)
+    (event,) = link.step()
+    assert event.done == (held[1],)
     link.want(1)
     assert not [one for one in link.step() if getattr(one, "done", ())]
     broker.refuses = set()

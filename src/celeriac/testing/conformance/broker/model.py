@@ -132,7 +132,7 @@ class ReferenceBroker:
                 if entry is None:
                     stale.append(settlement.receipt)
                     continue
-                self._conclude(entry, settlement)
+                self._settle_entry(entry, settlement)
                 if entry.state == "ready":
                     back.append(entry)
             self.publish(settlement.follow_ups)
@@ -156,7 +156,7 @@ class ReferenceBroker:
         crashed = self.facts.crash_requeue_position
         return crashed if crashed is not None and entry.just_crashed else self.facts.requeue_position
 
-    def _conclude(self, entry: ReferenceMessage, settlement: Settlement) -> None:
+    def _settle_entry(self, entry: ReferenceMessage, settlement: Settlement) -> None:
         verdict = settlement.verdict
         if isinstance(verdict, Ack):
             del self.entries[entry.message.id]
