@@ -21,7 +21,8 @@ class BlockedJobs:
         self._begins = begins
         self._ends = ends
         self._lock = threading.Lock()
-        self._depths: dict[int, int] = {}
+        self.depths: dict[int, int] = {}
+        """The number of nested waits of each job that is waiting."""
 
     def of(self, seq: int) -> BlockedScope:
         """Return a context manager to enter while this job waits."""
@@ -29,26 +30,26 @@ class BlockedJobs:
 
     def forget(self, seq: int) -> None:
         """Remove a finished job without calling `ends`."""
-        if self._depths:
+        if self.depths:
             with self._lock:
-                self._depths.pop(seq, None)
+                self.depths.pop(seq, None)
 
     def begin(self, seq: int) -> None:
         """Register the start of a wait."""
         with self._lock:
-            depth = self._depths.get(seq, 0)
-            self._depths[seq] = depth + 1
+            depth = self.depths.get(seq, 0)
+            self.depths[seq] = depth + 1
             if not depth:
                 self._begins(seq)
 
     def end(self, seq: int) -> None:
         """Register the end of a wait."""
         with self._lock:
-            depth = self._depths.get(seq, 0)
+            depth = self.depths.get(seq, 0)
             if depth > 1:
-                self._depths[seq] = depth - 1
+                self.depths[seq] = depth - 1
             elif depth:
-                del self._depths[seq]
+                del self.depths[seq]
                 self._ends(seq)
 
 

@@ -151,7 +151,8 @@ class PreforkHost:
         self._seq, self._group = job.seq, job.group
         performed = self._perform(job)
         self._seq = 0
-        self._waits.forget(job.seq)
+        if self._waits.depths:  # rare, and this is the path of every task
+            self._waits.forget(job.seq)
         if os.getpid() != self._pid:
             # The task forked and this is the forked process. Only the original reports the outcome.
             os._exit(0)

@@ -18,13 +18,9 @@ from support.waiting import eventually
 
 class Recorder(NodeObserver):
     def __init__(self):
-        self.is_on = True
         self.node = []
         self.tasks = defaultdict(list)
         self.summaries = {}
-
-    def watches_tasks(self):
-        return self.is_on
 
     def on_node_start(self):
         self.node.append("start")
@@ -119,10 +115,10 @@ def test_an_observer_is_told_of_each_run_and_of_one_outcome(app, recorder, how, 
 
 
 def test_an_observer_can_begin_to_watch_while_the_node_runs(app, recorder):
-    recorder.is_on = False
+    recorder.watches_tasks = False
     with start_worker(app, perform_ping_check=False):
         app.send_task("act", ("first",)).get(timeout=30)
-        recorder.is_on = True
+        recorder.watches_tasks = True
         second = app.send_task("act", ("second",))
         second.get(timeout=30)
     assert recorder.summaries == {second.id: "'second'"}

@@ -61,14 +61,10 @@ Arguments = Mapping[str, Any]
 
 
 class EventControl(Protocol):
-    """The part of the event emitter that remote control uses."""
+    """What remote control can do with a node's events."""
 
-    def enable(self) -> bool:
-        """Enable task events. Return False if they were already enabled."""
-        ...
-
-    def disable(self) -> bool:
-        """Disable task events. Return False if they were already disabled."""
+    def switch(self, is_on: bool) -> bool:
+        """Enable or disable task events. Return False if they already were."""
         ...
 
     def beat(self) -> object:
@@ -81,7 +77,7 @@ class ControlTargets(Struct, frozen=True):
 
     post: Callable[[Any], object]
     """Posts an event to the node's mailbox."""
-    emitter: EventControl | None = None
+    events: EventControl | None = None
     scaling: PoolScaling | None = None
     reloader: Reloader | None = None
     state_file: StateFile | None = None
@@ -112,7 +108,7 @@ class CommandHandlers:
         """The queues that the node was last asked to consume from."""
         self._defers_queues = False
         """Whether the node must take no task yet, because the receivers of `worker_ready` are running."""
-        self._post, self._emitter, self._scaling = targets.post, targets.emitter, targets.scaling
+        self._post, self._emitter, self._scaling = targets.post, targets.events, targets.scaling
         self._reloader, self._state_file = targets.reloader, targets.state_file
         self._handlers: dict[str, Callable[[Arguments, NodeSnapshot], Any]] = {
             "ping": lambda _, __: {"ok": "pong"},
@@ -374,7 +370,7 @@ class CommandHandlers:
         if emitter is None:
             return {"error": _CANNOT + "it sends no events"}
         status = "enabled" if enable else "disabled"
-        changed = emitter.enable() if enable else emitter.disable()
+        changed = emitter.switch(enable)
         return {"ok": f"task events {status}" if changed else f"task events already {status}"}
 
     def _heartbeat(self) -> dict[str, str] | None:

@@ -76,8 +76,6 @@ class EventEmitter:
         count_tasks: Callable[[], tuple[int, int]] = lambda: (0, 0),
         on_heartbeat: Callable[[], object] = lambda: None,
     ) -> None:
-        self.task_events = options.task_events
-        """Whether task events are enabled. The node checks this before it reports a task."""
         self.clock = clock
         self._count_tasks = count_tasks
         self._on_heartbeat = on_heartbeat
@@ -132,18 +130,6 @@ class EventEmitter:
             self._thread.join(_STOP_S)
 
     # Called by remote control, from any thread.
-
-    def enable(self) -> bool:
-        """Enable task events. Return False if they were already enabled."""
-        changed = not self.task_events
-        self.task_events = True
-        return changed
-
-    def disable(self) -> bool:
-        """Disable task events. Return False if they were already disabled."""
-        changed = self.task_events
-        self.task_events = False
-        return changed
 
     def beat(self) -> None:
         """Send a heartbeat now."""

@@ -62,6 +62,7 @@ class Gossip(NodeObserver):
         notify: Called with ``node_join``, ``node_leave`` or ``node_lost``, and the worker concerned.
     """
 
+    watches_tasks = False
     exchange: str
     accept: Collection[str]
 
@@ -92,10 +93,6 @@ class Gossip(NodeObserver):
 
     def ask_for_heartbeats(self) -> None:
         """Do nothing: nodes send a heartbeat every two seconds anyway."""
-
-    def watches_tasks(self) -> bool:
-        """Return False: gossip is about workers."""
-        return False
 
     def on_node_start(self) -> None:
         """Start listening on a separate thread."""

@@ -100,11 +100,11 @@ def build_node(worker: WorkController, tasks: Mapping[str, Runnable], host: Node
 
 
 def make_observers(
-    worker: WorkController, context: NodeContext, emitter: EventEmitter | None, probes: ProbeServer | None
+    worker: WorkController, context: NodeContext, events: EventObserver | None, probes: ProbeServer | None
 ) -> Iterator[NodeObserver | None]:
     """Yield the observers of the node's tasks, with None for each that is switched off. Add a new observer here."""
     yield ReceivedLogger() if log.isEnabledFor(logging.INFO) else None
-    yield None if emitter is None else EventObserver(context, emitter)
+    yield events
     yield make_mailer(context.config, worker.app, context.tasks)
     yield start_recorder(context.config, worker.app)
     yield None if probes is None else probes.metrics
@@ -143,8 +143,9 @@ def _assemble(
     size = PoolSize(context.state.default_pool, post, broker, lambda: consumer.status().queues)
     scaling = PoolScaling(size, context.state.default_pool.policy, config.autoscaler)
     emitter, gossip, channel = _make_broadcasts(worker, context)
+    events = None if emitter is None else EventObserver(context, emitter)
     state_file = None if channel is None else open_state_file(config)
-    targets = ControlTargets(post, emitter, scaling, worker.reloader, state_file)
+    targets = ControlTargets(post, events, scaling, worker.reloader, state_file)
     commands = CommandHandlers(config, app, context.tasks, broker, context.backend, targets)
     worker.node = components = UserComponents(
         worker, context, scaling, commands, emitter, host.end_worker, host.notify_main
@@ -155,7 +156,7 @@ def _assemble(
         commands.adopt_revoked(() if state_file is None else state_file.ids)
         commands.adopt_revoked(mingle(config, channel) if config.events.mingle else ())
     observers: list[NodeObserver] = []
-    for observer in filter(None, chain([components], make_observers(worker, context, emitter, probes), [gossip])):
+    for observer in filter(None, chain([components], make_observers(worker, context, events, probes), [gossip])):
         stores.callback(observer.close)
         observers.append(observer)
     permits = PermitService(app.make_state_store, config.lease_s, context.clock, post)

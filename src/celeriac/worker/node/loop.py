@@ -156,7 +156,8 @@ class Node:
             ready = pool.selector.select(max(0.0, ends_at - now))
             context.moved_at = now = clock.monotonic()
             before = len(events)
-            observers.refresh()
+            if (watching := [each for each in observers.all if each.watches_tasks]) != observers.watching:
+                observers.set_watching(watching)
             self._gather(ready, events)
             gathered = len(events) - before
             if state.wake_at is not None and state.wake_at <= now:
@@ -226,8 +227,9 @@ class Node:
         return [ev.JobStarted(child, seq, at) for child, seq, at in seen]
 
     def _gather(self, ready: Sequence[tuple[selectors.SelectorKey, int]], events: list[ev.Event]) -> None:
-        if not self._consumer.has_outcomes:
-            self._services.refusals.uncommitted.clear()
+        uncommitted = self._services.refusals.uncommitted
+        if uncommitted and not self._consumer.has_outcomes:
+            uncommitted.clear()
         for key, mask in ready:
             kind, child = key.data
             if kind == "child":

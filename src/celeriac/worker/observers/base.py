@@ -27,12 +27,10 @@ class NodeObserver:
     is not reported.
     """
 
+    watches_tasks = True
+    """Whether the methods from `on_received` on are called. It is read in each iteration of the event loop."""
     needs_summary = True
     """Whether children must fill in `DoneFrame.summary`, which costs a ``repr`` of each result."""
-
-    def watches_tasks(self) -> bool:
-        """Return whether to call the methods from `on_received` on. Asked in each iteration of the event loop."""
-        return True
 
     # The life of the node.
 
@@ -94,20 +92,18 @@ class Observers:
         self._context = context
         self.all = tuple(observers)
         self.watching: list[NodeObserver] = []
-        """The observers that watched tasks at the last `refresh`."""
+        """The observers that watch tasks. The loop keeps this current with `set_watching`."""
         self.needs_summary = False
         self._started: set[int] = set()
         """The running jobs whose start has been reported."""
         self._set_aside: set[str] = set()
         """The ids of the messages that were given back unstarted, and will be delivered again."""
 
-    def refresh(self) -> None:
-        """Find out which observers watch tasks now."""
-        watching = [observer for observer in self.all if observer.watches_tasks()]
-        if watching != self.watching:
-            self.watching = watching
-            self.needs_summary = any(observer.needs_summary for observer in watching)
-            self._started.clear()  # a new observer must learn of these starts too
+    def set_watching(self, watching: list[NodeObserver]) -> None:
+        """Change which observers are told about tasks."""
+        self.watching = watching
+        self.needs_summary = any(observer.needs_summary for observer in watching)
+        self._started.clear()  # a new observer must learn of these starts too
 
     def received(self, delivery: Delivery, head: Head | None) -> None:
         """Report a delivery."""

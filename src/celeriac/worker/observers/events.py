@@ -26,9 +26,10 @@ _SIGNALS_MAX = 1000
 
 
 class EventObserver(NodeObserver):
-    """Runs a node's event emitter, and gives it the task events while they are enabled."""
+    """Runs a node's event emitter, and gives it the task events while they are enabled. Implements `EventControl`."""
 
     def __init__(self, context: NodeContext, emitter: EventEmitter) -> None:
+        self.watches_tasks = context.config.events.task_events
         self._emitter = emitter
         self._note = emitter.note
         self._state = context.state
@@ -36,9 +37,14 @@ class EventObserver(NodeObserver):
         self._signals: dict[str, int] = {}
         """The signal sent to terminate a task, by task id."""
 
-    def watches_tasks(self) -> bool:
-        """Return whether task events are enabled. Remote control switches them."""
-        return self._emitter.task_events
+    def switch(self, is_on: bool) -> bool:
+        """Enable or disable task events, from any thread. Return False if they already were."""
+        was_on, self.watches_tasks = self.watches_tasks, is_on
+        return was_on != is_on
+
+    def beat(self) -> None:
+        """Send a heartbeat now."""
+        self._emitter.beat()
 
     def on_node_start(self) -> None:
         """Announce the worker and begin its heartbeats."""

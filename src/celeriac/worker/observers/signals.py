@@ -29,8 +29,9 @@ class SignalObserver(NodeObserver):
         self._state = state
         self.needs_summary = bool(notifier.hooked)
 
-    def watches_tasks(self) -> bool:
-        """Return whether a signal has a receiver, or a task has a `Request` class."""
+    @property
+    def watches_tasks(self) -> bool:  # type: ignore[override]  # pyright: ignore[reportIncompatibleVariableOverride]
+        """Whether a signal has a receiver, or a task has a `Request` class."""
         return bool(self._hooked) or any(map(get_receivers, _SIGNALS))
 
     def on_received(self, delivery: Delivery, head: Head | None) -> None:

@@ -46,6 +46,8 @@ class UserComponents(NodeObserver):
         notify_main: See `NodeHost.notify_main`.
     """
 
+    watches_tasks = False
+
     def __init__(
         self,
         worker: WorkController,
@@ -143,10 +145,6 @@ class UserComponents(NodeObserver):
         return info
 
     # On the node's thread.
-
-    def watches_tasks(self) -> bool:
-        """Return False: `SignalObserver` reports the tasks."""
-        return False
 
     def on_node_start(self) -> None:
         """Send `worker_ready`. The node takes no task until its receivers have returned."""

@@ -358,13 +358,9 @@ class Emits:
         self.on = False
         self.beats = 0
 
-    def enable(self) -> bool:
-        self.on, before = True, self.on
-        return not before
-
-    def disable(self) -> bool:
-        self.on, before = False, self.on
-        return before
+    def switch(self, is_on: bool) -> bool:
+        self.on, before = is_on, self.on
+        return before != is_on
 
     def beat(self) -> None:
         self.beats += 1

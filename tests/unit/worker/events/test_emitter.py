@@ -112,12 +112,6 @@ def test_who_asks_for_a_heartbeat_gets_one_at_once(air: Air, make: Callable[...,
     assert not {"active", "processed", "loadavg"} & set(event)
 
 
-def test_telling_of_tasks_is_switched_on_and_off_once(make: Callable[..., EventEmitter]):
-    emitter = make()
-    assert [emitter.enable(), emitter.enable(), emitter.disable(), emitter.disable()] == [True, False, True, False]
-    assert make(task_events=True).task_events
-
-
 def test_what_cannot_be_said_now_is_said_in_order_when_the_broker_is_back(air: Air, make: Callable[..., EventEmitter]):
     emitter = make(heartbeat_s=None)
     air.away = True
