@@ -7,7 +7,8 @@ import inspect
 import logging
 import time
 import weakref
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Callable, Generator, Hashable, Iterable
+from contextlib import contextmanager
 from functools import partial, wraps
 from typing import Any, TypeVar, overload
 
@@ -62,6 +63,7 @@ class Signal:
         self.providing_args = set(providing_args or ())
         self.use_caching = use_caching
         self.receivers: list[_Subscription] = []
+        self._on_connect: list[Callable[[], object]] = []
 
     @overload
     def connect(
@@ -103,13 +105,31 @@ class Signal:
         key = _key(receiver, dispatch_uid)
         self._drop_collected()
         if self._find(key, sender) is None:
-            self.receivers.append(_Subscription(key, sender, _reference(receiver, weak and not retry), retry))
+            self._insert(
+                len(self.receivers), _Subscription(key, sender, _reference(receiver, weak and not retry), retry)
+            )
         return receiver
 
     def connect_first(self, receiver: Callable[..., Any]) -> None:
         """Connect a function so that it is called before the receivers that are connected now. It is held strongly."""
         self.disconnect(receiver)
-        self.receivers.insert(0, _Subscription(_key(receiver, None), None, lambda: receiver, retry=False))
+        self._insert(0, _Subscription(_key(receiver, None), None, lambda: receiver, retry=False))
+
+    @contextmanager
+    def watched(self, on_connect: Callable[[], object]) -> Generator[None]:
+        """Call `on_connect` now if there is a receiver, and whenever one is connected during the block."""
+        self._on_connect.append(on_connect)
+        try:
+            if self.receivers:
+                on_connect()
+            yield
+        finally:
+            self._on_connect.remove(on_connect)
+
+    def _insert(self, position: int, subscription: _Subscription) -> None:
+        self.receivers.insert(position, subscription)
+        for on_connect in tuple(self._on_connect):
+            on_connect()
 
     def disconnect(
         self, receiver: Any = None, sender: Any = None, weak: bool | None = None, dispatch_uid: Hashable = None

@@ -10,6 +10,7 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac.exceptions import Reject
+from celeriac.signals import task_received
 from celeriac.testing import start_worker
 from celeriac.worker.node import build
 from celeriac.worker.observers.base import NodeObserver
@@ -122,3 +123,19 @@ def test_an_observer_can_begin_to_watch_while_the_node_runs(app, recorder):
         second = app.send_task("act", ("second",))
         second.get(timeout=30)
     assert recorder.summaries == {second.id: "'second'"}
+
+
+def test_a_receiver_that_is_connected_while_the_node_runs_is_called(app):
+    seen = []
+
+    def receiver(request, **_):
+        seen.append(request.id)
+
+    with start_worker(app):
+        task_received.connect(receiver)
+        try:
+            result = app.send_task("act", ("return",))
+            result.get(timeout=30)
+        finally:
+            task_received.disconnect(receiver)
+    assert seen == [result.id]

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import time
+from contextlib import ExitStack
 
 from celeriac.core.engine.effects import FinalState, InterruptJob
 from celeriac.core.engine.interrupts import limits_of
 from celeriac.core.engine.state import EngineState, InFlightJob
-from celeriac.execution.signals import get_receivers
 from celeriac.model.message import Delivery, Head, Message, Receipt
 from celeriac.model.states import REVOKED
 from celeriac.runtime.signals import task_received, task_rejected, task_revoked, task_unknown
@@ -27,12 +27,17 @@ class SignalObserver(NodeObserver):
         self._hooked = notifier.hooked
         self._queue = hub.notify
         self._state = state
-        self.needs_summary = bool(notifier.hooked)
+        self.watches_tasks = self.needs_summary = bool(notifier.hooked)
+        self._watches = ExitStack()
+        for signal in _SIGNALS:
+            self._watches.enter_context(signal.watched(self._watch_tasks))
 
-    @property
-    def watches_tasks(self) -> bool:  # type: ignore[override]  # pyright: ignore[reportIncompatibleVariableOverride]
-        """Whether a signal has a receiver, or a task has a `Request` class."""
-        return bool(self._hooked) or any(map(get_receivers, _SIGNALS))
+    def _watch_tasks(self) -> None:
+        self.watches_tasks = True
+
+    def close(self) -> None:
+        """Stop noticing new receivers."""
+        self._watches.close()
 
     def on_received(self, delivery: Delivery, head: Head | None) -> None:
         """Send `task_received`, `task_unknown` or `task_rejected`."""
