@@ -179,7 +179,9 @@ class DuplicatesMachine(RuleBasedStateMachine):
         owner, item = self._pick(at, which)
         if item is not None:
             owner.believes.remove(item)
-            self.ends += self._ack(item)
+            if self._ack(item):
+                self.ends += 1
+                self.buried = item[0].text
 
     @rule(at=st.integers(0, 2))
     def die(self, at: int) -> None:
@@ -216,16 +218,15 @@ class DuplicatesMachine(RuleBasedStateMachine):
         """It was buried at its end, and is put back: whatever is recorded, it runs."""
         if not self.lying:
             self.ends -= 1
-            self.lying.append(Lying(unclaimed_copy(self.last)))
+            self.lying.append(Lying(unclaimed_copy(self.buried)))
 
-    last = ""
+    buried = ""
+    """The copy that ended last, which is the one that a dead letter holds."""
 
     @invariant()
     def something_is_left_until_it_has_ended(self) -> None:
         """The message is never lost."""
         assert self.lying or self.ends
-        if self.lying:
-            self.last = max((each.text for each in self.lying), key=lambda text: parse_copy_id(text).generation)
 
     @invariant()
     def it_ends_once(self) -> None:
