@@ -732,7 +732,7 @@ class KeepsOnlyTheLatest(Bus):
         super().publish_topic(topic, data)
 
 
-@caught_by("test_a_message_is_heard_once", "test_a_subscriber_hears_what_is_published_with_its_bytes_intact")
+@caught_by("test_a_message_is_received_once", "test_a_subscriber_hears_what_is_published_with_its_bytes_intact")
 class SaysItTwice(Bus):
     def publish_topic(self, topic, data):
         super().publish_topic(topic, data)

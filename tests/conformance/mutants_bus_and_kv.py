@@ -58,7 +58,7 @@ hearing(
 )
 hearing(
     "SortsByData",
-    "test_messages_of_many_threads_are_all_heard_each_thread_in_its_order",
+    "test_messages_of_many_threads_all_arrive_each_thread_in_its_order",
     receive=lambda listener, wait_s: sorted(listener.receive(wait_s), key=lambda pair: pair[1]),
 )
 hearing(
@@ -68,7 +68,7 @@ hearing(
 )
 
 
-@caught_by("test_another_object_of_the_same_store_is_heard")
+@caught_by("test_messages_from_another_object_of_the_same_store_arrive")
 class HearsOnlyItself(Bus):
     def publish_topic(self, topic, data):
         return super().publish_topic(f"{topic}-{id(self)}", data)
@@ -113,7 +113,7 @@ class TakesTopicsForGlobs(Bus):
         return listener
 
 
-@caught_by("test_a_reply_is_heard_by_whoever_asked")
+@caught_by("test_a_reply_reaches_the_requester")
 class GivesRepliesToAll(Bus):
     def subscribe(self, topics):
         return super().subscribe(["reply.*" if topic.startswith("reply.") else topic for topic in topics])
@@ -132,7 +132,7 @@ class HasOneBusForAll(Bus):
         super().__init__(f"memory://all-{os.getpid()}", options)
 
 
-@caught_by("test_other_processes_are_heard_if_and_only_if_the_bus_is_shared")
+@caught_by("test_messages_of_other_processes_arrive_if_and_only_if_the_bus_is_shared")
 class HearsOnlyItsOwnProcess(SqliteBus):
     def publish_topic(self, topic, data):
         return super().publish_topic(f"{topic}-{os.getpid()}", data)

@@ -24,7 +24,7 @@ class WaitMode(Enum):
     SHARED = "the wait serves coroutines: another one may still send a task"
 
 
-_wait_mode: ContextVar[WaitMode] = ContextVar("celeriac_sandbox_patience", default=WaitMode.SHARED)
+_wait_mode: ContextVar[WaitMode] = ContextVar("celeriac_sandbox_wait_mode", default=WaitMode.SHARED)
 
 
 class SandboxDriver(Protocol):

@@ -76,7 +76,10 @@ class NodeObserver:
         """A message is about to be acknowledged, released or made a dead letter, as `item.verdict` says."""
 
     def on_child_lost(self, child: int, status: str, running: Sequence[InFlightJob]) -> None:
-        """A child has exited, with a `status` such as ``SIGKILL``. `running` is empty if it had finished its jobs."""
+        """A child has exited, with a `status` such as ``signal 9 (SIGKILL)``. `running` has its unfinished jobs.
+
+        An orderly exit, as in a shutdown, is reported too, with ``exit code 0``.
+        """
 
     def flush(self) -> None:
         """An iteration of the event loop is over. Pass on what was collected during it."""

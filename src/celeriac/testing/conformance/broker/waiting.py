@@ -156,10 +156,10 @@ class BrokerWaitTests(BrokerTestBase):
         assert not _readable(wakeup_fd, 0.0)
         self.publish("a")
         assert _readable(wakeup_fd, prompt_s())
-        assert broker.drain_wakeups(), "heard() missed the publish"
+        assert broker.drain_wakeups(), "drain_wakeups() missed the publish"
         self.take_one()
         assert not broker.drain_wakeups(), "nothing was published since"
-        assert not _readable(wakeup_fd, 0.0), "the wakeup descriptor is still readable after heard()"
+        assert not _readable(wakeup_fd, 0.0), "the wakeup descriptor is still readable after drain_wakeups()"
 
     def test_a_listener_is_woken_by_others_of_the_same_store(self) -> None:
         broker = self._pollable()

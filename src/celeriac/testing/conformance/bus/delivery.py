@@ -28,7 +28,7 @@ class BusDeliveryTests(BusTestBase):
         self.bus.publish_topic("news/ü", b"")
         assert self.receive_exactly(subscription, 2) == [("news/ü", data), ("news/ü", b"")]
 
-    def test_a_message_is_heard_once(self) -> None:
+    def test_a_message_is_received_once(self) -> None:
         subscription = self.subscribe("t")
         self.bus.publish_topic("t", b"1")
         self.receive_exactly(subscription, 1)
@@ -84,7 +84,7 @@ class BusDeliveryTests(BusTestBase):
         for topic, subscription in zip(topics, subscriptions, strict=True):
             assert self.receive_exactly(subscription, 1) == [(topic.replace("*", "x"), b"its own")]
 
-    def test_a_reply_is_heard_by_whoever_asked(self) -> None:
+    def test_a_reply_reaches_the_requester(self) -> None:
         topics = [f"reply.celery.pidbox/{number}{'0' * 35}" for number in range(2)]
         subscriptions = [self.subscribe(topic) for topic in topics]
         for number in range(3):
@@ -186,14 +186,14 @@ class BusDeliveryTests(BusTestBase):
         cast("Bus", self.open_adapter(self.adapter, self.fresh_url())).publish_topic("t", b"1")
         self.assert_silent(subscription, "it was another bus")
 
-    def test_another_object_of_the_same_store_is_heard(self) -> None:
+    def test_messages_from_another_object_of_the_same_store_arrive(self) -> None:
         subscription = self.subscribe("t")
         other = cast("Bus", self.open_adapter(self.adapter, self.url))
         call = self.blocked_receive(subscription)
         other.publish_topic("t", b"1")
         assert list(call.result(prompt_s())) == [("t", b"1")]
 
-    def test_messages_of_many_threads_are_all_heard_each_thread_in_its_order(self) -> None:
+    def test_messages_of_many_threads_all_arrive_each_thread_in_its_order(self) -> None:
         subscriptions = [self.subscribe("t"), self.subscribe("t", "u")]
         calls = [BackgroundCall(partial(self._publish_many, number)) for number in range(_THREADS)]
         for call in calls:
@@ -205,7 +205,7 @@ class BusDeliveryTests(BusTestBase):
                 mine = [data for data in got if data.startswith(prefix)]
                 assert mine == [f"{number}-{index}".encode() for index in range(self.sized(_EACH))]
 
-    def test_other_processes_are_heard_if_and_only_if_the_bus_is_shared(self) -> None:
+    def test_messages_of_other_processes_arrive_if_and_only_if_the_bus_is_shared(self) -> None:
         subscription = self.subscribe("t")
         client = self.client().ready()
         call = self.blocked_receive(subscription)
