@@ -12,6 +12,7 @@ from typing import Any
 
 from kombu.utils.functional import reprcall
 
+from celeriac.app.base import Celeriac
 from celeriac.beat import *  # noqa: F403
 from celeriac.beat import BeatLazyFunc, PersistentScheduler, Scheduler, Service
 from celeriac.beat.scheduler import logger
@@ -45,7 +46,7 @@ def _evaluate_entry_kwargs(entry_kwargs: Mapping[str, Any] | None) -> dict[str, 
     return dict(zip(given, _evaluate_entry_args(given.values()), strict=True))
 
 
-def EmbeddedService(app: Any, max_interval: float | None = None, thread: bool = False, **kwargs: Any) -> Any:  # noqa: N802 - Celery's name
+def EmbeddedService(app: Celeriac, max_interval: float | None = None, thread: bool = False, **kwargs: Any) -> Any:  # noqa: N802 - Celery's name
     """Return an unstarted process, or thread, that runs a `Service`. It has the attribute `service` and a method `stop`."""
     service = Service(app, 1 if thread else max_interval, **kwargs)
 

@@ -11,9 +11,11 @@ from typing import Any, NamedTuple
 import kombu
 
 from celeriac.adapters.table import broker_row
+from celeriac.app.base import Celeriac
 from celeriac.app.connection import Connection
 from celeriac.client.messages import Producer
 from celeriac.model.errors import BrokerUnavailable, OperationalError
+from celeriac.model.ports import Broker
 from celeriac.model.urls import mask_url
 from celeriac.settings.adapters import broker_url, make_broker
 
@@ -22,7 +24,7 @@ _KOMBU_SCHEMES |= dict.fromkeys(("redis", "rediss", "redis+socket", "sentinel"),
 """The schemes for which kombu reads and writes the same queues as Celeriac, with the driver that it needs."""
 
 
-def connect(app: Any, url: str | None, for_writing: bool, options: Mapping[str, Any]) -> Any:
+def connect(app: Celeriac, url: str | None, for_writing: bool, options: Mapping[str, Any]) -> Any:
     """Return an unopened connection to `url`, or to the app's broker."""
     conf = app.conf
     url = url or broker_url(conf, for_writing)
@@ -87,7 +89,7 @@ class AdapterConnection(Connection):
         "kombu is used only on RabbitMQ, and on Redis with celery[redis]; publish with app.producer_or_acquire()",
     )
 
-    def __init__(self, broker: Any, url: str) -> None:
+    def __init__(self, broker: Broker, url: str) -> None:
         super().__init__(broker, mask_url(url))
         self._url = url
         self.transport_cls = name = broker_row(url).name or url.partition("://")[0]
@@ -120,7 +122,7 @@ class AdapterConnection(Connection):
 class ProducerPool:
     """The type of ``app.producer_pool``. It has no size limit, so `acquire` never blocks."""
 
-    def __init__(self, app: Any) -> None:
+    def __init__(self, app: Celeriac) -> None:
         self._app = app
 
     def acquire(self, block: bool = False, timeout: float | None = None) -> Any:

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 import celeriac
 from celeriac import Signature, chain, chord, chunks, group, xmap, xstarmap
+from celeriac.app.base import Celeriac
 from celeriac.canvas.chord_signature import build_header_group
 from celeriac.canvas.mapping import as_node
 from celeriac.model.canvas import Chain, Leaf, as_signatures
@@ -18,7 +19,7 @@ from celery._attributes import extends
 _apply = Signature.apply
 
 
-def maybe_signature(d: Any, app: Any = None, clone: bool = False) -> Any:
+def maybe_signature(d: Any, app: Celeriac | None = None, clone: bool = False) -> Any:
     """Convert a dictionary to a signature. Anything else, such as a mock, is returned as it is."""
     return celeriac.maybe_signature(d, app, clone) if isinstance(d, (Mapping, Signature)) else d
 
@@ -158,7 +159,7 @@ class _Chord:
             chosen.body = body
         return _apply(chosen, args, kwargs, **(options if propagate else {"throw": False, **options}))
 
-    def run(self: Any, header: Any, body: Any, partial_args: Any, app: Any = None, **options: Any) -> Any:
+    def run(self: Any, header: Any, body: Any, partial_args: Any, app: Celeriac | None = None, **options: Any) -> Any:
         """Send a chord of `header` and `body`, with this chord's options."""
         for name in ("interval", "countdown", "max_retries", "eager", "header_delay"):  # those of Celery's polling
             options.pop(name, None)

@@ -9,6 +9,7 @@ from typing import Any, NoReturn
 from msgspec.structs import replace
 
 from celeriac import Signature
+from celeriac.app.base import Celeriac
 from celeriac.canvas.mapping import REPAIR_HOOKS, NodeMapping
 from celeriac.core.options import CHECKS
 from celeriac.model.canvas import Leaf, Node
@@ -79,7 +80,7 @@ class _Signature:
             dict.update(self, _extra_items(task))
 
     @classmethod
-    def from_dict(cls, d: Mapping[str, Any], app: Any = None) -> Any:
+    def from_dict(cls, d: Mapping[str, Any], app: Celeriac | None = None) -> Any:
         """Create a signature from its dictionary form, through the `from_dict` of a registered class that has one."""
         registered = Signature._by_kind.get(str(d.get("subtask_type")), cls)  # noqa: SLF001 - this replaces a method
         if registered is not cls and registered.from_dict.__func__ is not Signature.from_dict.__func__:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+from celeriac.app.base import Celeriac
 from celeriac.result import AsyncResult, EagerResult, ResultSet
 from celeriac.result.outcomes import as_dict
 from celeriac.states import PROPAGATE_STATES
@@ -13,7 +14,7 @@ from celery._attributes import extends, positional
 _JOIN = "timeout propagate interval callback no_ack on_message"
 
 
-def _bind(result: Any, app: Any) -> None:
+def _bind(result: Any, app: Celeriac) -> None:
     result._app = app  # noqa: SLF001 - a setter of that class
 
 

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from celeriac import Task
 from celeriac._state import get_current_app
+from celeriac.app.base import Celeriac
 from celeriac.client.options import FROM_SETTINGS
 from celeriac.model.canvas import as_signatures
 from celeriac.model.context import Context
@@ -76,7 +77,7 @@ class _Bind:
         return functools.partial(_bind_class, cls) if task is None else functools.partial(_bind, task)
 
 
-def _bind_class(cls: Any, app: Any) -> Any:
+def _bind_class(cls: Any, app: Celeriac) -> Any:
     if vars(cls).get("_app") is not app:
         cls._app = app
         cls.on_bound(app)

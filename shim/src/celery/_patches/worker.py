@@ -10,6 +10,7 @@ from functools import cached_property
 from operator import attrgetter
 from typing import Any
 
+from celeriac.app.base import Celeriac
 from celeriac.app.events import send_from_task
 from celeriac.logs.setup import level_of
 from celeriac.model.context import Context
@@ -164,7 +165,7 @@ def _init_from_message(
     request: Any,
     message: Any,
     *,
-    app: Any = None,
+    app: Celeriac | None = None,
     task: Any = None,
     hostname: str | None = None,
     headers: Any = None,

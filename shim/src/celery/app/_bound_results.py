@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from celeriac.app.base import Celeriac
+
 
 class _Bound(type):
     """The type of a class that stands for its base class. Subclasses of that class behave normally.
@@ -22,13 +24,13 @@ class _Bound(type):
         )
 
 
-def bound_class(base: Any, app: Any) -> Any:
+def bound_class(base: Any, app: Celeriac) -> Any:
     """Return a subclass of `base` whose argument ``app`` defaults to `app`."""
 
     def initialize(self: Any, *args: Any, **options: Any) -> None:
         base.__init__(self, *args, **{"app": app, **options})
 
-    def restore(_cls: Any, id: str, backend: Any = None, app: Any = app) -> Any:  # noqa: A002 - Celery's name
+    def restore(_cls: Any, id: str, backend: Any = None, app: Celeriac = app) -> Any:  # noqa: A002 - Celery's name
         return base.restore(id, backend, app)
 
     names = {"__init__": initialize, "__module__": base.__module__, "_stands_for": base, "_bound_app": app}

@@ -148,7 +148,7 @@ class Queues(dict[str, kombu.Queue]):
 class _AppQueues(Queues):
     """``app.amqp.queues``, which reads and changes `task_queues` and the app's `queue_selection`."""
 
-    def __init__(self, app: Any) -> None:
+    def __init__(self, app: Celeriac) -> None:
         super().__init__(**_queue_defaults(app))
         self._app, self._selection = app, app.queue_selection
         self.update({name: self.new_missing(name) for name in app.router().queues})
@@ -177,7 +177,7 @@ class _AppQueues(Queues):
         return self._app.router().queues if worker is None else worker.config.queues
 
 
-def _queue_defaults(app: Any) -> dict[str, Any]:
+def _queue_defaults(app: Celeriac) -> dict[str, Any]:
     """Return the arguments of `Queues` that the settings give."""
     conf = app.conf
     return {
@@ -193,7 +193,9 @@ def _queue_defaults(app: Any) -> dict[str, Any]:
 class Router:
     """The app's routing, as ``app.amqp.router`` shows it. It follows the settings, whatever the other arguments are."""
 
-    def __init__(self, routes: Any = None, queues: Any = None, create_missing: Any = False, app: Any = None) -> None:
+    def __init__(
+        self, routes: Any = None, queues: Any = None, create_missing: Any = False, app: Celeriac | None = None
+    ) -> None:
         self.routes, self.queues, self.create_missing = routes, queues, create_missing
         self.app = app or get_current_app()
 
@@ -236,7 +238,7 @@ class AMQP:
     utc = derived(lambda self: self.app.conf["enable_utc"])
     task_protocols = derived(lambda self: {1: self.as_task_v1, 2: self.as_task_v2})
 
-    def __init__(self, app: Any) -> None:
+    def __init__(self, app: Celeriac) -> None:
         self.app = app
         for name in _overridden(type(self), "Queues", "queues_cls", "autoexchange"):
             text = f"{type(self).__name__}.{name} has no effect; declare queues and their exchanges in task_queues"

@@ -1,8 +1,7 @@
 """The class behind ``app.events``."""
 
-from typing import Any
-
 from celeriac.app import events
+from celeriac.app.base import Celeriac
 from celery.events.state import State
 
 __all__ = ["Events"]
@@ -13,6 +12,6 @@ class Events(events.Events):
 
     State = State
 
-    def __init__(self, app: Any) -> None:
+    def __init__(self, app: Celeriac) -> None:
         super().__init__(app)
         self.app = app

@@ -7,6 +7,7 @@ from typing import Any
 
 from celeriac import signals
 from celeriac.app import log
+from celeriac.app.base import Celeriac
 from celeriac.utils.log import ColorFormatter, TaskFormatter
 from celery._attributes import derived
 
@@ -16,7 +17,7 @@ __all__ = ["ColorFormatter", "Logging", "TaskFormatter"]
 class Logging(log.Logging):
     """The logging setup of an app. A worker calls the methods that a subclass overrides after its own setup."""
 
-    def __init__(self, app: Any) -> None:
+    def __init__(self, app: Celeriac) -> None:
         super().__init__(app.conf)
         self.app = app
         self.loglevel = logging.WARNING
@@ -62,7 +63,7 @@ def _known(options: dict[str, Any], other: str) -> dict[str, Any]:
     return {name: options[name] for name in ("loglevel", "logfile", "format", "colorize", other) if name in options}
 
 
-def call_overrides(app: Any) -> None:
+def call_overrides(app: Celeriac) -> None:
     """Make a worker of `app` call the ``setup`` methods of a subclass of `Logging`."""
 
     def replace_handlers(signal: Any, logger: logging.Logger, **given: Any) -> None:

@@ -15,6 +15,7 @@ from contextvars import ContextVar
 from typing import Any, NamedTuple
 
 from celeriac import Task, states
+from celeriac.app.base import Celeriac
 from celeriac.canvas.eager import run_eagerly
 from celeriac.logs import tasks as lines
 from celeriac.model.context import Run
@@ -123,11 +124,11 @@ def trace_task(task: Any, uuid: str, args: Any, kwargs: Any, request: Any = None
     return build_tracer(task.name, task, **options)(uuid, args, kwargs, request or {})
 
 
-def setup_worker_optimizations(app: Any, hostname: str | None = None) -> None:
+def setup_worker_optimizations(app: Celeriac, hostname: str | None = None) -> None:
     """Do nothing, because a worker needs no such setup."""
 
 
-def reset_worker_optimizations(app: Any = None) -> None:
+def reset_worker_optimizations(app: Celeriac | None = None) -> None:
     """Do nothing, as `setup_worker_optimizations` does."""
 
 

@@ -16,6 +16,7 @@ from typing import Any, ClassVar
 
 from celeriac import exceptions, states
 from celeriac._state import get_current_task
+from celeriac.app.base import Celeriac
 from celeriac.model.canvas import as_signatures
 from celeriac.model.result_handle import tuple_if_handle
 from celeriac.model.run import ExceptionInfo
@@ -192,7 +193,7 @@ class BaseBackend(ResultStore, ABC):
 
     def __init__(
         self,
-        app: Any,
+        app: Celeriac,
         serializer: str | None = None,
         max_cached_results: int | None = None,
         accept: Any = None,

@@ -7,6 +7,7 @@ from functools import cached_property
 from typing import Any
 
 from celeriac.adapters.base.records import record_of
+from celeriac.app.base import Celeriac
 from celeriac.result.backend import STORE_CLASSES, ResultStore
 from celeriac.result.outcomes import as_dict
 from celeriac.settings.adapters import backend_url, result_formats
@@ -22,7 +23,7 @@ class RedisBackend(KeyValueStoreBackend):
 
     supports_autoexpire = supports_native_join = True
 
-    def __init__(self, app: Any, url: str | None = None, **options: Any) -> None:
+    def __init__(self, app: Celeriac, url: str | None = None, **options: Any) -> None:
         super().__init__(app, url=url, expires_type=int, **options)
 
     @property
@@ -106,7 +107,7 @@ class RedisBackend(KeyValueStoreBackend):
 class BuiltInRedisBackend(RedisBackend):
     """The class of ``app.backend`` for a Redis URL. Celeriac's adapter handles results; `client` opens on first use."""
 
-    def __init__(self, app: Any) -> None:
+    def __init__(self, app: Celeriac) -> None:
         super().__init__(app, str(backend_url(app.conf)))
 
     store_result, get_task_meta, forget = ResultStore.store_result, ResultStore.get_task_meta, ResultStore.forget

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from typing import Any
 
+from celeriac.app.base import Celeriac
 from celeriac.events.dispatcher import Dispatcher
 from celeriac.events.receiver import Receiver
 from celery.app import app_or_default
@@ -22,7 +23,7 @@ class EventReceiver(Receiver):
         handlers: Any = None,
         routing_key: str = "#",
         node_id: str | None = None,
-        app: Any = None,
+        app: Celeriac | None = None,
         queue_prefix: str | None = None,
         accept: Any = None,
         **_queue_options: Any,
@@ -37,7 +38,12 @@ class EventDispatcher(Dispatcher):
     """The equivalent of ``app.events.Dispatcher`` that takes the app as an argument."""
 
     def __init__(
-        self, connection: Any = None, hostname: str | None = None, enabled: bool = True, app: Any = None, **options: Any
+        self,
+        connection: Any = None,
+        hostname: str | None = None,
+        enabled: bool = True,
+        app: Celeriac | None = None,
+        **options: Any,
     ) -> None:
         for name in ("channel", "serializer", "delivery_mode"):
             options.pop(name, None)

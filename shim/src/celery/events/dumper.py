@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, TextIO
 
+from celeriac.app.base import Celeriac
 from celeriac.events import dumper
 from celery.app import app_or_default
 
@@ -24,6 +25,6 @@ class Dumper(dumper.Dumper):
         self.say(self.line(ev))
 
 
-def evdump(app: Any = None, out: TextIO | None = None) -> None:
+def evdump(app: Celeriac | None = None, out: TextIO | None = None) -> None:
     """Print an app's events until the program is interrupted."""
     app_or_default(app).events.Receiver(handlers={"*": Dumper(out).on_event}).capture()

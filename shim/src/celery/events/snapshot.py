@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from celeriac.app.base import Celeriac
 from celeriac.events import snapshot
 from celeriac.signals import Signal
 from celery.app import app_or_default
@@ -17,7 +18,7 @@ class Polaroid(snapshot.Polaroid):
     shutter_signal, cleanup_signal = Signal(name="shutter_signal"), Signal(name="cleanup_signal")
     logger = logger
 
-    def __init__(self, *args: Any, app: Any = None, **options: Any) -> None:
+    def __init__(self, *args: Any, app: Celeriac | None = None, **options: Any) -> None:
         super().__init__(*args, **options)
         self.app = app_or_default(app)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from typing import Any
 
+from celeriac.app.base import Celeriac
 from celeriac.app.django import install
 from celeriac.signals import import_modules
 
@@ -12,7 +13,7 @@ from celeriac.signals import import_modules
 class DjangoFixup:
     """Celery's handle on the Django integration of an app."""
 
-    def __init__(self, app: Any) -> None:
+    def __init__(self, app: Celeriac) -> None:
         self.app = app
 
     def install(self) -> DjangoFixup:
@@ -25,6 +26,6 @@ def _install(**_: Any) -> None:
     install()
 
 
-def fixup(app: Any) -> DjangoFixup | None:
+def fixup(app: Celeriac) -> DjangoFixup | None:
     """Install the integration if ``DJANGO_SETTINGS_MODULE`` is set. Name this function in ``Celery(fixups=...)``."""
     return DjangoFixup(app).install() if os.environ.get("DJANGO_SETTINGS_MODULE") else None

@@ -31,7 +31,7 @@ class BaseLoader:
     configured = False
     _conf: Any = None
 
-    def __init__(self, app: Any, **_: Any) -> None:
+    def __init__(self, app: Celeriac, **_: Any) -> None:
         self.app = app
         self.task_modules: set[str] = set()
         self.worker_initialized = False

@@ -11,6 +11,7 @@ from typing import Any
 
 from kombu.utils.imports import symbol_by_name
 
+from celeriac.app.base import Celeriac
 from celeriac.cli.find_app import cwd_in_path
 
 get_cls_by_name = symbol_by_name
@@ -77,6 +78,6 @@ def load_extension_classes(namespace: str) -> Iterator[tuple[str, Any]]:
             warnings.warn(f"cannot load the {namespace} extension {path}: {exc!r}", stacklevel=2)
 
 
-def gen_task_name(app: Any, name: str, module_name: str) -> str:
+def gen_task_name(app: Celeriac, name: str, module_name: str) -> str:
     """Return the default task name for a function."""
     return str(app.gen_task_name(name, module_name))

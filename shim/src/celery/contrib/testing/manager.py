@@ -10,6 +10,7 @@ from typing import Any
 from kombu.utils.functional import retry_over_time
 
 from celeriac import states
+from celeriac.app.base import Celeriac
 from celeriac.exceptions import TimeoutError  # noqa: A004 - Celery's public name
 
 __all__ = ["Manager", "ManagerMixin", "Sentinel"]
@@ -22,7 +23,7 @@ class Sentinel(Exception):
 class ManagerMixin:
     """Methods that wait for the workers of `app`. Intervals and timeouts are in seconds."""
 
-    app: Any
+    app: Celeriac
 
     def wait_for(
         self,
@@ -142,5 +143,5 @@ class ManagerMixin:
 class Manager(ManagerMixin):
     """The helpers of `ManagerMixin` for one app."""
 
-    def __init__(self, app: Any, **_: Any) -> None:
+    def __init__(self, app: Celeriac, **_: Any) -> None:
         self.app = app

@@ -6,6 +6,7 @@ import os
 import threading
 from typing import Any
 
+from celeriac.app.base import Celeriac
 from celeriac.app.worker import AppWorker
 from celeriac.testing.worker import *  # noqa: F403
 from celeriac.testing.worker import test_worker_started
@@ -19,7 +20,7 @@ class TestWorkController(AppWorker):
 
     __test__ = False
 
-    def __init__(self, app: Any, **options: Any) -> None:
+    def __init__(self, app: Celeriac, **options: Any) -> None:
         self._on_started = threading.Event()
         super().__init__(app, **options)
 
@@ -34,7 +35,7 @@ class TestWorkController(AppWorker):
             raise TimeoutError(f"the worker was not ready after {_START_TIMEOUT_S:g} s; call start() on another thread")
 
 
-def setup_app_for_worker(app: Any, loglevel: str | int, logfile: str | None) -> None:
+def setup_app_for_worker(app: Celeriac, loglevel: str | int, logfile: str | None) -> None:
     """Finalize the app, make it the current one, and set up logging."""
     app.finalize()
     app.set_current()
