@@ -76,13 +76,13 @@ class InvalidArgument(CeleriacError, ValueError):
         message: What is wrong with it, and the fix.
     """
 
-    def __init__(self, field: str, message: str) -> None:
-        super().__init__(field, message)
+    def __init__(self, field: str, message: str = "") -> None:
+        super().__init__(*((field, message) if message else (field,)))
         self.field = field
         self.message = message
 
     def __str__(self) -> str:
-        return f"{self.field}: {self.message}"
+        return ": ".join(map(str, self.args))
 
 
 class NotFound(InvalidArgument):
