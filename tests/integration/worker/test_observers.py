@@ -139,3 +139,11 @@ def test_a_receiver_that_is_connected_while_the_node_runs_is_called(app):
         finally:
             task_received.disconnect(receiver)
     assert seen == [result.id]
+
+
+def test_an_observer_that_raises_is_logged_and_costs_no_task(app, recorder, caplog):
+    recorder.summaries = None
+    with start_worker(app, perform_ping_check=False):
+        results = [app.send_task("act", (how,)) for how in ("one", "two")]
+        assert [result.get(timeout=30) for result in results] == ["one", "two"]
+    assert [record.message for record in caplog.records if record.exc_info] == ["Recorder.on_finished failed"]

@@ -103,8 +103,7 @@ class Node:
         selector.register(self._pool.spawner.fileno(), selectors.EVENT_READ, ("spawner", 0))
         selector.register(context.mailbox.fileno(), selectors.EVENT_READ, ("mailbox", 0))
         context.moved_at, context.is_running = self._clock.monotonic(), True  # bootsteps may have taken long to start
-        for observer in self._observers.all:
-            observer.on_node_start()
+        self._observers.tell(self._observers.all, "on_node_start")
         services.renewer.start()
         if services.control is not None:
             services.control.start()
@@ -120,8 +119,7 @@ class Node:
             services.renewer.stop()
             if services.control is not None:
                 services.control.stop()
-            for observer in reversed(self._observers.all):
-                observer.on_node_stop()
+            self._observers.tell(self._observers.all[::-1], "on_node_stop")
         self._close()
         return context.exit_code or 0
 
@@ -193,8 +191,8 @@ class Node:
             if self._control_requests and control is not None:
                 asked, self._control_requests = self._control_requests, []
                 control.answer(asked)
-            for observer in observers.watching:
-                observer.flush()
+            if observers.watching:
+                observers.tell(observers.watching, "flush")
 
     # Events.
 
@@ -215,8 +213,7 @@ class Node:
 
     def _announce_stop(self, signal_name: str, request: StopRequested) -> StopRequested:
         self._pool.announce_shutdown()
-        for observer in self._observers.all:
-            observer.on_node_stopping(signal_name, request, self._stops.is_cold)
+        self._observers.tell(self._observers.all, "on_node_stopping", signal_name, request, self._stops.is_cold)
         return request
 
     def _poll_started(self) -> list[ev.Event]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Collection, Sequence
 
 from celeriac.core.engine.effects import FinalState, InterruptJob, SettleItem
@@ -9,9 +10,13 @@ from celeriac.core.engine.events import StopRequested
 from celeriac.core.engine.state import InFlightJob
 from celeriac.model.message import Delivery, Head, Release
 from celeriac.model.states import FAILURE, RETRY
+from celeriac.runtime.throttle import LogThrottle
 from celeriac.wire.ipc import DoneFrame
 from celeriac.worker.node.context import NodeContext
 
+log = logging.getLogger("celeriac.worker")
+
+_ERROR_LOG_S = 60.0
 _SET_ASIDE_MAX = 65_536
 """The number of returned messages that are remembered. Beyond it, some are reported as received twice."""
 
@@ -19,9 +24,9 @@ _SET_ASIDE_MAX = 65_536
 class NodeObserver:
     """Something that is told what a node does. Override the methods that you need, and list it in `node/build.py`.
 
-    Every method is called on the node's thread. It must not block, raise or change its arguments: leave I/O and user
-    code to a thread of the observer. Outcomes are reported before they are committed, so a task whose worker is killed
-    in between is reported again by the next worker.
+    Every method is called on the node's thread, and an error that it raises is only logged. It must not block or change
+    its arguments: leave I/O and user code to a thread of the observer. Outcomes are reported before they are committed,
+    so a task whose worker is killed in between is reported again by the next worker.
 
     A task's outcome is reported by either `on_finished` or `on_ended`. The outcome of a run that has lost its lease
     is not reported.
@@ -97,6 +102,7 @@ class Observers:
         self.watching: list[NodeObserver] = []
         """The observers that watch tasks. The loop keeps this current with `set_watching`."""
         self.needs_summary = False
+        self._error_logs = LogThrottle(1, _ERROR_LOG_S)
         self._started: set[int] = set()
         """The running jobs whose start has been reported."""
         self._set_aside: set[str] = set()
@@ -108,13 +114,21 @@ class Observers:
         self.needs_summary = any(observer.needs_summary for observer in watching)
         self._started.clear()  # a new observer must learn of these starts too
 
+    def tell(self, observers: Sequence[NodeObserver], method: str, *arguments: object) -> None:
+        """Call a method of `observers`. An error is only logged, because it would end the node before its commit."""
+        for observer in observers:
+            try:
+                getattr(observer, method)(*arguments)
+            except Exception:
+                if self._error_logs.allow(self._context.clock.monotonic()):
+                    log.exception("%s.%s failed", type(observer).__name__, method, extra={"action": "observer_failed"})
+
     def received(self, delivery: Delivery, head: Head | None) -> None:
         """Report a delivery."""
         if head is not None and head.id in self._set_aside:
             self._set_aside.remove(head.id)
             return
-        for observer in self.watching:
-            observer.on_received(delivery, head)
+        self.tell(self.watching, "on_received", delivery, head)
 
     def started(self, seen: Sequence[tuple[int, int, float]]) -> None:
         """Report jobs that were seen running, given as (child, job number, monotonic time)."""
@@ -122,15 +136,13 @@ class Observers:
             job = self._job(child, seq)
             if job is not None and not job.is_failure_path and seq not in self._started:
                 self._started.add(seq)
-                for observer in self.watching:
-                    observer.on_started(job, self._context.pool.pid_of(child), at)
+                self.tell(self.watching, "on_started", job, self._context.pool.pid_of(child), at)
 
     def interrupting(self, interrupt: InterruptJob) -> None:
         """Report an interrupt that is about to be sent."""
         job = self._job(interrupt.child, interrupt.seq)
         if job is not None:
-            for observer in self.watching:
-                observer.on_interrupting(job, interrupt)
+            self.tell(self.watching, "on_interrupting", job, interrupt)
 
     def finished(self, child: int, job: InFlightJob, done: DoneFrame) -> None:
         """Report what a child has sent for a job."""
@@ -141,16 +153,13 @@ class Observers:
         if job.is_failure_path:
             # The child ran only the failure path. If it could not, the message is delivered again.
             if job.final is not None and type(done.verdict) is not Release:
-                for observer in self.watching:
-                    observer.on_ended(job.head, job.arrival.delivery, job.final)
+                self.tell(self.watching, "on_ended", job.head, job.arrival.delivery, job.final)
             return
         if not was_reported:
             pid, at = self._context.pool.pid_of(child), self._context.clock.monotonic() - done.runtime_s
-            for observer in self.watching:
-                observer.on_started(job, pid, at)
+            self.tell(self.watching, "on_started", job, pid, at)
         is_interrupted = job.broken and job.final is not None and done.state in (FAILURE, RETRY)
-        for observer in self.watching:
-            (observer.on_interrupted if is_interrupted else observer.on_finished)(job, done)
+        self.tell(self.watching, "on_interrupted" if is_interrupted else "on_finished", job, done)
 
     def returned(self, seqs: Collection[int]) -> None:
         """Forget jobs that a child has given back."""
@@ -162,10 +171,9 @@ class Observers:
             if len(self._set_aside) >= _SET_ASIDE_MAX:
                 self._set_aside.clear()
             self._set_aside.add(delivery.message.id)
-        for observer in self.watching:
-            if item.ended is not None and item.head is not None:
-                observer.on_ended(item.head, delivery, item.ended)
-            observer.on_settled(item, delivery)
+        if item.ended is not None and item.head is not None:
+            self.tell(self.watching, "on_ended", item.head, delivery, item.ended)
+        self.tell(self.watching, "on_settled", item, delivery)
 
     def child_lost(self, child: int, status: str, running: Sequence[int]) -> None:
         """Report a child that has exited, with the numbers of the jobs that it was running."""
@@ -173,8 +181,7 @@ class Observers:
         in_flight = {} if known is None else known.in_flight
         self._started.difference_update(in_flight)
         jobs = [in_flight[seq] for seq in running if seq in in_flight]
-        for observer in self.watching:
-            observer.on_child_lost(child, status, jobs)
+        self.tell(self.watching, "on_child_lost", child, status, jobs)
 
     def _job(self, child: int, seq: int) -> InFlightJob | None:
         known = self._context.state.children.get(child)
