@@ -173,7 +173,7 @@ def test_most_captured_messages_are_read_and_written_the_quick_way():
 
 
 @pytest.mark.parametrize(("name", "raw", "told"), LETTERS)
-def test_a_captured_broadcast_message_is_heard_as_it_was_meant_and_said_again_to_the_byte(name, raw, told):
+def test_a_captured_broadcast_message_is_received_as_it_was_meant_and_said_again_to_the_byte(name, raw, told):
     header, body = bytes_of(raw)
     heard = decode_broadcast(Deliver(1, "c", 1, False, raw["exchange"], raw["routing_key"], header, body))
     letter = decode_broadcast_envelope(heard)

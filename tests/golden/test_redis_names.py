@@ -19,7 +19,7 @@ TOPICS = ("celery.pidbox", "celeryev/worker.*", "celeryev/worker.online", "celer
 
 
 @pytest.mark.parametrize("name", ["no-patterns", "no-prefix", "own-prefix"])
-def test_broadcasts_are_said_and_heard_on_the_channels_of_celery(name):
+def test_broadcasts_are_sent_and_received_on_the_channels_of_celery(name):
     captured = vectors.load(f"redis-fanout-{name}.redis.json")
     options = ast.literal_eval(captured["how"].removeprefix("channel names with "))
     address = RedisAddress.parse(URL, options)

@@ -123,7 +123,7 @@ def test_what_was_sent_is_told_by_the_client(watcher: Watcher, client: Client) -
     assert (sent["args"], sent["kwargs"], sent["retries"]) == ("(1, 2)", "{}", 0)
 
 
-def test_workers_are_heard_coming_and_going(watcher: Watcher, fleet: Stage) -> None:
+def test_workers_are_received_coming_and_going(watcher: Watcher, fleet: Stage) -> None:
     for side in (OURS, THEIRS):
         name = f"guest-{side}-{watcher.side}"
         guest = fleet.start(side, "-c", "1", name=name, queues=name).ready()

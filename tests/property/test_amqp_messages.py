@@ -402,7 +402,7 @@ def test_what_is_no_broadcast_message_comes_back_to_the_byte(data):
 
 
 @given(plain, st.dictionaries(shorts, plain, max_size=4), st.booleans())
-def test_a_broadcast_message_says_the_same_when_it_is_heard(body, headers, persistent):
+def test_a_broadcast_message_says_the_same_when_it_is_received(body, headers, persistent):
     data = tried(lambda: encode_broadcast_envelope(body, headers, exchange="e", routing_key="k", persistent=persistent))
     assume(data is not None)
     said, found = decode_broadcast_envelope(data), decode_broadcast_envelope(heard(data))

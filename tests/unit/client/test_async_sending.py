@@ -316,7 +316,7 @@ def test_closing_waits_for_what_is_on_its_way_and_the_next_send_opens_anew(flaky
     add.app.close()
 
 
-def test_closing_is_heard_together_with_what_was_sent_just_before(flaky, add):
+def test_closing_is_received_together_with_what_was_sent_just_before(flaky, add):
     async def main():
         flaky.open_producer.clear()
         first = asyncio.ensure_future(add.adelay(1, 1))

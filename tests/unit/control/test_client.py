@@ -166,7 +166,7 @@ def test_every_request_ends_some_time_also_one_that_wants_no_reply(bus: MemoryBr
     assert 4.0 < asked.expires_at - told.expires_at + 10.0 < 60.0
 
 
-def test_clocks_go_past_what_was_heard(bus: MemoryBroker, node: Callable[..., Node]):
+def test_clocks_go_past_what_was_received(bus: MemoryBroker, node: Callable[..., Node]):
     one = node("a")
     clock = LogicalClock(6)
     ask_by(ControlChannel(bus, clock), Request("ping"), LONG_S)

@@ -61,7 +61,7 @@ def hear(app: Celeriac) -> Iterator[Callable[..., Heard]]:
         heard.thread.join(10)
 
 
-def test_what_is_told_is_heard_with_celerys_fields(app: Celeriac, hear: Callable[..., Heard]):
+def test_what_is_told_is_received_with_celerys_fields(app: Celeriac, hear: Callable[..., Heard]):
     heard = hear()
     app.events.Dispatcher(hostname="me@h").send("shop-opened", desk=4)
     (event,) = heard.wait(1)

@@ -102,7 +102,7 @@ def test_a_request_lies_there_as_celery_writes_it(broker: AmqpBroker, rabbit_vho
     assert (message.properties["delivery_mode"], message.properties["content_type"]) == (2, "application/json")
 
 
-def test_what_celerys_programs_say_is_heard(broker: AmqpBroker, rabbit_vhost: Vhost) -> None:
+def test_what_celerys_programs_say_is_received(broker: AmqpBroker, rabbit_vhost: Vhost) -> None:
     control, events = broker.subscribe(["celery.pidbox"]), broker.subscribe(["celeryev/worker.*"])
     request = {"method": "ping", "arguments": {}, "destination": ["w@h"], "pattern": None, "matcher": None}
     properties = {"content_type": "application/json", "content_encoding": "utf-8"}
@@ -237,7 +237,7 @@ def test_of_what_a_slow_listener_leaves_the_oldest_is_lost(
     assert "2 broadcast messages were lost" in caplog.text
 
 
-def test_broadcast_messages_of_many_threads_wait_for_no_confirm_and_are_all_heard(broker: AmqpBroker) -> None:
+def test_broadcast_messages_of_many_threads_wait_for_no_confirm_and_are_all_received(broker: AmqpBroker) -> None:
     listener = broker.subscribe(["t"])
     threads = [
         threading.Thread(target=lambda: [broker.publish_topic("t", b"x" * 100) for _ in range(200)]) for _ in range(4)

@@ -286,7 +286,7 @@ def test_nothing_came_is_no_error(link: SharedAmqpConnection) -> None:
     assert link.poll_events(0.05) is False
 
 
-def test_what_comes_is_sent_from_where_it_is_heard(link: SharedAmqpConnection) -> None:
+def test_what_comes_is_sent_from_where_it_is_received(link: SharedAmqpConnection) -> None:
     """An owner may answer at once; it cannot wait there."""
     refused: list[Exception] = []
 

@@ -107,7 +107,7 @@ def test_a_prefix_that_cannot_be_is_refused(open_bus: Open):
         open_bus(fanout_prefix="/{dbb}.")
 
 
-def test_replies_are_heard_alone(open_bus: Open):
+def test_replies_are_received_alone(open_bus: Open):
     with pytest.raises(StoreRejected, match="alone"):
         open_bus().subscribe([TO, "celery.pidbox"])
 

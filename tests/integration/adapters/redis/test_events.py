@@ -138,7 +138,7 @@ def test_a_heartbeat_is_one_command(redis_server: RedisServer, outsider: Outside
 
 
 @pytest.mark.parametrize("path", sorted(VECTORS.glob("event-*.redis.json")), ids=lambda path: path.name)
-def test_what_celery_has_said_is_heard(app: Celeriac, redis_server: RedisServer, path: Path):
+def test_what_celery_has_said_is_received(app: Celeriac, redis_server: RedisServer, path: Path):
     vector = json.loads(path.read_text())
     (message,) = vector["raw"]["messages"][:1]
     topic = message["channel"].partition(".")[2]

@@ -151,7 +151,7 @@ def back(master: RedisServer, fault: Callable[[RedisServer], None], new: RedisSe
 
 @pytest.mark.proof
 @pytest.mark.parametrize("fault", [killed, frozen])
-def test_work_goes_on_with_the_next_master_and_only_what_it_never_heard_of_is_missing(
+def test_work_goes_on_with_the_next_master_and_only_what_it_never_received_is_missing(
     at: Callable[[str], Site], sentinels: SentinelTrio, fault: Callable[[RedisServer], None]
 ):
     site = at(sentinels.url())
@@ -298,7 +298,7 @@ def test_delayed_and_revoked_tasks_on_a_cluster(on_cluster: Site):
     assert lines(on_cluster.folder / "never") == []
 
 
-def test_workers_on_a_cluster_are_asked_and_heard(on_cluster: Site):
+def test_workers_on_a_cluster_are_asked_and_reply(on_cluster: Site):
     jobs = on_cluster.jobs
     heard: list[str] = []
     receiver = jobs.app.events.Receiver(handlers={"*": lambda event: heard.append(event["type"])})

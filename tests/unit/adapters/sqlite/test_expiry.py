@@ -76,7 +76,7 @@ def test_nothing_is_done_until_the_first_result_is_over(store: Store):
     assert store.ids() == []
 
 
-def test_a_shorter_lifetime_that_comes_later_is_heard_of(store: Store):
+def test_a_shorter_lifetime_that_comes_later_is_noticed(store: Store):
     store.write("a", lifetime_s=_HOUR_S)
     store.sweep()
     store.write("b", lifetime_s=5)

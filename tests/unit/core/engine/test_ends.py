@@ -91,7 +91,7 @@ def test_a_timeout_that_is_not_acknowledged_counts_as_a_crash(driver, slots, cra
     assert node.item().verdict == verdict
 
 
-def test_a_run_that_only_heard_of_its_soft_limit_ends_as_it_says(node):
+def test_a_run_that_only_was_notified_of_its_soft_limit_ends_as_it_says(node):
     (job,) = node.deliver("limited")
     node.started(job)
     node.tick(1.0)
