@@ -131,6 +131,19 @@ class Release(Struct, frozen=True, gc=False, tag="release", array_like=True):
         return self.cause or (Cause.PROCESS_DIED if self.crashed else Cause.NONE)
 
 
+class ErrorSummary(Struct, frozen=True, gc=False, array_like=True):
+    """What a worker notes about the error of a buried message, so that tools need not decode an exception."""
+
+    exception: str
+    """The name of the exception's class, such as ``KeyError``. Empty if there was no exception."""
+    text: str
+    """The beginning of the exception's message."""
+    line: str = ""
+    """Where it was raised, as ``file:line``: the innermost frame of the application's code. Empty if unknown."""
+    errbacks_ran: bool = False
+    """Whether error callbacks were called or sent because of it."""
+
+
 class Bury(Struct, frozen=True, gc=False, tag="bury", array_like=True):
     """The verdict that moves a message to the dead letters, with a reason.
 
@@ -143,6 +156,11 @@ class Bury(Struct, frozen=True, gc=False, tag="bury", array_like=True):
     parked: bool = False
     crashed: bool = False
     by_task: bool = False
+    error: ErrorSummary | None = None
+    failed: bool = False
+    """Whether this is a failure: a task that has ended with an exception, and is kept only so that it can be retried."""
+    message: Message | None = None
+    """The message of a failure that was acknowledged before it ran, and that the broker must therefore store anew."""
 
 
 Verdict = Union[Ack, Release, Bury]
@@ -212,6 +230,8 @@ class Depth(Struct, frozen=True, gc=False):
     dead: int = 0
     parked: int = 0
     paused: bool = False
+    failed: int = 0
+    """The kept failures, which `dead` does not include."""
 
 
 class DeadLetter(Struct, frozen=True, gc=False):
@@ -222,6 +242,10 @@ class DeadLetter(Struct, frozen=True, gc=False):
     buried_at: float
     crashes: int = 0
     parked: bool = False
+    error: ErrorSummary | None = None
+    """None for a parked message, and if the broker or the release that buried it keeps no summaries."""
+    failed: bool = False
+    """See `Bury.failed`."""
 
 
 MessageState = Literal["ready", "delayed", "claimed"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
-from celeriac.adapters.memory.store import BuriedMessage, CancelFlag, MemoryStore, StoredMessage
+from celeriac.adapters.memory.store import CancelFlag, MemoryStore, StoredMessage
 from celeriac.model.message import DeadLetter, Depth, MessageState, PeekedMessage
 from celeriac.runtime.wakeup import Wakeup
 
@@ -15,7 +15,7 @@ def depth(store: MemoryStore, queues: Sequence[str]) -> list[Depth]:
     with store.lock:
         store.return_expired()
         claimed = Counter(held.message.queue for held, _ in store.claimed.values())
-        dead = Counter((buried.held.message.queue, buried.parked) for buried in store.dead.values())
+        dead = Counter((letter.message.queue, letter.parked) for letter in store.letters.dead.values())
         counts = []
         for name in sorted(set(queues) or store.queues_by_name):
             queue_state = store.queues_by_name.get(name)
@@ -30,6 +30,7 @@ def depth(store: MemoryStore, queues: Sequence[str]) -> list[Depth]:
                     dead=dead[name, False],
                     parked=dead[name, True],
                     paused=queue_state.paused if queue_state else False,
+                    failed=store.letters.failed_by_queue[name],
                 )
             )
         return counts
@@ -75,22 +76,16 @@ def purge(store: MemoryStore, queue: str) -> int:
 def dead(store: MemoryStore, queue: str | None, limit: int) -> list[DeadLetter]:
     """Return dead letters, including parked ones, newest first."""
     with store.lock:
-        return [
-            DeadLetter(one.held.message, one.reason, one.at, one.held.crashes, one.parked)
-            for one in reversed(store.dead.values())
-            if queue is None or one.held.message.queue == queue
-        ][: max(limit, 0)]
+        letters = reversed(store.letters.dead.values())
+        return [letter for letter in letters if queue in {None, letter.message.queue}][: max(limit, 0)]
 
 
 def revive(store: MemoryStore, ids: Sequence[str], parked_tasks: Sequence[str]) -> int:
     """Requeue dead letters, clearing their crash counts and failure results. Return their number."""
-    by_id, tasks = frozenset(ids), frozenset(parked_tasks)
-
-    def wanted(one: BuriedMessage) -> bool:
-        return one.held.message.id in by_id or (one.parked and one.held.message.task in tasks)
-
+    tasks = frozenset(parked_tasks)
     with store.lock:
-        held = _requeue_dead(store, [key for key, one in store.dead.items() if wanted(one)])
+        parked = {key for key, one in store.letters.dead.items() if one.parked and one.message.task in tasks}
+        held = _requeue_dead(store, sorted(parked | _keys_of(store, ids)))
         for one in held:
             store.results.forget_failure(one.message.id)
         return len(held)
@@ -98,20 +93,19 @@ def revive(store: MemoryStore, ids: Sequence[str], parked_tasks: Sequence[str]) 
 
 def drop(store: MemoryStore, ids: Sequence[str]) -> int:
     """Delete dead letters permanently and return their number."""
-    by_id = frozenset(ids)
     with store.lock:
-        held = _pop_dead(store, [key for key, one in store.dead.items() if one.held.message.id in by_id])
-        for one in held:
-            store.start_cancellation_expiry(one)
-        return len(held)
+        keys = _keys_of(store, ids)
+        for key in keys:
+            store.delete_buried(key)
+        return len(keys)
 
 
-def _pop_dead(store: MemoryStore, keys: Sequence[int]) -> list[StoredMessage]:
-    return [store.dead.pop(key).held for key in keys]
+def _keys_of(store: MemoryStore, ids: Sequence[str]) -> set[int]:
+    return {key for task_id in ids for key in store.letters.keys_by_id.get(task_id, ())}
 
 
 def _requeue_dead(store: MemoryStore, keys: Sequence[int]) -> list[StoredMessage]:
-    held = _pop_dead(store, keys)
+    held = [store.pop_buried(key) for key in keys]
     for one in held:
         one.crashes = 0
         store.enqueue(one, None)
@@ -135,7 +129,7 @@ def cancel(store: MemoryStore, ids: Sequence[str], keep_s: float) -> None:
         until_at = store.clock.wall() + keep_s
         for task_id in ids:
             store.flags[task_id] = CancelFlag(until_at, keep_s, store.last_key)
-        _requeue_dead(store, [key for key, one in store.dead.items() if one.parked and one.held.message.id in by_id])
+        _requeue_dead(store, [key for key, one in store.letters.dead.items() if one.parked and one.message.id in by_id])
 
 
 def listen(store: MemoryStore, queues: Sequence[str]) -> Wakeup:

@@ -21,13 +21,13 @@ from celeriac.model.message import (
     Settlement,
     SettleResult,
 )
-from celeriac.model.ports import Subscription
+from celeriac.model.ports import FailureStore, Subscription
 from celeriac.model.urls import parse_url
 from celeriac.runtime.wakeup import Wakeup
 
 
 class MemoryBroker:
-    """The in-memory broker. Implements `Broker`, `BrokerAdmin`, `Bus` and `SupportsWakeup`.
+    """The in-memory broker. Implements `Broker`, `BrokerAdmin`, `Bus`, `SupportsFailures` and `SupportsWakeup`.
 
     Args:
         url: A ``memory://`` URL, whose host names the store.
@@ -62,6 +62,11 @@ class MemoryBroker:
     def facts(self) -> BrokerFacts:
         """The capabilities of this broker."""
         return self._facts
+
+    @property
+    def failures(self) -> FailureStore:
+        """The failures and dead letters."""
+        return self._store.letters
 
     def open(self) -> None:
         """Open the broker. Idempotent."""

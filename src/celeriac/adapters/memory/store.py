@@ -15,12 +15,24 @@ from collections.abc import Callable, Iterable, Sequence
 from celeriac.adapters.base.priorities import rotated, validate_message
 from celeriac.adapters.memory.bus import MemoryTopics
 from celeriac.adapters.memory.chords import MemoryChordStore
+from celeriac.adapters.memory.failures import MemoryFailures
 from celeriac.adapters.memory.kv import MemoryKv
 from celeriac.adapters.memory.results import MemoryResults
 from celeriac.model.clock import SystemClock
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.history import Cause, after
-from celeriac.model.message import Ack, Bury, Claim, Delivery, Message, Receipt, Release, Settlement, SettleResult
+from celeriac.model.message import (
+    Ack,
+    Bury,
+    Claim,
+    DeadLetter,
+    Delivery,
+    Message,
+    Receipt,
+    Release,
+    Settlement,
+    SettleResult,
+)
 from celeriac.model.ports import Clock
 from celeriac.runtime.fork import after_fork
 from celeriac.runtime.wakeup import Wakeup
@@ -43,18 +55,6 @@ class StoredMessage:
         self.crashes = 0
         self.history = 0
         self.due_at: float | None = None
-
-
-class BuriedMessage:
-    """A dead letter, with the reason and the time."""
-
-    __slots__ = ("at", "held", "parked", "reason")
-
-    def __init__(self, held: StoredMessage, bury: Bury, at: float) -> None:
-        self.held = held
-        self.reason = bury.reason
-        self.parked = bury.parked
-        self.at = at
 
 
 class MemoryQueue:
@@ -96,7 +96,8 @@ class MemoryStore:
         self.queues_by_name: dict[str, MemoryQueue] = {}
         self.waiting: dict[int, StoredMessage] = {}
         self.claimed: dict[int, tuple[StoredMessage, int]] = {}
-        self.dead: dict[int, BuriedMessage] = {}
+        self.buried: dict[int, StoredMessage] = {}
+        self.letters = MemoryFailures(self.lock, self.clock, self.delete_buried)
         self.flags: dict[str, CancelFlag] = {}
         self.results = MemoryResults(self.lock, self.clock)
         self.topics = MemoryTopics(self.lock)
@@ -235,6 +236,12 @@ class MemoryStore:
                 if settlement.receipt is not None and not self._apply_verdict(owner, settlement.receipt, settlement):
                     stale.append(settlement.receipt)
                     continue
+                verdict = settlement.verdict
+                if settlement.receipt is None and isinstance(verdict, Bury) and (message := verdict.message):
+                    self.last_key += 1
+                    self._bury(
+                        StoredMessage(self.last_key, validate_message(message), message, self.clock.wall()), verdict
+                    )
                 self.results.write(settlement.records)
                 self._insert(settlement.follow_ups, its_levels)
             deliveries = self._claim(owner, then_take) if then_take is not None else []
@@ -253,15 +260,29 @@ class MemoryStore:
         if isinstance(verdict, Ack):
             self.start_cancellation_expiry(held)
         elif isinstance(verdict, Bury):
-            held.crashes += verdict.crashed
-            if not verdict.parked:
-                held.history = 0
-            self.dead[held.key] = BuriedMessage(held, verdict, now)
+            self._bury(held, verdict)
         else:
             held.crashes += verdict.crashed
             held.history = after(held.history, verdict.interruption)
             self.enqueue(held, now + verdict.after_s if verdict.after_s > 0 else None)
         return True
+
+    def _bury(self, held: StoredMessage, verdict: Bury) -> None:
+        held.crashes += verdict.crashed
+        if not verdict.parked:
+            held.history = 0
+        self.buried[held.key] = held
+        letter = DeadLetter(held.message, verdict.reason, self.clock.wall(), held.crashes, verdict.parked)
+        self.letters.add(held.key, letter, verdict)
+
+    def pop_buried(self, key: int) -> StoredMessage:
+        """Remove a message from the dead letters and return it."""
+        self.letters.remove(key)
+        return self.buried.pop(key)
+
+    def delete_buried(self, key: int) -> None:
+        """Delete a dead letter permanently."""
+        self.start_cancellation_expiry(self.pop_buried(key))
 
     def start_cancellation_expiry(self, held: StoredMessage) -> None:
         """Start the expiry period of any cancellation that covers this message, which is being deleted."""

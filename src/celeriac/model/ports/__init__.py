@@ -22,6 +22,7 @@ from celeriac.model.ports.broker import Broker, BrokerAdmin
 from celeriac.model.ports.bus import Bus, Subscription
 from celeriac.model.ports.chords import BatchChordStore, ChordStore
 from celeriac.model.ports.diagnostics import SupportsConsumerCount, SupportsNotices, SupportsParkedHint
+from celeriac.model.ports.failures import FailureStore, SupportsFailures
 from celeriac.model.ports.leases import (
     SupportsFencing,
     SupportsLiveness,
@@ -45,6 +46,7 @@ __all__ = [
     "Bus",
     "ChordStore",
     "Clock",
+    "FailureStore",
     "ImplicitTransactions",
     "KeyRange",
     "KvStore",
@@ -55,6 +57,7 @@ __all__ = [
     "Subscription",
     "SupportsBindingList",
     "SupportsConsumerCount",
+    "SupportsFailures",
     "SupportsFencing",
     "SupportsLiveness",
     "SupportsNotices",

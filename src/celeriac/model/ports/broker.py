@@ -144,7 +144,7 @@ class BrokerAdmin(Protocol):
         ...
 
     def purge(self, queue: str) -> int:
-        """Delete the ready and delayed messages of a queue. Claimed messages and dead letters stay.
+        """Delete the ready and delayed messages of a queue. Claimed messages, dead letters and failures stay.
 
         Returns:
             The number of deleted messages.
@@ -152,7 +152,7 @@ class BrokerAdmin(Protocol):
         ...
 
     def dead(self, queue: str | None, limit: int) -> Sequence[DeadLetter]:
-        """List dead letters, including parked messages.
+        """List dead letters, including parked messages. Failures are listed by `FailureStore` instead.
 
         Args:
             queue: The queue to read, or None for all queues.
@@ -164,7 +164,7 @@ class BrokerAdmin(Protocol):
         ...
 
     def revive(self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = ()) -> int:
-        """Return dead letters to their queues and reset their crash counts.
+        """Return dead letters and failures to their queues and reset their crash counts.
 
         If the broker and the backend share a store, the failure record is deleted in the same step, so the task is
         PENDING again.
@@ -179,7 +179,7 @@ class BrokerAdmin(Protocol):
         ...
 
     def drop(self, ids: Sequence[str]) -> int:
-        """Permanently delete the dead letters with these task ids.
+        """Permanently delete the dead letters and failures with these task ids.
 
         Returns:
             The number of deleted messages.

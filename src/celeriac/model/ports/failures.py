@@ -1,0 +1,73 @@
+"""The port of a broker that keeps failed tasks, and indexes them together with its dead letters."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Protocol, runtime_checkable
+
+from celeriac.model.failures import FailureGroup, FailureLimits, FailurePage, FailureTotals
+from celeriac.model.message import DeadLetter
+
+
+class FailureStore(Protocol):
+    """The failures and dead letters of a broker. No method takes longer because more failures are kept.
+
+    `groups` and `page` leave out parked messages, and dead letters that a release without this port has buried. Within
+    them, `DeadLetter.buried_at` is unique and grows with each burial, so a task that is revived and fails again comes
+    after every time seen before. `BrokerAdmin.revive` and `BrokerAdmin.drop` remove letters of every kind.
+    """
+
+    def groups(self) -> Sequence[FailureGroup]:
+        """List the groups, the largest first."""
+        ...
+
+    def page(
+        self,
+        group: str | None = None,
+        *,
+        limit: int,
+        since_at: float | None = None,
+        until_at: float | None = None,
+        cursor: int | None = None,
+        oldest_first: bool = False,
+    ) -> FailurePage:
+        """List failures and dead letters by time, newest first.
+
+        Args:
+            group: The id of a group, or None for all groups.
+            limit: The most letters. A page never has more than `PAGE_MAX`.
+            since_at: The earliest time of burial, inclusive.
+            until_at: The latest time of burial, inclusive.
+            cursor: The cursor of the previous page. It stays valid when letters are removed.
+            oldest_first: Whether to reverse the order.
+        """
+        ...
+
+    def find(self, ids: Sequence[str]) -> Sequence[DeadLetter]:
+        """Return the failures, dead letters and parked messages with these task ids, newest first.
+
+        An id has several if several messages were sent with it.
+        """
+        ...
+
+    def totals(self) -> FailureTotals:
+        """Return the number and size of the failures, and how many were dropped."""
+        ...
+
+    def trim(self, limits: FailureLimits) -> tuple[int, int]:
+        """Delete a batch of the oldest failures that are outside the limits.
+
+        Returns:
+            The number that had expired, and the number dropped for lack of room. Both are 0 once none is outside.
+        """
+        ...
+
+
+@runtime_checkable
+class SupportsFailures(Protocol):
+    """A broker that honors `Bury.failed`, `Bury.error` and `Bury.message`. Others never receive a failure."""
+
+    @property
+    def failures(self) -> FailureStore:
+        """The failures and dead letters. Its methods need an open broker, and raise the broker's errors."""
+        ...
