@@ -758,7 +758,7 @@ class Celeriac(MissingAttributeHints):
         """The interface for searching the runs that workers have recorded (`worker_task_history`)."""
         from celeriac.history import TaskHistory  # imported lazily: rarely needed
 
-        return TaskHistory(self.state_store.open)
+        return TaskHistory(self.state_store.open, self.load_tasks)
 
     # Broker connections
 

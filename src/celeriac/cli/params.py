@@ -6,13 +6,15 @@ import difflib
 import json
 import logging
 import math
+import time
 from datetime import datetime, timedelta, timezone
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from celeriac.cli.command import DID_YOU_MEAN_CUTOFF
-from celeriac.model.errors import ImproperlyConfigured
+from celeriac.core.durations import since_at
+from celeriac.model.errors import ImproperlyConfigured, InvalidArgument
 from celeriac.model.message import PRIORITY_MAX
 from celeriac.settings.pools import parse_pool_names
 
@@ -115,6 +117,19 @@ class SecondsOrDateTimeType(DateTimeType):
         return seconds
 
 
+class SinceType(_ParamType):
+    """A past time: an age such as ``15m``, or an ISO 8601 date and time."""
+
+    name = "time"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        """Return POSIX seconds."""
+        try:
+            return since_at(value, time.time())
+        except InvalidArgument as exc:
+            raise _bad_parameter(exc.message, param, ctx) from exc
+
+
 def parse_datetime(text: str) -> datetime | None:
     """Parse ISO 8601 text into an aware datetime (local time by default). Return None if it is invalid."""
     # Python 3.10 does not accept the Z suffix.
@@ -200,6 +215,7 @@ JSON_LIST = JsonType(list, "-a '[2, \"text\"]'")
 JSON_OBJECT = JsonType(dict, "-k '{\"x\": 2}'")
 DATETIME = DateTimeType()
 SECONDS_OR_DATETIME = SecondsOrDateTimeType()
+SINCE = SinceType()
 NAMES = NameListType()
 LEVEL = LogLevelType()
 PRIORITY = PriorityType()

@@ -94,6 +94,10 @@ class AppLike(Protocol):
         """The registered tasks by name."""
         ...
 
+    def load_tasks(self) -> Mapping[str, TaskLike]:
+        """Import the app's task modules, and return `tasks`."""
+        ...
+
     def version(self) -> int:
         """Return a counter that grows when a setting changes or the process forks."""
         ...

@@ -74,7 +74,7 @@ class RunFilter(Struct, frozen=True, kw_only=True):
     before_at: float | None = None
     """The latest end of a run in POSIX seconds, exclusive."""
     text: str | None = None
-    """A part of the id, name, arguments, result, exception or traceback. Case is ignored."""
+    """Words that must all occur in the id, name, arguments, result, exception or traceback, or ``argument=value``."""
 
 
 class RunPage(Struct, frozen=True):

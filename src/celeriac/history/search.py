@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 
+from celeriac.core.search import LoadTasks, Search
 from celeriac.history.layout import (
     ACTIVITY_KEPT_S,
     ALL,
@@ -56,10 +57,12 @@ class TaskHistory:
 
     Args:
         open_store: Returns the open state store, given the name of the feature that needs it.
+        load_tasks: Returns the app's tasks, whose parameters name the positional arguments in a search.
     """
 
-    def __init__(self, open_store: Callable[[str], StateBackend]) -> None:
+    def __init__(self, open_store: Callable[[str], StateBackend], load_tasks: LoadTasks = dict) -> None:
         self._open_store = open_store
+        self._load_tasks = load_tasks
 
     def store(self) -> SortedStore:
         """Return the open store."""
@@ -75,10 +78,11 @@ class TaskHistory:
         if limit < 1:
             raise ValueError(f"limit={limit} must be at least 1")
         wanted = RunFilter(**conditions)
+        words = Search(wanted.text, self._load_tasks, "text")
         found: list[TaskRun] = []
         segments = scanned = 0
         for runs, unread_before_at in self._read_backwards(wanted):
-            found += _matching(runs, wanted)
+            found += _matching(runs, wanted, words)
             segments, scanned = segments + 1, scanned + len(runs)
             is_spent = segments >= SCANNED_SEGMENTS_MAX or scanned >= SCANNED_RUNS_MAX
             # A page must end before its start, or the next search would read the same segments again.
@@ -154,18 +158,13 @@ def _read_segments(store: SortedStore, keys: Sequence[bytes]) -> Iterator[list[T
     return map(decode_segment, values)
 
 
-def _matching(runs: list[TaskRun], wanted: RunFilter) -> list[TaskRun]:
+def _matching(runs: list[TaskRun], wanted: RunFilter, words: Search) -> list[TaskRun]:
     """Return the runs of one segment that match."""
     for name in ("name", "state", "queue") if runs else ():
         if getattr(wanted, name) not in {None, "", getattr(runs[0], name)}:
             return []
     since_at, before_at = wanted.since_at or 0.0, math.inf if wanted.before_at is None else wanted.before_at
     runs = [run for run in runs if since_at <= run.ended_at < before_at]
-    if not wanted.text:
+    if not words:
         return runs
-    text = wanted.text.lower()
-    return [
-        run
-        for run in runs
-        if text in f"{run.id}\n{run.name}\n{run.args}\n{run.kwargs}\n{run.outcome or ''}\n{run.traceback or ''}".lower()
-    ]
+    return [run for run in runs if words.matches(run.name, run.args, run.kwargs, run.id, run.outcome, run.traceback)]

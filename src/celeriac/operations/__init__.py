@@ -13,6 +13,7 @@ from celeriac.model.errors import InvalidArgument, NotFound
 from celeriac.model.message import Depth
 from celeriac.model.ports import Broker
 from celeriac.operations.activity import ActivityOperations, ActivityPoint, ActivityReport, TaskTotals
+from celeriac.operations.bulk import BulkAction, BulkReport
 from celeriac.operations.connections import Connections
 from celeriac.operations.dead_letters import DeadLetterFilter, DeadLetterOperations, DeadTask
 from celeriac.operations.messages import TaskMessage
@@ -28,6 +29,8 @@ __all__ = [
     "ActiveTask",
     "ActivityPoint",
     "ActivityReport",
+    "BulkAction",
+    "BulkReport",
     "DeadLetterFilter",
     "DeadTask",
     "Depth",

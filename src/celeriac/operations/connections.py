@@ -8,6 +8,7 @@ from celeriac.client.blobs import make_blobs
 from celeriac.client.producer import MessageProducer
 from celeriac.client.protocols import AppLike
 from celeriac.client.results import ResultConsumer
+from celeriac.core.search import Search
 from celeriac.history import TaskHistory, TaskRun
 from celeriac.model.blobs import BLOB
 from celeriac.model.errors import CeleriacError, ImproperlyConfigured
@@ -89,7 +90,11 @@ class Connections:
 
     def history(self) -> TaskHistory:
         """Return the task history."""
-        return TaskHistory(self.app.state_store.open)
+        return TaskHistory(self.app.state_store.open, self.app.load_tasks)
+
+    def search(self, text: str | None) -> Search:
+        """Return search words that know the parameters of the app's tasks. Raises InvalidArgument."""
+        return Search(text, self.app.load_tasks)
 
     def related_runs(self, ids: set[str]) -> list[TaskRun]:
         """Return `TaskHistory.related`, or nothing if the app has no store for a history."""

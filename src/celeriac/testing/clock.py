@@ -1,18 +1,14 @@
-"""The sandbox's virtual clock, and parsing of human-readable durations."""
+"""The sandbox's virtual clock."""
 
 from __future__ import annotations
 
 import math
-import re
 import time
 from collections.abc import Mapping
-from datetime import datetime, timedelta, timezone
-from typing import Any, Union
+from datetime import datetime, timezone
+from typing import Any
 
 from celeriac.wire.headers import aware
-
-Duration = Union[float, timedelta, str]
-"""Seconds, a timedelta, or text such as ``"3 days"`` or ``"1h 30m"``."""
 
 _RESOLUTION_S = 0.01
 """Offsets to a future datetime are rounded up to a multiple of this, to cancel the time since it was computed."""
@@ -21,43 +17,6 @@ _CALL_LAG_S = 0.1
 
 _ROUNDING_ERROR_MS = 0.001
 """Floating-point error in sums of seconds, ignored when rounding up to milliseconds."""
-
-_UNITS_S = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0, "w": 604800.0}
-_NAMES = {
-    "ms": "ms", "millisecond": "ms", "s": "s", "sec": "s", "second": "s", "m": "m", "min": "m", "minute": "m",
-    "h": "h", "hr": "h", "hour": "h", "d": "d", "day": "d", "w": "w", "week": "w",
-}  # fmt: skip
-_PART = re.compile(r"\s*(\d+(?:\.\d+)?)\s*([a-z]+)\s*(?:,|and\b)?", re.IGNORECASE)
-
-
-def seconds_of(duration: Duration) -> float:
-    """Convert a duration to seconds. Raises ValueError if it is negative, infinite or cannot be parsed."""
-    if isinstance(duration, timedelta):
-        seconds = duration.total_seconds()
-    elif isinstance(duration, str):
-        seconds = _parse_duration(duration)
-    else:
-        seconds = float(duration)
-    if not 0 <= seconds < math.inf:
-        raise ValueError(f"a duration must be finite and not negative, got {duration!r}")
-    return seconds
-
-
-def _parse_duration(duration: str) -> float:
-    seconds, at = 0.0, 0
-    text = duration.strip()
-    while at < len(text):
-        part = _PART.match(text, at)
-        unit = None if part is None else _NAMES.get(part[2].lower()) or _NAMES.get(part[2].lower().removesuffix("s"))
-        if part is None or unit is None:
-            raise ValueError(
-                f"{duration!r} is not a valid duration; use a form like '3 days', '1h 30m' or '90 seconds'"
-            )
-        seconds += float(part[1]) * _UNITS_S[unit]
-        at = part.end()
-    if not text:
-        raise ValueError("an empty string is not a valid duration; use a form like '3 days', '1h 30m' or '90 seconds'")
-    return seconds
 
 
 class SandboxClock:

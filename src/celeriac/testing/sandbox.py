@@ -20,11 +20,12 @@ from celeriac.client.producer import MessageProducer
 from celeriac.client.results import ResultConsumer
 from celeriac.client.state import StateConnection
 from celeriac.control.messages import control_topic, decode_request
+from celeriac.core.durations import Duration, seconds_of
 from celeriac.model.clock import AppClock
 from celeriac.model.message import DeadLetter, Message
 from celeriac.model.run import Runnable
 from celeriac.operations import Operations
-from celeriac.testing.clock import Duration, SandboxClock, seconds_of
+from celeriac.testing.clock import SandboxClock
 from celeriac.testing.crashes import CrashInjector, Point, SandboxKill
 from celeriac.testing.node import SandboxNode, SandboxResources, SandboxRun
 from celeriac.testing.sent import MessageMatcher, SentMessage

@@ -1,0 +1,99 @@
+"""The options, the confirmation and the output of every command that changes many tasks."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Callable, Mapping, Sequence
+from itertools import islice
+from typing import Any
+
+import click
+from msgspec import Struct
+
+from celeriac.cli.confirm import confirm
+from celeriac.cli.failure import EXIT_FAILED, EXIT_INTERRUPTED, CommandError
+from celeriac.cli.output import as_data
+from celeriac.cli.output.text import counted
+from celeriac.operations import BulkAction, BulkReport
+
+_PROGRESS_S = 1.0
+"""The time between two lines of progress."""
+_SKIPPED_SHOWN_MAX = 20
+
+
+class BulkWords(Struct, frozen=True):
+    """The wording of an action, as in ``BulkWords("Retry", "Retried", "task")``."""
+
+    verb: str
+    done: str
+    noun: str
+
+
+def bulk_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add ``--dry-run``, ``--yes`` and ``--json``, which `run_bulk` reads."""
+    for option in (
+        click.option("--json", "wants_json", is_flag=True, help="Print JSON."),
+        click.option("-y", "--yes", "-f", "--force", "yes", is_flag=True, help="Do not ask for confirmation."),
+        click.option("--dry-run", is_flag=True, help="Only count the tasks."),
+    ):
+        command = option(command)
+    return command
+
+
+def read_ids(arguments: Sequence[str]) -> list[str]:
+    """Return the ids on a command line, where ``-`` stands for those on standard input."""
+    return [each for argument in arguments for each in (sys.stdin.read().split() if argument == "-" else [argument])]
+
+
+def run_bulk(action: BulkAction, words: BulkWords, params: Mapping[str, Any], *, must_confirm: bool = True) -> int:
+    """Show the count, ask, run the action with progress, print the outcome and return the exit code.
+
+    Args:
+        action: What to run.
+        words: Its wording.
+        params: The values of the command's options, with those of `bulk_options`.
+        must_confirm: False if the user has named each task. A terminal is then asked only if there is a warning.
+
+    Raises:
+        CommandError: There is no terminal to ask, the action was interrupted, or an id was skipped.
+    """
+    report = preview = action.preview()
+    for text, count in preview.warnings.items():
+        click.echo(f"{click.style('Warning:', fg='yellow')} {counted(count, 'task')}: {text}", err=True)
+    if preview.count and not params["dry_run"]:
+        if not params["yes"] and (must_confirm or (preview.warnings and sys.stdin.isatty())):
+            confirm(f"{words.verb} {counted(preview.count, words.noun)}?", "--yes")
+        elif preview.count > 1:
+            click.echo(f"Selected {counted(preview.count, words.noun)}.", err=True)
+        report = _run(action, preview, words)
+    if params["wants_json"]:
+        counts = {"dry_run": params["dry_run"], "selected": preview.count, "count": report.count}
+        click.echo(as_data.dump({**counts, "warnings": preview.warnings, "skipped": report.skipped}))
+    else:
+        done = f"Would {words.verb.lower()}" if params["dry_run"] else words.done
+        click.echo(f"{done} {counted(report.count, words.noun)}.")
+    if report.count < preview.count and not report.skipped:
+        click.echo(f"The other {preview.count - report.count:,} were no longer there.", err=True)
+    if report.skipped:
+        lines = [f"{task_id}: {why}" for task_id, why in islice(report.skipped.items(), _SKIPPED_SHOWN_MAX)]
+        hint = "--json lists them all." if len(report.skipped) > len(lines) else ""
+        raise CommandError(f"Skipped {counted(len(report.skipped), 'id')}.", hint, EXIT_FAILED, "\n".join(lines))
+    return 0
+
+
+def _run(action: BulkAction, preview: BulkReport, words: BulkWords) -> BulkReport:
+    changed, shown_at = 0, time.monotonic()
+
+    def show(count: int) -> None:
+        nonlocal changed, shown_at
+        changed = count
+        if time.monotonic() - shown_at >= _PROGRESS_S:
+            shown_at = time.monotonic()
+            click.echo(f"{words.done} {count:,} of {preview.count:,}...", err=True)
+
+    try:
+        return action.run(preview, show)
+    except KeyboardInterrupt:
+        text = f"Interrupted after at least {changed:,} of {counted(preview.count, words.noun)}."
+        raise CommandError(text, "Run the command again for the rest.", EXIT_INTERRUPTED) from None

@@ -1,0 +1,79 @@
+// Actions on many tasks: count, confirm, and run with progress. The page asks for each step, so closing it stops the action.
+
+import { post } from "./api.js";
+import { h, update } from "./dom.js";
+import { count, number, sentence } from "./format.js";
+import { progressBar, toast } from "./widgets.js";
+
+const SKIPPED_SHOWN_MAX = 5;
+
+/** Request steps from `cursor` until the last one, or until `onStep` returns false. Return their sum. */
+async function steps({ path, body }, cursor, isDryRun, onStep) {
+  const total = { count: 0, warnings: {}, skipped: {} };
+  do {
+    const step = await post(path, { ...body, step: { cursor, dry_run: isDryRun } });
+    total.start ??= step.start;
+    total.count += step.count;
+    for (const [text, tasks] of Object.entries(step.warnings)) total.warnings[text] = (total.warnings[text] ?? 0) + tasks;
+    Object.assign(total.skipped, step.skipped);
+    total.cursor = cursor = step.cursor;
+  } while (onStep(total) && cursor);
+  return total;
+}
+
+const skippedLines = ({ skipped }) =>
+  Object.entries(skipped).slice(0, SKIPPED_SHOWN_MAX).map(([id, why]) => h("p", h("span.mono", id), `: ${sentence(why)}`));
+
+async function run(options) {
+  const { verb, done, noun = "task", consequence, isHarmless, body } = options;
+  const dialog = h("dialog");
+  const closed = new Promise((resolve) => dialog.addEventListener("close", () => resolve(dialog.remove())));
+  const show = (title, content, closeLabel, button) => {
+    update(dialog, [h("h2", title), h("div.bulk", content), h("div.actions", h("button", { onclick: () => dialog.close() }, closeLabel), button)]);
+    return dialog.open;
+  };
+  document.body.append(dialog);
+  show("Counting…", null, "Cancel");
+  dialog.showModal();
+  let changed = 0;
+  try {
+    const preview = await steps(options, null, true, (total) => show("Counting…", h("p", `${count(total.count, noun)} so far`), "Cancel"));
+    if (!dialog.open) return;
+    if (!preview.count) {
+      show(`There is nothing to ${verb.toLowerCase()}`, skippedLines(preview), "Close");
+      return await closed;
+    }
+    const what = count(preview.count, noun);
+    const warnings = Object.entries(preview.warnings).map(([text, tasks]) => h("p.warning", h("b", `${count(tasks, "task")}: `), text));
+    if (!(isHarmless && body.ids?.length === 1 && !warnings.length)) {
+      const accepted = new Promise((onclick) => {
+        const button = h("button.filled", { onclick, class: !isHarmless && "danger" }, verb);
+        show(`${verb} ${what}?`, [h("p", consequence), warnings, skippedLines(preview)], "Cancel", button);
+      });
+      if (!(await Promise.race([accepted, closed]))) return;
+    }
+    const onStep = (total) => {
+      changed = total.count;
+      const progress = { done: changed, total: preview.count, percent: (100 * changed) / preview.count, message: done };
+      return show(`${verb} ${what}`, [progressBar(progress), h("p", "Keep this page open. If you stop, you can repeat the action for the rest.")], "Stop");
+    };
+    onStep({ count: 0 });
+    const total = await steps(options, preview.start, false, onStep);
+    toast(total.cursor ? `Stopped after ${number(changed)} of ${what}.` : [`${done} ${count(changed, noun)}.`, skippedLines(total)]);
+    options.onDone?.();
+  } catch (error) {
+    toast([sentence(error.message), changed > 0 && ` ${done} at least ${count(changed, noun)}. Repeat the action for the rest.`], "bad");
+  }
+  dialog.close();
+}
+
+/**
+ * A button for an endpoint that answers with `answer_bulk`, or nothing in a read-only console.
+ * The options are `path` and `body`; the words `verb` ("Retry"), `done` ("Retried"), `noun` and `consequence`; and `onDone`.
+ * An action that `isHarmless` does not ask about a single id without a warning.
+ */
+export function bulkAction(page, label, options) {
+  if (page.info.read_only) return null;
+  const onclick = () => run(options).then(page.refresh);
+  return h("button", { onclick, class: !options.isHarmless && "danger" }, label);
+}

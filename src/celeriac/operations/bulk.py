@@ -1,0 +1,99 @@
+"""Actions on many tasks: a count first, and then steps of bounded size."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
+from typing import TypeVar
+
+import msgspec
+from msgspec import Struct, field
+
+from celeriac.model.errors import InvalidArgument
+
+T = TypeVar("T")
+
+STEP_SIZE = 500
+"""The most tasks that one step reads or changes, so that no transaction blocks the workers for long."""
+
+
+class BulkReport(Struct, frozen=True):
+    """What a bulk action, or one step of it, has done or would do."""
+
+    count: int = 0
+    """The number of tasks."""
+    cursor: str | None = None
+    """Where to go on: the first step after a preview, the next one after a step, and None after the last."""
+    warnings: Mapping[str, int] = field(default_factory=dict[str, int])
+    """Sentences that the operator should read first, each with the number of tasks that it applies to."""
+    skipped: Mapping[str, str] = field(default_factory=dict[str, str])
+    """The ids that were asked for and are not counted, each with the reason."""
+
+
+class BulkAction(ABC):
+    """An action on the tasks of a selection.
+
+    It holds no state between steps, so any process can carry out the next one. It can be interrupted at any point and
+    repeated, also by several processes at once: each task is changed once. Tasks that arrive after `start` are left alone.
+    """
+
+    @abstractmethod
+    def start(self) -> str:
+        """Return the cursor of the first step, which fixes the newest task that the action may change."""
+
+    @abstractmethod
+    def step(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
+        """Carry out one step, or with `dry_run` only count its tasks. A step may count none and not be the last.
+
+        Raises:
+            InvalidArgument: `cursor` does not come from this kind of action.
+        """
+
+    def preview(self) -> BulkReport:
+        """Count the tasks and change nothing. Pass the report to `run` to leave out those that arrive meanwhile."""
+        start = self.start()
+        return msgspec.structs.replace(self._steps(start, None, dry_run=True), cursor=start)
+
+    def run(self, preview: BulkReport | None = None, on_progress: Callable[[int], object] | None = None) -> BulkReport:
+        """Carry out all steps.
+
+        Args:
+            preview: The report of `preview`. By default, the action covers the tasks that are there now.
+            on_progress: Called after each step with the number of tasks changed so far.
+        """
+        return self._steps((preview and preview.cursor) or self.start(), on_progress, dry_run=False)
+
+    def _steps(self, cursor: str | None, on_progress: Callable[[int], object] | None, *, dry_run: bool) -> BulkReport:
+        count, warnings, skipped = 0, Counter[str](), dict[str, str]()
+        while cursor is not None:
+            step = self.step(cursor, dry_run=dry_run)
+            count, cursor = count + step.count, step.cursor
+            warnings.update(step.warnings)
+            skipped.update(step.skipped)
+            if on_progress is not None:
+                on_progress(count)
+        return BulkReport(count, None, dict(warnings), skipped)
+
+
+def encode_cursor(position: object) -> str:
+    """Return a cursor that holds JSON data, such as a tuple or a struct."""
+    return msgspec.json.encode(position).decode()
+
+
+def decode_cursor(cursor: str, kind: type[T]) -> T:
+    """Return the data of a cursor. Raises InvalidArgument."""
+    try:
+        return msgspec.json.decode(cursor, type=kind)
+    except (msgspec.DecodeError, UnicodeError):
+        raise InvalidArgument("cursor", "pass the cursor of the previous answer unchanged") from None
+
+
+def distinct_ids(selection: str | Iterable[object]) -> list[str]:
+    """Return one or several task ids without duplicates. Raises InvalidArgument."""
+    distinct: dict[str, None] = {}
+    for each in [selection] if isinstance(selection, str) else selection:
+        if not isinstance(each, str):
+            raise InvalidArgument("selection", f"expected task ids or a filter, not a {type(each).__name__}")
+        distinct[each] = None
+    return list(distinct)

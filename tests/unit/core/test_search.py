@@ -1,0 +1,89 @@
+"""Search words and past times, as the commands and the console take them."""
+
+from __future__ import annotations
+
+from datetime import datetime, timedelta, timezone
+from decimal import Decimal
+from uuid import UUID
+
+import pytest
+
+from celeriac import Celeriac
+from celeriac.core.durations import since_at
+from celeriac.core.search import Search
+from celeriac.exceptions import InvalidArgument
+from celeriac.wire.saferepr import saferepr
+
+NOW = datetime(2030, 1, 31, 9, tzinfo=timezone.utc)
+ARGS = (5, "umbrella", {"tenant": "nested", "items": [1, 2]})
+KWARGS = {"note": "it's a, b: (c", "at": NOW, "path": "a\\b", "key": UUID(int=1), "sum": Decimal("1.50"), "none": ""}
+
+
+@pytest.fixture
+def app():
+    with Celeriac(broker="memory://", set_as_current=False) as app:
+
+        @app.task(name="shop.charge", bind=True)
+        def charge(self, order, tenant, extra=None, **rest): ...
+
+        yield app
+
+
+@pytest.mark.parametrize(
+    ("text", "is_match"),
+    [
+        ("", True),
+        ("keyerror UMBRELLA shop.charge", True),
+        ("KeyError acme", False),
+        ("'tenant': 'nested'", True),
+        ('"KeyError: price"', True),
+        ('"price KeyError:"', False),
+        ("tenant=umbrella order=5 KeyError", True),
+        ("tenant='umbrella'", True),
+        ("tenant=umbrell", False),
+        ("tenant=Umbrella", False),
+        ("tenant=nested", False),
+        ("order=umbrella", False),
+        ('note="it\'s a, b: (c"', True),
+        ("path=a\\b", True),
+        (f"key={UUID(int=1)} sum=1.50", True),
+        ('none=""', True),
+        ('missing=""', False),
+    ],
+)
+def test_all_words_must_match_and_an_argument_must_have_exactly_the_value(app, text, is_match):
+    search = Search(text, app.load_tasks)
+    assert search.matches("shop.charge", saferepr(ARGS), saferepr(KWARGS), "KeyError: price") is is_match
+
+
+def test_an_argument_that_was_cut_off_or_has_no_known_name_is_left_out(app):
+    search = Search(None, app.load_tasks)
+    assert search.arguments("shop.charge", saferepr((5, "x" * 5000)), "{'a': 12...") == {"order": "5"}
+    assert search.arguments("other", "(5,)", "{'a': 12}") == {"a": "12"}
+
+
+def test_an_argument_without_a_value_is_refused():
+    with pytest.raises(InvalidArgument, match="search: tenant= has no value"):
+        Search("KeyError tenant=")
+
+
+@pytest.mark.parametrize(
+    ("since", "age_s"),
+    [
+        ("90s", 90),
+        ("15m", 900),
+        ("2h", 7200),
+        ("7d", 604800),
+        ("2030-01-31T08:00Z", 3600),
+        (timedelta(1), 86400),
+        (NOW, 0),
+    ],
+)
+def test_a_past_time_is_an_age_or_a_time(since, age_s):
+    assert since_at(since, NOW.timestamp()) == NOW.timestamp() - age_s
+
+
+@pytest.mark.parametrize("since", ["", "90", "-5m", "soon", "2030-13-01", float("nan"), [1]])
+def test_anything_else_is_refused_with_examples(since):
+    with pytest.raises(InvalidArgument, match=r"since: .* 15m"):
+        since_at(since, NOW.timestamp())
