@@ -31,6 +31,8 @@ class HeaderResult(Struct, frozen=True, gc=False, array_like=True):
 
     If this task completes the chord, the header results are kept for at most this long.
     """
+    is_failure: bool = False
+    """Whether the state is FAILURE, so that a retry may change it. Only a `ResumableChordStore` reads this."""
 
 
 class CompletedHeader(Struct, frozen=True):
@@ -40,3 +42,16 @@ class CompletedHeader(Struct, frozen=True):
     """The `HeaderResult.entry` of each task, in header order. Empty if the store no longer has all of them."""
     saved: bytes = b""
     """The `ChordHeader.saved` of the chord."""
+
+
+class ChordFailures(Struct, frozen=True):
+    """The failures that a chord has counted, and what it knows of some given tasks."""
+
+    total: int
+    """The number of header tasks that are counted as failures."""
+    has_failed: bool
+    """Whether the chord has completed with failures, so that its body has failed."""
+    failed_ids: frozenset[str] = frozenset()
+    """The given tasks that are counted as failures."""
+    final_ids: frozenset[str] = frozenset()
+    """The given tasks that are counted without `HeaderResult.is_failure`. Their results cannot change."""

@@ -7,13 +7,11 @@ from itertools import islice
 
 from msgspec import Struct
 
-from celeriac.model.errors import DecodeError, InvalidArgument
-from celeriac.model.message import DeadLetter, Message
-from celeriac.model.states import FAILURE
+from celeriac.model.errors import InvalidArgument
+from celeriac.model.message import DeadLetter
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import LISTED_MAX, TaskMessage, describe_message, listing_limit
-from celeriac.wire.protocol2 import decode_head, decode_request
-from celeriac.wire.signatures import iter_task_ids
+from celeriac.operations.resume import prepare_resume
 
 BATCH_SIZE = 500
 """The most ids in one call to a store, so that no transaction blocks the workers for long."""
@@ -72,8 +70,7 @@ class DeadLetterOperations:
     def revive(self, selection: str | Iterable[str] | DeadLetterFilter) -> int:
         """Return dead letters to their queues, and reset their crash counts.
 
-        The later tasks of their chains, which failed with them, are PENDING again. `Operations.without_pickle` cannot
-        find those of a pickled message: they stay failed until they have run.
+        Their workflows resume: the later tasks, which failed with them, are PENDING again.
 
         Args:
             selection: A task id, several ids, or a filter.
@@ -85,11 +82,10 @@ class DeadLetterOperations:
             InvalidArgument: `selection` holds something other than ids.
         """
         admin, ids = self._connections.admin(), self._ids(selection)
-        buried = {letter.message.id: letter.message for letter in self._matching(ALL) if not letter.parked}
+        buried = {letter.message.id: letter for letter in self._matching(ALL) if not letter.parked}
         count = 0
         for batch in _batches(ids):
-            # First, because until then no later task can have run, so its failure is the propagated one.
-            self._forget_later_failures([buried[task_id] for task_id in batch if task_id in buried])
+            prepare_resume(self._connections, [buried[task_id] for task_id in batch if task_id in buried])
             count += admin.revive(batch)
         return count
 
@@ -126,17 +122,6 @@ class DeadLetterOperations:
             distinct[each] = None
         return list(distinct)
 
-    def _forget_later_failures(self, messages: Sequence[Message]) -> None:
-        """Delete the failures that these dead letters have propagated to the later tasks of their chains."""
-        accept = self._connections.message_formats()
-        later = [task_id for message in messages for task_id in _chained_ids(message, accept)]
-        if not later or not self._connections.results().keeps_results():
-            return
-        backend = self._connections.results().backend()
-        for ids in _batches(later):
-            if failed := [record.id for record in backend.read(ids) if record is not None and record.state == FAILURE]:
-                backend.forget(failed)
-
 
 def _describe(letter: DeadLetter) -> DeadTask:
     return DeadTask(describe_message(letter.message), letter.reason, letter.buried_at, letter.crashes, letter.parked)
@@ -150,20 +135,6 @@ def _matches(selection: DeadLetterFilter, letter: DeadLetter) -> bool:
         return True
     text = f"{message.id}\n{message.task}\n{letter.reason}\n{describe_message(message).arguments}"
     return selection.search.lower() in text.lower()
-
-
-def _chained_ids(message: Message, accept: frozenset[str]) -> Iterator[str]:
-    """Yield the ids of the tasks that are chained after a message, or none if it cannot be read."""
-    try:
-        if not decode_head(message, accept).linked:
-            return
-        chain = decode_request(message, accept).chain
-    except DecodeError:
-        return
-    for signature in chain or ():
-        for task_id, _ in iter_task_ids(signature):
-            if task_id != message.id:
-                yield task_id
 
 
 def _batches(ids: Sequence[str]) -> Iterator[Sequence[str]]:

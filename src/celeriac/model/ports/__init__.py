@@ -20,7 +20,7 @@ from celeriac.model.clock import Clock
 from celeriac.model.ports.backend import Backend, ResultWatch, StateBackend, SupportsReplyQueue, SupportsWait
 from celeriac.model.ports.broker import Broker, BrokerAdmin
 from celeriac.model.ports.bus import Bus, Subscription
-from celeriac.model.ports.chords import BatchChordStore, ChordStore
+from celeriac.model.ports.chords import BatchChordStore, ChordStore, ResumableChordStore
 from celeriac.model.ports.diagnostics import SupportsConsumerCount, SupportsNotices, SupportsParkedHint
 from celeriac.model.ports.failures import FailureStore, SupportsFailures
 from celeriac.model.ports.leases import (
@@ -51,6 +51,7 @@ __all__ = [
     "KeyRange",
     "KvStore",
     "ResultWatch",
+    "ResumableChordStore",
     "Serializer",
     "SortedStore",
     "StateBackend",

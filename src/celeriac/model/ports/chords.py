@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Protocol, runtime_checkable
 
-from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
+from celeriac.model.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult
 
 
 @runtime_checkable
@@ -76,5 +76,33 @@ class BatchChordStore(Protocol):
 
         Raises:
             BackendUnavailable: Some results may have been recorded; retry.
+        """
+        ...
+
+
+@runtime_checkable
+class ResumableChordStore(Protocol):
+    """A `ChordStore` backend in which a failed header task can be counted again. Optional.
+
+    A result without `HeaderResult.is_failure` replaces the same task's result with it. A chord that completes with
+    failures *has failed*: it keeps its results for 30 days and goes on counting, but it cannot complete again until
+    each failure has been withdrawn or replaced. From then on it is an open chord like any other.
+    """
+
+    def withdraw_failures(
+        self, group_id: str, tasks: Mapping[str, int | None], dry_run: bool = False
+    ) -> ChordFailures | None:
+        """Make a chord wait again for those of the given tasks that it has counted as failures. Atomic and idempotent.
+
+        Args:
+            group_id: The id of the header group.
+            tasks: The `HeaderResult.index` of at most 500 tasks, by id.
+            dry_run: Change nothing.
+
+        Returns:
+            The state before the call, or None if the chord is unknown, has expired or has completed for good.
+
+        Raises:
+            BackendUnavailable: The failures may have been withdrawn; retry.
         """
         ...

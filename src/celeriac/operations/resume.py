@@ -1,0 +1,311 @@
+"""The preparation of workflows for the retry of their failed steps.
+
+A failure is propagated to the later steps of its chain, and counted in its chords, which then fail their bodies. This
+module follows the same paths and takes that back. Every change can be repeated, and none replaces a success.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+
+from msgspec import Struct, field
+
+from celeriac.client.blobs import make_blobs
+from celeriac.client.plans import StoredPlans
+from celeriac.core.workflow.chords import first_tasks
+from celeriac.execution.chords import ChordPosition, chord_position, resolve_next_step, skipped_positions
+from celeriac.model.blobs import BLOB
+from celeriac.model.chords import ChordFailures
+from celeriac.model.errors import ContentDisallowed, DecodeError, ImproperlyConfigured, SecurityError
+from celeriac.model.message import DeadLetter
+from celeriac.model.plans import FollowingSteps
+from celeriac.model.ports import ResumableChordStore, SupportsFailures
+from celeriac.model.states import FAILURE, PENDING
+from celeriac.operations.connections import Connections
+from celeriac.runtime.batches import batched
+from celeriac.wire.protocol2 import decode_head, decode_request
+from celeriac.wire.records import RecordHead, encode_state
+from celeriac.wire.serialization.serializers import serializer_named
+from celeriac.wire.signatures import iter_task_ids, plain
+
+_BATCH_SIZE = 500
+_COMMIT_WAIT_S = 2.0
+"""A chord fails before the failure of its body is committed. This bounds the wait for such records in one batch."""
+_POLL_S = 0.02
+
+_NOT_DECODED = (
+    "the message or its stored steps have a format that is not decoded here, such as pickle in the console, so any later "
+    "steps show the old failure until they have run; retry on the command line to reset them"
+)
+_ARGUMENTS_GONE = "the arguments cannot be read from the blob store (task_blob_expires_s), so the task will fail again"
+_UNREADABLE = "the message is malformed, so the task will fail again"
+_STEPS_GONE = "the later steps are no longer in the result store, so the workflow will fail again"
+_REPLIES = "the result backend sends results to their callers, so the failures of the later steps cannot be reset"
+_NO_STORE = "the result store cannot count a member of a chord again, so a body that has failed will not run"
+_RESULTS_GONE = "the result store no longer has the results of the chord, so its body will not run"
+_COUNTED = "the chord has counted the task for good, as Celery and older workers do, so the retry will not change it"
+
+
+class Resumption(Struct, frozen=True):
+    """What the retry of one task means for its workflow."""
+
+    task_id: str
+    obstacle: str | None = None
+    """Why the workflow does not resume in full, or None if it does or there is no workflow."""
+    has_run_errbacks: bool = False
+    """Whether error callbacks of the task, or of the body of a chord that waits for it, have already run."""
+    chords: Mapping[str, tuple[int, int]] = {}
+    """For each chord that has counted this failure: how many of its failures are due to this task, and their total."""
+
+
+def preview_resume(connections: Connections, letters: Sequence[DeadLetter]) -> list[Resumption]:
+    """Return what `prepare_resume` would return for a batch of failures and dead letters. Changes nothing."""
+    return _Batch(connections, letters).resumptions()
+
+
+def prepare_resume(connections: Connections, letters: Sequence[DeadLetter]) -> list[Resumption]:
+    """Make the workflows of a batch of failures and dead letters wait for them again. Call it before they are requeued.
+
+    It can be repeated, and it skips a task that somebody else has retried since it was listed.
+
+    Returns:
+        One item for each letter, in the same order.
+    """
+    batch = _Batch(connections, letters)
+    resumptions = batch.resumptions()
+    batch.reset([letter for letter in letters if not letter.parked])
+    return resumptions
+
+
+class ResumeWarnings:
+    """The warnings for an operator about the resumptions of any number of batches."""
+
+    def __init__(self) -> None:
+        self._obstacles: Counter[str] = Counter()
+        self._errback_count = 0
+        self._left_by_chord: dict[str, int] = {}
+
+    def add(self, resumptions: Iterable[Resumption]) -> None:
+        """Count the result of `preview_resume` or `prepare_resume`."""
+        for each in resumptions:
+            self._errback_count += each.has_run_errbacks
+            if each.obstacle is not None:
+                self._obstacles[each.obstacle] += 1
+            for group_id, (own, total) in each.chords.items():
+                self._left_by_chord[group_id] = self._left_by_chord.get(group_id, total) - own
+
+    def lines(self) -> list[str]:
+        """Return one sentence for each kind of warning."""
+        found = dict(self._obstacles)
+        found["error callbacks have already run, and may have undone earlier steps"] = self._errback_count
+        lines = [f"For {_counted(count, 'task')}, {text}." for text, count in found.items() if count]
+        if left := [count for count in self._left_by_chord.values() if count > 0]:
+            lines.append(
+                f"In {_counted(len(left), 'chord')}, {_counted(sum(left), 'other member')} failed too. "
+                "A body runs only once all failed members of its chord have been retried."
+            )
+        return lines
+
+
+def _counted(count: int, noun: str) -> str:
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
+class _Steps(Struct):
+    """The tasks that fail together: a task with the rest of its chain, or the body of a chord with its successors."""
+
+    ids: list[str] = field(default_factory=list[str])
+    positions: list[ChordPosition] = field(default_factory=list[ChordPosition])
+    """Their places in the headers of chords."""
+    has_errbacks: bool = False
+    obstacle: str | None = None
+
+
+class _Chord(Struct):
+    body: _Steps
+    failures: ChordFailures | None
+
+
+class _Batch:
+    """The workflows of some dead letters, read with one request for each chord."""
+
+    def __init__(self, connections: Connections, letters: Sequence[DeadLetter]) -> None:
+        self._connections = connections
+        self._letters = letters
+        self._accept = connections.message_formats()
+        self._results = connections.results()
+        self._plans = StoredPlans(self._results.keys)  # not the process's own, which caches pages that may have expired
+        facts = self._results.facts()
+        self._sends_replies = facts is not None and facts.addressed
+        self._steps = {letter.message.id: self._read_message(letter) for letter in letters}
+        self._chords: dict[str, _Chord] = {}
+        level = list(self._steps.values())
+        while level:
+            level = self._read_chords(level)
+
+    def _read_message(self, letter: DeadLetter) -> _Steps:
+        message = letter.message
+        try:
+            if letter.parked or not decode_head(message, self._accept).linked:
+                return _Steps()
+            if message.content_type == BLOB:
+                message = self._connections.app.conf.derived(make_blobs).restore_message(message)
+            fields = decode_request(message, self._accept)
+            steps = self._read_steps(fields.chain or ())
+            if fields.chord and fields.group:
+                steps.positions.append(chord_position(fields.id, fields.group, fields.group_index, fields.chord))
+        except ContentDisallowed:
+            return _Steps(obstacle=_NOT_DECODED)
+        except (DecodeError, SecurityError, ImproperlyConfigured):
+            return _Steps(obstacle=_ARGUMENTS_GONE if message.content_type == BLOB else _UNREADABLE)
+        steps.has_errbacks = bool(fields.errbacks)
+        return steps
+
+    def _read_steps(self, following: FollowingSteps) -> _Steps:
+        try:
+            signatures = [*map(plain, self._plans.remaining_steps(following, self._accept).signatures)]
+            if any(isinstance(each, Mapping) and each.get("task") == "" for each in signatures):  # placeholders
+                self._plans.next_step(following, self._accept, 0.0)  # its error tells why
+                return _Steps(obstacle=_STEPS_GONE)
+        except ContentDisallowed:
+            return _Steps(obstacle=_NOT_DECODED)
+        except (DecodeError, SecurityError, NotImplementedError):
+            return _Steps(obstacle=_STEPS_GONE)
+        ids = [task_id for each in signatures for task_id, _ in iter_task_ids(each)]
+        return _Steps(ids, [*skipped_positions(signatures, "")])
+
+    def _read_chords(self, level: Sequence[_Steps]) -> list[_Steps]:
+        """Read the chords that these steps are members of, and return the bodies of those that are new."""
+        bodies = []
+        for group_id, positions in _by_chord(level).items():
+            failures = self._withdraw(positions, dry_run=True)
+            if (known := self._chords.get(group_id)) is not None:
+                known.failures = _merged(known.failures, failures)
+                continue
+            following = positions[0].following
+            body = self._read_steps(following)
+            if body.obstacle is None and failures is not None and failures.has_failed:
+                with suppress(DecodeError):  # then no error callback was found when the chord failed
+                    first = resolve_next_step(following, lambda rest: self._plans.next_step(rest, self._accept, 0.0))
+                    body.has_errbacks = any(leaf.errlinks for leaf in first_tasks(first.node))
+            self._chords[group_id] = _Chord(body, failures)
+            bodies.append(body)
+        return bodies
+
+    def _store(self) -> ResumableChordStore | None:
+        backend: object = self._results.backend() if self._results.has_chord_store() else None
+        return backend if isinstance(backend, ResumableChordStore) else None
+
+    def _withdraw(self, positions: Sequence[ChordPosition], *, dry_run: bool) -> ChordFailures | None:
+        store, found = self._store(), None
+        if store is not None:
+            for some in batched(positions, _BATCH_SIZE):
+                tasks = {each.task_id: each.index for each in some}
+                found = _merged(found, store.withdraw_failures(some[0].group_id, tasks, dry_run))
+        return found
+
+    def resumptions(self) -> list[Resumption]:
+        return [self._resumption(letter.message.id) for letter in self._letters]
+
+    def _resumption(self, task_id: str) -> Resumption:
+        own = self._steps[task_id]
+        obstacle, has_errbacks = (
+            own.obstacle or (_REPLIES if own.ids and self._sends_replies else None),
+            own.has_errbacks,
+        )
+        waiting, seen, chords = [own], set[str](), dict[str, tuple[int, int]]()
+        while waiting:
+            steps = waiting.pop()
+            for group_id, positions in _by_chord([steps]).items():
+                chord, ids = self._chords[group_id], {each.task_id for each in positions}
+                if chord.failures is None:
+                    obstacle = obstacle or (_NO_STORE if self._store() is None else _RESULTS_GONE)
+                elif not ids.isdisjoint(chord.failures.final_ids):
+                    obstacle = obstacle or _COUNTED
+                elif group_id not in seen:
+                    seen.add(group_id)
+                    if steps is own:
+                        chords[group_id] = len(ids & chord.failures.failed_ids), chord.failures.total
+                    obstacle, has_errbacks = obstacle or chord.body.obstacle, has_errbacks or chord.body.has_errbacks
+                    waiting.append(chord.body)
+        return Resumption(task_id, obstacle, has_errbacks, chords)
+
+    def reset(self, letters: Sequence[DeadLetter]) -> None:
+        """Withdraw the failures from their chords, from the inside out, and make the failed tasks PENDING."""
+        if self._sends_replies or not self._results.keeps_results():
+            return
+        if self._results.backend().facts.store_id == self._connections.broker().facts.store_id:
+            # The broker resets a task's own record when it requeues the task.
+            letters = self._still_kept([letter for letter in letters if self._steps[letter.message.id] != _Steps()])
+            ids = []
+        else:
+            letters = self._still_kept(letters)
+            ids = [letter.message.id for letter in letters]
+        level, released = [self._steps[letter.message.id] for letter in letters], set[str]()
+        ends_at = time.monotonic() + (_COMMIT_WAIT_S if self._may_have_records(letters) else 0.0)
+        while level:
+            ids += (task_id for steps in level for task_id in steps.ids)
+            chords, level = _by_chord(level), []
+            for group_id, positions in chords.items():
+                before, body = self._withdraw(positions, dry_run=False), self._chords[group_id].body
+                if before is None or before.final_ids or group_id in released:
+                    continue
+                if before.has_failed:
+                    if before.total > len(before.failed_ids):
+                        continue  # the body stays failed until the other members are retried
+                    self._await_failure(body.ids[:1], ends_at)
+                released.add(group_id)
+                level.append(body)
+        failed = self._failed([*dict.fromkeys(ids)])
+        # If the letters are still there after the read, none of these failures comes from a newer run.
+        if failed and len(kept := self._still_kept(letters)) < len(letters):
+            self.reset(kept)
+        else:
+            self._make_pending(failed)
+
+    def _still_kept(self, letters: Sequence[DeadLetter]) -> Sequence[DeadLetter]:
+        """Leave out the letters that have been retried meanwhile, whose workflows may have a new outcome."""
+        broker: object = self._connections.broker()
+        if not letters or not isinstance(broker, SupportsFailures):
+            return letters
+        kept = {letter.message.id for letter in broker.failures.find([letter.message.id for letter in letters])}
+        return [letter for letter in letters if letter.message.id in kept]
+
+    def _may_have_records(self, letters: Sequence[DeadLetter]) -> bool:
+        expires_s = self._connections.app.conf.seconds("result_expires")
+        return not expires_s or any(letter.buried_at > time.time() - expires_s for letter in letters)
+
+    def _await_failure(self, ids: Sequence[str], ends_at: float) -> None:
+        """Wait for a worker that has just failed a chord to commit that, as it would undo the reset."""
+        while ids and time.monotonic() < ends_at and not self._failed(ids):
+            time.sleep(_POLL_S)
+
+    def _failed(self, ids: Sequence[str]) -> list[str]:
+        records = (record for some in batched(ids, _BATCH_SIZE) for record in self._results.read_many(some))
+        return [record.id for record in records if record is not None and record.state == FAILURE]
+
+    def _make_pending(self, ids: Sequence[str]) -> None:
+        """Write PENDING records. A write, unlike a deletion, cannot remove a success that is stored meanwhile."""
+        conf = self._connections.app.conf
+        serializer, expires_s = serializer_named(conf["result_serializer"]), conf.seconds("result_expires")
+        for some in batched(ids, _BATCH_SIZE):
+            heads = (RecordHead(task_id, expires_s=expires_s, serializer=serializer) for task_id in some)
+            self._results.backend().write([encode_state(head, PENDING) for head in heads])
+
+
+def _by_chord(level: Iterable[_Steps]) -> dict[str, list[ChordPosition]]:
+    found: dict[str, list[ChordPosition]] = {}
+    for steps in level:
+        for position in steps.positions:
+            found.setdefault(position.group_id, []).append(position)
+    return found
+
+
+def _merged(first: ChordFailures | None, later: ChordFailures | None) -> ChordFailures | None:
+    if first is None or later is None:
+        return later
+    failed_ids, final_ids = first.failed_ids | later.failed_ids, first.final_ids | later.final_ids
+    return ChordFailures(first.total, first.has_failed, failed_ids, final_ids)
