@@ -267,8 +267,8 @@ class ForgetsAttempts(Broker):
 @caught_by("test_a_receipt_from_before_the_burial_is_stale_after_the_revival")
 class RevivesWithTheFirstAttempt(Broker):
     def revive(self, ids=(), *, parked_tasks=()):
-        for buried in self._store.dead.values():
-            buried.held.attempt = 0
+        for held in self._store.buried.values():
+            held.attempt = 0
         return super().revive(ids, parked_tasks=parked_tasks)
 
 
@@ -456,7 +456,7 @@ class ListsTheOldestFirst(Broker):
 @caught_by("test_a_revived_dead_letter_is_delivered_again_with_its_crashes_forgotten")
 class RemembersCrashesOfTheRevived(Broker):
     def revive(self, ids=(), *, parked_tasks=()):
-        crashes = {key: buried.held.crashes for key, buried in self._store.dead.items()}
+        crashes = {key: held.crashes for key, held in self._store.buried.items()}
         count = super().revive(ids, parked_tasks=parked_tasks)
         for key, held in self._store.waiting.items():
             held.crashes = crashes.get(key, held.crashes)
@@ -466,8 +466,8 @@ class RemembersCrashesOfTheRevived(Broker):
 @caught_by("test_random_histories_agree_with_the_reference")
 class RevivesAtTheLowestPriority(Broker):
     def revive(self, ids=(), *, parked_tasks=()):
-        for buried in self._store.dead.values():
-            buried.held.level = 0
+        for held in self._store.buried.values():
+            held.level = 0
         return super().revive(ids, parked_tasks=parked_tasks)
 
 

@@ -492,10 +492,10 @@ class CancelsOnlyWhatNobodyHolds(Broker):
 class LeavesTheCancelledParked(Broker):
     def cancel(self, ids, keep_s=86400.0):
         with self._store.lock:
-            kept = dict(self._store.dead)
-            self._store.dead.clear()
+            kept = dict(self._store.letters.dead)
+            self._store.letters.dead.clear()
             super().cancel(ids, keep_s)
-            self._store.dead.update(kept)
+            self._store.letters.dead.update(kept)
 
 
 @caught_by("test_a_cancelled_task_that_was_parked_is_delivered_as_cancelled_and_what_is_dead_stays")

@@ -18,7 +18,7 @@ PAGE_MAX = 500
 class FailureLimits(Struct, frozen=True):
     """How long and how many failures a store keeps. Other dead letters are outside these limits."""
 
-    expires_s: float = 7 * 86400.0
+    expires_s: float | None = 7 * 86400.0
     count_max: int = 100_000
     bytes_max: int = 256 * 2**20
 

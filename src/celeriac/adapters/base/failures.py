@@ -74,7 +74,7 @@ def count_outside(
 ) -> tuple[int, int]:
     """Return how many of the `oldest` failures (position, bytes) have expired, and how many more must be dropped."""
     expired = dropped = 0
-    size_bytes, expired_until = totals.size_bytes, position_at(now - limits.expires_s)
+    size_bytes, expired_until = totals.size_bytes, position_at(now - (limits.expires_s or now))
     for position, its_bytes in oldest:
         if position <= expired_until:
             expired += 1

@@ -80,28 +80,24 @@ def dead(store: MemoryStore, queue: str | None, limit: int) -> list[DeadLetter]:
         return [letter for letter in letters if queue in {None, letter.message.queue}][: max(limit, 0)]
 
 
-def revive(store: MemoryStore, ids: Sequence[str], parked_tasks: Sequence[str]) -> int:
+def revive(store: MemoryStore, ids: Sequence[str], parked_tasks: Sequence[str], until_at: float | None) -> int:
     """Requeue dead letters, clearing their crash counts and failure results. Return their number."""
     tasks = frozenset(parked_tasks)
     with store.lock:
         parked = {key for key, one in store.letters.dead.items() if one.parked and one.message.task in tasks}
-        held = _requeue_dead(store, sorted(parked | _keys_of(store, ids)))
+        held = _requeue_dead(store, sorted(parked | store.letters.keys_of(ids, until_at)))
         for one in held:
             store.results.forget_failure(one.message.id)
         return len(held)
 
 
-def drop(store: MemoryStore, ids: Sequence[str]) -> int:
+def drop(store: MemoryStore, ids: Sequence[str], until_at: float | None) -> int:
     """Delete dead letters permanently and return their number."""
     with store.lock:
-        keys = _keys_of(store, ids)
+        keys = store.letters.keys_of(ids, until_at)
         for key in keys:
             store.delete_buried(key)
         return len(keys)
-
-
-def _keys_of(store: MemoryStore, ids: Sequence[str]) -> set[int]:
-    return {key for task_id in ids for key in store.letters.keys_by_id.get(task_id, ())}
 
 
 def _requeue_dead(store: MemoryStore, keys: Sequence[int]) -> list[StoredMessage]:

@@ -112,13 +112,15 @@ class MemoryBroker:
         """Return dead letters, including parked ones, newest first."""
         return admin.dead(self._store, queue, limit)
 
-    def revive(self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = ()) -> int:
+    def revive(
+        self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = (), until_at: float | None = None
+    ) -> int:
         """Requeue dead letters, clearing their crash counts and failure results. Return their number."""
-        return admin.revive(self._store, ids, parked_tasks)
+        return admin.revive(self._store, ids, parked_tasks, until_at)
 
-    def drop(self, ids: Sequence[str]) -> int:
+    def drop(self, ids: Sequence[str], *, until_at: float | None = None) -> int:
         """Delete dead letters permanently and return their number."""
-        return admin.drop(self._store, ids)
+        return admin.drop(self._store, ids, until_at)
 
     def pause(self, queue: str, paused: bool) -> None:
         """Pause or resume deliveries from a queue."""

@@ -39,7 +39,7 @@ class MemoryFailures(base.BaseFailureStore):
         self.dead: dict[int, DeadLetter] = {}
         """By key, the letters that are not failures, oldest first."""
         self.failed_by_queue = Counter[str]()
-        self.keys_by_id: dict[str, list[int]] = {}
+        self._keys_by_id: dict[str, list[int]] = {}
         self._positions: dict[int, int] = {}
         self._entries: dict[int, _Entry] = {}
         self._members: dict[str, list[int]] = {}
@@ -66,7 +66,7 @@ class MemoryFailures(base.BaseFailureStore):
         else:
             self.dead[key] = letter
         self._entries[position] = _Entry(key, letter, group, size_bytes)
-        self.keys_by_id.setdefault(message.id, []).append(key)
+        self._keys_by_id.setdefault(message.id, []).append(key)
 
     def remove(self, key: int) -> None:
         """Remove the letter of a message that is revived or deleted."""
@@ -83,14 +83,21 @@ class MemoryFailures(base.BaseFailureStore):
             self.failed_by_queue[letter.message.queue] -= 1
         else:
             del self.dead[key]
-        self.keys_by_id[letter.message.id].remove(key)
-        if not self.keys_by_id[letter.message.id]:
-            del self.keys_by_id[letter.message.id]
+        self._keys_by_id[letter.message.id].remove(key)
+        if not self._keys_by_id[letter.message.id]:
+            del self._keys_by_id[letter.message.id]
+
+    def keys_of(self, ids: Sequence[str], until_at: float | None = None) -> set[int]:
+        """Return the keys of the letters with these task ids, without those indexed after `until_at`."""
+        entries = (self._entries[self._positions[key]] for each in ids for key in self._keys_by_id.get(each, ()))
+        return {
+            key for key, letter, _, _ in entries if until_at is None or letter.parked or letter.buried_at <= until_at
+        }
 
     def find(self, ids: Sequence[str]) -> Sequence[DeadLetter]:
         """Return the letters with these task ids, newest first."""
         with self._lock:
-            positions = {self._positions[key] for task_id in ids for key in self.keys_by_id.get(task_id, ())}
+            positions = {self._positions[key] for key in self.keys_of(ids)}
             return [self._entries[position].letter for position in sorted(positions, reverse=True)]
 
     def totals(self) -> FailureTotals:

@@ -76,7 +76,7 @@ class RedisAdmin:
             claimed.update(dict.fromkeys(queues_of, claims[kind]))
         found: list[Depth] = []
         for name, response in zip(names, counted, strict=True):
-            due, later, dead, parked, paused, in_inboxes, *lengths = response
+            due, later, dead, parked, paused, in_inboxes, failed, *lengths = response
             late = self._count_not_due(name, lengths)
             found.append(
                 Depth(
@@ -87,6 +87,7 @@ class RedisAdmin:
                     dead=dead,
                     parked=parked,
                     paused=bool(paused),
+                    failed=failed,
                 )
             )
         return found
@@ -126,13 +127,15 @@ class RedisAdmin:
         keys = self._keys
         return int(self._shared.eval(script("purge"), [keys.due(queue), *keys.lists_of(queue)], []))
 
-    def revive(self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = ()) -> int:
+    def revive(
+        self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = (), until_at: float | None = None
+    ) -> int:
         """Requeue dead letters, clearing their crash counts and failure records. Return their number."""
-        return self._dead_letters.revive(ids, parked_tasks)
+        return self._dead_letters.revive(ids, parked_tasks, until_at)
 
-    def drop(self, ids: Sequence[str]) -> int:
+    def drop(self, ids: Sequence[str], *, until_at: float | None = None) -> int:
         """Delete dead letters permanently and return their number."""
-        return self._dead_letters.drop(ids)
+        return self._dead_letters.drop(ids, until_at)
 
     def pause(self, queue: str, paused: bool) -> None:
         """Pause or resume deliveries from a queue, which need not exist yet."""

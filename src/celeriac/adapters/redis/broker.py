@@ -27,6 +27,7 @@ from celeriac.adapters.redis.consumer import RedisQueueListener
 from celeriac.adapters.redis.dead_letters import FailureKeys
 from celeriac.adapters.redis.diagnostics import fetch_notices
 from celeriac.adapters.redis.exchanges import RedisExchanges
+from celeriac.adapters.redis.failures import RedisFailures
 from celeriac.adapters.redis.leases import RedisLeases
 from celeriac.adapters.redis.options import (
     build_keys,
@@ -53,7 +54,7 @@ from celeriac.model.message import (
     Settlement,
     SettleResult,
 )
-from celeriac.model.ports import Subscription
+from celeriac.model.ports import FailureStore, Subscription
 
 _DAY_S = 86400.0
 _SWEEP_S = 0.5
@@ -105,6 +106,7 @@ class RedisBroker:
         self._leases = RedisLeases(claims, maintenance, keys)
         failures = None if layout is None else FailureKeys(layout.task_prefix, layout.db, layout.formats)
         self._admin = RedisAdmin(shared, keys, failures)
+        self._failures = RedisFailures(shared, keys, self._check_open)
         self._janitor = RedisJanitor(
             maintenance,
             keys,
@@ -146,6 +148,11 @@ class RedisBroker:
         return self._facts
 
     # ---------------------------------------------------------------- lifecycle
+
+    @property
+    def failures(self) -> FailureStore:
+        """The failures and dead letters."""
+        return self._failures
 
     def open(self) -> None:
         """Connect. Idempotent. Raises `StoreUnavailable` or `StoreMisconfigured`."""
@@ -478,15 +485,17 @@ class RedisBroker:
         self._check_open()
         return self._admin.dead(queue, limit)
 
-    def revive(self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = ()) -> int:
+    def revive(
+        self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = (), until_at: float | None = None
+    ) -> int:
         """Requeue dead letters, clearing their crash counts and failure records. Return their number."""
         self._check_open()
-        return self._admin.revive(ids, parked_tasks=parked_tasks)
+        return self._admin.revive(ids, parked_tasks=parked_tasks, until_at=until_at)
 
-    def drop(self, ids: Sequence[str]) -> int:
+    def drop(self, ids: Sequence[str], *, until_at: float | None = None) -> int:
         """Delete dead letters permanently and return their number."""
         self._check_open()
-        return self._admin.drop(ids)
+        return self._admin.drop(ids, until_at=until_at)
 
     def pause(self, queue: str, paused: bool) -> None:
         """Pause or resume deliveries from a queue."""

@@ -13,6 +13,7 @@ from celeriac.adapters.base.errors import STORE_ERRORS, StoreRejected, StoreUnav
 from celeriac.adapters.redis.client.errors import ServerError, check_replies, translate_error
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Command
+from celeriac.adapters.redis.dead_letters import index_arguments
 from celeriac.adapters.redis.keys import RedisKeys, claim_tag
 from celeriac.adapters.redis.publish import RedisPublisher
 from celeriac.adapters.redis.results import RecordLayout
@@ -30,7 +31,7 @@ from celeriac.adapters.redis.step import (
 )
 from celeriac.model.history import after
 from celeriac.model.message import Ack, Bury, Delivery, Message, Receipt, Record, Release, Settlement, SettleResult
-from celeriac.wire.envelope import decode_envelope
+from celeriac.wire.envelope import decode_envelope, priority_step
 
 STEP_S = 2.0
 """Timeout of one step. Steps are short, so a longer silence is a server problem that the node must notice."""
@@ -314,6 +315,8 @@ class RedisClaims:
                     others.append((position, settlement, claim))
             elif self._done_without_receipt and settlement in self._done_without_receipt:
                 continue
+            elif isinstance(verdict := settlement.verdict, Bury) and verdict.message is not None:
+                batch.others.append(self._bury_acknowledged(verdict.message, verdict))
             if settlement.records:
                 self._add_records(batch, position, settlement.records)
             if settlement.follow_ups:
@@ -343,10 +346,24 @@ class RedisClaims:
             return position, "R", claim.step, claim.queue, verdict.after_s, claim.attempt, crashes, history, claim.place
         assert isinstance(verdict, Bury)
         crashes = claim.crashes + verdict.crashed
-        parked = 1 if verdict.parked else 0
+        about = index_arguments(claim.task, verdict)
         return (
-            position, "B", claim.step, claim.queue, claim.id, claim.task, verdict.reason, parked, claim.attempt, crashes
-        )  # fmt: skip
+            position,
+            "B",
+            claim.step,
+            claim.queue,
+            claim.id,
+            claim.task,
+            verdict.reason,
+            about,
+            claim.attempt,
+            crashes,
+        )
+
+    def _bury_acknowledged(self, message: Message, verdict: Bury) -> tuple[object, ...]:
+        step, about = priority_step(message.priority, self._keys.steps), index_arguments(message.task, verdict)
+        envelope = self._publisher.encode(message)[1].decode()  # the script's msgpack has no binary type
+        return 0, "B", step, message.queue, message.id, message.task, verdict.reason, about, 1, 0, envelope
 
     def _add_records(self, batch: StepBatch, position: int, records: Sequence[Record]) -> None:
         if self._layout is None:

@@ -3,29 +3,48 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
+from celeriac.adapters.base import failures as base
 from celeriac.adapters.base.records import record_of
 from celeriac.adapters.redis.client.errors import check_replies
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.keys import RedisKeys
-from celeriac.model.message import DeadLetter
+from celeriac.model.failures import GROUPS_MAX
+from celeriac.model.message import Bury, DeadLetter
 from celeriac.model.states import SUCCESS
 from celeriac.runtime.batches import batched
 from celeriac.wire.envelope import decode_envelope
 from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
 
 # Maximum ids or names per script call, so that the server is never blocked for long.
-_IDS_MAX = 256
+IDS_MAX = 256
 _EXPIRE_MAX = 256
 # Short, because workers query parked tasks on the thread that renews their lease.
 _PARKED_QUERY_S = 2.0
 
 _decode_header = msgspec.json.Decoder(tuple[Any, ...]).decode
+
+
+class LetterNote(Struct, frozen=True, array_like=True):
+    """What the index holds about a letter."""
+
+    group: str
+    failed: int
+    size_bytes: int
+    queue: str
+    task_id: str
+    task: str
+    error: str
+    position: str
+
+
+_decode_note = msgspec.json.Decoder(LetterNote).decode
 
 
 class FailureKeys(Struct, frozen=True):
@@ -58,16 +77,9 @@ class RedisDeadLetters:
             numbered += [(float(at), number) for number, at in zip(response[::2], response[1::2], strict=True)]
         numbered.sort(reverse=True)
         del numbered[limit:]
-        found: list[DeadLetter] = []
-        for some in batched(numbered, _IDS_MAX):
-            texts = self._shared.call("HMGET", f"{self._keys.own_prefix}letters", *[number for _, number in some])
-            # Skip dead letters that were removed in the meantime.
-            found += [
-                parse_dead_letter(text, at) for (at, _), text in zip(some, texts, strict=True) if text is not None
-            ]
-        return found
+        return list(filter(None, read_letters(self._shared, own_prefix, numbered)))
 
-    def revive(self, ids: Sequence[str], parked_tasks: Sequence[str] = ()) -> int:
+    def revive(self, ids: Sequence[str], parked_tasks: Sequence[str] = (), until_at: float | None = None) -> int:
         """Requeue dead letters at the front, clearing crash counts and failure records. Return their number."""
         if parked_tasks:
             # Workers call this often with all their task names, and usually nothing is parked.
@@ -75,11 +87,11 @@ class RedisDeadLetters:
             response = self._shared.call("SMEMBERS", f"{self._keys.own_prefix}parked-tasks", timeout_s=bound_s)
             parked = {name.decode("utf-8", "replace") for name in response}
             parked_tasks = [name for name in parked_tasks if name in parked]
-        return self._remove("revive", ids, parked_tasks)
+        return self._remove("revive", ids, parked_tasks, until_at)
 
-    def drop(self, ids: Sequence[str]) -> int:
+    def drop(self, ids: Sequence[str], until_at: float | None = None) -> int:
         """Delete dead letters permanently and return their number."""
-        return self._remove("drop", ids)
+        return self._remove("drop", ids, (), until_at)
 
     def end_cancelled(self, ids: Sequence[str]) -> int:
         """Requeue the parked letters of cancelled tasks, so that a worker ends them. Return their number."""
@@ -89,30 +101,65 @@ class RedisDeadLetters:
         """Delete a batch of dead letters older than `keep_s` seconds and return their number."""
         return int(self._shared.eval(script("expire_dead_letters"), [self._keys.own_prefix], [keep_s, _EXPIRE_MAX]))
 
-    def _remove(self, what: str, ids: Sequence[str], tasks: Sequence[str] = ()) -> int:
-        selections = [(some, list[str]()) for some in batched(ids, _IDS_MAX)]
-        selections += [([], some) for some in batched(tasks, _IDS_MAX)]
+    def _remove(self, what: str, ids: Sequence[str], tasks: Sequence[str] = (), until_at: float | None = None) -> int:
+        until = "" if until_at is None else str(base.position_at(until_at))
+        selections = [(some, list[str]()) for some in batched(ids, IDS_MAX)]
+        selections += [([], some) for some in batched(tasks, IDS_MAX)]
         total = 0
         for some_ids, some_tasks in selections:
             moved = more = 1
             while more and moved:  # if nothing moved, another process is handling them
-                moved, more = self._remove_batch(what, some_ids, some_tasks)
+                moved, more = self._remove_batch(what, some_ids, some_tasks, until)
                 total += moved
         return total
 
-    def _remove_batch(self, what: str, ids: Sequence[str], tasks: Sequence[str]) -> tuple[int, int]:
+    def _remove_batch(self, what: str, ids: Sequence[str], tasks: Sequence[str], until: str) -> tuple[int, int]:
         failures, db = self._failures, self._shared.address.db
         where = ("", db, db) if failures is None else (failures.prefix, failures.db, db)
         keys = self._keys
         moved, more, *unsure = self._shared.eval(
             script("remove_dead_letters"),
             [keys.own_prefix, keys.prefix],
-            [what, keys.sep, *where, len(ids), *ids, *tasks],
+            [what, keys.sep, *where, until, len(ids), *ids, *tasks],
         )
         for key, value in zip(unsure[::2], unsure[1::2], strict=True):
             if failures is not None and record_of("", value, failures.formats).state != SUCCESS:
                 self._shared.eval(script("delete_if_equal"), [key], [value, *where[1:]])
         return int(moved), int(more)
+
+
+def index_arguments(task: str, verdict: Bury) -> tuple[object, ...] | Literal[False]:
+    """Return the argument ``about`` of the script's ``bury``, which is false for a parked message."""
+    if verdict.parked:
+        return False
+    groups = base.group_id(task, verdict), base.MIXED_GROUPS[verdict.failed], GROUPS_MAX
+    return *groups, int(verdict.failed), base.size_of(0, verdict), base.encode_error(verdict).decode()
+
+
+def parse_note(text: bytes | None) -> LetterNote | None:
+    """Decode a stored note. Return None if there is none or it is malformed."""
+    try:
+        return _decode_note(text.decode("utf-8", "replace")) if text else None
+    except ValueError:
+        return None
+
+
+def read_letters(
+    shared: SharedRedisConnection, own_prefix: str, numbered: Sequence[tuple[float, bytes]]
+) -> list[DeadLetter | None]:
+    """Read letters by number, with None for each that is gone. The time beside a number applies if it has no note."""
+    found: list[DeadLetter | None] = []
+    for some in batched(numbered, IDS_MAX):
+        numbers = [number for _, number in some]
+        # The notes first: a letter that is removed in between is then missing, instead of lacking its note.
+        replies = shared.run([("HMGET", own_prefix + name, *numbers) for name in ("index:notes", "letters")])
+        for (at, _), noted, text in zip(some, *check_replies(replies), strict=True):
+            letter = None if text is None else parse_dead_letter(text, at)
+            if letter is not None and (note := parse_note(noted)):
+                error = base.decode_error(note.error.encode())
+                letter = replace(letter, buried_at=int(note.position) / 1e6, error=error, failed=bool(note.failed))
+            found.append(letter)
+    return found
 
 
 def parse_dead_letter(text: bytes, buried_at: float) -> DeadLetter:

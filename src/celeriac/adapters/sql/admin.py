@@ -8,6 +8,7 @@ from typing import Any
 
 import sqlalchemy as sa
 
+from celeriac.adapters.sql import failures
 from celeriac.adapters.sql.database import BATCH_ROWS, put
 from celeriac.adapters.sql.dialects import NOW
 from celeriac.adapters.sql.messages import decode_message, in_state, m, notify_queues
@@ -41,8 +42,8 @@ _VIEWS: dict[MessageState, Any] = {
 def depth(conn: sa.Connection, queues: Sequence[str]) -> list[Depth]:
     """Return the message counts of the named queues, or of all that have messages or are paused, sorted by name."""
     query = sa.select(m.queue, m.state, sa.func.count(), sa.func.count(sa.case((_IS_DUE, 1))))
-    if queues:
-        query = query.where(m.state.in_(range(PARKED + 1)), m.queue.in_(queues))
+    query = query.where(m.state.in_(range(PARKED + 1)), m.queue.in_(queues) if queues else m.queue.is_not(None))
+    failed = failures.failed_by_queue(conn)
     counts = Counter[tuple[str, int]]()
     for queue, state, total, due in conn.execute(query.group_by(m.state, m.queue)):
         counts[queue, state] += total - due
@@ -50,9 +51,16 @@ def depth(conn: sa.Connection, queues: Sequence[str]) -> list[Depth]:
     paused = set(conn.scalars(sa.select(paused_queue.c.queue)))
     return [
         Depth(
-            q, counts[q, READY], counts[q, DELAYED], counts[q, CLAIMED], counts[q, DEAD], counts[q, PARKED], q in paused
+            q,
+            counts[q, READY],
+            counts[q, DELAYED],
+            counts[q, CLAIMED],
+            counts[q, DEAD],
+            counts[q, PARKED],
+            q in paused,
+            failed.get(q, 0),
         )
-        for q in sorted(set(queues) or paused.union(queue for queue, _ in counts))
+        for q in sorted(set(queues) or paused.union(failed, (queue for queue, _ in counts)))
     ]
 
 
@@ -76,11 +84,9 @@ def purge(conn: sa.Connection, queue: str) -> int:
 
 def dead(conn: sa.Connection, queue: str | None, limit: int) -> list[DeadLetter]:
     """Return dead letters, including parked ones, newest first."""
-    query = message.select().where(_IS_BURIED, sa.true() if queue is None else m.queue == queue)
-    return [
-        DeadLetter(decode_message(row.data), row.reason.decode(), row.due_at, row.crashes, row.state == PARKED)
-        for row in conn.execute(query.order_by(m.due_at.desc(), m.id.desc()).limit(max(limit, 0)))
-    ]
+    query = failures.LETTERS.where(_IS_BURIED, sa.true() if queue is None else m.queue == queue)
+    rows = conn.execute(query.order_by(m.due_at.desc(), m.id.desc()).limit(max(limit, 0)))
+    return [failures.letter_of(row) for row in rows]
 
 
 def parked_tasks(conn: sa.Connection) -> set[str]:
@@ -88,19 +94,20 @@ def parked_tasks(conn: sa.Connection) -> set[str]:
     return set(conn.scalars(sa.select(m.task).where(_IS_PARKED).distinct()))
 
 
-def revive(conn: sa.Connection, ids: Sequence[str], tasks: Sequence[str]) -> list[str]:
+def revive(conn: sa.Connection, ids: Sequence[str], tasks: Sequence[str], until_at: float | None) -> list[str]:
     """Requeue the dead letters with these task ids and the parked messages of these tasks. Return their task ids."""
-    conditions = [_IS_BURIED & m.task_id.in_(some) for some in batched(ids, BATCH_ROWS)]
+    conditions = [failures.is_named(some, until_at) for some in batched(ids, BATCH_ROWS)]
     conditions += [_IS_PARKED & m.task.in_(some) for some in batched(tasks, BATCH_ROWS)]
-    return [task_id for condition in conditions for task_id in _requeue(conn, condition)]
+    if ids:
+        failures.lock_index(conn)
+    rows = [row for condition in conditions for row in _requeue(conn, condition)]
+    failures.unindex(conn, [row.id for row in rows if row.state != PARKED])
+    return [row.task_id for row in rows]
 
 
-def drop(conn: sa.Connection, ids: Sequence[str]) -> int:
+def drop(conn: sa.Connection, ids: Sequence[str], until_at: float | None) -> int:
     """Delete dead letters and return their number."""
-    return sum(
-        conn.execute(message.delete().where(_IS_BURIED, m.task_id.in_(some))).rowcount
-        for some in batched(ids, BATCH_ROWS)
-    )
+    return sum(failures.delete_where(conn, failures.is_named(some, until_at)) for some in batched(ids, BATCH_ROWS))
 
 
 def pause(conn: sa.Connection, queue: str, paused: bool) -> None:
@@ -120,9 +127,9 @@ def cancel(conn: sa.Connection, ids: Sequence[str], keep_s: float) -> None:
         _requeue(conn, _IS_PARKED & m.task_id.in_(some))
 
 
-def _requeue(conn: sa.Connection, condition: sa.ColumnElement[bool]) -> list[str]:
-    rows = conn.execute(sa.select(m.id, m.queue, m.task_id).where(condition).with_for_update()).all()
+def _requeue(conn: sa.Connection, condition: sa.ColumnElement[bool]) -> Sequence[Any]:
+    rows = conn.execute(sa.select(m.id, m.state, m.queue, m.task_id).where(condition).with_for_update()).all()
     for keys in batched([row.id for row in rows], BATCH_ROWS):
         conn.execute(message.update().where(m.id.in_(keys)).values(state=READY, due_at=NOW, crashes=0, reason=None))
     notify_queues(conn, (row.queue for row in rows))
-    return [row.task_id for row in rows]
+    return rows

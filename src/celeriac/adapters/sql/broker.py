@@ -26,11 +26,13 @@ from celeriac.adapters.sql.backend import backend_database
 from celeriac.adapters.sql.database import BATCH_ROWS, ENGINE_OPTIONS, Database, Row
 from celeriac.adapters.sql.deadlines import BULK, Timeout
 from celeriac.adapters.sql.dialects import ORACLE, POSTGRESQL, STALL_S
+from celeriac.adapters.sql.failures import SqlFailures
 from celeriac.adapters.sql.listener import Callback, Listener
 from celeriac.adapters.sql.messages import (
     CHANNEL,
     NEW_DELAY,
     Messages,
+    bury_acknowledged,
     next_due_at,
     next_due_s,
     promote,
@@ -56,7 +58,7 @@ from celeriac.model.message import (
     Settlement,
     SettleResult,
 )
-from celeriac.model.ports import Subscription
+from celeriac.model.ports import FailureStore, Subscription
 from celeriac.runtime.fork import after_fork_each
 from celeriac.runtime.wakeup import Wakeup
 
@@ -149,6 +151,11 @@ class SqlBroker:
     def facts(self) -> BrokerFacts:
         """The capabilities of this broker."""
         return self._facts
+
+    @property
+    def failures(self) -> FailureStore:
+        """The failures and dead letters."""
+        return SqlFailures(self.database)
 
     def open(self) -> None:
         """Connect, and create or upgrade the tables. Idempotent."""
@@ -303,6 +310,7 @@ class SqlBroker:
         verdicts = [(each.receipt, each.verdict) for each in settlements if each.receipt is not None]
         if not only_acks:
             were_held = self._messages.apply(conn, self._owner, verdicts)
+            bury_acknowledged(conn, [each.verdict for each in settlements if each.receipt is None])
         elif self._messages.acknowledge(conn, self._owner, [receipt for receipt, _ in verdicts]):
             were_held = [True] * len(verdicts)
         else:
@@ -415,22 +423,24 @@ class SqlBroker:
         """Return dead letters, including parked ones, newest first."""
         return self.database.read(admin.dead, queue, limit, timeout=BULK)
 
-    def revive(self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = ()) -> int:
+    def revive(
+        self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = (), until_at: float | None = None
+    ) -> int:
         """Requeue dead letters, clearing their crash counts and failure results. Return their number."""
         parked = self.database.read(admin.parked_tasks, timeout=self._lease_timeout) if parked_tasks else set()
         tasks = sorted(parked.intersection(parked_tasks))
 
         def revive(conn: sa.Connection) -> int:
-            revived = admin.revive(conn, ids, tasks)
+            revived = admin.revive(conn, ids, tasks, until_at)
             if self._results is not None:
                 self._results.tasks.delete(conn, revived, keep_success=True)
             return len(revived)
 
         return self.database.write(revive, timeout=BULK) if ids or tasks else 0
 
-    def drop(self, ids: Sequence[str]) -> int:
+    def drop(self, ids: Sequence[str], *, until_at: float | None = None) -> int:
         """Delete dead letters permanently and return their number."""
-        return self.database.write(admin.drop, ids)
+        return self.database.write(admin.drop, ids, until_at)
 
     def pause(self, queue: str, paused: bool) -> None:
         """Pause or resume deliveries from a queue."""

@@ -12,6 +12,7 @@ from typing import TypeAlias
 
 import sqlalchemy as sa
 
+from celeriac.adapters.sql import failures
 from celeriac.adapters.sql.database import BATCH_ROWS, delete_some, put
 from celeriac.adapters.sql.dialects import NOW
 from celeriac.adapters.sql.messages import in_state, m, release_or_bury
@@ -82,8 +83,13 @@ def expire_cancellations(conn: sa.Connection) -> None:
 def delete_expired(conn: sa.Connection, dead_expires_s: float | None) -> int:
     """Delete a batch of each kind of row that is no longer needed, and return the size of the largest batch."""
     holds_nothing = ~sa.exists().where(in_state(CLAIMED), m.due_at.is_not(None), m.owner == lease.c.owner)
+    dead = 0
+    if dead_expires_s:
+        is_expired = in_state(DEAD) & (m.due_at < NOW - dead_expires_s)
+        dead = failures.delete_where(conn, is_expired, BATCH_ROWS)
+        failures.unindex_expired(conn, dead_expires_s)
     return max(
-        delete_some(conn, m.id, in_state(DEAD), m.due_at < NOW - dead_expires_s) if dead_expires_s else 0,
+        dead,
         delete_some(conn, broadcast.c.id, broadcast.c.expires_at < NOW),
         delete_some(conn, subscription.c.subscriber, subscription.c.expires_at < NOW),
         delete_some(conn, lease.c.owner, lease.c.expires_at < NOW - _LEASE_KEEP_S, holds_nothing),

@@ -16,6 +16,7 @@ import msgspec
 import sqlalchemy as sa
 
 from celeriac.adapters.base.priorities import LEVELS, validate_message
+from celeriac.adapters.sql import failures
 from celeriac.adapters.sql.bounds import ScanBounds
 from celeriac.adapters.sql.database import BATCH_ROWS, BulkInsert, Database, Row, notify
 from celeriac.adapters.sql.dialects import NOW, POSTGRESQL, SECONDS
@@ -23,6 +24,7 @@ from celeriac.adapters.sql.schema import (
     CLAIMED,
     DEAD,
     DELAYED,
+    FAILED,
     PARKED,
     POSITION,
     READY,
@@ -248,7 +250,7 @@ def release_or_bury(conn: sa.Connection, verdicts: Sequence[tuple[Any, Release |
     woken: list[Row] = []
     for row, verdict in verdicts:
         if isinstance(verdict, Bury):
-            state, after_s = PARKED if verdict.parked else DEAD, 0.0
+            state, after_s = PARKED if verdict.parked else FAILED if verdict.failed else DEAD, 0.0
             history, reason = row.history if verdict.parked else 0, verdict.reason.encode("utf-8", "backslashreplace")
         else:
             state, after_s = (DELAYED, verdict.after_s) if verdict.after_s > 0 else (READY, 0.0)
@@ -259,3 +261,23 @@ def release_or_bury(conn: sa.Connection, verdicts: Sequence[tuple[Any, Release |
     if changes:
         conn.execute(_RELEASE_OR_BURY, changes)
         notify(conn, notifications_of(woken))
+    if buried := [(row.id, verdict) for row, verdict in verdicts if isinstance(verdict, Bury) and not verdict.parked]:
+        failures.index(conn, buried)
+
+
+def bury_acknowledged(conn: sa.Connection, verdicts: Iterable[Verdict]) -> None:
+    """Store the messages anew, as failures, that were acknowledged before they ran. Raises BrokerRejected."""
+    buried: list[tuple[int, Bury]] = []
+    for verdict in verdicts:
+        if isinstance(verdict, Bury) and verdict.message is not None:
+            (row,) = rows_of([verdict.message])
+            row |= {
+                "state": FAILED,
+                "due_at": NOW,
+                "attempt": 1,
+                "reason": verdict.reason.encode("utf-8", "backslashreplace"),
+            }
+            inserted: Any = conn.execute(message.insert().values(row)).inserted_primary_key
+            buried.append((inserted[0], verdict))
+    if buried:
+        failures.index(conn, buried)

@@ -72,7 +72,7 @@ task_history = sa.Table(
     "celeriac_task_history", METADATA, sa.Column("name", KEY, primary_key=True), sa.Column("data", BYTES)
 )
 
-READY, DELAYED, CLAIMED, DEAD, PARKED = range(5)
+READY, DELAYED, CLAIMED, DEAD, PARKED, FAILED = range(6)
 """The values of ``celeriac_message.state``."""
 
 
@@ -95,7 +95,7 @@ message = sa.Table(
     sa.Column("state", sa.SmallInteger, nullable=False),
     sa.Column("queue", name_type(), nullable=False),
     sa.Column("precedence", sa.SmallInteger, nullable=False),  # 9 minus the priority level: the smallest goes first
-    # DELAYED: when it is due. CLAIMED: when it is lost unless its owner is alive. DEAD, PARKED: when it was buried.
+    # DELAYED: when it is due. CLAIMED: when it is lost unless its owner is alive. DEAD, PARKED, FAILED: when it was buried.
     # READY: when it became ready again, or NULL if it is new.
     sa.Column("due_at", SECONDS),
     sa.Column("owner", name_type(36)),
@@ -118,6 +118,29 @@ message = sa.Table(
     sa.Index("celeriac_message_due", "state", "due_at", postgresql_where=sa.text("state >= 0 AND due_at IS NOT NULL")),
     sa.Index("celeriac_message_task", "task_id"),
     sqlite_autoincrement=True,
+)
+
+letter = sa.Table(
+    "celeriac_letter",  # the index of the messages that are DEAD or FAILED; see `failures`
+    METADATA,
+    sa.Column("message_id", sa.BigInteger, primary_key=True, autoincrement=False),
+    sa.Column("buried_us", sa.BigInteger, nullable=False),
+    sa.Column("group_id", name_type(16), nullable=False),
+    sa.Column("failed", sa.SmallInteger, nullable=False),
+    sa.Column("queue", name_type(), nullable=False),
+    sa.Column("size_bytes", sa.BigInteger, nullable=False),
+    sa.Column("error", BYTES, nullable=False),
+    sa.Index("celeriac_letter_order", "failed", "buried_us"),
+    sa.Index("celeriac_letter_group", "group_id", "buried_us"),
+)
+
+letter_count = sa.Table(
+    "celeriac_letter_count",
+    METADATA,
+    sa.Column("kind", sa.SmallInteger, primary_key=True, autoincrement=False),
+    sa.Column("name", name_type(), primary_key=True),
+    sa.Column("total", sa.BigInteger, nullable=False),
+    sa.Column("size_bytes", sa.BigInteger, nullable=False),
 )
 
 lease = sa.Table(
@@ -187,7 +210,11 @@ class Component(NamedTuple):
 
 RESULTS = Component("results", (kv, chord, chord_part))
 HISTORY = Component("history", (task_history,))
-BROKER = Component("broker", (message, lease, paused_queue, cancellation, subscription, broadcast))
+BROKER = Component(
+    "broker",
+    (message, lease, paused_queue, cancellation, subscription, broadcast, letter, letter_count),
+    (Upgrade(lambda _: (), is_compatible=True),),
+)
 
 
 class Tables:

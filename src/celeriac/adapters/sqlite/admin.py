@@ -9,6 +9,7 @@ import sqlite3
 import time
 from collections.abc import Iterable, Sequence
 
+from celeriac.adapters.base.failures import decode_error
 from celeriac.adapters.sqlite import messages as messages_sql
 from celeriac.model.message import DeadLetter, Depth, Message, MessageState, PeekedMessage
 
@@ -17,10 +18,12 @@ select q.name, q.paused,
   (select count(*) from ready where queue=q.id) + (select count(*) from due where queue=q.id and due_at<=:now),
   (select count(*) from due where queue=q.id and due_at>:now),
   (select count(*) from claimed where queue=q.id),
-  (select count(*) from dead where queue=q.id and not parked),
-  (select count(*) from dead where queue=q.id and parked)
+  (select count(*) from dead where queue=q.id and not failed and not parked),
+  (select count(*) from dead where queue=q.id and not failed and parked),
+  ifnull((select count from failed_queue where queue=q.id), 0)
 from queue q
 """
+_NAMED = "task_id=? and ifnull(position<=round(?*1e6), 1)"
 # Maximum number of rows that one `purge` call deletes from each table.
 _PURGE_MAX = 1000
 
@@ -31,14 +34,14 @@ def depth(conn: sqlite3.Connection, queues: Sequence[str]) -> list[Depth]:
     if queues:
         rows = [
             conn.execute(f"{_DEPTH} where q.name=:name", {"now": now, "name": name}).fetchone()
-            or (name, 0, 0, 0, 0, 0, 0)
+            or (name, 0, 0, 0, 0, 0, 0, 0)
             for name in sorted(set(queues))
         ]
     else:
         rows = conn.execute(f"{_DEPTH} order by q.name", {"now": now}).fetchall()
     return [
-        Depth(name, ready, delayed, claimed, dead, parked, bool(paused))
-        for name, paused, ready, delayed, claimed, dead, parked in rows
+        Depth(name, ready, delayed, claimed, dead, parked, bool(paused), failed)
+        for name, paused, ready, delayed, claimed, dead, parked, failed in rows
     ]
 
 
@@ -101,20 +104,39 @@ def purge(conn: sqlite3.Connection, queue: str) -> int:
 
 def dead(conn: sqlite3.Connection, queue: str | None, limit: int) -> list[DeadLetter]:
     """Return dead letters, including parked ones, newest first."""
+    clauses = (
+        "indexed by unfailed_by_time where not failed and (? is null or queue=(select id from queue where name=?)) "
+        "order by buried_at desc, key desc limit ?"
+    )
+    return read_letters(conn, clauses, queue, queue, max(limit, 0))
+
+
+def read_letters(conn: sqlite3.Connection, clauses: str, *values: object) -> list[DeadLetter]:
+    """Return the rows of ``dead`` that `clauses` select, with their messages."""
     rows = conn.execute(
-        "select d.key, m.data, d.reason, d.buried_at, d.crashes, d.parked from dead d join message m on m.key=d.key "
-        "where ? is null or d.queue=(select id from queue where name=?) order by d.buried_at desc, d.key desc limit ?",
-        (queue, queue, max(limit, 0)),
+        "select key, (select data from message m where m.key=dead.key), reason, buried_at, crashes, parked, error, "  # noqa: S608 - our own text
+        f"failed from dead {clauses}",
+        values,
     ).fetchall()
     return [
-        DeadLetter(_decode_or_placeholder(key, data), reason, at, crashes, bool(parked))
-        for key, data, reason, at, crashes, parked in rows
+        DeadLetter(
+            _decode_or_placeholder(key, data or b""),
+            reason,
+            at,
+            crashes,
+            bool(parked),
+            decode_error(error),
+            bool(failed),
+        )
+        for key, data, reason, at, crashes, parked, error, failed in rows
     ]
 
 
-def revive(conn: sqlite3.Connection, ids: Iterable[str], parked_tasks: Iterable[str]) -> list[str]:
+def revive(
+    conn: sqlite3.Connection, ids: Iterable[str], parked_tasks: Iterable[str], until_at: float | None
+) -> list[str]:
     """Requeue dead letters, clearing their crash counts and failure results. Return the queue of each."""
-    found = {row[0]: row for task_id in ids for row in _dead_rows(conn, "task_id=?", task_id)}
+    found = {row[0]: row for task_id in ids for row in _dead_rows(conn, _NAMED, task_id, until_at)}
     found.update({row[0]: row for task in parked_tasks for row in _dead_rows(conn, "parked and task=?", task)})
     conn.executemany(
         "delete from result where id=? and state<>'SUCCESS'", [(task_id,) for *_, task_id in found.values()]
@@ -136,17 +158,17 @@ def has_parked(conn: sqlite3.Connection) -> bool:
     return conn.execute("select 1 from dead where parked limit 1").fetchone() is not None
 
 
-def _dead_rows(conn: sqlite3.Connection, where: str, value: str) -> list[tuple[int, int, int, int, str]]:
+def _dead_rows(conn: sqlite3.Connection, where: str, *values: object) -> list[tuple[int, int, int, int, str]]:
     rows: list[tuple[int, int, int, int, str]] = conn.execute(
         f"select key, queue, rank, attempt, task_id from dead where {where}",  # noqa: S608 - our own text
-        (value,),
+        values,
     ).fetchall()
     return rows
 
 
-def drop(conn: sqlite3.Connection, ids: Iterable[str]) -> int:
+def drop(conn: sqlite3.Connection, ids: Iterable[str], until_at: float | None) -> int:
     """Delete dead letters permanently and return their number."""
-    keys = {row[0] for task_id in ids for row in _dead_rows(conn, "task_id=?", task_id)}
+    keys = {row[0] for task_id in ids for row in _dead_rows(conn, _NAMED, task_id, until_at)}
     messages_sql.delete_dead(conn, keys)
     return len(keys)
 

@@ -13,6 +13,8 @@ from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.base.options import DEFAULT_DEAD_EXPIRES_S, DEFAULT_LEASE_S
 from celeriac.adapters.sqlite import admin
 from celeriac.adapters.sqlite.bus import SqliteSubscription, publish_topic
+from celeriac.adapters.sqlite.connection import SqliteConnection
+from celeriac.adapters.sqlite.failures import SqliteFailures
 from celeriac.adapters.sqlite.leases import UNIT_BYTES, SqliteLeaseOwner
 from celeriac.adapters.sqlite.store import get_sqlite_store
 from celeriac.adapters.sqlite.sweep import SqliteSweeper
@@ -31,7 +33,7 @@ from celeriac.model.message import (
     Settlement,
     SettleResult,
 )
-from celeriac.model.ports import Subscription
+from celeriac.model.ports import FailureStore, Subscription
 
 _DAY_S = 86400.0
 
@@ -75,6 +77,15 @@ class SqliteBroker:
     def facts(self) -> BrokerFacts:
         """The capabilities of this broker."""
         return self._facts
+
+    @property
+    def failures(self) -> FailureStore:
+        """The failures and dead letters."""
+        return SqliteFailures(self._connection)
+
+    def _connection(self) -> SqliteConnection:
+        self._check_open()
+        return self._store.main
 
     def open(self) -> None:
         """Check the file's location and create or migrate it. Idempotent."""
@@ -156,20 +167,22 @@ class SqliteBroker:
         self._check_open()
         return self._store.main.read(admin.dead, queue, limit)
 
-    def revive(self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = ()) -> int:
+    def revive(
+        self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = (), until_at: float | None = None
+    ) -> int:
         """Requeue dead letters, clearing their crash counts and failure results. Return their number."""
         self._check_open()
         if not ids and not self._store.main.read(admin.has_parked):
             return 0
-        queues = self._store.main.write(admin.revive, ids, parked_tasks)
+        queues = self._store.main.write(admin.revive, ids, parked_tasks, until_at)
         for queue in set(queues):
             self.wake_listener(queue)
         return len(queues)
 
-    def drop(self, ids: Sequence[str]) -> int:
+    def drop(self, ids: Sequence[str], *, until_at: float | None = None) -> int:
         """Delete dead letters permanently and return their number."""
         self._check_open()
-        return self._store.main.write(admin.drop, ids)
+        return self._store.main.write(admin.drop, ids, until_at)
 
     def pause(self, queue: str, paused: bool) -> None:
         """Pause or resume deliveries from a queue."""

@@ -13,10 +13,12 @@ from typing import NamedTuple
 
 import msgspec
 
+from celeriac.adapters.base import failures
 from celeriac.adapters.base.errors import StoreRejected
 from celeriac.adapters.base.priorities import LEVELS, NORMAL, rotated, validate_message
 from celeriac.adapters.sqlite.connection import SqliteConnection
 from celeriac.adapters.sqlite.leases import SqliteLeaseOwner, lease_now
+from celeriac.model.failures import GROUPS_MAX
 from celeriac.model.history import Cause, after
 from celeriac.model.message import Ack, Bury, Claim, Delivery, Message, Receipt, Verdict
 
@@ -358,30 +360,52 @@ def _apply_verdict(conn: sqlite3.Connection, receipt: Receipt, row: tuple[int, i
         start_cancellation_expiry(conn, [key])
         conn.execute("delete from message where key=?", (key,))
     elif isinstance(verdict, Bury):
-        (data,) = conn.execute("select data from message where key=?", (key,)).fetchone()
-        message = decode_message(data)
-        if not verdict.parked:
-            conn.execute("update message set history=0 where key=? and history", (key,))
-        conn.execute(
-            "insert into dead(key, attempt, crashes, queue, rank, parked, reason, buried_at, task_id, task) "
-            "values(?,?,?,?,?,?,?,?,?,?)",
-            (
-                key,
-                attempt,
-                crashes + verdict.crashed,
-                queue,
-                rank,
-                verdict.parked,
-                verdict.reason,
-                time.time(),
-                message.id,
-                message.task,
-            ),
-        )
+        _bury(conn, key, (queue, rank, attempt, crashes + verdict.crashed), verdict)
     else:
         if verdict.interruption:
             count_start(conn, key, verdict.interruption)
         release(conn, key, (queue, rank, attempt, crashes + verdict.crashed), verdict.after_s)
+
+
+def bury_acknowledged(conn: sqlite3.Connection, queues: QueueIds, message: Message, verdict: Bury) -> None:
+    """Store a message anew, as a dead letter, that was acknowledged before it ran."""
+    ((name, rank, _, data),) = pack([message])
+    key = conn.execute(
+        "insert into message(key, data) values(max(?, (select ifnull(max(key), 0) + 1 from message)), ?)",
+        (time.time_ns() // 1000, data),
+    ).lastrowid
+    assert key is not None
+    _bury(conn, key, (queues.declare(conn, name), rank, 1, 0), verdict)
+
+
+def _bury(conn: sqlite3.Connection, key: int | str, row: tuple[int, int, int, int], verdict: Bury) -> None:
+    """Add the state row of a dead letter. `row` has its queue, rank, attempt and crashes."""
+    (data,) = conn.execute("select data from message where key=?", (key,)).fetchone()
+    message, at = decode_message(data), time.time()
+    position = group = error = None
+    if not verdict.parked:
+        conn.execute("update message set history=0 where key=? and history", (key,))
+        conn.execute(
+            "insert into meta(name, value) values('dead_position', ?) "
+            "on conflict(name) do update set value=max(value+1, excluded.value)",
+            (failures.position_at(at),),
+        )
+        position, group = conn.execute(
+            "select value, case when exists(select 1 from dead_group where id=:id) "
+            "or (select count(*) from dead_group)<:most then :id else :mixed end from meta where name='dead_position'",
+            {
+                "id": failures.group_id(message.task, verdict),
+                "most": GROUPS_MAX,
+                "mixed": failures.MIXED_GROUPS[verdict.failed],
+            },
+        ).fetchone()
+        at, error = position / 1e6, failures.encode_error(verdict)
+    indexed = verdict.failed, position, group, failures.size_of(len(data), verdict), error
+    conn.execute(
+        "insert into dead(key, queue, rank, attempt, crashes, parked, reason, buried_at, task_id, task, "
+        "failed, position, group_id, size, error) values(?,?,?,?,?,?,?,?,?,?,?,?,?,?,?)",
+        (key, *row, verdict.parked, verdict.reason, at, message.id, message.task, *indexed),
+    )
 
 
 def count_start(conn: sqlite3.Connection, key: int | str, cause: Cause) -> None:

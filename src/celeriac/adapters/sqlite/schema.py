@@ -68,6 +68,30 @@ create table chord_part(chord int not null, task_id text not null, place int, an
 """
 _RUN_HISTORY = "alter table message add column history int not null default 0"
 _TASK_HISTORY = "create table task_history(key blob not null unique, value blob not null)"
+_FAILURES = """
+alter table dead add column failed int not null default 0;
+alter table dead add column position int;
+alter table dead add column group_id text;
+alter table dead add column size int not null default 0;
+alter table dead add column error blob;
+create index dead_by_position on dead(position) where position is not null;
+create index dead_by_group on dead(group_id, position) where group_id is not null;
+create index failed_by_position on dead(position, size) where failed;
+create index unfailed_by_time on dead(buried_at) where not failed;
+create index unfailed_by_queue on dead(queue, parked) where not failed;
+create table dead_group(id text primary key, count int not null) without rowid;
+create table failed_queue(queue integer primary key, count int not null, size int not null);
+create trigger dead_added after insert on dead when new.group_id is not null begin
+  insert into dead_group values(new.group_id, 1) on conflict(id) do update set count=count+1;
+  insert into failed_queue select new.queue, 1, new.size where new.failed
+    on conflict(queue) do update set count=count+1, size=size+new.size;
+end;
+create trigger dead_removed after delete on dead when old.group_id is not null begin
+  update dead_group set count=count-1 where id=old.group_id;
+  delete from dead_group where id=old.group_id and count=0;
+  update failed_queue set count=count-1, size=size-old.size where queue=old.queue and old.failed;
+end;
+"""
 # cancel.upto is the largest key at the time of cancelling. A cancellation covers all keys up to it, and all messages
 # published before `until_at`.
 # rank is 9 minus the priority level, so that ascending order is delivery order.
@@ -86,9 +110,12 @@ class MigrationStep(NamedTuple):
 
 
 def _run(conn: sqlite3.Connection, statements: str) -> None:
-    for statement in statements.split(";"):
-        if statement.strip():
+    statement = ""
+    for part in statements.split(";"):
+        statement += part + ";"
+        if sqlite3.complete_statement(statement):  # a trigger has several parts
             conn.execute(statement)
+            statement = ""
 
 
 def _create(conn: sqlite3.Connection) -> None:
@@ -103,6 +130,7 @@ MIGRATIONS: tuple[MigrationStep, ...] = (
     MigrationStep(partial(_run, statements=_CHORDS), is_compatible=False),
     MigrationStep(partial(_run, statements=_RUN_HISTORY), is_compatible=False),
     MigrationStep(partial(_run, statements=_TASK_HISTORY), is_compatible=True),
+    MigrationStep(partial(_run, statements=_FAILURES), is_compatible=True),
 )
 """Entry n migrates version n to n + 1. Never change a released migration; add a new one."""
 

@@ -11,6 +11,7 @@ from celeriac.adapters.sqlite.messages import (
     PackedMessage,
     QueueIds,
     any_cancellation,
+    bury_acknowledged,
     claim,
     insert,
     pack,
@@ -20,7 +21,7 @@ from celeriac.adapters.sqlite.messages import (
     settle_one,
 )
 from celeriac.adapters.sqlite.results import write_records
-from celeriac.model.message import Ack, Claim, Receipt, Record, Release, Settlement
+from celeriac.model.message import Ack, Bury, Claim, Receipt, Record, Release, Settlement
 
 
 class SettleTransaction:
@@ -46,7 +47,7 @@ class SettleTransaction:
         self._packed: list[PackedMessage] = []
         self._packed_by_index: dict[int, list[PackedMessage]] = {}
         self.only_acks = True
-        """True if every settlement is an acknowledgement or has no receipt."""
+        """True if every settlement is an acknowledgement."""
         self.records: list[Record] = []
         self.all_stored = True
         self.stale: list[Receipt] = []
@@ -54,8 +55,8 @@ class SettleTransaction:
         for index, one in enumerate(settlements):
             if one.receipt is not None:
                 self._receipts.append(one.receipt)
-                if type(one.verdict) is not Ack:
-                    self.only_acks = False
+            if type(one.verdict) is not Ack:
+                self.only_acks = False
             if one.records:
                 self.records += one.records
             if one.follow_ups:
@@ -85,6 +86,8 @@ class SettleTransaction:
         effective: list[int] = []
         for index, settlement in enumerate(self._settlements):
             if settlement.receipt is None:
+                if isinstance(verdict := settlement.verdict, Bury) and verdict.message is not None:
+                    bury_acknowledged(conn, self._queues, verdict.message, verdict)
                 effective.append(index)
                 continue
             queue = settle_one(conn, self._owner.node, settlement.receipt, settlement.verdict)

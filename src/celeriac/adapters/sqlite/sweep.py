@@ -134,7 +134,7 @@ class SqliteSweeper:
         now = time.time()
         (due,) = conn.execute(
             "select ifnull((select at from word order by id limit 1)<=?, 0) "  # noqa: S608 - our own text
-            "or exists(select 1 from dead where buried_at<=?) "
+            "or exists(select 1 from dead indexed by unfailed_by_time where not failed and buried_at<=?) "
             "or exists(select 1 from ear where until<=? or boot_id<>?) "
             f"or exists(select 1 from cancel where {_CANCEL_EXPIRED})",
             (now - _BROADCAST_TTL_S, now - self._dead_expires_s, lease_now(), BOOT_ID, now),
@@ -150,7 +150,8 @@ class SqliteSweeper:
         conn.executemany("delete from word where id=?", old_broadcasts)
         conn.execute("delete from ear where until<=? or boot_id<>?", (lease_now(), BOOT_ID))
         dead_letters = conn.execute(
-            "select key from dead where buried_at<=? limit ?", (now - self._dead_expires_s, _EXPIRE_MAX)
+            "select key from dead indexed by unfailed_by_time where not failed and buried_at<=? limit ?",
+            (now - self._dead_expires_s, _EXPIRE_MAX),
         ).fetchall()
         messages_sql.delete_dead(conn, [key for (key,) in dead_letters])
         flags = conn.execute(

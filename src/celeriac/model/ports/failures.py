@@ -71,3 +71,14 @@ class SupportsFailures(Protocol):
     def failures(self) -> FailureStore:
         """The failures and dead letters. Its methods need an open broker, and raise the broker's errors."""
         ...
+
+    def revive(self, ids: Sequence[str] = (), *, until_at: float | None = None) -> int:
+        """Do as `BrokerAdmin.revive`, but leave the letters that were buried after `until_at`, in one atomic step.
+
+        The time does not apply to the letters that `FailureStore.page` leaves out.
+        """
+        ...
+
+    def drop(self, ids: Sequence[str], *, until_at: float | None = None) -> int:
+        """Do as `BrokerAdmin.drop`, but leave the letters that were buried after `until_at`, in one atomic step."""
+        ...

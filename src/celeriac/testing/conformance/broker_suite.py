@@ -31,13 +31,14 @@ from celeriac.testing.conformance.broker.costs import BrokerCostTests
 from celeriac.testing.conformance.broker.crashes import BrokerCrashTests
 from celeriac.testing.conformance.broker.delivery import BrokerDeliveryTests
 from celeriac.testing.conformance.broker.facts import BrokerFactTests
+from celeriac.testing.conformance.broker.failures import BrokerFailureTests
 from celeriac.testing.conformance.broker.histories import BrokerModelTests
 from celeriac.testing.conformance.broker.settlement import BrokerSettlementTests
 from celeriac.testing.conformance.broker.waiting import BrokerWaitTests
 
 
 class BrokerContractTests(
-    BrokerDeliveryTests, BrokerSettlementTests, BrokerWaitTests, BrokerAdminTests, BrokerFactTests
+    BrokerDeliveryTests, BrokerSettlementTests, BrokerWaitTests, BrokerAdminTests, BrokerFailureTests, BrokerFactTests
 ):
     """Level 1 of the broker suite: every rule of the contract and every declared fact."""
 

@@ -9,11 +9,66 @@
 --   parked-task:<task> zset    the same for the parked messages of one task name
 --   parked-tasks       set     the task names that have parked messages
 --   queues             set     every queue for which Celeriac has stored anything
+-- A failure is a letter that is in no set of its queue. Failures and dead letters are also in an index, by position
+-- (see celeriac.adapters.base.failures). Older releases ignore it, so readers remove the entries of missing letters.
+--   index:notes        hash    number -> a JSON array: [group, failed 0|1, bytes, queue, task id, task, error, position]
+--   index:failed       zset    number -> position, for failures
+--   index:dead         zset    the same for dead letters
+--   index:group:<id>   zset    the same for the letters of one group
+--   index:groups       set     the ids of the groups
+--   index:totals       hash    position: the last one; bytes, dropped, queue:<queue>: the counts of failures
 
 --@include envelopes
 
--- Store an envelope as a dead letter. `now` is the server's time in seconds, and `parked` is a boolean.
-local function bury(own, now, queue, step, raw, id, task, reason, parked, deliveries, crashes)
+-- Add a letter to the index. `about` is {group, mixed group, most groups, failed 0|1, bytes besides `raw`, error}.
+local function index_letter(own, now, number, queue, raw, id, task, about)
+  local totals, groups, group, failed = own .. 'index:totals', own .. 'index:groups', about[1], about[4]
+  local last = tonumber(call_or_repair('HGET', totals, 'position') or 0) or 0
+  local position = string.format('%d', math.max(last + 1, now * 1e6))
+  redis.call('HSET', totals, 'position', position)
+  if call_or_repair('SISMEMBER', groups, group) == 0 then
+    group = redis.call('SCARD', groups) < about[3] and group or about[2]
+    redis.call('SADD', groups, group)
+  end
+  local bytes = #raw + about[5]
+  local note = cjson.encode({group, failed, bytes, queue, id, task, about[6], position})
+  call_or_repair('HSET', own .. 'index:notes', number, note)
+  call_or_repair('ZADD', own .. 'index:group:' .. group, position, number)
+  call_or_repair('ZADD', own .. (failed == 1 and 'index:failed' or 'index:dead'), position, number)
+  if failed == 1 then
+    redis.pcall('HINCRBY', totals, 'bytes', bytes)
+    redis.pcall('HINCRBY', totals, 'queue:' .. queue, 1)
+  end
+end
+
+-- Return the note of a letter, or false if it is not in the index.
+local function note_of(own, number)
+  local is_valid, note = pcall(cjson.decode, redis.pcall('HGET', own .. 'index:notes', number))
+  return is_valid and type(note) == 'table' and #note >= 8 and note
+end
+
+-- Remove a letter from the index, if it is there.
+local function unindex_letter(own, number)
+  local note = note_of(own, number)
+  if not note then
+    return
+  end
+  local members = own .. 'index:group:' .. note[1]
+  redis.call('HDEL', own .. 'index:notes', number)
+  redis.pcall('ZREM', own .. (note[2] == 1 and 'index:failed' or 'index:dead'), number)
+  redis.pcall('ZREM', members, number)
+  if redis.call('EXISTS', members) == 0 then
+    redis.pcall('SREM', own .. 'index:groups', note[1])
+  end
+  if note[2] == 1 then
+    redis.pcall('HINCRBY', own .. 'index:totals', 'bytes', -note[3])
+    redis.pcall('HINCRBY', own .. 'index:totals', 'queue:' .. note[4], -1)
+  end
+end
+
+-- Store an envelope as a letter. `now` is the server's time in seconds. Without `about`, the message is parked.
+local function bury(own, now, queue, step, raw, id, task, reason, about, deliveries, crashes)
+  local parked = not about
   local last = call_or_repair('INCR', own .. 'letters:last')
   if last == 1 then
     -- The counter may have been lost, so restart it from a number that no existing dead letter can have.
@@ -34,7 +89,10 @@ local function bury(own, now, queue, step, raw, id, task, reason, parked, delive
     call_or_repair('ZADD', own .. 'parked-task:' .. task, at, number)
     call_or_repair('SADD', own .. 'parked-tasks', task)
   else
-    call_or_repair('ZADD', own .. 'dead:' .. queue, at, number)
+    index_letter(own, now, number, queue, raw, id, task, about)
+    if about[4] == 0 then
+      call_or_repair('ZADD', own .. 'dead:' .. queue, at, number)
+    end
   end
   call_or_repair('SADD', own .. 'queues', queue)
 end
@@ -60,6 +118,7 @@ end
 
 -- Remove a dead letter from all keys. Return its header (a table) and raw envelope, or nil if it does not exist.
 local function remove_dead_letter(own, number)
+  unindex_letter(own, number)
   local dead_letter = redis.call('HGET', own .. 'letters', number)
   local header, cut = header_of(dead_letter)
   if not header then

@@ -1,7 +1,8 @@
 -- Delete dead letters, or requeue them at the front with their crash counts and failure records cleared.
 -- KEYS: the prefix of Celeriac's own keys; the global prefix.
 -- ARGV: "drop", "revive" or "cancelled" (parked messages only); the priority separator; the result key prefix or ''; the
--- result database; the broker database; the number of task ids; the ids; the task names whose parked messages to include.
+-- result database; the broker database; the last position to handle, or ''; the number of task ids; the ids; the task
+-- names whose parked messages to include.
 -- Handles at most 256 dead letters per id or name. Returns the number moved; 1 if more may remain; and then the key and
 -- value of each compressed record, whose state the script cannot read.
 --@include dead_letters
@@ -11,22 +12,23 @@
 --@include wakeups
 local own, prefix = KEYS[1], KEYS[2]
 local what, sep, results, results_db, our_db = ARGV[1], ARGV[2], ARGV[3], ARGV[4], ARGV[5]
-local named = tonumber(ARGV[6])
+local until_position, named = tonumber(ARGV[6]), tonumber(ARGV[7])
 local numbers, chosen, more = {}, {}, 0
 local function choose(number)
-  if not chosen[number] then
+  local note = until_position and note_of(own, number)
+  if not chosen[number] and not (note and tonumber(note[8]) > until_position) then
     chosen[number] = true
     numbers[#numbers + 1] = number
   end
 end
-for place = 7, 6 + named do
+for place = 8, 7 + named do
   local found = numbers_of(own, ARGV[place], 256)
   more = #found == 256 and 1 or more
   for _, number in ipairs(found) do
     choose(number)
   end
 end
-for place = 7 + named, #ARGV do
+for place = 8 + named, #ARGV do
   local found = redis.call('ZREVRANGE', own .. 'parked-task:' .. ARGV[place], 0, 255)
   more = #found == 256 and 1 or more
   for _, number in ipairs(found) do

@@ -33,6 +33,7 @@ for place = 5, #KEYS do
   notify_pollers(own, KEYS[place])
 end
 if #KEYS == 4 then
-  bury(own, now, ARGV[6], tonumber(ARGV[7]), raw, ARGV[8], ARGV[9], ARGV[10], false, 1, 0)
+  local about = {'mixed-dead', 'mixed-dead', 0, 0, 0, cjson.encode({'', ARGV[10]})}
+  bury(own, now, ARGV[6], tonumber(ARGV[7]), raw, ARGV[8], ARGV[9], ARGV[10], about, 1, 0)
 end
 return 1

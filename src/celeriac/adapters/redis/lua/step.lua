@@ -7,7 +7,8 @@
 --   tags        the tags of all receipts to settle
 --   others      for each verdict other than an ack: {position in tags, verdict, step, queue, ...}, with
 --               'R', after, deliveries, crashes, history, place; 'P', due time;
---               'B', id, task, reason, parked 0 or 1, deliveries, crashes
+--               'B', id, task, reason, the `about` of dead_letters.lua or false, deliveries, crashes, and at position 0
+--               the envelope of a message that was acknowledged before it ran
 --   records     how many of the other arguments are records, each as: position in tags or 0, key, value, milliseconds;
 --               the follow-ups come after them, each as: position in tags or 0, list, envelope
 --   seen        SHA-1 -> 1, for stored records that are known not to be a SUCCESS; or 0
@@ -199,9 +200,9 @@ end
 local requeued = {}
 for _, one in ipairs(others) do
   local at, verdict, step, queue = one[1], one[2], one[3], one[4]
-  local value = not gone[at] and redis.call('HGET', UNACKED, tags[at])
-  if value then
-    local raw = envelope_of(value, queue)
+  local value = at > 0 and not gone[at] and redis.call('HGET', UNACKED, tags[at])
+  local raw = value and envelope_of(value, queue) or one[11]
+  if raw then
     if verdict == 'R' then
       local after, deliveries, crashes = one[5], one[6], one[7]
       raw = with_marker(raw, (read_marker(raw)), deliveries, crashes, one[8])
@@ -216,7 +217,7 @@ for _, one in ipairs(others) do
     elseif verdict == 'P' then
       put_due(OWN, queue, step, raw, one[5])
     else
-      bury(OWN, now, queue, step, raw, one[5], one[6], one[7], one[8] == 1, one[9], one[10])
+      bury(OWN, now, queue, step, raw, one[5], one[6], one[7], one[8], one[9], one[10])
     end
   end
 end

@@ -1,0 +1,79 @@
+"""The failures and dead letters on Redis, through the index that ``dead_letters.lua`` describes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from celeriac.adapters.base import failures as base
+from celeriac.adapters.redis.client.errors import check_replies
+from celeriac.adapters.redis.client.scripts import script
+from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.dead_letters import IDS_MAX, parse_note, read_letters
+from celeriac.adapters.redis.keys import RedisKeys
+from celeriac.model.failures import FailureGroup, FailureLimits, FailureTotals
+from celeriac.model.message import DeadLetter
+from celeriac.runtime.batches import batched
+
+
+class RedisFailures(base.BaseFailureStore):
+    """Implements `FailureStore`. Thread-safe.
+
+    Args:
+        check_open: Raises if the broker is closed.
+    """
+
+    def __init__(self, shared: SharedRedisConnection, keys: RedisKeys, check_open: Callable[[], None]) -> None:
+        self._shared = shared
+        self._own = keys.own_prefix
+        self._check_open = check_open
+
+    def find(self, ids: Sequence[str]) -> Sequence[DeadLetter]:
+        """Return the letters with these task ids, newest first."""
+        self._check_open()
+        numbered: list[tuple[float, bytes]] = []
+        for some in batched(list(set(ids)), IDS_MAX):
+            found = self._shared.eval(script("find_letters"), [self._own], some)
+            numbered += zip(map(float, found[1::2]), found[::2], strict=True)
+        letters = filter(None, read_letters(self._shared, self._own, numbered))
+        return sorted(letters, key=lambda letter: -letter.buried_at)
+
+    def totals(self) -> FailureTotals:
+        """Return the number and size of the failures, and how many were dropped."""
+        self._check_open()
+        commands = [("ZCARD", f"{self._own}index:failed"), ("HMGET", f"{self._own}index:totals", "bytes", "dropped")]
+        count, (size_bytes, dropped) = check_replies(self._shared.run(commands))
+        return FailureTotals(count, int(size_bytes or 0), int(dropped or 0))
+
+    def trim(self, limits: FailureLimits) -> tuple[int, int]:
+        """Delete a batch of the oldest failures that are outside the limits. Return how many expired and were dropped."""
+        self._check_open()
+        arguments = [limits.expires_s or 0, limits.count_max, limits.bytes_max, base.TRIM_MAX]
+        expired, dropped = self._shared.eval(script("trim_failures"), [self._own], arguments)
+        return expired, dropped
+
+    def _groups(self) -> list[FailureGroup]:
+        self._check_open()
+        groups = []
+        for name, count, first, last, text in self._shared.eval(script("failure_groups"), [self._own], [base.TRIM_MAX]):
+            if note := parse_note(text):
+                example = note.task_id, note.task, note.error.encode(), bool(note.failed)
+                groups.append(base.make_group(name.decode(), count, int(float(first)), int(float(last)), *example))
+        return groups
+
+    def _between(
+        self, group: str | None, low: int, high: int, limit: int, oldest_first: bool
+    ) -> list[tuple[int, DeadLetter | None]]:
+        self._check_open()
+        command, start, stop = ("ZRANGEBYSCORE", low, high) if oldest_first else ("ZREVRANGEBYSCORE", high, low)
+        replies = self._shared.run(
+            [
+                (command, f"{self._own}index:{name}", start, stop, "WITHSCORES", "LIMIT", 0, limit)
+                for name in (("failed", "dead") if group is None else (f"group:{group}",))
+            ]
+        )
+        flat = [each for reply in check_replies(replies) for each in reply]
+        numbered = sorted(zip(map(float, flat[1::2]), flat[::2], strict=True), reverse=not oldest_first)[:limit]
+        letters = read_letters(self._shared, self._own, numbered)
+        if gone := [number for (_, number), letter in zip(numbered, letters, strict=True) if letter is None]:
+            self._shared.eval(script("unindex_letters"), [self._own], gone)
+        return [(int(position), letter) for (position, _), letter in zip(numbered, letters, strict=True)]

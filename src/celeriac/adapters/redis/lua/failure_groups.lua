@@ -1,0 +1,32 @@
+-- List the groups of failures and dead letters.
+-- KEYS: the prefix of Celeriac's own keys. ARGV: the most entries to remove.
+-- Returns for each group: its id, its size, its first and last position, and the note of its newest letter.
+--@include dead_letters
+--@include maxmemory
+local own, left = KEYS[1], tonumber(ARGV[1])
+allow_at_maxmemory(own)
+
+-- Return the number and position of a group's first or last letter. A release without the index may have removed it.
+local function end_of(key, place)
+  while true do
+    local entry = redis.call('ZRANGE', key, place, place, 'WITHSCORES')
+    if not entry[1] or left == 0 or redis.call('HEXISTS', own .. 'letters', entry[1]) == 1 then
+      return entry[1], entry[2]
+    end
+    left = left - 1
+    unindex_letter(own, entry[1])
+    redis.call('ZREM', key, entry[1])
+  end
+end
+
+local groups = {}
+for _, group in ipairs(redis.call('SMEMBERS', own .. 'index:groups')) do
+  local key = own .. 'index:group:' .. group
+  local _, first = end_of(key, 0)
+  local newest, last = end_of(key, -1)
+  local note = newest and redis.call('HGET', own .. 'index:notes', newest)
+  if note then
+    groups[#groups + 1] = {group, redis.call('ZCARD', key), first, last, note}
+  end
+end
+return groups

@@ -1,0 +1,50 @@
+-- Delete a batch of the oldest failures that are outside the limits.
+-- KEYS: the prefix of Celeriac's own keys. ARGV: the retention in seconds, or 0; the most failures; the most bytes; the
+-- size of a batch. Returns the number that had expired, and the number dropped for lack of room.
+--@include clock
+--@include dead_letters
+--@include maxmemory
+local own = KEYS[1]
+local failed, totals = own .. 'index:failed', own .. 'index:totals'
+local count = redis.call('ZCARD', failed)
+if count == 0 then
+  return {0, 0}
+end
+local keep_s, count_max, bytes_max = tonumber(ARGV[1]), tonumber(ARGV[2]), tonumber(ARGV[3])
+local expired_until = keep_s > 0 and (server_time() - keep_s) * 1e6 or 0
+local bytes = tonumber(redis.call('HGET', totals, 'bytes') or 0)
+
+-- Failures must never be the reason why a server refuses tasks. They get at most a quarter of its memory, and no more
+-- than is left free. A server that evicts keys is always full, so only the first rule applies to it.
+local memory = redis.pcall('INFO', 'memory') -- the user may lack the permission
+local maxmemory = type(memory) == 'string' and tonumber(string.match(memory, '\nmaxmemory:(%d+)')) or 0
+if maxmemory > 0 then
+  bytes_max = math.min(bytes_max, maxmemory / 4)
+  if string.find(memory, 'maxmemory_policy:noeviction', 1, true) then
+    local free = maxmemory - tonumber(string.match(memory, '\nused_memory:(%d+)') or 0)
+    bytes_max = math.min(bytes_max, (bytes + free) / 2)
+  end
+end
+
+allow_at_maxmemory(own)
+local expired, dropped = 0, 0
+while count > 0 and expired + dropped < tonumber(ARGV[4]) do
+  local oldest = redis.call('ZRANGE', failed, 0, 0, 'WITHSCORES')
+  if tonumber(oldest[2]) <= expired_until then
+    expired = expired + 1
+  elseif count > count_max or bytes > bytes_max then
+    dropped = dropped + 1
+  else
+    break
+  end
+  if not remove_dead_letter(own, oldest[1]) then
+    -- The entry refers to a missing or malformed letter.
+    redis.call('ZREM', failed, oldest[1])
+    redis.call('HDEL', own .. 'letters', oldest[1])
+  end
+  count, bytes = count - 1, tonumber(redis.call('HGET', totals, 'bytes') or 0)
+end
+if dropped > 0 then
+  redis.call('HINCRBY', totals, 'dropped', dropped)
+end
+return {expired, dropped}

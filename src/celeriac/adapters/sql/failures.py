@@ -1,0 +1,260 @@
+"""The failures and dead letters in SQL tables: rows of ``celeriac_message``, with an index and counts beside them.
+
+A transaction that changes the index first locks one row of the counts. Such transactions therefore take turns, and
+cannot deadlock on the other counts. Those that only acknowledge tasks never wait for them.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+import sqlalchemy as sa
+
+from celeriac.adapters.base import failures as base
+from celeriac.adapters.base.errors import STORE_ERRORS
+from celeriac.adapters.sql.database import BATCH_ROWS, Database
+from celeriac.adapters.sql.dialects import NOW
+from celeriac.adapters.sql.schema import DEAD, FAILED, PARKED, letter, letter_count, message
+from celeriac.model.failures import GROUPS_MAX, FailureGroup, FailureLimits, FailureTotals
+from celeriac.model.message import Bury, DeadLetter, Message
+from celeriac.runtime.batches import batched
+
+_GROUP, _QUEUE, _STORE = range(3)
+"""The values of ``celeriac_letter_count.kind``. Only failures are counted by queue."""
+_POSITION, _DROPPED = "position", "dropped"
+
+_decode_message = msgspec.msgpack.Decoder(Message).decode
+m, entry, counts = message.c, letter.c, letter_count.c
+
+LETTERS = sa.select(m.data, m.reason, m.due_at, m.crashes, m.state, entry.buried_us, entry.error).select_from(
+    message.outerjoin(letter, entry.message_id == m.id)
+)
+"""Selects the rows that `letter_of` reads."""
+# `state + 0` keeps the planner from reading an index on the state, where a few rows are wanted by id.
+_IS_BURIED = m.state + 0 >= DEAD
+_IS_INDEXED_STATE = (m.state + 0).in_((DEAD, FAILED))
+
+
+def letter_of(row: Any) -> DeadLetter:
+    """Return the letter of a row of `LETTERS`."""
+    is_parked = row.state == PARKED
+    at, error = (row.due_at, None) if is_parked or row.buried_us is None else (row.buried_us / 1e6, row.error)
+    reason, summary = row.reason.decode(), base.decode_error(error)
+    return DeadLetter(_decode_message(row.data), reason, at, row.crashes, is_parked, summary, row.state == FAILED)
+
+
+def is_named(ids: Sequence[str], until_at: float | None = None) -> sa.ColumnElement[bool]:
+    """Return the condition that a message is buried, has one of these task ids, and was not indexed after `until_at`."""
+    condition = m.task_id.in_([each for each in ids if "\0" not in each]) & _IS_BURIED
+    if until_at is None:
+        return condition
+    buried_us = sa.select(entry.buried_us).where(entry.message_id == m.id).scalar_subquery()
+    return condition & (sa.func.coalesce(buried_us, 0) <= sa.literal(base.position_at(until_at), sa.BigInteger))
+
+
+def _is_count(kind: int, name: str) -> sa.ColumnElement[bool]:
+    return (counts.kind == kind) & (counts.name == name)
+
+
+def _add(conn: sa.Connection, kind: int, name: str, number: int, size_bytes: int = 0) -> None:
+    """Add to a count, and lock it. If two transactions create it, one is repeated."""
+    added = {"total": counts.total + number, "size_bytes": counts.size_bytes + size_bytes}
+    if not conn.execute(letter_count.update().where(_is_count(kind, name)).values(added)).rowcount:
+        conn.execute(letter_count.insert().values(kind=kind, name=name, total=number, size_bytes=size_bytes))
+
+
+def lock_index(conn: sa.Connection) -> None:
+    """Wait for the other transactions that change the index. Call it before locking any dead letter."""
+    _add(conn, _STORE, _POSITION, 0)
+
+
+def _count(conn: sa.Connection, entries: Iterable[Any], sign: int) -> None:
+    numbers, sizes = Counter[tuple[int, str]](), Counter[tuple[int, str]]()
+    for each in entries:
+        for key in ((_GROUP, each["group_id"]), (_QUEUE, each["queue"]))[: 1 + each["failed"]]:
+            numbers[key] += sign
+            sizes[key] += sign * each["size_bytes"]
+    for key, number in numbers.items():
+        _add(conn, *key, number, sizes[key])
+    if sign < 0:
+        conn.execute(letter_count.delete().where(counts.kind != _STORE, counts.total <= 0))
+
+
+def index(conn: sa.Connection, buried: Sequence[tuple[int, Bury]]) -> None:
+    """Index the messages with these keys, which this transaction has buried."""
+    lock_index(conn)
+    keys = [key for key, _ in buried]
+    unindex(conn, keys)  # a release without the index may have revived them
+    last, now = conn.execute(sa.select(counts.total, NOW).where(_is_count(_STORE, _POSITION))).one()
+    groups = set(conn.scalars(sa.select(counts.name).where(counts.kind == _GROUP)))
+    described = sa.select(m.id, m.queue, m.task, sa.func.length(m.data).label("size"))
+    rows = {row.id: row for some in batched(keys, BATCH_ROWS) for row in conn.execute(described.where(m.id.in_(some)))}
+    first = max(last + 1, base.position_at(float(now)))
+    entries = []
+    for position, (key, verdict) in enumerate(buried, first):
+        group = base.group_id(rows[key].task, verdict)
+        if group not in groups and len(groups) >= GROUPS_MAX:
+            group = base.MIXED_GROUPS[verdict.failed]
+        groups.add(group)
+        entries.append(
+            {
+                "message_id": key,
+                "buried_us": position,
+                "group_id": group,
+                "failed": int(verdict.failed),
+                "queue": rows[key].queue,
+                "size_bytes": base.size_of(rows[key].size, verdict),
+                "error": base.encode_error(verdict),
+            }
+        )
+    conn.execute(letter.insert(), entries)
+    _count(conn, entries, 1)
+    _add(conn, _STORE, _POSITION, first + len(buried) - 1 - last)
+
+
+def unindex(conn: sa.Connection, keys: Sequence[int]) -> None:
+    """Remove the messages with these keys from the index, which the caller has locked."""
+    counted = sa.select(entry.group_id, entry.failed, entry.queue, entry.size_bytes)
+    for some in batched(keys, BATCH_ROWS):
+        if entries := conn.execute(counted.where(entry.message_id.in_(some))).mappings().all():
+            conn.execute(letter.delete().where(entry.message_id.in_(some)))
+            _count(conn, entries, -1)
+
+
+def delete_where(conn: sa.Connection, condition: sa.ColumnElement[bool], limit: int | None = None) -> int:
+    """Delete the buried messages that meet a condition, with their entries, and return their number."""
+    query = sa.select(m.id).where(condition).limit(limit)
+    if conn.scalar(query.limit(1)) is None:
+        return 0
+    lock_index(conn)
+    keys = conn.scalars(query.with_for_update()).all()
+    _delete(conn, keys)
+    return len(keys)
+
+
+def _delete(conn: sa.Connection, keys: Sequence[int]) -> None:
+    unindex(conn, keys)
+    for some in batched(keys, BATCH_ROWS):
+        conn.execute(message.delete().where(m.id.in_(some), _IS_BURIED))
+
+
+def unindex_removed(conn: sa.Connection, keys: Sequence[int]) -> None:
+    """Remove from the index those of these keys whose messages are no longer buried."""
+    lock_index(conn)
+    buried = conn.scalars(sa.select(m.id).where(m.id.in_(keys), _IS_INDEXED_STATE))
+    unindex(conn, sorted(set(keys).difference(buried)))
+
+
+def unindex_expired(conn: sa.Connection, dead_expires_s: float) -> None:
+    """Remove a batch of the entries of expired dead letters that a release without the index has deleted."""
+    is_expired = entry.buried_us < base.position_at(time.time() - dead_expires_s)
+    oldest = sa.select(entry.message_id).where(entry.failed == 0, is_expired).order_by(entry.buried_us)
+    if keys := conn.scalars(oldest.limit(BATCH_ROWS)).all():
+        unindex_removed(conn, keys)
+
+
+def failed_by_queue(conn: sa.Connection) -> dict[str, int]:
+    """Return the number of failures of each queue that has any."""
+    return {row.name: row.total for row in conn.execute(letter_count.select().where(counts.kind == _QUEUE))}
+
+
+class SqlFailures(base.BaseFailureStore):
+    """Implements `FailureStore`. An older release may revive or delete a dead letter; reading repairs the index."""
+
+    def __init__(self, database: Database) -> None:
+        self._db = database
+
+    def find(self, ids: Sequence[str]) -> Sequence[DeadLetter]:
+        """Return the letters with these task ids, newest first."""
+        found: list[DeadLetter] = []
+        for some in batched(list(set(ids)), BATCH_ROWS):
+            found += map(letter_of, self._db.read(_rows, LETTERS.where(is_named(some))))
+        return sorted(found, key=lambda each: -each.buried_at)
+
+    def totals(self) -> FailureTotals:
+        """Return the number and size of the failures, and how many were dropped."""
+        return self._db.read(_totals)
+
+    def trim(self, limits: FailureLimits) -> tuple[int, int]:
+        """Delete a batch of the oldest failures that are outside the limits. Return how many expired and were dropped."""
+        _, expired, dropped = self._db.read(_outside, limits, 1)
+        return self._db.write(_trim, limits) if expired or dropped else (0, 0)
+
+    def _groups(self) -> list[FailureGroup]:
+        rows = self._db.read(_rows, _select_groups())
+        query = sa.select(m.id, m.task_id, m.task, entry.error, entry.failed).where(entry.message_id == m.id)
+        query = query.where(m.id.in_([row.newest for row in rows]), _IS_INDEXED_STATE)
+        examples = {row.id: row for row in self._db.read(_rows, query)}
+        groups = []
+        for name, total, first, last, newest in rows:
+            if each := examples.get(newest):
+                example = each.task_id, each.task, each.error, bool(each.failed)
+                groups.append(base.make_group(name, total, first, last, *example))
+            else:
+                self.page(name, limit=BATCH_ROWS)  # removes the entries that have no message
+        return groups
+
+    def _between(
+        self, group: str | None, low: int, high: int, limit: int, oldest_first: bool
+    ) -> list[tuple[int, DeadLetter | None]]:
+        if group is not None and "\0" in group:
+            return []
+        order = entry.buried_us if oldest_first else entry.buried_us.desc()
+        query = sa.select(entry.buried_us, entry.message_id).where(entry.buried_us.between(low, high))
+        entries: list[Any] = []
+        for part in (entry.failed == 1, entry.failed == 0) if group is None else (entry.group_id == group,):
+            entries += map(tuple, self._db.read(_rows, query.where(part).order_by(order).limit(limit)))
+        entries = sorted(entries, reverse=not oldest_first)[:limit]
+        rows = self._db.read(_rows, LETTERS.where(m.id.in_([key for _, key in entries]), _IS_INDEXED_STATE))
+        letters = {row.buried_us: letter_of(row) for row in rows}
+        if gone := [key for position, key in entries if position not in letters]:
+            with suppress(*STORE_ERRORS):  # the user may be allowed only to read
+                self._db.write(unindex_removed, gone)
+        return [(position, letters.get(position)) for position, _ in entries]
+
+
+def _select_groups() -> sa.Select[Any]:
+    member = letter.alias("member")
+    first, last = (
+        sa.select(end(member.c.buried_us)).where(member.c.group_id == counts.name).scalar_subquery()
+        for end in (sa.func.min, sa.func.max)
+    )
+    newest = sa.select(member.c.message_id).where(member.c.group_id == counts.name).order_by(member.c.buried_us.desc())
+    newest_key = newest.limit(1).scalar_subquery()
+    columns = counts.name, counts.total, first.label("first_us"), last.label("last_us"), newest_key.label("newest")
+    return sa.select(*columns).where(counts.kind == _GROUP)
+
+
+def _rows(conn: sa.Connection, query: sa.Select[Any]) -> Sequence[Any]:
+    return conn.execute(query).all()
+
+
+def _totals(conn: sa.Connection) -> FailureTotals:
+    rows = conn.execute(letter_count.select().where(counts.kind != _GROUP)).all()
+    queues = [row for row in rows if row.kind == _QUEUE]
+    dropped = sum(row.total for row in rows if (row.kind, row.name) == (_STORE, _DROPPED))
+    return FailureTotals(sum(row.total for row in queues), sum(row.size_bytes for row in queues), dropped)
+
+
+def _outside(conn: sa.Connection, limits: FailureLimits, limit: int) -> tuple[list[int], int, int]:
+    """Return the keys of up to `limit` failures that are outside the limits, and how many expired and are dropped."""
+    query = sa.select(entry.message_id, entry.buried_us, entry.size_bytes, NOW).where(entry.failed == 1)
+    rows = conn.execute(query.order_by(entry.buried_us).limit(limit)).all()
+    if not rows:
+        return [], 0, 0
+    oldest = [(row.buried_us, row.size_bytes) for row in rows]
+    expired, dropped = base.count_outside(oldest, _totals(conn), limits, float(rows[0][-1]))
+    return [row.message_id for row in rows[: expired + dropped]], expired, dropped
+
+
+def _trim(conn: sa.Connection, limits: FailureLimits) -> tuple[int, int]:
+    lock_index(conn)
+    keys, expired, dropped = _outside(conn, limits, base.TRIM_MAX)
+    _delete(conn, keys)
+    _add(conn, _STORE, _DROPPED, dropped)
+    return expired, dropped

@@ -1,0 +1,93 @@
+"""The failures and dead letters of a SQLite store.
+
+Both are rows of ``dead``. Triggers keep the counts, so that they stay right when an older release removes a row.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+import time
+from collections.abc import Callable, Sequence
+
+from celeriac.adapters.base import failures as base
+from celeriac.adapters.sqlite.admin import read_letters
+from celeriac.adapters.sqlite.connection import SqliteConnection
+from celeriac.adapters.sqlite.messages import delete_dead
+from celeriac.model.failures import FailureGroup, FailureLimits, FailureTotals
+from celeriac.model.message import DeadLetter
+
+_GROUPS = """
+select g.id, g.count, (select min(position) from dead where group_id=g.id), d.position, d.task_id, d.task, d.error,
+  d.failed
+from dead_group g cross join dead d on d.key=(select key from dead where group_id=g.id order by position desc limit 1)
+"""
+_TOTALS = """
+select ifnull(sum(count), 0), ifnull(sum(size), 0), ifnull((select value from meta where name='failures_dropped'), 0)
+from failed_queue
+"""
+
+
+class SqliteFailures(base.BaseFailureStore):
+    """Implements `FailureStore`.
+
+    Args:
+        connection: Returns the store's connection, or raises if the broker is closed.
+    """
+
+    def __init__(self, connection: Callable[[], SqliteConnection]) -> None:
+        self._connection = connection
+
+    def find(self, ids: Sequence[str]) -> Sequence[DeadLetter]:
+        """Return the letters with these task ids, newest first."""
+        found = self._connection().read(
+            lambda conn: [one for task_id in set(ids) for one in read_letters(conn, "where task_id=?", task_id)]
+        )
+        return sorted(found, key=lambda letter: -letter.buried_at)
+
+    def totals(self) -> FailureTotals:
+        """Return the number and size of the failures, and how many were dropped."""
+        return self._connection().read(_totals)
+
+    def trim(self, limits: FailureLimits) -> tuple[int, int]:
+        """Delete a batch of the oldest failures that are outside the limits. Return how many expired and were dropped."""
+        connection = self._connection()
+        return connection.write(_trim, limits) if any(connection.read(_count_outside, limits, 1)) else (0, 0)
+
+    def _groups(self) -> list[FailureGroup]:
+        rows = self._connection().read(lambda conn: conn.execute(_GROUPS).fetchall())
+        return [base.make_group(*row) for row in rows]
+
+    def _between(
+        self, group: str | None, low: int, high: int, limit: int, oldest_first: bool
+    ) -> list[tuple[int, DeadLetter]]:
+        of_group, values = ("", ()) if group is None else ("group_id=? and", (group,))
+        clauses = (
+            f"where {of_group} position between ? and ? order by position {'' if oldest_first else 'desc'} limit ?"
+        )
+        letters = self._connection().read(read_letters, clauses, *values, low, high, limit)
+        return [(base.position_at(letter.buried_at), letter) for letter in letters]
+
+
+def _totals(conn: sqlite3.Connection) -> FailureTotals:
+    return FailureTotals(*conn.execute(_TOTALS).fetchone())
+
+
+def _count_outside(conn: sqlite3.Connection, limits: FailureLimits, limit: int) -> tuple[int, int]:
+    oldest = conn.execute(
+        "select position, size from dead indexed by failed_by_position where failed order by position limit ?", (limit,)
+    ).fetchall()
+    return base.count_outside(oldest, _totals(conn), limits, time.time())
+
+
+def _trim(conn: sqlite3.Connection, limits: FailureLimits) -> tuple[int, int]:
+    expired, dropped = _count_outside(conn, limits, base.TRIM_MAX)
+    rows = conn.execute(
+        "select key from dead indexed by failed_by_position where failed order by position limit ?",
+        (expired + dropped,),
+    ).fetchall()
+    delete_dead(conn, [key for (key,) in rows])
+    conn.execute(
+        "insert into meta(name, value) values('failures_dropped', ?) on conflict(name) do update set value=value+excluded.value",
+        (dropped,),
+    )
+    return expired, dropped
