@@ -13,6 +13,7 @@ from celeriac.control.messages import CONTROL_NAME
 from celeriac.core.route import Router
 from celeriac.model.entities import DIRECT
 from celeriac.model.errors import EncodeError, ImproperlyConfigured
+from celeriac.model.failures import FailureLimits
 from celeriac.model.policy import EnginePolicy
 from celeriac.model.run import ResultPolicy
 from celeriac.settings import Settings
@@ -76,6 +77,7 @@ def worker_config(
         "queues": _queues(router, queues, exclude_queues) + ((name + DIRECT,) if conf["worker_direct"] else ()),
         "policy": policy,
         "results": result_policy(conf),
+        "failure_limits": _failure_limits(conf),
         **_pool_fields(conf, chosen),
         "start": start or conf["worker_start"],
         "workdir": conf.resolve_path(),
@@ -98,6 +100,11 @@ def worker_config(
     if unknown:
         raise TypeError(f"worker_config() has no option {min(unknown)!r}")
     return WorkerConfig(**{**fields, **others})
+
+
+def _failure_limits(conf: Settings) -> FailureLimits:
+    expires_s = conf.seconds("task_failures_expires_s") or None
+    return FailureLimits(expires_s, conf["task_failures_max"], conf["task_failures_bytes_max"])
 
 
 def _pool_fields(conf: Settings, chosen: PoolSelection) -> dict[str, Any]:

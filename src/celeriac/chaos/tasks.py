@@ -113,13 +113,13 @@ def make_app(url: str, queue: str, folder: str, settings: Mapping[str, Any]) -> 
     app = Celeriac("chaos", broker=url, backend="rpc://" if broker_row(url).name == "amqp" else url)
     app.conf.update({"task_default_queue": queue, "result_expires": _KEEP_S, **settings})
 
-    @app.task(name=BLOCKING, bind=True)
+    @app.task(name=BLOCKING, bind=True, keep_failures=False)
     def work(self: Task[..., str], seconds: float) -> str:
         name = run_log.begin(_id_of(self))
         time.sleep(seconds)
         return run_log.end(name)
 
-    @app.task(name=COROUTINE, bind=True)
+    @app.task(name=COROUTINE, bind=True, keep_failures=False)
     async def work_async(self: Task[..., str], seconds: float) -> str:
         name = run_log.begin(_id_of(self))
         await asyncio.sleep(seconds)

@@ -111,6 +111,8 @@ class TaskOptions:
     """False keeps the message of a failed task as a dead letter."""
     acks_on_timeout: bool | None
     """False returns the message to its queue when a run exceeds its hard time limit."""
+    keep_failures: bool | None
+    """Whether the message is kept when the task has finally failed, so that it can be retried."""
     reject_on_worker_lost: bool | None
     """False, together with ``acks_late=True``, does not run the task again after its process has died."""
     store_eager_result: bool
@@ -223,6 +225,7 @@ FROM_SETTINGS: Mapping[str, str] = {
     "acks_on_failure": "task_acks_on_failure",
     "acks_on_timeout": "task_acks_on_timeout",
     "acks_on_failure_or_timeout": "task_acks_on_failure_or_timeout",
+    "keep_failures": "task_keep_failures",
     "reject_on_worker_lost": "task_reject_on_worker_lost",
     "ignore_result": "task_ignore_result",
     "store_eager_result": "task_store_eager_result",
@@ -401,6 +404,7 @@ def make_task_policy(task: TaskLike, app: AppLike) -> TaskPolicy:
         acks_late=choose("acks_late", "task_acks_late"),
         acks_on_failure=both if failure is None else failure,
         acks_on_timeout=both if timeout is None else timeout,
+        keep_failures=bool(choose("keep_failures", "task_keep_failures")),
         reject_on_worker_lost=choose("reject_on_worker_lost", "task_reject_on_worker_lost"),
         ignore_result=bool(choose("ignore_result", "task_ignore_result")),
         track_started=choose("track_started", "task_track_started"),

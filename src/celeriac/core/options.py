@@ -74,6 +74,7 @@ TASK_OPTIONS: frozenset[str] = frozenset(
         "acks_on_failure",
         "acks_on_failure_or_timeout",
         "acks_on_timeout",
+        "keep_failures",
         "app",
         "autoretry_for",
         "backend",

@@ -6,18 +6,23 @@ lost processes, hard time limits, expiry, revocation and invalid messages.
 
 from __future__ import annotations
 
+import os
+from traceback import walk_tb
+
 from msgspec.structs import replace
 
 from celeriac.core.engine.effects import FinalState
 from celeriac.model import errors
 from celeriac.model.errors import EncodeError, TaskError, UnpickleableExceptionWrapper
-from celeriac.model.message import Head, Record
+from celeriac.model.message import ErrorSummary, Head, Record
 from celeriac.model.run import ResultPolicy
 from celeriac.wire.exceptions import format_exception, name_of
 from celeriac.wire.records import RecordHead, encode_failure
 from celeriac.wire.serialization.serializers import serializer_named
 
 _TEXT_CHARS_MAX = 1000
+_SUMMARY_CHARS_MAX = 200
+_OWN_PACKAGES = ("celeriac", "celery")
 
 
 def failure_record(
@@ -45,6 +50,43 @@ def failure_record(
         except EncodeError:  # the serializer refuses even text; JSON never does
             return encode_failure(bare, short, tail, done_at, state)
     return record
+
+
+def summarize_error(error: BaseException, task_module: str = "", errbacks_ran: bool = False) -> ErrorSummary:
+    """Summarize the exception of a task that is defined in `task_module`. Call it before the frames are released."""
+    try:
+        text = str(error.reason if isinstance(error, errors.Reject) else error)
+    except Exception:  # noqa: BLE001 - `__str__` is user code
+        text = format_exception(error)
+    name, text, line = (
+        writable(each[:_SUMMARY_CHARS_MAX]) for each in (type(error).__name__, text, _raising_line(error, task_module))
+    )
+    return ErrorSummary(name, text, line, errbacks_ran)
+
+
+def _raising_line(error: BaseException, task_module: str) -> str:
+    """Return the innermost line of the application in the traceback, else that of a library, else an empty string.
+
+    The path starts at the top package, so that it is the same in every release directory and on every machine.
+    """
+    best, is_application = "", False
+    for frame, number in walk_tb(error.__traceback__):
+        path, module = frame.f_code.co_filename, str(frame.f_globals.get("__name__"))
+        package = module.partition(".")[0]
+        if package in _OWN_PACKAGES or path.startswith("<"):
+            continue
+        is_library = "-packages" in path or path.startswith(os.path.dirname(os.__file__) + os.sep)  # noqa: PTH120
+        is_own = package == task_module.partition(".")[0] or not is_library
+        if is_own or not is_application:
+            parts = path.split(os.sep)  # noqa: PTH206
+            depth = module.count(".") + 1 + (parts[-1] == "__init__.py")
+            best, is_application = f"{'/'.join(parts[-depth:])}:{number}", is_own
+    return best
+
+
+def writable(text: str) -> str:
+    """Escape lone surrogates, so that informational text cannot make the outcome unencodable."""
+    return text if text.isascii() else text.encode("utf-8", "backslashreplace").decode("utf-8")
 
 
 def require_fit(size: int, size_max: int | None, what: str) -> None:

@@ -86,6 +86,8 @@ class Workflow(Struct, eq=False):
     """The plan pages that are obsolete once the outcome is committed."""
     known_behind: tuple[FollowingSteps, Sequence[Any]] | None = None
     """The last argument and result of `remaining_steps`, as a cache."""
+    errbacks_ran: bool = False
+    """Whether the end of this run has called or sent error callbacks: its own, or those of a chord's body."""
 
     def succeed(self, value: Any) -> None:
         """Encode the successors of a successful run. Any error fails the task, so no step is silently skipped.
@@ -313,6 +315,7 @@ class Workflow(Struct, eq=False):
     ) -> Iterator[Message]:
         """Call the error callbacks that run inline, and yield the messages of the others."""
         sent: list[Node] = []
+        self.errbacks_ran |= bool(errbacks)
         for errback in errbacks:
             task = self._called(errback)
             if task is not None and isinstance(errback, Leaf):

@@ -84,6 +84,8 @@ class TaskPolicy(Struct, frozen=True, gc=False):
     unique: Uniqueness | None = None
     is_batched: bool = False
     """Whether a message only waits, as a coroutine, for a run of many messages, which sends the task signals."""
+    keep_failures: bool = False
+    """Whether the message of a run that has finally failed is kept, if the broker can do that."""
 
 
 class PoolPolicy(Struct, frozen=True, gc=False):

@@ -9,6 +9,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.logs.setup import LogOptions, file_pattern_in
+from celeriac.model.failures import FailureLimits
 from celeriac.model.logical_clock import LogicalClock
 from celeriac.model.policy import GREEN_POOLS, EnginePolicy, PoolPolicy, TaskPolicy
 from celeriac.model.ports import Backend, Broker, StateBackend
@@ -63,6 +64,7 @@ class WorkerConfig(Struct, frozen=True):
     events: EventOptions = EventOptions()
     history: HistoryOptions | None = None
     """None if the worker does not record the task history."""
+    failure_limits: FailureLimits = FailureLimits()
     adds_pools: bool = False
     """True if the user chose no pools, so that `with_pools_of` adds those that tasks request."""
     added_threads: int = 1

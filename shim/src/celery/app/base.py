@@ -34,6 +34,7 @@ DEFAULTS = {
     "result_expires": timedelta(days=1),  # Celeriac's default, in the type that programs read
     "result_in_broker": False,
     "task_eager_serializes": False,
+    "task_keep_failures": False,
     "task_unknown": "fail",
     "worker_shutdown_grace_s": None,
 }

@@ -23,6 +23,7 @@ from celeriac.core.engine.events import (
 from celeriac.core.engine.interrupts import enforce_hard_limit, interrupt_job, limits_of, mark_started, terminate
 from celeriac.core.engine.pool_size import retire_spare, swap_with_spare
 from celeriac.core.engine.settle import (
+    final_verdict,
     finish_interrupted,
     requeue_jobs,
     revoke,
@@ -79,6 +80,8 @@ def on_finished(state: EngineState, event: JobFinished, now: Now, out: StepOutpu
             settle_without_child(out, job, event.verdict.after_s)  # its failure handling cannot run now
         else:
             verdict = job.verdict or event.verdict
+            if job.verdict is not None or type(verdict) is Bury:
+                verdict = final_verdict(job, event.verdict)
             receipt = None if job.acked else job.arrival.delivery.receipt
             item = SettleItem(
                 receipt, verdict, event.records, event.follow_ups, head=job.head, obsolete_keys=event.obsolete_keys

@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import inf
 
+from msgspec.structs import replace
+
 from celeriac.core.engine.effects import FinalState, LogMessage, SettleItem
 from celeriac.core.engine.events import Arrival, Now
 from celeriac.core.engine.state import FAILURE_PATH_WAIT_S, MAIN_START_WAIT_S, EngineState, InFlightJob, StepOutput
 from celeriac.model.history import Cause
-from celeriac.model.message import Ack, Bury, Head, Receipt, Release, Verdict
+from celeriac.model.message import Ack, Bury, ErrorSummary, Head, Receipt, Release, Verdict
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.states import FAILURE, REVOKED
 
@@ -31,18 +33,53 @@ def should_store(final: FinalState, head: Head, task: TaskPolicy | None) -> bool
     return final.state == FAILURE and task is not None and task.store_errors_even_if_ignored
 
 
+def failure_of(error: ErrorSummary) -> Bury:
+    """Return the verdict that keeps a failure."""
+    return Bury(f"failed: {error.exception}", by_task=True, error=error, failed=True)
+
+
+def _summary_of(final: FinalState) -> ErrorSummary:
+    return ErrorSummary(final.error, ", ".join(map(str, final.args))[:200])
+
+
+def final_verdict(job: InFlightJob, reported: Verdict) -> Verdict:
+    """Return the verdict to commit for a job, given that of its run or its failure path.
+
+    A failure is kept only if its task asks for that. So is the dead letter of a job that is already acknowledged,
+    because it is no longer in the broker.
+    """
+    verdict, final = job.verdict or reported, job.final
+    if job.verdict is not None and final is not None:
+        failure = reported if isinstance(reported, Bury) and reported.failed else None
+        if final.unsent and job.acked:  # the task itself has not failed
+            return ACK
+        if not isinstance(verdict, Bury):
+            verdict = failure or verdict
+        elif verdict.error is None:
+            verdict = replace(verdict, error=_summary_of(final) if failure is None else failure.error)
+    if not isinstance(verdict, Bury) or verdict.parked:
+        return verdict
+    if job.acked:
+        verdict = replace(verdict, failed=True, message=job.arrival.delivery.message)
+    return ACK if verdict.failed and not job.task.keep_failures else verdict
+
+
 def settle_arrival(
     out: StepOutput, arrival: Arrival, verdict: Verdict, final: FinalState, task: TaskPolicy | None
 ) -> None:
     """Settle a message that was never dispatched."""
     message = arrival.delivery.message
     head = arrival.head or Head(id=message.id, task=message.task)
+    if isinstance(verdict, Bury):
+        verdict = replace(verdict, error=_summary_of(final))
     out.items.append(_item(arrival.delivery.receipt, verdict, final, head, task, message.reply_to))
 
 
 def settle_final(out: StepOutput, job: InFlightJob, verdict: Verdict, final: FinalState) -> None:
     """Settle a job with a final state that no child reported."""
     reply_to = job.arrival.delivery.message.reply_to
+    if final.state == FAILURE:
+        verdict = final_verdict(job, failure_of(_summary_of(final)))
     out.items.append(_item(job.receipt, verdict, final, job.head, job.task, reply_to))
 
 

@@ -5,7 +5,7 @@ The message is settled as follows (the options are Celery's):
 | outcome | `acks_late` unset or True | `acks_late=False` (acknowledged at start) |
 |---|---|---|
 | SUCCESS, RETRY, IGNORED | ack | - |
-| FAILURE (also a soft time limit) | ack; `acks_on_failure=False`: dead letter | - |
+| FAILURE (also a soft time limit) | ack; `acks_on_failure=False`: dead letter | FAILURE |
 | ``Reject(requeue=True)`` | requeued at once, not counted | FAILURE |
 | ``Reject(requeue=False)`` | FAILURE, dead letter | FAILURE |
 | retry that cannot be encoded | FAILURE, dead letter | FAILURE |
@@ -18,6 +18,9 @@ The message is settled as follows (the options are Celery's):
 | interrupted by a shutdown (the node decides) | requeued, not counted | FAILURE |
 
 With `acks_late=True` and `reject_on_worker_lost=False`, the first crash gives FAILURE and an ack.
+
+With `keep_failures`, a FAILURE that is not a dead letter is kept as a failure instead of being acknowledged, also in the
+last column. Exceptions in `throws` are not.
 
 Chain successors and callbacks are committed with the outcome; see `celeriac.core.workflow.advance`.
 
@@ -38,7 +41,7 @@ from celeriac.core.engine.effects import FinalState
 from celeriac.core.execute import call_hooks, execute, execute_async, raised_outcome
 from celeriac.execution.coroutine_interrupts import INTERRUPT_ERRORS, unwrap_interrupt
 from celeriac.execution.coroutines import run_in_thread
-from celeriac.execution.failures import exception_of, failure_record
+from celeriac.execution.failures import exception_of, failure_record, summarize_error
 from celeriac.execution.signals import RUN_SIGNALS, RunSignals, get_receivers
 from celeriac.execution.workflow import fallback_workflow, read_workflow
 from celeriac.logs import tasks as log_tasks
@@ -341,7 +344,7 @@ def _fail_after_body(
         log_tasks.outcome_failed(builder.fields, again)
         cause = exception_of(final)
         records = _bare_records(message, slot.env, cause, states.FAILURE, builder.policy)
-        return JobResult(states.FAILURE, Bury(reason_of(cause)), 0.0, records)
+        return JobResult(states.FAILURE, Bury(reason_of(cause), error=summarize_error(cause)), 0.0, records)
 
 
 def _with_body(tasks: Mapping[str, Runnable], message: Message) -> Message:
@@ -387,7 +390,8 @@ def _run_failure_path(builder: OutcomeBuilder, final: FinalState) -> JobResult:
     if builder.requeue_after_s:  # nothing of this outcome is committed yet
         return JobResult(states.REJECTED, Release(builder.requeue_after_s))
     obsolete_keys = () if builder.workflow is None else builder.workflow.obsolete_keys
-    return JobResult(final.state, ACK, 0.0, builder.records(), builder.messages(), obsolete_keys=obsolete_keys)
+    verdict = builder.failure_verdict(outcome.error) if final.state == states.FAILURE else ACK
+    return JobResult(final.state, verdict, 0.0, builder.records(), builder.messages(), obsolete_keys=obsolete_keys)
 
 
 def _fail_unsent(tasks: Mapping[str, Runnable], slot: ExecutionSlot, final: FinalState) -> JobResult:
@@ -448,7 +452,8 @@ def _refuse(builder: OutcomeBuilder, error: Exception) -> JobResult:
         except BackendError as backend_error:
             log_tasks.chord_update_failed(builder.fields, backend_error)
     log_tasks.message_refused(builder.fields, refused)
-    return JobResult(states.FAILURE, Bury(reason_of(refused)), 0.0, builder.records(), builder.messages())
+    verdict = Bury(reason_of(refused), error=builder.error_summary(refused))
+    return JobResult(states.FAILURE, verdict, 0.0, builder.records(), builder.messages())
 
 
 def _unreadable(
@@ -459,7 +464,7 @@ def _unreadable(
     state, cause = (states.FAILURE, error) if final_state is None else (final_state.state, exception_of(final_state))
     records = _bare_records(message, env, cause, state, None if task is None else task.policy)
     log_tasks.message_unreadable(message.id, message.task, error)
-    return JobResult(state, Bury(f"cannot be decoded: {reason_of(error)}"), 0.0, records)
+    return JobResult(state, Bury(f"cannot be decoded: {reason_of(error)}", error=summarize_error(error)), 0.0, records)
 
 
 def _bare_records(

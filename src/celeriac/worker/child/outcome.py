@@ -13,9 +13,10 @@ from functools import partial
 
 from msgspec import Struct
 
+from celeriac.core.engine.settle import failure_of
 from celeriac.core.execute import call_while_handling, raised_outcome, release
 from celeriac.execution.chords import retry_backend_call
-from celeriac.execution.failures import failure_record, require_fit
+from celeriac.execution.failures import failure_record, require_fit, summarize_error, writable
 from celeriac.execution.signals import RunSignals
 from celeriac.execution.workflow import Workflow, read_workflow
 from celeriac.logs import tasks as log_tasks
@@ -43,7 +44,7 @@ from celeriac.model.errors import (
     WorkerTerminate,
 )
 from celeriac.model.history import Cause
-from celeriac.model.message import Ack, Bury, Message, Record, Release, Verdict
+from celeriac.model.message import Ack, Bury, ErrorSummary, Message, Record, Release, Verdict
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.result_handle import ResultHandle, tuple_if_handle
 from celeriac.model.run import JobResult, Outcome, OutcomeSummary
@@ -351,10 +352,10 @@ class OutcomeBuilder(Struct, eq=False):
     def _summarize(self, outcome: Outcome) -> OutcomeSummary:
         """Summarize the outcome as text. Call it before the exception's frames are released."""
         if outcome.state == states.SUCCESS:
-            return OutcomeSummary(_writable(saferepr(outcome.value, self.run.task.resultrepr_maxsize)))
+            return OutcomeSummary(writable(saferepr(outcome.value, self.run.task.resultrepr_maxsize)))
         error = outcome.raised if outcome.error is None else outcome.error
-        text = None if error is None else _writable(saferepr(error))
-        traceback = None if outcome.traceback is None else _writable(outcome.traceback[-_TRACEBACK_CHARS_MAX:])
+        text = None if error is None else writable(saferepr(error))
+        traceback = None if outcome.traceback is None else writable(outcome.traceback[-_TRACEBACK_CHARS_MAX:])
         is_expected = isinstance(error, self.run.task.throws)
         record = None
         if error is not None and getattr(self.run.task, "Request", None) is not None:
@@ -375,18 +376,35 @@ class OutcomeBuilder(Struct, eq=False):
     def _verdict(self, outcome: Outcome) -> Verdict:
         """Return the verdict according to the table in `celeriac.worker.child.execute`."""
         state, policy = outcome.state, self.policy
-        if state in (states.SUCCESS, states.RETRY, states.IGNORED) or policy.acks_late is False:
+        if state in (states.SUCCESS, states.RETRY, states.IGNORED):
             return ACK
+        raised, error = outcome.raised, outcome.error
+        if policy.acks_late is False:
+            return self.failure_verdict(error or raised)
         if state == states.REJECTED:
-            raised = outcome.raised
             if isinstance(raised, Reject) and raised.requeue:
                 return Release(self.requeue_after_s, cause=Cause.NOT_STORED if self.requeue_after_s else Cause.REQUEUED)
-            return Bury(f"rejected: {reason_of(raised)}", by_task=True)
+            return Bury(f"rejected: {reason_of(raised)}", by_task=True, error=self.error_summary(raised))
         if self.unsendable is not None:
-            return Bury(f"its retry could not be sent: {reason_of(self.unsendable)}")
+            return Bury(f"its retry could not be sent: {reason_of(self.unsendable)}", error=self.error_summary(error))
         if policy.acks_on_failure is False:
-            return Bury(f"failed: {reason_of(outcome.error)}", by_task=True)
-        return ACK
+            return Bury(f"failed: {reason_of(error)}", by_task=True, error=self.error_summary(error))
+        return self.failure_verdict(error)
+
+    def failure_verdict(self, error: BaseException | None) -> Verdict:
+        """Return the verdict that proposes to keep a failure, unless the error is expected or a retry follows.
+
+        The node decides whether failures of the task are kept.
+        """
+        if self.run.retry_calls or isinstance(error, self.run.task.throws):
+            return ACK
+        summary = self.error_summary(error)
+        return ACK if summary is None else failure_of(summary)
+
+    def error_summary(self, error: BaseException | None) -> ErrorSummary | None:
+        """Summarize the error that has ended the run. Call it after `end_workflow`."""
+        errbacks_ran = self.workflow is not None and self.workflow.errbacks_ran
+        return None if error is None else summarize_error(error, self.run.task.__module__, errbacks_ran)
 
 
 def interrupted_outcome(outcome: Outcome, error: BaseException) -> Outcome:
@@ -412,13 +430,8 @@ def _encoding_failure(error: Exception, runtime_s: float) -> Outcome:
 def reason_of(error: BaseException | None) -> str:
     """Return the error as a dead letter reason of limited length."""
     if isinstance(error, Reject):
-        return _writable(str(error.reason)[:_REASON_CHARS_MAX])
+        return writable(str(error.reason)[:_REASON_CHARS_MAX])
     return "" if error is None else format_exception(error)[:_REASON_CHARS_MAX]
-
-
-def _writable(text: str) -> str:
-    """Escape lone surrogates, so that informational text cannot make the outcome unencodable."""
-    return text if text.isascii() else text.encode("utf-8", "backslashreplace").decode("utf-8")
 
 
 def _extended(fields: RequestFields, hostname: str) -> ExtendedFields:

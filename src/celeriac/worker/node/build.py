@@ -19,7 +19,7 @@ from celeriac.logs.errors import log_server_error
 from celeriac.model.clock import SystemClock
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.policy import TaskPolicy
-from celeriac.model.ports import Backend, Broker, Bus, SupportsWakeup
+from celeriac.model.ports import Backend, Broker, Bus, SupportsFailures, SupportsWakeup
 from celeriac.model.run import Runnable
 from celeriac.pools.pool import HostedPool
 from celeriac.worker.autoscale import PoolScaling, PoolSize
@@ -32,6 +32,7 @@ from celeriac.worker.node.blocking_consumer import BlockingConsumer
 from celeriac.worker.node.committer import Committer
 from celeriac.worker.node.consumer import BrokerConsumer
 from celeriac.worker.node.context import NodeContext
+from celeriac.worker.node.failures import FailureTrimmer
 from celeriac.worker.node.loop import Node, NodeServices
 from celeriac.worker.node.overlaps import OverlapRenewer
 from celeriac.worker.node.permits import LimitKeys, PermitService, require_state_store
@@ -139,7 +140,10 @@ def _assemble(
     """Create the node and start what runs beside it. `stores` and then `user_code` undo this."""
     app, config, broker, post = worker.app, context.config, context.broker, context.mailbox.post
     refusals = RefusedOutcomes(context)
-    consumer = _make_consumer(context, refusals)
+    trimmer = None
+    if isinstance(broker, SupportsFailures):
+        trimmer = FailureTrimmer(broker.failures, config.failure_limits, context.clock)
+    consumer = _make_consumer(context, refusals, trimmer)
     size = PoolSize(context.state.default_pool, post, broker, lambda: consumer.status().queues)
     scaling = PoolScaling(size, context.state.default_pool.policy, config.autoscaler)
     emitter, gossip, channel = _make_broadcasts(worker, context)
@@ -161,7 +165,7 @@ def _assemble(
         observers.append(observer)
     permits = PermitService(app.make_state_store, config.lease_s, context.clock, post)
     overlaps = OverlapRenewer(context.state, app.make_state_store)
-    services = NodeServices(consumer, refusals, _make_renewer(context, host), permits, overlaps, control)
+    services = NodeServices(consumer, refusals, _make_renewer(context, host, trimmer), permits, overlaps, control)
     node = Node(context, services, observers)
 
     if probes is not None:
@@ -177,22 +181,23 @@ def _assemble(
     return node
 
 
-def _make_consumer(context: NodeContext, refusals: RefusedOutcomes) -> BrokerConsumer:
+def _make_consumer(context: NodeContext, refusals: RefusedOutcomes, trimmer: FailureTrimmer | None) -> BrokerConsumer:
     broker = context.broker
-    committer = Committer(broker, context.backend, log_server_error, refusals)
+    committer = Committer(broker, context.backend, log_server_error, refusals, trimmer)
     arguments = committer, context.config.queues, context.pool.selector, context.clock, log_server_error
     if isinstance(broker, SupportsWakeup):
         return BrokerConsumer(broker, *arguments)
     return BlockingConsumer(broker, *arguments)
 
 
-def _make_renewer(context: NodeContext, host: NodeHost) -> LeaseRenewer:
+def _make_renewer(context: NodeContext, host: NodeHost, trimmer: FailureTrimmer | None) -> LeaseRenewer:
     node = LeaseOwner(
         held=lambda: list(context.held),
         running=context.pool.keys_running,
         moved_at=lambda: context.moved_at,
         unpark=partial(revive_known, context.broker, host.policies),
         give_up=host.give_up,
+        trimmer=trimmer,
     )
     return LeaseRenewer(context.broker, context.config.lease_s, node, context.mailbox, context.clock, log_server_error)
 

@@ -39,6 +39,7 @@ from celeriac.model.ports import (
 )
 from celeriac.model.states import FAILURE, READY_STATES, SUCCESS
 from celeriac.worker.node.chords import PendingHeaderResults
+from celeriac.worker.node.failures import FailureTrimmer
 
 UNAVAILABLE_ERRORS = (OperationalError, ImproperlyConfigured)
 """Errors that a worker retries once it has connected. They include errors that need an operator, such as a moved
@@ -97,12 +98,18 @@ class Committer:
     """
 
     def __init__(
-        self, broker: Broker, backend: Backend | None, report: ErrorReporter, refusals: RefusalHandler | None = None
+        self,
+        broker: Broker,
+        backend: Backend | None,
+        report: ErrorReporter,
+        refusals: RefusalHandler | None = None,
+        trimmer: FailureTrimmer | None = None,
     ) -> None:
         self._broker = broker
         self._backend = backend
         self._report = report
         self._refusals = refusals
+        self._trimmer = trimmer
         facts = broker.facts
         self._fenced = broker if isinstance(broker, SupportsFencing) and not facts.atomic_commit else None
         self._one_step = facts.atomic_commit and (backend is None or backend.facts.store_id == facts.store_id)
@@ -116,7 +123,7 @@ class Committer:
         """By `id()`, uncommitted settlements with published follow-ups, and those that a retry has yet to publish."""
 
     def commit(self, settlements: Sequence[Settlement], claim: Claim | None) -> Commit:
-        """Commit the settlements, then delete the keys that they no longer need.
+        """Commit the settlements, then delete the keys that they no longer need, and failures that no longer fit.
 
         A settlement that the store rejects even without its payload is returned in `Commit.left`. One of
         `UNAVAILABLE_ERRORS` is raised if the store is unavailable, possibly after part of the batch was written.
@@ -130,9 +137,11 @@ class Committer:
             return self._one_by_one(settlements, claim)
         if settled.stale:
             log_dropped([one for one in settlements if one.receipt in settled.stale], tasks.LEASE_LOST)
-        passing = [one for one in settlements if one.obsolete_keys]
+        passing = [one for one in settlements if one.obsolete_keys or type(one.verdict) is Bury]
         if passing:
             self._forget(passing, settled)
+            if self._trimmer is not None and any(type(one.verdict) is Bury and one.verdict.failed for one in passing):
+                self._trimmer.trim()
         return Commit(settled)
 
     def _forget(self, passing: Sequence[Settlement], settled: SettleResult) -> None:
@@ -192,7 +201,9 @@ class Committer:
         self._write([record for settlement in settlements for record in settlement.records])
         if self._sends_with_ack:
             bare = [
-                Settlement(s.receipt, s.verdict, (), s.follow_ups) for s in settlements if s.receipt or s.follow_ups
+                Settlement(s.receipt, s.verdict, (), s.follow_ups)
+                for s in settlements
+                if s.receipt or s.follow_ups or type(s.verdict) is Bury
             ]
         else:
             bare = [Settlement(s.receipt, s.verdict) for s in settlements if s.receipt is not None]

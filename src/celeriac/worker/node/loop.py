@@ -27,7 +27,8 @@ from celeriac.execution.failures import final_record
 from celeriac.logs import tasks as log_tasks
 from celeriac.logs.errors import log_server_error
 from celeriac.model.errors import SchemaTooNew
-from celeriac.model.message import Delivery, Receipt, Record, Settlement, history_of
+from celeriac.model.message import Ack, Bury, Delivery, Receipt, Record, Settlement, history_of
+from celeriac.model.ports import SupportsFailures
 from celeriac.pools.spawner import Exited, Spawned
 from celeriac.wire.ipc import (
     DoneFrame,
@@ -425,9 +426,10 @@ class Node:
                 observers.settled(item, delivery)
             if item.confirm and receipt is not None:
                 confirm.append(receipt)
-            settlements.append(
-                Settlement(receipt, item.verdict, records, item.follow_ups, item.obsolete_keys, item.head)
-            )
+            verdict = item.verdict
+            if type(verdict) is Bury and verdict.failed and not isinstance(self._context.broker, SupportsFailures):
+                verdict = Ack()
+            settlements.append(Settlement(receipt, verdict, records, item.follow_ups, item.obsolete_keys, item.head))
         self._consumer.settle(settlements, confirm)
 
     def _confirmed(self, committed: Committed) -> ev.Confirmed:

@@ -28,6 +28,7 @@ from celeriac.runtime.wakeup import Wakeup
 from celeriac.worker.control.responder import ControlRequest
 from celeriac.worker.control.revoked import StampsRevoked
 from celeriac.worker.node.committer import UNAVAILABLE_ERRORS
+from celeriac.worker.node.failures import FailureTrimmer
 
 log = logging.getLogger("celeriac.worker")
 
@@ -89,6 +90,7 @@ class LeaseOwner(Struct, frozen=True):
     """Requeues messages that another worker parked as unregistered, if this worker has their task."""
     give_up: Callable[[], object]
     """Ends the node at once so that another takes over."""
+    trimmer: FailureTrimmer | None = None
 
 
 class LeaseRenewer(threading.Thread):
@@ -183,6 +185,8 @@ class LeaseRenewer(threading.Thread):
     def _sweep(self, broker: SupportsSweep, now: float) -> None:
         try:
             broker.sweep()
+            if self._node.trimmer is not None:
+                self._node.trimmer.trim_if_due()
             if now >= self._unpark_at:
                 self._node.unpark()
                 if self._liveness is None:
