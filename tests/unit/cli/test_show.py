@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import io
 
+import pytest
 from rich.console import Console
 
+from celeriac.cli.output.fitting import UncroppedConsole
+from celeriac.cli.output.nodes import show_tasks
 from celeriac.cli.output.tables import Display, show_depths
 from celeriac.model.message import Depth
 
@@ -18,3 +21,14 @@ def test_a_queue_with_a_very_long_name_takes_one_line():
     assert len(lines) == 1 + len(names)
     assert "x" * 60 in lines[2]
     assert "yyy..." in lines[3]
+
+
+@pytest.mark.parametrize("task_id", ["0b9c6a52-6f0e-4f43-9d0b-1f6f0c1d2e3f", "order-" + "7" * 90])
+def test_an_id_and_the_end_of_a_task_name_are_whole_at_every_width(task_id):
+    name = "company.shop.orders.background.tasks.export_catalog"
+    task = {"hostname": "celery@web-1.example.com", "id": task_id, "name": name, "args": "('globex',)", "time_start": 1}
+    for width in range(20, 200):
+        out = io.StringIO()
+        show_tasks(Display(UncroppedConsole(file=out, width=width), 9.0), [task, task], running=True)
+        assert out.getvalue().split().count(task_id) == 2, width
+        assert out.getvalue().count(".export_catalog") == 2, width

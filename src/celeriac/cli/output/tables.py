@@ -12,6 +12,7 @@ from rich.table import Table
 from rich.text import Text
 
 from celeriac.cli.invocation import Invocation
+from celeriac.cli.output.fitting import FittedTable, UncroppedConsole
 from celeriac.cli.output.text import counted
 from celeriac.operations import DeadTask, Depth, TaskMessage, WaitingTask
 
@@ -37,13 +38,13 @@ def make_display(invocation: Invocation, now: float) -> Display:
     """Create the display for standard output, with colour on a terminal unless it is disabled."""
     width = None if sys.stdout.isatty() else _PIPE_WIDTH
     color_system: Literal["auto"] | None = None if invocation.color is False else "auto"
-    console = Console(color_system=color_system, highlight=False, width=width)
+    console = UncroppedConsole(color_system=color_system, highlight=False, width=width)
     return Display(console, now)
 
 
 def table(*columns: tuple[str, bool]) -> Table:
-    """Create a table from ``(title, is_number)`` pairs. Number columns are right-aligned."""
-    made = Table(box=None, pad_edge=False, header_style="bold")
+    """Create a table from ``(title, is_number)`` pairs. Number columns are right-aligned, and no id is ever cut."""
+    made = FittedTable(box=None, pad_edge=False, header_style="bold")
     for title, is_number in columns:
         made.add_column(title, justify="right" if is_number else "left", no_wrap=is_number, overflow="fold")
     return made
@@ -60,7 +61,7 @@ def show_depths(display: Display, depths: Sequence[Depth]) -> None:
         ("queue", False),
         ("ready", True),
         ("delayed", True),
-        ("running", True),
+        ("claimed", True),
         ("dead", True),
         ("parked", True),
         ("", False),
@@ -109,7 +110,7 @@ def _call(message: TaskMessage) -> str:
 def _state(one: WaitingTask, now: float) -> str:
     if one.state == "delayed" and one.due_at is not None:
         return f"due in {format_duration(one.due_at - now)}" if one.due_at > now else "due"
-    return {"ready": "ready", "delayed": "delayed", "claimed": "running"}[one.state]
+    return one.state
 
 
 def show_dead_letters(display: Display, dead_letters: Iterable[DeadTask]) -> None:
