@@ -17,7 +17,8 @@ export function h(selector, ...rest) {
     else element.setAttribute(name, value === true ? "" : value);
   }
   if (classes.length) element.setAttribute("class", classes.join(" "));
-  element.append(...present(rest));
+  // A name is clipped on the left by its writing direction, which must not reorder its text.
+  element.append(...(classes.includes("name") && classes.includes("clip") ? [h("bdi", ...rest)] : present(rest)));
   return element;
 }
 

@@ -12,12 +12,12 @@ const STATES = {
   REVOKED: ["Revoked", "muted"],
   IGNORED: ["Ignored", "muted"],
   RUNNING: ["Running", "busy"],
-  RESERVED: ["Reserved", "busy"],
-  QUEUED: ["Queued", "wait"],
-  SCHEDULED: ["Scheduled", "wait"],
+  RESERVED: ["Claimed", "busy"],
+  QUEUED: ["Ready", "wait"],
+  SCHEDULED: ["Delayed", "wait"],
   PENDING: ["Pending", "muted"],
   PARKED: ["Parked", "warn"],
-  DEAD: ["Dead", "bad"],
+  DEAD: ["Dead letter", "bad"],
 };
 
 const ICONS = {
@@ -53,13 +53,18 @@ export function taskCell(task) {
   ];
 }
 
-/** A table. A column has a `title`, a function `cell` of the row, and optionally a `width` in pixels and a `class`. */
+/**
+ * A table. A column has a `title`, a function `cell` of the row, and optionally a `width` in pixels and a `class`.
+ * On a phone each row is a block: numbers and columns with a `width` share lines, and the others have a line each.
+ */
 export function table(columns, rows, key) {
   const shown = columns.filter(Boolean);
   const head = shown.map((column) => h("th", { class: column.class, style: column.width && { width: `${column.width}px` } }, column.title));
-  const body = rows.map((row) =>
-    h("tr", { "data-key": key?.(row) }, shown.map((column) => h("td", { class: column.class }, [column.cell(row)]))),
-  );
+  const cell = (row) => (column) => {
+    const label = typeof column.title === "string" && column.title;
+    return h("td", { class: column.class, "data-label": column.width && label, "data-wide": !column.width }, [column.cell(row)]);
+  };
+  const body = rows.map((row) => h("tr", { "data-key": key?.(row) }, shown.map(cell(row))));
   return h("div.scroll", h("table", h("thead", h("tr", head)), h("tbody", body)));
 }
 
