@@ -197,8 +197,8 @@ def test_selected_dead_letters_are_retried_and_the_rest_dropped(page, shop, tmp_
     press(page, "Retry 1 selected")
     eventually(results["letter-a"].successful, WAIT_S)
     expect(row(page, "letter-")).to_have_count(2)
-    press(page, "Drop all")
-    press(page.get_by_role("dialog"), "Drop all")
+    press(page, "Delete all")
+    press(page.get_by_role("dialog"), "Delete all")
     expect(page.get_by_text("There are no dead letters")).to_be_visible()
 
 

@@ -160,7 +160,7 @@ def test_two_nodes_are_shown_asked_and_told(celeriac: Program, node: Node, folde
         "up",
         "pool",
         "running",
-        "reserved",
+        "claimed",
         "done",
         "queues",
     ]

@@ -40,7 +40,7 @@ Examples:
 \b
 ready    waiting for a worker
 delayed  not due yet
-running  claimed by a worker
+claimed  held by a worker; running once it has started
 dead     given up; `dead` shows the reason, `revive` requeues it
 parked   the task is not registered; runs when a worker registers it
 paused   workers do not consume from the queue

@@ -32,7 +32,7 @@ Examples:
 \b
 pool      pool type and concurrency
 running   tasks that are running now
-reserved  tasks prefetched for the next free slots
+claimed   further tasks that it holds for its next free slots
 done      tasks finished since the node started
 
 \b

@@ -22,7 +22,7 @@ def show_nodes(display: Display, nodes: Mapping[str, Mapping[str, Any]]) -> None
         ("up", True),
         ("pool", False),
         ("running", True),
-        ("reserved", True),
+        ("claimed", True),
         ("done", True),
         ("queues", False),
     )

@@ -55,7 +55,7 @@ class WorkerMetrics(NodeObserver):
         self._messages, self._age_s, self._paused, self._slots, self._busy = (
             Gauge(name, text, labels, registry=registry)
             for name, text, labels in (
-                ("celeriac_queue_messages", "Messages in a queue, for all workers.", ("queue", "state")),
+                ("celeriac_queue_messages", "Ready, delayed, claimed, dead and parked tasks.", ("queue", "state")),
                 ("celeriac_queue_age_seconds", "Age of the oldest message at the front of a queue.", ("queue",)),
                 ("celeriac_queue_paused", "1 if the queue is paused.", ("queue",)),
                 ("celeriac_slots", "Tasks that a pool can run at once.", ("pool",)),

@@ -4,7 +4,7 @@ import { action, card, empty, queueLink, searchBox, select, stateBadge, table, t
 
 const LIMIT_MAX = 1000;
 
-/** The buttons that retry or drop the dead letters that `body` selects. `what` names them in the question. */
+/** The buttons that retry or delete the dead letters that `body` selects. `what` names them in the question. */
 export function deadLetterActions(page, body, what, suffix = "") {
   const done = (verb) => (answer) => {
     page.state.selected?.clear();
@@ -12,10 +12,10 @@ export function deadLetterActions(page, body, what, suffix = "") {
   };
   return [
     action(page, `Retry${suffix}`, {
-      path: "dead/retry", body, done: done("Requeued"), isHarmless: true,
+      path: "dead/retry", body, done: done("Retried"), isHarmless: true,
       confirm: body.all && [`Retry ${what}?`, "They go back to their queues and run again."],
     }),
-    action(page, `Drop${suffix}`, { path: "dead/drop", body, done: done("Dropped"), confirm: [`Drop ${what}?`, "This cannot be undone."] }),
+    action(page, `Delete${suffix}`, { path: "dead/drop", body, done: done("Deleted"), confirm: [`Delete ${what}?`, "This cannot be undone."] }),
   ];
 }
 
@@ -41,7 +41,7 @@ export default {
     const isFiltered = Boolean(queue || text);
     const columns = [
       !page.info.read_only && { title: checkbox(page, "Select all", listed), class: "check", width: 40, cell: ({ id }) => checkbox(page, "Select", [id]) },
-      { title: "State", width: 104, cell: ({ parked }) => stateBadge(parked ? "PARKED" : "DEAD") },
+      { title: "State", width: 124, cell: ({ parked }) => stateBadge(parked ? "PARKED" : "DEAD") },
       { title: "Task", cell: taskCell },
       { title: "Reason", cell: ({ reason }) => h("div.two-lines", { title: reason }, reason) },
       { title: "Queue", width: 120, cell: (letter) => queueLink(letter.queue) },

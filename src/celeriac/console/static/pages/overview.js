@@ -34,7 +34,7 @@ function stats({ data: { activity, workers }, depths }) {
     stat("Failed", url("tasks", { state: "FAILURE" }), runs(FAILED), all && `${number((runs(FAILED) / all) * 100)}% of all runs`, "bad"),
     stat("Running", url("workers"), slots("busy"), workers && `${count(workers.workers.length, "worker")}, ${count(slots("slots"), "slot")}`, "busy"),
     stat("Ready", url("queues"), of("ready"), "waiting for a worker", "wait"),
-    stat("Scheduled", url("queues"), of("delayed"), "due later", "muted"),
+    stat("Delayed", url("queues"), of("delayed"), "due later", "muted"),
     stat("Dead letters", url("dead"), of("dead") + of("parked"), `${number(of("parked"))} parked`, "warn"),
   );
 }
@@ -71,7 +71,7 @@ function queueTotals(depths) {
       title: "Queue",
       cell: ({ queue, paused }) => h("div.inline", h("a.name.clip", { href: url("queue", { queue }) }, queue), paused && badge("Paused", "warn")),
     },
-    ...Object.entries({ ready: "Ready", delayed: "Scheduled", claimed: "Taken" }).map(([field, title]) => (
+    ...Object.entries({ ready: "Ready", delayed: "Delayed", claimed: "Claimed" }).map(([field, title]) => (
       { title, class: "number", width: 100, cell: (depth) => amount(depth[field]) }
     )),
   ];

@@ -2,7 +2,7 @@ import { h } from "../dom.js";
 import { count, number, sentence } from "../format.js";
 import { action, amount, badge, card, empty, meter, table, tabs, taskCell, time, url } from "../widgets.js";
 
-const STATES = { ready: "Ready", delayed: "Scheduled", claimed: "Taken" };
+const STATES = { ready: "Ready", delayed: "Delayed", claimed: "Claimed" };
 
 const consumers = (page, { queue }) => page.data.workers?.workers.filter((worker) => worker.queues.includes(queue)).length;
 
@@ -22,7 +22,7 @@ function actions(page, { queue, paused, ready, delayed }) {
       path: "queues/purge",
       body: { queue },
       disabled: !ready && !delayed,
-      confirm: [`Purge queue ${queue}?`, `Its ready and scheduled messages, now ${number(ready + delayed)}, are deleted for good.`],
+      confirm: [`Purge queue ${queue}?`, `Its ready and delayed messages, now ${number(ready + delayed)}, are deleted for good.`],
       done: (answer) => `Deleted ${count(answer.count, "message")}.`,
     }),
   );
@@ -48,7 +48,7 @@ export const queues = {
     ];
     return [
       card(null, table(columns, page.depths, (depth) => depth.queue)),
-      h("p.faint", "Scheduled messages wait for their ETA, a retry or a limit. Taken messages are running, or reserved by a worker."),
+      h("p.faint", "Delayed tasks wait for their ETA, a retry or a limit. Claimed tasks are held by a worker, and running once they have started."),
     ];
   },
 };

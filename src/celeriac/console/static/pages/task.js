@@ -128,7 +128,7 @@ export default {
       card(null, [
         h(
           "div.heading",
-          h("div", h("div.inline", h("h2.clip", task.name ?? "Unknown name"), stateBadge(task.state)), h("div.mono.faint", task.id)),
+          h("div", h("div.inline", h("h2.name.clip", task.name ?? "Unknown name"), stateBadge(task.state)), h("div.mono.faint", task.id)),
           h("div.actions", actions(page, task)),
         ),
         facts(task),

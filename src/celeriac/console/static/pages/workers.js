@@ -13,7 +13,7 @@ const COLUMNS = [
 function worker({ name, pid, uptime_s: uptime, pool, slots, busy, reserved, processed, queues, running }) {
   const facts = [
     ["Busy slots", h("div.inline", `${number(busy)} of ${number(slots ?? 0)}`, meter(busy / (slots || 1)))],
-    ["Reserved", reserved === null ? "–" : number(reserved)],
+    ["Claimed, not started", reserved === null ? "–" : number(reserved)],
     ["Processed", number(processed)],
     ["Pool", pool],
     ["Uptime", span(uptime ?? 0)],
