@@ -23,6 +23,7 @@ from celeriac.wire.serialization.serializers import serializer_named
 _TEXT_CHARS_MAX = 1000
 _SUMMARY_CHARS_MAX = 200
 _OWN_PACKAGES = ("celeriac", "celery")
+_STANDARD_LIBRARY = os.__file__.removesuffix("os.py")
 
 
 def failure_record(
@@ -75,13 +76,17 @@ def _raising_line(error: BaseException, task_module: str) -> str:
         package = module.partition(".")[0]
         if package in _OWN_PACKAGES or path.startswith("<"):
             continue
-        is_library = "-packages" in path or path.startswith(os.path.dirname(os.__file__) + os.sep)  # noqa: PTH120
-        is_own = package == task_module.partition(".")[0] or not is_library
+        is_own = package == task_module.partition(".")[0] or not _is_library(path)
         if is_own or not is_application:
             parts = path.split(os.sep)  # noqa: PTH206
             depth = module.count(".") + 1 + (parts[-1] == "__init__.py")
             best, is_application = f"{'/'.join(parts[-depth:])}:{number}", is_own
     return best
+
+
+def _is_library(path: str) -> bool:
+    # The frames of compiled extensions have relative paths.
+    return "-packages" in path or path.startswith(_STANDARD_LIBRARY) or not os.path.isabs(path)  # noqa: PTH117
 
 
 def writable(text: str) -> str:

@@ -140,7 +140,7 @@ class RedisAdmin:
     def pause(self, queue: str, paused: bool) -> None:
         """Pause or resume deliveries from a queue, which need not exist yet."""
         keys = self._keys
-        self._run([("SADD" if paused else "SREM", keys.paused, queue), ("SADD", keys.queues, queue)])
+        self._run([("SADD" if paused else "SREM", keys.paused, queue), keys.even_when_full("SADD", keys.queues, queue)])
 
     def cancel(self, ids: Sequence[str], keep_s: float = 86400.0) -> None:
         """Mark tasks as cancelled and requeue their parked letters."""

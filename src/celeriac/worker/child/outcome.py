@@ -380,7 +380,7 @@ class OutcomeBuilder(Struct, eq=False):
             return ACK
         raised, error = outcome.raised, outcome.error
         if policy.acks_late is False:
-            return self.failure_verdict(error or raised)
+            return self.failure_verdict(error or raised) if policy.keep_failures else ACK
         if state == states.REJECTED:
             if isinstance(raised, Reject) and raised.requeue:
                 return Release(self.requeue_after_s, cause=Cause.NOT_STORED if self.requeue_after_s else Cause.REQUEUED)
@@ -389,12 +389,12 @@ class OutcomeBuilder(Struct, eq=False):
             return Bury(f"its retry could not be sent: {reason_of(self.unsendable)}", error=self.error_summary(error))
         if policy.acks_on_failure is False:
             return Bury(f"failed: {reason_of(error)}", by_task=True, error=self.error_summary(error))
-        return self.failure_verdict(error)
+        return self.failure_verdict(error) if policy.keep_failures else ACK
 
     def failure_verdict(self, error: BaseException | None) -> Verdict:
         """Return the verdict that proposes to keep a failure, unless the error is expected or a retry follows.
 
-        The node decides whether failures of the task are kept.
+        The node decides whether it is kept. For a dead letter of its own making, it takes only the summary.
         """
         if self.run.retry_calls or isinstance(error, self.run.task.throws):
             return ACK

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from celeriac.core.engine.effects import FinalState, LogMessage
-from celeriac.model.message import Ack, Bury, Receipt
+from celeriac.model.message import Ack, Bury, ErrorSummary, Receipt
 from celeriac.model.states import FAILURE, REVOKED
 
 WALL = 1_700_000_000.0
@@ -21,7 +21,7 @@ def node(driver):
 def test_an_unreadable_message_is_buried_with_a_final_failure_under_the_id_of_the_message(node):
     node.deliver("late", decode_error="not JSON")
     item = node.item()
-    assert item.verdict == Bury("not JSON")
+    assert item.verdict == Bury("not JSON", error=ErrorSummary("DecodeError", "not JSON"))
     assert item.final == FinalState(FAILURE, "DecodeError", ("not JSON",))
     assert item.head.id == "id1"
     assert item.reply_to == "me"

@@ -17,7 +17,7 @@ from celeriac.core.engine.events import (
 )
 from celeriac.core.engine.state import FAILURE_PATH_TRIES_MAX
 from celeriac.model.history import Cause
-from celeriac.model.message import Ack, Bury, Receipt, Release
+from celeriac.model.message import Ack, Bury, ErrorSummary, Receipt, Release
 from celeriac.model.states import FAILURE, RETRY, REVOKED, SUCCESS
 
 KILLED = "signal 9 (SIGKILL)"
@@ -72,7 +72,15 @@ def test_a_run_that_is_through_when_it_is_told_to_end_is_a_success(node):
     [
         (0, Release(0.0, crashed=True, cause=Cause.TIME_LIMIT)),
         (1, Release(1.0, crashed=True, cause=Cause.TIME_LIMIT)),
-        (2, Bury("it exceeded its hard time limit (1.0 s)", crashed=True, by_task=True)),
+        (
+            2,
+            Bury(
+                "it exceeded its hard time limit (1.0 s)",
+                crashed=True,
+                by_task=True,
+                error=ErrorSummary("TimeLimitExceeded", "1.0"),
+            ),
+        ),
     ],
 )
 def test_a_timeout_that_is_not_acknowledged_counts_as_a_crash(driver, slots, crashes, verdict):

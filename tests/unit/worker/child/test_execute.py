@@ -7,6 +7,7 @@ import os
 import signal
 import threading
 import time
+from unittest.mock import ANY
 
 import msgspec
 import pytest
@@ -27,7 +28,7 @@ from celeriac.model.errors import (
     WorkerLostError,
 )
 from celeriac.model.history import Cause
-from celeriac.model.message import Ack, Bury, Message, Release
+from celeriac.model.message import Ack, Bury, ErrorSummary, Message, Release
 from celeriac.model.result_handle import ResultHandle
 from celeriac.wire.protocol2 import decode_request
 from celeriac.wire.records import decode_record
@@ -192,12 +193,18 @@ def test_failures_of_ignored_tasks_are_recorded_only_on_request():
             raising(ValueError("no")),
             {"acks_on_failure": False},
             "FAILURE",
-            Bury("failed: ValueError('no')", by_task=True),
+            Bury("failed: ValueError('no')", by_task=True, error=ErrorSummary("ValueError", "no", ANY)),
             "FAILURE",
         ),
         (raising(ValueError("no")), {"acks_on_failure": False, "acks_late": False}, "FAILURE", Ack(), "FAILURE"),
         (raising(Ignore()), {}, "IGNORED", Ack(), None),
-        (raising(Reject("bad")), {}, "FAILURE", Bury("rejected: bad", by_task=True), "FAILURE"),
+        (
+            raising(Reject("bad")),
+            {},
+            "FAILURE",
+            Bury("rejected: bad", by_task=True, error=ErrorSummary("Reject", "bad", ANY)),
+            "FAILURE",
+        ),
         (raising(Reject("bad", requeue=True)), {}, "REJECTED", Release(cause=Cause.REQUEUED), None),
         (raising(Reject("bad", requeue=True)), {"acks_late": False}, "FAILURE", Ack(), "FAILURE"),
         (raising(Reject("bad")), {"acks_late": False}, "FAILURE", Ack(), "FAILURE"),
@@ -214,7 +221,9 @@ def test_what_becomes_of_the_message_follows_the_table(body, options, state, ver
 def test_a_reason_that_is_no_text_is_written_out(caplog):
     with caplog.at_level(logging.CRITICAL):  # what runs the tests cannot pass such text on
         _, performed, _ = run(raising(Reject("bad \udcff")))
-    assert performed.verdict == Bury("rejected: bad \\udcff", by_task=True)
+    assert performed.verdict == Bury(
+        "rejected: bad \\udcff", by_task=True, error=ErrorSummary("Reject", "bad \\udcff", ANY)
+    )
 
 
 def test_a_retry_records_its_cause_and_sends_the_next_attempt_with_the_end():
