@@ -26,7 +26,7 @@ expect.set_options(timeout=WAIT_S * 1000)
 
 pytestmark = pytest.mark.proof
 
-PAGES = ("overview", "tasks", "queues", "workers", "schedules", "dead")
+PAGES = ("overview", "tasks", "queues", "workers", "schedules", "failures", "dead")
 MARKUP = "<b id=planted>bold</b>"
 
 
@@ -198,7 +198,7 @@ def test_selected_dead_letters_are_retried_and_the_rest_dropped(page, shop, tmp_
     eventually(results["letter-a"].successful, WAIT_S)
     expect(row(page, "letter-")).to_have_count(2)
     press(page, "Delete all")
-    press(page.get_by_role("dialog"), "Delete all")
+    press(page.get_by_role("dialog"), "Delete")
     expect(page.get_by_text("There are no dead letters")).to_be_visible()
 
 

@@ -6,16 +6,18 @@ import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
-from typing import Any
+from typing import Any, TypeVar
 
 import click
 from msgspec import Struct
 
 from celeriac.cli.confirm import confirm
-from celeriac.cli.failure import EXIT_FAILED, EXIT_INTERRUPTED, CommandError
+from celeriac.cli.failure import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, CommandError
 from celeriac.cli.output import as_data
 from celeriac.cli.output.text import counted
 from celeriac.operations import BulkAction, BulkReport
+
+F = TypeVar("F", bound=Struct)
 
 _PROGRESS_S = 1.0
 """The time between two lines of progress."""
@@ -41,6 +43,25 @@ def bulk_options(command: Callable[..., Any]) -> Callable[..., Any]:
     return command
 
 
+def read_selection(params: Mapping[str, Any], wanted: F, options: str) -> list[str] | F:
+    """Return the `ids` of a command, where ``-`` stands for those on standard input, or else its filter.
+
+    Args:
+        params: The values of the command's options, with `ids` and `everything` (``--all``).
+        wanted: The filter that the options give.
+        options: The names of the filter's options, for an error.
+
+    Raises:
+        CommandError: There are both ids and a filter, or neither.
+    """
+    has_filter = params["everything"] or wanted != type(wanted)()
+    if params["ids"] and has_filter:
+        raise CommandError("Ids and filters cannot be combined.", f"Pass either ids, or --all, {options}.", EXIT_USAGE)
+    if not (params["ids"] or has_filter):
+        raise CommandError("Nothing was selected.", f"Pass ids, or --all, {options}.", EXIT_USAGE)
+    return wanted if has_filter else read_ids(params["ids"])
+
+
 def read_ids(arguments: Sequence[str]) -> list[str]:
     """Return the ids on a command line, where ``-`` stands for those on standard input."""
     return [each for argument in arguments for each in (sys.stdin.read().split() if argument == "-" else [argument])]
@@ -63,7 +84,7 @@ def run_bulk(action: BulkAction, words: BulkWords, params: Mapping[str, Any], *,
         click.echo(f"{click.style('Warning:', fg='yellow')} {counted(count, 'task')}: {text}", err=True)
     if preview.count and not params["dry_run"]:
         if not params["yes"] and (must_confirm or (preview.warnings and sys.stdin.isatty())):
-            confirm(f"{words.verb} {counted(preview.count, words.noun)}?", "--yes")
+            confirm(f"{words.verb} {counted(preview.count, words.noun)}?", "--yes or -f")
         elif preview.count > 1:
             click.echo(f"Selected {counted(preview.count, words.noun)}.", err=True)
         report = _run(action, preview, words)

@@ -104,6 +104,7 @@ def _describe_app(cluster: Cluster) -> dict[str, Any]:
         "version": __version__,
         "broker": facts.name,
         "broker_url": mask_url(facts.store_id.partition("#")[0]),
+        "keeps_failures": cluster.operations.servers.keeps_failures(),
         "can_pause": facts.pauses,
         "can_peek": facts.admin_sees_all and facts.peeks,
         "task_names": sorted(name for name in app.tasks if not name.startswith(("celery.", "celeriac."))),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from celeriac.model.progress import Progress
-from celeriac.operations import TaskMessage
+from celeriac.operations import DeadTask, TaskMessage
 
 LISTED_CHARS_MAX = 300
 """The longest text of arguments or of a result in a list."""
@@ -22,6 +22,12 @@ def message_to_dict(message: TaskMessage) -> dict[str, Any]:
         "retries": message.retries,
         "parent_id": message.parent_id,
     }
+
+
+def letter_to_dict(letter: DeadTask) -> dict[str, Any]:
+    """Return a failure, a dead letter or a parked message as a row of a list."""
+    same = ("reason", "buried_at", "parked", "failed")
+    return message_to_dict(letter.message) | {name: getattr(letter, name) for name in same}
 
 
 def progress_to_dict(progress: Progress | None) -> dict[str, Any] | None:

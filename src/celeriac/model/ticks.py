@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from msgspec import Struct
+import msgspec
+from msgspec import Struct, field
 
 TICK_HEADER = "celeriac_tick"
 
@@ -18,3 +19,26 @@ class TickMark(Struct, frozen=True):
     """Seconds for which workers remember which copy they have started."""
     overlap_key: str = ""
     """The key in the state store that the run holds while it is running, or "" if runs may overlap."""
+
+    @property
+    def started_key(self) -> str:
+        """The key in the state store that holds the `copy` that was started."""
+        return f"beat:started:{self.id}"
+
+
+class TickHeaders(Struct):
+    """The headers that concern a run of a periodic task."""
+
+    mark: TickMark | None = field(default=None, name=TICK_HEADER)
+    retries: int | None = 0
+
+
+_decode_headers = msgspec.json.Decoder(TickHeaders).decode
+
+
+def read_tick_headers(headers: bytes) -> TickHeaders:
+    """Decode the headers of a message. Unreadable ones have no mark; the run reports them."""
+    try:
+        return _decode_headers(headers)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        return TickHeaders()

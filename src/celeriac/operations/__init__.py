@@ -10,12 +10,15 @@ from functools import cached_property
 
 from celeriac.client.protocols import AppLike
 from celeriac.model.errors import InvalidArgument, NotFound
+from celeriac.model.failures import FailureGroup
 from celeriac.model.message import Depth
 from celeriac.model.ports import Broker
 from celeriac.operations.activity import ActivityOperations, ActivityPoint, ActivityReport, TaskTotals
 from celeriac.operations.bulk import BulkAction, BulkReport
 from celeriac.operations.connections import Connections
-from celeriac.operations.dead_letters import DeadLetterFilter, DeadLetterOperations, DeadTask
+from celeriac.operations.dead_letters import DeadLetterOperations
+from celeriac.operations.failures import FailureList, FailureOperations, FailureSummary
+from celeriac.operations.letters import DeadLetterFilter, DeadTask, FailureFilter
 from celeriac.operations.messages import TaskMessage
 from celeriac.operations.queues import QueueBinding, QueueOperations, WaitingTask
 from celeriac.operations.results import GroupCounts, ResultOperations, TaskStatus
@@ -34,6 +37,10 @@ __all__ = [
     "DeadLetterFilter",
     "DeadTask",
     "Depth",
+    "FailureFilter",
+    "FailureGroup",
+    "FailureList",
+    "FailureSummary",
     "GroupCounts",
     "InvalidArgument",
     "NotFound",
@@ -70,6 +77,8 @@ class Operations:
         self._connections = connections = Connections(app, make_broker, allow_pickle=allow_pickle)
         self.queues = QueueOperations(connections)
         """Queues and the tasks that wait in them."""
+        self.failures = FailureOperations(connections)
+        """The tasks that have failed and can be retried."""
         self.dead_letters = DeadLetterOperations(connections)
         """The tasks that workers have given up or do not know."""
         self.tasks = TaskOperations(connections)

@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.facts import BackendFacts, BrokerFacts
-from celeriac.model.ports import BrokerAdmin, SupportsNotices
+from celeriac.model.ports import BrokerAdmin, SupportsFailures, SupportsNotices
 from celeriac.operations.connections import Connections
 from celeriac.settings.adapters import broker_url, database_file
 
@@ -38,6 +38,10 @@ class ServerOperations:
     def backend_facts(self) -> BackendFacts | None:
         """Return what the result store can do, or None if results are disabled. Does not connect."""
         return self._connections.app.result_consumer.facts()
+
+    def keeps_failures(self) -> bool:
+        """Return whether the broker can keep failed tasks for a retry. Does not connect."""
+        return isinstance(self._connections.make_broker(), SupportsFailures)
 
     def can_administer(self) -> bool:
         """Return whether the broker supports the operations on queues and dead letters. Does not connect."""

@@ -284,7 +284,7 @@ def test_ids_by_the_thousand_pass_through_a_pipe(celeriac: Program, folder: Path
     assert done.stdout == "Revived 3,000 dead letters.\n"
     missing = celeriac("-A", "proj", "queues", "drop", "-f", *ids.split()[:2])
     assert missing.returncode == 1
-    assert "No dead letter found for 2 ids" in missing.stderr
+    assert "Skipped 2 ids" in missing.stderr
 
 
 def test_a_worker_purges_first_when_told_so(celeriac: Program, worker: Any, folder: Path):

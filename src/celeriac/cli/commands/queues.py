@@ -11,12 +11,10 @@ import click
 
 from celeriac.cli import params as cli_params
 from celeriac.cli.admin import open_operations
+from celeriac.cli.bulk import BulkWords, bulk_options, read_selection, run_bulk
 from celeriac.cli.command import CliCommand, CliGroup
-from celeriac.cli.confirm import confirm
-from celeriac.cli.failure import EXIT_FAILED, EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, load_app, suggest_command
 from celeriac.cli.output import as_data
-from celeriac.cli.output.text import counted
 from celeriac.operations import DeadLetterFilter, Depth, NotFound, Operations
 
 if TYPE_CHECKING:
@@ -133,7 +131,7 @@ def peek(invocation: Invocation, /, queue: str, limit: int, wants_json: bool) ->
 @queues.command(cls=CliCommand)
 @click.argument("queue", required=False)
 @click.option("--task", metavar="NAME", help="Show only this task.")
-@click.option("--search", metavar="TEXT", help="Filter by text in the id, task, arguments or reason.")
+@click.option("--search", metavar="WORDS", help="Show only those with all these words, or argument=value.")
 @_LIMIT
 @click.option("--ids", "wants_ids", is_flag=True, help="Print only the ids, for `revive -` and `drop -`.")
 @_AS_JSON
@@ -171,7 +169,7 @@ def dead(invocation: Invocation, /, **params: Any) -> int:
 def _selection_options(command: Any) -> Any:
     """Add the options that select dead letters."""
     for option in (
-        click.option("--search", metavar="TEXT", help="Select by text in the id, task, arguments or reason."),
+        click.option("--search", metavar="WORDS", help="Select those with all these words, or argument=value."),
         click.option("--task", metavar="NAME", help="Select by task name."),
         click.option("--queue", metavar="QUEUE", help="Select by queue."),
         click.option("--all", "everything", is_flag=True, help="Select all dead letters."),
@@ -183,68 +181,29 @@ def _selection_options(command: Any) -> Any:
 
 @queues.command(cls=CliCommand)
 @_selection_options
+@bulk_options
 @click.pass_obj
 def revive(invocation: Invocation, /, **params: Any) -> int:
-    """Requeue dead letters and reset their crash counts. Use - to read ids from standard input."""
-    dead_letters = open_operations(load_app(invocation)).dead_letters
-    selection = _selection(params)
-    return _report_count("Revived", dead_letters.revive(selection), selection)
+    """Retry dead letters and parked messages. Use - to read ids from standard input."""
+    selection = read_selection(params, _filter(params), "--queue, --task, --search")
+    action = open_operations(load_app(invocation)).dead_letters.retrying(selection)
+    must_confirm = not params["ids"] and sys.stdin.isatty()  # scripts have always called it without a flag
+    return run_bulk(action, BulkWords("Retry", "Revived", "dead letter"), params, must_confirm=must_confirm)
 
 
 @queues.command(cls=CliCommand)
 @_selection_options
-@click.option("-f", "--force", is_flag=True, help="Do not ask for confirmation.")
+@bulk_options
 @click.pass_obj
 def drop(invocation: Invocation, /, **params: Any) -> int:
-    """Delete dead letters permanently. Use - to read ids from standard input."""
-    dead_letters = open_operations(load_app(invocation)).dead_letters
-    selection = confirmed = _selection(params)
-    if isinstance(selection, DeadLetterFilter) and not params["force"]:
-        # By id, so that one that arrives during the question is kept.
-        confirmed = [each.message.id for each in dead_letters.list(selection, limit=None)]
-        if confirmed:
-            confirm(f"Permanently delete {counted(len(confirmed), 'dead letter')}?", "-f")
-    return _report_count("Dropped", dead_letters.drop(confirmed), selection)
+    """Delete dead letters and parked messages permanently. Use - to read ids from standard input."""
+    selection = read_selection(params, _filter(params), "--queue, --task, --search")
+    action = open_operations(load_app(invocation)).dead_letters.deleting(selection)
+    return run_bulk(action, BulkWords("Delete", "Dropped", "dead letter"), params, must_confirm=not params["ids"])
 
 
 def _filter(params: dict[str, Any]) -> DeadLetterFilter:
     return DeadLetterFilter(queue=params["queue"], task=params["task"], search=params["search"])
-
-
-def _selection(params: dict[str, Any]) -> list[str] | DeadLetterFilter:
-    """Return the distinct ids or the filter that the options give."""
-    given_ids: list[str] = []
-    for argument in params["ids"]:
-        if argument == "-":
-            given_ids.extend(sys.stdin.read().split())
-        else:
-            given_ids.append(argument)
-    by_rule = params["everything"] or _filter(params) != DeadLetterFilter()
-    if params["ids"] and by_rule:
-        raise CommandError(
-            "Ids and filters cannot be combined.", "Pass either ids, or --all, --queue, --task, --search.", EXIT_USAGE
-        )
-    if params["ids"]:
-        return list(dict.fromkeys(given_ids))
-    if not by_rule:
-        raise CommandError(
-            "No dead letters were selected.",
-            "Pass ids (`queues dead` lists them), or --all, --queue QUEUE, --task NAME, --search TEXT.",
-            EXIT_USAGE,
-        )
-    return _filter(params)
-
-
-def _report_count(done: str, count: int, selection: list[str] | DeadLetterFilter) -> int:
-    click.echo(f"{done} {counted(count, 'dead letter')}.")
-    missing = 0 if isinstance(selection, DeadLetterFilter) else len(selection) - count
-    if missing > 0:
-        raise CommandError(
-            f"No dead letter found for {counted(missing, 'id')}.",
-            f"`{suggest_command('queues dead')}` lists the dead letters.",
-            EXIT_FAILED,
-        )
-    return 0
 
 
 @queues.command(cls=CliCommand)

@@ -7,7 +7,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from celeriac.operations import DeadTask, Depth, WaitingTask
+    from celeriac.operations import DeadTask, Depth, FailureGroup, WaitingTask
 
 
 def dump(value: Any) -> str:
@@ -42,6 +42,22 @@ def message_to_dict(one: WaitingTask) -> dict[str, Any]:
     }
 
 
+def failure_group_to_dict(group: FailureGroup) -> dict[str, Any]:
+    """Return a group of failures as a dict."""
+    return {
+        "group": group.id,
+        "task": group.task,
+        "error": group.error.exception,
+        "line": group.error.line,
+        "count": group.count,
+        "first": _format_time(group.first_at),
+        "last": _format_time(group.last_at),
+        "example": {"id": group.example_id, "text": group.error.text},
+        "failed": group.failed,
+        "mixed": group.is_mixed,
+    }
+
+
 def dead_letter_to_dict(dead_letter: DeadTask) -> dict[str, Any]:
     """Return a dead letter as a dict."""
     return {
@@ -53,6 +69,7 @@ def dead_letter_to_dict(dead_letter: DeadTask) -> dict[str, Any]:
         "buried": _format_time(dead_letter.buried_at),
         "crashes": dead_letter.crashes,
         "parked": dead_letter.parked,
+        "failed": dead_letter.failed,
     }
 
 

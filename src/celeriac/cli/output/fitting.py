@@ -71,7 +71,7 @@ def _fit(columns: list[Column], cells: list[list[Any]], available: int) -> list[
         title, texts = str(column.header), [str(cell) for cell in own]
         widest = max(1, *(cell_len(line) for text in (title, *texts) for line in text.split("\n")))
         needed = max(len(title), _TASK_CHARS_MIN if _is_task(column) else _TEXT_CHARS_MIN)
-        if column.no_wrap or title.split(" ")[-1] == "id":
+        if column.no_wrap or title.rsplit(" ", maxsplit=1)[-1] == "id":
             needed = widest
         elif not _is_task(column):
             needed = max([needed, *(len(text) for text in texts if _UUID.fullmatch(text))])

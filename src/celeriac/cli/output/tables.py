@@ -14,7 +14,7 @@ from rich.text import Text
 from celeriac.cli.invocation import Invocation
 from celeriac.cli.output.fitting import FittedTable, UncroppedConsole
 from celeriac.cli.output.text import counted
-from celeriac.operations import DeadTask, Depth, TaskMessage, WaitingTask
+from celeriac.operations import DeadTask, Depth, FailureGroup, TaskMessage, WaitingTask
 
 _MINUTE_S = 60
 _HOUR_S = 3600
@@ -129,6 +129,23 @@ def show_dead_letters(display: Display, dead_letters: Iterable[DeadTask]) -> Non
         why.append("parked: " if dead_letter.parked else "", style="yellow")
         why.append(dead_letter.reason, style="yellow" if dead_letter.parked else "red")
         display.console.print(why, soft_wrap=True)
+
+
+def show_failure_groups(display: Display, groups: Iterable[FailureGroup]) -> None:
+    """Print a paragraph for each group of failures: its count and task, its error, and its times and example."""
+    for group in groups:
+        error = group.error
+        first, last = (format_duration(display.now - at) for at in (group.first_at, group.last_at))
+        text = Text.assemble((f"{group.count:>7,}  {'various errors, such as ' * group.is_mixed}{group.task}", "bold"))
+        text.append(f"  group {group.id}{'' if group.failed else ', dead letters'}", style="dim")
+        raised = ": ".join(filter(None, (error.exception, " ".join(error.text.split()))))
+        for line, style in (
+            (raised, "red"),
+            (error.line and f"at {error.line}", ""),
+            (f"first {first} ago, last {last} ago, e.g. {group.example_id}", "dim"),
+        ):
+            text.append(line and f"\n{'':9}{line}", style=style)
+        display.console.print(text, soft_wrap=True, end="\n\n")
 
 
 def format_duration(seconds: float) -> str:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from celeriac.console.as_data import message_to_dict
+from celeriac.console.as_data import letter_to_dict
+from celeriac.console.bulk import Step, answer_bulk
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Limit, Name, action, query
 from celeriac.operations import DeadLetterFilter, InvalidArgument
@@ -18,29 +19,33 @@ def dead_letters(
 ) -> dict[str, Any]:
     """Return the newest dead letters that match, including parked messages."""
     found = cluster.operations.dead_letters.list(DeadLetterFilter(queue=queue, search=text), limit=limit + 1)
-    return {
-        "letters": [
-            {**message_to_dict(each.message), "reason": each.reason, "buried_at": each.buried_at, "parked": each.parked}
-            for each in found[:limit]
-        ],
-        "has_more": len(found) > limit,
-    }
+    return {"letters": [letter_to_dict(each) for each in found[:limit]], "has_more": len(found) > limit}
 
 
 @action("dead/retry")
 def retry(
-    cluster: Cluster, ids: tuple[Name, ...] = (), all: bool = False, queue: Name | None = None, text: Name | None = None
+    cluster: Cluster,
+    ids: tuple[Name, ...] = (),
+    all: bool = False,
+    queue: Name | None = None,
+    text: Name | None = None,
+    step: Step | None = None,
 ) -> dict[str, Any]:
     """Return dead letters to their queues, and return their number."""
-    return {"count": cluster.operations.dead_letters.revive(_selection(ids, all, queue, text))}
+    return answer_bulk(cluster.operations.dead_letters.retrying(_selection(ids, all, queue, text)), step)
 
 
 @action("dead/drop")
 def drop(
-    cluster: Cluster, ids: tuple[Name, ...] = (), all: bool = False, queue: Name | None = None, text: Name | None = None
+    cluster: Cluster,
+    ids: tuple[Name, ...] = (),
+    all: bool = False,
+    queue: Name | None = None,
+    text: Name | None = None,
+    step: Step | None = None,
 ) -> dict[str, Any]:
     """Delete dead letters, and return their number."""
-    return {"count": cluster.operations.dead_letters.drop(_selection(ids, all, queue, text))}
+    return answer_bulk(cluster.operations.dead_letters.deleting(_selection(ids, all, queue, text)), step)
 
 
 def _selection(

@@ -31,7 +31,11 @@ def runs(
     page = cluster.app.history.search(
         name=name, state=state, queue=queue, since_at=since_at, before_at=before_at, text=text, limit=limit
     )
-    return {"runs": [_run_to_dict(run, LISTED_CHARS_MAX) for run in page.runs], "next_before_at": page.next_before_at}
+    return {
+        "runs": [_run_to_dict(run, LISTED_CHARS_MAX) for run in page.runs],
+        "next_before_at": page.next_before_at,
+        "kept_ids": _kept_ids(cluster, [run.id for run in page.runs if run.state == "FAILURE"]),
+    }
 
 
 @query("task")
@@ -49,6 +53,7 @@ def task(cluster: Cluster, id: Name) -> dict[str, Any]:
         "state": found.state,
         "why": {"kind": why.kind, "text": why.sentence, "task_id": why.message and why.message.id},
         "progress": progress_to_dict(found.progress),
+        "is_kept": bool(_kept_ids(cluster, [id])),
         "result": found.result,
         "attempts": [
             {
@@ -73,6 +78,13 @@ def workflow(cluster: Cluster, id: Name) -> WorkflowGraph:
 def revoke(cluster: Cluster, id: Name, terminate: bool = False) -> None:
     """Revoke a task, and with `terminate` also stop it if it is running."""
     cluster.operations.tasks.revoke(id, terminate=terminate)
+
+
+def _kept_ids(cluster: Cluster, ids: list[str]) -> list[str]:
+    """Return the ids that can be retried. A broker without an index is not searched on each refresh."""
+    if not ids or not cluster.operations.servers.keeps_failures():
+        return []
+    return [each.message.id for each in cluster.operations.failures.find_many(ids)]
 
 
 def _run_to_dict(run: TaskRun, chars_max: int) -> dict[str, Any]:

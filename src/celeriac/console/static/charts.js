@@ -39,9 +39,13 @@ const tooltip = h("div.tooltip", { hidden: true });
 document.body.append(tooltip);
 addEventListener("hashchange", () => (tooltip.hidden = true));
 
-function showTooltip(event, points, series, step) {
+function pointAt(event, points) {
   const box = event.currentTarget.getBoundingClientRect();
-  const point = points[Math.floor(((event.clientX - box.left) / box.width) * points.length)];
+  return points[Math.floor(((event.clientX - box.left) / box.width) * points.length)];
+}
+
+function showTooltip(event, points, series, step) {
+  const point = pointAt(event, points);
   tooltip.hidden = !point;
   if (!point) return;
   update(tooltip, [
@@ -54,8 +58,8 @@ function showTooltip(event, points, series, step) {
   tooltip.style.top = `${event.clientY + 14}px`;
 }
 
-/** Draw `points`, which are `step` seconds apart. A series has a `label`, a `tone` and a function `value` of a point. */
-export function chart({ title, points, step, series, kind = "bars", labels = 4 }) {
+/** Draw `points`, which are `step` seconds apart. A series has a `label`, a `tone` and a function `value` of a point. `onPick` gets a clicked point. */
+export function chart({ title, points, step, series, kind = "bars", labels = 4, onPick }) {
   const top = axisTop(Math.max(...points.map((point) => sum(series.map(({ value }) => value(point))))));
   const marks = Array.from({ length: labels }, (_, index) => Math.round((index * (points.length - 1)) / (labels - 1)));
   return h(
@@ -69,6 +73,8 @@ export function chart({ title, points, step, series, kind = "bars", labels = 4 }
         role: "img",
         "aria-label": title,
         onpointermove: (event) => showTooltip(event, points, series, step),
+        class: onPick && "pickable",
+        onclick: onPick && ((event) => pointAt(event, points) && onPick(pointAt(event, points))),
         onpointerleave: () => (tooltip.hidden = true),
       },
       [0, 50, 100].map((y) => h("line.grid", { x1: 0, x2: points.length, y1: y, y2: y })),

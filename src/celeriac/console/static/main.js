@@ -9,6 +9,7 @@ import { get } from "./api.js";
 import { h, update } from "./dom.js";
 import { compact, sentence, sum } from "./format.js";
 import dead from "./pages/dead.js";
+import failures from "./pages/failures.js";
 import overview from "./pages/overview.js";
 import { queue, queues } from "./pages/queues.js";
 import schedules from "./pages/schedules.js";
@@ -17,8 +18,8 @@ import tasks from "./pages/tasks.js";
 import workers from "./pages/workers.js";
 import { badge, card, empty, go, icon, searchBox, url } from "./widgets.js";
 
-const PAGES = new Map(Object.entries({ overview, tasks, task, queues, queue, workers, schedules, dead }));
-const SECTIONS = { overview: "Overview", tasks: "Tasks", queues: "Queues", workers: "Workers", schedules: "Schedules", dead: "Dead letters" };
+const PAGES = new Map(Object.entries({ overview, tasks, task, queues, queue, workers, schedules, failures, dead }));
+const SECTIONS = { overview: "Overview", tasks: "Tasks", queues: "Queues", workers: "Workers", schedules: "Schedules", failures: "Failures", dead: "Dead letters" };
 const REFRESH_MS = 2000;
 
 const byId = (id) => document.getElementById(id);

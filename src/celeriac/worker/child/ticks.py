@@ -5,9 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 
-import msgspec
-from msgspec import Struct, field
-
 from celeriac.core.engine.effects import FinalState
 from celeriac.logs import tasks as log_tasks
 from celeriac.model import states
@@ -15,7 +12,7 @@ from celeriac.model.errors import BackendError, BackendUnavailable, ImproperlyCo
 from celeriac.model.message import Ack, Release
 from celeriac.model.ports import AtomicKvStore
 from celeriac.model.run import JobResult, Runnable
-from celeriac.model.ticks import TICK_HEADER, TickMark
+from celeriac.model.ticks import TICK_HEADER, read_tick_headers
 from celeriac.wire.ipc import JobFrame
 
 TICK_BYTES = TICK_HEADER.encode("ascii")
@@ -27,24 +24,9 @@ _WAIT_S = 5.0
 _OVERLAPPED = FinalState(states.REVOKED, "TaskRevokedError", ("skipped: the previous run has not finished",))
 
 
-class _Headers(Struct):
-    mark: TickMark | None = field(default=None, name=TICK_HEADER)
-    retries: int | None = 0
-
-
-_decode_headers = msgspec.json.Decoder(_Headers).decode
-
-
-def _headers_of(job: JobFrame) -> _Headers:
-    try:
-        return _decode_headers(job.message.headers)
-    except msgspec.MsgspecError:  # the run reports headers that are unreadable
-        return _Headers()
-
-
 def overlap_lock(job: JobFrame) -> tuple[str, bytes] | None:
     """Return the key that a job holds while it runs, if any, and its value: the task id and which run of it this is."""
-    headers = _headers_of(job)
+    headers = read_tick_headers(job.message.headers)
     mark = headers.mark
     if mark is None or mark.id != job.message.id or not mark.overlap_key:
         return None
@@ -58,7 +40,7 @@ class TickGuard:
         self._message = message = job.message
         self._was_started = bool(job.history)
         self._task = tasks.get(message.task)
-        self._headers = _headers_of(job)
+        self._headers = read_tick_headers(job.message.headers)
         self._lock = overlap_lock(job)
         self._held_in: AtomicKvStore | None = None
 
@@ -74,7 +56,8 @@ class TickGuard:
         can_wait = self._task.policy.acks_late is not False
         try:
             kv = self._task.open_state_store("periodic tasks")
-            if not _claim(kv, f"beat:started:{mark.id}", mark.copy.encode(), mark.keep_s):
+            is_first = kv.add_if_absent(mark.started_key, mark.copy.encode(), mark.keep_s)
+            if not (is_first or _claim(kv, mark.started_key, mark.copy.encode(), mark.keep_s)):
                 log_tasks.tick_left_out(message, "a scheduler has sent this run twice")
                 return JobResult(states.IGNORED, Ack())
             if self._lock is None:
@@ -91,7 +74,9 @@ class TickGuard:
             return JobResult(states.REJECTED, Release(_WAIT_S))
         if final_state is not None:
             return final_state
-        if can_wait and (self._was_started or self._headers.retries):  # a run that has begun is not dropped
+        if can_wait and (
+            self._was_started or self._headers.retries or not is_first
+        ):  # a run that has begun is not dropped
             return JobResult(states.REJECTED, Release(_WAIT_S))
         log_tasks.tick_left_out(message, "its previous run has not finished")
         return _OVERLAPPED

@@ -1,7 +1,7 @@
 import { chart, legend } from "../charts.js";
 import { h } from "../dom.js";
 import { count, duration, number, sentence, sum } from "../format.js";
-import { amount, badge, card, empty, historyHint, table, tabs, url } from "../widgets.js";
+import { amount, badge, card, empty, go, historyHint, table, tabs, url } from "../widgets.js";
 
 const PERIODS = { "5m": "5 minutes", "1h": "Hour", "24h": "Day", "7d": "Week" };
 const STEPS = { 5: "5 seconds", 60: "minute", 3600: "hour" };
@@ -39,14 +39,16 @@ function stats({ data: { activity, workers }, depths }) {
   );
 }
 
-function charts({ points, step_s: step }) {
+function charts({ points, step_s: step }, info) {
+  // A failure is stored a moment after its run has ended.
+  const onPick = ({ at }) => (info.keeps_failures ? go("failures", { since: at, until: at + step + 1 }) : go("tasks", { state: "FAILURE", until: at + step }));
   const draw = (title, unit, series, options) =>
     card([title, h("span.faint", unit)], chart({ title, points, step, series, ...options }), legend(series));
   return [
     h("div.wide-chart", draw("Throughput", `runs per ${STEPS[step]}`, [SUCCEEDED, RETRIED, FAILED, OTHER], { labels: 7 })),
     h(
       "div.columns",
-      draw("Failures", `per ${STEPS[step]}`, [FAILED, RETRIED]),
+      draw("Failures", `per ${STEPS[step]}`, [FAILED, RETRIED], { onPick }),
       draw("Queue depth", "all queues", [WAITING], { kind: "area" }),
     ),
   ];
@@ -91,7 +93,7 @@ export default {
       !activity && h("div.notice.warn", h("b", "There are no charts. "), sentence(page.errors.activity.message)),
       activity?.has_history === false && h("div.notice.busy", h("b", "No runs have been recorded. "), historyHint()),
       stats(page),
-      activity && charts(activity),
+      activity && charts(activity, page.info),
       h("div.columns", taskTotals(activity?.tasks ?? []), queueTotals(page.depths)),
     ];
   },

@@ -1,8 +1,8 @@
 import { h } from "../dom.js";
 import { count, dateTime, duration, number, relative } from "../format.js";
 import { graph } from "../graph.js";
+import { deleteButton, retryButton } from "../letters.js";
 import { action, card, empty, idLink, progressBar, queueLink, stateBadge, stateStyle, time, url } from "../widgets.js";
-import { deadLetterActions } from "./dead.js";
 
 /** The heading and the colour for each kind of reason. */
 const REASONS = {
@@ -34,8 +34,8 @@ function reason({ id, why, progress }) {
   );
 }
 
-function actions(page, { id, state, why }) {
-  if (state === "DEAD" || state === "PARKED") return deadLetterActions(page, { ids: [id] }, "this dead letter");
+function actions(page, { id, state, why, is_kept: isKept }) {
+  if (isKept || state === "DEAD" || state === "PARKED") return [retryButton(page, { ids: [id] }), deleteButton(page, { ids: [id] })];
   if (why.kind === "finished" || (why.kind === "not_found" && page.info.can_peek)) return null;
   const terminate = state === "RUNNING";
   return action(page, terminate ? "Terminate" : "Revoke", {

@@ -1,10 +1,10 @@
 import { now } from "../api.js";
 import { h } from "../dom.js";
 import { dateTime, duration } from "../format.js";
-import { card, empty, historyHint, queueLink, searchBox, select, stateBadge, stateStyle, table, tabs, taskCell, time, url } from "../widgets.js";
+import { retryButton } from "../letters.js";
+import { AGES, card, empty, historyHint, queueLink, searchBox, select, stateBadge, stateStyle, table, tabs, taskCell, time, url } from "../widgets.js";
 
 const STATES = ["SUCCESS", "FAILURE", "RETRY", "INTERRUPTED", "REVOKED"];
-const AGES = [["", "Any time"], ["300", "Last 5 minutes"], ["3600", "Last hour"], ["86400", "Last day"], ["604800", "Last week"]];
 
 const COLUMNS = [
   { title: "State", width: 132, cell: (run) => stateBadge(run.state) },
@@ -38,6 +38,7 @@ function toolbar(page) {
     h(
       "div.toolbar",
       tabs([stateTab("All", undefined), ...STATES.map((state) => stateTab(stateStyle(state)[0], state))]),
+      params.state === "FAILURE" && info.keeps_failures && h("a", { href: url("failures", { task: params.name, queue: params.queue, search: params.text, age: params.age, until: params.until }) }, "Group and retry these"),
       h("span.faint.end", "Not finished: ", h("a", { href: url("workers") }, "running"), " · ", h("a", { href: url("queues") }, "waiting")),
     ),
     h(
@@ -59,8 +60,10 @@ export default {
     runs: ["runs", { name, state, queue, text, since_at: age && now() - age, before_at: before_at ?? until }],
   }),
   render(page) {
-    const { runs, next_before_at: next } = page.data.runs;
-    let content = table(COLUMNS, runs, (run) => `${run.id} ${run.ended_at}`);
+    const { runs, next_before_at: next, kept_ids: kept } = page.data.runs;
+    const canRetry = (run) => run.state === "FAILURE" && kept.includes(run.id);
+    const retry = { title: "", class: "number", width: 84, cell: (run) => canRetry(run) && retryButton(page, { ids: [run.id] }) };
+    let content = table([...COLUMNS, !page.info.read_only && kept.length > 0 && retry], runs, (run) => `${run.id} ${run.ended_at}`);
     if (!runs.length && next) content = empty("Nothing found so far", `The search has gone back to ${dateTime(next)}. Choose Older to go on.`);
     else if (!runs.length && Object.keys(page.params).length) content = empty("No runs match");
     else if (!runs.length) content = empty("No runs have been recorded", historyHint());

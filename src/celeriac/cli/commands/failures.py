@@ -1,0 +1,109 @@
+"""Show failed tasks, grouped by their errors."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+import click
+from msgspec.structs import asdict
+
+from celeriac.cli.admin import open_operations
+from celeriac.cli.bulk import BulkWords, bulk_options, run_bulk
+from celeriac.cli.command import CliCommand, CliGroup
+from celeriac.cli.failure import EXIT_UNAVAILABLE, CommandError
+from celeriac.cli.failure_options import filter_options, read_filter, selected_failures, selection_options
+from celeriac.cli.invocation import Invocation, load_app, notice, suggest_command
+from celeriac.cli.output import as_data
+from celeriac.cli.output.text import counted
+from celeriac.operations import Operations
+
+_EPILOG = """
+\b
+Examples:
+  celeriac -A proj failures                       the groups, the largest first
+  celeriac -A proj failures --since 1h --match tenant=acme
+  celeriac -A proj failures list --group GROUP    the tasks of one group
+  celeriac -A proj retry --group GROUP
+  celeriac -A proj failures delete --error KeyError
+"""
+_AS_JSON = click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
+
+
+def _open(invocation: Invocation) -> Operations:
+    operations = open_operations(load_app(invocation))
+    if not operations.servers.keeps_failures():
+        raise CommandError(
+            f"The {operations.servers.broker_facts().name} broker does not keep failures; SQLite, Redis and SQL databases do.",
+            f"`{suggest_command('queues dead')}` lists its dead letters.",
+            EXIT_UNAVAILABLE,
+        )
+    return operations
+
+
+@click.group(cls=CliGroup, invoke_without_command=True, epilog=_EPILOG, subcommand_metavar="[COMMAND] ...")
+@filter_options
+@_AS_JSON
+@click.pass_context
+def failures(ctx: click.Context, /, **params: Any) -> int | None:
+    """Show failed tasks and dead letters, grouped by task, exception and raising line."""
+    if ctx.invoked_subcommand is not None:
+        if any(value not in {None, False} for value in params.values()):  # a filter must never be ignored
+            raise click.UsageError(f"put the options after `{ctx.invoked_subcommand}`", ctx)
+        return None
+    invocation: Invocation = ctx.obj
+    selection = read_filter(params)
+    summary = _open(invocation).failures.groups(selection, scanned_max=None)
+    if params["wants_json"]:
+        groups = [as_data.failure_group_to_dict(group) for group in summary.groups]
+        click.echo(as_data.dump({"groups": groups, "totals": asdict(summary.totals)}))
+        return 0
+    from celeriac.cli.output.tables import make_display, show_failure_groups
+
+    show_failure_groups(make_display(invocation, time.time()), summary.groups)
+    if summary.groups:
+        total = sum(group.count for group in summary.groups)
+        click.echo(f"{counted(total, 'task')} in {counted(len(summary.groups), 'group')}.")
+        click.echo(f"To run a group again: {suggest_command('retry --group GROUP')}")
+    else:
+        click.echo("No failures." if selection == type(selection)() else "No matching failures.")
+    if dropped := summary.totals.dropped:
+        click.echo(f"Dropped so far for lack of room: {dropped:,} (task_failures_max, task_failures_bytes_max).")
+    if not load_app(invocation).conf["task_keep_failures"]:
+        notice(invocation, "task_keep_failures is off, so only tasks with keep_failures=True are kept.")
+    return 0
+
+
+@failures.command("list", cls=CliCommand)
+@filter_options
+@click.option("-n", "--limit", metavar="N", type=click.IntRange(min=0), default=20, help="Maximum number; 0 for all.")
+@click.option("--ids", "wants_ids", is_flag=True, help="Print only the ids, for `retry -`.")
+@_AS_JSON
+@click.pass_obj
+def list_tasks(invocation: Invocation, /, **params: Any) -> int:
+    """List the tasks themselves, newest first."""
+    page = _open(invocation).failures.list(read_filter(params), limit=params["limit"] or None, scanned_max=None)
+    if params["wants_json"]:
+        click.echo(as_data.dump([as_data.dead_letter_to_dict(each) for each in page.tasks]))
+    elif params["wants_ids"]:
+        click.echo("".join(f"{each.message.id}\n" for each in page.tasks), nl=False)
+    elif not page.tasks:
+        click.echo("No matching failures.")
+    else:
+        from celeriac.cli.output.tables import make_display, show_dead_letters
+
+        show_dead_letters(make_display(invocation, time.time()), page.tasks)
+    if page.next_until is not None:
+        click.echo(f"Showing the newest {len(page.tasks):,} (-n 0 shows all).", err=True)
+    return 0
+
+
+@failures.command(cls=CliCommand)
+@selection_options
+@bulk_options
+@click.pass_obj
+def delete(invocation: Invocation, /, **params: Any) -> int:
+    """Delete failures and dead letters permanently. Use - to read ids from standard input."""
+    selection = selected_failures(params)
+    action = _open(invocation).failures.deleting(selection)
+    return run_bulk(action, BulkWords("Delete", "Deleted", "task"), params, must_confirm=not params["ids"])

@@ -1,0 +1,43 @@
+"""The options that select failures, which `failures` and `retry` share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import click
+
+from celeriac.cli import params as cli_params
+from celeriac.cli.bulk import read_selection
+from celeriac.operations import FailureFilter
+
+
+def filter_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the options that `read_filter` reads."""
+    for option in reversed((
+        click.option("--task", metavar="NAME", help="Only this task."),
+        click.option("--error", metavar="CLASS", help="Only this exception, such as KeyError."),
+        click.option("--group", metavar="GROUP", help="Only this group of `celeriac failures`."),
+        click.option("--queue", metavar="QUEUE", help="Only this queue."),
+        click.option("--since", type=cli_params.SINCE, help="Only failures since then: 15m, 2h, 7d, or an ISO time."),
+        click.option("--until", type=cli_params.SINCE, help="Only failures up to then."),
+        click.option("--match", "search", metavar="WORDS", help="Only those with all these words, or argument=value."),
+    )):  # fmt: skip
+        command = option(command)
+    return command
+
+
+def selection_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the ids and the options that `selected_failures` reads."""
+    command = click.option("--all", "everything", is_flag=True, help="All failures and dead letters.")(command)
+    return click.argument("ids", nargs=-1, metavar="[ID]... | -")(filter_options(command))
+
+
+def read_filter(params: Mapping[str, Any]) -> FailureFilter:
+    """Return the filter that the options give."""
+    return FailureFilter(**{name: params[name] for name in FailureFilter.__struct_fields__})
+
+
+def selected_failures(params: Mapping[str, Any]) -> list[str] | FailureFilter:
+    """Return the ids or the filter of an action. Raises CommandError."""
+    return read_selection(params, read_filter(params), "--task, --error, --group, --queue, --since, --until, --match")

@@ -1,0 +1,150 @@
+"""The tasks that have failed and are kept: `app.operations.failures`."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Sequence
+from itertools import islice
+from operator import attrgetter
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from celeriac.model.failures import PAGE_MAX, FailureGroup, FailureTotals
+from celeriac.model.ports import FailureStore
+from celeriac.operations.bulk import BulkAction, BulkReport
+from celeriac.operations.connections import Connections
+from celeriac.operations.letter_actions import DeleteLetters, RetryLetters, Selection
+from celeriac.operations.letters import (
+    DeadTask,
+    FailureFilter,
+    LetterQuery,
+    describe_letter,
+    failure_store,
+    find_letters,
+)
+from celeriac.operations.messages import listing_limit
+
+ALL = FailureFilter()
+SCANNED_MAX = 2000
+"""How many failures a search reads by default, so that its cost does not grow with the number that are kept."""
+
+
+class FailureSummary(Struct, frozen=True):
+    """The groups of a selection."""
+
+    groups: Sequence[FailureGroup]
+    """The largest first. Counts, times and examples cover only the selected tasks."""
+    partial: Sequence[str]
+    """The ids of the groups that were searched only in part, and may have more matches than were counted."""
+    totals: FailureTotals
+    """Of all failures, whatever the selection. `dropped` counts those that the limits on count and bytes have deleted."""
+
+
+class FailureList(Struct, frozen=True):
+    """One page of failures."""
+
+    tasks: Sequence[DeadTask]
+    """Newest first."""
+    next_until: float | None
+    """The filter's `until` for the next page, or None if this is the last. A page may be short and still have one."""
+
+
+class FailureOperations:
+    """The tasks that have failed and are kept, together with the dead letters.
+
+    `groups` and `list` raise `NotImplementedError` on a broker that keeps no failures. The actions then find only dead
+    letters. Every method raises `InvalidArgument` for an invalid selection.
+    """
+
+    def __init__(self, connections: Connections) -> None:
+        self._connections = connections
+
+    def groups(self, selection: FailureFilter = ALL, *, scanned_max: int | None = SCANNED_MAX) -> FailureSummary:
+        """Group the failures by task, exception and raising line.
+
+        Args:
+            selection: Which ones to count. By default, all.
+            scanned_max: The most failures to read for `search`, `queue`, or a time that divides a group. None for all.
+        """
+        query, store = LetterQuery(self._connections, selection), self._store()
+        found: list[FailureGroup] = []
+        partial: list[str] = []
+        groups = query.groups(store)[::-1]  # the smallest first, so that a large one cannot hide a rare error
+        for index, group in enumerate(groups):
+            if query.covers(group):
+                found.append(group)
+                continue
+            share = None if scanned_max is None else max(1, scanned_max // (len(groups) - index))
+            letters = query.read(store, group.id, PAGE_MAX if share is None else share + 1)
+            counted = replace(group, count=0)
+            for letter in islice(letters, share):
+                scanned_max = scanned_max and scanned_max - 1
+                if not query.matches(letter):
+                    continue
+                if not counted.count:
+                    example = {"example_id": letter.message.id, "error": letter.error or group.error}
+                    counted = replace(counted, task=letter.message.task, last_at=letter.buried_at, **example)
+                counted = replace(counted, count=counted.count + 1, first_at=letter.buried_at)
+            partial += [group.id for _ in islice(letters, 1)]
+            found += [counted] if counted.count else []
+        return FailureSummary(sorted(found, key=attrgetter("count", "last_at"), reverse=True), partial, store.totals())
+
+    def list(
+        self, selection: FailureFilter = ALL, *, limit: int | None = 50, scanned_max: int | None = SCANNED_MAX
+    ) -> FailureList:
+        """List the newest failures that match.
+
+        Args:
+            selection: Which ones to list. By default, all.
+            limit: The most to list, or None for all, up to a million.
+            scanned_max: End the page after this many that do not match. None to search all.
+        """
+        query, store, limit = LetterQuery(self._connections, selection), self._store(), listing_limit(limit)
+        is_by_group = (selection.task, selection.error, selection.group) != (None, None, None)
+        names = [group.id for group in query.groups(store)] if is_by_group else [None]
+        page_size = PAGE_MAX if query.words and len(names) == 1 else limit + 1
+        streams = [query.read(store, name, page_size) for name in names]
+        found: list[DeadTask] = []
+        for index, letter in enumerate(heapq.merge(*streams, key=attrgetter("buried_at"), reverse=True)):
+            if len(found) == limit or (scanned_max is not None and index - len(found) > scanned_max):
+                return FailureList(found, letter.buried_at)
+            if query.matches(letter):
+                found.append(describe_letter(letter))
+        return FailureList(found, None)
+
+    def find(self, task_id: str) -> DeadTask | None:
+        """Return the failure, dead letter or parked message of a task, or None if it is not kept."""
+        return next(iter(self.find_many([task_id])), None)
+
+    def find_many(self, ids: Sequence[str]) -> Sequence[DeadTask]:
+        """Return what `find` finds for these task ids, newest first."""
+        return [describe_letter(letter) for letter in find_letters(self._connections, ids)]
+
+    def retrying(self, selection: Selection) -> BulkAction:
+        """Return the action that retries a task id, several ids, or what a filter matches.
+
+        Each task runs once more with its id and its message. It is PENDING until then, and its workflow resumes.
+        """
+        return RetryLetters(self._connections, selection)
+
+    def deleting(self, selection: Selection) -> BulkAction:
+        """Return the action that permanently deletes a task id, several ids, or what a filter matches."""
+        return DeleteLetters(self._connections, selection)
+
+    def retry(self, selection: Selection) -> BulkReport:
+        """Run `retrying` without a preview."""
+        return self.retrying(selection).run()
+
+    def delete(self, selection: Selection) -> BulkReport:
+        """Run `deleting` without a preview."""
+        return self.deleting(selection).run()
+
+    def _store(self) -> FailureStore:
+        store = failure_store(self._connections)
+        if store is None:
+            raise NotImplementedError(
+                f"the {self._connections.broker().facts.name} broker does not keep failures, only dead letters; "
+                "SQLite, Redis and SQL databases keep both"
+            )
+        return store

@@ -1,0 +1,211 @@
+"""Retrying and deleting of failures, dead letters and parked messages."""
+
+from __future__ import annotations
+
+import math
+import time
+from abc import abstractmethod
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Union
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from celeriac.model.errors import BackendError, BackendUnavailable, ImproperlyConfigured
+from celeriac.model.ids import random_id
+from celeriac.model.message import DeadLetter
+from celeriac.model.ports import SupportsFailures
+from celeriac.model.ticks import read_tick_headers
+from celeriac.operations.bulk import STEP_SIZE, BulkAction, BulkReport, decode_cursor, distinct_ids, encode_cursor
+from celeriac.operations.connections import Connections
+from celeriac.operations.letters import DeadLetterFilter, LetterQuery, failure_store, find_letters, newest_at
+from celeriac.operations.messages import head_of
+from celeriac.operations.not_kept import why_not_kept
+from celeriac.operations.resume import Resumption, prepare_resume, preview_resume
+from celeriac.runtime.backoff import Backoff
+from celeriac.runtime.batches import batched
+
+Selection = Union[str, Iterable[str], DeadLetterFilter]
+"""A task id, several ids, or a filter."""
+
+_ERRBACKS_RAN = "error callbacks have already run, and a retry does not undo what they did"
+_OTHER_MEMBERS = "other members of the chord have failed too, and its body runs only once all have been retried"
+_EXPIRED = "not retried, because the sender's `expires` has passed and a worker would discard the task"
+
+_LOCK_KEY = "operations:retry"
+_LOCK_S = 10.0
+"""For how long a process that is killed during a step holds up the next one."""
+_LOCK_WAIT_S = 60.0
+
+
+class _Position(Struct, frozen=True, array_like=True):
+    until_at: float
+    group: str = ""
+    """The group being read. Groups are read in the order of their ids."""
+    offset: int | None = None
+    """The cursor within that group, or the index of the next id."""
+
+
+class LetterAction(BulkAction):
+    """An action on the letters of a selection. Raises InvalidArgument."""
+
+    def __init__(self, connections: Connections, selection: Selection) -> None:
+        self._connections = connections
+        self._query = LetterQuery(connections, selection) if isinstance(selection, DeadLetterFilter) else None
+        self._ids = [] if isinstance(selection, DeadLetterFilter) else distinct_ids(selection)
+
+    def start(self) -> str:
+        """Return the cursor of the first step."""
+        return encode_cursor(_Position(newest_at(self._connections)))
+
+    def step(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
+        """Carry out one step."""
+        at = decode_cursor(cursor, _Position)
+        skipped: dict[str, str] = {}
+        if self._query is not None:
+            letters, following = self._next_matching(self._query, at)
+        else:
+            letters, following, skipped = self._next_named(at)
+        report = self._apply(letters, at.until_at, dry_run) if letters else BulkReport()
+        skipped = {} if self._query is not None else {**skipped, **report.skipped}
+        return replace(report, cursor=following and encode_cursor(following), skipped=skipped)
+
+    @abstractmethod
+    def _apply(self, letters: Sequence[DeadLetter], until_at: float, dry_run: bool) -> BulkReport:
+        """Change the letters of one step."""
+
+    def _next_matching(self, query: LetterQuery, at: _Position) -> tuple[Sequence[DeadLetter], _Position | None]:
+        store = failure_store(self._connections)
+        names = [] if store is None else sorted(group.id for group in query.groups(store) if group.id >= at.group)
+        if store is None or not names:
+            return [letter for letter in reversed(query.ungrouped()) if letter.buried_at <= at.until_at], None
+        page = store.page(
+            names[0],
+            limit=STEP_SIZE,
+            since_at=query.since_at,
+            until_at=min(at.until_at, query.until_at),
+            cursor=at.offset if names[0] == at.group else None,
+            oldest_first=True,
+        )
+        # The name with a space appended is the first text that sorts after it.
+        following = _Position(at.until_at, names[0] if page.cursor is not None else f"{names[0]} ", page.cursor)
+        return [letter for letter in page.letters if query.matches(letter)], following
+
+    def _next_named(self, at: _Position) -> tuple[Sequence[DeadLetter], _Position | None, dict[str, str]]:
+        start = max(at.offset or 0, 0)
+        # A broker without an index reads all its dead letters for any number of ids.
+        end = len(self._ids) if failure_store(self._connections) is None else start + STEP_SIZE
+        ids = self._ids[start:end]
+        letters = find_letters(self._connections, ids)
+        found = {letter.message.id for letter in letters}
+        skipped = why_not_kept(self._connections, [task_id for task_id in ids if task_id not in found])
+        for letter in letters:
+            if letter.buried_at > at.until_at:
+                skipped[letter.message.id] = "it has failed since this action began"
+        following = _Position(at.until_at, offset=end) if end < len(self._ids) else None
+        return [letter for letter in reversed(letters) if letter.message.id not in skipped], following, skipped
+
+
+class DeleteLetters(LetterAction):
+    """Deletes letters permanently. Their results stay."""
+
+    def _apply(self, letters: Sequence[DeadLetter], until_at: float, dry_run: bool) -> BulkReport:
+        if dry_run:
+            return BulkReport(len(letters))
+        broker: object = self._connections.broker()
+        drop = partial(broker.drop, until_at=until_at) if isinstance(broker, SupportsFailures) else None
+        return BulkReport(sum(map(drop or self._connections.admin().drop, batched(_ids_of(letters), STEP_SIZE))))
+
+
+class RetryLetters(LetterAction):
+    """Returns letters to their queues unchanged, so that a signature stays valid, and makes their tasks PENDING again."""
+
+    def _apply(self, letters: Sequence[DeadLetter], until_at: float, dry_run: bool) -> BulkReport:
+        now = time.time()
+        expired = {
+            letter.message.id: _EXPIRED
+            for letter in letters
+            # A parked task has no outcome yet, and gets one from the worker that discards it.
+            if not letter.parked and (head_of(letter.message).expires_at or math.inf) <= now
+        }
+        count, warnings = 0, Counter(expired.values() if self._query is not None else ())
+        for some in batched([letter for letter in letters if letter.message.id not in expired], STEP_SIZE):
+            if dry_run:
+                warnings.update(_warnings(some, preview_resume(self._connections, some)))
+            count += len(some) if dry_run else self._retry(some, until_at)
+        return BulkReport(count, None, dict(warnings), expired)
+
+    def _retry(self, letters: Sequence[DeadLetter], until_at: float) -> int:
+        with _exclusively(self._connections) as renew:
+            # Another operator may have retried some of them since they were read, and they may have ended again.
+            letters = find_letters(self._connections, _ids_of(letters))
+            newer = {letter.message.id for letter in letters if letter.buried_at > until_at}
+            letters = [letter for letter in letters if letter.message.id not in newer]
+            # Requeuing comes last: what is interrupted before it is still kept, and the next attempt repeats it.
+            prepare_resume(self._connections, letters)
+            self._mark_as_started(letters)
+            renew()
+            broker: object = self._connections.broker()
+            if isinstance(broker, SupportsFailures):
+                return broker.revive(_ids_of(letters), until_at=until_at)
+            return self._connections.admin().revive(_ids_of(letters))
+
+    def _mark_as_started(self, letters: Sequence[DeadLetter]) -> None:
+        """Make runs of periodic tasks wait for a run that they would overlap, instead of being skipped."""
+        for letter in letters:
+            mark = read_tick_headers(letter.message.headers).mark
+            if mark is not None and mark.overlap_key:
+                with suppress(ImproperlyConfigured):  # without a state store no run is skipped
+                    store = self._connections.app.state_store.open("periodic tasks")
+                    store.set(mark.started_key, mark.copy.encode(), mark.keep_s)
+
+
+def _warnings(letters: Sequence[DeadLetter], resumptions: Sequence[Resumption]) -> Iterator[str]:
+    """Yield each warning once for each task that it applies to."""
+    selected = Counter[str]()
+    for each in resumptions:
+        selected.update({chord: own for chord, (own, _) in each.chords.items()})
+    for letter, each in zip(letters, resumptions, strict=True):
+        if each.has_run_errbacks or (letter.error is not None and letter.error.errbacks_ran):
+            yield _ERRBACKS_RAN
+        if each.obstacle is not None:
+            yield each.obstacle
+        if any(selected[chord] < total for chord, (_, total) in each.chords.items()):
+            yield _OTHER_MEMBERS
+
+
+def _ids_of(letters: Sequence[DeadLetter]) -> list[str]:
+    return list(dict.fromkeys(letter.message.id for letter in letters))
+
+
+@contextmanager
+def _exclusively(connections: Connections) -> Iterator[Callable[[], None]]:
+    """Hold the lock that lets one process at a time retry, if there is a state store. Yield a function that renews it.
+
+    Without it, a process could delete the result, or reopen the chord, of a task that another has just retried.
+    """
+    try:
+        store = connections.app.state_store.open("retries")
+    except BackendUnavailable:
+        raise
+    except ImproperlyConfigured:
+        yield lambda: None
+        return
+    token, backoff, deadline = random_id().encode(), Backoff(0.002, 0.05), time.monotonic() + _LOCK_WAIT_S
+
+    def renew() -> None:
+        if not store.compare_and_set(_LOCK_KEY, token, token, _LOCK_S):
+            raise BackendUnavailable(f"a step of the retry took more than {_LOCK_S:.0f} s; repeat it for the rest")
+
+    try:
+        while not store.add_if_absent(_LOCK_KEY, token, _LOCK_S):
+            if time.monotonic() > deadline:
+                raise BackendUnavailable("another process is retrying tasks; repeat this when it has finished")
+            time.sleep(backoff.next_delay())
+        yield renew
+    finally:
+        with suppress(BackendError):  # it expires
+            store.compare_and_set(_LOCK_KEY, token, None, None)

@@ -1,0 +1,157 @@
+"""Reading of the messages that are over and kept: failures, dead letters and parked messages. All are `DeadLetter`s."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Iterator, Sequence
+
+from msgspec import Struct
+
+from celeriac.core.durations import Since, since_at
+from celeriac.model.errors import InvalidArgument
+from celeriac.model.failures import PAGE_MAX, FailureGroup
+from celeriac.model.message import DeadLetter, ErrorSummary
+from celeriac.model.ports import FailureStore, SupportsFailures
+from celeriac.operations.connections import Connections
+from celeriac.operations.messages import LISTED_MAX, TaskMessage, describe_message, head_of
+
+
+class DeadTask(Struct, frozen=True):
+    """A failure, a dead letter, or a parked message."""
+
+    message: TaskMessage
+    reason: str
+    buried_at: float
+    """POSIX seconds."""
+    crashes: int
+    parked: bool
+    """Whether the task is unknown to the workers. It runs when a worker registers it."""
+    failed: bool = False
+    """Whether it is a failure: the task raised an exception."""
+    error: ErrorSummary | None = None
+
+
+class DeadLetterFilter(Struct, frozen=True, kw_only=True):
+    """A selection of dead letters. Fields that are not set match all, so ``DeadLetterFilter()`` selects every one."""
+
+    queue: str | None = None
+    task: str | None = None
+    """The registered name of the task."""
+    search: str | None = None
+    """Words that must all occur in the id, task name, arguments or error, or ``argument=value``."""
+
+
+class FailureFilter(DeadLetterFilter, frozen=True, kw_only=True):
+    """A selection of failures and dead letters, without parked messages. Fields that are not set match all."""
+
+    error: str | None = None
+    """The name of the exception's class, such as ``KeyError``."""
+    group: str | None = None
+    """The id of a `FailureGroup`."""
+    since: Since | None = None
+    """The earliest time of the failure: an age such as ``"15m"``, a datetime, or POSIX seconds."""
+    until: Since | None = None
+    """The latest time of the failure."""
+
+
+class LetterQuery:
+    """A filter that has been checked, and the letters that match it. Raises InvalidArgument."""
+
+    def __init__(self, connections: Connections, selection: DeadLetterFilter) -> None:
+        for name in selection.__struct_fields__:
+            value = getattr(selection, name)
+            if isinstance(value, str) and not value.strip():  # an unset shell variable must not select everything
+                raise InvalidArgument(name, "it is empty; give a value or leave it out")
+        self._connections = connections
+        self._has_failures = isinstance(selection, FailureFilter)
+        self.wanted = wanted = (
+            selection
+            if isinstance(selection, FailureFilter)
+            else FailureFilter(queue=selection.queue, task=selection.task, search=selection.search)
+        )
+        self.words = connections.search(wanted.search)
+        self.since_at = 0.0 if wanted.since is None else since_at(wanted.since, time.time())
+        self.until_at = math.inf if wanted.until is None else since_at(wanted.until, time.time(), "until")
+
+    def matches(self, letter: DeadLetter) -> bool:
+        """Return whether a letter of one of `groups`, or of no group, is selected."""
+        message, wanted, error = letter.message, self.wanted, letter.error or ErrorSummary("", "")
+        if wanted.queue not in {None, message.queue} or not self._has_kind(message.task, error):
+            return False
+        is_other_kind = letter.parked if self._has_failures else letter.failed
+        if is_other_kind or not self.since_at <= letter.buried_at <= self.until_at:
+            return False
+        if not self.words:
+            return True
+        head, raised = head_of(message), f"{error.exception}: {error.text}"
+        texts = (message.id, head.shadow, letter.reason, raised, error.line)
+        return self.words.matches(message.task, head.argsrepr, head.kwargsrepr, *texts)
+
+    def _has_kind(self, task: str, error: ErrorSummary) -> bool:
+        return self.wanted.task in {None, task} and self.wanted.error in {None, error.exception}
+
+    def groups(self, store: FailureStore) -> list[FailureGroup]:
+        """Return the groups that may have matching letters, the largest first."""
+        return [
+            group
+            for group in store.groups()
+            if self.wanted.group in {None, group.id}
+            and (self._has_failures or not group.failed)
+            and (group.is_mixed or self._has_kind(group.task, group.error))
+            and self.since_at <= group.last_at
+            and group.first_at <= self.until_at
+        ]
+
+    def covers(self, group: FailureGroup) -> bool:
+        """Return whether every letter of one of `groups` is known to match."""
+        wanted = self.wanted
+        if self.words or wanted.queue or (group.is_mixed and (wanted.task or wanted.error)):
+            return False
+        return self.since_at <= group.first_at and group.last_at <= self.until_at
+
+    def read(self, store: FailureStore, group: str | None, page_size: int = PAGE_MAX) -> Iterator[DeadLetter]:
+        """Yield the letters of a group, or of all, within the filter's times, newest first. They may not match."""
+        cursor = None
+        while True:
+            page = store.page(group, limit=page_size, since_at=self.since_at, until_at=self.until_at, cursor=cursor)
+            yield from page.letters
+            if (cursor := page.cursor) is None:
+                return
+
+    def ungrouped(self) -> list[DeadLetter]:
+        """Return the matching letters that are in no group: parked, or buried by a broker or a release without groups."""
+        if self.wanted.group is not None:
+            return []
+        letters = self._connections.admin().dead(self.wanted.queue, LISTED_MAX)
+        has_groups = failure_store(self._connections) is not None
+        return [letter for letter in letters if not (has_groups and letter.error) and self.matches(letter)]
+
+
+def failure_store(connections: Connections) -> FailureStore | None:
+    """Return the failures of the broker, or None if it keeps none."""
+    broker: object = connections.broker()
+    return broker.failures if isinstance(broker, SupportsFailures) else None
+
+
+def find_letters(connections: Connections, ids: Sequence[str]) -> Sequence[DeadLetter]:
+    """Return the letters of every kind with these task ids, newest first."""
+    if (store := failure_store(connections)) is not None:
+        return store.find(ids)
+    wanted = set(ids)
+    return [letter for letter in connections.admin().dead(None, LISTED_MAX) if letter.message.id in wanted]
+
+
+def newest_at(connections: Connections) -> float:
+    """Return the time of the newest letter. Unlike the time of this machine, it is before every later burial."""
+    store = failure_store(connections)
+    times = [group.last_at for group in store.groups()] if store is not None else []
+    return max(times + [letter.buried_at for letter in connections.admin().dead(None, 1)], default=0.0)
+
+
+def describe_letter(letter: DeadLetter) -> DeadTask:
+    """Return what operations show of a letter."""
+    message = describe_message(letter.message)
+    return DeadTask(
+        message, letter.reason, letter.buried_at, letter.crashes, letter.parked, letter.failed, letter.error
+    )
