@@ -90,7 +90,12 @@ class Keys(kv_suite.KvStorageTests, kv_suite.KvAtomicTests, kv_suite.KvConcurren
     adapter = SqlBackend
 
 
-class Chords(chord_suite.ChordCountingTests, chord_suite.ChordConcurrencyTests, chord_suite.ChordModelTests):
+class Chords(
+    chord_suite.ChordCountingTests,
+    chord_suite.ChordResumingTests,
+    chord_suite.ChordConcurrencyTests,
+    chord_suite.ChordModelTests,
+):
     adapter = SqlBackend
 
 

@@ -48,7 +48,7 @@ _RETRY_FIRST_S = 0.1
 _RETRY_MAX_S = 5.0
 _CHORD_S_MIN = 30 * 24 * 3600.0
 """The minimum lifetime of a chord, however soon results expire: workers may be down for days, and a header task may
-have a later ETA. A finished chord is always removed.
+have a later ETA. A chord that has succeeded is always removed.
 """
 _UNAVAILABLE_S_MAX = 300.0
 """How long a finished run waits for the result store before its message is requeued and run again."""
@@ -319,11 +319,10 @@ def header_outcome(
         entry = encode_part(task_id, state, value, env.serializer)
     except Exception as exc:  # noqa: BLE001 - serializers call user code; the others' results must not be lost by it
         reported = exc if isinstance(exc, EncodeError) else EncodeError(str(exc))
-        entry = encode_part(task_id, states.FAILURE, reported, env.serializer)
-    entry = sign_part(position.group_id, entry)
-    return HeaderOutcome(
-        position, HeaderResult(position.group_id, position.task_id, position.index, entry, env.results.expires_s)
-    )
+        state, entry = states.FAILURE, encode_part(task_id, states.FAILURE, reported, env.serializer)
+    entry, is_failure = sign_part(position.group_id, entry), state == states.FAILURE
+    part = HeaderResult(position.group_id, position.task_id, position.index, entry, env.results.expires_s, is_failure)
+    return HeaderOutcome(position, part)
 
 
 def _decode_results(workflow: ChordWorkflow, group_id: str, completed: CompletedHeader) -> list[Any]:

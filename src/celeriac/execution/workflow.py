@@ -173,11 +173,14 @@ class Workflow(Struct, eq=False):
         token = enter_run(self.run)
         try:
             ends = self._ends(outcome)
+            obsolete_keys, records = self.obsolete_keys, list[Record]()
             for item in join_chords(self, ends) if ends else ():
                 if isinstance(item, Message):
                     self.messages = (*self.messages, item)
                 else:
-                    self.records = (*self.records, item)
+                    records.append(item)
+            if records:  # a body has failed; it needs its plan pages if a header task is retried
+                self.records, self.obsolete_keys = (*self.records, *records), obsolete_keys
             if self.plan_builders and (pages := self.pages()):
                 retry_backend_call(partial(self.run.task.plans().write, pages))
             if self.headers:
@@ -204,7 +207,11 @@ class Workflow(Struct, eq=False):
             return ()
         state = states.REVOKED if outcome.state == states.REVOKED else states.FAILURE
         skipped = skipped_positions(self.remaining_steps(self.fields.chain or ()), self.fields.reply_to)
-        ends = [header_outcome(env, position, states.FAILURE, error, self.fields.id) for position in skipped]
+        # Only the first entry names this task, because Redis would count equal entries as one.
+        ends = [
+            header_outcome(env, position, states.FAILURE, error, "" if at or own else self.fields.id)
+            for at, position in enumerate(skipped)
+        ]
         return ends if own is None else [header_outcome(env, own, state, error), *ends]
 
     # The `ChordWorkflow` protocol.

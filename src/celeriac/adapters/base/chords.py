@@ -1,4 +1,8 @@
-"""Definitions shared by all chord stores."""
+"""Definitions shared by all chord stores.
+
+A chord that has failed is *held*: its size is increased by one, as if a task had been added that never ends. Older
+workers and Celery's therefore go on counting in it, and none completes it. The hold ends with its last failure.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +10,8 @@ COMPLETED_CHORD_TTL_S = 6 * 3600.0
 """How long a store remembers which task completed a chord: longer than any lease and most outages, after which a header
 task may run again.
 """
+FAILED_CHORD_TTL_S = 30 * 24 * 3600.0
+"""How long a chord that has failed keeps its results: as long as a dead letter, whose retry needs them."""
 
 
 def results_ttl_s(expires_s: float | None) -> float:

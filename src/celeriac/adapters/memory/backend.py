@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from celeriac.adapters.memory.store import get_memory_store
-from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
+from celeriac.model.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.errors import BackendUnavailable
 from celeriac.model.facts import BackendFacts
 from celeriac.model.ids import random_id
@@ -91,6 +91,13 @@ class MemoryBackend:
         """Count a header result. Return all header results if this task completed the chord, else None."""
         self._check_open()
         return self._store.chord_store.add_result(part)
+
+    def withdraw_failures(
+        self, group_id: str, tasks: Mapping[str, int | None], dry_run: bool = False
+    ) -> ChordFailures | None:
+        """Make a chord wait again for these failed tasks, and return its earlier state."""
+        self._check_open()
+        return self._store.chord_store.withdraw_failures(group_id, tasks, dry_run)
 
     # ---------------------------------------------------------------- AtomicKvStore
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
-from celeriac.adapters.base.chords import COMPLETED_CHORD_TTL_S, header_sort_key, results_ttl_s
-from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
+from celeriac.adapters.base.chords import COMPLETED_CHORD_TTL_S, FAILED_CHORD_TTL_S, header_sort_key, results_ttl_s
+from celeriac.model.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.ports import Clock
 
 _SWEEP_EACH_CHORDS = 100
@@ -16,7 +16,7 @@ _SWEEP_EACH_CHORDS = 100
 class _Chord:
     """The state of one chord."""
 
-    __slots__ = ("expected", "parts", "parts_until", "saved", "size", "taken_by", "until")
+    __slots__ = ("expected", "failed", "failed_by", "parts", "parts_until", "saved", "size", "taken_by", "until")
 
     def __init__(self) -> None:
         self.size: int | None = None
@@ -24,6 +24,9 @@ class _Chord:
         self.expected: set[str] = set()
         """Ids of the tasks added by `add_header_task`."""
         self.parts: dict[str, HeaderResult] = {}
+        self.failed: set[str] = set()
+        self.failed_by: str | None = None
+        """The task that completed a chord that has failed, or "" once its own failure is withdrawn."""
         self.parts_until = math.inf
         self.taken_by = ""
         self.until: float | None = None
@@ -31,6 +34,13 @@ class _Chord:
     def drop_expired_parts(self, now: float) -> None:
         if self.parts_until <= now:
             self.parts.clear()
+
+    def withdraw(self, task_ids: Iterable[str]) -> None:
+        for task_id in self.failed.intersection(task_ids):
+            self.failed.remove(task_id)
+            del self.parts[task_id]
+        if not self.failed:
+            self.failed_by = None
 
 
 class MemoryChordStore:
@@ -59,15 +69,41 @@ class MemoryChordStore:
         with self._lock:
             chord = self._chord(part.group_id, part.expires_s)
             if not chord.taken_by:
-                chord.parts.setdefault(part.task_id, part)
-                if chord.size is None or len(chord.parts) < chord.size + len(chord.expected):
-                    return None
-                chord.taken_by, now = part.task_id, self._clock.monotonic()
-                chord.until, chord.parts_until = now + COMPLETED_CHORD_TTL_S, now + results_ttl_s(part.expires_s)
-            if chord.taken_by != part.task_id:
+                if not part.is_failure:
+                    chord.withdraw([part.task_id])
+                if chord.parts.setdefault(part.task_id, part).is_failure:
+                    chord.failed.add(part.task_id)
+                is_full = chord.size is not None and len(chord.parts) >= chord.size + len(chord.expected)
+                if is_full and not chord.failed:
+                    chord.taken_by, now = part.task_id, self._clock.monotonic()
+                    chord.until, chord.parts_until = now + COMPLETED_CHORD_TTL_S, now + results_ttl_s(part.expires_s)
+                elif is_full and chord.failed_by is None:
+                    self._chord(part.group_id, FAILED_CHORD_TTL_S).failed_by = part.task_id
+            if part.task_id not in {chord.taken_by, chord.failed_by}:
                 return None
             parts = sorted(chord.parts.values(), key=lambda one: header_sort_key(one.index, one.task_id))
             return CompletedHeader(tuple(one.entry for one in parts), chord.saved)
+
+    def withdraw_failures(
+        self, group_id: str, tasks: Mapping[str, int | None], dry_run: bool = False
+    ) -> ChordFailures | None:
+        """Make a chord wait again for these failed tasks, and return its earlier state."""
+        with self._lock:
+            chord = self._chords.get(group_id)
+            if chord is None or (chord.until or math.inf) <= self._clock.monotonic():
+                return None
+            if chord.size is None or chord.taken_by:
+                return None
+            failed = frozenset(chord.failed.intersection(tasks))
+            final = frozenset(task_id for task_id in tasks if task_id in chord.parts) - failed
+            before = ChordFailures(len(chord.failed), chord.failed_by is not None, failed, final)
+            if not dry_run:
+                if before.has_failed:
+                    self._chord(group_id, FAILED_CHORD_TTL_S)
+                if chord.failed_by in failed:
+                    chord.failed_by = ""
+                chord.withdraw(failed)
+            return before
 
     def _chord(self, group_id: str, expires_s: float | None) -> _Chord:
         now = self._clock.monotonic()

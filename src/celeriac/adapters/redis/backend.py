@@ -21,7 +21,7 @@ from celeriac.adapters.redis.kv import RedisKv
 from celeriac.adapters.redis.listener import RedisResultListener
 from celeriac.adapters.redis.results import RecordLayout, RedisResults
 from celeriac.adapters.redis.sorted_keys import RedisSortedKeys
-from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
+from celeriac.model.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.errors import BackendUnavailable
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
@@ -180,6 +180,13 @@ class RedisBackend:
         """Record one header result. Return all results if it completed the chord, otherwise None."""
         self._check_open()
         return self._store.chord_store.add_result(part)
+
+    def withdraw_failures(
+        self, group_id: str, tasks: Mapping[str, int | None], dry_run: bool = False
+    ) -> ChordFailures | None:
+        """Make a chord wait again for these failed tasks, and return its earlier state."""
+        self._check_open()
+        return self._store.chord_store.withdraw_failures(group_id, tasks, dry_run)
 
     def add_results(self, parts: Sequence[HeaderResult]) -> Sequence[str]:
         """Record header results of one chord. Return the ids of those that would complete it, without recording them."""

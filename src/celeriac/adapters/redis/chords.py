@@ -1,27 +1,28 @@
 """Counting of chord header results in Celery's Redis keys, so that both kinds of worker can share a chord.
 
 The last header task moves the results to a Celeriac key, so that a repeated run of that task gets them again. For
-Celery the chord is then marked as dispatched, just as if it had done that itself.
+Celery the chord is then marked as dispatched, just as if it had done that itself. A chord that has failed stays in
+Celery's keys, so that any worker can count a retried task.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import msgspec
 
-from celeriac.adapters.base.chords import COMPLETED_CHORD_TTL_S, results_ttl_s
+from celeriac.adapters.base.chords import COMPLETED_CHORD_TTL_S, FAILED_CHORD_TTL_S, results_ttl_s
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Argument, Command
 from celeriac.adapters.redis.results import RecordLayout, milliseconds, run_repeatable, set_command
-from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
+from celeriac.model.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult
 from celeriac.runtime.batches import batched
 
 _TTL_S_MAX = 10**9
 _PARTS_PER_SCRIPT = 500
 """A script blocks the server, and Lua's stack is small."""
-_SUFFIXES = (".j", ".t", ".s", ".d", ".c", "")
+_SUFFIXES = (".j", ".t", ".s", ".d", ".c", "", ".celeriac:1:failures")
 _TAKEN = ".celeriac:1:taken:"
 _LAST = ".celeriac:1:last:"
 
@@ -58,7 +59,7 @@ class RedisChordStore:
     def add_result(self, part: HeaderResult) -> CompletedHeader | None:
         """Record one header result. Return all results if it completed the chord, otherwise None."""
         base = self._layout.group_key(part.group_id)
-        score = _score(part)
+        score = _score(part.index)
         keys = [f"{base}{end}" for end in (*_SUFFIXES, _TAKEN + part.task_id, _LAST + part.task_id)]
         ttl_s = _seconds(part.expires_s)
         args: list[Argument] = [
@@ -69,6 +70,8 @@ class RedisChordStore:
             ttl_s,
             milliseconds(results_ttl_s(part.expires_s)),
             int(COMPLETED_CHORD_TTL_S),
+            int(FAILED_CHORD_TTL_S),
+            int(part.is_failure),
         ]
         status, *rest = self._shared.eval(script("chord_add_result"), keys, args)
         if status != 1:
@@ -83,14 +86,28 @@ class RedisChordStore:
         refused: list[bytes] = []
         for some in batched(parts, _PARTS_PER_SCRIPT):
             # The server's msgpack has no binary type, so the entries are separate arguments.
-            names = msgspec.msgpack.encode(([part.task_id for part in some], list(map(_score, some))))
+            names = msgspec.msgpack.encode(([part.task_id for part in some], [_score(part.index) for part in some]))
             args: list[Argument] = [names, int(self._ordered), ttl_s, base + _LAST, *[part.entry for part in some]]
             refused += self._shared.eval(script("chord_add_results"), keys, args)
         return [task_id.decode() for task_id in refused]
 
+    def withdraw_failures(
+        self, group_id: str, tasks: Mapping[str, int | None], dry_run: bool = False
+    ) -> ChordFailures | None:
+        """Make a chord wait again for these failed tasks, and return its earlier state."""
+        keys = [self._layout.group_key(group_id) + end for end in _SUFFIXES]
+        members = [f"{task_id}:{_score(index)}" for task_id, index in tasks.items()]
+        reply = self._shared.eval(script("chord_withdraw"), keys, [int(dry_run), int(FAILED_CHORD_TTL_S), *members])
+        if not reply:
+            return None
+        total, has_failed, states = reply
+        found = [*zip(tasks, states, strict=True)]
+        failed, final = (frozenset(task_id for task_id, state in found if state == wanted) for wanted in (1, 2))
+        return ChordFailures(total, bool(has_failed), failed, final)
 
-def _score(part: HeaderResult) -> str:
-    return "+inf" if part.index is None else str(part.index)
+
+def _score(index: int | None) -> str:
+    return "+inf" if index is None else str(index)
 
 
 def _seconds(expires_s: float | None) -> int:

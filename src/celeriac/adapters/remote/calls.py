@@ -23,6 +23,7 @@ from celeriac.model.ports import (
     Broker,
     BrokerAdmin,
     ChordStore,
+    ResumableChordStore,
     SupportsRunTracking,
     SupportsSweep,
 )
@@ -174,6 +175,7 @@ _PORTS: tuple[tuple[Target, type, str], ...] = (
     ("broker", SupportsSweep, "sweep"),
     ("backend", Backend, "write read forget"),
     ("backend", ChordStore, "register_chords add_header_task add_result"),
+    ("backend", ResumableChordStore, "withdraw_failures"),
     ("backend", AtomicKvStore, "get_many set delete_many add_if_absent incr compare_and_set"),
     ("session", SessionCalls, "ping broadcast subscribe receive unsubscribe keys"),
 )

@@ -18,7 +18,7 @@ from celeriac.adapters.base.kv import check_entry, check_swap
 from celeriac.adapters.base.options import DEFAULT_LEASE_S, parse_seconds_option
 from celeriac.adapters.base.priorities import validate_message
 from celeriac.adapters.remote import calls
-from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
+from celeriac.model.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.facts import BackendFacts, BrokerFacts
 from celeriac.model.message import (
     Bury,
@@ -325,6 +325,12 @@ class RemoteBackend(RemoteStore):
     def add_result(self, part: HeaderResult) -> CompletedHeader | None:
         """Count a header result. Return all header results if this task completed the chord, else None."""
         return cast("CompletedHeader | None", self._call("add_result", part))
+
+    def withdraw_failures(
+        self, group_id: str, tasks: Mapping[str, int | None], dry_run: bool = False
+    ) -> ChordFailures | None:
+        """Make a chord wait again for these failed tasks, and return its earlier state."""
+        return cast("ChordFailures | None", self._call("withdraw_failures", group_id, tasks, dry_run))
 
     def get_many(self, keys: Sequence[str]) -> Sequence[bytes | None]:
         """Return the values in the order of `keys`, with None for missing keys."""

@@ -19,7 +19,7 @@ from celeriac.adapters.sql.dialects import POSTGRESQL, STALL_S
 from celeriac.adapters.sql.listener import Listener
 from celeriac.adapters.sql.results import Results, result_channel
 from celeriac.adapters.sql.watch import SqlWatch
-from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
+from celeriac.model.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.facts import BackendFacts
 from celeriac.model.ids import random_id
 from celeriac.model.message import Record
@@ -198,7 +198,14 @@ class SqlBackend:
 
     def add_result(self, part: HeaderResult) -> CompletedHeader | None:
         """Count a header result. Return all header results if this task completed the chord, else None."""
-        return self.database.read(chords.read_results, part.group_id) if self._write(chords.add_result, part) else None
+        found = self._write(chords.add_result, part)
+        return self.database.read(chords.read_results, part.group_id) if found is True else found or None
+
+    def withdraw_failures(
+        self, group_id: str, tasks: Mapping[str, int | None], dry_run: bool = False
+    ) -> ChordFailures | None:
+        """Make a chord wait again for these failed tasks, and return its earlier state."""
+        return self._write(chords.withdraw_failures, group_id, [*tasks], dry_run)
 
     # ---------------------------------------------------------------- SortedStore
 

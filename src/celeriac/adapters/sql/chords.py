@@ -10,11 +10,16 @@ from typing import Any, NamedTuple
 
 import sqlalchemy as sa
 
-from celeriac.adapters.base.chords import COMPLETED_CHORD_TTL_S, header_sort_key, results_ttl_s
+from celeriac.adapters.base.chords import COMPLETED_CHORD_TTL_S, FAILED_CHORD_TTL_S, header_sort_key, results_ttl_s
 from celeriac.adapters.sql.database import BATCH_ROWS
 from celeriac.adapters.sql.dialects import NEVER, NOW, expiry
 from celeriac.adapters.sql.schema import chord, chord_part
-from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
+from celeriac.model.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult
+
+_ADDED, _RESULT, _FAILED, _HELD = range(4)
+"""The values of ``is_result``. A row announces an added task, has a result, or marks that result as a failure. The hold
+of a failed chord has the id of the task that completed it.
+"""
 
 
 class _Chord(NamedTuple):
@@ -33,6 +38,10 @@ _LOCK = (
 )
 _UPDATE = chord.update().where(chord.c.id == sa.bindparam("group_id"))
 _HAS_PART = sa.select(1).where(*(column == sa.bindparam(column.name) for column in chord_part.primary_key))
+_OF_CHORD = chord_part.c.chord_id == sa.bindparam("group_id")
+_FAILURES = sa.select(chord_part.c.task_id).where(_OF_CHORD, chord_part.c.is_result == _FAILED)
+_IS_HOLD = _OF_CHORD & (chord_part.c.is_result == _HELD)
+_COMPLETE = _UPDATE.where(~_FAILURES.exists())
 
 
 def register_chords(conn: sa.Connection, headers: Sequence[ChordHeader]) -> None:
@@ -45,24 +54,74 @@ def register_chords(conn: sa.Connection, headers: Sequence[ChordHeader]) -> None
 def add_header_task(conn: sa.Connection, group_id: str, task_id: str, expires_s: float | None) -> None:
     """Add one task to a chord header. Idempotent."""
     state = _lock(conn, group_id)
-    is_new = _add_part(conn, chord_id=group_id, task_id=task_id, is_result=0)
+    is_new = _add_part(conn, chord_id=group_id, task_id=task_id, is_result=_ADDED)
     _update(conn, group_id, state, expires_s, added=state.added + is_new)
 
 
-def add_result(conn: sa.Connection, part: HeaderResult) -> bool:
-    """Count a header result once, and return whether this task is the one that completed the chord."""
-    group_id = part.group_id
+def add_result(conn: sa.Connection, part: HeaderResult) -> bool | CompletedHeader:
+    """Count a header result once, and return whether this task is the one that completed the chord.
+
+    The results of a chord that has failed are returned at once, because they may change after this transaction.
+    """
+    group_id, task_id = part.group_id, part.task_id
     state = _lock(conn, group_id)
     if state.completed_by is not None:
-        return state.completed_by == part.task_id
-    is_new = _add_part(conn, chord_id=group_id, task_id=part.task_id, is_result=1, place=part.index, entry=part.entry)
-    counted = state.counted + is_new
+        return state.completed_by == task_id
+    row = {"chord_id": group_id, "task_id": task_id}
+    result = {**row, "is_result": _RESULT, "place": part.index, "entry": part.entry}
+    is_added = is_new = _add_part(conn, **result)
+    if not is_new and not part.is_failure and conn.scalar(_HAS_PART, {**row, "is_result": _FAILED}):
+        state = _withdraw(conn, group_id, state, [task_id])
+        is_added = _add_part(conn, **result)
+    if is_new and part.is_failure:
+        _add_part(conn, **row, is_result=_FAILED)
+    counted = state.counted + is_added
     if state.expected is None or counted < state.expected + state.added:
         _update(conn, group_id, state, part.expires_s, counted=counted)
-        return False
-    values = {"counted": counted, "completed_by": part.task_id, "expires_at": state.now + results_ttl_s(part.expires_s)}
-    conn.execute(_UPDATE, {"group_id": group_id, **values})
-    return True
+        is_repeated = not is_new and bool(conn.scalar(_HAS_PART, {**row, "is_result": _HELD}))
+        return is_repeated and read_results(conn, group_id)
+    values = {"counted": counted, "completed_by": task_id, "expires_at": state.now + results_ttl_s(part.expires_s)}
+    if conn.execute(_COMPLETE, {"group_id": group_id, **values}).rowcount:
+        return True
+    _add_part(conn, **row, is_result=_HELD)
+    _update(conn, group_id, state, FAILED_CHORD_TTL_S, counted=counted, added=state.added + 1)
+    return read_results(conn, group_id)
+
+
+def withdraw_failures(
+    conn: sa.Connection, group_id: str, task_ids: Sequence[str], dry_run: bool
+) -> ChordFailures | None:
+    """Make a chord wait again for these failed tasks, and return its earlier state."""
+    chord_id, columns = {"group_id": group_id}, chord_part.c
+    row = conn.execute(_LOCK, chord_id).first()
+    if row is None or (state := _Chord(*row)).expires_at <= state.now:
+        return None
+    if state.expected is None or state.completed_by is not None:
+        return None
+    given = sa.select(columns.task_id, columns.is_result).where(_OF_CHORD, columns.task_id.in_(task_ids))
+    kinds = conn.execute(given, chord_id).all()
+    counted, failed = (frozenset(each for each, kind in kinds if kind == wanted) for wanted in (_RESULT, _FAILED))
+    total = conn.scalar(sa.select(sa.func.count()).select_from(_FAILURES.subquery()), chord_id) or 0
+    held_by = conn.scalar(sa.select(columns.task_id).where(_IS_HOLD), chord_id) if total else None
+    if failed and not dry_run:
+        if held_by is not None:
+            _update(conn, group_id, state, FAILED_CHORD_TTL_S)
+        if held_by in failed:  # its next run is no repetition
+            conn.execute(chord_part.update().where(_IS_HOLD).values(task_id=""), chord_id)
+        _withdraw(conn, group_id, state, [*failed])
+    return ChordFailures(total, held_by is not None, failed, counted - failed)
+
+
+def _withdraw(conn: sa.Connection, group_id: str, state: _Chord, failed_ids: Sequence[str]) -> _Chord:
+    """Remove the results of failed tasks, and return the new state. The last failure ends the hold."""
+    chord_id = {"group_id": group_id}
+    is_removed = chord_part.c.task_id.in_(failed_ids) & chord_part.c.is_result.in_((_RESULT, _FAILED))
+    conn.execute(chord_part.delete().where(_OF_CHORD, is_removed), chord_id)
+    counted, added = state.counted - len(failed_ids), state.added
+    if conn.scalar(_FAILURES.limit(1), chord_id) is None:
+        added -= conn.execute(chord_part.delete().where(_IS_HOLD), chord_id).rowcount
+    _update(conn, group_id, state, None, counted=counted, added=added)
+    return state._replace(counted=counted, added=added)
 
 
 def read_results(conn: sa.Connection, group_id: str) -> CompletedHeader:
@@ -70,7 +129,7 @@ def read_results(conn: sa.Connection, group_id: str) -> CompletedHeader:
     # Only the row of the task that completed the chord carries `saved`, which can be large.
     is_last = (chord.c.id == chord_part.c.chord_id) & (chord.c.completed_by == chord_part.c.task_id)
     query = sa.select(chord_part, chord.c.saved).outerjoin(chord, is_last)
-    rows = conn.execute(query.where(chord_part.c.chord_id == group_id, chord_part.c.is_result == 1)).all()
+    rows = conn.execute(query.where(chord_part.c.chord_id == group_id, chord_part.c.is_result == _RESULT)).all()
     entries = [row.entry or b"" for row in sorted(rows, key=lambda row: header_sort_key(row.place, row.task_id))]
     return CompletedHeader(tuple(entries), next((row.saved for row in rows if row.saved), b""))
 

@@ -63,7 +63,7 @@ chord_part = sa.Table(
     METADATA,
     sa.Column("chord_id", name_type(), primary_key=True),
     sa.Column("task_id", name_type(), primary_key=True),
-    sa.Column("is_result", sa.SmallInteger, primary_key=True, autoincrement=False),  # 0: announces an added task
+    sa.Column("is_result", sa.SmallInteger, primary_key=True, autoincrement=False),  # a kind of row; see chords.py
     sa.Column("place", sa.Integer),
     sa.Column("entry", BYTES),
 )

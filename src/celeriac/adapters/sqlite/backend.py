@@ -8,7 +8,7 @@ from typing import Any
 from celeriac.adapters.base.kv import check_entry, check_key, check_swap, check_ttl
 from celeriac.adapters.sqlite import chords, kv, results, sorted_keys
 from celeriac.adapters.sqlite.store import get_sqlite_store
-from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
+from celeriac.model.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.errors import BackendUnavailable
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
@@ -96,14 +96,22 @@ class SqliteBackend:
     def add_result(self, part: HeaderResult) -> CompletedHeader | None:
         """Count a header result. Return all header results if this task completed the chord, else None."""
         self._check_open()
-        key = self._store.main.write(chords.add_result, part)
+        found = self._store.main.write(chords.add_result, part)
         # Read outside the write transaction: there may be many results, and they no longer change.
-        return None if key is None else self._store.main.read(chords.read_results, key)
+        return self._store.main.read(chords.read_results, found) if isinstance(found, int) else found
 
     def add_results(self, parts: Sequence[HeaderResult]) -> Sequence[str]:
         """Count header results of one chord. Return the ids of those that would complete it, without counting them."""
         self._check_open()
         return self._store.main.write(chords.add_results, parts)
+
+    def withdraw_failures(
+        self, group_id: str, tasks: Mapping[str, int | None], dry_run: bool = False
+    ) -> ChordFailures | None:
+        """Make a chord wait again for these failed tasks, and return its earlier state."""
+        self._check_open()
+        main = self._store.main
+        return (main.read if dry_run else main.write)(chords.withdraw_failures, group_id, [*tasks], dry_run)
 
     # ---------------------------------------------------------------- SortedStore
 

@@ -4,6 +4,8 @@ Each chord has a row that counts its header results, so adding one costs the sam
 hidden immediately and removed a few rows per write and by each sweep.
 
 The row of a completed chord is renamed and expires with its results. A new row remembers which task completed the chord.
+
+Failures and the hold of a failed chord are marked by parts without an entry, whose ids start with a line break.
 """
 
 from __future__ import annotations
@@ -11,9 +13,9 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Sequence
 
-from celeriac.adapters.base.chords import COMPLETED_CHORD_TTL_S, results_ttl_s
+from celeriac.adapters.base.chords import COMPLETED_CHORD_TTL_S, FAILED_CHORD_TTL_S, results_ttl_s
 from celeriac.adapters.sqlite.kv import ALIVE, Clocks, clocks
-from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
+from celeriac.model.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult
 
 # More than one write can add, so that expired rows never accumulate.
 _REMOVE_WITH_EACH_WRITE = 4
@@ -34,7 +36,7 @@ _ANNOUNCE = (
     "insert into chord_part(chord, task_id, announced) values(:key, :task, 1) "
     "on conflict(chord, task_id) do update set announced=1 where not announced"
 )
-_MORE = "update chord set more=more + 1 where key=:key"
+_MORE = "update chord set more=more + :added where key=:key"
 _ADD_RESULT = (
     "insert into chord_part(chord, task_id, place, entry) values(:key, :task, :place, :entry) "
     "on conflict(chord, task_id) do update set place=excluded.place, entry=excluded.entry where entry is null"
@@ -42,6 +44,13 @@ _ADD_RESULT = (
 _COUNT = "update chord set told=told + :added where key=:key"
 _IS_COUNTED = "select 1 from chord_part where chord=:key and task_id=:task and entry is not null"
 _COMPLETE = f"update chord set id=:id, {_LIFE} where key=:key"  # noqa: S608
+_FAILED, _HELD = "\nfailed ", "\nheld "
+"""The prefixes of markers. A task id follows: that of the failed task, or of the task that completed the chord."""
+_MARK = "insert into chord_part(chord, task_id) values(:key, :mark)"
+_UNMARK = "delete from chord_part where chord=:key and task_id=:mark"
+_MARKS = "from chord_part where chord=:key and task_id>=:mark and task_id<rtrim(:mark) || '!'"
+_UNCOUNT = "update chord_part set entry=null where chord=:key and task_id=:task"
+_IS_MARKED = "select 1 from chord_part where chord=:key and task_id=:mark"
 _NO_RESULTS = -1
 """A key that no row has."""
 _READ_RESULTS = (
@@ -83,11 +92,14 @@ def add_header_task(conn: sqlite3.Connection, group_id: str, task_id: str, expir
     """Add one task to the header of a chord. Idempotent."""
     row = _get_or_create(conn, group_id, expires_s, clocks())
     if conn.execute(_ANNOUNCE, {"key": row.key, "task": task_id}).rowcount:
-        conn.execute(_MORE, {"key": row.key})
+        conn.execute(_MORE, {"key": row.key, "added": 1})
 
 
-def add_result(conn: sqlite3.Connection, part: HeaderResult) -> int | None:
-    """Count a header result. If this task completed the chord, return the key to pass to `read_results`."""
+def add_result(conn: sqlite3.Connection, part: HeaderResult) -> int | CompletedHeader | None:
+    """Count a header result. If this task completed the chord, return the key to pass to `read_results`.
+
+    The results of a chord that has failed are returned at once, because they may change after this transaction.
+    """
     now, results_id = clocks(), f"{part.group_id}\nresults"
     row = _get_or_create(conn, part.group_id, part.expires_s, now)
     if row.taker == part.task_id:
@@ -96,12 +108,21 @@ def add_result(conn: sqlite3.Connection, part: HeaderResult) -> int | None:
     if row.taker is not None:
         return None
     params = {"key": row.key, "task": part.task_id, "place": part.index, "entry": part.entry}
-    if conn.execute(_ADD_RESULT, params).rowcount:
+    is_new = conn.execute(_ADD_RESULT, params).rowcount
+    if is_new or (not part.is_failure and _withdraw(conn, row, part.task_id) and conn.execute(_ADD_RESULT, params)):
         conn.execute(_COUNT, {"key": row.key, "added": 1})
         row.counted += 1
+        if part.is_failure:
+            conn.execute(_MARK, {"key": row.key, "mark": _FAILED + part.task_id})
     remove_expired(conn, now)
     if row.size is None or row.counted < row.size:
-        return None
+        is_repeated = not is_new and _first_mark(conn, row, _HELD) == _HELD + part.task_id
+        return read_results(conn, row.key) if is_repeated else None
+    if _first_mark(conn, row, _FAILED) is not None:
+        conn.execute(_MARK, {"key": row.key, "mark": _HELD + part.task_id})
+        conn.execute(_MORE, {"key": row.key, "added": 1})
+        conn.execute(_RENEW, {**now, "key": row.key, "ttl": FAILED_CHORD_TTL_S})
+        return read_results(conn, row.key)
     conn.execute(_END, {"id": results_id})  # an earlier chord with this id may not have been removed yet
     conn.execute(_COMPLETE, {**now, "key": row.key, "id": results_id, "ttl": results_ttl_s(part.expires_s)})
     conn.execute(_NEW, {**now, "id": part.group_id, "task": part.task_id, "ttl": COMPLETED_CHORD_TTL_S})
@@ -114,16 +135,66 @@ def add_results(conn: sqlite3.Connection, parts: Sequence[HeaderResult]) -> list
     row = _get_or_create(conn, parts[0].group_id, parts[0].expires_s, now)
     if row.taker is not None:
         return [part.task_id for part in parts if part.task_id == row.taker]
-    added, refused = 0, list[str]()
+    added, refused, held = 0, list[str](), None
+    if _first_mark(conn, row, _FAILED) is not None:
+        for part in parts:
+            _withdraw(conn, row, part.task_id)
+        held = _first_mark(conn, row, _HELD)
     for part in parts:
         params = {"key": row.key, "task": part.task_id, "place": part.index, "entry": part.entry}
-        if row.size is None or row.counted + added + 1 < row.size:
+        if held == _HELD + part.task_id:
+            refused.append(part.task_id)
+        elif row.size is None or row.counted + added + 1 < row.size:
             added += conn.execute(_ADD_RESULT, params).rowcount
         elif conn.execute(_IS_COUNTED, params).fetchone() is None:
             refused.append(part.task_id)
     conn.execute(_COUNT, {"key": row.key, "added": added})
     remove_expired(conn, now, _REMOVE_WITH_EACH_WRITE * len(parts))
     return refused
+
+
+def withdraw_failures(
+    conn: sqlite3.Connection, group_id: str, task_ids: Sequence[str], dry_run: bool
+) -> ChordFailures | None:
+    """Make a chord wait again for these failed tasks, and return its earlier state."""
+    now = clocks()
+    found = conn.execute(_FIND, {**now, "id": group_id}).fetchone()
+    if found is None or not found[-1] or (row := _Row(*found[:-1])).size is None or row.taker is not None:
+        return None
+    key, held = {"key": row.key}, _first_mark(conn, row, _HELD)
+    counted = frozenset(each for each in task_ids if conn.execute(_IS_COUNTED, {**key, "task": each}).fetchall())
+    failed = frozenset(each for each in counted if conn.execute(_IS_MARKED, {**key, "mark": _FAILED + each}).fetchall())
+    (total,) = conn.execute(f"select count(*) {_MARKS}", {**key, "mark": _FAILED}).fetchone()
+    if not dry_run:
+        if held is not None:
+            conn.execute(_RENEW, {**now, **key, "ttl": FAILED_CHORD_TTL_S})
+            if held.removeprefix(_HELD) in failed:  # its next run is no repetition
+                conn.execute(_UNMARK, {**key, "mark": held})
+                conn.execute(_MARK, {**key, "mark": _HELD})
+        for task_id in failed:
+            _withdraw(conn, row, task_id)
+    return ChordFailures(total, held is not None, failed, counted - failed)
+
+
+def _withdraw(conn: sqlite3.Connection, row: _Row, task_id: str) -> bool:
+    """Remove a task's result if it is a failure, and return whether it is. The last failure ends the hold."""
+    key = {"key": row.key}
+    if not conn.execute(_UNMARK, {**key, "mark": _FAILED + task_id}).rowcount:
+        return False
+    conn.execute(_UNCOUNT, {**key, "task": task_id})
+    conn.execute(_COUNT, {**key, "added": -1})
+    row.counted -= 1
+    if _first_mark(conn, row, _FAILED) is None and (held := _first_mark(conn, row, _HELD)) is not None:
+        conn.execute(_UNMARK, {**key, "mark": held})
+        conn.execute(_MORE, {**key, "added": -1})
+        assert row.size is not None
+        row.size -= 1
+    return True
+
+
+def _first_mark(conn: sqlite3.Connection, row: _Row, prefix: str) -> str | None:
+    found = conn.execute(f"select task_id {_MARKS} limit 1", {"key": row.key, "mark": prefix}).fetchone()
+    return None if found is None else str(found[0])
 
 
 def read_results(conn: sqlite3.Connection, key: int) -> CompletedHeader:

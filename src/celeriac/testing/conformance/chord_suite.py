@@ -18,9 +18,10 @@ from celeriac.testing.conformance.chords.concurrency import ChordConcurrencyTest
 from celeriac.testing.conformance.chords.costs import ChordCostTests
 from celeriac.testing.conformance.chords.counting import ChordCountingTests
 from celeriac.testing.conformance.chords.histories import ChordModelTests
+from celeriac.testing.conformance.chords.resuming import ChordResumingTests
 
 
-class ChordSuite(ChordCountingTests, ChordConcurrencyTests, ChordModelTests, ChordCostTests):
+class ChordSuite(ChordCountingTests, ChordResumingTests, ChordConcurrencyTests, ChordModelTests, ChordCostTests):
     """All chord store tests: contract, model, concurrency, crashes and costs."""
 
     pytest_version = _needed.PYTEST

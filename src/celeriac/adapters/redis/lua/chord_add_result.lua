@@ -1,12 +1,13 @@
 -- Record one finished header task of a chord in Celery's keys. The task that completes the chord takes all results.
--- KEYS: results (zset or list), extra (number), size (number), counted (set), claim, saved group; and Celeriac's own keys
--- of this task: taken (the results), last (a marker that it took them).
+-- KEYS: as in chord_failures.lua; and Celeriac's own keys of this task: taken (the results), last (a marker that it took them).
 -- ARGV: the task's member in `counted`; its result entry; '1' if results are ordered; its score; the minimum lifetime
--- of the keys in seconds ('0' leaves it unchanged); that of `taken` in milliseconds; that of `last` in seconds.
+-- of the keys in seconds ('0' leaves it unchanged); that of `taken` in milliseconds; that of `last` in seconds;
+-- that of a failed chord in seconds; '1' if the result is a failure.
 -- Returns {-1} if another task took the results, {0} if some are missing, or {1, entries, saved group or ''}. The task
 -- that took the results gets them again until they expire, so that it can be rerun after a crash.
 --@include maxmemory
-local results, extra, size, counted, claim, saved, taken, last = unpack(KEYS)
+--@include chord_failures
+local taken, last = KEYS[8], KEYS[9]
 allow_at_maxmemory(taken)
 
 local function kind_of(key)
@@ -20,7 +21,8 @@ local function all_of(key)
   return redis.call('LRANGE', key, 0, -1)
 end
 
-if redis.call('EXISTS', taken, last) > 0 then
+local has_own_keys = redis.call('EXISTS', taken, last, failures) > 0
+if has_own_keys and redis.call('EXISTS', taken, last) > 0 then
   return {1, all_of(taken), redis.call('GET', saved) or ''}
 end
 local claimant = redis.call('GET', claim)
@@ -33,6 +35,10 @@ local valid_kinds = {none = true, zset = true, list = true}
 if not valid_kinds[kind] then
   return redis.error_reply('WRONGTYPE the parts of this chord are a ' .. kind)
 end
+local is_failure = ARGV[9] == '1'
+if has_own_keys and not is_failure then
+  withdraw(ARGV[1])
+end
 local wanted = tonumber(redis.call('GET', size) or '')
 local more = tonumber(redis.call('GET', extra) or '0') or 0
 redis.call('GET', saved)
@@ -42,6 +48,10 @@ if redis.call('SADD', counted, ARGV[1]) == 1 then
     redis.call('ZADD', results, ARGV[4], ARGV[2])
   else
     redis.call('RPUSH', results, ARGV[2])
+  end
+  if is_failure then
+    redis.call('HSET', failures, ARGV[1], ARGV[2])
+    redis.call('EXPIRE', failures, math.max(tonumber(ARGV[8]), tonumber(ARGV[5]), redis.call('TTL', size)))
   end
 end
 if ARGV[5] ~= '0' then
@@ -55,12 +65,21 @@ end
 
 local stored = ordered and redis.call('ZCARD', results) or redis.call('LLEN', results)
 if not wanted or stored < wanted + more then
+  if has_own_keys and redis.call('HGET', failures, 'by') == ARGV[1] then
+    return {1, all_of(results), redis.call('GET', saved) or ''}
+  end
   return {0}
 end
 if claimant then
   return {-1}
 end
 local completed = {1, all_of(results), redis.call('GET', saved) or ''} -- read first: a short lifetime can end at once
+if (has_own_keys or is_failure) and redis.call('EXISTS', failures) == 1 then
+  redis.call('HSET', failures, 'by', ARGV[1])
+  redis.call('INCR', extra)
+  keep_failed(ARGV[8])
+  return completed
+end
 redis.call('SET', last, 1, 'EX', ARGV[7])
 redis.call('RENAME', results, taken)
 redis.call('PEXPIRE', taken, ARGV[6])

@@ -1,12 +1,12 @@
 -- Record several finished header tasks of one chord in Celery's keys, but never the one that would complete it.
--- KEYS: results (zset or list), extra (number), size (number), counted (set), claim, saved group; as in chord_add_result.lua.
+-- KEYS: as in chord_failures.lua.
 -- ARGV: msgpack of {ids, scores}; '1' if results are ordered; the minimum lifetime of the keys in seconds ('0' leaves it
 -- unchanged); the prefix of the `last` keys; the result entry of each task.
 -- Returns the ids of the tasks that must be counted by chord_add_result.lua instead.
 
 --@include maxmemory
+--@include chord_failures
 
-local results, extra, size, counted, claim, saved = unpack(KEYS)
 local ids, scores = unpack(cmsgpack.unpack(ARGV[1]))
 -- A worker counts before it commits, so a refusal would keep it from draining a full server.
 allow_at_maxmemory(ARGV[4])
@@ -15,16 +15,24 @@ local members = {}
 for at, id in ipairs(ids) do
   members[at] = id .. ':' .. scores[at]
 end
+local refused, by = {}, false
+if redis.call('EXISTS', failures) == 1 then
+  for _, member in ipairs(members) do
+    withdraw(member)
+  end
+  by = redis.call('HGET', failures, 'by')
+end
 local known = redis.call('SMISMEMBER', counted, unpack(members))
 local new, last, seen = {}, {}, {}
 for at, member in ipairs(members) do
-  if known[at] == 0 and not seen[member] then
+  if member == by then -- an earlier run of this task failed the chord, and may not have failed the body
+    refused[#refused + 1] = ids[at]
+  elseif known[at] == 0 and not seen[member] then
     seen[member] = true
     new[#new + 1] = at
     last[#new] = ARGV[4] .. ids[at]
   end
 end
-local refused = {}
 if #new == 0 then
   return refused
 end

@@ -1,0 +1,31 @@
+-- Functions on the failures of a chord, for inclusion in scripts with these KEYS: results (zset or list), extra (number),
+-- size (number), counted (set), claim, saved group; and Celeriac's own hash `failures`.
+-- That hash has the entry of each failed member of `counted`. If the chord has failed, `extra` is increased by one, and
+-- the field 'by' names the member that completed it ('' once that member's own failure is withdrawn).
+local results, extra, size, counted, claim, saved, failures = unpack(KEYS)
+
+-- Remove a member's result if it is a failure. The last failure ends the hold.
+local function withdraw(member)
+  local entry = redis.call('HGET', failures, member)
+  if not entry then
+    return
+  end
+  redis.call('HDEL', failures, member)
+  redis.call('SREM', counted, member)
+  if redis.call('TYPE', results)['ok'] == 'list' then
+    redis.call('LREM', results, 1, entry)
+  else
+    redis.call('ZREM', results, entry)
+  end
+  if redis.call('HLEN', failures) == 1 and redis.call('HDEL', failures, 'by') == 1 then
+    redis.call('DECR', extra)
+  end
+end
+
+-- Keep a chord that has failed for at least this many seconds.
+local function keep_failed(seconds)
+  local life = math.max(tonumber(seconds), redis.call('TTL', size))
+  for _, key in ipairs({results, extra, size, counted, saved, failures}) do
+    redis.call('EXPIRE', key, life)
+  end
+end

@@ -1,0 +1,33 @@
+-- Make a chord wait again for failed members.
+-- KEYS: as in chord_failures.lua. ARGV: '1' to change nothing; the lifetime of a failed chord in seconds; the members.
+-- Returns {} if the chord is gone, else its earlier state: {number of failures, 1 if it has failed, {a state for each
+-- member: 0 not counted, 1 counted as a failure, 2 counted otherwise}}.
+--@include maxmemory
+--@include chord_failures
+allow_at_maxmemory(failures)
+
+local by = redis.call('HGET', failures, 'by')
+local total = redis.call('HLEN', failures) - (by and 1 or 0)
+-- Celery's workers shorten the lifetimes of the keys that they know, and a server may evict any one.
+if redis.call('EXISTS', size) == 0 or redis.call('EXISTS', claim) == 1 then
+  return {}
+end
+if (total > 0 and redis.call('EXISTS', results) == 0) or (by and redis.call('EXISTS', extra) == 0) then
+  return {}
+end
+local states = {}
+for at = 3, #ARGV do
+  local member = ARGV[at]
+  local is_failed = redis.call('HEXISTS', failures, member) == 1
+  states[at - 2] = is_failed and 1 or 2 * redis.call('SISMEMBER', counted, member)
+  if is_failed and ARGV[1] == '0' then
+    if member == by then -- its next run is no repetition
+      redis.call('HSET', failures, 'by', '')
+    end
+    withdraw(member)
+  end
+end
+if by and ARGV[1] == '0' then
+  keep_failed(ARGV[2])
+end
+return {total, by and 1 or 0, states}

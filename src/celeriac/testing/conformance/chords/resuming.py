@@ -1,0 +1,100 @@
+"""Contract tests for chord stores in which a failed header task can be counted again (`ResumableChordStore`)."""
+# ruff: noqa: D102 - the test names are descriptive
+
+from __future__ import annotations
+
+from typing import cast
+
+from celeriac.model.chords import ChordFailures, CompletedHeader, HeaderResult
+from celeriac.model.ports import BatchChordStore, ResumableChordStore
+from celeriac.testing.conformance.chords.base import HOUR_S, ChordTestBase, entries_of
+from celeriac.testing.conformance.chords.loops import header_result
+from celeriac.testing.conformance.clients import sleep_for
+
+_SHORT_S = 1.0
+_TASKS = "abc"
+
+
+def _failure(task: str) -> bytes:
+    return f'[1, "{task}", "FAILURE", null]'.encode()
+
+
+class ChordResumingTests(ChordTestBase):
+    """Tests on a chord of the tasks a, b and c. They are skipped for other stores."""
+
+    def _begin(self, expires_s: float = HOUR_S) -> None:
+        self.needs(isinstance(self.store, ResumableChordStore), "is not a ResumableChordStore")
+        self.register_chords("g", len(_TASKS), b"saved", expires_s)
+
+    def _succeed(self, task: str) -> CompletedHeader | None:
+        return self.add_result("g", task, _TASKS.index(task))
+
+    def _fail(self, task: str, expires_s: float = HOUR_S) -> tuple[bytes, ...] | None:
+        completed = self.store.add_result(HeaderResult("g", task, _TASKS.index(task), _failure(task), expires_s, True))
+        return None if completed is None else completed.entries
+
+    def _withdraw(self, tasks: str, dry_run: bool = False, group: str = "g") -> ChordFailures | None:
+        places = {task: _TASKS.index(task) for task in tasks}
+        return cast("ResumableChordStore", self.store).withdraw_failures(group, places, dry_run)
+
+    def test_an_open_chord_waits_again_for_a_withdrawn_failure_but_keeps_a_success(self) -> None:
+        self._begin()
+        assert (self._fail("a"), self._succeed("b"), self._fail("b")) == (None, None, None)
+        before = ChordFailures(1, False, frozenset("a"), frozenset("b"))
+        assert [self._withdraw("abc", dry_run=True), self._withdraw("abc")] == [before, before]
+        assert self._withdraw("abc") == ChordFailures(0, False, frozenset(), frozenset("b"))
+        assert self._succeed("c") is None
+        assert self._succeed("a") == CompletedHeader(entries_of("abc"), b"saved")
+        assert [self._withdraw("a"), self._withdraw("a", group="unknown")] == [None, None]
+
+    def test_a_chord_that_has_failed_completes_again_only_once_each_failure_is_withdrawn(self) -> None:
+        self._begin()
+        assert (self._succeed("a"), self._fail("b")) == (None, None)
+        failed = (*entries_of("a"), _failure("b"), _failure("c"))
+        assert [self._fail("c"), self._fail("c"), self._fail("b")] == [failed, failed, None]
+        assert self._withdraw("c") == ChordFailures(2, True, frozenset("c"))
+        assert [self._fail("c"), self._fail("c")] == [None, None]
+        assert self._withdraw("bc") == ChordFailures(2, True, frozenset("bc"))
+        assert self._withdraw("bc") == ChordFailures(0, False)
+        assert (self._fail("c"), self._fail("b")) == (None, failed)
+        self._withdraw("b")
+        assert self._succeed("b") is None
+        self._withdraw("c")
+        assert [self._succeed("c"), self._succeed("b")] == [CompletedHeader(entries_of("abc"), b"saved"), None]
+
+    def test_a_success_replaces_a_failure_that_was_not_withdrawn(self) -> None:
+        self._begin()
+        assert (self._fail("a"), self._fail("b")) == (None, None)
+        assert self._succeed("c") is not None
+        assert self._succeed("a") is None
+        assert self._succeed("b") == CompletedHeader(entries_of("abc"), b"saved")
+
+    def test_a_batch_replaces_failures_and_leaves_out_who_completes_the_chord(self) -> None:
+        self._begin()
+        self.needs(isinstance(self.store, BatchChordStore), "is not a BatchChordStore")
+        add_results = cast("BatchChordStore", self.store).add_results
+        a, b, c = (header_result("g", task, index) for index, task in enumerate(_TASKS))
+        assert (self._fail("a"), self._fail("b")) == (None, None)
+        assert self._succeed("c") is not None
+        assert [[*add_results([a, c])], [*add_results([b, c])]] == [["c"], ["b"]]
+        assert self._succeed("b") == CompletedHeader(entries_of("abc"), b"saved")
+
+    def test_an_added_task_is_waited_for_once_after_its_failure_is_withdrawn(self) -> None:
+        self._begin()
+        self.register_chords("g", 2)
+        self.store.add_header_task("g", "c", HOUR_S)
+        assert (self._succeed("a"), self._succeed("b")) == (None, None)
+        assert self._fail("c") is not None
+        self._withdraw("c")
+        self.store.add_header_task("g", "c", HOUR_S)
+        completed = self._succeed("c")
+        assert completed is not None
+        assert completed.entries == entries_of("abc")
+
+    def test_a_chord_that_has_failed_outlives_the_lifetime_of_results(self) -> None:
+        self._begin()
+        assert (self._succeed("a"), self._succeed("b")) == (None, None)
+        assert self._fail("c", _SHORT_S) is not None
+        sleep_for(_SHORT_S * 1.3)
+        self._withdraw("c")
+        assert self._succeed("c") == CompletedHeader(entries_of("abc"), b"saved")
