@@ -189,11 +189,11 @@ def test_the_header_tasks_of_a_wide_chord_do_not_carry_its_body(tasks, same, wor
     assert pages() == []
 
 
-def test_a_chord_that_fails_leaves_no_plan(tasks, same, work, pages):
+def test_a_chord_that_fails_keeps_the_plan_of_its_body_for_a_retry(tasks, same, work, pages):
     result = (group(tasks.add.s(1, 1), tasks.fail.s()) | same.s() | same.s()).delay()
     work()
     assert (result.state, result.parent.state) == ("FAILURE", "FAILURE")
-    assert pages() == []
+    assert len(pages()) == 1
 
 
 def test_a_replacement_is_followed_by_what_followed_the_task(tasks, work, pages):

@@ -246,7 +246,8 @@ def test_a_failed_header_task_fails_the_body_with_the_words_of_celery_and_sends_
     assert stored["result"]["exc_module"] == "celery.exceptions"
     results = [json.loads(outsider.get(key))["result"] for key in outsider.scan_iter("celery-task-meta-*")]
     assert f"errback saw {body_id}" in results
-    assert not outsider.exists(f"{BASE}{group_id}.s")
+    size, extra = (int(outsider.get(f"{BASE}{group_id}{end}")) for end in (".s", ".t"))
+    assert outsider.zcard(f"{BASE}{group_id}.j") == size + extra - 1, "it waits for a retry, and no worker completes it"
 
 
 def test_all_that_follows_a_body_is_told_of_its_failure(app, outsider, drain):
