@@ -33,6 +33,7 @@ from support.servers.sql import PostgresServer  # noqa: E402
 
 ROUNDS = 3
 WORKER = [sys.executable, "-m", "celeriac", "-A", "bench.celeriac_tasks", "worker", "-c", "1"]
+OFF, ON = ["--no-task-history"], ["--task-history"]
 RUNS_PER_S = 1000
 """The rate at which the runs of `pages` ended. A worker writes them twice a second."""
 
@@ -83,14 +84,14 @@ def drain(kind, folder, count, options):
             sum(states.values()) for part in app.history.activity(60, 0).values() for states in part.runs.values()
         )
     assert stamp.count() == count, f"the worker ran {stamp.count()} of {count} tasks"
-    assert recorded == (count if options else 0), f"the history has {recorded} of {count} runs"
+    assert recorded == (count if options == ON else 0), f"the history has {recorded} of {count} runs"
     _, first, last, _ = stamp.read()
     return last - first, cpu_s
 
 
 def rate(kind, folder, count=50_000):
-    startup_s = min(drain(kind, folder, 2, [])[1] for _ in range(2))
-    rounds = [[drain(kind, folder, count, options) for options in ([], ["--task-history"])] for _ in range(ROUNDS)]
+    startup_s = min(drain(kind, folder, 2, OFF)[1] for _ in range(2))
+    rounds = [[drain(kind, folder, count, options) for options in (OFF, ON)] for _ in range(ROUNDS)]
     for index, unit, fixed_s in ((0, "second", 0.0), (1, "CPU second", startup_s)):
         off, on = (count / (statistics.median(each[side][index] for each in rounds) - fixed_s) for side in (0, 1))
         print(f"{kind}: {off:,.0f} tasks per {unit} without the history, {on:,.0f} with it: {on / off:.0%}")

@@ -140,9 +140,10 @@ def _event_options(conf: Settings, others: dict[str, Any]) -> EventOptions:
 
 
 def _history_options(conf: Settings, is_on: bool | None) -> HistoryOptions | None:
-    if not _first(is_on, conf["worker_task_history"]):
+    is_on = _first(is_on, conf["worker_task_history"])
+    if is_on is not None and not is_on:
         return None
-    return HistoryOptions(conf.seconds("task_history_expires_s"), conf["task_history_runs_max"])
+    return HistoryOptions(conf.seconds("task_history_expires_s"), conf["task_history_runs_max"], is_on is None)
 
 
 def _hostname(name: str) -> str:

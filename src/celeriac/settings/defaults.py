@@ -59,7 +59,7 @@ _ROWS: tuple[Setting, ...] = (
     Setting("webhook_timeout_s", "secs", 5.0, "", _USED, "seconds that a webhook's whole request may take"),
     Setting("webhook_response_bytes_max", "positive", 1048576, "", _USED, "size limit of the response to a webhook task"),
     Setting("worker_log_json", "flag", False, "", _USED, "write log lines as JSON objects"),
-    Setting("worker_task_history", "flag", False, "", _USED, "record each finished run in the state store, for the console and app.history"),
+    Setting("worker_task_history", "flag?", None, "", _USED, "record each finished run in the state store, for the console and app.history; None: only if that store is SQLite"),
     Setting("task_history_expires_s", "secs?", 604800.0, "", _USED, "seconds that runs stay in the task history; None: no limit"),
     Setting("task_history_runs_max", "positive?", 100000, "", _USED, "number of runs in the task history above which the oldest are deleted; None: no limit"),
     Setting("error_mail_to", "texts", (), "", _USED, "addresses that get a mail when a task fails; empty: no mail is sent"),

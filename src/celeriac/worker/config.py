@@ -43,6 +43,8 @@ class HistoryOptions(Struct, frozen=True):
 
     expires_s: float | None
     runs_max: int | None
+    is_default: bool = False
+    """Whether nobody asked for the history, so that it is recorded only in a SQLite store."""
 
 
 class ProbeOptions(Struct, frozen=True):

@@ -13,6 +13,8 @@ from celeriac.cli import main
 from celeriac.history import TaskRun
 from celeriac.history.writer import HistoryWriter
 from celeriac.result.diagnosis import Reason
+from celeriac.testing.worker import start_worker
+from support.apps.shop_jobs import make_app
 from support.console import NODE, WAIT_S, runs_of, shop_on
 from support.waiting import eventually
 from support.workers import Worker
@@ -155,3 +157,22 @@ def test_a_worker_whose_store_cannot_hold_the_history_warns_and_works(tmp_path):
         assert "No task history is recorded: worker_task_history needs a store" in worker.ready().output()
     finally:
         worker.kill_all()
+
+
+@pytest.mark.parametrize(
+    ("store", "settings", "option", "is_recorded"),
+    [
+        ("sqlite", {}, None, True),
+        ("sqlite", {}, False, False),
+        ("sqlite", {"worker_task_history": False}, None, False),
+        ("sqlite", {"worker_task_history": False}, True, True),
+        ("redis", {}, None, False),
+    ],
+)
+def test_the_history_is_on_by_default_only_on_sqlite(request, tmp_path, store, settings, option, is_recorded):
+    url = f"sqlite:///{tmp_path}/celeriac.db" if store == "sqlite" else request.getfixturevalue("redis_url")
+    with make_app(broker=url, **settings) as app:
+        with start_worker(app, perform_ping_check=False, task_history=option):
+            result = app.send_task("add", (1, 2))
+            assert result.get(timeout=WAIT_S) == 3
+        assert bool(app.history.runs(result.id)) is is_recorded

@@ -37,6 +37,7 @@ DEFAULTS = {
     "task_keep_failures": False,
     "task_unknown": "fail",
     "worker_shutdown_grace_s": None,
+    "worker_task_history": False,
 }
 """The settings that give an app Celery's behaviour where Celeriac's default could break a running program."""
 

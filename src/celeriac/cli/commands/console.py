@@ -20,7 +20,7 @@ Examples:
   celeriac -A proj console --read-only
   CELERY_CONSOLE_TOKEN=... celeriac -A proj console --host 0.0.0.0 --allow-host tasks.internal
 
-The charts and the list of tasks need workers that are started with --task-history.
+The charts and the list of tasks need the task history: on SQLite it is on, elsewhere start workers with --task-history.
 """
 
 

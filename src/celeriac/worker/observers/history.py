@@ -199,6 +199,9 @@ def start_recorder(config: WorkerConfig, app: WorkerApp) -> HistoryRecorder | No
         store = app.make_state_store("worker_task_history")
         as_history_store(store)
     except ImproperlyConfigured as exc:
-        log.warning("No task history is recorded: %s", exc, extra={"action": "history_unavailable"})
+        if not config.history.is_default:
+            log.warning("No task history is recorded: %s", exc, extra={"action": "history_unavailable"})
+        return None
+    if config.history.is_default and store.facts.name != "sqlite":
         return None
     return HistoryRecorder(config, config.history, store)

@@ -143,7 +143,7 @@ def _celery_options(command: Any) -> Any:
     default=None,
     help="Send task events, for monitors such as `celeriac events`.",
 )
-@click.option("--task-history", is_flag=True, default=None, help="Record finished runs, for `celeriac console`.")
+@click.option("--task-history/--no-task-history", default=None, help="Record finished runs. By default, on SQLite.")
 @click.option("--without-heartbeat", is_flag=True, default=None, help="Do not send heartbeat events.")
 @click.option("--heartbeat-interval", type=_SECONDS, metavar="SECONDS", help="Time between heartbeats. [default: 2]")
 @click.option("--gossip", is_flag=True, default=None, help="Subscribe to events from other workers.")
