@@ -31,6 +31,15 @@ def open_operations(app: Celeriac) -> Operations:
     return operations
 
 
+def print_history_hint() -> None:
+    """Say how to turn on the task history, for a command that has found none."""
+    click.echo(
+        "The task history is empty. Workers record it by default only on SQLite. Elsewhere, start them with "
+        "--task-history or set worker_task_history = True.",
+        err=True,
+    )
+
+
 def check_shared(app: Celeriac) -> None:
     """Raise `CommandError` if the broker works only inside one process."""
     facts = app.operations.servers.broker_facts()
@@ -40,3 +49,9 @@ def check_shared(app: Celeriac) -> None:
             "Use a broker that processes can share, such as sqlite:///celeriac.db.",
             EXIT_CONFIG,
         )
+
+
+def print_next_page(before_at: float | None) -> None:
+    """Say how to list the next page, if there is one."""
+    if before_at is not None:
+        click.echo(f"There are older ones. To go on, add: --before {before_at!r}", err=True)

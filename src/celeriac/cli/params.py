@@ -6,6 +6,7 @@ import difflib
 import json
 import logging
 import math
+import re
 import time
 from datetime import datetime, timedelta, timezone
 from typing import TYPE_CHECKING, Any
@@ -24,6 +25,7 @@ else:
     # ParamType is generic only in newer releases of click.
     _ParamType = click.ParamType
 
+_POSIX_TIME = re.compile(r"\d{10}(\.\d+)?")
 _SHOWN_MAX = 60
 """Number of characters shown around a JSON syntax error; chosen to fit on one terminal line."""
 
@@ -118,14 +120,14 @@ class SecondsOrDateTimeType(DateTimeType):
 
 
 class SinceType(_ParamType):
-    """A past time: an age such as ``15m``, or an ISO 8601 date and time."""
+    """A past time: an age such as ``15m``, an ISO 8601 date and time, or POSIX seconds as in JSON output."""
 
     name = "time"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         """Return POSIX seconds."""
         try:
-            return since_at(value, time.time())
+            return since_at(float(value) if _POSIX_TIME.fullmatch(str(value)) else value, time.time())
         except InvalidArgument as exc:
             raise _bad_parameter(exc.message, param, ctx) from exc
 

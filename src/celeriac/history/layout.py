@@ -8,6 +8,7 @@ identifies a segment and starts with the time of its last run, so each term list
 - `DATA` has the compressed runs.
 - The terms of `filter_terms` and `id_term` are indexes and have no value.
 - `activity_term` has one `Activity` for each interval and writer, so writers never change each other's keys.
+- The terms that start with ``w`` are those of `celeriac.history.workflows`.
 """
 
 from __future__ import annotations
@@ -92,7 +93,7 @@ def _id_prefix(task_id: str) -> str:
 
 
 def id_term(task_id: str) -> bytes:
-    """Return the index term of the runs that have this task id, root id or group id."""
+    """Return the index term of the runs that have this task id, root id or group id, or name it as a later step."""
     return _term("i", _id_prefix(task_id))
 
 
@@ -107,6 +108,7 @@ def encode_segment(runs: Sequence[TaskRun]) -> dict[bytes, bytes]:
     suffix = _SUFFIX.pack(int(last.ended_at * 1e6), int((last.ended_at - first.ended_at) * 1e6), os.urandom(6))
     ids = {run.id for run in runs}
     ids.update(filter(None, [run.root_id for run in runs]), filter(None, [run.group_id for run in runs]))
+    ids.update([step.id for run in runs for step in run.steps])
     terms = filter_terms(first.name, first.state, first.queue) + [
         _term("i", each) for each in set(map(_id_prefix, ids))
     ]

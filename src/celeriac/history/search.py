@@ -26,6 +26,7 @@ from celeriac.history.layout import (
     suffix_of,
 )
 from celeriac.history.runs import Activity, RunFilter, RunPage, TaskRun
+from celeriac.history.workflows import WorkflowIndex
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.ports import SortedStore, StateBackend
 
@@ -44,7 +45,7 @@ def as_history_store(store: StateBackend) -> SortedStore:
     if not isinstance(store, SortedStore):
         raise ImproperlyConfigured(
             f"the task history cannot be kept in the {store.facts.name} store; "
-            "set state_backend to a Redis, SQLite or SQL database URL"
+            "set state_backend to a Redis, SQLite or SQL database URL, and worker_task_history = True"
         )
     return store
 
@@ -67,6 +68,15 @@ class TaskHistory:
     def store(self) -> SortedStore:
         """Return the open store."""
         return as_history_store(self._open_store("the task history"))
+
+    def workflow_index(self) -> WorkflowIndex:
+        """Return the index that `app.operations.workflows` reads."""
+        store = self._open_store("the task history")
+        return WorkflowIndex(as_history_store(store), store)
+
+    def has_runs(self) -> bool:
+        """Return whether any run is recorded."""
+        return bool(self.store().scan_sorted((key_at(ALL, 0), key_at(ALL, None)), 1))
 
     def search(self, *, limit: int = 50, **conditions: Any) -> RunPage:
         """Return the newest runs that match.
@@ -123,7 +133,10 @@ class TaskHistory:
         return [run for run in self.related([task_id]) if run.id == task_id]
 
     def related(self, ids: Collection[str]) -> list[TaskRun]:
-        """Return the runs whose task id, root id or group id is one of `ids`, oldest first."""
+        """Return the runs whose task id, root id or group id is one of `ids`, or that name one as a later step.
+
+        The oldest comes first.
+        """
         store, wanted = self.store(), set(ids)
         suffixes = {
             suffix_of(key)
@@ -131,7 +144,11 @@ class TaskHistory:
             for key in store.scan_sorted((key_at(term, 0), key_at(term, None)), _SEGMENTS_PER_ID_MAX, True)
         }
         runs = (run for segment in _read_segments(store, list(suffixes)) for run in segment)
-        found = [run for run in runs if run.id in wanted or run.root_id in wanted or run.group_id in wanted]
+        found = [
+            run
+            for run in runs
+            if not wanted.isdisjoint((run.id, run.root_id, run.group_id)) or any(s.id in wanted for s in run.steps)
+        ]
         return sorted(found, key=_END_TIME)
 
     def activity(self, step_s: int, since_at: float) -> dict[int, Activity]:

@@ -1,16 +1,23 @@
-"""The tasks that a message names as following its own."""
+"""The tasks that a message names as following its own, and its place in its workflow."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 from celeriac.history.runs import WorkflowStep
+from celeriac.history.workflows import WorkflowPlace
 from celeriac.model.call import RequestFields
-from celeriac.model.canvas import Chain, Chord, Leaf, Node
+from celeriac.model.canvas import Chain, Chord, Group, Leaf, Node, is_empty, parts_of
+from celeriac.model.derived_ids import in_same_block, is_derived, position_of
+from celeriac.model.errors import DecodeError
+from celeriac.model.message import Head, Message
 from celeriac.model.plans import PlanStore
 from celeriac.wire.plans import cursor_of
-from celeriac.wire.signatures import node_of
+from celeriac.wire.signatures import iter_task_ids, node_of
+
+_NESTING_MAX = 200
 
 
 def following_steps(request: RequestFields, plans: PlanStore | None, accept: Collection[str]) -> list[WorkflowStep]:
@@ -38,6 +45,83 @@ def following_steps(request: RequestFields, plans: PlanStore | None, accept: Col
     if request.chord is not None:
         walk.follow([request.chord], (request.group or request.id,))
     return walk.steps
+
+
+def place_of(head: Head, request: RequestFields | None, sent: Sequence[Message] = ()) -> WorkflowPlace | None:
+    """Return the place of a task in its workflow, or None if it is in none.
+
+    Args:
+        head: The head of the task's message.
+        request: The decoded message, or None if it cannot be decoded. Then only sequential ids tell the workflow.
+        sent: The messages that its run has sent.
+    """
+    if request is not None:
+        with suppress(DecodeError):
+            return _place_in(request)
+    if not is_derived(head.id):
+        return None
+    has_next = any(in_same_block(each.id, head.id) for each in sent)
+    return WorkflowPlace("", role="step" if has_next else "last", group_ids=(head.group,) if head.group else ())
+
+
+def _place_in(request: RequestFields) -> WorkflowPlace | None:
+    own = {"task_id": request.id, "group_id": request.group, "group_index": request.group_index}
+    following = request.chord or (request.chain[0] if request.chain else None)  # a chain is in reverse order
+    groups = (request.group,) if request.group else ()
+    if following is not None:
+        end_id, end_name, is_group = _end_of(following)
+        groups = (*groups, end_id) if is_group else groups
+        return WorkflowPlace(end_id, end_name, group_ids=groups, total=None if groups else _total(request))
+    if not (groups or request.chain is not None or (request.parent_id and is_derived(request.id))):
+        return None
+    group_id = _final_group(own)
+    if group_id is None or not in_same_block(request.id, group_id):
+        return WorkflowPlace(group_id or request.id, request.task, "last", group_ids=groups)
+    # A message does not have the size of its group. But a group's id follows that of its last member.
+    is_last = position_of(request.id) + 1 == position_of(group_id)
+    return WorkflowPlace(group_id, request.task, "member", (request.group_index or 0) + 1 if is_last else None, groups)
+
+
+def _total(request: RequestFields) -> int | None:
+    """Return the number of tasks in a chain, if this is its first step and its message has all others."""
+    chain = request.chain or ()
+    is_first = not position_of(request.id) if is_derived(request.id) else not request.parent_id
+    if not is_first or any(cursor_of(step) is not None for step in chain):
+        return None
+    options = [each for _, each in iter_task_ids(chain)]
+    # A chain in a group has siblings.
+    return None if not options or options[0].get("group_id") else 1 + len(options)
+
+
+def _final_group(options: Mapping[str, Any]) -> str | None:
+    """Return the id of the group that a task is a member of. The body of a chord has the id of its header too."""
+    task_id, group_id = str(options.get("task_id")), options.get("group_id")
+    if not isinstance(group_id, str) or options.get("group_index") is None:
+        return None
+    return None if in_same_block(task_id, group_id) and task_id > group_id else group_id
+
+
+def _end_of(signature: Any) -> tuple[str, str, bool]:
+    """Return the id and the name of what runs last from a signature on, and whether that is a group."""
+    group_id = None
+    for _ in range(_NESTING_MAX):
+        if (cursor := cursor_of(signature)) is not None:
+            if not cursor.parts:
+                return cursor.named[-1] if cursor.named and is_derived(cursor.last) else cursor.last, "", False
+            signature = cursor.parts[0]["chord"]
+            continue
+        node = signature if isinstance(signature, (Leaf, Chain, Chord, Group)) else node_of(signature)
+        options = node.options
+        if options.get("chord") or options.get("chain"):
+            signature, group_id = options.get("chord") or options["chain"][0], None
+        elif isinstance(node, Leaf):
+            group_id = group_id or _final_group(options)
+            return str(group_id or options.get("task_id") or ""), node.task, group_id is not None
+        elif parts := [part for part in parts_of(node) if not is_empty(part)]:
+            signature, group_id = parts[-1], group_id or (options.get("task_id") if isinstance(node, Group) else None)
+        else:
+            break
+    raise DecodeError("the last step of the workflow cannot be found")
 
 
 class _Walk:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from operator import attrgetter
 
 import msgspec
@@ -25,6 +25,7 @@ from celeriac.history.layout import (
 )
 from celeriac.history.runs import Activity, TaskRun
 from celeriac.history.search import as_history_store
+from celeriac.history.workflows import StepEvent, WorkflowIndex, encode_events
 from celeriac.model.ports import StateBackend
 
 _TOTAL_KEY = "history:runs"
@@ -46,6 +47,7 @@ class HistoryWriter:
     def __init__(self, store: StateBackend) -> None:
         self._store = as_history_store(store)
         self._kv = store
+        self.workflows = WorkflowIndex(self._store, store)
         self._id = os.urandom(6)
         self._unwritten: dict[bytes, bytes] = {}
         self._uncounted = 0
@@ -64,6 +66,10 @@ class HistoryWriter:
                 self._uncounted += len(segment)
                 runtime_s = sum(filter(None, [run.runtime_s for run in segment]))
                 self.add_activity(segment[-1].ended_at, Activity({name: {state: len(segment)}}, {name: runtime_s}))
+
+    def add_events(self, events: Sequence[StepEvent]) -> None:
+        """Prepare the events of workflows for the next `flush`. Call ``workflows.merge`` after that."""
+        self._unwritten |= encode_events(events)
 
     def add_activity(self, at: float, activity: Activity) -> None:
         """Count activity at POSIX time `at`, for the next `flush`."""
@@ -101,6 +107,7 @@ class HistoryWriter:
             if expired:
                 self._store.write_sorted({}, expired)
             has_more = self._trim_runs(now - expires_s if expires_s else 0.0, runs_max)
+            has_more |= self.workflows.trim(now, expires_s, runs_max)
             return has_more or len(expired) >= _TRIM_SEGMENTS
         finally:
             self._kv.compare_and_set(_TRIM_KEY, self._id, None, None)

@@ -51,6 +51,25 @@ def is_derived(task_id: str) -> bool:
     return len(task_id) == 36 and task_id[14] == "8" and task_id.count("-") == 4
 
 
+def block_of(task_id: str) -> str:
+    """Return the part of a derived id that it shares with the others of its sequence. Any other id is returned whole."""
+    return task_id[:-_COUNT_DIGITS] if is_derived(task_id) else task_id
+
+
+def position_of(task_id: str) -> int:
+    """Return how many ids come before this one in its sequence. 0 for an id that is not derived."""
+    try:
+        return max(0, int(task_id[-_COUNT_DIGITS:], 16)) if is_derived(task_id) else 0
+    except ValueError:
+        return 0
+
+
+def ids_before(task_id: str, limit: int) -> list[str]:
+    """Return up to `limit` ids that come before this one in its sequence, the nearest first."""
+    numbers = range(position_of(task_id) - 1, -1, -1)[:limit]
+    return [f"{block_of(task_id)}{number:05x}" for number in numbers]
+
+
 def in_same_block(first: str, last: str) -> bool:
     """Return whether two derived ids belong to the same sequential block."""
     return is_derived(last) and first[:-_COUNT_DIGITS] == last[:-_COUNT_DIGITS]

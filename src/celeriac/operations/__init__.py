@@ -25,7 +25,8 @@ from celeriac.operations.results import GroupCounts, ResultOperations, TaskStatu
 from celeriac.operations.servers import SchemaChange, ServerOperations
 from celeriac.operations.tasks import ResultText, TaskAttempt, TaskDetails, TaskOperations
 from celeriac.operations.workers import ActiveTask, WorkerOperations, WorkerStatus
-from celeriac.operations.workflows import WorkflowGraph, WorkflowNode, WorkflowOperations
+from celeriac.operations.workflow_graph import FailedStep, WorkflowGraph, WorkflowNode
+from celeriac.operations.workflows import WorkflowOperations, WorkflowPage, WorkflowSummary
 from celeriac.result.diagnosis import Reason
 
 __all__ = [
@@ -37,6 +38,7 @@ __all__ = [
     "DeadLetterFilter",
     "DeadTask",
     "Depth",
+    "FailedStep",
     "FailureFilter",
     "FailureGroup",
     "FailureList",
@@ -58,6 +60,8 @@ __all__ = [
     "WorkerStatus",
     "WorkflowGraph",
     "WorkflowNode",
+    "WorkflowPage",
+    "WorkflowSummary",
 ]
 
 
@@ -81,14 +85,14 @@ class Operations:
         """The tasks that have failed and can be retried."""
         self.dead_letters = DeadLetterOperations(connections)
         """The tasks that workers have given up or do not know."""
-        self.tasks = TaskOperations(connections)
-        """Single tasks, wherever they are."""
         self.results = ResultOperations(connections)
         """The stored states of tasks and groups."""
         self.workers = WorkerOperations(connections)
         """The workers that are online."""
         self.workflows = WorkflowOperations(connections, self.workers)
         """Chains, groups and chords."""
+        self.tasks = TaskOperations(connections, self.workflows)
+        """Single tasks, wherever they are."""
         self.activity = ActivityOperations(connections)
         """The number of runs and of waiting tasks over time."""
         self.servers = ServerOperations(connections)

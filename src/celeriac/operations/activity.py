@@ -87,7 +87,7 @@ class ActivityOperations:
             points.append(ActivityPoint(at, dict(runs), sum(part.waiting.values()) if part.waiting else None))
         names = sorted(total.runs, key=lambda name: (-sum(total.runs[name].values()), name))
         tasks = [TaskTotals(name, total.runs[name], total.runtime_s.get(name, 0)) for name in names]
-        return ActivityReport(now, step_s, points, tasks, bool(names or history.search(limit=1).runs))
+        return ActivityReport(now, step_s, points, tasks, bool(names) or history.has_runs())
 
     def record(self, depths: Iterable[Depth]) -> None:
         """Record the number of ready tasks in these queues for `report`. The console does so every two seconds."""

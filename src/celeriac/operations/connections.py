@@ -12,11 +12,13 @@ from celeriac.core.search import Search
 from celeriac.history import TaskHistory, TaskRun
 from celeriac.model.blobs import BLOB
 from celeriac.model.errors import CeleriacError, ImproperlyConfigured
-from celeriac.model.message import Record
+from celeriac.model.message import DeadLetter, Record
 from celeriac.model.ports import Backend, Broker, BrokerAdmin
+from celeriac.model.ports.failures import SupportsFailures
 from celeriac.model.progress import Progress, progress_of
 from celeriac.model.states import READY_STATES
 from celeriac.result.diagnosis import DATA_FORMATS
+from celeriac.runtime.batches import batched
 from celeriac.settings.adapters import make_backend, result_formats
 from celeriac.wire.records import ResultMeta, decode_record
 from celeriac.wire.result_formats import ResultFormats
@@ -45,6 +47,14 @@ class Connections:
         if not isinstance(admin, BrokerAdmin):
             raise NotImplementedError(f"the {broker.facts.name} broker does not support queue administration")
         return admin
+
+    def letters(self, ids: Sequence[str]) -> dict[str, DeadLetter]:
+        """Return the newest failure, dead letter or parked message of each id, if the broker can look them up."""
+        broker: object = self.broker()
+        if not isinstance(broker, SupportsFailures):
+            return {}
+        found = (letter for some in batched(ids, 500) for letter in reversed(broker.failures.find(some)))
+        return {letter.message.id: letter for letter in found}
 
     def message_formats(self) -> frozenset[str]:
         """Return the serializers with which the body of a message may be decoded."""
@@ -95,6 +105,13 @@ class Connections:
     def search(self, text: str | None) -> Search:
         """Return search words that know the parameters of the app's tasks. Raises InvalidArgument."""
         return Search(text, self.app.load_tasks)
+
+    def has_history(self) -> bool:
+        """Return whether the task history has any run."""
+        try:
+            return self.history().has_runs()
+        except ImproperlyConfigured:
+            return False
 
     def related_runs(self, ids: set[str]) -> list[TaskRun]:
         """Return `TaskHistory.related`, or nothing if the app has no store for a history."""

@@ -25,6 +25,7 @@ from celeriac.model.plans import FollowingSteps
 from celeriac.model.ports import ResumableChordStore, SupportsFailures
 from celeriac.model.states import FAILURE, PENDING
 from celeriac.operations.connections import Connections
+from celeriac.operations.workflows import record_retries
 from celeriac.runtime.batches import batched
 from celeriac.wire.protocol2 import decode_head, decode_request
 from celeriac.wire.records import RecordHead, encode_state
@@ -74,9 +75,10 @@ def prepare_resume(connections: Connections, letters: Sequence[DeadLetter]) -> l
     Returns:
         One item for each letter, in the same order.
     """
-    batch = _Batch(connections, letters)
+    listed_at, batch = time.time(), _Batch(connections, letters)
     resumptions = batch.resumptions()
     batch.reset([letter for letter in letters if not letter.parked])
+    record_retries(connections, [letter.message for letter in letters if not letter.parked], listed_at)
     return resumptions
 
 

@@ -26,6 +26,7 @@ from celeriac.model.progress import Progress
 from celeriac.model.states import FAILURE, PENDING, READY_STATES, REVOKED
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import TaskMessage, describe_message
+from celeriac.operations.workflows import WorkflowOperations
 from celeriac.result.backend import make_record_head
 from celeriac.result.diagnosis import Explainer, Reason, steps_after
 from celeriac.wire.records import encode_failure
@@ -93,14 +94,18 @@ class TaskDetails(Struct, frozen=True, kw_only=True):
 class TaskOperations:
     """Single tasks, wherever they are."""
 
-    def __init__(self, connections: Connections) -> None:
+    def __init__(self, connections: Connections, workflows: WorkflowOperations) -> None:
         self._connections = connections
+        self._workflows = workflows
 
     def why(self, task_id: str) -> Reason:
         """Explain why a task has not finished, from the result store, the broker, the workers and the task history.
 
         It names the limits of a task only if the app has imported that task.
         """
+        return self._workflows.explain(task_id, self._search(task_id)).reason
+
+    def _search(self, task_id: str) -> Reason:
         broker = self._connections.broker()
         reason, state = Reason("not_found", ""), self._final_state(task_id)
         if isinstance(broker, BrokerAdmin) and state in {None, FAILURE}:  # a failed task may be a dead letter
@@ -124,20 +129,23 @@ class TaskOperations:
 
     def describe(self, task_id: str) -> TaskDetails:
         """Return all that the broker, the workers, the result store and the task history know about a task."""
-        reason = self.why(task_id)
+        explained = self._workflows.explain(task_id, self._search(task_id))
+        reason = explained.reason
         (record,) = self._connections.records([task_id])
         runs = [run for run in self._connections.related_runs({task_id}) if run.id == task_id]
         call: TaskMessage | TaskRun | None = runs[-1] if runs else None
         if reason.message is not None and reason.message.id == task_id:
             call = describe_message(reason.message)
-        name = None if call is None else call.name
+        elif call is None and record is not None and record.state == REVOKED:
+            call = self._revoked_call(task_id)
+        name = explained.name if call is None else call.name
         if call is None and reason.message is not None:  # an earlier step, whose message names this one
             steps = steps_after(self._connections.app, reason.message)
-            name = next((step.name for step in steps if step.id == task_id), None)
+            name = next((step.name for step in steps if step.id == task_id), name)
         if reason.message is not None or reason.kind == "running":
             state = _STATES.get(reason.kind, "QUEUED")
         else:
-            state = record.state if record is not None else runs[-1].state if runs else PENDING
+            state = record.state if record is not None else runs[-1].state if runs else explained.state or PENDING
         return TaskDetails(
             id=task_id,
             name=name,
@@ -213,6 +221,14 @@ class TaskOperations:
                 for task_id in unclaimed_unfinished_ids(broker, backend, ids)
             ]
         )
+
+    def _revoked_call(self, task_id: str) -> TaskMessage | None:
+        """Return the call of a revoked task whose message no worker has discarded yet."""
+        broker = self._connections.broker()
+        if not isinstance(broker, BrokerAdmin):
+            return None
+        found = Explainer(self._connections.app, broker, (task_id,), (), is_thorough=True).find_message()
+        return None if found is None or found.message is None else describe_message(found.message)
 
     def _final_state(self, task_id: str) -> str | None:
         """Return the state in which a task has finished, without decoding its result."""

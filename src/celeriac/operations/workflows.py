@@ -1,75 +1,76 @@
-"""The workflow of a task as a graph: `app.operations.workflows`."""
+"""Open and failed workflows, and the workflow of a task: `app.operations.workflows`."""
 
 from __future__ import annotations
 
-import time
-from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from typing import get_args
 
-from msgspec import Struct, field
+from msgspec import Struct
+from msgspec.structs import replace
 
 from celeriac.history import WorkflowStep
-from celeriac.model.message import Head, Message
-from celeriac.model.states import PENDING, SUCCESS
+from celeriac.history.steps import place_of
+from celeriac.history.workflows import FAILED_STATES, StepEvent, WorkflowPlace, WorkflowRecord, WorkflowState
+from celeriac.model.derived_ids import ids_before, is_derived
+from celeriac.model.errors import CeleriacError, ImproperlyConfigured, InvalidArgument
+from celeriac.model.message import Message
+from celeriac.model.states import FAILURE, PENDING, REVOKED, SUCCESS
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import head_of
 from celeriac.operations.workers import WorkerOperations
-from celeriac.result.diagnosis import steps_after
+from celeriac.operations.workflow_graph import FailedStep, WorkflowGraph, build_graph, letter_step
+from celeriac.result.diagnosis import DATA_FORMATS, Reason, steps_after
+from celeriac.runtime.batches import batched
+from celeriac.wire.protocol2 import decode_request
 
-_MESSAGES_MAX = 500
-"""Messages read for each queue and state."""
-_DECODE_S = 1.0
-"""The time spent on decoding messages in search of a task that has not been sent yet."""
-_ROUNDS_MAX = 6
-"""How often the search goes from tasks to their roots and groups."""
-_TASKS_MAX = 5000
-_SHOWN_MAX = 200
-_SIBLINGS_MAX = 6
-"""If more tasks have the same name and place, the rest is shown as one node."""
-_MESSAGE_STATES = {"ready": "QUEUED", "delayed": "SCHEDULED", "claimed": "RESERVED"}
+_LISTED_MAX = 1000
+_LISTED_STEPS_MAX = 3
+_EARLIER_IDS_MAX = 5000
+"""How many sequential ids before a task are looked up among the failures or the results."""
+_DECODED_MAX = 10
+"""The most failed steps whose messages are decoded to find out whether a task follows them."""
 
 
-class WorkflowNode(Struct, frozen=True):
-    """One task of a workflow, or several equal ones."""
+class WorkflowSummary(Struct, frozen=True, kw_only=True):
+    """A workflow that has not finished, or has a failed step."""
 
     id: str
+    """The id that sending it returned or, if that is not known, the id of one of its tasks."""
     name: str
-    """Empty if it is not known."""
-    state: str
-    runtime_s: float | None
-    folded: Mapping[str, int]
-    """For a node that stands for several tasks, their number by state."""
-    column: int
-    """The length of the longest path to this node."""
-    after: Sequence[str]
-    """The ids of the nodes that have to finish first."""
+    """The names of its first and last task, such as ``shop.reserve → shop.ship``, or one of them."""
+    state: WorkflowState
+    started_at: float
+    """When a worker received or started its first task, in POSIX seconds."""
+    updated_at: float
+    """When one of its tasks last changed."""
+    succeeded: int
+    """The number of its tasks that have succeeded."""
+    total: int | None
+    """The number of its tasks, or None if that is not known."""
+    failed: Sequence[FailedStep]
+    """Its first three failed steps."""
+    failed_count: int
+    """The number of its failed steps, up to 100."""
 
 
-class WorkflowGraph(Struct, frozen=True):
-    """The tasks of a workflow and their order."""
+class WorkflowPage(Struct, frozen=True):
+    """One page of a list of workflows."""
 
-    total: int
-    """The number of tasks that were found."""
-    states: Mapping[str, int]
-    """The number of tasks by state."""
-    is_complete: bool
-    """Whether `nodes` covers all of them."""
-    nodes: Sequence[WorkflowNode]
+    workflows: Sequence[WorkflowSummary]
+    """The one that started last comes first."""
+    next_before_at: float | None = None
+    """The `before_at` of the next page, or None if there are no older ones. A page may be short and still have one."""
+    has_history: bool = True
+    """Whether any run is recorded. If not, no worker may be recording the task history."""
 
 
-class _Task(Struct):
-    """A node of the graph while it is being built."""
+class Explanation(Struct, frozen=True):
+    """A reason, with the name and the state of a task or a group if only its workflow tells them."""
 
-    id: str
-    name: str = ""
-    state: str = ""
-    runtime_s: float | None = None
-    parent_id: str | None = None
-    group_id: str | None = None
-    after: set[str] = field(default_factory=set[str])
-    """The tasks and groups that have to finish first."""
-    folded: dict[str, int] = field(default_factory=dict[str, int])
-    """For a node that stands for several tasks, their number by state."""
+    reason: Reason
+    name: str | None = None
+    state: str | None = None
 
 
 class WorkflowOperations:
@@ -79,182 +80,194 @@ class WorkflowOperations:
         self._connections = connections
         self._workers = workers
 
+    def list(
+        self, state: WorkflowState | None = None, *, limit: int = 50, before_at: float | None = None
+    ) -> WorkflowPage:
+        """List open and failed workflows, from the task history.
+
+        Args:
+            state: ``open`` or ``failed``, or None for both.
+            limit: The number of workflows on a page, up to 1,000.
+            before_at: The `next_before_at` of the previous page.
+
+        Raises:
+            InvalidArgument: `state` or `limit` is invalid.
+            ImproperlyConfigured: The state store cannot hold a history.
+        """
+        states: Sequence[WorkflowState] = get_args(WorkflowState)
+        if state is not None and state not in states:
+            raise InvalidArgument("state", f"expected open, failed or None, not {state!r}")
+        if not 1 <= limit <= _LISTED_MAX:
+            raise InvalidArgument("limit", f"expected a number from 1 to {_LISTED_MAX}, not {limit!r}")
+        history = self._connections.history()
+        index = history.workflow_index()
+        index.merge()
+        found = [each for one in ([state] if state else states) for each in index.newest(one, before_at, limit + 1)]
+        found.sort(key=lambda record: record.started_at, reverse=True)
+        records = found[:limit]
+        index.add(self._catch_up(records))
+        listed = [record for record in records if record.state == state or (not state and record.state in states)]
+        kept = self._connections.letters([each.id for one in listed for each in one.failed[:_LISTED_STEPS_MAX]])
+        next_before_at = records[-1].started_at if len(found) > limit else None
+        return WorkflowPage(
+            [_summary(record, set(kept)) for record in listed], next_before_at, bool(found) or history.has_runs()
+        )
+
     def graph(self, task_id: str) -> WorkflowGraph:
-        """Return the workflow that a task belongs to, with the 200 nodes nearest to that task.
+        """Return the workflow of a task or a group: its name, its failed steps, and the 200 nodes nearest to it.
 
         Finished tasks are found in the task history, and the others in the messages in the broker.
         """
-        tasks = _Collector(self._connections, self._workers).collect(task_id)
-        total = len(tasks)
-        tasks = {task.id: task for task in sorted(tasks.values(), key=lambda task: task.id != task_id)[:_TASKS_MAX]}
-        _resolve_edges(tasks)
-        unknown = [task for task in tasks.values() if not task.state]
-        for task, record in zip(unknown, self._connections.records([task.id for task in unknown]), strict=True):
-            task.state = PENDING if record is None else record.state
-        states = Counter(task.state for task in tasks.values())
-        nodes, columns = _fold_siblings(tasks, task_id), _columns(tasks)
-        center = columns[task_id]
-        shown = sorted(nodes, key=lambda task: (task.id != task_id, abs(columns[task.id] - center)))[:_SHOWN_MAX]
-        ids, first = {task.id for task in shown}, min(columns[task.id] for task in shown)
-        return WorkflowGraph(
-            total=total,
-            states=dict(states),
-            is_complete=len(shown) == len(nodes) and total == len(tasks),
-            nodes=[
-                WorkflowNode(
-                    id=task.id,
-                    name=task.name,
-                    state=task.state,
-                    runtime_s=task.runtime_s,
-                    folded=task.folded,
-                    column=columns[task.id] - first,
-                    after=sorted(task.after & ids),
+        record = self._record(task_id)
+        seeds = [step.id for step in self._failed_steps(task_id, record)]
+        graph = build_graph(self._connections, self._workers, task_id, [*seeds, *([record.last_id] if record else ())])
+        if record is None or record.end_id != task_id:
+            return graph
+        graph = replace(graph, name=record.end_name or graph.name)
+        if graph.is_group or task_id not in record.group_ids:
+            return graph
+        return replace(self.graph(record.last_id), name=graph.name, is_group=True)  # none of its members was sent
+
+    def explain(self, task_id: str, reason: Reason) -> Explanation:
+        """Add what its workflow tells to the reason why a task or a group has no result. Use `tasks.why` instead."""
+        if reason.kind == "running" or (reason.message is not None and reason.message.id == task_id):
+            return Explanation(reason)
+        record = self._record(task_id)
+        is_end = record is not None and record.end_id == task_id
+        step, name = self._failed_before(task_id, record)
+        name = (record.end_name if record is not None and is_end else None) or name
+        if step is not None:
+            verb = "was revoked" if step.state == REVOKED else "has failed"
+            cause = f"the step {step.name}[{step.id}] of its workflow {verb}: {step.error}"
+            if reason.kind == "finished":
+                return Explanation(Reason("finished", f"{reason.text}, because {cause}", None, step.id), name)
+            text = f"it cannot succeed by waiting, because {cause}"
+            is_group = record is not None and task_id in record.group_ids
+            return Explanation(Reason("step_failed", text, None, step.id), name, FAILURE if is_group else None)
+        if reason.kind == "finished" or not (
+            record or is_derived(task_id) or self._connections.related_runs({task_id})
+        ):
+            return Explanation(reason, name)
+        if reason.message is None or (record is not None and task_id in record.group_ids):
+            graph = self.graph(task_id)
+            if graph.is_group:
+                counts = ", ".join(f"{count:,} {state}" for state, count in sorted(graph.states.items()))
+                state = SUCCESS if set(graph.states) == {SUCCESS} else None
+                return Explanation(
+                    Reason("group", f"it is a group, whose workflow has these tasks: {counts}"), graph.name, state
                 )
-                for task in sorted(shown, key=lambda task: (columns[task.id], bool(task.folded), task.id))
-            ],
+        if reason.kind == "not_found" and record is not None and is_end and record.state == "open":
+            text = (
+                f"its workflow is open, but the message of its next step was not found; the latest was {record.last_id}"
+            )
+            return Explanation(Reason("earlier_step", text), name)
+        return Explanation(reason, name)
+
+    def _failed_before(self, task_id: str, record: WorkflowRecord | None) -> tuple[FailedStep | None, str | None]:
+        """Return the first failed step that a task or a group depends on, and the task's name. Each may be None."""
+        is_end = record is not None and record.end_id == task_id
+        steps = [step for step in self._failed_steps(task_id, record) if step.id != task_id][:_DECODED_MAX]
+        letters = self._connections.letters([step.id for step in steps])
+        runs = {run.id: run for run in self._connections.related_runs({step.id for step in steps})} if steps else {}
+        for step in steps:
+            later: Sequence[WorkflowStep] = runs[step.id].steps if step.id in runs else ()
+            group_id = runs[step.id].group_id if step.id in runs else None
+            if letter := letters.get(step.id):
+                later, group_id = steps_after(self._connections.app, letter.message), head_of(letter.message).group
+            own_name = next((each.name for each in later if each.id == task_id), None)
+            if is_end or own_name is not None or group_id == task_id:
+                return step, own_name or (step.name if group_id == task_id else None)
+        return None, None
+
+    def _record(self, task_id: str) -> WorkflowRecord | None:
+        try:
+            record = self._connections.history().workflow_index().get(task_id)
+        except ImproperlyConfigured:  # the history is optional
+            return None
+        if record is not None:
+            self._catch_up([record])
+        return record
+
+    def _failed_steps(self, task_id: str, record: WorkflowRecord | None) -> Sequence[FailedStep]:
+        """Return failed steps that may be in the workflow of a task, oldest first."""
+        if record is not None and record.failed:
+            return [_step(event, can_retry=False) for event in record.failed]
+        # A task with a random id in the middle of a workflow has no record of its own.
+        naming = (run for run in self._connections.related_runs({task_id}) if run.state in FAILED_STATES)
+        for end_id in {run.steps[-1].id for run in naming if run.steps} - {task_id} if record is None else ():
+            if (found := self._record(end_id)) is not None:
+                return [_step(event, can_retry=False) for event in found.failed]
+        # The failures are kept also without a history, and before its next write.
+        letters = self._connections.letters(ids_before(task_id, _EARLIER_IDS_MAX)).values()
+        return sorted((letter_step(each) for each in letters if not each.parked), key=lambda step: step.failed_at)
+
+    def _catch_up(self, records: Sequence[WorkflowRecord]) -> Sequence[StepEvent]:
+        """Add the successes that only the result store knows to these records, and return them as events.
+
+        The history lacks the last runs of a killed worker, and those of workers that do not record it.
+        """
+        watched = [(record, task_id) for record in records for task_id in _awaited_ids(record)]
+        stored = self._connections.records([task_id for _, task_id in watched])
+        events: list[StepEvent] = []
+        for (record, task_id), result in zip(watched, stored, strict=True):
+            if result is None or result.state != SUCCESS:
+                continue
+            is_group = record.end_id in record.group_ids
+            is_last = self._is_group_done(record) if is_group else task_id == record.end_id
+            if is_last or task_id in record.steps:
+                # Not at the current time, so that a later failure of a task with the same id still counts.
+                place = WorkflowPlace(record.end_id, role="last" if is_last else "step")
+                events.append(StepEvent(record.updated_at, task_id, "", SUCCESS, place))
+                record.add(events[-1])
+        return events
+
+    def _is_group_done(self, record: WorkflowRecord) -> bool:
+        """Return whether all tasks up to the final group of a workflow have a successful result."""
+        ids = [each for each in ids_before(record.end_id, _EARLIER_IDS_MAX + 1) if each not in record.group_ids]
+        return 0 < len(ids) <= _EARLIER_IDS_MAX and all(
+            result is not None and result.state == SUCCESS
+            for some in batched(ids, 200)
+            for result in self._connections.records(some)
         )
 
 
-class _Collector:
-    """One search for the tasks that share roots or groups with a task."""
-
-    def __init__(self, connections: Connections, workers: WorkerOperations) -> None:
-        self._connections = connections
-        self._workers = workers
-        self._tasks: dict[str, _Task] = {}
-        self._keys: set[str] = set()
-        """The task ids, root ids and group ids whose tasks belong to the workflow."""
-
-    def collect(self, task_id: str) -> dict[str, _Task]:
-        messages = [(head_of(message), message, state) for message, state in self._messages()]
-        self._task(task_id)
-        self._keys.add(task_id)
-        if not self._connections.related_runs(self._keys) and all(head.id != task_id for head, _, _ in messages):
-            self._keys.update(self._earlier_steps(task_id, messages))
-        searched: set[str] = set()
-        for _ in range(_ROUNDS_MAX):
-            new = self._keys - searched
-            if not new or len(self._tasks) > _TASKS_MAX:
-                break
-            searched |= new
-            for run in self._connections.related_runs(new):
-                task = self._add(run.id, run.name, run.root_id, run.parent_id, run.group_id, run.steps)
-                task.state, task.runtime_s = run.state, run.runtime_s
-            for head, message, _ in messages:
-                if not new.isdisjoint((head.id, head.root_id, head.group)):
-                    # All members of a large group name the same steps.
-                    steps = steps_after(self._connections.app, message) if len(self._tasks) < _SHOWN_MAX else ()
-                    self._add(head.id, head.shadow or head.task, head.root_id, head.parent_id, head.group, steps)
-        live = {head.id: state for head, _, state in messages if head.id in self._tasks}
-        if "RESERVED" in live.values() or not all(task.state for task in self._tasks.values()):
-            live |= {task.id: "RUNNING" for task in self._workers.running()}
-        for task in self._tasks.values():
-            if task.state != SUCCESS:
-                task.state = live.get(task.id, task.state)
-        return self._tasks
-
-    def _messages(self) -> Iterator[tuple[Message, str]]:
-        try:
-            admin = self._connections.admin()
-        except NotImplementedError:
-            return
-        for depth in admin.depth():
-            if (depth.ready or depth.delayed or depth.claimed) and self._connections.broker().facts.admin_sees_all:
-                for state in ("delayed", "ready", "claimed"):
-                    views = admin.peek(depth.queue, _MESSAGES_MAX, state)
-                    yield from ((view.message, _MESSAGE_STATES[state]) for view in views)
-            for letter in admin.dead(depth.queue, _MESSAGES_MAX) if depth.dead or depth.parked else ():
-                yield letter.message, "PARKED" if letter.parked else "DEAD"
-
-    def _earlier_steps(self, task_id: str, messages: Iterable[tuple[Head, Message, str]]) -> list[str]:
-        """Return the id of a message that names the task as a later step, if there is one."""
-        ends_at = time.monotonic() + _DECODE_S
-        for head, message, _ in messages:
-            if head.linked and any(step.id == task_id for step in steps_after(self._connections.app, message)):
-                return [head.id]
-            if time.monotonic() > ends_at:
-                break
-        return []
-
-    def _task(self, task_id: str) -> _Task:
-        return self._tasks.setdefault(task_id, _Task(task_id))
-
-    def _add(
-        self,
-        task_id: str,
-        name: str,
-        root_id: str | None,
-        parent_id: str | None,
-        group_id: str | None,
-        steps: Iterable[WorkflowStep],
-    ) -> _Task:
-        task = self._task(task_id)
-        task.name, task.parent_id, task.group_id = name, parent_id, group_id
-        if parent_id:
-            self._task(parent_id)
-        self._keys.update(filter(None, (root_id, parent_id, group_id)))
-        if not root_id:
-            self._keys.add(task_id)
-        for step in steps:
-            later = self._task(step.id)
-            later.name = later.name or step.name
-            later.after.update(step.after)
-        return task
+def record_retries(connections: Connections, messages: Iterable[Message], at: float) -> None:
+    """Make the workflows of these failed steps open again. `at` is a POSIX time before they were retried."""
+    events: list[StepEvent] = []
+    for message in messages:
+        head, request = head_of(message), None
+        if head.linked or head.group or head.parent_id:
+            with suppress(CeleriacError):  # pickled, stored as a blob, or invalid
+                request = decode_request(message, DATA_FORMATS)
+            if place := place_of(head, request):
+                events.append(StepEvent(at, head.id, head.shadow or head.task, PENDING, place, is_repeated=True))
+    with suppress(CeleriacError):  # the history is optional, and the worker that receives the step records that too
+        if events and connections.has_history():
+            connections.history().workflow_index().add(events)
 
 
-def _resolve_edges(tasks: dict[str, _Task]) -> None:
-    """Make `after` hold only tasks of the graph: the members of its groups, or else the task that sent it."""
-    members: defaultdict[str | None, set[str]] = defaultdict(set)
-    followers: defaultdict[str | None, list[str]] = defaultdict(list)
-    for task in tasks.values():
-        members[task.group_id].add(task.id)
-        for key in (*task.after, task.parent_id):
-            followers[key].append(task.id)
-    for group_id in members.keys() - {None}:
-        # A task in the body of a chord has the group id of the header too, but is no member.
-        later, unvisited = set[str](), list(followers[group_id])
-        while unvisited:
-            if (task_id := unvisited.pop()) not in later:
-                later.add(task_id)
-                unvisited += followers[task_id]
-        members[group_id] -= later
-    for task in tasks.values():
-        after = {each for key in task.after for each in ({key} if key in tasks else members[key])}
-        task.after = (after or ({task.parent_id} if task.parent_id in tasks else set())) - {task.id}
+def _awaited_ids(record: WorkflowRecord) -> list[str]:
+    """Return the tasks whose success would change the state of a workflow."""
+    ids = [event.id for event in record.steps.values() if event.state != SUCCESS][:_DECODED_MAX]
+    if not record.is_ended:
+        ids += ids_before(record.end_id, 1) if record.end_id in record.group_ids else filter(None, [record.end_id])
+    return list(dict.fromkeys(ids))
 
 
-def _columns(tasks: dict[str, _Task]) -> dict[str, int]:
-    """Return the length of the longest path to each task. Tasks in a cycle, which reused ids can make, stay early."""
-    followers: defaultdict[str, list[str]] = defaultdict(list)
-    for task in tasks.values():
-        for earlier in task.after:
-            followers[earlier].append(task.id)
-    columns, open_edges = dict.fromkeys(tasks, 0), {task.id: len(task.after) for task in tasks.values()}
-    ready = [task_id for task_id, count in open_edges.items() if not count]
-    while ready:
-        task_id = ready.pop()
-        for later in followers[task_id]:
-            columns[later] = max(columns[later], columns[task_id] + 1)
-            open_edges[later] -= 1
-            if not open_edges[later]:
-                ready.append(later)
-    return columns
+def _step(event: StepEvent, *, can_retry: bool) -> FailedStep:
+    return FailedStep(event.id, event.name, event.state, event.error, event.at, can_retry)
 
 
-def _fold_siblings(tasks: dict[str, _Task], kept_id: str) -> list[_Task]:
-    """Return the nodes to draw. Of many equal siblings, the unfinished and failed ones are drawn first."""
-    followers: defaultdict[str, set[str]] = defaultdict(set)
-    for task in tasks.values():
-        for earlier in task.after:
-            followers[earlier].add(task.id)
-    places: defaultdict[object, list[_Task]] = defaultdict(list)
-    for task in tasks.values():
-        places[task.name, frozenset(task.after), frozenset(followers[task.id])].append(task)
-    nodes: list[_Task] = []
-    for siblings in places.values():
-        siblings.sort(key=lambda task: (task.id != kept_id, task.state == SUCCESS, task.state != "RUNNING", task.id))
-        if len(siblings) > _SIBLINGS_MAX:
-            rest = siblings[_SIBLINGS_MAX - 1 :]
-            rest[0].folded = dict(Counter(task.state for task in rest))
-        nodes += siblings[:_SIBLINGS_MAX]
-    return nodes
+def _summary(record: WorkflowRecord, kept: set[str]) -> WorkflowSummary:
+    failed = record.failed
+    return WorkflowSummary(
+        id=record.end_id or record.last_id,
+        name=" → ".join(dict.fromkeys(filter(None, (record.first_name, record.end_name)))),
+        state="failed" if failed else "open",
+        started_at=record.started_at,
+        updated_at=record.updated_at,
+        succeeded=record.succeeded,
+        total=record.total,
+        failed=[_step(event, can_retry=event.id in kept) for event in failed[:_LISTED_STEPS_MAX]],
+        failed_count=len(failed),
+    )

@@ -47,7 +47,7 @@ _WORKFLOW_SEARCH_S = 2.0
 
 Kind = Literal[
     "finished", "running", "reserved", "queued", "not_due", "paused", "limited", "no_worker", "unknown_task",
-    "earlier_step", "dead_letter", "not_found",
+    "earlier_step", "step_failed", "group", "dead_letter", "not_found",
 ]  # fmt: skip
 
 
@@ -59,6 +59,8 @@ class Reason(Struct, frozen=True):
     """A clause such as "it is not due until 2030-01-01T09:00:00+00:00". Empty if nothing is known."""
     message: Message | None = None
     """The task's message or, for ``earlier_step``, that of the step it waits for. None if it was not found."""
+    failed_id: str | None = None
+    """The failed step of a workflow that the task depends on, if there is one."""
 
     @property
     def sentence(self) -> str:

@@ -40,16 +40,19 @@ def why(invocation: Invocation, /, task_id: str, wants_json: bool) -> int:
     """Explain why the task ID has not finished.
 
     It may be running, not due, in a paused queue, held back by a limit, without a worker, unknown to the workers, a dead
-    letter, or waiting for an earlier step of its workflow.
+    letter, or waiting for an earlier step of its workflow, which may have failed.
     """
     with closing(load_app(invocation)) as app, cwd_in_path():
         load_tasks(app)  # for their limits
         reason = app.operations.tasks.why(task_id)
+    failed = {"failed_step": reason.failed_id} if reason.failed_id else {}
     if wants_json:
-        click.echo(as_data.dump({"id": task_id, "kind": reason.kind, "reason": reason.sentence}))
+        click.echo(as_data.dump({"id": task_id, "kind": reason.kind, "reason": reason.sentence, **failed}))
     else:
         click.echo(reason.sentence)
-        if reason.message is not None and reason.kind in _REMEDIES:
+        if reason.failed_id or reason.kind == "group":
+            click.echo(f"Show the workflow with: {suggest_command(f'workflows {shlex.quote(task_id)}')}", err=True)
+        elif reason.message is not None and reason.kind in _REMEDIES:
             introduction, command = _REMEDIES[reason.kind]
             command = command.format(queue=shlex.quote(reason.message.queue), id=shlex.quote(reason.message.id))
             click.echo(f"{introduction}: {suggest_command(command)}", err=True)

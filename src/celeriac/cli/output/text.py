@@ -6,3 +6,9 @@ from __future__ import annotations
 def counted(count: int, noun: str, plural: str = "") -> str:
     """Return a count with its noun, such as ``1 message`` or ``1,024 messages``."""
     return f"{count:,} {noun if count == 1 else plural or f'{noun}s'}"
+
+
+def one_line(text: str, chars_max: int = 300) -> str:
+    """Return the start of task data as one line, without the characters that control a terminal."""
+    shown = "".join(each if each.isprintable() else " " for each in text[:chars_max])
+    return shown if len(text) <= chars_max else f"{shown}..."

@@ -8,7 +8,6 @@ from celeriac.console.as_data import LISTED_CHARS_MAX, progress_to_dict
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Limit, Name, Time, action, query
 from celeriac.history import TaskRun
-from celeriac.operations import WorkflowGraph
 from celeriac.operations.tasks import TEXT_CHARS_MAX
 
 # ruff: noqa: A002 - `id` is a key of the request
@@ -35,6 +34,7 @@ def runs(
         "runs": [_run_to_dict(run, LISTED_CHARS_MAX) for run in page.runs],
         "next_before_at": page.next_before_at,
         "kept_ids": _kept_ids(cluster, [run.id for run in page.runs if run.state == "FAILURE"]),
+        "has_history": bool(page.runs) or cluster.app.history.has_runs(),
     }
 
 
@@ -51,7 +51,7 @@ def task(cluster: Cluster, id: Name) -> dict[str, Any]:
         "kwargs": found.kwargs and found.kwargs[:TEXT_CHARS_MAX],
         "parent_id": found.parent_id,
         "state": found.state,
-        "why": {"kind": why.kind, "text": why.sentence, "task_id": why.message and why.message.id},
+        "why": {"kind": why.kind, "text": why.sentence, "task_id": why.failed_id or (why.message and why.message.id)},
         "progress": progress_to_dict(found.progress),
         "is_kept": bool(_kept_ids(cluster, [id])),
         "result": found.result,
@@ -66,12 +66,6 @@ def task(cluster: Cluster, id: Name) -> dict[str, Any]:
             for attempt in found.attempts[-_ATTEMPTS_MAX:]
         ],
     }
-
-
-@query("workflow")
-def workflow(cluster: Cluster, id: Name) -> WorkflowGraph:
-    """Return the workflow that a task belongs to."""
-    return cluster.operations.workflows.graph(id)
 
 
 @action("task/revoke")

@@ -28,7 +28,7 @@ function edge(from, to) {
   return h("path.edge", { d: `M${x1} ${y1}H${x2 - GAP_X}C${bend} ${y1} ${bend} ${y2} ${x2 - 7} ${y2}H${x2 - 1}m-5 -4l5 4l-5 4` });
 }
 
-function box(node, corner, currentId) {
+function box(node, corner, currentId, failedId) {
   const style = { left: `${corner.x}px`, top: `${corner.y}px`, width: `${WIDTH}px`, height: `${HEIGHT}px` };
   const folded = Object.entries(node.folded);
   if (folded.length) {
@@ -38,13 +38,13 @@ function box(node, corner, currentId) {
   const [label, tone] = stateStyle(node.state);
   return h(
     "a.node",
-    { class: tone, style, href: url("task", { id: node.id }), title: `${node.name} ${node.id}`, "aria-current": node.id === currentId && "true" },
+    { class: tone, style, href: url("task", { id: node.id }), title: `${node.name} ${node.id}`, "aria-current": node.id === currentId && "true", "data-failed": node.id === failedId },
     h("b.clip", node.name || node.id),
     h("span.clip", label, node.runtime_s !== null && ["SUCCESS", "FAILURE"].includes(node.state) && h("i", ` · ${duration(node.runtime_s)}`)),
   );
 }
 
-export function graph(nodes, currentId) {
+export function graph(nodes, currentId, failedId) {
   const { corners, width, height } = place(nodes);
   const edges = nodes.flatMap((node) => node.after.map((id) => edge(corners.get(id), corners.get(node.id))));
   return h(
@@ -53,7 +53,7 @@ export function graph(nodes, currentId) {
       "div.canvas",
       { style: { width: `${width}px`, height: `${height}px` } },
       h("svg", { width, height, "aria-hidden": "true" }, edges),
-      nodes.map((node) => box(node, corners.get(node.id), currentId)),
+      nodes.map((node) => box(node, corners.get(node.id), currentId, failedId)),
     ),
   );
 }

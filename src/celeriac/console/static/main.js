@@ -16,10 +16,11 @@ import schedules from "./pages/schedules.js";
 import task from "./pages/task.js";
 import tasks from "./pages/tasks.js";
 import workers from "./pages/workers.js";
+import workflows from "./pages/workflows.js";
 import { badge, card, empty, go, icon, searchBox, url } from "./widgets.js";
 
-const PAGES = new Map(Object.entries({ overview, tasks, task, queues, queue, workers, schedules, failures, dead }));
-const SECTIONS = { overview: "Overview", tasks: "Tasks", queues: "Queues", workers: "Workers", schedules: "Schedules", failures: "Failures", dead: "Dead letters" };
+const PAGES = new Map(Object.entries({ overview, tasks, task, workflows, queues, queue, workers, schedules, failures, dead }));
+const SECTIONS = { overview: "Overview", tasks: "Tasks", workflows: "Workflows", queues: "Queues", workers: "Workers", schedules: "Schedules", failures: "Failures", dead: "Dead letters" };
 const REFRESH_MS = 2000;
 
 const byId = (id) => document.getElementById(id);

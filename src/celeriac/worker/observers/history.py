@@ -12,7 +12,6 @@ import time
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any
 
 from msgspec.structs import replace
 
@@ -21,14 +20,17 @@ from celeriac.core.engine.state import InFlightJob
 from celeriac.execution.failures import exception_of
 from celeriac.history.runs import CAUSE_TEXTS, INTERRUPTED, TaskRun, WorkflowStep
 from celeriac.history.search import as_history_store
-from celeriac.history.steps import following_steps
+from celeriac.history.steps import following_steps, place_of
+from celeriac.history.workflows import StepEvent, WorkflowPlace
 from celeriac.history.writer import HistoryWriter
 from celeriac.logs.errors import log_server_error
+from celeriac.model.call import RequestFields
+from celeriac.model.derived_ids import is_derived
 from celeriac.model.errors import CeleriacError, ImproperlyConfigured
 from celeriac.model.message import Bury, Delivery, Head, Message, Release
 from celeriac.model.ports import StateBackend
 from celeriac.model.run import OutcomeSummary
-from celeriac.model.states import FAILURE, SUCCESS
+from celeriac.model.states import FAILURE, RECEIVED, SUCCESS
 from celeriac.runtime.throttle import LogOnce
 from celeriac.wire.ipc import DoneFrame
 from celeriac.wire.protocol2 import decode_head, decode_request
@@ -46,6 +48,7 @@ _WAITING_MAX = 100_000
 """The number of runs that wait while the store is unavailable. Beyond it, the oldest are dropped."""
 _RUNS_PER_WRITE = 5000
 _TEXT_CHARS_MAX = 2048
+_ERROR_CHARS_MAX = 300
 _STEPS_MAX = 200
 _NO_SUMMARY = OutcomeSummary()
 
@@ -64,8 +67,12 @@ class HistoryRecorder(NodeObserver):
         self._store = store
         self._writer = HistoryWriter(store)
         self._runs: deque[TaskRun] = deque(maxlen=_WAITING_MAX)
-        self._linked: deque[tuple[TaskRun, Message, Sequence[Message]]] = deque(maxlen=_WAITING_MAX)
+        self._linked: deque[tuple[TaskRun, Head, Message | None, Sequence[Message]]] = deque(maxlen=_WAITING_MAX)
         """Runs whose workflow the thread has to read, with their message and the messages that they sent."""
+        self._held: dict[str, tuple[float, Head, Message]] = {}
+        """Tasks that may be in a workflow and have not ended, so that a workflow is open during its first step too."""
+        self._events: deque[StepEvent] = deque(maxlen=_WAITING_MAX)
+        self._has_unmerged = False
         self._is_flushed = True
         self._trim_at = 0.0
         self._log_once = LogOnce(log_server_error)
@@ -77,6 +84,11 @@ class HistoryRecorder(NodeObserver):
         """Write the remaining runs, waiting at most `_STOP_S` seconds."""
         self._stopping.set()
         self._thread.join(_STOP_S)
+
+    def on_received(self, delivery: Delivery, head: Head | None) -> None:
+        """Remember a task of a workflow until it ends or the next write."""
+        if head is not None and (head.linked or head.group):
+            self._held[head.id] = (time.time(), head, delivery.message)
 
     def on_finished(self, job: InFlightJob, done: DoneFrame) -> None:
         """Record the outcome that a child has reported."""
@@ -127,8 +139,12 @@ class HistoryRecorder(NodeObserver):
             head.parent_id,
             head.group,
         )
-        if delivery is not None and (sent or (head.linked and state != SUCCESS)):
-            self._linked.append((run, delivery.message, sent))
+        if head.linked or head.group:
+            self._held.pop(head.id, None)
+        # A message that is not JSON always looks linked, so a successful one needs another sign of a workflow.
+        is_linked = head.linked and (state != SUCCESS or head.parent_id)
+        if sent or is_linked or head.group or (head.parent_id and is_derived(head.id)):
+            self._linked.append((run, head, delivery and delivery.message, sent))
         else:
             self._runs.append(run)
 
@@ -143,6 +159,7 @@ class HistoryRecorder(NodeObserver):
                 self._store.open()
                 self._write()
                 self._trim()
+                self._merge()
             except Exception as exc:  # noqa: BLE001 - the history must not end the node
                 self._log_once("history_not_written", f"the task history cannot be written, trying again: {exc}")
             else:
@@ -151,19 +168,52 @@ class HistoryRecorder(NodeObserver):
             self._store.close()
 
     def _read_workflows(self) -> None:
+        for task_id in list(self._held):
+            if (held := self._held.pop(task_id, None)) is not None:
+                at, head, message = held
+                if place := place_of(head, self._decode(message)):
+                    self._events.append(StepEvent(at, head.id, head.shadow or head.task, RECEIVED, place))
         for _ in range(len(self._linked)):
-            run, message, sent = self._linked.popleft()
-            self._runs.append(replace(run, steps=self._steps(run, message, sent)))
+            run, head, message, sent = self._linked.popleft()
+            request = self._decode(message)
+            planned = self._planned(run, request)
+            self._runs.append(replace(run, steps=_steps(run, request, sent, planned)) if sent or planned else run)
+            if place := place_of(head, request, sent):
+                self._events.append(_event(run, place))
+
+    def _decode(self, message: Message | None) -> RequestFields | None:
+        try:
+            return None if message is None else decode_request(message, self._accept)
+        except CeleriacError:  # pickled, stored as a blob, or invalid
+            return None
+
+    def _planned(self, run: TaskRun, request: RequestFields | None) -> Sequence[WorkflowStep]:
+        """Return the later tasks that a message names, unless the run of an earlier step has recorded them."""
+        if request is not None and (run.state != SUCCESS or run.group_id or not run.parent_id):
+            with suppress(CeleriacError):
+                return following_steps(request, None, self._accept)
+        return ()
 
     def _write(self) -> None:
-        left = len(self._runs)
-        while left or not self._is_flushed:
+        left, events_left = len(self._runs), len(self._events)
+        while left or events_left or not self._is_flushed:
             if self._is_flushed:
                 count, take = min(left, _RUNS_PER_WRITE), self._runs.popleft
                 self._writer.add_runs([take() for _ in range(count)])
-                left, self._is_flushed = left - count, False
+                events = [self._events.popleft() for _ in range(min(events_left, _RUNS_PER_WRITE))]
+                self._writer.add_events(events)
+                self._has_unmerged |= bool(events)
+                left, events_left, self._is_flushed = left - count, events_left - len(events), False
             self._writer.flush()
             self._is_flushed = True
+
+    def _merge(self) -> None:
+        ends_at = time.monotonic() + _FLUSH_S
+        while self._has_unmerged and time.monotonic() < ends_at:
+            has_more = self._writer.workflows.merge()
+            self._has_unmerged = has_more is not False
+            if has_more is None:
+                break  # another process is merging, and may have missed the latest events
 
     def _trim(self) -> None:
         if time.monotonic() >= self._trim_at:
@@ -172,23 +222,28 @@ class HistoryRecorder(NodeObserver):
                 if time.monotonic() >= ends_at:
                     return  # it goes on after the next write
             self._trim_at = time.monotonic() + _TRIM_S
+            self._has_unmerged = True  # a worker that has stopped may have left events
 
-    def _steps(self, run: TaskRun, message: Message, sent: Sequence[Message]) -> tuple[WorkflowStep, ...]:
-        """Return the later tasks of a run's workflow. The message is decoded only where it adds to the other runs."""
-        after, planned = (run.id,), []
-        callbacks: Sequence[Any] = ()
-        if run.state != SUCCESS or run.group_id or not run.parent_id:
-            with suppress(CeleriacError):  # pickled, stored as a blob, or invalid
-                request = decode_request(message, self._accept)
-                if request.chord is not None and run.group_id and run.state == SUCCESS:
-                    after, callbacks = (run.group_id,), [each.get("task") for each in request.callbacks or ()]
-                planned = following_steps(request, None, self._accept)
-        steps = [
-            WorkflowStep(each.id, each.task, (run.id,) if each.task in callbacks else after)
-            for each in sent[:_STEPS_MAX]
-            if each.id != run.id
-        ]
-        return tuple(dict.fromkeys([*steps, *planned[:_STEPS_MAX]]))
+
+def _steps(
+    run: TaskRun, request: RequestFields | None, sent: Sequence[Message], planned: Sequence[WorkflowStep]
+) -> tuple[WorkflowStep, ...]:
+    """Return the later tasks of a run's workflow: those that it has sent, and those that are planned."""
+    after, callbacks = (run.id,), list[object]()
+    if request is not None and request.chord is not None and run.group_id and run.state == SUCCESS:
+        after, callbacks = (run.group_id,), [each.get("task") for each in request.callbacks or ()]
+    steps = [
+        WorkflowStep(each.id, each.task, (run.id,) if each.task in callbacks else after)
+        for each in sent[:_STEPS_MAX]
+        if each.id != run.id
+    ]
+    return tuple(dict.fromkeys([*steps, *planned[:_STEPS_MAX]]))
+
+
+def _event(run: TaskRun, place: WorkflowPlace) -> StepEvent:
+    error = "" if run.state == SUCCESS else (run.outcome or "")[:_ERROR_CHARS_MAX]
+    is_repeated = bool(run.retries or run.starts)
+    return StepEvent(run.ended_at, run.id, run.name, run.state, place, run.runtime_s or 0.0, error, is_repeated)
 
 
 def start_recorder(config: WorkerConfig, app: WorkerApp) -> HistoryRecorder | None:

@@ -2,7 +2,8 @@ import { h } from "../dom.js";
 import { count, dateTime, duration, number, relative } from "../format.js";
 import { graph } from "../graph.js";
 import { deleteButton, retryButton } from "../letters.js";
-import { action, card, empty, idLink, progressBar, queueLink, stateBadge, stateStyle, time, url } from "../widgets.js";
+import { action, card, empty, historyHint, idLink, progressBar, queueLink, stateBadge, stateStyle, time, url } from "../widgets.js";
+import { failedSteps } from "./workflows.js";
 
 /** The heading and the colour for each kind of reason. */
 const REASONS = {
@@ -15,6 +16,8 @@ const REASONS = {
   no_worker: ["No worker", "warn"],
   unknown_task: ["Unknown task name", "warn"],
   earlier_step: ["Waiting for an earlier step", "wait"],
+  step_failed: ["A step of its workflow has failed", "bad"],
+  group: ["A group of tasks", "muted"],
   dead_letter: ["Dead letter", "bad"],
   not_found: ["Not found", "muted"],
 };
@@ -36,7 +39,7 @@ function reason({ id, why, progress }) {
 
 function actions(page, { id, state, why, is_kept: isKept }) {
   if (isKept || state === "DEAD" || state === "PARKED") return [retryButton(page, { ids: [id] }), deleteButton(page, { ids: [id] })];
-  if (why.kind === "finished" || (why.kind === "not_found" && page.info.can_peek)) return null;
+  if (why.kind === "finished" || why.kind === "group" || state === "FAILURE" || (why.kind === "not_found" && page.info.can_peek)) return null;
   const terminate = state === "RUNNING";
   return action(page, terminate ? "Terminate" : "Revoke", {
     path: "task/revoke",
@@ -77,13 +80,14 @@ function callAndResult({ args, kwargs, result: stored, attempts, progress }) {
   );
 }
 
-function workflow({ nodes, states, total, is_complete: isComplete }, id) {
+function workflow({ nodes, states, total, failed, is_complete: isComplete, has_history: hasHistory }, id) {
   const keys = Object.entries(states).map(([state, each]) => {
     const [label, tone] = stateStyle(state);
     return h("span.key", { class: tone }, `${number(each)} ${label.toLowerCase()}`);
   });
   const size = count(total, "task") + (isComplete ? "" : ", of which the nearest are shown");
-  return card(["Workflow", h("span.faint", size)], graph(nodes, id), h("div.legend", keys));
+  const hint = !hasHistory && h("p.note", "Steps that have succeeded may be missing. ", historyHint());
+  return card(["Workflow", h("span.faint", size)], [graph(nodes, id, failed[0]?.id), hint], h("div.legend", keys));
 }
 
 function attempt(run, index, newestFirst) {
@@ -115,7 +119,7 @@ export default {
     return { task: ["task", { id }], ...(isOver ? {} : { workflow: ["workflow", { id }] }) };
   },
   onDrawn({ state }) {
-    const current = !state.isCentred && document.querySelector(".node[aria-current]");
+    const current = !state.isCentred && (document.querySelector(".node[data-failed]") ?? document.querySelector(".node[aria-current]"));
     if (!current) return;
     const box = current.closest(".graph");
     box.scrollTo(current.offsetLeft - (box.clientWidth - current.offsetWidth) / 2, current.offsetTop - box.clientHeight / 2);
@@ -123,6 +127,7 @@ export default {
   },
   render(page) {
     const { task, workflow: flow } = page.data;
+    const failed = flow?.failed.filter((step) => step.id !== task.id) ?? [];
     const traceback = !task.attempts.length && task.result?.traceback;
     return [
       card(null, [
@@ -134,8 +139,9 @@ export default {
         facts(task),
       ]),
       reason(task),
+      h("div", { hidden: !failed.length }, failed.length > 0 && failedSteps(page, failed)),
       h("div", { hidden: !(flow?.total > 1) }, flow?.total > 1 && workflow(flow, task.id)),
-      callAndResult(task),
+      !flow?.is_group && callAndResult(task),
       traceback && card("Traceback", h("pre.traceback", traceback)),
       card("Attempts", task.attempts.length ? [...task.attempts].reverse().map(attempt) : empty("No finished run has been recorded")),
     ];

@@ -43,7 +43,7 @@ function toolbar(page) {
     ),
     h(
       "div.toolbar",
-      searchBox("Search arguments, results and errors", params.text, (text) => filter({ text })),
+      searchBox("Search by words or key=value", params.text, (text) => filter({ text })),
       select("Task", params.name, options("All tasks", info.task_names), (name) => filter({ name })),
       select("Queue", params.queue, options("All queues", depths.map((depth) => depth.queue)), (queue) => filter({ queue })),
       select("Time", params.age, AGES, (age) => filter({ age })),
@@ -60,12 +60,12 @@ export default {
     runs: ["runs", { name, state, queue, text, since_at: age && now() - age, before_at: before_at ?? until }],
   }),
   render(page) {
-    const { runs, next_before_at: next, kept_ids: kept } = page.data.runs;
+    const { runs, next_before_at: next, kept_ids: kept, has_history: hasHistory } = page.data.runs;
     const canRetry = (run) => run.state === "FAILURE" && kept.includes(run.id);
     const retry = { title: "", class: "number", width: 84, cell: (run) => canRetry(run) && retryButton(page, { ids: [run.id] }) };
     let content = table([...COLUMNS, !page.info.read_only && kept.length > 0 && retry], runs, (run) => `${run.id} ${run.ended_at}`);
     if (!runs.length && next) content = empty("Nothing found so far", `The search has gone back to ${dateTime(next)}. Choose Older to go on.`);
-    else if (!runs.length && Object.keys(page.params).length) content = empty("No runs match");
+    else if (!runs.length && hasHistory) content = empty("No runs match");
     else if (!runs.length) content = empty("No runs have been recorded", historyHint());
     const pager = [
       page.params.before_at && h("a.button", { href: page.url({ before_at: null }) }, "Newest"),

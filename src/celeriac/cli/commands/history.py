@@ -1,0 +1,96 @@
+"""List finished runs from the task history."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import closing
+from datetime import datetime
+from typing import Any
+
+import click
+import msgspec
+
+from celeriac.cli import params as cli_params
+from celeriac.cli.admin import print_history_hint, print_next_page
+from celeriac.cli.command import CliCommand
+from celeriac.cli.failure import EXIT_USAGE, CommandError
+from celeriac.cli.find_app import cwd_in_path
+from celeriac.cli.invocation import Invocation, load_app, suggest_command
+from celeriac.cli.output import as_data
+from celeriac.cli.output.text import one_line
+from celeriac.history import RunPage, TaskRun
+
+_STATES = ("SUCCESS", "FAILURE", "RETRY", "REVOKED", "IGNORED", "INTERRUPTED")
+_EPILOG = """
+\b
+Examples:
+  celeriac -A proj history --state failure --since 1h
+  celeriac -A proj history --task proj.charge --match 'KeyError tenant=acme'
+  celeriac -A proj history ID                  the runs of one task, with tracebacks
+
+\b
+Exit code: 0, or 1 if ID has no run.
+"""
+
+
+@click.command(cls=CliCommand, epilog=_EPILOG)
+@click.argument("task_id", metavar="[ID]", required=False)
+@click.option("--task", "name", metavar="NAME", help="List only this task.")
+@click.option("--state", type=click.Choice(_STATES, case_sensitive=False), help="List only runs that ended so.")
+@click.option("--queue", metavar="QUEUE", help="List only runs from this queue.")
+@click.option(
+    "--match", "text", metavar="WORDS", help="Words in the id, name, arguments, result or error, and KEY=VALUE."
+)
+@click.option("--since", "since_at", metavar="TIME", type=cli_params.SINCE, help="An age such as 15m, or a time.")
+@click.option(
+    "--before", "before_at", metavar="TIME", type=cli_params.SINCE, help="List runs that ended before this time."
+)
+@click.option(
+    "-n",
+    "--limit",
+    metavar="N",
+    type=click.IntRange(1, 100_000),
+    default=20,
+    show_default=True,
+    help="The size of a page.",
+)
+@click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
+@click.pass_obj
+def history(invocation: Invocation, /, task_id: str | None, limit: int, wants_json: bool, **conditions: Any) -> int:
+    """List finished runs, the newest first, or show all runs of the task ID."""
+    if task_id is not None and any(value is not None for value in conditions.values()):
+        raise CommandError("An id and filters cannot be combined.", "Pass either an id or filters.", EXIT_USAGE)
+    with closing(load_app(invocation)) as app, cwd_in_path():
+        page = app.history.search(limit=limit, **conditions) if task_id is None else RunPage(app.history.runs(task_id))
+        has_history = bool(page.runs) or app.history.has_runs()
+    if wants_json:
+        runs = [{name: msgspec.to_builtins(getattr(run, name)) for name in run.__struct_fields__} for run in page.runs]
+        click.echo(as_data.dump({"runs": runs, "next_before_at": page.next_before_at, "has_history": has_history}))
+    else:
+        _show(invocation, page.runs, is_full=task_id is not None)
+        print_next_page(page.next_before_at)
+    if not has_history:
+        print_history_hint()
+    if task_id is not None and not page.runs:
+        raise CommandError(
+            f"No run of {task_id} is recorded.", f"`{suggest_command('why ID')}` says whether it is waiting."
+        )
+    if has_history and not (wants_json or page.runs or page.next_before_at):
+        click.echo("No runs match.")
+    return 0
+
+
+def _show(invocation: Invocation, runs: Sequence[TaskRun], *, is_full: bool) -> None:
+    chars_max = 20_000 if is_full else 120
+    for run in runs:
+        ended = datetime.fromtimestamp(run.ended_at).astimezone().strftime("%Y-%m-%d %H:%M:%S")
+        call = one_line(run.name + run.args + ("" if run.kwargs in {"", "{}"} else f" {run.kwargs}"), chars_max)
+        click.echo(f"{ended}  {click.style(run.id, bold=True)}  {run.state}  {call}", color=invocation.color)
+        runtime = [] if run.runtime_s is None else [f"{run.runtime_s:.3f} s"]
+        lines = [
+            f"{run.outcome or '-'}"[:chars_max] + f"  ({', '.join(filter(None, [run.queue, run.worker, *runtime]))})"
+        ]
+        for line in [*lines, *((run.traceback or "").splitlines() if is_full else ())]:
+            click.secho(
+                f"    {one_line(line, 30_000)}", fg="red" if run.state == "FAILURE" else None, color=invocation.color
+            )

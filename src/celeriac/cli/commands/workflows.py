@@ -1,0 +1,129 @@
+"""List open and failed workflows, or show one."""
+
+from __future__ import annotations
+
+import shlex
+import time
+from contextlib import closing
+from typing import Any
+
+import click
+import msgspec
+
+from celeriac.cli import params as cli_params
+from celeriac.cli.admin import print_history_hint, print_next_page
+from celeriac.cli.command import CliCommand
+from celeriac.cli.failure import EXIT_USAGE, CommandError
+from celeriac.cli.invocation import Invocation, load_app, suggest_command
+from celeriac.cli.output import as_data
+from celeriac.cli.output.text import counted, one_line
+from celeriac.model.states import PENDING
+from celeriac.operations import FailedStep, WorkflowGraph, WorkflowPage
+
+_EPILOG = """
+\b
+Examples:
+  celeriac -A proj workflows
+  celeriac -A proj workflows --state failed --json
+  celeriac -A proj workflows --state open --before 1h    started over an hour ago
+  celeriac -A proj workflows ID
+
+\b
+Exit code: 0, or 1 if nothing is known about ID.
+"""
+
+
+@click.command(cls=CliCommand, epilog=_EPILOG)
+@click.argument("task_id", metavar="[ID]", required=False)
+@click.option("--state", type=click.Choice(["open", "failed"]), help="List only these.")
+@click.option("--before", metavar="TIME", type=cli_params.SINCE, help="List those that started before this time.")
+@click.option(
+    "-n",
+    "--limit",
+    metavar="N",
+    type=click.IntRange(1, 1000),
+    default=20,
+    show_default=True,
+    help="The size of a page.",
+)
+@click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
+@click.pass_obj
+def workflows(invocation: Invocation, /, task_id: str | None, wants_json: bool, **params: Any) -> int:
+    """List open and failed workflows, the newest first. The list needs the task history.
+
+    With the ID that sending a workflow returned, or that of any of its tasks, show its steps and those that have failed.
+    """
+    if task_id is not None and (params["state"] or params["before"] is not None):
+        raise CommandError(
+            "An id and filters cannot be combined.", "Pass either an id, or --state and --before.", EXIT_USAGE
+        )
+    found: WorkflowGraph | WorkflowPage
+    with closing(load_app(invocation)) as app:
+        if task_id is None:
+            found = app.operations.workflows.list(params["state"], limit=params["limit"], before_at=params["before"])
+        else:
+            found = app.operations.workflows.graph(task_id)
+    if wants_json:
+        click.echo(as_data.dump(msgspec.to_builtins(found)))
+    if not found.has_history:
+        print_history_hint()
+    if isinstance(found, WorkflowGraph) and found.states == {PENDING: 1} and not found.name:
+        raise CommandError(
+            f"No workflow was found for {task_id}.", f"`{suggest_command('why ID')}` searches more of the queues."
+        )
+    if isinstance(found, WorkflowPage) and not wants_json:
+        _show_list(invocation, found, params["state"])
+    elif isinstance(found, WorkflowGraph) and not wants_json:
+        _show_graph(invocation, found)
+    return 0
+
+
+def _show_list(invocation: Invocation, page: WorkflowPage, state: str | None) -> None:
+    from celeriac.cli.output.tables import format_duration
+
+    now = time.time()
+    for each in page.workflows:
+        progress = f"{each.succeeded:,}{f' of {each.total:,}' if each.total else ''} succeeded"
+        ages = f"started {format_duration(now - each.started_at)} ago, changed {format_duration(now - each.updated_at)} ago"
+        click.echo(
+            f"{click.style(each.id, bold=True)}  {each.state:6}  {each.name}  {progress}, {ages}",
+            color=invocation.color,
+        )
+        if each.failed:
+            more = f" (and {each.failed_count - 1} more)" if each.failed_count > 1 else ""
+            click.secho(f"    {_describe(each.failed[0])}{more}", fg="red", color=invocation.color)
+    if not page.workflows and page.next_before_at is None:
+        click.echo(f"No {state or 'open or failed'} workflows.")
+    print_next_page(page.next_before_at)
+
+
+def _show_graph(invocation: Invocation, graph: WorkflowGraph) -> None:
+    from rich.text import Text
+
+    from celeriac.cli.output.tables import make_display, table
+
+    title = f"{'Group of ' if graph.is_group else ''}{graph.name or 'Unknown name'}"
+    click.echo(f"{title}: a workflow of {counted(graph.total, 'task')}{'' if graph.is_complete else ', not all shown'}")
+    rows = table(("step", True), ("id", False), ("task", False), ("state", False))
+    failed = {step.id for step in graph.failed}
+    for node in graph.nodes:
+        state = Text(node.state, style="red") if node.id in failed else Text(node.state)
+        if node.folded:
+            state = Text(", ".join(f"{count:,} {name}" for name, count in node.folded.items()))
+        elif node.id in failed:
+            state.append(" <- failed here")
+        shown_id = f"{sum(node.folded.values()):,} more" if node.folded else node.id
+        rows.add_row(str(node.column + 1), Text(shown_id, no_wrap=True), Text(node.name or "?"), state)
+    make_display(invocation, time.time()).console.print(rows)
+    for step in graph.failed:
+        click.secho(
+            f"{_describe(step)}{'' if step.can_retry else ' (its message was not kept)'}",
+            fg="red",
+            color=invocation.color,
+        )
+    if kept := [shlex.quote(step.id) for step in graph.failed if step.can_retry]:
+        click.echo(f"Retry with: {suggest_command('retry ' + ' '.join(kept))}")
+
+
+def _describe(step: FailedStep) -> str:
+    return f"{step.name}[{step.id}]: {one_line(step.error)}"

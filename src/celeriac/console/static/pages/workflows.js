@@ -1,0 +1,67 @@
+import { h } from "../dom.js";
+import { number } from "../format.js";
+import { retryButton } from "../letters.js";
+import { badge, card, empty, historyHint, meter, table, tabs, time, url } from "../widgets.js";
+
+const SHOWN_STEPS_MAX = 5;
+
+const stepCell = (step) => [
+  h("a.name.clip", { href: url("task", { id: step.id }), title: step.id }, step.name),
+  h("div.mono.clip.toned.bad", { title: step.error }, step.error),
+];
+
+/** The failed steps of one workflow, each with a button if its message was kept. */
+export function failedSteps(page, steps) {
+  const retry = (step) => (step.can_retry ? retryButton(page, { ids: [step.id] }) : h("span.faint", "Not kept"));
+  const columns = [
+    { title: "Step", cell: stepCell },
+    { title: "Failed", class: "number", width: 124, cell: (step) => time(step.failed_at) },
+    { title: "", width: 110, cell: (step) => h("div.actions", retry(step)) },
+  ];
+  const more = steps.length - SHOWN_STEPS_MAX;
+  return card(
+    steps.length === 1 ? "Failed step" : "Failed steps",
+    table(columns, steps.slice(0, SHOWN_STEPS_MAX), (step) => step.id),
+    more > 0 && h("span.faint", `and ${steps.length < 100 ? "" : "at least "}${number(more)} more`),
+  );
+}
+
+const COLUMNS = [
+  { title: "State", width: 104, cell: ({ state }) => (state === "failed" ? badge("Failed", "bad") : badge("Open", "busy")) },
+  { title: "Workflow", cell: ({ id, name }) => h("a.name.two-lines", { href: url("task", { id }), title: id }, name || id) },
+  {
+    title: "Failed step",
+    cell: ({ failed, failed_count: count }) => count > 0 && [stepCell(failed[0]), count > 1 && h("div.faint", `and ${number(count - 1)} more`)],
+  },
+  {
+    title: "Succeeded",
+    width: 120,
+    cell: ({ succeeded, total }) => [total ? `${number(succeeded)} of ${number(total)}` : number(succeeded), total && meter(succeeded / total, "good")],
+  },
+  { title: "Started", class: "number", width: 112, cell: (each) => time(each.started_at) },
+  { title: "Changed", class: "number", width: 124, cell: (each) => time(each.updated_at) },
+];
+
+export default {
+  section: "workflows",
+  hasMovingRows: true,
+  title: () => "Workflows",
+  sources: ({ params: { state, before_at } }) => ({ workflows: ["workflows", { state, before_at }] }),
+  render(page) {
+    const { workflows, next_before_at: next, has_history: hasHistory } = page.data.workflows;
+    const { state, before_at: before } = page.params;
+    const tab = (label, each) => [label, page.url({ state: each, before_at: null }), state === each];
+    const none = hasHistory
+      ? empty(`No ${state ?? "open or failed"} workflows${next ? " on this page" : ""}`, "A workflow is listed once a worker has received one of its tasks.")
+      : empty("No runs have been recorded", historyHint());
+    return [
+      h("div.toolbar", tabs([tab("All", undefined), tab("Open", "open"), tab("Failed", "failed")])),
+      card(null, workflows.length ? table(COLUMNS, workflows, (each) => each.id) : none),
+      h(
+        "div.actions",
+        before && h("a.button", { href: page.url({ before_at: null }) }, "Newest"),
+        next && h("a.button", { href: page.url({ before_at: next }) }, "Older"),
+      ),
+    ];
+  },
+};
