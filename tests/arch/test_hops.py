@@ -91,7 +91,8 @@ def recorded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, A
     environment = {**os.environ, "PYTHONPATH": path, "HOPS_STORE": store, "HOPS_FOLDER": str(folder)}
     app = celeriac.Celeriac("hops", broker=store, backend=store)
     command = [sys.executable, "-m", "celeriac", "-A", "arch.hops_tasks", "worker", "-c", "1", "-l", "warning"]
-    worker = subprocess.Popen(command, env=environment, cwd=folder)
+    # The limits are for a worker without observers. `bench/history.py` measures the history, which SQLite has by default.
+    worker = subprocess.Popen([*command, "--no-task-history"], env=environment, cwd=folder)
     try:
         results = []
         for _ in range(_TASKS):
