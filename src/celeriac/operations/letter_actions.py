@@ -32,7 +32,7 @@ Selection = Union[str, Iterable[str], DeadLetterFilter]
 """A task id, several ids, or a filter."""
 
 _ERRBACKS_RAN = "error callbacks have already run, and a retry does not undo what they did"
-_OTHER_MEMBERS = "other members of the chord have failed too, and its body runs only once all have been retried"
+_OTHER_MEMBERS = "several members of the chord have failed, and its body runs only once all of them have been retried"
 _EXPIRED = "not retried, because the sender's `expires` has passed and a worker would discard the task"
 
 _LOCK_KEY = "operations:retry"
@@ -135,17 +135,17 @@ class RetryLetters(LetterAction):
         for some in batched([letter for letter in letters if letter.message.id not in expired], STEP_SIZE):
             if dry_run:
                 warnings.update(_warnings(some, preview_resume(self._connections, some)))
-            count += len(some) if dry_run else self._retry(some, until_at)
+            count += len(some) if dry_run else self._retry(some, until_at, warnings)
         return BulkReport(count, None, dict(warnings), expired)
 
-    def _retry(self, letters: Sequence[DeadLetter], until_at: float) -> int:
+    def _retry(self, letters: Sequence[DeadLetter], until_at: float, warnings: Counter[str]) -> int:
         with _exclusively(self._connections) as renew:
             # Another operator may have retried some of them since they were read, and they may have ended again.
             letters = find_letters(self._connections, _ids_of(letters))
             newer = {letter.message.id for letter in letters if letter.buried_at > until_at}
             letters = [letter for letter in letters if letter.message.id not in newer]
             # Requeuing comes last: what is interrupted before it is still kept, and the next attempt repeats it.
-            prepare_resume(self._connections, letters)
+            warnings.update(_warnings(letters, prepare_resume(self._connections, letters, renew)))
             self._mark_as_started(letters)
             renew()
             broker: object = self._connections.broker()

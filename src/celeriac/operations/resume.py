@@ -7,9 +7,9 @@ module follows the same paths and takes that back. Every change can be repeated,
 from __future__ import annotations
 
 import time
-from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from typing import TypeVar
 
 from msgspec import Struct, field
 
@@ -32,10 +32,13 @@ from celeriac.wire.records import RecordHead, encode_state
 from celeriac.wire.serialization.serializers import serializer_named
 from celeriac.wire.signatures import iter_task_ids, plain
 
+T = TypeVar("T")
+
 _BATCH_SIZE = 500
 _COMMIT_WAIT_S = 2.0
 """A chord fails before the failure of its body is committed. This bounds the wait for such records in one batch."""
 _POLL_S = 0.02
+_RENEW_EACH_S = 1.0
 
 _NOT_DECODED = (
     "the message or its stored steps have a format that is not decoded here, such as pickle in the console, so any later "
@@ -64,56 +67,29 @@ class Resumption(Struct, frozen=True):
 
 def preview_resume(connections: Connections, letters: Sequence[DeadLetter]) -> list[Resumption]:
     """Return what `prepare_resume` would return for a batch of failures and dead letters. Changes nothing."""
-    return _Batch(connections, letters).resumptions()
+    return _Batch(connections, letters, None).resumptions()
 
 
-def prepare_resume(connections: Connections, letters: Sequence[DeadLetter]) -> list[Resumption]:
+def prepare_resume(
+    connections: Connections, letters: Sequence[DeadLetter], renew: Callable[[], None] | None = None
+) -> list[Resumption]:
     """Make the workflows of a batch of failures and dead letters wait for them again. Call it before they are requeued.
 
     It can be repeated, and it skips a task that somebody else has retried since it was listed.
 
+    Args:
+        connections: The app's servers.
+        letters: The tasks that are about to be requeued.
+        renew: Renews the caller's lock. Called about once a second, because long workflows take many requests.
+
     Returns:
         One item for each letter, in the same order.
     """
-    listed_at, batch = time.time(), _Batch(connections, letters)
+    listed_at, batch = time.time(), _Batch(connections, letters, renew)
     resumptions = batch.resumptions()
     batch.reset([letter for letter in letters if not letter.parked])
     record_retries(connections, [letter.message for letter in letters if not letter.parked], listed_at)
     return resumptions
-
-
-class ResumeWarnings:
-    """The warnings for an operator about the resumptions of any number of batches."""
-
-    def __init__(self) -> None:
-        self._obstacles: Counter[str] = Counter()
-        self._errback_count = 0
-        self._left_by_chord: dict[str, int] = {}
-
-    def add(self, resumptions: Iterable[Resumption]) -> None:
-        """Count the result of `preview_resume` or `prepare_resume`."""
-        for each in resumptions:
-            self._errback_count += each.has_run_errbacks
-            if each.obstacle is not None:
-                self._obstacles[each.obstacle] += 1
-            for group_id, (own, total) in each.chords.items():
-                self._left_by_chord[group_id] = self._left_by_chord.get(group_id, total) - own
-
-    def lines(self) -> list[str]:
-        """Return one sentence for each kind of warning."""
-        found = dict(self._obstacles)
-        found["error callbacks have already run, and may have undone earlier steps"] = self._errback_count
-        lines = [f"For {_counted(count, 'task')}, {text}." for text, count in found.items() if count]
-        if left := [count for count in self._left_by_chord.values() if count > 0]:
-            lines.append(
-                f"In {_counted(len(left), 'chord')}, {_counted(sum(left), 'other member')} failed too. "
-                "A body runs only once all failed members of its chord have been retried."
-            )
-        return lines
-
-
-def _counted(count: int, noun: str) -> str:
-    return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
 class _Steps(Struct):
@@ -134,8 +110,11 @@ class _Chord(Struct):
 class _Batch:
     """The workflows of some dead letters, read with one request for each chord."""
 
-    def __init__(self, connections: Connections, letters: Sequence[DeadLetter]) -> None:
+    def __init__(
+        self, connections: Connections, letters: Sequence[DeadLetter], renew: Callable[[], None] | None
+    ) -> None:
         self._connections = connections
+        self._renew, self._renew_at = renew, time.monotonic() + _RENEW_EACH_S
         self._letters = letters
         self._accept = connections.message_formats()
         self._results = connections.results()
@@ -148,7 +127,18 @@ class _Batch:
         while level:
             level = self._read_chords(level)
 
+    def _keep_lock(self) -> None:
+        if self._renew is not None and time.monotonic() >= self._renew_at:
+            self._renew()
+            self._renew_at = time.monotonic() + _RENEW_EACH_S
+
+    def _batched(self, items: Sequence[T]) -> Iterator[Sequence[T]]:
+        for some in batched(items, _BATCH_SIZE):
+            self._keep_lock()
+            yield some
+
     def _read_message(self, letter: DeadLetter) -> _Steps:
+        self._keep_lock()
         message = letter.message
         try:
             if letter.parked or not decode_head(message, self._accept).linked:
@@ -204,7 +194,7 @@ class _Batch:
     def _withdraw(self, positions: Sequence[ChordPosition], *, dry_run: bool) -> ChordFailures | None:
         store, found = self._store(), None
         if store is not None:
-            for some in batched(positions, _BATCH_SIZE):
+            for some in self._batched(positions):
                 tasks = {each.task_id: each.index for each in some}
                 found = _merged(found, store.withdraw_failures(some[0].group_id, tasks, dry_run))
         return found
@@ -286,14 +276,14 @@ class _Batch:
             time.sleep(_POLL_S)
 
     def _failed(self, ids: Sequence[str]) -> list[str]:
-        records = (record for some in batched(ids, _BATCH_SIZE) for record in self._results.read_many(some))
+        records = (record for some in self._batched(ids) for record in self._results.read_many(some))
         return [record.id for record in records if record is not None and record.state == FAILURE]
 
     def _make_pending(self, ids: Sequence[str]) -> None:
         """Write PENDING records. A write, unlike a deletion, cannot remove a success that is stored meanwhile."""
         conf = self._connections.app.conf
         serializer, expires_s = serializer_named(conf["result_serializer"]), conf.seconds("result_expires")
-        for some in batched(ids, _BATCH_SIZE):
+        for some in self._batched(ids):
             heads = (RecordHead(task_id, expires_s=expires_s, serializer=serializer) for task_id in some)
             self._results.backend().write([encode_state(head, PENDING) for head in heads])
 

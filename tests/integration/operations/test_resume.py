@@ -1,0 +1,311 @@
+"""A retried step resumes its workflow. The worker's code runs in the test's thread, one message at a time."""
+
+from __future__ import annotations
+
+import random
+import shutil
+import threading
+import uuid
+from collections import Counter
+from collections.abc import Callable, Iterator
+from itertools import count
+from typing import Any
+
+import pytest
+
+from celeriac import Celeriac, chain, chord, group
+from celeriac.exceptions import ChordError
+from celeriac.model.context import RunEnvironment
+from celeriac.model.message import Settlement, history_of
+from celeriac.operations.connections import Connections
+from celeriac.operations.resume import prepare_resume, preview_resume
+from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
+from celeriac.worker.child.execute import perform
+from celeriac.worker.node.committer import Committer
+from support.databases import new_url
+from support.memory_app import plain_environment
+from support.waiting import eventually
+
+__all__ = ["plain_environment"]
+
+STORES = ["memory", "sqlite", "redis", "postgres", pytest.param("mariadb", marks=pytest.mark.proof)]
+on_all_stores = pytest.mark.parametrize("shop", STORES, indirect=True)
+
+
+class Shop:
+    """An app whose tasks are named by their last argument, which is also their id, and fail while they are `broken`."""
+
+    def __init__(self, url: str) -> None:
+        self.app = app = Celeriac("resume", broker=url, backend=url)
+        app.conf.update(workflow_form="stored", workflow_stored_steps_min=3)
+        self.broken: Counter[str] = Counter()
+        """How many more runs of each task fail."""
+        self.succeeded: Counter[str] = Counter()
+        self.refunds: list[str] = []
+        self.replacements: dict[str, Any] = {}
+        self.held: list[Any] = []
+        self.broker = app.make_broker()
+        self.broker.open()
+
+        @app.task(name="step", bind=True)
+        def step(task, *args):
+            name = args[-1]
+            if self.broken[name] > 0:
+                self.broken[name] -= 1
+                raise KeyError(name)
+            self.succeeded[name] += 1
+            if name in self.replacements:
+                return task.replace(self.replacements[name])
+            if name == "adder":
+                task.add_to_chord(self.s("added"))
+            return [*args] if args[:-1] else name
+
+        @app.task(name="refund")
+        def refund(failed_id):
+            self.refunds.append(failed_id)
+
+        self.step, self.refund = step, refund
+
+    def s(self, name: str) -> Any:
+        return self.step.s(name).set(task_id=name)
+
+    def perform(self, pick: Callable[[int], int] = lambda _count: 0) -> Callable[[], object] | None:
+        """Run one of the waiting messages, and return the function that commits its outcome."""
+        self.held += self.broker.take(["celery"], 64, 0)
+        if not self.held:
+            return None
+        delivery, config = self.held.pop(pick(len(self.held))), self.app.worker_config()
+        slot = ExecutionSlot(ProcessEnv(RunEnvironment("celery@test"), config.results))
+        ended = perform(self.app.load_tasks(), delivery.message, slot, history=history_of(delivery))
+        slot.close()
+        settlement = Settlement(delivery.receipt, ended.verdict, ended.records, ended.follow_ups, ended.obsolete_keys)
+        committer = Committer(self.broker, self.app.result_consumer.backend(), lambda _, text: pytest.fail(text))
+        return lambda: committer.commit([settlement], None)
+
+    def work(self) -> None:
+        while commit := self.perform():
+            commit()
+
+    def start(self, workflow: Any, *broken: str) -> Any:
+        self.broken.update(broken)
+        result = workflow.delay()
+        self.work()
+        return result
+
+    def letters(self, *ids: str) -> list[Any]:
+        return list(self.broker.failures.find(ids))
+
+    def connections(self, allow_pickle: bool = True) -> Connections:
+        operations = self.app.operations
+        return (operations if allow_pickle else operations.without_pickle)._connections
+
+    def preview(self, task_id: str, allow_pickle: bool = True) -> Any:
+        return preview_resume(self.connections(allow_pickle), self.letters(task_id))[0]
+
+    def retry(self, *ids: str) -> None:
+        assert self.app.operations.failures.retry(ids).count == len(ids)
+
+
+@pytest.fixture
+def shop(request, tmp_path) -> Iterator[Shop]:
+    store = getattr(request, "param", "memory")
+    if store in {"memory", "redis"}:
+        url = f"memory://{uuid.uuid4().hex}" if store == "memory" else request.getfixturevalue("redis_url")
+    else:
+        url = new_url(request, store, tmp_path)
+    made = Shop(url)
+    yield made
+    made.broker.close()
+    made.app.close()
+
+
+def nested(s):
+    return chord([s("a"), chord([s("b"), s("c") | s("d")], s("e"))], s("f")) | s("g")
+
+
+NESTED_VALUE = [[["a", [["b", ["c", "d"]], "e"]], "f"], "g"]
+
+
+@on_all_stores
+def test_a_retry_resets_and_resumes_every_chord_around_the_task(shop):
+    result = shop.start(nested(shop.s), "c")
+    with pytest.raises(ChordError):
+        result.get(timeout=5)
+    assert shop.preview("c").obstacle is None
+    assert result.state == "FAILURE", "a preview changes nothing"
+    shop.retry("c")
+    assert {shop.app.AsyncResult(name).state for name in "cdefg"} == {"PENDING"}
+    shop.work()
+    assert result.get(timeout=5) == NESTED_VALUE
+    assert shop.succeeded == Counter("abcdefg")
+
+
+@on_all_stores
+def test_the_body_stays_failed_until_each_member_is_retried_and_its_errbacks_run_once_for_each_failure(shop):
+    result = shop.start(chord(map(shop.s, "abc"), shop.s("body").on_error(shop.refund.s())), "a", "a", "b", "b")
+    assert shop.preview("a").has_run_errbacks
+    for _ in range(2):  # it fails again, then it succeeds
+        shop.retry("a")
+        shop.work()
+        assert (result.state, shop.refunds) == ("FAILURE", ["body"])
+    for state in ("FAILURE", "SUCCESS"):
+        shop.retry("b")
+        assert result.state == "PENDING"
+        shop.work()
+        assert (result.state, shop.refunds) == (state, ["body", "body"])
+    assert result.get(timeout=5) == [["a", "b", "c"], "body"]
+
+
+@on_all_stores
+def test_a_chord_that_is_still_open_waits_for_the_retry(shop):
+    shop.broken["a"] = 1
+    result = chord(map(shop.s, "ab"), shop.s("body").on_error(shop.refund.s())).delay()
+    shop.perform()()
+    assert not shop.preview("a").has_run_errbacks
+    shop.retry("a")
+    shop.work()
+    assert (result.get(timeout=5), shop.refunds) == ([["a", "b"], "body"], [])
+
+
+def test_a_retry_waits_for_the_commit_of_a_chord_that_is_just_failing(shop, monkeypatch):
+    monkeypatch.setattr("celeriac.operations.resume._COMMIT_WAIT_S", 60.0)
+    shop.broken["a"] = 1
+    result = chord(map(shop.s, "ab"), shop.s("body")).delay()
+    shop.perform()()
+    commit = shop.perform()
+    operator = threading.Thread(target=shop.retry, args=("a",))
+    operator.start()
+    store = shop.app.result_consumer.backend()
+    eventually(lambda: not store.withdraw_failures(result.parent.id, {}, True).has_failed)
+    commit()
+    operator.join()
+    assert result.state == "PENDING"
+    shop.work()
+    assert result.get(timeout=5) == [["a", "b"], "body"]
+
+
+@on_all_stores
+def test_a_late_second_operator_leaves_the_new_outcome(shop):
+    result = shop.start(nested(shop.s), "c", "d")
+    listed = shop.letters("c")
+    prepare_resume(shop.connections(), listed)  # this operator is killed before the requeue
+    shop.retry("c")
+    shop.work()
+    prepare_resume(shop.connections(), listed)
+    assert {shop.app.AsyncResult(name).state for name in "defg"} == {"FAILURE"}
+    shop.retry("d")
+    shop.work()
+    prepare_resume(shop.connections(), listed)
+    assert result.get(timeout=5) == NESTED_VALUE
+
+
+@on_all_stores
+def test_a_task_that_was_added_to_a_chord_resumes_it(shop):
+    result = shop.start(chord([shop.s("adder")], shop.s("body")), "added")
+    shop.retry("added")
+    assert result.state == "PENDING"
+    shop.work()
+    assert sorted(result.get(timeout=5)[0]) == ["added", "adder"]
+
+
+def test_the_same_group_result_waits_for_a_retried_member(shop):
+    result = shop.start(group(shop.s("a"), shop.s("b") | shop.s("c")), "b")
+    with pytest.raises(KeyError):
+        result.get(timeout=5)
+    shop.retry("b")
+    assert not result.ready()
+    shop.work()
+    assert result.get(timeout=5) == ["a", ["b", "c"]]
+
+
+def test_a_pickled_member_resumes_its_chord_although_the_console_cannot_reset_it(shop):
+    shop.app.conf.update(task_serializer="pickle", accept_content=["pickle", "json"])
+    result = shop.start(chord(map(shop.s, "ab"), shop.s("body")), "a")
+    assert "pickle" in shop.preview("a", allow_pickle=False).obstacle
+    assert shop.preview("a").obstacle is None
+    shop.app.operations.without_pickle.failures.retry("a")
+    shop.work()
+    assert result.get(timeout=5) == [["a", "b"], "body"]
+
+
+@pytest.mark.parametrize("shop", ["redis"], indirect=True)
+@pytest.mark.parametrize(
+    ("pattern", "expected"),
+    [
+        ("celery-taskset-meta-*", "no longer has the results"),
+        ("celery-taskset-meta-*.j", "no longer has the results"),
+        ("*celeriac-plan-*", "later steps are no longer"),
+        ("*:failures", "Celery and older workers"),
+    ],
+)
+def test_a_workflow_that_cannot_resume_says_why_and_stays_failed(shop, redis_server, pattern, expected):
+    result = shop.start(chord(map(shop.s, "abc"), shop.s("body")), "a")
+    with redis_server.client() as client:
+        client.delete(*(key for key in client.keys(pattern) if b"taskset" in key or b"plan" in key))
+    assert expected in shop.preview("a").obstacle
+    assert any(expected in text for text in shop.app.operations.failures.retry("a").warnings)
+    shop.work()
+    assert (result.state, shop.succeeded["body"]) == ("FAILURE", 0)
+
+
+def test_a_large_message_resumes_its_chain_while_its_blob_exists(shop, tmp_path):
+    shop.app.conf.update(task_blob_store=str(tmp_path / "blobs"), task_blob_bytes_min=2000)
+    result = shop.start(shop.s("a").clone(("x" * 3000,)) | shop.s("b"), "a", "a")
+    shop.retry("a")
+    assert result.state == "PENDING"
+    shop.work()
+    shutil.rmtree(tmp_path / "blobs")
+    assert "task_blob_expires_s" in shop.preview("a").obstacle
+
+
+def random_workflow(shop: Shop, chance: random.Random, names: Iterator[str], depth: int) -> Any:
+    def parts() -> list[Any]:
+        return [random_workflow(shop, chance, names, depth - 1) for _ in range(chance.randint(1, 3))]
+
+    shape = chance.choice(["task", "chain", "chain", "group", "chord", "chord", "replace"]) if depth else "task"
+    if shape in {"task", "replace"}:
+        name = next(names)
+        if shape == "replace":
+            shop.replacements[name] = random_workflow(shop, chance, names, depth - 1)
+        return shop.step.s(name)
+    if shape == "chord":
+        return chord(parts(), random_workflow(shop, chance, names, depth - 1))
+    return chain(*parts()) if shape == "chain" else group(parts())
+
+
+def run_at_random(shop: Shop, seed: int, failing_share: float) -> tuple[Any, Counter[str]]:
+    """Run a workflow in random order, and retry random failures at random times until none is left."""
+    chance, numbers = random.Random(seed), count()
+    shop.succeeded.clear()
+    shop.replacements.clear()
+    shop.app.conf.workflow_form = chance.choice(["stored", "embedded"])
+    workflow = random_workflow(shop, chance, map(str, numbers), 3)
+    names = [str(number) for number in range(next(numbers))]
+    shop.broken.update({name: chance.randint(1, 2) for name in names if chance.random() < failing_share})
+    result = workflow.delay()
+    while True:
+        commit = shop.perform(chance.randrange)
+        if commit:
+            commit()
+            if chance.random() < 0.8:
+                continue
+        failed = [each.message.id for each in shop.app.operations.failures.list(limit=None).tasks]
+        if failed:
+            some = chance.sample(failed, chance.randint(1, len(failed)))
+            if chance.random() < 0.2:  # an operator who is killed before the requeue
+                prepare_resume(shop.connections(), shop.letters(*some))
+            assert [shop.preview(task_id).obstacle for task_id in some[:1]] == [None], seed
+            shop.retry(*some)
+            if len(some) == len(failed):
+                assert "FAILURE" not in {leaf.state for leaf in result.leaves()}, seed
+        elif not commit:
+            return result.get(timeout=5), shop.succeeded.copy()
+
+
+@on_all_stores
+@pytest.mark.parametrize("seeds", [range(6), pytest.param(range(6, 150), marks=pytest.mark.proof)], ids=["few", "many"])
+def test_random_workflows_with_random_retries_end_as_an_undisturbed_run_does(shop, seeds):
+    for seed in seeds:
+        value, succeeded = run_at_random(shop, seed, 0.3)
+        assert (value, succeeded) == run_at_random(shop, seed, 0.0), seed
+        assert set(succeeded.values()) == {1}, seed
