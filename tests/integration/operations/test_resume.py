@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from celeriac import Celeriac, chain, chord, group
+from celeriac.client.plans import StoredPlans
 from celeriac.exceptions import ChordError
 from celeriac.model.context import RunEnvironment
 from celeriac.model.message import Settlement, history_of
@@ -244,6 +245,8 @@ def test_a_workflow_that_cannot_resume_says_why_and_stays_failed(shop, redis_ser
         client.delete(*(key for key in client.keys(pattern) if b"taskset" in key or b"plan" in key))
     assert expected in shop.preview("a").obstacle
     assert any(expected in text for text in shop.app.operations.failures.retry("a").warnings)
+    results = shop.app.result_consumer
+    results.plans = StoredPlans(results.keys)  # as a worker that has not cached the pages
     shop.work()
     assert (result.state, shop.succeeded["body"]) == ("FAILURE", 0)
 
