@@ -1,4 +1,4 @@
-"""The header with which a scheduler marks a run of a periodic task, and which workers act on."""
+"""The header with which a scheduler or the gateway marks a task that it might send twice, so that workers run it once."""
 
 from __future__ import annotations
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Iterable
 from contextlib import suppress
 from datetime import datetime
 from fnmatch import fnmatchcase
+from functools import partial
+from math import inf
 from typing import Any
 
 from starlette.applications import Starlette
@@ -23,8 +24,10 @@ from celeriac.model.errors import BrokerRejected, EncodeError, ImproperlyConfigu
 from celeriac.model.states import PENDING
 from celeriac.operations import TaskStatus
 from celeriac.result import AsyncResult, EagerResult
+from celeriac.web.arguments import TaskParameters
 from celeriac.web.asgi import json_response
-from celeriac.web.openapi import WAIT_MAX_S, CallBody, RevokeBody, openapi_document
+from celeriac.web.idempotency import KeyedCall, read_key
+from celeriac.web.openapi import WAIT_MAX_S, CallBody, RevokeBody, openapi_document, summary_of
 from celeriac.web.parameters import read_body
 from celeriac.web.security import Access, AccessMiddleware, RequestError
 from celeriac.web.status import check_id, read_status, server_errors, status_to_dict
@@ -41,6 +44,7 @@ def gateway_app(
     access: Access | None = None,
     tracebacks: bool = False,
     body_bytes_max: int = 1024 * 1024,
+    key_ttl_s: float = 86400,
 ) -> Starlette:
     """Return the gateway as an ASGI application, which can be served or mounted in another one.
 
@@ -50,11 +54,14 @@ def gateway_app(
         access: Who may use the gateway. By default, only clients on this machine.
         tracebacks: Include the traceback of an exception in results.
         body_bytes_max: The size limit of a request body.
+        key_ttl_s: For how many seconds an ``Idempotency-Key`` is remembered.
 
     Raises:
-        ImproperlyConfigured: An entry of `expose` matches no task.
+        ImproperlyConfigured: An entry of `expose` matches no task, or `key_ttl_s` is not positive.
     """
-    gateway = _Gateway(app, exposed_tasks(app, expose), tracebacks, body_bytes_max)
+    if not 0 < key_ttl_s < inf:
+        raise ImproperlyConfigured(f"key_ttl_s: expected a positive number of seconds, not {key_ttl_s!r}")
+    gateway = _Gateway(app, exposed_tasks(app, expose), tracebacks, body_bytes_max, key_ttl_s)
     return Starlette(
         routes=[
             Route("/", gateway.describe),
@@ -85,17 +92,21 @@ def exposed_tasks(app: Celeriac, expose: Iterable[str]) -> dict[str, Task[Any, A
 class _Gateway:
     """The endpoints. `celeriac.web.openapi` documents them."""
 
-    def __init__(self, app: Celeriac, tasks: dict[str, Task[Any, Any]], tracebacks: bool, body_bytes_max: int) -> None:
+    def __init__(
+        self, app: Celeriac, tasks: dict[str, Task[Any, Any]], tracebacks: bool, body_bytes_max: int, key_ttl_s: float
+    ) -> None:
         self._app = app
         self._tasks = tasks
+        self._parameters = {name: TaskParameters(task) for name, task in tasks.items()}
+        self._key_ttl_s = key_ttl_s
         self._tracebacks = tracebacks
         self._body_bytes_max = body_bytes_max
 
-    async def describe(self, request: Request) -> Response:
-        """Return the OpenAPI document."""
+    def describe(self, request: Request) -> Response:
+        """Return the OpenAPI document. Not a coroutine, so that Starlette builds it on a thread."""
         document = openapi_document(
             f"Tasks of {self._app.main or 'the app'}",
-            list(self._tasks),
+            {task: self._parameters[name] for name, task in self._tasks.items()},
             base_path=request.scope.get("root_path", ""),
             has_token=request.scope["celeriac.access"].token is not None,
         )
@@ -106,8 +117,8 @@ class _Gateway:
         listed = [
             {
                 "name": name,
-                "parameters": list(inspect.signature(task.run).parameters),
-                "description": inspect.cleandoc(task.__doc__ or "").partition("\n\n")[0],
+                "parameters": [one.declared.name for one in self._parameters[name].all],
+                "description": summary_of(task),
             }
             for name, task in self._tasks.items()
         ]
@@ -118,8 +129,10 @@ class _Gateway:
         name = request.path_params["name"]
         if name not in self._tasks:
             raise RequestError("name", f"{name[:100]!r} is not exposed; GET /tasks lists the tasks that are", 404)
-        wait_s = _read_wait(request)
-        result = await _send(self._tasks[name], await read_body(request, CallBody, self._body_bytes_max))
+        task, wait_s, key = self._tasks[name], _read_wait(request), read_key(request)
+        body = await read_body(request, CallBody, self._body_bytes_max)
+        send = partial(_send, task, self._parameters[name], body)
+        result = await (send() if key is None else KeyedCall(task, body, key, self._key_ttl_s).send_once(send))
         status = status_to_dict(TaskStatus(result.id, PENDING))
         if isinstance(result, EagerResult):
             status = status_to_dict(TaskStatus(result.id, result.state, result.result))
@@ -155,16 +168,17 @@ class _Gateway:
         return await run_in_threadpool(status_to_dict, status, tracebacks=self._tracebacks)
 
 
-async def _send(task: Task[Any, Any], body: CallBody) -> AsyncResult[Any]:
+async def _send(task: Task[Any, Any], parameters: TaskParameters, body: CallBody, **own: Any) -> AsyncResult[Any]:
     options = {name: value for name in _OPTIONS if (value := getattr(body, name)) is not None}
     if "eta" in options and "countdown" in options:
         raise RequestError("countdown", "it cannot be combined with eta")
     for name, value in options.items():
         if isinstance(value, datetime) and not 1970 <= value.year < 9999:  # another time zone must be able to hold it
             raise RequestError(name, "expected a year from 1970 to 9998")
+    args, kwargs = parameters.checked(body.args, body.kwargs)
     with server_errors("broker_url"):
         try:
-            return await task.aapply_async(body.args, body.kwargs, **options)
+            return await task.aapply_async(args, kwargs, **options, **own)
         except (TypeError, ValueError, OverflowError, EncodeError, BrokerRejected) as exc:
             text = str(exc)
             field = next((name for name in options if text.startswith(name)), None)

@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import inspect
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Annotated, Any, Literal
+from urllib.parse import quote
 
 import msgspec
 from msgspec import Meta, Struct
 
 from celeriac import __version__
+from celeriac.app.task import Task
 from celeriac.model.message import PRIORITY_MAX
+from celeriac.web.arguments import TaskParameters, annotation_schemas
 
 WAIT_MAX_S = 300
+KEY_HEADER = "Idempotency-Key"
+KEY_CHARS_MAX = 255
 
 _Seconds = Annotated[float, Meta(ge=0, le=10 * 365 * 86400)]
 _Time = Annotated[datetime, Meta(tz=True)]
@@ -95,6 +101,12 @@ _WAIT = {
     "description": "Seconds to wait for the task to finish.",
     "schema": {"type": "number", "minimum": 0, "maximum": WAIT_MAX_S, "default": 0},
 }
+_KEY = {
+    "name": KEY_HEADER,
+    "in": "header",
+    "description": "Requests with one key give one task. 409: the first is in progress. 422: it had another body.",
+    "schema": {"type": "string", "minLength": 1, "maxLength": KEY_CHARS_MAX},
+}
 _TASK_ID = {"name": "task_id", "in": "path", "required": True, "schema": {"type": "string"}}
 
 
@@ -109,19 +121,32 @@ def _operation(name: str, summary: str, schema: str, responses: dict[str, str], 
     return {"operationId": name, "summary": summary, **fields, "responses": described}
 
 
-def openapi_document(title: str, names: Sequence[str], *, base_path: str, has_token: bool) -> dict[str, Any]:
-    """Return the OpenAPI 3.1 document of a gateway that exposes the tasks `names` below `base_path`."""
+def summary_of(task: Task[Any, Any]) -> str:
+    """Return the first paragraph of a task's docstring."""
+    return inspect.cleandoc(task.__doc__ or "").partition("\n\n")[0]
+
+
+def openapi_document(
+    title: str, tasks: Mapping[Task[Any, Any], TaskParameters], *, base_path: str, has_token: bool
+) -> dict[str, Any]:
+    """Return the OpenAPI 3.1 document of a gateway that exposes `tasks` below `base_path`."""
     _, bodies = msgspec.json.schema_components((CallBody, RevokeBody), ref_template="#/components/schemas/{name}")
-    name = {"name": "name", "in": "path", "required": True, "schema": {"type": "string", "enum": list(names)}}
+    any_call = bodies.pop("CallBody")
+    of_annotation, components = annotation_schemas(tasks.values())
+    calls = {}
+    for task, parameters in tasks.items():
+        properties = {**any_call["properties"], **parameters.schemas(of_annotation)}
+        body = {**any_call, "title": task.name, "properties": properties}
+        call = _operation(
+            f"call.{task.name}",
+            summary_of(task) or f"Send {task.name}.",
+            "Status",
+            {"200": "The task has finished, successfully or not.", "202": "The task was sent."},
+            parameters=[_WAIT, _KEY],
+            requestBody={"content": {"application/json": {"schema": body}}},
+        )
+        calls[f"/tasks/{quote(task.name)}"] = {"post": call}
     listing = _operation("listTasks", "List the tasks that can be called.", "TaskList", {"200": "The tasks."})
-    call = _operation(
-        "callTask",
-        "Send a task.",
-        "Status",
-        {"200": "The task has finished, successfully or not.", "202": "The task was sent."},
-        parameters=[name, _WAIT],
-        requestBody=_content("CallBody"),
-    )
     read = _operation(
         "getResult", "Read the state of a task.", "Status", {"200": "The state."}, parameters=[_TASK_ID, _WAIT]
     )
@@ -140,12 +165,12 @@ def openapi_document(title: str, names: Sequence[str], *, base_path: str, has_to
         "security": [{"token": []}] if has_token else [],
         "paths": {
             "/tasks": {"get": listing},
-            "/tasks/{name}": {"post": call},
+            **calls,
             "/results/{task_id}": {"get": read},
             "/results/{task_id}/revoke": {"post": revoke},
         },
         "components": {
-            "schemas": {**bodies, **_RESPONSE_SCHEMAS},
+            "schemas": {**bodies, **components, **_RESPONSE_SCHEMAS},
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
         },
     }

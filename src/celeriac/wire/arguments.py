@@ -11,7 +11,7 @@ import inspect
 import re
 import typing
 from collections.abc import Callable, Mapping, Sequence
-from functools import wraps
+from functools import partial, wraps
 from typing import Any
 
 from celeriac.model.context import get_current_run
@@ -208,25 +208,18 @@ def with_pydantic_validation(
     that matches the return annotation. `options` are the task's options; validators get `extra_context` too.
     """
     pydantic = import_pydantic()
-    strict = options.get("pydantic_strict", False)
-    context = {**(options.get("pydantic_context") or {}), **extra_context}
     dump_options = {"mode": "json", **(options.get("pydantic_dump_kwargs") or {})}
     signature = signature_of(function)
     hints = resolved_hints(function)
     wanted = hints.pop("return", None)
-    classes = {
-        each: found
-        for each, annotation in hints.items()
-        if (found := _only_model(annotation, pydantic.BaseModel)) is not None
-    }
+    validators = pydantic_validators(hints, options, extra_context)
     result = _only_model(wanted, pydantic.BaseModel)
 
     def validate(args: Sequence[Any], kwargs: Mapping[str, Any]) -> inspect.BoundArguments:
         bound = signature.bind(*args, **kwargs)
-        for each, cls in classes.items():
-            value = bound.arguments.get(each)
-            if each in bound.arguments and not (value is None and hints[each] is not cls):
-                bound.arguments[each] = cls.model_validate(value, strict=strict, context=context)
+        for each, make in validators.items():
+            if each in bound.arguments:
+                bound.arguments[each] = make(bound.arguments[each])
         return bound
 
     def dumped(value: Any) -> Any:
@@ -247,6 +240,19 @@ def with_pydantic_validation(
         return dumped(function(*bound.args, **bound.kwargs))
 
     return call
+
+
+def pydantic_validators(
+    hints: Mapping[str, Any], options: Mapping[str, Any], extra_context: Mapping[str, object]
+) -> dict[str, Converter]:
+    """Return the converters of a task with ``pydantic=True``, by parameter name. See `with_pydantic_validation`."""
+    context = {**(options.get("pydantic_context") or {}), **extra_context}
+    validators: dict[str, Converter] = {}
+    for name, annotation in hints.items():
+        if (cls := _only_model(annotation, import_pydantic().BaseModel)) is not None:
+            make = partial(cls.model_validate, strict=options.get("pydantic_strict", False), context=context)
+            validators[name] = make if annotation is cls else _or_none(make)
+    return validators
 
 
 def _only_model(annotation: Any, base: type) -> Any:

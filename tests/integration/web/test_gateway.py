@@ -133,12 +133,15 @@ def test_the_openapi_document_describes_the_endpoints_and_their_answers(gateway)
     schemas = document["components"]["schemas"]
     tasks = gateway.get("/tasks").json()["tasks"]
     assert tasks[0] == {"name": "shop.add", "parameters": ["x", "y"], "description": "Add two numbers."}
-    assert document["paths"]["/tasks/{name}"]["post"]["parameters"][0]["schema"]["enum"] == [t["name"] for t in tasks]
-    assert set(re.findall(r"#/components/schemas/(\w+)", json.dumps(document))) == set(schemas)
+    assert [path for path in document["paths"] if path.startswith("/tasks/")] == [f"/tasks/{t['name']}" for t in tasks]
+    assert set(re.findall(r"#/components/schemas/([\w.]+)", json.dumps(document))) == set(schemas)
     for path, operations in document["paths"].items():
         ((method, operation),) = operations.items()
-        answer = gateway.request(method, path.format(name="shop.odd_values", task_id="some-id"))
-        name = operation["responses"][str(answer.status_code)]["content"]["application/json"]["schema"]["$ref"]
+        answer = gateway.request(method, path.format(task_id="some-id"))
+        lacks_arguments = path.startswith("/tasks/") and path != "/tasks/shop.odd_values"
+        name = operation["responses"]["4XX" if lacks_arguments else str(answer.status_code)]["content"][
+            "application/json"
+        ]["schema"]["$ref"]
         schema = schemas[name.rpartition("/")[2]]
         assert set(schema["required"]) <= set(answer.json()) <= set(schema["properties"])
 

@@ -34,6 +34,14 @@ The gateway describes its endpoints at /openapi.json.
     help="Tasks that clients may call, as names or patterns such as 'proj.*'.",
 )
 @click.option("--tracebacks", is_flag=True, help="Include the traceback in the result of a failed task.")
+@click.option(
+    "--key-ttl",
+    type=click.IntRange(min=1),
+    default=86400,
+    show_default=True,
+    metavar="SECONDS",
+    help="How long an Idempotency-Key is remembered.",
+)
 @server_options(8008)
 @click.pass_obj
 def gateway(invocation: Invocation, /, **params: Any) -> int:
@@ -53,6 +61,6 @@ def gateway(invocation: Invocation, /, **params: Any) -> int:
             if not invocation.quiet:
                 click.echo(f"Gateway at {url} for: {', '.join(names) or 'results only'}", err=True)
 
-        asgi_app = gateway_app(app, names, access=access, tracebacks=params["tracebacks"])
+        asgi_app = gateway_app(app, names, access=access, tracebacks=params["tracebacks"], key_ttl_s=params["key_ttl"])
         serve(asgi_app, params["host"], params["port"], access=access, on_listening=announce)
     return 0

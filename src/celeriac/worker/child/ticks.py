@@ -58,7 +58,7 @@ class TickGuard:
             kv = self._task.open_state_store("periodic tasks")
             is_first = kv.add_if_absent(mark.started_key, mark.copy.encode(), mark.keep_s)
             if not (is_first or _claim(kv, mark.started_key, mark.copy.encode(), mark.keep_s)):
-                log_tasks.tick_left_out(message, "a scheduler has sent this run twice")
+                log_tasks.tick_left_out(message, "a scheduler or a gateway has sent this run twice")
                 return JobResult(states.IGNORED, Ack())
             if self._lock is None:
                 return final_state

@@ -1,0 +1,149 @@
+"""The annotations of an exposed task: as checks of the arguments that clients send, and as JSON Schema."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import date, datetime, time
+from decimal import Decimal
+from inspect import Parameter
+from typing import Any, NamedTuple
+from uuid import UUID
+
+import msgspec
+
+from celeriac.app.task import Task
+from celeriac.model.errors import DecodeError, EncodeError
+from celeriac.model.introspection import resolved_hints, signature_of
+from celeriac.web.security import RequestError
+from celeriac.wire.arguments import pydantic_validators
+from celeriac.wire.converters import Converter, import_pydantic, make_converter, models_in
+from celeriac.wire.serialization.models import is_pydantic
+from celeriac.wire.serialization.serializers import JSON
+
+_TYPED = (datetime, date, time, Decimal, UUID, bytes)
+"""The types that a client can only write as text, and that a message can carry."""
+_COMPONENTS = "#/components/schemas/"
+
+
+class _Parameter(NamedTuple):
+    declared: Parameter
+    annotation: Any = Any
+    convert: Converter | None = None
+    """None if the parameter accepts anything."""
+
+    def checked(self, value: Any, name: str = "") -> Any:
+        """Return the value to send. Raises RequestError."""
+        if self.convert is None or (value is None and self.declared.default is None):
+            return value
+        try:
+            converted = self.convert(JSON.loads(JSON.dumps(value)))  # as the worker will read it
+        except (ValueError, TypeError, RecursionError, EncodeError, DecodeError) as exc:
+            raise RequestError(name[:100] or self.declared.name, str(exc)[:300]) from None
+        if models_in(self.annotation):  # the worker builds those from plain data
+            return value
+        typed = msgspec.to_builtins(converted, builtin_types=_TYPED, str_keys=True)
+        return value if typed == msgspec.to_builtins(converted, str_keys=True) else typed
+
+
+class TaskParameters:
+    """The parameters of one task."""
+
+    def __init__(self, task: Task[Any, Any]) -> None:
+        function = getattr(task.run, "__func__", task.run)
+        self._is_checked = bool(task.app.strict_typing if task.typing is None else task.typing)
+        hints = resolved_hints(function) if self._is_checked else {}
+        own: Mapping[str, Converter] = {}
+        if getattr(task, "pydantic", False):
+            own = pydantic_validators(hints, vars(type(task)), {"celery_app": task.app, "celery_task_name": task.name})
+        self.all: list[_Parameter] = []
+        for name, declared in signature_of(task.run).parameters.items():
+            convert = (own.get(name) or _converter(hints[name])) if name in hints else None
+            self.all.append(_Parameter(declared, hints[name], convert) if convert else _Parameter(declared))
+        self._positional = self._of_kind(Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
+        self._named = {
+            one.declared.name: one for one in self._of_kind(Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
+        }
+        self._more_args = next(iter(self._of_kind(Parameter.VAR_POSITIONAL)), None)
+        self._more_kwargs = next(iter(self._of_kind(Parameter.VAR_KEYWORD)), None)
+
+    def _of_kind(self, *kinds: object) -> list[_Parameter]:
+        return [one for one in self.all if one.declared.kind in kinds]
+
+    def checked(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
+        """Return the arguments to send. Those that have no parameter are left to the check of the signature.
+
+        Raises:
+            RequestError: An argument does not fit its annotation.
+        """
+        positions = [*self._positional, *[self._more_args] * len(args)]
+        named = {name: self._named.get(name, self._more_kwargs) for name in kwargs}
+        return (
+            [one.checked(value) if one else value for value, one in zip(args, positions, strict=False)],
+            {name: one.checked(kwargs[name], name) if one else kwargs[name] for name, one in named.items()},
+        )
+
+    def schemas(self, of_annotation: Mapping[int, dict[str, Any]]) -> dict[str, Any]:
+        """Return the schemas of ``args`` and ``kwargs``, given the first result of `annotation_schemas`."""
+
+        def schema(one: _Parameter) -> dict[str, Any]:
+            found = of_annotation.get(id(one.annotation), {})
+            if found and one.declared.default is None and {"type": "null"} not in found.get("anyOf", ()):
+                found = {"anyOf": [found, {"type": "null"}]}
+            is_required = one.declared.default is Parameter.empty and one not in (self._more_args, self._more_kwargs)
+            remark = {"description": "Required, in args or kwargs."} if is_required else {}
+            return {"title": one.declared.name, **remark, **found}
+
+        args: dict[str, Any] = {"type": "array", "items": schema(self._more_args) if self._more_args else {}}
+        if self._positional:
+            args["prefixItems"] = [schema(one) for one in self._positional]
+        if self._is_checked and not self._more_args:
+            args["maxItems"] = len(self._positional)
+        kwargs = {
+            "type": "object",
+            "properties": {name: schema(one) for name, one in self._named.items()},
+            "additionalProperties": schema(self._more_kwargs) if self._more_kwargs else not self._is_checked,
+        }
+        return {"args": args, "kwargs": kwargs}
+
+
+def _converter(annotation: Any) -> Converter | None:
+    """Return the worker's converter if the annotation names a model, else msgspec's, or None if JSON cannot meet it."""
+    if models_in(annotation):
+        return make_converter(annotation)
+    if annotation is Any or not _has_schema(annotation):
+        return None
+    return lambda value: msgspec.convert(value, annotation, str_keys=True)
+
+
+def _uses_pydantic(annotation: Any) -> bool:
+    return any(map(is_pydantic, models_in(annotation)))
+
+
+def _has_schema(annotation: Any) -> bool:
+    try:
+        if _uses_pydantic(annotation):
+            import_pydantic().TypeAdapter(annotation).json_schema()
+        else:
+            msgspec.json.schema(annotation)
+    except Exception:  # noqa: BLE001 - annotations are user code
+        return False
+    return True
+
+
+def annotation_schemas(tasks: Iterable[TaskParameters]) -> tuple[dict[int, dict[str, Any]], dict[str, Any]]:
+    """Return the schemas of the tasks' annotations by their `id`, and the components that those refer to.
+
+    Each library gets all of its annotations at once, so that it can tell classes of the same name apart.
+    """
+    found = {id(one.annotation): one.annotation for task in tasks for one in task.all if _has_schema(one.annotation)}
+    plain = {key: annotation for key, annotation in found.items() if not _uses_pydantic(annotation)}
+    listed, named = msgspec.json.schema_components(plain.values(), ref_template=_COMPONENTS + "types.{name}")
+    schemas = dict(zip(plain, listed, strict=True))
+    components = {f"types.{name}": schema for name, schema in named.items()}
+    if len(plain) < len(found):
+        adapter = import_pydantic().TypeAdapter
+        inputs = [(key, "validation", adapter(annotation)) for key, annotation in found.items() if key not in plain]
+        by_key, shared = adapter.json_schemas(inputs, ref_template=_COMPONENTS + "models.{model}")
+        schemas |= {key: schema for (key, _), schema in by_key.items()}
+        components |= {f"models.{name}": schema for name, schema in shared.get("$defs", {}).items()}
+    return schemas, components
