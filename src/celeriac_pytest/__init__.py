@@ -163,11 +163,19 @@ def celery_sandbox_app(request: pytest.FixtureRequest) -> Celeriac:
 
 
 @pytest.fixture
-def celery_sandbox(celery_sandbox_app: Celeriac, celery_includes: Sequence[str]) -> Iterator[Sandbox]:
+def celery_sandbox_parameters() -> Mapping[str, Any]:
+    """Return arguments for `Sandbox`. Override this fixture, e.g. with ``{"propagate": True}``."""
+    return {}
+
+
+@pytest.fixture
+def celery_sandbox(
+    celery_sandbox_app: Celeriac, celery_sandbox_parameters: Mapping[str, Any], celery_includes: Sequence[str]
+) -> Iterator[Sandbox]:
     """Provide a `Sandbox`, in which the test controls when tasks run."""
     from celeriac.testing import Sandbox
     from celeriac.testing.fixtures import register_tasks
 
-    with Sandbox(celery_sandbox_app) as sandbox:
+    with Sandbox(celery_sandbox_app, **celery_sandbox_parameters) as sandbox:
         register_tasks(celery_sandbox_app, celery_includes)
         yield sandbox

@@ -5,10 +5,12 @@ from __future__ import annotations
 import importlib
 import os
 import threading
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import quote
+from weakref import WeakValueDictionary
 
 from celeriac.adapters.base.options import refuse_tls_options
 from celeriac.adapters.table import BACKENDS, BROKERS, Adapter, backend_row, broker_row, find_row
@@ -25,6 +27,11 @@ CELERY_BACKEND_GROUP = "celery.result_backends"
 BACKEND_ALIASES: dict[str, Any] = {}
 """Result backend classes, or their dotted paths, by scheme. The setting ``override_backends`` takes precedence."""
 
+CLIENT_BROKERS: WeakValueDictionary[int, Broker] = WeakValueDictionary()
+"""The brokers of this process by their `id`, except those of workers. The test sandbox blocks them."""
+BROKER_HOOKS: list[Callable[[Broker], None]] = []
+"""Functions that are called with each new broker."""
+
 DISABLED = frozenset({"disabled", "disabled://"})
 
 
@@ -40,6 +47,10 @@ def open_broker_class(url: str, options: Mapping[str, Any]) -> Broker:
     cls = _load(path, url, BrokerMisconfigured)
     _check_tls_options(cls, url, options)
     broker: Broker = cls(url, options)
+    with suppress(TypeError):  # a class with slots has no weak references
+        CLIENT_BROKERS[id(broker)] = broker
+    for hook in tuple(BROKER_HOOKS):
+        hook(broker)
     return broker
 
 

@@ -762,9 +762,9 @@ class Celeriac(MissingAttributeHints):
 
     # Broker connections
 
-    def make_broker(self) -> Broker:
-        """Return a new, unopened broker for the current settings."""
-        return make_broker(self.conf)
+    def make_broker(self, for_writing: bool = False, url: str | None = None) -> Broker:
+        """Return a new, unopened broker for `url` or the current settings."""
+        return make_broker(self.conf, for_writing, url)
 
     def _make_open_broker(self) -> Broker:
         self.producer.on_sent = None
@@ -843,9 +843,8 @@ class Celeriac(MissingAttributeHints):
     default_producer = producer_or_acquire
 
     def _connection(self, url: str | None, *, for_writing: bool) -> Connection:
-        conf = self.conf
-        shown = broker_url(conf, for_writing) if url is None else url
-        return Connection(make_broker(conf, for_writing, url), mask_url(shown))
+        shown = broker_url(self.conf, for_writing) if url is None else url
+        return Connection(self.make_broker(for_writing, url), mask_url(shown))
 
     # Running a worker or the command line
 

@@ -122,11 +122,12 @@ class StoreScheduler(Scheduler):
     """A scheduler that keeps its state in the state store, and that follows the changes made with `app.schedules`.
 
     It takes `schedule_filename` in addition to the arguments of `Scheduler`: the file to use without a state store.
+    `lease_s` replaces the setting `beat_lease_s`.
     """
 
     def __init__(self, app: Celeriac, *args: Any, **kwargs: Any) -> None:
         self.store = ScheduleStore(app, kwargs.get("schedule_filename"))
-        self._lease_s: float = app.conf.seconds("beat_lease_s") or 5.0
+        self._lease_s: float = kwargs.get("lease_s") or app.conf.seconds("beat_lease_s") or 5.0
         self._token = random_id().encode("ascii")
         self._declared: dict[str, Any] = {}
         self._stored: defaultdict[int, dict[str, StoredEntry]] = defaultdict(dict)
@@ -299,8 +300,13 @@ class StoreScheduler(Scheduler):
         if self._is_failing:
             self._is_failing = False
             self._backoff.reset()
-        wait_s: float = (self._checks[0][0] if self._checks else inf) - self.app.times.wall()
+        wait_s = self.next_check_at - self.app.times.wall()
         return max(min(wait_s, _POLL_S, self._lease_s / 3, self.max_interval), 0.0)
+
+    @property
+    def next_check_at(self) -> float:
+        """The POSIX time at which an entry may next be due, as of the last tick, or infinity."""
+        return self._checks[0][0] if self._checks else inf
 
     def _announce(self, now: float) -> None:
         """Keep a key alive that says since when schedulers have been able to send. Runs due before that are missed."""

@@ -8,25 +8,29 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager
+from contextlib import ExitStack
 from contextvars import copy_context
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from math import inf
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from celeriac._state import use_as_current
 from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.adapters.memory.store import discard_memory_store, get_memory_store
+from celeriac.beat.store_scheduler import StoreScheduler
 from celeriac.client.control import make_control_channel
 from celeriac.client.producer import MessageProducer
-from celeriac.client.results import ResultConsumer
 from celeriac.client.state import StateConnection
 from celeriac.control.messages import control_topic, decode_request
 from celeriac.core.durations import Duration, seconds_of
-from celeriac.model.clock import AppClock
 from celeriac.model.message import DeadLetter, Message
 from celeriac.model.run import Runnable
+from celeriac.model.states import FAILURE
 from celeriac.operations import Operations
+from celeriac.runtime.signals import task_failure
 from celeriac.testing.clock import SandboxClock
 from celeriac.testing.crashes import CrashInjector, Point, SandboxKill
+from celeriac.testing.isolation import brokers_blocked
 from celeriac.testing.node import SandboxNode, SandboxResources, SandboxRun
 from celeriac.testing.sent import MessageMatcher, SentMessage
 from celeriac.testing.waiting import SandboxBackend, SandboxResultConsumer, WaitMode
@@ -55,18 +59,6 @@ TaskOrName = Runnable | Mapping[str, Any] | str
 """A task, a signature of it, or its name."""
 
 
-class _SavedAppState(NamedTuple):
-    """The app state that the sandbox replaces and restores on exit."""
-
-    producer: MessageProducer
-    result_consumer: ResultConsumer
-    state_store: StateConnection
-    operations: Operations
-    times: AppClock
-    always_eager: Any
-    current: AbstractContextManager[None]
-
-
 class _SandboxBroker(MemoryBroker):
     """The memory broker of a sandbox. Its node has no listener thread, so control messages are passed to it directly."""
 
@@ -82,18 +74,26 @@ class _SandboxBroker(MemoryBroker):
 class Sandbox:
     """Runs the tasks of an app inside a test: ``with Sandbox(app) as sandbox:``.
 
-    Inside the block, all messages stay in memory, regardless of the app's settings and the environment. Tasks run only
-    on
-    request: `drain` runs the ready tasks, `advance` moves the clock, and `result.get()` runs tasks until the result is
-    available.
+    Inside the block, all messages of the app stay in memory, regardless of its settings and the environment, and any
+    other app that uses its broker gets a RuntimeError. Tasks run only on request: `drain` runs the ready tasks, `advance`
+    moves the clock, and `result.get()` runs tasks until the result is available.
 
     Args:
         app: The app under test.
+        propagate: Raise the exception of a task that has finally failed: from `drain` or `advance`, or else at the end
+            of the block. Exceptions in the task's `throws`, and those of a result that was waited for, are left out.
+        schedules: Whether `advance` sends the app's periodic tasks.
         **worker: Worker options, as for `app.worker_config`.
     """
 
-    def __init__(self, app: Celeriac, **worker: Any) -> None:
+    def __init__(self, app: Celeriac, *, propagate: bool = False, schedules: bool = True, **worker: Any) -> None:
         self.app = app
+        self._propagates = propagate
+        self._failures: list[tuple[BaseException, TracebackType | None]] = []
+        """The exceptions that are still to be raised."""
+        self._has_schedules = schedules
+        self._scheduler: StoreScheduler | None = None
+        self._declared: Mapping[str, Any] = {}
         self.clock = SandboxClock()
         self.sent: list[SentMessage] = []
         """All messages that the broker received, in order: calls, workflow steps and retries."""
@@ -109,28 +109,49 @@ class Sandbox:
         """The number of task bodies in progress. They nest when a task waits for another."""
         self._broker: MemoryBroker | None = None
         self._node: SandboxNode | None = None
-        self._before: _SavedAppState | None = None
+        self._undo: ExitStack | None = None
 
     # ------------------------------------------------------------ context manager
 
     def __enter__(self) -> Sandbox:  # noqa: PYI034 - typing.Self needs Python 3.11
-        if self._before is not None:
+        if self._undo is not None:
             raise RuntimeError("this sandbox is open already")
         app = self.app
-        current = use_as_current(app)
-        current.__enter__()
-        eager = app.conf.changes.get("task_always_eager")
-        self._before = _SavedAppState(
-            app.producer, app.result_consumer, app.state_store, app.operations, app.times, eager, current
-        )
-        app.producer = MessageProducer(lambda: _SandboxBroker(self._url, self._on_control))
-        app.result_consumer = SandboxResultConsumer(lambda: SandboxBackend(self._url, self), self.clock)
-        app.state_store = StateConnection(lambda _: SandboxBackend(self._url, self))
-        app.operations = Operations(app, lambda: _SandboxBroker(self._url, self._on_control))
-        app.times = self.clock
-        # Changing a setting also clears the resolved options that were cached for the previous producer.
-        app.conf["task_always_eager"] = False
+
+        def make_broker(*_args: object, **_kwargs: object) -> _SandboxBroker:
+            return _SandboxBroker(self._url, self._on_control)
+
+        def make_backend(*_args: object) -> SandboxBackend:
+            return SandboxBackend(self._url, self)
+
+        connections: dict[str, Any] = {
+            "operations": Operations(app, make_broker),
+            "state_store": StateConnection(make_backend),
+            "result_consumer": SandboxResultConsumer(make_backend, self.clock),
+            "producer": MessageProducer(make_broker),
+        }
+        others = {"times": self.clock, "make_broker": make_broker, "make_state_store": make_backend, "_schedules": None}
+        with ExitStack() as undo:
+            undo.enter_context(use_as_current(app))
+            undo.enter_context(brokers_blocked(app))
+            # Changing a setting also clears the resolved options that were cached for the previous producer.
+            undo.callback(self._restore_eager, app.conf.changes.get("task_always_eager"))
+            for name, value in {**connections, **others}.items():
+                undo.callback(*((setattr, app, name, vars(app)[name]) if name in vars(app) else (delattr, app, name)))
+                setattr(app, name, value)
+            for connection in connections.values():
+                undo.callback(connection.close)
+            app.conf["task_always_eager"] = False
+            if self._propagates:
+                task_failure.connect(self._note_failure)
+                undo.callback(task_failure.disconnect, self._note_failure)
+            self._undo = undo.pop_all()
         return self
+
+    def _restore_eager(self, value: object) -> None:
+        del self.app.conf["task_always_eager"]
+        if value is not None:
+            self.app.conf["task_always_eager"] = value
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:
         """Restore the app.
@@ -138,25 +159,17 @@ class Sandbox:
         Raises:
             AssertionError: A `crash_at` point was never reached, so the test did not exercise it.
         """
-        if self._before is None:
+        if self._undo is None:
             return
         unreached = self._crashes.unreached()
-        app = self.app
-        app.producer.close()
-        app.result_consumer.close()
-        app.state_store.close()
-        app.operations.close()
-        before, self._before = self._before, None
-        app.state_store, app.operations = before.state_store, before.operations
-        app.producer, app.result_consumer, app.times = before.producer, before.result_consumer, before.times
-        del app.conf["task_always_eager"]
-        if before.always_eager is not None:
-            app.conf["task_always_eager"] = before.always_eager
-        before.current.__exit__(None, None, None)
+        undo, self._undo = self._undo, None
+        undo.close()
         self._crashes.clear()
         if self._node is not None:
             self._node.close()
         discard_memory_store(self._store.name)
+        if error is None:
+            self._raise_failure()
         if unreached and error is None:
             raise AssertionError(f"no run reached the requested crash point: {', '.join(unreached)}")
 
@@ -182,10 +195,12 @@ class Sandbox:
                         f"more than {_RUNS_MAX} runs in one drain; the last was {self.ran[-1].task}. If it sends itself "
                         "on every run, give that call a countdown and use advance()"
                     )
+            if not self._depth:
+                self._raise_failure()
             return self.ran[first:]
 
     def advance(self, duration: Duration) -> list[SandboxRun]:
-        """Advance the virtual clock, running each task at the time when it becomes due.
+        """Advance the virtual clock, running each delayed or periodic task at the time when it becomes due.
 
         When called inside a task, it simulates the task taking that long, and the task's time limits apply.
 
@@ -203,11 +218,12 @@ class Sandbox:
             first = len(self.ran)
             until = self.clock.monotonic() + seconds
             while True:
+                self._send_periodic()
                 self._drain()
                 if self._depth:
                     self._worker_node().raise_pending_interrupt()
-                at = self._next_at()
-                if at is None or at > until + _SOON_S:
+                at = min(self._send_periodic(), self._next_at() or inf)  # a task may have changed a schedule
+                if at > until + _SOON_S:
                     break
                 self.clock.move_to(at)
             self.clock.move_to(until)
@@ -312,9 +328,11 @@ class Sandbox:
 
     def _run_until(self, poll: Callable[[], Sequence[T]], wait_s: float, mode: WaitMode) -> Sequence[T]:
         with self._lock:
-            ends_at = self.clock.monotonic() + wait_s
+            ends_at, failed_before = self.clock.monotonic() + wait_s, len(self._failures)
             while True:
                 found = poll()
+                if any(getattr(record, "state", None) == FAILURE for record in found):
+                    del self._failures[failed_before:]  # the caller is told, also of an earlier step of a workflow
                 if found or wait_s <= 0:
                     return found
                 if self._turn():
@@ -347,6 +365,31 @@ class Sandbox:
             return call()
         with ThreadPoolExecutor(1) as pool:
             return pool.submit(copy_context().run, call).result()
+
+    def _send_periodic(self) -> float:
+        """Send the periodic tasks that are due. Return the monotonic time at which to do so again, or infinity."""
+        if not self._has_schedules or self._depth:
+            return inf
+        if self._scheduler is None:
+            self._worker_node()  # raises if the sandbox is closed
+            self._scheduler = StoreScheduler(self.app, lease_s=_LEASE_S)
+        if (declared := self.app.load_schedule()) != self._declared:
+            self._declared = dict(declared)
+            self._scheduler.merge_inplace(declared)
+        sent = len(self.sent)
+        self._scheduler.tick()
+        ahead_s = self._scheduler.next_check_at - self.clock.wall()
+        return self.clock.monotonic() + (0.0 if len(self.sent) > sent else max(ahead_s, 0.0))
+
+    def _note_failure(self, sender: Any, exception: BaseException, **_: Any) -> None:
+        if sender.app is self.app and not sender.request.is_eager and not isinstance(exception, tuple(sender.throws)):
+            self._failures.append((exception, exception.__traceback__))  # the run clears the traceback
+
+    def _raise_failure(self) -> None:
+        failures, self._failures = self._failures, []
+        if failures:
+            error, trace = failures[0]
+            raise error.with_traceback(trace)
 
     def _record_sent(self, messages: Sequence[Message]) -> None:
         accept = frozenset(self.app.conf["accept_content"])
@@ -394,7 +437,7 @@ class Sandbox:
                     self._worker_node().revoke_stamps(revoked)
 
     def _worker_node(self) -> SandboxNode:
-        if self._before is None:
+        if self._undo is None:
             raise RuntimeError("this sandbox is not open: use it as `with Sandbox(app) as sandbox:`")
         if self._node is None:
             app = self.app

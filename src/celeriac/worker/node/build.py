@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct
 from msgspec.structs import replace
 
+from celeriac.adapters.registry import CLIENT_BROKERS
 from celeriac.control.client import ControlChannel
 from celeriac.core.engine.step import new_state
 from celeriac.logs.errors import log_server_error
@@ -84,6 +85,7 @@ def build_node(worker: WorkController, tasks: Mapping[str, Runnable], host: Node
     attempt: Callable[[Callable[[], Any]], Any] = partial(retry_until_available, config.startup_outage_max_s)
     require_state_store(app, tasks)
     broker = app.make_broker()
+    CLIENT_BROKERS.pop(id(broker), None)  # the worker of a test session outlives the sandboxes of its tests
     backend = app.make_backend()
     if not (broker.facts.shared or config.is_solo):
         raise ImproperlyConfigured(f"{UNREACHABLE}. {UNREACHABLE_HINT}")
