@@ -13,8 +13,9 @@ from urllib.parse import quote
 from weakref import WeakValueDictionary
 
 from celeriac.adapters.base.options import refuse_tls_options
-from celeriac.adapters.table import BACKENDS, BROKERS, Adapter, backend_row, broker_row, find_row
+from celeriac.adapters.table import BACKENDS, BROKERS, SQL_EXTRAS, Adapter, backend_row, broker_row, find_row
 from celeriac.model.errors import BackendMisconfigured, BrokerMisconfigured, ImproperlyConfigured
+from celeriac.model.extras import install_advice
 from celeriac.model.ports import Backend, BlobStore, Broker, Clock
 from celeriac.model.urls import mask_url, parse_url
 
@@ -217,7 +218,7 @@ def _load(target: Any, url: str, error: _Misconfigured) -> Any:
     """Import an adapter class from a row, entry point or path, or return a given class. Raises `error` with a fix."""
     path, distribution, extra = target, "", ""
     if isinstance(target, Adapter):
-        path, extra = f"celeriac.adapters.{target.path}", target.extra
+        path, extra = f"celeriac.adapters.{target.path}", _extra_of(target, url)
     elif isinstance(target, _EntryPoint):
         path, distribution = target.path, f" of {target.distribution}"
     if not isinstance(path, str):
@@ -227,8 +228,14 @@ def _load(target: Any, url: str, error: _Misconfigured) -> Any:
         with _importing:
             return getattr(importlib.import_module(module), name)
     except (ImportError, AttributeError) as exc:
-        advice = f"; pip install 'celeriac[{extra}]'" if extra and isinstance(exc, ImportError) else ""
+        advice = f"; {install_advice(extra)}" if extra and isinstance(exc, ImportError) else ""
         raise error(f"cannot load {path}{distribution} for {mask_url(url)}: {exc}{advice}") from exc
+
+
+def _extra_of(row: Adapter, url: str) -> str:
+    """Return the extra that an adapter needs for a URL. For SQL, that is the one with the database's driver."""
+    words = url.lower().partition(":")[0].split("+") if row.name == "sql" else ()
+    return next((SQL_EXTRAS[word] for word in words if word in SQL_EXTRAS), row.extra)
 
 
 def _unknown_scheme_message(field: str, url: str, known: tuple[Adapter, ...], group: str) -> str:

@@ -44,6 +44,8 @@ _AMQP_SETTINGS = (
 SQL_SCHEMES = (
     "postgresql", "postgresql+*", "postgres", "mysql", "mysql+*", "mariadb", "mariadb+*", "sqla+*", "sqlalchemy+*",
 )  # fmt: skip
+SQL_EXTRAS = {"postgresql": "postgresql", "postgres": "postgresql", "mysql": "mysql", "mariadb": "mysql"}
+"""The extras that install a driver as well as SQLAlchemy, by the database's name in a scheme."""
 _SQL_SETTINGS = (
     "database_url", "database_engine_options", "database_engine_callback", "database_table_names",
     "database_table_schemas",

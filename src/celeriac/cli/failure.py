@@ -98,6 +98,10 @@ def to_command_error(error: CeleriacError) -> CommandError:
     text = " ".join(str(error).split()) or type(error).__name__
     for kind, exit_code, hint in _HINTS:
         if isinstance(error, kind):
+            if " pip install " in str(error):  # a package is missing, and the settings are right
+                cause, _, command = str(error).rpartition("; run: ")
+                if cause:
+                    return CommandError(" ".join(cause.split()), f"To install it, run: {command}", exit_code)
             is_either = kind is BrokerMisconfigured and isinstance(error, BackendMisconfigured)
             return CommandError(text, _EITHER_URL if is_either else hint, exit_code)
     return CommandError(f"{type(error).__name__}: {text}")

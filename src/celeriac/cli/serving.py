@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 import click
 
 from celeriac.cli.failure import EXIT_USAGE, CommandError
+from celeriac.model.extras import install_advice
 from celeriac.web.security import Access
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
@@ -50,5 +51,5 @@ def read_access(params: Mapping[str, Any]) -> Access:
     """
     for package in ("starlette", "uvicorn"):
         if importlib.util.find_spec(package) is None:
-            raise CommandError(f"This command needs {package}.", "Run: pip install 'celeriac[web]'", EXIT_USAGE)
+            raise CommandError(f"This command needs {package}.", f"To install it, {install_advice('web')}", EXIT_USAGE)
     return Access(token=params["token"], allowed_hosts=params["allow_host"], read_only=params["read_only"])

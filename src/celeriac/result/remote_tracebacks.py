@@ -8,6 +8,7 @@ import re
 from contextlib import suppress
 from typing import Any
 
+from celeriac.model.extras import install_advice
 from celeriac.wire.records import ResultMeta
 
 _CHAIN = re.compile(r"\n\n(?:The above exception was the direct cause|During handling of the above exception).*:\n\n")
@@ -20,7 +21,7 @@ def _parser() -> Any:
         from tblib import Traceback  # pyright: ignore[reportMissingImports]
     except ImportError:
         logging.getLogger("celeriac").warning(
-            "task_remote_tracebacks has no effect without tblib; pip install 'celeriac[tblib]'"
+            "task_remote_tracebacks has no effect without tblib; %s", install_advice("tblib")
         )
         return None
     return Traceback

@@ -19,6 +19,7 @@ from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from celeriac.model.errors import ImproperlyConfigured
+from celeriac.model.extras import install_advice
 from celeriac.model.policy import GREEN_POOLS
 from celeriac.runtime.fork import before_worker_fork
 
@@ -105,9 +106,7 @@ def patch(pool: str) -> None:
             warnings.simplefilter("ignore")  # eventlet announces its deprecation on every import
             importlib.import_module(pool)
     except ImportError as exc:
-        raise ImproperlyConfigured(
-            f"-P {pool} needs the {pool} package ({exc}); install it with: pip install 'celeriac[{pool}]'"
-        ) from exc
+        raise ImproperlyConfigured(f"-P {pool} needs the {pool} package ({exc}); {install_advice(pool)}") from exc
     if pool == "gevent":
         importlib.import_module("gevent.monkey").patch_all()
         return

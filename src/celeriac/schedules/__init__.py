@@ -335,7 +335,7 @@ def _as_text(spec: Cronspec) -> str:
 
 
 class solar(BaseSchedule):  # noqa: N801 - Celery's public name
-    """A solar event at a place. Days on which it does not happen are skipped. Needs ``celeriac[solar]``.
+    """A solar event at a place. Days on which it does not happen are skipped. Needs the extra ``solar``.
 
     Args:
         event: ``sunrise``, ``solar_noon``, ``sunset``, or ``dawn_`` or ``dusk_`` followed by ``civil``, ``nautical``

@@ -7,6 +7,7 @@ import math
 from typing import Any
 
 from celeriac.model.errors import ImproperlyConfigured
+from celeriac.model.extras import install_advice
 
 SOLAR_EVENTS = {
     "dawn_astronomical": ("next_rising", -18.0),
@@ -34,7 +35,7 @@ def load_ephem() -> Any:
     try:
         return importlib.import_module("ephem")
     except ImportError as exc:
-        raise ImproperlyConfigured("solar schedules need the package ephem; install celeriac[solar]") from exc
+        raise ImproperlyConfigured(f"solar schedules need the package ephem; {install_advice('solar')}") from exc
 
 
 def next_solar_event(event: str, lat: float, lon: float, after: float) -> float | None:

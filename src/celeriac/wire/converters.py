@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 
 from celeriac.model.errors import ImproperlyConfigured
+from celeriac.model.extras import install_advice
 from celeriac.model.introspection import resolved_hints
 from celeriac.wire.serialization.models import is_model, is_pydantic, pydantic_from_plain
 
@@ -54,7 +55,7 @@ def import_pydantic() -> Any:
         return importlib.import_module("pydantic")
     except ImportError:
         raise ImproperlyConfigured(
-            "the task option pydantic requires the pydantic package; run: pip install 'celeriac[pydantic]'"
+            f"the task option pydantic requires the pydantic package; {install_advice('pydantic')}"
         ) from None
 
 

@@ -16,6 +16,7 @@ from itertools import islice
 from pathlib import Path
 
 from celeriac.model.errors import ImproperlyConfigured
+from celeriac.model.extras import install_advice
 from celeriac.runtime.restart import request_restart
 from celeriac.runtime.system import anonymous_file
 
@@ -32,9 +33,7 @@ _WAKE_MS = 500
 def require_watchfiles() -> None:
     """Raise ImproperlyConfigured unless the library that ``--autoreload`` needs is installed."""
     if importlib.util.find_spec("watchfiles") is None:
-        raise ImproperlyConfigured(
-            "--autoreload needs the watchfiles package; install it with: pip install 'celeriac[autoreload]'"
-        )
+        raise ImproperlyConfigured(f"--autoreload needs the watchfiles package; {install_advice('autoreload')}")
 
 
 class Reloader:

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from celeriac.logs.errors import log_server_error
 from celeriac.model.errors import BrokerUnavailable, ImproperlyConfigured
+from celeriac.model.extras import install_advice
 from celeriac.model.message import Depth
 from celeriac.model.ports import Broker, BrokerAdmin
 from celeriac.runtime.throttle import LogOnce
@@ -93,7 +94,7 @@ class ProbeServer:
         if path != "/metrics":
             return 404, _TEXT, b"path: expected /healthz, /readyz or /metrics\n"
         if self.metrics is None:
-            return 501, _TEXT, b"metrics need prometheus-client: pip install 'celeriac[web]'\n"
+            return 501, _TEXT, f"metrics need prometheus-client; {install_advice('web')}\n".encode()
         with self._rendering:
             engine, is_ready = None if status is None else status.engine, self._unready(status) is None
             return 200, self.metrics.content_type, self.metrics.render(engine, self._depths, is_ready=is_ready)

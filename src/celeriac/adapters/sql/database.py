@@ -23,6 +23,7 @@ from celeriac.adapters.sql.deadlines import Timeout, WatchedCall, current_call, 
 from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL, SQLITE
 from celeriac.adapters.sql.pool import SqlPool, shared_pool
 from celeriac.adapters.sql.tls import DatabaseTls
+from celeriac.model.extras import install_advice
 from celeriac.model.shield import shielded
 from celeriac.runtime.background import run_within
 from celeriac.runtime.fork import after_fork_each
@@ -165,7 +166,8 @@ class Database:
             )
             engine = sa.create_engine(self.url, **{"hide_parameters": True, **given, "future": True})
         except ImportError as exc:
-            raise StoreMisconfigured(f"{self._where} needs a driver ({exc}); {dialects.INSTALL[self.family]}") from exc
+            advice = dialects.INSTALL.get(self.family) or install_advice(self.family)
+            raise StoreMisconfigured(f"{self._where} needs a driver ({exc}); {advice}") from exc
         except (TypeError, ValueError, sa_exc.ArgumentError) as exc:
             raise StoreMisconfigured(f"{self._where}: {exc}; check the URL and the engine options") from exc
         if engine.dialect.is_async:

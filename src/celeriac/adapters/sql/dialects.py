@@ -32,11 +32,10 @@ _DRIVERS = {
 }
 """For URLs that name no driver: SQLAlchemy's name of each driver and its module, in order of preference."""
 INSTALL = {
-    POSTGRESQL: "pip install 'celeriac[postgresql]'",
-    MYSQL: "pip install 'celeriac[mysql]'",
-    ORACLE: "pip install oracledb",
+    ORACLE: "run: pip install oracledb",
     SQLITE: "use a Python with the sqlite3 module",
 }
+"""How to get the driver of a family that has no extra of its name."""
 
 STALL_S = 30
 """Seconds after which a slow statement or an abandoned transaction is given up."""

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from celeriac.model.extras import install_advice
 from celeriac.testing.conformance.client_program import load
 from celeriac.testing.conformance.requirements import EXTRA
 
@@ -32,7 +33,7 @@ def run_histories(machine: str, suite: Any, steps: int, *, same: bool) -> None:
         from hypothesis import HealthCheck, Phase, settings
         from hypothesis.stateful import run_state_machine_as_test
     except ImportError:
-        pytest.fail(f"the model test needs Hypothesis: pip install '{EXTRA}'", pytrace=False)
+        pytest.fail(f"the model test needs Hypothesis; {install_advice(EXTRA)}", pytrace=False)
     run_state_machine_as_test(
         type("Machine", (load(machine),), {"suite": suite}),
         settings=settings(

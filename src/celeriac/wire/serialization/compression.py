@@ -15,6 +15,7 @@ from typing import Any, Protocol
 from msgspec import Struct
 
 from celeriac.model.errors import DecodeError, EncodeError
+from celeriac.model.extras import install_advice
 
 DECOMPRESSED_BYTES_MAX = 256 * 1024 * 1024
 """Maximum size of a decompressed body. Without a limit, a few kilobytes could exhaust memory."""
@@ -179,7 +180,7 @@ def _install_hint(found: Compression) -> str:
     try:
         importlib.import_module(module)
     except ImportError:
-        return f"compression {found.name!r} needs the module {module}; run: pip install 'celeriac[{extra}]'"
+        return f"compression {found.name!r} needs the module {module}; {install_advice(extra)}"
     return ""
 
 

@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 
 from celeriac.model.errors import ContentDisallowed, DecodeError, EncodeError
+from celeriac.model.extras import install_advice
 from celeriac.model.ports import Serializer
 from celeriac.wire.serialization.compression import decompress
 from celeriac.wire.serialization.diagnose import describe_encode_error
@@ -213,7 +214,7 @@ def _count_parts(value: Any, known: dict[int, int]) -> int:
 
 
 class YamlSerializer:
-    """The YAML serializer (safe subset). Requires PyYAML: ``pip install celeriac[yaml]``."""
+    """The YAML serializer (safe subset). Requires the extra ``yaml``."""
 
     name = "yaml"
     content_type = "application/x-yaml"
@@ -223,7 +224,7 @@ class YamlSerializer:
         """Serialize a value, or raise `EncodeError` naming the offending element."""
         yaml = _yaml()
         if yaml is None:
-            raise EncodeError("serializer 'yaml' needs PyYAML; run: pip install 'celeriac[yaml]'")
+            raise EncodeError(f"serializer 'yaml' needs PyYAML; {install_advice('yaml')}")
         dumper = _yaml_dumper(yaml)
         try:
             data = bytes(yaml.dump(value, Dumper=dumper).encode("utf-8"))
@@ -247,7 +248,7 @@ class YamlSerializer:
         """Deserialize a value, or raise `DecodeError`."""
         yaml = _yaml()
         if yaml is None:
-            raise DecodeError("content type 'application/x-yaml' needs PyYAML; run: pip install 'celeriac[yaml]'")
+            raise DecodeError(f"content type 'application/x-yaml' needs PyYAML; {install_advice('yaml')}")
         try:
             value = yaml.safe_load(data.decode("utf-8"))
             if b"*" in data:

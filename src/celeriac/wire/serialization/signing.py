@@ -17,6 +17,7 @@ from typing import Any
 from msgspec import Struct, msgpack
 
 from celeriac.model.errors import CeleriacWarning, ImproperlyConfigured, SecurityError, SignatureError
+from celeriac.model.extras import install_advice
 from celeriac.wire.serialization.registry import SERIALIZERS, serializer_named
 from celeriac.wire.serialization.serializers import load_body
 
@@ -37,7 +38,7 @@ def _library(name: str) -> Any:
     try:
         return importlib.import_module(f"cryptography.{name}")
     except ImportError:
-        raise ImproperlyConfigured("signed messages need cryptography; run: pip install 'celeriac[auth]'") from None
+        raise ImproperlyConfigured(f"signed messages need cryptography; {install_advice('auth')}") from None
 
 
 class Certificate(Struct, frozen=True):
