@@ -34,7 +34,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--store", action="append", choices=("redis", "sqlite", "rabbitmq"), help="default: redis")
     parser.add_argument("--only", action="append", choices=(*COUNTS, "demo"), help="default: all workloads")
     parser.add_argument("--peer", action="append", choices=(*WORKERS, "none"), help="default: all, on Redis only")
-    parser.add_argument("--baseline", default="c728f06", help="the commit to compare with, or 'none'")
+    parser.add_argument("--baseline", default="none", help="a commit to compare with, which the tables then show too")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--publish", action="store_true", help=f"write the results to {report.PAGE.name}")
     return parser.parse_args()

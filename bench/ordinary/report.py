@@ -25,7 +25,7 @@ ROWS = {
 }
 Medians = Mapping[str, Mapping[str, Cost]]
 """Costs by system and row."""
-_COLOURS = ("#2e7d32", "#a5c8a7", "#c62828", "#1565c0", "#ef8f00", "#7b5aa6")
+_COLOURS = ("#2e7d32", "#c62828", "#1565c0", "#ef8f00", "#7b5aa6", "#a5c8a7")
 _BAR_PX, _LEFT_PX, _WIDTH_PX = 13, 170, 470
 
 
