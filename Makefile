@@ -76,7 +76,12 @@ SITE ?= out/site
 .PHONY: docs
 docs: $(VENV)/.docs-installed ## build the documentation site into out/site; any warning is an error
 	$(PY) -m mkdocs build --strict --site-dir '$(SITE)'
-	@echo "open $(SITE)/index.html"
+	@echo "built $(SITE); to read and search it, run: make docs-serve"
+
+DOCS_PORT ?= 8000
+.PHONY: docs-serve
+docs-serve: docs ## build the site and serve it on this machine; its search needs a server
+	$(PY) -m http.server --bind 127.0.0.1 --directory '$(SITE)' $(DOCS_PORT)
 
 # ---------------------------------------------------------------- checks
 

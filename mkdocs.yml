@@ -11,6 +11,8 @@ theme:
   name: material
   # No requests to a font service.
   font: false
+  icon:
+    logo: material/sprout
   features:
     - content.code.copy
     - navigation.footer

@@ -23,13 +23,14 @@ from pathlib import Path
 import pytest
 
 from support.paths import ROOT
-from support.waiting import SCALE
+from support.waiting import SCALE, eventually
 
 PAGES = sorted([ROOT / "README.md", *(ROOT / "docs").glob("*.md"), *(ROOT / "docs" / "guides").glob("*.md")])
 RUN_S = 50 * SCALE
 
 _BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 _FILE = re.compile(r"# (\w+\.py)\n")
+_PROJECT_FILE = re.compile(r"# (\w+/\w+\.py)\n")
 _APP = re.compile(r'app = (Celer|\w+\.extensions\["celery"\])')
 _PRINTS = re.compile(r"^\s*print\(.*\)\s+# (.+)$", re.MULTILINE)
 _SHOWN = re.compile(r"^\$ python \w+\.py\n(.+?)(?=^[$`])", re.MULTILINE | re.DOTALL)
@@ -49,7 +50,11 @@ class Page:
     """The programs of one page."""
 
     modules: dict[str, str] = field(default_factory=dict)
+    project: dict[str, str] = field(default_factory=dict)
+    """Modules in packages."""
     program: str = ""
+    pasted: str = ""
+    """The program as it is typed into a shell, with an empty line after each block."""
     commands: list[str] = field(default_factory=list)
 
     @property
@@ -65,8 +70,11 @@ def _read(path: Path) -> Page:
             named = _FILE.match(text)
             if named:
                 page.modules[named[1]] = text
+            elif named := _PROJECT_FILE.match(text):
+                page.project[named[1]] = text
             else:
                 page.program += text
+                page.pasted += f"{text}\n"
         elif language == "console":
             page.commands += [line[2:] for line in text.splitlines() if line.startswith("$ ")]
     return page
@@ -148,6 +156,59 @@ def test_the_programs_of_a_page_run_and_print_what_it_says(path: Path, tmp_path:
             words = shlex.split(command)
             if words[0] == "celeriac" and "worker" not in words:
                 _run([sys.executable, "-m", *words], tmp_path)
+
+
+def test_the_tutorial_can_be_pasted_into_a_python_shell(tmp_path: Path):
+    page = _read(ROOT / "docs/guides/tutorial.md")
+    for name, text in page.modules.items():
+        (tmp_path / name).write_text(text)
+    with _worker("library", tmp_path):
+        done = subprocess.run(
+            [sys.executable, "-i", "-q"],
+            input=page.pasted,
+            cwd=tmp_path,
+            env=_environment(),
+            capture_output=True,
+            text=True,
+            timeout=RUN_S,
+            check=False,
+        )
+    assert re.sub(r">>>|\.\.\.|\s", "", done.stderr) == "", done.stderr  # only prompts
+    expected = _PRINTS.findall(page.program)
+    assert [line for line in done.stdout.splitlines() if line in expected] == expected
+
+
+_SIGN_UP = """
+from django.db import transaction
+from accounts.signup import sign_up
+from mysite import app
+
+with transaction.atomic():
+    sign_up("bob", "bob@example.com")
+    transaction.set_rollback(True)
+with transaction.atomic():
+    sign_up("ann", "ann@example.com")
+    assert not any(depth.ready for depth in app.producer.broker().depth())
+assert [depth.ready for depth in app.producer.broker().depth()] == [1]
+"""
+
+
+def test_the_django_guide_works_in_a_new_project(tmp_path: Path):
+    _run([sys.executable, "-m", "django", "startproject", "mysite", "."], tmp_path)
+    (tmp_path / "accounts").mkdir()
+    for name, text in {"accounts/__init__.py": "", **_read(ROOT / "docs/guides/django.md").project}.items():
+        (tmp_path / name).write_text(text)
+    with (tmp_path / "mysite/settings.py").open("a") as settings:
+        settings.write('INSTALLED_APPS += ["accounts"]\n')
+        settings.write('if "MAILERS" not in dir(): EMAIL_BACKEND = "django.core.mail.backends.console.EmailBackend"\n')
+    _run([sys.executable, "manage.py", "migrate"], tmp_path)
+    _run([sys.executable, "manage.py", "shell", "-c", _SIGN_UP], tmp_path)
+    with _worker("mysite", tmp_path):
+        eventually(lambda: "To: ann@example.com" in (tmp_path / "worker.log").read_text())
+
+
+def test_the_guides_install_extras_from_a_clone():
+    assert not [path.name for path in PAGES if re.search(r"(`|install '?)celeriac\[", path.read_text(encoding="utf-8"))]
 
 
 @pytest.mark.parametrize("path", [*PAGES, *ROOT.glob("*.md")], ids=lambda path: path.stem)
