@@ -73,6 +73,7 @@ from celeriac.result import AsyncResult as Result
 from celeriac.result import ResultBase
 from celeriac.result import ResultSet as Results
 from celeriac.result.backend import ResultStore, store_class
+from celeriac.result.diagnosis import warn_if_stuck
 from celeriac.result.groups import BoundGroupResult
 from celeriac.result.remote_tracebacks import attach_frames
 from celeriac.runtime.dispatch import Signal
@@ -202,7 +203,7 @@ class Celeriac(MissingAttributeHints):
         self.times: AppClock = SystemClock()
         """The clock that timestamps and schedules this app's calls."""
         self.producer = MessageProducer(self._make_open_broker, lambda: self.conf.derived(implicit_transactions))
-        self.result_consumer = ResultConsumer(self.make_backend)
+        self.result_consumer = ResultConsumer(self.make_backend, on_stall=partial(warn_if_stuck, self))
         self.state_store = StateConnection(self.make_state_store)
         self._backend = ResultStore(self)
         if set_as_current:

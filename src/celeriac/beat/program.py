@@ -127,10 +127,11 @@ class EmbeddedBeat:
     With a broker that exists only in this process, it runs on a thread. The arguments are those of `Service`.
 
     Raises:
-        ImproperlyConfigured: The scheduler's class cannot be imported.
+        ImproperlyConfigured: The scheduler's class cannot be imported, or the app's time zone is unknown.
     """
 
     def __init__(self, app: Celeriac, schedule_filename: str | None = None, scheduler_cls: Any = None) -> None:
+        app.now()  # raises for an unknown time zone, for which the scheduler's process would be restarted without end
         cls = scheduler_class(scheduler_cls or app.conf["beat_scheduler"])
         self.service = Service(app, None, schedule_filename, cls)
 

@@ -118,3 +118,10 @@ class CliGroup(GlobalOptionHint, click.Group):
 def without_none(options: dict[str, Any]) -> dict[str, Any]:
     """Return the options whose value is not None."""
     return {name: value for name, value in options.items() if value is not None}
+
+
+def suggest_task(name: str, known: list[str]) -> str:
+    """Return " Did you mean ...?" for an unknown task name, or an empty string."""
+    near = [each for each in known if each.endswith(f".{name}")]  # a function name given without its module
+    near = near or difflib.get_close_matches(name, known, n=1, cutoff=DID_YOU_MEAN_CUTOFF)
+    return f" Did you mean {near[0]}?" if near else ""

@@ -16,7 +16,7 @@ from celeriac.cli.admin import check_shared
 from celeriac.cli.command import CliCommand, GlobalOptionHint, check_command
 from celeriac.cli.failure import EXIT_CONFIG, EXIT_FAILED, EXIT_UNAVAILABLE, EXIT_USAGE, CommandError
 from celeriac.cli.find_app import cwd_in_path
-from celeriac.cli.invocation import Invocation, import_app, notice
+from celeriac.cli.invocation import Invocation, import_app, notice, suggest_command
 from celeriac.cli.output.text import counted
 from celeriac.control.client import ControlReplies
 from celeriac.control.commands import Argument, BadArguments, Command, Kind, check_argument, commands_of, find_command
@@ -106,7 +106,7 @@ def no_replies_error(remote: RemoteOptions, why: str = "") -> CommandError:
     """Build the error for a command that got no replies. With ``--json``, also print an empty object."""
     if remote.wants_json:
         click.echo("{}")
-    hint = "Start a worker with `celeriac worker`, or wait longer with -t."
+    hint = f"Start a worker with `{suggest_command('worker')}`, or wait longer with -t."
     return CommandError(
         f"No nodes replied{f': {why}' if why else f' within {remote.timeout_s:g} s'}.", hint, EXIT_UNAVAILABLE
     )

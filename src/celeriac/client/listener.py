@@ -27,6 +27,8 @@ _END_S = 5.0
 
 RecordCallback = Callable[["Record | None", "BaseException | None"], object]
 """A callback that receives either a record or the error that ended the wait."""
+StallCallback = Callable[[frozenset[str]], object]
+"""A callback that receives the ids of tasks whose results have been awaited in vain for some seconds."""
 
 
 class ResultSubscription:
@@ -39,7 +41,7 @@ class ResultSubscription:
         follows: Whether to deliver intermediate states as well as the final one.
     """
 
-    __slots__ = ("callback", "follows", "id", "loop", "seen")
+    __slots__ = ("callback", "follows", "id", "loop", "quiet_waits", "seen")
 
     def __init__(
         self, task_id: str, loop: AbstractEventLoop | None, callback: RecordCallback, follows: bool = False
@@ -50,6 +52,8 @@ class ResultSubscription:
         self.follows = follows
         self.seen = PENDING
         """The last state received."""
+        self.quiet_waits = 0
+        """How many waits of the listener have ended without any record since this was added."""
 
 
 class ResultListener:
@@ -57,9 +61,11 @@ class ResultListener:
 
     Args:
         open_watch: Returns a watch on the open backend. May block.
+        on_stall: Called once for the subscriptions that have lasted through a whole wait without any record.
     """
 
-    def __init__(self, open_watch: Callable[[], ResultWatch]) -> None:
+    def __init__(self, open_watch: Callable[[], ResultWatch], on_stall: StallCallback = lambda _ids: None) -> None:
+        self._on_stall = on_stall
         self._open_watch = open_watch
         self._lock = threading.Lock()
         self._subscriptions: dict[str, list[ResultSubscription]] = {}
@@ -167,6 +173,8 @@ class ResultListener:
     def _dispatch_once(self, watch: ResultWatch) -> bool:
         """Wait once and deliver the records that arrived. Return False if the thread should exit."""
         records = watch.wait(_WAIT_S)
+        if not records:
+            self._report_stalls()
         calls_due: list[tuple[AbstractEventLoop | None, DeferredCall]] = []
         with self._lock:
             over: list[str] = []
@@ -190,6 +198,15 @@ class ResultListener:
                 self._thread = self._watch = None
         dispatch_calls(calls_due)
         return goes_on
+
+    def _report_stalls(self) -> None:
+        with self._lock:
+            oldest = [waiting[0] for waiting in self._subscriptions.values()]
+        for subscription in oldest:
+            subscription.quiet_waits += 1
+        # The first of the waits may have been nearly over.
+        if stalled := frozenset(subscription.id for subscription in oldest if subscription.quiet_waits == 2):
+            self._on_stall(stalled)
 
     def _fail(self, error: BaseException) -> None:
         with self._lock:

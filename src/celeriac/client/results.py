@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import closing
 from functools import partial
+from math import inf
 from typing import Protocol, cast
 
-from celeriac.client.listener import ResultListener
+from celeriac.client.listener import ResultListener, StallCallback
 from celeriac.client.opening import OpenAttempts
 from celeriac.client.plans import StoredPlans
 from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
@@ -118,6 +119,8 @@ class PolledWatch:
 
 _WAIT_S_MAX = 5.0
 """The longest single wait in a backend, which bounds the cost of a missed wakeup."""
+_STALL_S = 5.0
+"""For how long a wait without a timeout has no news before that is reported."""
 _READ_S_MIN = 1.0
 _STEP_S_MIN = 0.002
 """The shortest interval between calls of `on_interval`."""
@@ -138,9 +141,16 @@ class ResultConsumer:
     Args:
         make_backend: Returns a new backend that is not yet open, or None if results are disabled.
         clock: The clock for timeouts.
+        on_stall: Called once, with the ids of the tasks, when a wait has had no news for some seconds. It must not block.
     """
 
-    def __init__(self, make_backend: Callable[[], Backend | None], clock: Clock | None = None) -> None:
+    def __init__(
+        self,
+        make_backend: Callable[[], Backend | None],
+        clock: Clock | None = None,
+        on_stall: StallCallback = lambda _ids: None,
+    ) -> None:
+        self._on_stall = on_stall
         self._make_backend = make_backend
         self._clock: Clock = SystemClock() if clock is None else clock
         self._reset()
@@ -154,7 +164,7 @@ class ResultConsumer:
         """Whether the backend is a `SupportsWait`, `SupportsReplyQueue`, `ChordStore` and `KvStore`. Cached: the checks take longer than a read.
         """
         self._is_open = False
-        self.listener = ResultListener(self.watch)
+        self.listener = ResultListener(self.watch, self._on_stall)
         """The listener for callers that cannot block."""
         self.plans: PlanStore = StoredPlans(self.keys)
         """The workflow plans stored in the backend."""
@@ -376,6 +386,7 @@ class ResultConsumer:
             return None
         deadline = None if timeout_s is None else self._clock.monotonic() + timeout_s
         step_s = _WAIT_S_MAX if on_interval is None else max(_STEP_S_MIN, interval_s)
+        quiet_s = 0.0 if timeout_s is None else -inf
         while True:
             left_s = step_s if deadline is None else min(step_s, deadline - self._clock.monotonic())
             found = cast("SupportsWait", backend).wait((task_id,), max(0.0, left_s), True)
@@ -383,6 +394,7 @@ class ResultConsumer:
                 return found[0]
             if deadline is not None and self._clock.monotonic() >= deadline:
                 return None
+            quiet_s = self._count_quiet(quiet_s + step_s, (task_id,))
             if on_interval is not None:
                 on_interval()
 
@@ -397,7 +409,7 @@ class ResultConsumer:
         """Yield lists of final records as they arrive, until all have arrived or `timeout_s` seconds have passed."""
         deadline = None if timeout_s is None else self._clock.monotonic() + timeout_s
         step_s = _WAIT_S_MAX if on_interval is None else max(_STEP_S_MIN, interval_s)
-        left = set(ids)
+        left, quiet_s = set(ids), 0.0 if timeout_s is None else -inf
         with closing(self.watch(deadline)) as watch:
             watch.add(tuple(left))
             while left:
@@ -414,8 +426,17 @@ class ResultConsumer:
                     yield final
                 if deadline is not None and left and self._clock.monotonic() >= deadline:
                     return
-                if on_interval is not None and not records:
-                    on_interval()
+                if not records:
+                    quiet_s = self._count_quiet(quiet_s + step_s, left)
+                    if on_interval is not None:
+                        on_interval()
+
+    def _count_quiet(self, quiet_s: float, ids: Iterable[str]) -> float:
+        """Return `quiet_s`, or report the stall and return a time that never reaches the limit again."""
+        if quiet_s < _STALL_S:
+            return quiet_s
+        self._on_stall(frozenset(ids))
+        return -inf
 
     def close(self) -> None:
         """Close the backend. Coroutines that await a result get BackendUnavailable; the next use opens a new backend."""

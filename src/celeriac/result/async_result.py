@@ -149,7 +149,8 @@ class AsyncResult(ResultBase, Generic[R_co]):
         its cause. A BaseException that is not an `Exception`, such as CancelledError, is wrapped in a TaskError.
 
         Args:
-            timeout: Seconds to wait, or None to wait indefinitely.
+            timeout: Seconds to wait, or None to wait indefinitely. In that case a warning is logged after five seconds
+                if the task cannot start, for example because its queue has no worker.
             propagate: Raise the exception of a failed task. If false, return the exception.
             interval: Approximate seconds between calls of `on_interval`.
             no_ack: Ignored; accepted for compatibility with Celery.

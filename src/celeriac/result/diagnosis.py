@@ -138,6 +138,7 @@ class _RateLimit:
 
 
 _limits: WeakKeyDictionary[AppLike, _RateLimit] = WeakKeyDictionary()
+_warning_limits: WeakKeyDictionary[AppLike, _RateLimit] = WeakKeyDictionary()
 
 
 class Diagnosis:
@@ -175,13 +176,38 @@ class Diagnosis:
 
     def _look_up(self) -> None:
         try:
-            with closing(self._app.make_broker()) as broker:
-                if isinstance(broker, BrokerAdmin):
-                    broker.open()
-                    explainer = Explainer(self._app, broker, self._ids, self._before)
-                    self._reason = explainer.explain(*self._destination).text
+            self._reason = _explain(self._app, self._ids, self._before, self._destination).text
         except Exception as exc:  # noqa: BLE001 - nothing may replace the TimeoutError
-            self._reason = self._reason or f"the broker could not be asked why ({type(exc).__name__}: {exc})"
+            self._reason = f"the broker could not be asked why ({type(exc).__name__}: {exc})"
+
+
+def _explain(
+    app: AppLike, ids: Collection[str], before: Collection[str], destination: tuple[str | None, float | None]
+) -> Reason:
+    with closing(app.make_broker()) as broker:
+        if not isinstance(broker, BrokerAdmin):
+            return Reason("not_found", "")
+        broker.open()
+        return Explainer(app, broker, ids, before).explain(*destination)
+
+
+def warn_if_stuck(app: AppLike, ids: Collection[str]) -> None:
+    """Log a warning, from another thread, if tasks that are waited for will not run until somebody acts."""
+
+    def look_up() -> None:
+        import logging  # a program that only sends may not have loaded it
+
+        with suppress(Exception):  # the wait reports an outage itself
+            reason = _explain(app, ids, (), (None, None))
+            if reason.kind in {"no_worker", "paused", "unknown_task", "dead_letter"}:
+                awaited = f"task {min(ids)}" if len(ids) == 1 else f"{len(ids)} tasks"
+                extra = {"action": "result.stuck"}
+                logging.getLogger("celeriac.client").warning(
+                    "Still waiting for %s: %s", awaited, reason.text, extra=extra
+                )
+
+    with suppress(RuntimeError):  # no thread can be started
+        _warning_limits.setdefault(app, _RateLimit()).start(look_up)
 
 
 class Explainer:

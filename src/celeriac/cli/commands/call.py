@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import difflib
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from celeriac.cli import params as cli_params
-from celeriac.cli.command import DID_YOU_MEAN_CUTOFF, CliCommand, without_none
+from celeriac.cli.command import CliCommand, suggest_task, without_none
 from celeriac.cli.failure import EXIT_NOT_YET, EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, load_app, notice, suggest_command
 from celeriac.cli.output.outcome import as_json, print_result, read_result, reason_for_delay
@@ -126,10 +125,5 @@ def _call_known(
 
 
 def _warn_unknown_task(invocation: Invocation, name: str, known: list[str]) -> None:
-    near = [each for each in known if each.endswith(f".{name}")]  # a function name given without its module
-    near = near or difflib.get_close_matches(name, known, n=1, cutoff=DID_YOU_MEAN_CUTOFF)
-    meant = f" Did you mean {near[0]}?" if near else ""
-    notice(
-        invocation,
-        f"This app has no task {name!r}. Sending it anyway; it will wait for a worker that has it.{meant}",
-    )
+    text = f"This app has no task {name!r}. Sending it anyway; it will wait for a worker that has it."
+    notice(invocation, text + suggest_task(name, known))

@@ -12,7 +12,7 @@ import click
 
 from celeriac.beat import EntryInfo, EntryNotFound, InvalidEntry, Schedules
 from celeriac.cli import params as cli_params
-from celeriac.cli.command import CliCommand, CliGroup, without_none
+from celeriac.cli.command import CliCommand, CliGroup, suggest_task, without_none
 from celeriac.cli.failure import EXIT_DATA, EXIT_FAILED, EXIT_USAGE, CommandError
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, load_tasks, notice, suggest_command
@@ -130,6 +130,11 @@ def list_entries(invocation: Invocation, /, wants_json: bool) -> None:
             _show(invocation, infos)
         else:
             click.echo("There are no periodic tasks.")
+        app = load_app(invocation)
+        known = load_tasks(app)
+        for info in infos:
+            if info.entry is not None and (task := info.entry.task) not in app.tasks:
+                notice(invocation, f"{info.name}: this app has no task {task!r}.{suggest_task(task, known)}")
 
 
 @schedule.command(cls=CliCommand)

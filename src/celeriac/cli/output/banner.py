@@ -42,6 +42,10 @@ class BannerFacts(Struct, frozen=True):
     """The path of the broker's database file, if it has one."""
     database_is_new: bool = False
     purged: int | None = None
+    task_queues: Sequence[str] = ()
+    """The queues to which the app's tasks are routed."""
+    lacks_scheduler: bool = False
+    """Whether the app has periodic tasks that no scheduler sends."""
 
 
 class _Row(Struct, frozen=True):
@@ -80,6 +84,10 @@ def _rows(config: WorkerConfig, facts: BannerFacts) -> Iterable[_Row]:
     yield _Row("results", _results(facts))
     yield _Row("concurrency", _concurrency(config.policy.pools))
     yield _Row("queues", ", ".join(config.queues))
+    if others := [queue for queue in facts.task_queues if queue not in config.queues]:
+        yield _Row("", f"not consumed here, but used by tasks: {', '.join(others)} (see -Q)")
+    if facts.lacks_scheduler:
+        yield _Row("schedules", "no scheduler is running; add -B, or start `celeriac beat`")
     if facts.purged is not None:
         yield _Row("purged", counted(facts.purged, "message"))
     yield _Row("tasks", _tasks(config.loglevel, facts.tasks))

@@ -9,6 +9,7 @@ import socket
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from types import FrameType
@@ -32,6 +33,7 @@ from celeriac.cli.node_name import node_name
 from celeriac.cli.output.banner import BannerFacts, format_banner
 from celeriac.cli.pidfile import remove_pidfiles
 from celeriac.cli.user_options import user_values
+from celeriac.model.errors import CeleriacError
 from celeriac.model.policy import GREEN_POOLS, MAIN_POOLS
 from celeriac.runtime.patching import maybe_patch_concurrency, patch_suspended
 from celeriac.runtime.restart import remember_launch, was_restarted
@@ -281,11 +283,26 @@ def _banner(
         database=database,
         database_is_new=is_new,
         purged=answer.purged,
+        task_queues=_queues_of(app, tasks),
     )
     color = invocation.color is not False and sys.stderr.isatty()
     return lambda final: format_banner(
         with_pools_of(final, (task.policy for task in app.tasks.values())), facts, color=color
     )
+
+
+def _queues_of(app: Celeriac, names: Sequence[str]) -> list[str]:
+    """Return the queues that the tasks' options and the routing tables name. Router functions need a call to decide."""
+    router = app.router()
+    queues: set[str] = set()
+    for name in names:  # not from `Task.resolved`, which would load the result store's driver into the main process
+        own = {
+            key: value for key in ("queue", "exchange", "routing_key") if (value := getattr(app.tasks[name], key, None))
+        }
+        with suppress(CeleriacError, NotImplementedError, TypeError, ValueError):  # a call reports a wrong route
+            if own or router.is_static:
+                queues.add(router.queue_of(own or router.route(name)))
+    return sorted(queues)
 
 
 def _make_worker(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> AppWorker:

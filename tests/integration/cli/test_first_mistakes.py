@@ -1,0 +1,84 @@
+"""The usual mistakes of a first project are pointed out."""
+
+import asyncio
+import subprocess
+import sys
+import threading
+
+import pytest
+
+from celeriac import Celeriac, chain, group
+from celeriac.client import listener, results
+from celeriac.testing import start_worker
+from support.waiting import eventually, limit_s
+from support.workers import Worker
+
+APP = """
+from celeriac import Celeriac
+from celeriac.schedules import crontab
+
+app = Celeriac("shop", task_routes={"shop.export": "exports"})
+app.conf.beat_schedule = {"nightly": {"task": "shop.exprot", "schedule": crontab(0, 3)}}
+app.task(name="shop.mail", queue="mail")(lambda: None)
+app.task(name="shop.export")(lambda: None)
+app.task(name="shop.plain")(lambda: None)
+"""
+
+
+@pytest.fixture
+def folder(tmp_path):
+    (tmp_path / "shop.py").write_text(APP)
+    return tmp_path
+
+
+def banner(folder, *options):
+    worker = Worker(folder, "-c", "1", *options, app="shop")
+    try:
+        eventually(lambda: "ready for tasks" in worker.ready().output())
+        return " ".join(worker.output().split())
+    finally:
+        worker.kill_all()
+
+
+def test_the_banner_names_the_queues_that_are_left_out(folder):
+    assert "used by tasks: exports, mail (see -Q)" in banner(folder)
+    assert "used by tasks" not in banner(folder, "-Q", "celery,mail,exports")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "code", "text"),
+    [
+        ("schedule list", 0, "nightly: this app has no task 'shop.exprot'. Did you mean shop.export?"),
+        ("status -t 0.1", 69, "celeriac -A shop worker`"),
+        ("worker -B -- timezone=Europe/Berln", 78, "'Europe/Berln' is not a known time zone"),
+        ("beat -- timezone=Europe/Berln", 78, "'Europe/Berln' is not a known time zone"),
+    ],
+)
+def test_a_command_names_the_mistake(folder, arguments, code, text):
+    command = [sys.executable, "-m", "celeriac", "-A", "shop", *arguments.split()]
+    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=limit_s(20), check=False)
+    assert (done.returncode, text in done.stderr, "Traceback" in done.stderr) == (code, True, False), done.stderr
+
+
+@pytest.mark.parametrize(
+    "wait",
+    [
+        lambda task: task.delay().get(),
+        lambda task: chain(task.s(), task.s()).delay().get(),
+        lambda task: group(task.s(), task.s()).delay().get(),
+        lambda task: asyncio.run(task.delay().aget()),
+    ],
+    ids=["task", "chain", "group", "coroutine"],
+)
+def test_a_wait_without_a_worker_warns_once_and_goes_on(tmp_path, monkeypatch, caplog, wait):
+    for module, name in ((results, "_WAIT_S_MAX"), (results, "_STALL_S"), (listener, "_WAIT_S")):
+        monkeypatch.setattr(module, name, 0.02)
+    with Celeriac("shop", broker=f"sqlite:///{tmp_path}/shop.db", set_as_current=False) as app:
+        values = []
+        task = app.task(name="one")(lambda *_: 1)
+        waiter = threading.Thread(target=lambda: values.append(wait(task)), daemon=True)
+        waiter.start()
+        eventually(lambda: "no worker consumes queue 'celery'" in caplog.text)
+        with start_worker(app, perform_ping_check=False):
+            eventually(lambda: values)
+    assert caplog.text.count("Still waiting for") == 1
