@@ -23,10 +23,11 @@ from celeriac.app.task import Task
 from celeriac.model.errors import BrokerRejected, EncodeError, ImproperlyConfigured
 from celeriac.model.states import PENDING
 from celeriac.operations import TaskStatus
+from celeriac.operations.idempotency import KeyedCall
 from celeriac.result import AsyncResult, EagerResult
 from celeriac.web.arguments import TaskParameters
 from celeriac.web.asgi import json_response
-from celeriac.web.idempotency import KeyedCall, read_key
+from celeriac.web.idempotency import read_key, send_once
 from celeriac.web.openapi import WAIT_MAX_S, CallBody, RevokeBody, openapi_document, summary_of
 from celeriac.web.parameters import read_body
 from celeriac.web.security import Access, AccessMiddleware, RequestError
@@ -132,7 +133,7 @@ class _Gateway:
         task, wait_s, key = self._tasks[name], _read_wait(request), read_key(request)
         body = await read_body(request, CallBody, self._body_bytes_max)
         send = partial(_send, task, self._parameters[name], body)
-        result = await (send() if key is None else KeyedCall(task, body, key, self._key_ttl_s).send_once(send))
+        result = await (send() if key is None else send_once(task, KeyedCall(task, body, key, self._key_ttl_s), send))
         status = status_to_dict(TaskStatus(result.id, PENDING))
         if isinstance(result, EagerResult):
             status = status_to_dict(TaskStatus(result.id, result.state, result.result))

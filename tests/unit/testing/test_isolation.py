@@ -13,7 +13,7 @@ from support.waiting import limit_s
 
 @pytest.fixture
 def app():
-    with Celeriac("sandboxed", broker="amqp://nobody.invalid", set_as_current=False) as app:
+    with Celeriac("sandboxed", broker="amqp://nobody.invalid", backend="rpc://", set_as_current=False) as app:
         yield app
 
 
@@ -117,7 +117,7 @@ def test_propagate_raises_final_failures_that_nobody_has_received(app, fail):
         with pytest.raises(OSError):
             sandbox.advance("1 hour")
         for call in (fail.s("key"), chain(fail.s("key"), done.s()), chord([fail.s("key")], done.s())):
-            with pytest.raises(Exception, match=r"KeyError|^$"):
+            with pytest.raises(KeyError):
                 call.delay().get()
     with pytest.raises(KeyError), Sandbox(app, propagate=True):
         fail.delay("key")

@@ -1,0 +1,117 @@
+"""Idempotency keys in the state store: requests with one key give one task.
+
+A key's record fixes the task id before anything is published, and is marked as sent afterwards. A request that finds
+an unmarked record and no lock publishes again with that id. If the first message had reached the broker after all,
+workers drop the second, as they do with a run that two schedulers have sent.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from hashlib import blake2b
+from typing import Any, Literal
+
+import msgspec
+
+from celeriac.client.protocols import TaskLike
+from celeriac.model.errors import BackendError
+from celeriac.model.ids import new_id
+from celeriac.model.ports import AtomicKvStore
+from celeriac.model.ticks import TICK_HEADER, TickMark
+
+log = logging.getLogger("celeriac.client")
+
+LOCK_S = 10.0
+"""For how long a process that has died blocks a key. It exceeds the time of a publish with the default retries."""
+
+
+class _Record(msgspec.Struct, frozen=True):
+    fingerprint: str
+    task_id: str
+    is_sent: bool = False
+
+
+def _digest(*values: object) -> str:
+    return blake2b(msgspec.json.encode(values, order="sorted"), digest_size=16).hexdigest()
+
+
+class KeyedCall:
+    """One attempt to send a call under a key.
+
+    Args:
+        task: The task.
+        call: The arguments and options, as data that msgspec can encode.
+        key: The client's name for this call.
+        ttl_s: For how many seconds the key is remembered.
+    """
+
+    def __init__(self, task: TaskLike, call: object, key: str, ttl_s: float) -> None:
+        self._task = task
+        self._ttl_s = ttl_s
+        self._name = f"idempotency:{_digest(task.app.main, key)}"
+        self._lock = (f"{self._name}:lock", new_id().encode())
+        self._record = self._fresh = _Record(_digest(task.name, call), new_id())
+
+    @property
+    def task_id(self) -> str:
+        """The id of the key's task, after `begin`."""
+        return self._record.task_id
+
+    def begin(self) -> Literal["unsent", "sent", "in_progress", "other_call"]:
+        """Return the state of the key. If it is "unsent", the caller must send the task with `options`, and then `end`.
+
+        Raises:
+            ImproperlyConfigured: There is no state store.
+            BackendUnavailable: The state store cannot be reached.
+        """
+        store = self._store()
+        if known := self._read(store):
+            return known
+        if not store.add_if_absent(*self._lock, LOCK_S):
+            return "in_progress"
+        # If the store fails from here on, the lock expires.
+        if store.add_if_absent(self._name, msgspec.json.encode(self._fresh), self._ttl_s):
+            self._record = self._fresh
+        elif known := self._read(store):  # another request has finished meanwhile
+            store.compare_and_set(*self._lock, None, None)
+            return known
+        return "unsent"
+
+    def options(self) -> dict[str, Any]:
+        """Return the further options of `apply_async`."""
+        if self._task.policy.unique is not None:  # a given id would turn `unique_for` off
+            return {}
+        mark = msgspec.structs.asdict(TickMark(self.task_id, new_id(), int(self._ttl_s) + 1))
+        own = self._task.resolved().send.options.get("headers") or {}
+        return {"task_id": self.task_id, "headers": {**own, TICK_HEADER: mark}}
+
+    def end(self, sent_id: str | None, *, is_refused: bool) -> None:
+        """Record the outcome and release the key. A failure is only logged, because the task may have been sent.
+
+        Args:
+            sent_id: The id of the task, or None if sending has failed.
+            is_refused: Whether it is certain that nothing was sent, so that a corrected call may use the key.
+        """
+        old = msgspec.json.encode(self._record)
+        try:
+            if sent_id is not None:
+                new = msgspec.json.encode(_Record(self._record.fingerprint, sent_id, is_sent=True))
+                self._store().compare_and_set(self._name, old, new, self._ttl_s)
+            elif is_refused and self._record is self._fresh:
+                self._store().compare_and_set(self._name, old, None, None)
+        except BackendError as exc:
+            text = "The idempotency key of task %s was not updated: %s"
+            log.warning(text, self.task_id, exc, extra={"action": "key_not_updated"})
+        with suppress(BackendError):  # the lock expires by itself
+            self._store().compare_and_set(*self._lock, None, None)
+
+    def _store(self) -> AtomicKvStore:
+        return self._task.app.state_store.open("an idempotency key")
+
+    def _read(self, store: AtomicKvStore) -> Literal["sent", "other_call"] | None:
+        (value,) = store.get_many([self._name])
+        self._record = self._fresh if value is None else msgspec.json.decode(value, type=_Record)
+        if self._record.fingerprint != self._fresh.fingerprint:
+            return "other_call"
+        return "sent" if self._record.is_sent else None
