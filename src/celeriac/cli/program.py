@@ -58,8 +58,8 @@ Examples:
   celeriac -A proj call proj.add -a '[2, 3]' --wait 5
   celeriac -A proj status                 list the workers that are online
   celeriac -A proj queues                 count the messages in each queue
-  celeriac -A proj queues dead            list dead letters with their reasons
-  celeriac -A proj queues revive ID       requeue a dead letter
+  celeriac -A proj failures               group the failed tasks by their errors
+  celeriac -A proj retry ID               run a failed task or a dead letter again
 
 Every option can be set in the environment: CELERY_APP=proj, CELERY_WORKER_CONCURRENCY=4.
 Global options go before the command. For a command's own options, see celeriac COMMAND --help.

@@ -26,7 +26,7 @@ from celeriac.operations.letters import (
 from celeriac.operations.messages import listing_limit
 
 ALL = FailureFilter()
-SCANNED_MAX = 2000
+SCANNED_MAX = 1000
 """How many failures a search reads by default, so that its cost does not grow with the number that are kept."""
 
 

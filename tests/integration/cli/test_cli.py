@@ -229,7 +229,7 @@ def test_a_task_of_unknown_name_is_parked_and_its_result_says_so(celeriac: Progr
         return celeriac("-A", "proj", "result", task_id).stderr
 
     eventually(lambda: "parked" in answer(), within_s=20, what="the task is parked")
-    assert f"queues revive {task_id}" in answer()
+    assert f"retry {task_id}" in answer()
     shown = celeriac("-A", "proj", "queues", "dead").stdout
     assert "parked: " in shown
     assert "(1,)" in shown

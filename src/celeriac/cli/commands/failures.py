@@ -105,5 +105,5 @@ def list_tasks(invocation: Invocation, /, **params: Any) -> int:
 def delete(invocation: Invocation, /, **params: Any) -> int:
     """Delete failures and dead letters permanently. Use - to read ids from standard input."""
     selection = selected_failures(params)
-    action = _open(invocation).failures.deleting(selection)
+    action = open_operations(load_app(invocation)).failures.deleting(selection)
     return run_bulk(action, BulkWords("Delete", "Deleted", "task"), params, must_confirm=not params["ids"])

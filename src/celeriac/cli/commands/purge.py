@@ -20,7 +20,7 @@ Examples:
   celeriac -A proj purge -f         skip the confirmation
   celeriac -A proj purge -Q mail
 
-Running tasks and dead letters are not deleted (see `celeriac queues drop`).
+Running tasks and dead letters are not deleted (see `celeriac failures delete`).
 """
 
 

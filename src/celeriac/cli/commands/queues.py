@@ -29,7 +29,7 @@ Examples:
   celeriac -A proj queues                      count the messages in each queue
   celeriac -A proj queues peek celery          show the next messages
   celeriac -A proj queues dead --search Timeout
-  celeriac -A proj queues revive ID ID
+  celeriac -A proj retry ID ID                 run dead letters again
   celeriac -A proj queues revive --task proj.mail
   celeriac -A proj queues dead --ids -n 0 | celeriac -A proj queues drop -f -
   celeriac -A proj queues pause mail           stop consuming until it is resumed
@@ -39,7 +39,7 @@ Examples:
 ready    waiting for a worker
 delayed  not due yet
 claimed  held by a worker; running once it has started
-dead     given up; `dead` shows the reason, `revive` requeues it
+dead     given up; `dead` shows the reason, `celeriac retry` runs it again
 parked   the task is not registered; runs when a worker registers it
 paused   workers do not consume from the queue
 """

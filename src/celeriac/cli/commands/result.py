@@ -134,4 +134,4 @@ def _explain_dead_letter(app: Celeriac, answer: ResultSnapshot) -> None:
         return
     state = "parked" if dead_letter.parked else "a dead letter"
     click.echo(f"The task is {state} in the queue {dead_letter.message.queue}: {dead_letter.reason}", err=True)
-    click.echo(f"Requeue it with: {suggest_command(f'queues revive {answer.id}')}", err=True)
+    click.echo(f"Retry it with: {suggest_command(f'retry {answer.id}')}", err=True)

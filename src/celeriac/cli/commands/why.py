@@ -26,7 +26,7 @@ Exit code: 0 the task was found, 1 nothing is known about it.
 _REMEDIES = {
     "paused": ("Resume the queue with", "queues resume {queue}"),
     "no_worker": ("Start one with", "worker -Q {queue}"),
-    "dead_letter": ("Requeue it with", "queues revive {id}"),
+    "dead_letter": ("Retry it with", "retry {id}"),
     "earlier_step": ("Ask about that task with", "why {id}"),
 }
 """By kind of reason: an introduction and a command, which is filled in from the message that was found."""

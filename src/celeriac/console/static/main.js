@@ -90,7 +90,7 @@ function draw() {
 }
 
 function sidebar() {
-  const counts = { queues: sum(depths.map((each) => each.ready)), dead: sum(depths.map((each) => each.dead + each.parked)) };
+  const counts = { queues: sum(depths.map((each) => each.ready)), failures: sum(depths.map((each) => each.failed)), dead: sum(depths.map((each) => each.dead + each.parked)) };
   return [
     h("a.brand", { href: url("overview") }, h("img", { src: "static/icon.svg", alt: "" }), "Celeriac"),
     h(
