@@ -7,6 +7,7 @@ from typing import Any
 
 from celeriac.adapters.base.options import DEFAULT_LEASE_S
 from celeriac.adapters.memory import admin
+from celeriac.adapters.memory.backlog import MemoryBacklog
 from celeriac.adapters.memory.store import MemoryLeaseOwner, get_memory_store
 from celeriac.model.facts import BrokerFacts
 from celeriac.model.message import (
@@ -95,6 +96,11 @@ class MemoryBroker:
     def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
         """Renew the lease on all of this broker's claims and return the receipts that it no longer holds."""
         return self._store.extend(self.owner, receipts, lease_s)
+
+    @property
+    def backlog(self) -> MemoryBacklog:
+        """The waiting messages of all queues."""
+        return MemoryBacklog(self._store)
 
     def depth(self, queues: Sequence[str] = ()) -> Sequence[Depth]:
         """Return the message counts per queue, sorted by name."""

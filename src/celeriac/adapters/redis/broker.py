@@ -19,6 +19,7 @@ from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, Stor
 from celeriac.adapters.base.options import DEFAULT_DEAD_EXPIRES_S, DEFAULT_LEASE_S
 from celeriac.adapters.base.priorities import rotated
 from celeriac.adapters.redis.admin import RedisAdmin
+from celeriac.adapters.redis.backlog import RedisBacklog
 from celeriac.adapters.redis.bus import RedisBus
 from celeriac.adapters.redis.claims import STEP_S, RedisClaims
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
@@ -459,6 +460,11 @@ class RedisBroker:
                 self._rearm_later(listener)
 
     # ---------------------------------------------------------------- BrokerAdmin
+
+    @property
+    def backlog(self) -> RedisBacklog:
+        """The waiting messages of all queues."""
+        return RedisBacklog(self._shared, self._keys)
 
     def depth(self, queues: Sequence[str] = ()) -> Sequence[Depth]:
         """Return the message counts per queue, sorted by name."""

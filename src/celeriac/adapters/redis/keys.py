@@ -120,6 +120,11 @@ class RedisKeys:
         """Return the `binding` member for a queue that is bound by its own name."""
         return f"{queue}{self.sep}{self.sep}{queue}"
 
+    def declaration(self, queue: str) -> list[tuple[str, str, str]]:
+        """Return the commands that make a queue known to Celeriac and to Celery."""
+        bindings = (self.binding(queue), self.binding_permanent(queue))
+        return [("SADD", self.queues, queue), *(("SADD", key, self.bound(queue)) for key in bindings)]
+
     # ---------------------------------------------------------------- Celeriac's
 
     def node(self, owner: str) -> str:

@@ -129,11 +129,7 @@ class RedisPublisher:
         for queue in fresh:
             keys.check(queue)
         self._declared.update(fresh)
-        commands: list[Command] = [("SADD", keys.queues, *fresh)]
-        for queue in fresh:
-            commands.append(("SADD", keys.binding(queue), keys.bound(queue)))
-            commands.append(("SADD", keys.binding_permanent(queue), keys.bound(queue)))
-        return commands
+        return [command for queue in fresh for command in keys.declaration(queue)]
 
     # ---------------------------------------------------------------- due times
 

@@ -23,6 +23,7 @@ from celeriac.adapters.base.outages import OutageWatch
 from celeriac.adapters.base.priorities import rotated
 from celeriac.adapters.sql import admin, bus, leases, schema
 from celeriac.adapters.sql.backend import backend_database
+from celeriac.adapters.sql.backlog import SqlBacklog
 from celeriac.adapters.sql.database import BATCH_ROWS, ENGINE_OPTIONS, Database, Row
 from celeriac.adapters.sql.deadlines import BULK, Timeout
 from celeriac.adapters.sql.dialects import ORACLE, POSTGRESQL, STALL_S
@@ -406,6 +407,11 @@ class SqlBroker:
             self._listening(queue_payload(queue))
 
     # ---------------------------------------------------------------- BrokerAdmin
+
+    @property
+    def backlog(self) -> SqlBacklog:
+        """The waiting messages of all queues."""
+        return SqlBacklog(self.database)
 
     def depth(self, queues: Sequence[str] = ()) -> Sequence[Depth]:
         """Return the message counts per queue, sorted by name."""

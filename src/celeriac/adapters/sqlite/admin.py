@@ -45,7 +45,7 @@ def depth(conn: sqlite3.Connection, queues: Sequence[str]) -> list[Depth]:
     ]
 
 
-def _decode_or_placeholder(key: int, data: bytes) -> Message:
+def decode_or_placeholder(key: int, data: bytes) -> Message:
     """Decode a stored message, or return a placeholder if its bytes are damaged."""
     try:
         return messages_sql.decode_message(data)
@@ -82,7 +82,7 @@ def peek(conn: sqlite3.Connection, queue: str, limit: int, wanted: MessageState 
         for _, key, attempt, crashes, due_at in rows:
             body = conn.execute("select data from message where key=?", (key,)).fetchone()
             if body is not None:
-                views.append(PeekedMessage(_decode_or_placeholder(key, body[0]), state, due_at, attempt, crashes))
+                views.append(PeekedMessage(decode_or_placeholder(key, body[0]), state, due_at, attempt, crashes))
     return views
 
 
@@ -120,7 +120,7 @@ def read_letters(conn: sqlite3.Connection, clauses: str, *values: object) -> lis
     ).fetchall()
     return [
         DeadLetter(
-            _decode_or_placeholder(key, data or b""),
+            decode_or_placeholder(key, data or b""),
             reason,
             at,
             crashes,

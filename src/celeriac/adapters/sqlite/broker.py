@@ -12,6 +12,7 @@ from typing import Any
 from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.base.options import DEFAULT_DEAD_EXPIRES_S, DEFAULT_LEASE_S
 from celeriac.adapters.sqlite import admin
+from celeriac.adapters.sqlite.backlog import SqliteBacklog
 from celeriac.adapters.sqlite.bus import SqliteSubscription, publish_topic
 from celeriac.adapters.sqlite.connection import SqliteConnection
 from celeriac.adapters.sqlite.failures import SqliteFailures
@@ -143,6 +144,11 @@ class SqliteBroker:
         return self._store.extend(self._owner, receipts, lease_s)
 
     # ---------------------------------------------------------------- BrokerAdmin
+
+    @property
+    def backlog(self) -> SqliteBacklog:
+        """The waiting messages of all queues."""
+        return SqliteBacklog(self._store)
 
     def depth(self, queues: Sequence[str] = ()) -> Sequence[Depth]:
         """Return the message counts per queue, sorted by name."""

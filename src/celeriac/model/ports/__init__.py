@@ -18,6 +18,7 @@ A port that is named after a role, such as `Broker` or `ChordStore`, is a servic
 
 from celeriac.model.clock import Clock
 from celeriac.model.ports.backend import Backend, ResultWatch, StateBackend, SupportsReplyQueue, SupportsWait
+from celeriac.model.ports.backlog import Backlog, SupportsBacklog
 from celeriac.model.ports.broker import Broker, BrokerAdmin
 from celeriac.model.ports.bus import Bus, Subscription
 from celeriac.model.ports.chords import BatchChordStore, ChordStore, ResumableChordStore
@@ -39,6 +40,7 @@ from celeriac.model.ports.wakeups import SupportsRearm, SupportsWakeup
 __all__ = [
     "AtomicKvStore",
     "Backend",
+    "Backlog",
     "BatchChordStore",
     "BlobStore",
     "Broker",
@@ -56,6 +58,7 @@ __all__ = [
     "SortedStore",
     "StateBackend",
     "Subscription",
+    "SupportsBacklog",
     "SupportsBindingList",
     "SupportsConsumerCount",
     "SupportsFailures",

@@ -26,6 +26,7 @@ from __future__ import annotations
 
 from celeriac.testing.conformance import requirements as _needed  # first: its error names what to install
 from celeriac.testing.conformance.broker.admin import BrokerAdminTests
+from celeriac.testing.conformance.broker.backlog import BrokerBacklogTests
 from celeriac.testing.conformance.broker.concurrency import BrokerConcurrencyTests
 from celeriac.testing.conformance.broker.costs import BrokerCostTests
 from celeriac.testing.conformance.broker.crashes import BrokerCrashTests
@@ -38,7 +39,13 @@ from celeriac.testing.conformance.broker.waiting import BrokerWaitTests
 
 
 class BrokerContractTests(
-    BrokerDeliveryTests, BrokerSettlementTests, BrokerWaitTests, BrokerAdminTests, BrokerFailureTests, BrokerFactTests
+    BrokerDeliveryTests,
+    BrokerSettlementTests,
+    BrokerWaitTests,
+    BrokerAdminTests,
+    BrokerBacklogTests,
+    BrokerFailureTests,
+    BrokerFactTests,
 ):
     """Level 1 of the broker suite: every rule of the contract and every declared fact."""
 

@@ -1,0 +1,38 @@
+"""What the implementations of `Backlog` share."""
+
+from __future__ import annotations
+
+import random
+from typing import Annotated, TypeVar
+
+import msgspec
+
+from celeriac.model.errors import InvalidArgument
+
+T = TypeVar("T")
+
+Index = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
+"""A whole number in a cursor."""
+
+
+def encode_cursor(*numbers: float) -> str:
+    """Return the cursor that consists of these numbers."""
+    return ",".join(map(repr, numbers))
+
+
+def decode_cursor(cursor: str, kind: type[T]) -> T:
+    """Return the numbers of a cursor as a tuple of the type `kind`. Raises InvalidArgument."""
+    try:
+        return msgspec.json.decode(f"[{cursor[:200]}]", type=kind)
+    except (msgspec.DecodeError, UnicodeError):
+        raise InvalidArgument("cursor", f"expected the cursor of an earlier page, not {cursor[:50]!r}") from None
+
+
+def spread(total: int, count: int) -> list[int]:
+    """Return one index from each of `count` equal parts of ``range(total)``, in ascending order.
+
+    Equal distances would follow a pattern in the queue, such as two senders that take turns. The seed is fixed, so that
+    the counts of a queue that does not change stay the same.
+    """
+    count, choose = min(count, total), random.Random(0).randrange
+    return [choose(part * total // count, (part + 1) * total // count) for part in range(count)]

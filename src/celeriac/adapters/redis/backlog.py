@@ -1,0 +1,267 @@
+"""`Backlog` for Redis: the due set of a queue, and then its lists, which also hold delayed messages.
+
+An index into a list changes whenever a worker takes a message. A cursor therefore has the checksum of the last message
+that was read, which is looked for around its old index.
+
+Removing a message takes time in proportion to its distance from the nearer end of the list. If many are far from both
+ends, the list is rotated instead: each step handles the front and moves the messages that stay to the back.
+"""
+
+from __future__ import annotations
+
+import secrets
+from bisect import bisect_left
+from collections.abc import Sequence
+from hashlib import sha1
+from typing import Any, NamedTuple, cast
+
+from msgspec.structs import replace
+
+from celeriac.adapters.base.backlog import Index, decode_cursor, encode_cursor, spread
+from celeriac.adapters.redis.client.errors import check_replies
+from celeriac.adapters.redis.client.scripts import script
+from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.client.transport import Argument, Command
+from celeriac.adapters.redis.keys import RedisKeys
+from celeriac.model.ids import created_at
+from celeriac.model.ports.backlog import Change, QueueMeasure, ScannedMessage, ScanStep, WaitingState
+from celeriac.wire.envelope import decode_envelope, encode_envelope, with_counters
+
+DEEP_FROM = 20_000
+"""The distance from both ends of a list at which removals become slow."""
+_DEEP_REMOVALS_MAX = 10
+_SLACK = 100
+"""How far a message is expected to move between two requests."""
+_SEARCH_CHUNK = 500
+_SAMPLE_RUN = 20
+"""A sample reads this many neighbours at a time, because each read walks to its position."""
+_ARRIVALS_MAX = 100_000
+
+
+class _Cursor(NamedTuple):
+    part: Index = 0
+    """0 for the due set, else the number of the list."""
+    place: float = 0
+    """The due time of the last message, or the number of messages up to it."""
+    last: Index = 0
+    """Its number in the due set, or its checksum. In a rotation, the checksum of the first message that was rotated."""
+    deep: Index = 0
+    """The number of slow removals so far."""
+    to_rotate: Index = 0
+    """In a rotation, the most messages that may be left."""
+
+
+class _Entry(NamedTuple):
+    stored: bytes
+    """The element of the list, or the member of the due set."""
+    raw: bytes
+    step: int
+    view: ScannedMessage
+
+
+class RedisBacklog:
+    """The `Backlog` operations for one store. Thread-safe."""
+
+    def __init__(self, shared: SharedRedisConnection, keys: RedisKeys) -> None:
+        self._shared = shared
+        self._keys = keys
+
+    def scan(self, queue: str, state: WaitingState | None, cursor: str | None, limit: int) -> ScanStep:
+        """Return the next messages after `cursor`."""
+        _, entries, after = self._read(queue, state, cursor, limit)
+        views = [each.view for each in entries if state in {None, each.view.state}]
+        return ScanStep(views, after, len(entries) - len(views))
+
+    def change(
+        self, queue: str, state: WaitingState | None, cursor: str | None, limit: int, change: Change
+    ) -> ScanStep:
+        """Change the next messages after `cursor`."""
+        start, entries, after = self._read(queue, state, cursor, limit)
+        rewritten = [(each, change.rewrite(each.view)) for each in entries if state in {None, each.view.state}]
+        chosen = [(each, new) for each, new in rewritten if new != "keep"]
+        if start.part and chosen and start.place > DEEP_FROM:
+            length = self._shared.call("LLEN", self._list(queue, start))
+            start = start._replace(deep=start.deep + len(chosen) * (length - start.place > DEEP_FROM))
+            if start.deep > _DEEP_REMOVALS_MAX:
+                return ScanStep([], encode_cursor(*_Cursor(start.part, to_rotate=length)))
+        changed = self._apply(queue, start, len(entries), chosen, change.makes_ready) if chosen else []
+        gone = {each.stored for each, _ in chosen}
+        kept = [each for each in entries if each.stored not in gone]
+        if start.to_rotate:
+            after = self._rotate(queue, start, kept, len(changed))
+        elif start.part and chosen:
+            # If a message was missed, it was either claimed or has moved too far. Reading again tells which.
+            if kept and len(changed) == len(chosen):
+                start = start._replace(place=start.place + len(kept), last=_checksum(kept[-1].raw))
+            after = encode_cursor(*start._replace(place=start.place + len(changed) * change.makes_ready))
+        return ScanStep(changed, after)
+
+    def seek(self, queue: str, state: WaitingState, task_id: str) -> str | None:
+        """Bisect the longest list by the times in the ids."""
+        lists = self._keys.lists_of(queue)
+        lengths = self._run([("LLEN", key) for key in lists])
+        at, part = created_at(task_id), lengths.index(max(lengths))
+        if at is None or not lengths[part]:
+            return None
+
+        def id_at(index: int) -> str:
+            found = decode_envelope(self._shared.call("LINDEX", lists[part], -index - 1) or b"", queue).message.id
+            return found if created_at(found) else ""
+
+        index = bisect_left(range(0, lengths[part], _SLACK), task_id, key=id_at) * _SLACK
+        return encode_cursor(*_Cursor(part + 1, max(0, index - 2 * _SLACK)))
+
+    def sample(self, queue: str, state: WaitingState, size: int, total: int) -> Sequence[ScannedMessage]:
+        """Return the messages in this state from runs that are spread over the due set and the lists."""
+        due, now, lists = self._keys.due(queue), self._shared.server_time(), self._keys.lists_of(queue)
+        is_due, in_set, *lengths = self._run(
+            [("ZCOUNT", due, "-inf", now), ("ZCARD", due), *(("LLEN", key) for key in lists)]
+        )
+        first, last = (0, is_due) if state == "ready" else (is_due, in_set)
+        counts = [last - first, *(lengths if total > last - first else ())]
+        entries: list[_Entry] = []
+        for part, count in enumerate(counts):
+            share = round(size * count / max(1, sum(counts)))
+            if not part:
+                reads: list[Command] = [
+                    ("ZRANGE", due, first + i, first + i, "WITHSCORES") for i in spread(count, share)
+                ]
+                entries += [each for reply in self._run(reads) for each in _due_entries(queue, reply, now)]
+                continue
+            run = _SAMPLE_RUN if count > DEEP_FROM else 1
+            reads = [
+                ("LRANGE", lists[part - 1], i * run, (i + 1) * run - 1) for i in spread(count // run, share // run)
+            ]
+            # Deep reads go one at a time, so that the server can serve other clients in between.
+            replies = [self._shared.call(*read) for read in reads] if run > 1 else self._run(reads)
+            entries += self._list_entries(queue, _Cursor(part), [raw for reply in replies for raw in reply], now)
+        return [each.view for each in entries if each.view.state == state]
+
+    def fronts(self, queue: str) -> Sequence[ScannedMessage]:
+        """Return the first ready message of the due set and of each list."""
+        now = self._shared.server_time()
+        reads: list[Command] = [("LRANGE", key, -_SLACK, -1) for key in self._keys.lists_of(queue)]
+        due, *lists = self._run([("ZRANGE", self._keys.due(queue), 0, 0, "WITHSCORES"), *reads])
+        found = [each.view for each in _due_entries(queue, due, now) if each.view.state == "ready"]
+        for raws in lists:
+            views = (_view(raw, queue, None, now, "") for raw in reversed(raws))
+            found += filter(None, [next((view for view in views if view.state == "ready"), None)])
+        return found
+
+    def measure(self, queue: str, mark: object = None) -> QueueMeasure:
+        """Count the waiting messages. The mark is the last message of each list, whose index counts the later ones."""
+        keys = self._keys
+        marks = cast("list[bytes]", mark) or [b""] * len(keys.steps)
+        waiting, *lists = self._shared.eval(
+            script("measure"), [keys.due(queue), *keys.lists_of(queue)], [_ARRIVALS_MAX, *marks]
+        )
+        counts = [index if before else length for before, (length, _, index) in zip(marks, lists, strict=True)]
+        return QueueMeasure(
+            waiting, sum(counts) if any(marks) and -1 not in counts else None, [row[1] for row in lists]
+        )
+
+    def _run(self, commands: Sequence[Command]) -> list[Any]:
+        return check_replies(self._shared.run(commands)) if commands else []
+
+    def _list(self, queue: str, cursor: _Cursor) -> str:
+        return self._keys.list_of(queue, self._keys.steps[cursor.part - 1])
+
+    def _read(
+        self, queue: str, state: WaitingState | None, cursor: str | None, limit: int
+    ) -> tuple[_Cursor, list[_Entry], str | None]:
+        """Return the present position of `cursor`, the entries that follow it in one key, and the next cursor."""
+        now, steps = self._shared.server_time(), len(self._keys.steps)
+        start = decode_cursor(cursor, _Cursor) if cursor else _Cursor(place=now if state == "delayed" else 0)
+        entries: list[_Entry] = []
+        is_last = True
+        if not start.part:
+            arguments: list[Argument] = [repr(start.place), f"{start.last:x}", limit]
+            entries = _due_entries(
+                queue, self._shared.eval(script("read_due"), [self._keys.due(queue)], arguments), now
+            )
+            is_last = len(entries) < limit or (state == "ready" and entries[-1].view.state == "delayed")
+        elif start.part <= steps:
+            start, raws, is_last = self._read_list(self._list(queue, start), start, limit)
+            entries = self._list_entries(queue, start, raws, now)
+        if not is_last:
+            return start, entries, entries[-1].view.cursor if entries else encode_cursor(*start)
+        return start, entries, encode_cursor(*_Cursor(start.part + 1)) if start.part < steps else None
+
+    def _read_list(self, key: str, start: _Cursor, limit: int) -> tuple[_Cursor, list[bytes], bool]:
+        """Return the present position of `start`, the messages after it, and whether they are the last."""
+        place, anchor = int(min(max(start.place, 0), 2**40)), 0 if start.to_rotate else start.last
+        near, far = (max(0, place - _SLACK), place + limit + _SLACK) if anchor else (place, place + limit)
+        while True:
+            raws: list[bytes] = self._shared.call("LRANGE", key, -far, -near - 1)[::-1]
+            # The nearest to the old position, because another program may have pushed equal messages.
+            found = sorted(range(len(raws)), key=lambda index: abs(near + index + 1 - place)) if anchor else ()
+            skip = next((index + 1 for index in found if _checksum(raws[index]) == anchor), 0)
+            if skip or not anchor or not near:  # if it is not found up to the front, workers have got past it
+                is_last = len(raws) < far - near and len(raws) <= skip + limit
+                start = start._replace(place=near + skip, last=start.last if skip or start.to_rotate else 0)
+                return start, raws[skip : skip + limit], is_last
+            if not raws:
+                near = min(near, self._shared.call("LLEN", key))
+            near, far = max(0, near - _SEARCH_CHUNK), near + limit
+
+    def _list_entries(self, queue: str, start: _Cursor, raws: Sequence[bytes], now: float) -> list[_Entry]:
+        step, entries = self._keys.steps[start.part - 1], []
+        for number, raw in enumerate(raws, int(start.place) + 1):
+            cursor = f"{start.part},{number},{_checksum(raw)},{start.deep}"
+            entries.append(_Entry(raw, raw, step, _view(raw, queue, None, now, cursor)))
+        return entries
+
+    def _apply(
+        self, queue: str, start: _Cursor, count: int, chosen: Sequence[tuple[_Entry, Any]], makes_ready: bool
+    ) -> list[ScannedMessage]:
+        """Replace or delete the chosen ones among the `count` entries after `start`, and return those that were."""
+        keys, place, now = self._keys, int(start.place), self._shared.server_time()
+        bounds = (max(0, place - _SEARCH_CHUNK), place + count + _SLACK) if start.part else (-1, -1)
+        arguments: list[Argument] = [*bounds, int(makes_ready)]
+        for entry, new in chosen:
+            if new == "delete":
+                arguments += (entry.stored, "", "", "", 0)
+                continue
+            old = decode_envelope(entry.raw, queue)
+            raw = encode_envelope(replace(new, eta_at=now) if makes_ready else new, tag=secrets.token_hex(16))
+            raw = with_counters(raw, old.attempts, old.crashes, old.history)
+            step = entry.step if entry.step in keys.steps else keys.steps[0]
+            arguments += (entry.stored, raw, new.queue, keys.list_of(new.queue, step), step)
+        for target in {new.queue for _, new in chosen if new != "delete"} - {queue}:
+            keys.check(target)
+            self._run([keys.even_when_full(*command) for command in keys.declaration(target)])
+        source = self._list(queue, start) if start.part else keys.due(queue)
+        positions = self._shared.eval(script("change_waiting"), [keys.own_prefix, source], arguments)
+        return [chosen[position][0].view for position in positions]
+
+    def _rotate(self, queue: str, start: _Cursor, kept: Sequence[_Entry], changed: int) -> str | None:
+        """Move the entries that stay to the back of their list, and return the next cursor."""
+        raws = [each.raw for each in kept]
+        end = next((index for index, raw in enumerate(raws) if _checksum(raw) == start.last), None)
+        names = [self._keys.own_prefix, self._list(queue, start)]
+        count, first = self._shared.eval(script("rotate"), names, raws[:end])
+        left = start.to_rotate - count - changed
+        if end is None and left > 0 and (kept or changed):
+            return encode_cursor(*start._replace(to_rotate=left, last=start.last or (_checksum(first) if first else 0)))
+        return encode_cursor(*_Cursor(start.part + 1)) if start.part < len(self._keys.steps) else None
+
+
+def _checksum(raw: bytes) -> int:
+    return int.from_bytes(sha1(raw, usedforsecurity=False).digest()[:6], "big") + 1
+
+
+def _view(raw: bytes, queue: str, due_at: float | None, now: float, cursor: str) -> ScannedMessage:
+    envelope = decode_envelope(raw, queue)
+    due_at = due_at or envelope.message.eta_at
+    later_at = due_at if due_at is not None and due_at > now else None
+    state: WaitingState = "ready" if later_at is None else "delayed"
+    return ScannedMessage(envelope.message, state, later_at, envelope.attempts, envelope.crashes, None, cursor)
+
+
+def _due_entries(queue: str, reply: Sequence[bytes], now: float) -> list[_Entry]:
+    entries: list[_Entry] = []
+    for member, score in zip(reply[::2], reply[1::2], strict=True):
+        number, step, raw = member.split(b" ", 2)
+        cursor = encode_cursor(0, float(score), int(number, 16))
+        entries.append(_Entry(member, raw, int(step), _view(raw, queue, float(score), now, cursor)))
+    return entries

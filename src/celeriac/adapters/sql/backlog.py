@@ -1,0 +1,166 @@
+"""`Backlog` for SQL tables.
+
+A cursor is the state, the precedence and the id of a row, so that every step reads a range of one index.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import sqlalchemy as sa
+
+from celeriac.adapters.base.backlog import Index, decode_cursor, encode_cursor, spread
+from celeriac.adapters.base.priorities import LEVELS
+from celeriac.adapters.sql.database import BATCH_ROWS, Database, Row, notify
+from celeriac.adapters.sql.deadlines import BULK
+from celeriac.adapters.sql.dialects import NOW
+from celeriac.adapters.sql.messages import decode_message, in_state, m, notifications_of, rows_of
+from celeriac.adapters.sql.schema import DELAYED, POSITION, READY, message
+from celeriac.model.ports.backlog import Change, QueueMeasure, ScannedMessage, ScanStep, WaitingState
+from celeriac.runtime.batches import batched
+
+_Cursor = tuple[Index, Index, Index]
+_PROBES_PER_ROW_MAX = 10
+"""A sample guesses ids only if at least one in this many belongs to the queue. Otherwise it counts through the index."""
+_LATER = sa.case((in_state(DELAYED) & (m.due_at > NOW), m.due_at))
+_ROWS = sa.select(m.state, m.precedence, m.id, m.queue, m.attempt, m.crashes, m.data, _LATER.label("later_at"))
+_IS_DUE = in_state(DELAYED) & (m.due_at <= NOW)
+
+
+class SqlBacklog:
+    """The `Backlog` of a database. Thread-safe."""
+
+    def __init__(self, db: Database) -> None:
+        self._db = db
+
+    def scan(self, queue: str, state: WaitingState | None, cursor: str | None, limit: int) -> ScanStep:
+        """Read the next waiting messages after `cursor`."""
+        start = decode_cursor(cursor, _Cursor) if cursor else (DELAYED, 0, 0)
+        return self._db.read(_scan, queue, state, start, limit, timeout=BULK)
+
+    def change(
+        self, queue: str, state: WaitingState | None, cursor: str | None, limit: int, change: Change
+    ) -> ScanStep:
+        """Change the next waiting messages after `cursor`."""
+        step = self.scan(queue, state, cursor, limit)
+        rewritten = [(old, new) for old in step.messages if (new := change.rewrite(old)) != "keep"]
+        changes = [(old, None if isinstance(new, str) else rows_of([new])[0]) for old, new in rewritten]
+        if not changes:
+            return ScanStep([], step.cursor)
+        return ScanStep(self._db.write(_change, queue, changes, change.makes_ready), step.cursor)
+
+    def seek(self, queue: str, state: WaitingState, task_id: str) -> str | None:
+        """Return a cursor shortly before a task, if one is found."""
+        return self._db.read(_seek, queue, state, task_id, timeout=BULK)
+
+    def sample(self, queue: str, state: WaitingState, size: int, total: int) -> Sequence[ScannedMessage]:
+        """Return about `size` messages from all parts of a queue."""
+        return self._db.read(_sample, queue, state, size, total, timeout=BULK)
+
+    def fronts(self, queue: str) -> Sequence[ScannedMessage]:
+        """Return the first ready message of each priority."""
+        return self._db.read(_fronts, queue, timeout=BULK)
+
+    def measure(self, queue: str, mark: object = None) -> QueueMeasure:
+        """Count the waiting messages, and those that have arrived since `mark`."""
+        return self._db.read(_measure, queue, mark, timeout=BULK)
+
+
+def _view(row: Any) -> ScannedMessage:
+    state: WaitingState = "ready" if row.later_at is None else "delayed"
+    cursor = encode_cursor(row.state, row.precedence, row.id)
+    return ScannedMessage(decode_message(row.data), state, row.later_at, row.attempt, row.crashes, None, cursor)
+
+
+def _scan(conn: sa.Connection, queue: str, state: WaitingState | None, start: _Cursor, limit: int) -> ScanStep:
+    """Return the next messages after `start`: the delayed rows, then the ready ones."""
+    stored, precedence, key = start
+    first = in_state(READY) if stored == READY else _IS_DUE if state == "ready" else in_state(DELAYED)
+    precedence = min(precedence, LEVELS)
+    ranges = [first & (m.precedence == precedence) & (key < POSITION), first & (m.precedence > precedence)]
+    if stored != READY and state != "delayed":
+        ranges.append(in_state(READY))
+    found: list[ScannedMessage] = []
+    for where in ranges:
+        if len(found) < limit:
+            query = _ROWS.where(where, m.queue == queue).order_by(m.precedence, POSITION).limit(limit - len(found))
+            found += map(_view, conn.execute(query))
+    after = found[-1].cursor if len(found) == limit else None
+    return ScanStep([each for each in found if state in {None, each.state}], after)
+
+
+def _change(
+    conn: sa.Connection, queue: str, changes: Sequence[tuple[ScannedMessage, Row | None]], makes_ready: bool
+) -> list[ScannedMessage]:
+    """Replace each message that still waits, or delete it if it has no replacement. Return those messages."""
+    by_key = {decode_cursor(old.cursor, _Cursor)[2]: (old, new) for old, new in changes}
+    # Only the primary key is named, so that no other index is read or locked. A locked row is being claimed or promoted.
+    locked = conn.execute(sa.select(m.id, m.state, m.queue).where(m.id.in_(by_key)).order_by(m.id).with_for_update())
+    states = {row.id: row.state for row in locked if row.queue == queue and row.state in {READY, DELAYED}}
+    if deleted := [key for key in states if by_key[key][1] is None]:
+        conn.execute(message.delete().where(m.id.in_(deleted)))
+    for state in (READY, DELAYED):
+        rows = [
+            {"key": key, "queue": new["queue"], "data": new["data"], "state": state}
+            for key, before in states.items()
+            if (new := by_key[key][1]) is not None and state == (READY if makes_ready else before)
+        ]
+        if rows:
+            # `ScanBounds` finds a row that has become ready in a queue by its `due_at`.
+            update = message.update().where(m.id == sa.bindparam("key"))
+            conn.execute(update.values(due_at=NOW) if state == READY else update, rows)
+            notify(conn, notifications_of(rows))
+    return [by_key[key][0] for key in states]
+
+
+def _seek(conn: sa.Connection, queue: str, state: WaitingState, task_id: str) -> str | None:
+    """Return the cursor before a task's row."""
+    for row in conn.execute(_ROWS.where(m.task_id == task_id.replace("\0", ""))):
+        if row.queue == queue and row.state in {READY, DELAYED} and _view(row).state == state:
+            return encode_cursor(row.state, row.precedence, row.id - 1)
+    return None
+
+
+def _sample(conn: sa.Connection, queue: str, state: WaitingState, size: int, total: int) -> list[ScannedMessage]:
+    """Return messages of which each had the same chance to be chosen."""
+    low, high = conn.execute(sa.select(sa.func.min(m.id), sa.func.max(m.id))).one()
+    if low is None or not total:
+        return []
+    span = high - low + 1
+    if span <= total * _PROBES_PER_ROW_MAX:
+        keys = [low + index for index in spread(span, size * span // total)]
+    else:
+        where = in_state(DELAYED) & (m.due_at > NOW) if state == "delayed" else in_state(READY) | _IS_DUE
+        number = sa.func.row_number().over(order_by=m.id).label("number")
+        numbered = sa.select(m.id, number).where(where, m.queue == queue).subquery()
+        wanted = [index + 1 for index in spread(total, size)]
+        keys = list(conn.scalars(sa.select(numbered.c.id).where(numbered.c.number.in_(wanted))))
+    rows = (row for some in batched(keys, BATCH_ROWS) for row in conn.execute(_ROWS.where(m.id.in_(some))))
+    views = (_view(row) for row in rows if row.queue == queue and row.state in {READY, DELAYED})
+    return [view for view in views if view.state == state]
+
+
+_IN_QUEUE = sa.select(m.id).where(m.queue == sa.bindparam("source")).limit(1)
+_FIRST_IDS = sa.select(
+    _IN_QUEUE.where(_IS_DUE).order_by(m.due_at).scalar_subquery(),
+    *(
+        _IN_QUEUE.where(in_state(READY), m.precedence == level).order_by(POSITION).scalar_subquery()
+        for level in range(LEVELS)
+    ),
+)
+
+
+def _fronts(conn: sa.Connection, queue: str) -> list[ScannedMessage]:
+    """Return the first message that is due, and the first ready one of each precedence."""
+    keys = [key for key in conn.execute(_FIRST_IDS, {"source": queue}).one() if key is not None]
+    return [_view(row) for row in conn.execute(_ROWS.where(m.id.in_(keys)))] if keys else []
+
+
+def _measure(conn: sa.Connection, queue: str, mark: object) -> QueueMeasure:
+    """Count the waiting messages, and those whose ids are larger than `mark`."""
+    is_new = m.id > (mark or 0)
+    counts = (sa.func.count(sa.case((where, 1))) for where in (is_new, in_state(READY) & ~is_new))
+    query = sa.select(sa.func.count(), *counts, sa.func.max(m.id))
+    waiting, new, old, last = conn.execute(query.where(m.state.in_((READY, DELAYED)), m.queue == queue)).one()
+    return QueueMeasure(waiting, new if old else None, last)

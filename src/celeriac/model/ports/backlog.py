@@ -1,0 +1,105 @@
+"""Reading and changing the messages that wait in a queue, however long it is."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Literal, NamedTuple, Protocol, runtime_checkable
+
+from celeriac.model.message import Message, PeekedMessage
+
+WaitingState = Literal["ready", "delayed"]
+
+
+class ScannedMessage(PeekedMessage, frozen=True, gc=False):
+    """A waiting message and its position."""
+
+    stored_at: float | None = None
+    """When the broker accepted the message, if it records that."""
+    cursor: str = ""
+    """Continues a scan after this message."""
+
+
+class ScanStep(NamedTuple):
+    """The result of one step through a queue. It may have no messages although the scan is not over."""
+
+    messages: Sequence[ScannedMessage]
+    cursor: str | None
+    """Continues the scan, or None at the end of the queue."""
+    passed: int = 0
+    """The number of messages that were read and left out, because they are in the other state."""
+
+
+class Change(NamedTuple):
+    """What `Backlog.change` does with each message."""
+
+    rewrite: Callable[[ScannedMessage], Message | Literal["keep", "delete"]]
+    """Returns the message that replaces this one, in the queue that it names. It may be called twice for a message."""
+    makes_ready: bool = False
+    """Whether the replacement is due now. Otherwise it keeps the due time, and must name another queue."""
+
+
+class QueueMeasure(NamedTuple):
+    """The state of a queue at one moment."""
+
+    waiting: int
+    """The number of ready and delayed messages."""
+    arrived: int | None
+    """How many of them were published since the earlier measure. None if no ready message of that measure is left,
+    because new ones may then have come and gone."""
+    mark: object
+    """Identifies this measure in the next one."""
+
+
+class Backlog(Protocol):
+    """Access to all the waiting messages of a queue, in steps that are short enough not to delay workers."""
+
+    def scan(self, queue: str, state: WaitingState | None, cursor: str | None, limit: int) -> ScanStep:
+        """Read up to about `limit` messages. A whole scan returns each message that waits from its start to its end.
+
+        Ready messages come in delivery order, except that those that have just become due come first.
+
+        Args:
+            queue: The queue to read.
+            state: If given, return only messages in this state.
+            cursor: The cursor of an earlier step or message, or None to start.
+            limit: The number of messages to examine.
+
+        Raises:
+            InvalidArgument: `cursor` is not a cursor of this broker.
+        """
+        ...
+
+    def change(
+        self, queue: str, state: WaitingState | None, cursor: str | None, limit: int, change: Change
+    ) -> ScanStep:
+        """Make one step of `scan` and change its messages. Return those that were changed, as they were before.
+
+        Each message is changed atomically, and not at all if a worker has claimed it. It keeps its counters.
+        """
+        ...
+
+    def seek(self, queue: str, state: WaitingState, task_id: str) -> str | None:
+        """Return a cursor from which the task is probably among the next 500 messages, or None."""
+        ...
+
+    def sample(self, queue: str, state: WaitingState, size: int, total: int) -> Sequence[ScannedMessage]:
+        """Return about `size` messages from all parts of a queue that has about `total` in this state."""
+        ...
+
+    def fronts(self, queue: str) -> Sequence[ScannedMessage]:
+        """Return the first ready message of each priority, and the delayed one that has been due for the longest."""
+        ...
+
+    def measure(self, queue: str, mark: object = None) -> QueueMeasure:
+        """Count the waiting messages, and those that have arrived since the measure that returned `mark`."""
+        ...
+
+
+@runtime_checkable
+class SupportsBacklog(Protocol):
+    """A broker whose waiting messages can be searched, moved and deleted one by one."""
+
+    @property
+    def backlog(self) -> Backlog:
+        """The waiting messages of all queues."""
+        ...
