@@ -162,6 +162,18 @@ def forget_calls(app: AppLike, task_ids: Sequence[str]) -> None:
     _update(app, lambda store: store.delete_many([_CALL_KEY + task_id for task_id in task_ids]))
 
 
+def move_calls(app: AppLike, task_ids: Sequence[str], queue: str) -> None:
+    """Record that tasks are now in `queue`, so that only a purge of that queue lets equal calls be sent again."""
+
+    def record(store: AtomicKvStore) -> None:
+        keys, call = [_CALL_KEY + task_id for task_id in task_ids], json.dumps([queue, _last_purge(store, queue)[0]])
+        for key, before in zip(keys, store.get_many(keys), strict=True):
+            if before is not None:
+                store.compare_and_set(key, before, call.encode(), _PURGE_KEEP_S)
+
+    _update(app, record)
+
+
 def _update(app: AppLike, change: Callable[[AtomicKvStore], object]) -> None:
     """Change the state store, if there is one. A failure is only logged, because the app may have no unique task."""
     shield.mine.enter()

@@ -95,6 +95,7 @@ class Activity(Struct):
     """The total runtime by task name."""
     waiting: dict[str, int] = field(default_factory=dict[str, int])
     """The largest number of ready messages by queue. Only a running console measures it."""
+    runs_by_queue: dict[str, int] = field(default_factory=dict[str, int])
 
     def add(self, other: Activity) -> None:
         """Merge another interval into this one."""
@@ -104,5 +105,7 @@ class Activity(Struct):
                 own[state] = own.get(state, 0) + count
         for name, runtime_s in other.runtime_s.items():
             self.runtime_s[name] = self.runtime_s.get(name, 0.0) + runtime_s
+        for queue, count in other.runs_by_queue.items():
+            self.runs_by_queue[queue] = self.runs_by_queue.get(queue, 0) + count
         for queue, count in other.waiting.items():
             self.waiting[queue] = max(self.waiting.get(queue, 0), count)

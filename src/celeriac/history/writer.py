@@ -60,12 +60,13 @@ class HistoryWriter:
         kinds: defaultdict[tuple[str, str, str], list[TaskRun]] = defaultdict(list)
         for run in runs:
             kinds[run.name, run.state, run.queue].append(run)
-        for (name, state, _), same in kinds.items():
+        for (name, state, queue), same in kinds.items():
             for segment in _segments(same):
                 self._unwritten |= encode_segment(segment)
                 self._uncounted += len(segment)
                 runtime_s = sum(filter(None, [run.runtime_s for run in segment]))
-                self.add_activity(segment[-1].ended_at, Activity({name: {state: len(segment)}}, {name: runtime_s}))
+                activity = Activity({name: {state: len(segment)}}, {name: runtime_s}, {}, {queue: len(segment)})
+                self.add_activity(segment[-1].ended_at, activity)
 
     def add_events(self, events: Sequence[StepEvent]) -> None:
         """Prepare the events of workflows for the next `flush`. Call ``workflows.merge`` after that."""

@@ -232,6 +232,8 @@ class Depth(Struct, frozen=True, gc=False):
     paused: bool = False
     failed: int = 0
     """The kept failures, which `dead` does not include."""
+    is_estimate: bool = False
+    """Whether the queue is so long that the counts are a few seconds old, or come from only a part of it."""
 
 
 class DeadLetter(Struct, frozen=True, gc=False):

@@ -20,10 +20,18 @@ from celeriac.operations.dead_letters import DeadLetterOperations
 from celeriac.operations.failures import FailureList, FailureOperations, FailureSummary
 from celeriac.operations.letters import DeadLetterFilter, DeadTask, FailureFilter
 from celeriac.operations.messages import TaskMessage
-from celeriac.operations.queues import QueueBinding, QueueOperations, WaitingTask
+from celeriac.operations.queues import (
+    QueueBinding,
+    QueueOperations,
+    QueueStats,
+    WaitingCounts,
+    WaitingPage,
+    WaitingTask,
+)
 from celeriac.operations.results import GroupCounts, ResultOperations, TaskStatus
 from celeriac.operations.servers import SchemaChange, ServerOperations
 from celeriac.operations.tasks import ResultText, TaskAttempt, TaskDetails, TaskOperations
+from celeriac.operations.waiting import WaitingFilter
 from celeriac.operations.workers import ActiveTask, WorkerOperations, WorkerStatus
 from celeriac.operations.workflow_graph import FailedStep, WorkflowGraph, WorkflowNode
 from celeriac.operations.workflows import WorkflowOperations, WorkflowPage, WorkflowSummary
@@ -48,6 +56,7 @@ __all__ = [
     "NotFound",
     "Operations",
     "QueueBinding",
+    "QueueStats",
     "Reason",
     "ResultText",
     "SchemaChange",
@@ -56,6 +65,9 @@ __all__ = [
     "TaskMessage",
     "TaskStatus",
     "TaskTotals",
+    "WaitingCounts",
+    "WaitingFilter",
+    "WaitingPage",
     "WaitingTask",
     "WorkerStatus",
     "WorkflowGraph",

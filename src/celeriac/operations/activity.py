@@ -67,8 +67,10 @@ class ActivityOperations:
         self._writer: HistoryWriter | None = None
         self._trim_at = 0.0
 
-    def report(self, period: Period = "5m") -> ActivityReport:
+    def report(self, period: Period = "5m", *, queue: str | None = None) -> ActivityReport:
         """Return what happened in the last 5 minutes, hour, 24 hours or 7 days.
+
+        With `queue`, the points count only the ready tasks of that queue as `waiting`.
 
         Raises:
             InvalidArgument: `period` is not ``5m``, ``1h``, ``24h`` or ``7d``.
@@ -84,7 +86,8 @@ class ActivityOperations:
             part = found.get(at) or Activity()
             total.add(part)
             runs: Counter[str] = sum(map(Counter, part.runs.values()), Counter())
-            points.append(ActivityPoint(at, dict(runs), sum(part.waiting.values()) if part.waiting else None))
+            waiting = sum(count for name, count in part.waiting.items() if queue in {None, name})
+            points.append(ActivityPoint(at, dict(runs), waiting if part.waiting else None))
         names = sorted(total.runs, key=lambda name: (-sum(total.runs[name].values()), name))
         tasks = [TaskTotals(name, total.runs[name], total.runtime_s.get(name, 0)) for name in names]
         return ActivityReport(now, step_s, points, tasks, bool(names) or history.has_runs())

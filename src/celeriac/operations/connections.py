@@ -13,10 +13,11 @@ from celeriac.history import TaskHistory, TaskRun
 from celeriac.model.blobs import BLOB
 from celeriac.model.errors import CeleriacError, ImproperlyConfigured
 from celeriac.model.message import DeadLetter, Record
-from celeriac.model.ports import Backend, Broker, BrokerAdmin
+from celeriac.model.ports import Backend, Backlog, Broker, BrokerAdmin, SupportsBacklog
 from celeriac.model.ports.failures import SupportsFailures
 from celeriac.model.progress import Progress, progress_of
 from celeriac.model.states import READY_STATES
+from celeriac.operations.queue_counts import DepthCache
 from celeriac.result.diagnosis import DATA_FORMATS
 from celeriac.runtime.batches import batched
 from celeriac.settings.adapters import make_backend, result_formats
@@ -35,6 +36,8 @@ class Connections:
         # Not the app's producer: that one uses `broker_write_url`, and needs a valid result backend.
         self._broker = MessageProducer(make_broker)
         self._results_without_pickle = ResultConsumer(self._make_backend_without_pickle)
+        self.depths = DepthCache(self.admin)
+        """The counts of queues, for everything that a page or a listing repeats."""
 
     def broker(self) -> Broker:
         """Return the open broker that workers consume from."""
@@ -55,6 +58,16 @@ class Connections:
             return {}
         found = (letter for some in batched(ids, 500) for letter in reversed(broker.failures.find(some)))
         return {letter.message.id: letter for letter in found}
+
+    def backlog(self) -> Backlog:
+        """Return the broker's waiting messages. Raises NotImplementedError if it has no access to them."""
+        broker = self.broker()
+        if not isinstance(broker, SupportsBacklog):
+            raise NotImplementedError(
+                f"waiting tasks cannot be searched, counted, moved, deleted or run now on the {broker.facts.name} broker; "
+                "that needs SQLite, Redis, PostgreSQL or MySQL"
+            )
+        return broker.backlog
 
     def message_formats(self) -> frozenset[str]:
         """Return the serializers with which the body of a message may be decoded."""

@@ -2,19 +2,35 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import get_args
+import time
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Literal, get_args
 
 from msgspec import Struct
 
 from celeriac.client.unique import purge_queue
-from celeriac.model.errors import InvalidArgument, NotFound
+from celeriac.control.queue_age import front_times, sent_at
+from celeriac.model.errors import BrokerRejected, CeleriacError, InvalidArgument, NotFound
 from celeriac.model.ids import one_or_many
-from celeriac.model.message import Depth, MessageState
-from celeriac.model.ports import SupportsBindingList, SupportsTopology
+from celeriac.model.message import Depth, MessageState, PeekedMessage
+from celeriac.model.ports import SupportsBacklog, SupportsBindingList, SupportsTopology
+from celeriac.model.ports.backlog import ScanStep, WaitingState
+from celeriac.operations.bulk import STEP_SIZE, BulkAction
 from celeriac.operations.connections import Connections
-from celeriac.operations.messages import TaskMessage, describe_message, listing_limit
+from celeriac.operations.messages import TaskMessage, describe_message, head_of, listing_limit
+from celeriac.operations.queue_counts import RateMeter, Rates
+from celeriac.operations.waiting import Delete, Matcher, Move, RunNow, WaitingFilter
 from celeriac.settings.adapters import make_entities
+
+READ_WHOLE_MAX = 10_000
+"""The longest queue that a search or a count reads to its end without being asked to."""
+_EXAMINED_MAX = 2000
+"""How many tasks of a longer queue one page of a search examines."""
+_SAMPLE_SIZE = 1000
+_INTERVAL_MAX_S = 60
+_HISTORY_STEP_S, _HISTORY_STEPS = 5, 6
 
 
 class WaitingTask(Struct, frozen=True):
@@ -28,6 +44,44 @@ class WaitingTask(Struct, frozen=True):
     attempt: int
     """How often the message has been delivered."""
     crashes: int
+    sent_at: float | None = None
+    """POSIX seconds. Except on SQLite, it is not known for a retry, a later step of a workflow or another kind of id."""
+
+
+class WaitingPage(Struct, frozen=True):
+    """One page of a search among waiting tasks."""
+
+    tasks: Sequence[WaitingTask]
+    cursor: str | None
+    """Continues the search, or None if it has reached the end of the queue."""
+    examined: int
+    """The number of tasks that were read for this page."""
+
+
+class WaitingCounts(Struct, frozen=True):
+    """The number of waiting tasks by name, or by the value of an argument."""
+
+    counts: Mapping[str | None, int]
+    """The largest first. None stands for the tasks that do not show the argument."""
+    examined: int
+    is_sample: bool
+    """Whether the counts are estimated from `examined` tasks out of all parts of the queue."""
+
+
+class QueueStats(Struct, frozen=True):
+    """How a queue develops. A figure that cannot be determined is None."""
+
+    depth: Depth
+    oldest_age_s: float | None
+    """How long the oldest ready task has been ready."""
+    growth_per_s: float | None
+    """The change in the number of ready and delayed tasks."""
+    in_per_s: float | None
+    out_per_s: float | None
+    rates_from: Literal["samples", "history"] | None
+    """Where `in_per_s` and `out_per_s` come from. The task history gives only the latter."""
+    empty_in_s: float | None
+    """The time until no task is ready: 0 if none is, and None unless the queue shrinks."""
 
 
 class QueueBinding(Struct, frozen=True):
@@ -46,19 +100,24 @@ class QueueOperations:
 
     def __init__(self, connections: Connections) -> None:
         self._connections = connections
+        self._meter = RateMeter()
 
-    def list(self, names: str | Sequence[str] = (), *, configured: bool = False) -> Sequence[Depth]:
+    def list(
+        self, names: str | Sequence[str] = (), *, configured: bool = False, exact: bool = False
+    ) -> Sequence[Depth]:
         """Count the messages in queues.
 
         Args:
             names: The queues to count. By default, all that the broker knows.
             configured: Also count the queues in the app's settings, even if nothing was sent to them yet.
+            exact: Count a long queue again even if that was done in the last few seconds.
 
         Returns:
             One entry for each queue, sorted by name.
         """
         admin = self._connections.admin()
-        found = {depth.queue: depth for depth in admin.depth(one_or_many(names))}
+        count = admin.depth if exact else self._connections.depths.get
+        found = {depth.queue: depth for depth in count(one_or_many(names))}
         if configured and (missing := [name for name in self._connections.app.router().queues if name not in found]):
             found |= {depth.queue: depth for depth in admin.depth(missing)}
         return [found[name] for name in sorted(found)]
@@ -69,9 +128,10 @@ class QueueOperations:
         Raises:
             NotFound: Neither the broker nor the app's settings know the queue.
         """
-        for depth in self.list(configured=True):
-            if depth.queue == queue:
-                return depth
+        for exact in (False, True):
+            for depth in self.list(configured=True, exact=exact):
+                if depth.queue == queue:
+                    return depth
         raise NotFound("queue", f"there is no queue named {queue[:100]!r}")
 
     def peek(self, queue: str, *, state: MessageState | None = None, limit: int | None = 50) -> Sequence[WaitingTask]:
@@ -90,10 +150,179 @@ class QueueOperations:
         """
         if state is not None and state not in get_args(MessageState):
             raise InvalidArgument("state", f"expected one of {', '.join(get_args(MessageState))}, not {state!r}")
-        return [
-            WaitingTask(describe_message(each.message), each.state, each.due_at, each.attempt, each.crashes)
-            for each in self._connections.admin().peek(queue, listing_limit(limit), state)
-        ]
+        return [*map(_describe, self._connections.admin().peek(queue, listing_limit(limit), state))]
+
+    def stats(
+        self, names: str | Sequence[str] = (), *, configured: bool = False, interval_s: float = 1.0
+    ) -> Sequence[QueueStats]:
+        """Return the counts, the age and the rates of queues. `names` and `configured` are those of `list`.
+
+        Rates compare this call's sample with those of the last 30 seconds. If a queue has ready tasks and no earlier
+        sample, the call waits `interval_s` seconds for a second one. With 0 it never waits.
+
+        Raises:
+            InvalidArgument: `interval_s` is not between 0 and 60.
+        """
+        if not 0 <= interval_s <= _INTERVAL_MAX_S:
+            raise InvalidArgument("interval_s", f"expected 0 to {_INTERVAL_MAX_S} seconds, not {interval_s!r}")
+        broker = self._connections.broker()
+        backlog = broker.backlog if isinstance(broker, SupportsBacklog) else None
+        found = [(depth, self._meter.sample(backlog, depth)) for depth in self.list(names, configured=configured)]
+        if interval_s and any(depth.ready and rates.growth is None for depth, rates in found):
+            time.sleep(interval_s)
+            depths = self.list(names, configured=configured, exact=backlog is None)
+            found = [(depth, self._meter.sample(backlog, depth, is_forced=True)) for depth in depths]
+        runs_per_s = self._runs_per_s() if any(rates.leaving is None for _, rates in found) else {}
+        return [self._stats(depth, rates, runs_per_s.get(depth.queue)) for depth, rates in found]
+
+    def _stats(self, depth: Depth, rates: Rates, runs_per_s: float | None) -> QueueStats:
+        times = [*((depth.ready and front_times(self._connections.broker(), depth.queue)) or {}).values()]
+        is_shrinking = rates.growth is not None and rates.growth < 0 and not depth.paused
+        return QueueStats(
+            depth,
+            max(0.0, time.time() - min(filter(None, times))) if times and all(times) else None,
+            rates.growth,
+            rates.arriving,
+            runs_per_s if rates.leaving is None else rates.leaving,
+            "samples" if rates.leaving is not None else "history" if runs_per_s else None,
+            depth.ready / -(rates.growth or 0) if is_shrinking else None if depth.ready else 0.0,
+        )
+
+    def _runs_per_s(self) -> Mapping[str, float]:
+        """Return the recent runs by queue from the task history, which sees the tasks that pass between two samples."""
+        until_at, runs = (time.time() // _HISTORY_STEP_S) * _HISTORY_STEP_S, Counter[str]()
+        span_s = _HISTORY_STEP_S * _HISTORY_STEPS
+        with suppress(CeleriacError, NotImplementedError):  # the history is optional
+            for at, activity in self._connections.history().activity(_HISTORY_STEP_S, until_at - span_s).items():
+                runs.update(activity.runs_by_queue if at < until_at else {})
+        return {queue: count / span_s for queue, count in runs.items()}
+
+    def search(
+        self,
+        queue: str,
+        selection: WaitingFilter | None = None,
+        *,
+        limit: int | None = 50,
+        cursor: str | None = None,
+        whole: bool = False,
+    ) -> WaitingPage:
+        """List the ready and delayed tasks of a queue that match a filter.
+
+        Args:
+            queue: The name of the queue.
+            selection: The filter. By default, all tasks match.
+            limit: The most tasks to list, or None for all, up to a million.
+            cursor: That of the previous page.
+            whole: Read on until the page is full. Otherwise a page of a queue with more than 10,000 tasks ends after
+                2,000 were examined, and may be empty although it has a cursor.
+
+        Raises:
+            InvalidArgument: The filter, `limit` or `cursor` is invalid.
+        """
+        matches, wanted = Matcher(self._connections, selection), listing_limit(limit)
+        tasks, examined, whole = list[WaitingTask](), 0, whole or limit is None
+        for step in self._steps(queue, matches.state, cursor, min(wanted + 1, STEP_SIZE)):
+            examined += step.passed
+            for view in step.messages:
+                if matches(view.message):
+                    if len(tasks) == wanted:
+                        return WaitingPage(tasks, cursor, examined)
+                    tasks.append(_describe(view))
+                examined, cursor = examined + 1, view.cursor
+            if not whole and examined >= _EXAMINED_MAX:
+                if len(tasks) == wanted or sum(self._sizes(queue, None).values()) > READ_WHOLE_MAX:
+                    return WaitingPage(tasks, step.cursor, examined)
+                whole = True
+        return WaitingPage(tasks, None, examined)
+
+    def count(
+        self, queue: str, selection: WaitingFilter | None = None, *, by: str | None = None, whole: bool = False
+    ) -> WaitingCounts:
+        """Count the ready and delayed tasks of a queue that match a filter.
+
+        Args:
+            queue: The name of the queue.
+            selection: The filter. By default, all tasks match.
+            by: The name of an argument, whose values are counted. By default, the names of the tasks are.
+            whole: Read every task. Otherwise a queue with more than 10,000 is estimated from a sample of 1,000.
+
+        Raises:
+            InvalidArgument: The filter or `by` is invalid.
+        """
+        if by is not None and not by.isidentifier():
+            raise InvalidArgument("by", f"expected the name of an argument, such as tenant, not {by[:50]!r}")
+        matches, backlog = Matcher(self._connections, selection), self._connections.backlog()
+        sizes = self._sizes(queue, None)
+        is_sample = not whole and sum(sizes.values()) > READ_WHOLE_MAX
+        parts: Iterator[tuple[Sequence[PeekedMessage], int]]
+        """Messages, and the number of tasks that they stand for."""
+        if is_sample:
+            sizes = self._sizes(queue, matches.state)
+            shares = {state: -(-_SAMPLE_SIZE * size // sum(sizes.values())) for state, size in sizes.items() if size}
+            parts = (
+                (backlog.sample(queue, state, share, sizes[state]), sizes[state]) for state, share in shares.items()
+            )
+        else:
+            parts = ((step.messages, len(step.messages)) for step in self._steps(queue, matches.state, None, STEP_SIZE))
+        counts, examined = dict[str | None, float](), 0
+        for views, size in parts:
+            examined += len(views)
+            for call in (describe_message(view.message) for view in views if matches(view.message)):
+                key = matches.words.arguments(call.task, call.args, call.kwargs).get(by) if by else call.task
+                counts[key] = counts.get(key, 0) + size / len(views)
+        largest_first = sorted(counts.items(), key=lambda item: (-item[1], item[0] or ""))
+        return WaitingCounts({key: round(count) for key, count in largest_first}, examined, is_sample)
+
+    def _sizes(self, queue: str, state: WaitingState | None) -> dict[WaitingState, int]:
+        (depth,) = self.list(queue)
+        sizes: dict[WaitingState, int] = {"ready": depth.ready, "delayed": depth.delayed}
+        return {state: sizes[state]} if state else sizes
+
+    def _steps(self, queue: str, state: WaitingState | None, cursor: str | None, first_size: int) -> Iterator[ScanStep]:
+        backlog, size = self._connections.backlog(), first_size
+        while True:
+            yield (step := backlog.scan(queue, state, cursor, size))
+            if (cursor := step.cursor) is None:
+                return
+            size = STEP_SIZE if step.messages or step.passed else size
+
+    def moving(self, queue: str, selection: str | Sequence[str] | WaitingFilter, *, to: str) -> BulkAction:
+        """Return the action that moves waiting tasks, given by ids or by a filter, from `queue` to the queue `to`.
+
+        A task keeps its id, priority, due time and counts, and its retries stay in the new queue.
+
+        Raises:
+            InvalidArgument: The filter is invalid, or no other queue can have the name `to`.
+        """
+        if not to.strip() or to == queue:
+            raise InvalidArgument("to", f"expected the name of a queue other than {queue!r}")
+        warning = ""
+        try:
+            self.check_name(to)
+            self.get(to)
+        except BrokerRejected as exc:
+            raise InvalidArgument("to", str(exc)) from exc
+        except NotFound:
+            warning = f"queue {to!r} is new or empty. Make sure that a worker consumes it."
+        return Move(self._connections, queue, selection, to, warning)
+
+    def deleting(self, queue: str, selection: str | Sequence[str] | WaitingFilter) -> BulkAction:
+        """Return the action that deletes waiting tasks of a queue, given by ids or by a filter.
+
+        They and the later steps of their workflows get the state REVOKED. A unique task can be sent again at once.
+
+        Raises:
+            InvalidArgument: The filter is invalid.
+        """
+        return Delete(self._connections, queue, selection)
+
+    def running_now(self, queue: str, selection: str | Sequence[str] | WaitingFilter) -> BulkAction:
+        """Return the action that makes delayed tasks of a queue ready, given by ids or by a filter.
+
+        Raises:
+            InvalidArgument: The filter is invalid.
+        """
+        return RunNow(self._connections, queue, selection)
 
     def pause(self, queue: str) -> None:
         """Stop deliveries from a queue to all workers, also to those that start later. Running tasks continue.
@@ -102,6 +331,7 @@ class QueueOperations:
             BrokerRejected: The broker cannot pause queues.
         """
         self._connections.admin().pause(queue, True)
+        self._connections.depths.forget()
 
     def resume(self, queue: str) -> None:
         """Resume deliveries from a paused queue.
@@ -110,13 +340,16 @@ class QueueOperations:
             BrokerRejected: The broker cannot pause queues.
         """
         self._connections.admin().pause(queue, False)
+        self._connections.depths.forget()
 
     def purge(self, queue: str) -> int:
         """Delete the ready and delayed tasks of a queue, and return their number. Dead letters and claimed tasks stay.
 
         A deleted unique task can be sent again at once.
         """
-        return purge_queue(self._connections.app, self._connections.admin(), queue)
+        count = purge_queue(self._connections.app, self._connections.admin(), queue)
+        self._connections.depths.forget()
+        return count
 
     def check_name(self, queue: str) -> None:
         """Check that a queue can have this name.
@@ -145,3 +378,8 @@ class QueueOperations:
             for name in sorted({*entities.names(), *app.router().queues})
             for exchange, key, _ in entities.queue(name).all_bindings
         ]
+
+
+def _describe(view: PeekedMessage) -> WaitingTask:
+    at = sent_at(view, head_of(view.message))
+    return WaitingTask(describe_message(view.message), view.state, view.due_at, view.attempt, view.crashes, at)

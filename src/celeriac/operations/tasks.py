@@ -109,17 +109,15 @@ class TaskOperations:
         broker = self._connections.broker()
         reason, state = Reason("not_found", ""), self._final_state(task_id)
         if isinstance(broker, BrokerAdmin) and state in {None, FAILURE}:  # a failed task may be a dead letter
-            explainer = Explainer(self._connections.app, broker, (task_id,), (), is_thorough=True)
+            explainer = Explainer(self._connections.app, broker, (task_id,), (), True, self._connections.depths.get)
             reason = explainer.explain(None, None) if state is None else explainer.find_message() or reason
         if reason.message is not None:
             return reason
         state = state or self._final_state(task_id)  # it may have finished during the search
         if state is not None:
             return Reason("finished", f"it is not waiting: it has finished with the state {state}")
-        if reason.kind == "running":
-            return reason
         if reason.text:
-            return Reason(reason.kind, f"its message is not among those that could be searched, but {reason.text}")
+            return reason
         text = (
             "it has no result, and its message was not found: the id is wrong, or its result is ignored or has expired"
         )

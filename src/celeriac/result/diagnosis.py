@@ -20,7 +20,7 @@ from msgspec import Struct
 from celeriac.client.protocols import AppLike
 from celeriac.model.errors import CeleriacError
 from celeriac.model.message import DeadLetter, Depth, Message, MessageState, PeekedMessage
-from celeriac.model.ports import Broker, BrokerAdmin, Bus, SupportsConsumerCount
+from celeriac.model.ports import Broker, BrokerAdmin, Bus, SupportsBacklog, SupportsConsumerCount, SupportsFailures
 from celeriac.model.urls import mask_url
 from celeriac.wire.protocol2 import decode_head, decode_request
 from celeriac.wire.serialization.serializers import RUNS_CODE
@@ -42,12 +42,16 @@ _QUEUES_MAX = 10
 """For a TimeoutError: the messages read per queue and state, and the queues searched if the task's is not known."""
 _THOROUGH_FACTOR = 25
 """How many times more a thorough search reads."""
+_FRONT_MAX = 1000
+"""What is read of a queue that is too long to be read whole."""
+_NEAR_MAX = 500
+_NAMED_MAX = 10
 _WORKFLOW_SEARCH_S = 2.0
 """The time spent on decoding messages in search of an earlier step."""
 
 Kind = Literal[
     "finished", "running", "reserved", "queued", "not_due", "paused", "limited", "no_worker", "unknown_task",
-    "earlier_step", "step_failed", "group", "dead_letter", "not_found",
+    "earlier_step", "step_failed", "group", "dead_letter", "not_searched", "not_found",
 ]  # fmt: skip
 
 
@@ -211,15 +215,26 @@ def warn_if_stuck(app: AppLike, ids: Collection[str]) -> None:
 
 
 class Explainer:
-    """One search of a broker. The arguments are those of `Diagnosis`; `is_thorough` allows it to take longer."""
+    """One search of a broker. The arguments are those of `Diagnosis`; `is_thorough` allows it to take longer.
+
+    `count` replaces the broker's `depth`.
+    """
 
     def __init__(
-        self, app: AppLike, broker: Broker, ids: Collection[str], before: Collection[str], is_thorough: bool = False
+        self,
+        app: AppLike,
+        broker: Broker,
+        ids: Collection[str],
+        before: Collection[str],
+        is_thorough: bool = False,
+        count: Callable[[Sequence[str]], Sequence[Depth]] | None = None,
     ) -> None:
         self._app = app
         self._broker = broker
         assert isinstance(broker, BrokerAdmin)
         self._admin: BrokerAdmin = broker
+        self._count = count or broker.depth
+        self._searched_in_part: dict[str, None] = {}
         self._ids = ids
         self._wanted = {*ids, *before}
         self._is_thorough = is_thorough
@@ -239,16 +254,24 @@ class Explainer:
         admin_sees_all = self._broker.facts.admin_sees_all
         if self._is_thorough and not admin_sees_all and (node := self._node_running(self._ids)[0]):
             return Reason("running", f"it is running on {node}")
-        unsearched = [depth for depth in self._depths if not admin_sees_all or depth.ready > self._messages_max]
+        unsearched = [depth for depth in self._depths if not admin_sees_all or depth.queue in self._searched_in_part]
         if queue:
             sent = f"it was sent to queue {queue!r}, which has {self._depths[0].ready} ready messages"
             return self._obstacle(unsearched) or Reason("queued", sent)
         # The task may be in any queue that could not be searched.
-        return self._obstacle([depth for depth in unsearched if depth.ready]) or Reason("not_found", "")
+        obstacle = self._obstacle([depth for depth in unsearched if depth.ready])
+        if not self._is_thorough:
+            return obstacle or Reason("not_found", "")
+        if not (names := [*map(repr, self._searched_in_part)]):
+            but = obstacle and f"its message is not among those that could be searched, but {obstacle.text}"
+            return Reason(obstacle.kind, but) if obstacle and but else Reason("not_found", "")
+        listed = ", ".join(names[:_NAMED_MAX]) + (f" and {len(names) - _NAMED_MAX} more" if names[_NAMED_MAX:] else "")
+        text = f"it may be waiting in {'one of the queues' if names[1:] else 'queue'} {listed}, which could be searched only in part"
+        return Reason(obstacle.kind, f"{text}; {obstacle.text}") if obstacle else Reason("not_searched", text)
 
     def find_message(self, queue: str | None = None) -> Reason | None:
         """Describe the message of a wanted task, if one is found."""
-        self._depths = self._admin.depth([queue] if queue else ())
+        self._depths = self._count([queue] if queue else ())
         for message, describe in self._messages():
             if message.id in self._wanted:
                 return self._about(message, describe())
@@ -257,23 +280,47 @@ class Explainer:
 
     def _messages(self) -> Iterator[tuple[Message, Callable[[], Reason]]]:
         used = [each for each in self._depths if each.ready or each.delayed or each.claimed or each.parked or each.dead]
+        sees_all = self._broker.facts.admin_sees_all  # on RabbitMQ, looking at a message would mark it as redelivered
+        self._searched_in_part = dict.fromkeys(depth.queue for depth in used[self._queues_max :])
+        if isinstance(self._broker, SupportsFailures):
+            letters = self._broker.failures.find([*self._wanted][: self._messages_max])
+            yield from ((each.message, partial(_describe_dead, each)) for each in letters if not each.failed)
         for depth in used[: self._queues_max]:
             # In the order in which a message passes through them, so that one that moves on meanwhile is still found.
             states: tuple[MessageState, ...] = ("delayed", "ready", "claimed")
-            # On RabbitMQ, looking at a message would mark it as redelivered.
-            for state in states if self._broker.facts.admin_sees_all else ():
-                for view in self._admin.peek(depth.queue, self._messages_max, state):
+            for state in states if sees_all else ():
+                for view in self._views(depth, state):
                     yield view.message, partial(self._describe, depth, view)
+            if depth.parked + depth.dead > self._messages_max:
+                self._searched_in_part[depth.queue] = None
             for letter in self._admin.dead(depth.queue, self._messages_max) if depth.parked or depth.dead else ():
                 yield letter.message, partial(_describe_dead, letter)
+
+    def _views(self, depth: Depth, state: MessageState) -> Iterator[PeekedMessage]:
+        """Yield the messages in one state. Of too many, yield those at the front and where a wanted one probably is."""
+        is_long = getattr(depth, state) > self._messages_max or (depth.is_estimate and state != "claimed")
+        if is_long and state != "claimed" and self._is_thorough and isinstance(self._broker, SupportsBacklog):
+            self._searched_in_part[depth.queue] = None
+            backlog = self._broker.backlog
+            for cursor in filter(None, (backlog.seek(depth.queue, state, task_id) for task_id in self._ids)):
+                near = backlog.scan(depth.queue, state, cursor, _NEAR_MAX).messages
+                yield from (view for view in near if view.message.id in self._wanted)
+            if not getattr(depth, state):
+                return
+        limit = min(self._messages_max, _FRONT_MAX) if is_long else self._messages_max + 1
+        views = self._admin.peek(depth.queue, limit, state)
+        if len(views) == limit:
+            self._searched_in_part[depth.queue] = None
+        yield from views
 
     def _find_earlier_step(self) -> Reason | None:
         """Describe a message that names a wanted task as a later step of its workflow."""
         ends_at = time.monotonic() + _WORKFLOW_SEARCH_S
-        for message, describe in self._others:
+        for index, (message, describe) in enumerate(self._others):
             if any(step.id in self._wanted for step in steps_after(self._app, message)):
                 return self._about(message, describe())
             if time.monotonic() > ends_at:
+                self._searched_in_part |= {each.queue: None for each, _ in self._others[index + 1 :]}
                 break
         return None
 

@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 from msgspec import UNSET
 
+from celeriac.model.blobs import BLOB
 from celeriac.model.call import Call, RequestFields
 from celeriac.model.canvas import NODES
 from celeriac.model.errors import DecodeError, EncodeError
@@ -16,6 +17,7 @@ from celeriac.model.iso import format_iso
 from celeriac.model.message import Head, Message
 from celeriac.model.ports import Serializer
 from celeriac.wire import protocol1
+from celeriac.wire.envelope_parts import split_json_object
 from celeriac.wire.headers import (
     NOT_CUSTOM_HEADERS,
     STANDARD_HEADERS,
@@ -265,6 +267,18 @@ def decode_head(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -> H
         fields.kwargsrepr or "",
         linked,
     )
+
+
+def without_eta(message: Message) -> Message:
+    """Return a message whose ``eta`` header is null, unless that header is signed or cannot be read."""
+    if message.content_type == SIGNED or (message.content_type == BLOB and SIGNED.encode() in message.body):
+        return message
+    try:
+        headers = split_json_object(message.headers, "headers")
+    except DecodeError:
+        return message
+    members = (b"%b:%b" % (encode_text(k).encode("ascii"), b"null" if k == "eta" else v) for k, v in headers.items())
+    return msgspec.structs.replace(message, headers=b"{%b}" % b",".join(members))
 
 
 def decode_stamps(message: Message) -> Mapping[str, Any]:

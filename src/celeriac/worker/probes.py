@@ -16,6 +16,7 @@ from collections.abc import Callable, Collection, Sequence
 from http.server import BaseHTTPRequestHandler
 from typing import TYPE_CHECKING, Any
 
+from celeriac.control.queue_age import front_times
 from celeriac.logs.errors import log_server_error
 from celeriac.model.errors import BrokerUnavailable, ImproperlyConfigured
 from celeriac.model.extras import install_advice
@@ -32,8 +33,6 @@ log = logging.getLogger("celeriac.worker")
 
 _SAMPLE_MAX_S = 5.0
 _SAMPLES_PER_STALL = 6
-_FRONT_MESSAGES = 5
-"""How many messages of each queue are read to find its age."""
 _CLIENT_TIMEOUT_S = 10.0
 _STOP_POLL_S = 0.2
 _TEXT = "text/plain; charset=utf-8"
@@ -125,11 +124,9 @@ class ProbeServer:
         fronts = {}
         try:
             depths = admin.depth(queues) if queues else ()
-            # Where the broker has no view inside a queue, as on RabbitMQ, peeking would redeliver messages.
-            for depth in (
-                depths if self.metrics is not None and broker.facts.admin_sees_all and broker.facts.peeks else ()
-            ):
-                fronts[depth.queue] = admin.peek(depth.queue, _FRONT_MESSAGES, "ready") if depth.ready else ()
+            for depth in depths if self.metrics is not None else ():
+                if (times := front_times(broker, depth.queue)) is not None:
+                    fronts[depth.queue] = times
         except Exception as exc:  # noqa: BLE001 - the next sample may work, whatever the error
             self._is_broker_down = isinstance(exc, BrokerUnavailable)
             self._report("queues_not_sampled", f"could not count the messages for the probes, trying again: {exc}")

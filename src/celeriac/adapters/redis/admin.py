@@ -87,6 +87,7 @@ class RedisAdmin:
                     dead=dead,
                     parked=parked,
                     paused=bool(paused),
+                    is_estimate=late > 0 and max(lengths) > SCANNED_MAX,
                     failed=failed,
                 )
             )

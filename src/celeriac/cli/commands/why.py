@@ -56,4 +56,4 @@ def why(invocation: Invocation, /, task_id: str, wants_json: bool) -> int:
             introduction, command = _REMEDIES[reason.kind]
             command = command.format(queue=shlex.quote(reason.message.queue), id=shlex.quote(reason.message.id))
             click.echo(f"{introduction}: {suggest_command(command)}", err=True)
-    return EXIT_FAILED if reason.kind == "not_found" else 0
+    return EXIT_FAILED if reason.kind in {"not_found", "not_searched"} else 0

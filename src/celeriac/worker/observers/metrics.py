@@ -4,31 +4,18 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import suppress
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
 
+from celeriac.control.queue_age import ready_at
 from celeriac.core.engine.effects import FinalState
 from celeriac.core.engine.state import EngineState, InFlightJob
-from celeriac.model.errors import DecodeError
-from celeriac.model.ids import created_at
-from celeriac.model.message import Delivery, Depth, Head, Message, PeekedMessage, history_of
+from celeriac.model.message import Delivery, Depth, Head, history_of
 from celeriac.wire.ipc import DoneFrame
-from celeriac.wire.protocol2 import decode_head
 from celeriac.worker.observers.base import NodeObserver
 
 _BUCKETS_S = (0.005, 0.025, 0.1, 0.25, 1, 2.5, 10, 30, 60, 300, 900, 3600)
 _MESSAGE_STATES = ("ready", "delayed", "claimed", "dead", "parked")
-
-
-def ready_at(message: Message, head: Head) -> float | None:
-    """Return the POSIX time from which a message could run, or None if the message does not tell.
-
-    Messages have no send time, but the ids that Celeriac generates do. The id of a retry, or of a step that follows
-    another task, is older than its message.
-    """
-    sent_at = None if head.retries or head.parent_id else created_at(head.id)
-    return max((at for at in (sent_at, message.eta_at) if at is not None), default=None)
 
 
 class WorkerMetrics(NodeObserver):
@@ -90,12 +77,12 @@ class WorkerMetrics(NodeObserver):
     def _count(self, task: str, state: str) -> None:
         self._outcomes.labels(task if task in self._tasks else "unregistered", state).inc()
 
-    def note_fronts(self, fronts: Mapping[str, Sequence[PeekedMessage]]) -> None:
-        """Remember the first ready messages of each queue. One without a known time is aged from now on."""
+    def note_fronts(self, fronts: Mapping[str, Mapping[str, float | None]]) -> None:
+        """Remember the `front_times` of each queue. A message without a known time is aged from now on."""
         now, found = time.time(), {}
-        for queue, views in fronts.items():
+        for queue, times in fronts.items():
             known = self._ready_at.get(queue, {})
-            found[queue] = {view.message.id: known.get(view.message.id) or _since(view, now) for view in views}
+            found[queue] = {task_id: at or known.get(task_id, now) for task_id, at in times.items()}
         self._ready_at = found
 
     def render(self, engine: EngineState | None, depths: Sequence[Depth], *, is_ready: bool) -> bytes:
@@ -115,9 +102,3 @@ class WorkerMetrics(NodeObserver):
             self._busy.labels(pool.name).set(sum(min(len(child.in_flight), child.slots) for child in children))
         self._ready.set(is_ready)
         return generate_latest(self._registry)
-
-
-def _since(view: PeekedMessage, now: float) -> float:
-    with suppress(DecodeError):  # the node reports a malformed message when it arrives
-        return ready_at(view.message, decode_head(view.message, ("json",))) or now
-    return now

@@ -19,6 +19,7 @@ const REASONS = {
   step_failed: ["A step of its workflow has failed", "bad"],
   group: ["A group of tasks", "muted"],
   dead_letter: ["Dead letter", "bad"],
+  not_searched: ["Possibly in a long queue", "wait"],
   not_found: ["Not found", "muted"],
 };
 

@@ -1,0 +1,51 @@
+"""How long the messages of a queue have waited, for a worker's metrics and for `app.operations`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from celeriac.model.errors import CeleriacError
+from celeriac.model.ids import created_at
+from celeriac.model.message import Head, Message, PeekedMessage
+from celeriac.model.ports import Broker, BrokerAdmin, SupportsBacklog
+from celeriac.model.ports.backlog import ScannedMessage
+from celeriac.wire.protocol2 import decode_head
+
+
+def sent_at(view: PeekedMessage, head: Head) -> float | None:
+    """Return the POSIX time at which a message was sent, or None if neither the broker nor the message tells."""
+    return (view.stored_at if isinstance(view, ScannedMessage) else None) or _sent_at(head)
+
+
+def _sent_at(head: Head) -> float | None:
+    # Messages have no send time, but the ids that Celeriac generates do. The id of a retry, or of a step that follows
+    # another task, is older than its message.
+    return None if head.retries or head.parent_id else created_at(head.id)
+
+
+def ready_at(message: Message, head: Head, known_sent_at: float | None = None) -> float | None:
+    """Return the POSIX time from which a message could run, or None if that is not known."""
+    return max(filter(None, (known_sent_at or _sent_at(head), message.eta_at)), default=None)
+
+
+def front_times(broker: Broker, queue: str) -> dict[str, float | None] | None:
+    """Return by task id since when the first ready message of each priority has waited. The oldest is among them.
+
+    Returns:
+        None if the broker has no view inside a queue. On RabbitMQ, looking would redeliver the messages.
+    """
+    views: Sequence[PeekedMessage]
+    if isinstance(broker, SupportsBacklog):
+        views = broker.backlog.fronts(queue)
+    elif broker.facts.admin_sees_all and broker.facts.peeks and isinstance(broker, BrokerAdmin):
+        views = broker.peek(queue, 1, "ready")
+    else:
+        return None
+    times: dict[str, float | None] = {}
+    for view in views:
+        try:
+            head = decode_head(view.message, ("json",))
+        except CeleriacError:  # the node reports a malformed message when it arrives
+            head = Head(view.message.id, view.message.task)
+        times[view.message.id] = ready_at(view.message, head, sent_at(view, head))
+    return times

@@ -1,0 +1,111 @@
+"""The counts of queues and their rates of change, at a cost that long queues do not raise for each reader."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Sequence
+from itertools import takewhile
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from celeriac.model.message import Depth
+from celeriac.model.ports import Backlog, BrokerAdmin
+from celeriac.model.ports.backlog import QueueMeasure
+
+LONG_FROM = 20_000
+"""The number of waiting tasks from which a queue's counts are reused. Databases have to visit each row that they count."""
+_REUSE_FACTOR = 100
+_REUSE_MAX_S = 10.0
+"""A count is reused for that many times as long as it took, and at most this long."""
+_INTERVAL_MIN_S = 0.5
+_WINDOW_S = 30.0
+"""Rates are averages over about this time."""
+_GAP_MAX_S = 120.0
+"""Older samples say nothing about the present."""
+_UNEXPLAINED_MAX = 0.1
+"""The share of a queue's growth that may be missing from its arrivals, as when transactions commit out of order."""
+
+
+def _reuse_until(started_at: float) -> float:
+    now = time.monotonic()
+    return now + min((now - started_at) * _REUSE_FACTOR, _REUSE_MAX_S)
+
+
+class DepthCache:
+    """`BrokerAdmin.depth`, except that the counts of a long queue may be a few seconds old. Thread-safe."""
+
+    def __init__(self, admin: Callable[[], BrokerAdmin]) -> None:
+        self._admin = admin
+        self._known: tuple[float, Sequence[str], dict[str, Depth]] = (0.0, (), {})
+        """Until when they may be used: the names of all queues, if they were listed, and the counts of the long ones."""
+
+    def get(self, names: Sequence[str] = ()) -> Sequence[Depth]:
+        """Count these queues, or all. Counts that are reused have `is_estimate`."""
+        (until, listed, long), started_at = self._known, time.monotonic()
+        if started_at < until and (wanted := names or listed):
+            short = [name for name in wanted if name not in long]
+            found = {**long, **{depth.queue: depth for depth in (self._admin().depth(short) if short else ())}}
+            return [found[name] for name in sorted(set(wanted)) if name in found]
+        depths = self._admin().depth(names)
+        if long := {
+            one.queue: replace(one, is_estimate=True) for one in depths if one.ready + one.delayed >= LONG_FROM
+        }:
+            self._known = (_reuse_until(started_at), () if names else [depth.queue for depth in depths], long)
+        return depths
+
+    def forget(self) -> None:
+        """Make the next `get` count every queue."""
+        self._known = (0.0, (), {})
+
+
+class Rates(NamedTuple):
+    """Tasks per second. What the samples do not tell is None."""
+
+    growth: float | None = None
+    arriving: float | None = None
+    leaving: float | None = None
+
+
+class _Sample(NamedTuple):
+    at: float
+    next_at: float
+    measure: QueueMeasure
+
+
+class RateMeter:
+    """The recent samples of each queue. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._samples: dict[str, list[_Sample]] = {}
+
+    def sample(self, backlog: Backlog | None, depth: Depth, *, is_forced: bool = False) -> Rates:
+        """Take a sample if one is due, and return the rates of a queue."""
+        with self._lock:
+            now = time.monotonic()
+            samples = [each for each in self._samples.get(depth.queue, ()) if now - each.at < _GAP_MAX_S]
+            if not samples or is_forced or now >= samples[-1].next_at:
+                measure = QueueMeasure(depth.ready + depth.delayed, None, None)
+                if backlog is not None and measure.waiting:
+                    measure = backlog.measure(depth.queue, samples[-1].measure.mark if samples else None)
+                elif depth.is_estimate:
+                    return _rates(samples)
+                samples = [each for each in samples[:-1] if now - each.at < _WINDOW_S] + samples[-1:]
+                samples.append(_Sample(now, max(now + _INTERVAL_MIN_S, _reuse_until(now)), measure))
+            self._samples[depth.queue] = samples
+            return _rates(samples)
+
+
+def _rates(samples: Sequence[_Sample]) -> Rates:
+    if len(samples) < 2:
+        return Rates()
+    arrivals = [*takewhile(lambda count: count is not None, (each.measure.arrived for each in samples[:0:-1]))]
+    first, last = samples[-len(arrivals) - 1 if arrivals else 0], samples[-1]
+    span_s, grown = last.at - first.at, last.measure.waiting - first.measure.waiting
+    arrived = sum(filter(None, arrivals))
+    # Tasks that were moved here or returned by a worker make a queue grow without being new.
+    if not arrivals or arrived < grown * (1 - _UNEXPLAINED_MAX):
+        return Rates(grown / span_s)
+    return Rates(grown / span_s, max(arrived, grown) / span_s, max(arrived - grown, 0) / span_s)

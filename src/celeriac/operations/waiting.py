@@ -1,0 +1,217 @@
+"""The selection of waiting tasks, and the actions on them. `QueueOperations` is their entry point."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from typing import Literal, get_args
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from celeriac.client.blobs import make_blobs
+from celeriac.client.unique import forget_calls, move_calls
+from celeriac.history.steps import following_steps
+from celeriac.model.blobs import BLOB
+from celeriac.model.errors import ContentDisallowed, DecodeError, InvalidArgument, SecurityError, TaskRevokedError
+from celeriac.model.ids import created_at
+from celeriac.model.message import Message
+from celeriac.model.ports.backlog import Change, ScannedMessage, ScanStep, WaitingState
+from celeriac.model.states import READY_STATES, REVOKED
+from celeriac.operations.bulk import STEP_SIZE, BulkAction, BulkReport, decode_cursor, distinct_ids, encode_cursor
+from celeriac.operations.connections import Connections
+from celeriac.operations.messages import describe_message, head_of
+from celeriac.result.backend import make_record_head
+from celeriac.wire.protocol2 import decode_request, without_eta
+from celeriac.wire.records import encode_failure
+
+_SOUGHT_MAX = 20
+"""Up to this many ids are looked up one by one before the queue is scanned for them."""
+_IN_WORKFLOW = "the rest of the workflow is revoked too, and its error callbacks do not run."
+_PICKLED = "not deleted, because the console does not unpickle a task to find its workflow. Use the command line."
+
+
+class WaitingFilter(Struct, frozen=True, kw_only=True):
+    """A selection among the ready and delayed tasks of a queue. Without a field, it selects all."""
+
+    state: WaitingState | None = None
+    task: str | None = None
+    """The registered name of the task."""
+    search: str | None = None
+    """Words that must all occur in the id, the name or the arguments. ``tenant=acme`` matches one argument."""
+
+
+class Matcher:
+    """A checked `WaitingFilter`. Raises InvalidArgument."""
+
+    def __init__(self, connections: Connections, selection: WaitingFilter | None) -> None:
+        selection = selection or WaitingFilter()
+        if selection.state is not None and selection.state not in get_args(WaitingState):
+            raise InvalidArgument("state", f"expected ready or delayed, not {selection.state!r}")
+        for name in ("task", "search"):  # an empty variable in a script must not select everything
+            if (text := getattr(selection, name)) is not None and not text.strip():
+                raise InvalidArgument(name, "it is empty; leave it out to select all tasks")
+        self.state, self._task = selection.state, selection.task
+        self.words = connections.search(selection.search)
+
+    def __call__(self, message: Message) -> bool:
+        """Return whether a message has the task and the words."""
+        if self._task not in {None, message.task}:
+            return False
+        if not self.words:
+            return True
+        call = describe_message(message)
+        return self.words.matches(call.task, call.args, call.kwargs, call.id, call.name)
+
+
+class _Position(Struct, frozen=True, array_like=True):
+    until_at: float
+    ids: list[str] | None = None
+    """Those that were not found yet, or None before the first step."""
+    cursor: str | None = None
+
+
+class _WaitingAction(BulkAction):
+    """An action on the tasks of one queue that have certain ids or match a filter."""
+
+    makes_ready = False
+
+    def __init__(self, connections: Connections, queue: str, selection: str | Sequence[str] | WaitingFilter) -> None:
+        self._connections, self._queue, self._backlog = connections, queue, connections.backlog()
+        self._ids = None if isinstance(selection, WaitingFilter) else distinct_ids(selection)
+        self._matches = Matcher(connections, selection if isinstance(selection, WaitingFilter) else None)
+        if self.makes_ready and self._matches.state == "ready":
+            raise InvalidArgument("state", "only delayed tasks can be run now; leave it out")
+        self._state: WaitingState | None = "delayed" if self.makes_ready else self._matches.state
+
+    def start(self) -> str:
+        return encode_cursor(_Position(time.time()))
+
+    def step(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
+        at, warnings = decode_cursor(cursor, _Position), Counter[str]()
+        wanted = set(self._ids or () if at.ids is None else at.ids)
+
+        def rewrite(view: ScannedMessage) -> Message | Literal["keep", "delete"]:
+            message = view.message
+            if self._ids is not None:
+                is_selected = message.id in wanted
+            else:
+                is_selected = (view.stored_at or created_at(message.id) or 0) <= at.until_at and self._matches(message)
+            return self._rewrite(message, warnings) if is_selected else "keep"
+
+        def visit(state: WaitingState | None, start: str | None) -> ScanStep:
+            if dry_run:
+                step = self._backlog.scan(self._queue, state, start, STEP_SIZE)
+                step = ScanStep([view for view in step.messages if rewrite(view) != "keep"], step.cursor)
+            else:
+                step = self._backlog.change(self._queue, state, start, STEP_SIZE, Change(rewrite, self.makes_ready))
+                if step.messages:
+                    self._connections.depths.forget()
+                    self._finish([view.message for view in step.messages])
+            wanted.difference_update(view.message.id for view in step.messages)
+            return step
+
+        if self._ids is not None and at.ids is None and len(wanted) <= _SOUGHT_MAX:
+            count = sum(len(visit(*place).messages) for place in self._places(wanted))
+            after, is_over = None, not wanted
+        else:
+            changed, after, _ = visit(self._state, at.cursor)
+            count, is_over = len(changed), after is None or (self._ids is not None and not wanted)
+        if not is_over:
+            return BulkReport(count, encode_cursor(_Position(at.until_at, [*wanted], after)), dict(warnings))
+        reason = f"it is not {self._state or 'ready or delayed'} in queue {self._queue!r}"
+        return BulkReport(count, None, dict(warnings), dict.fromkeys(sorted(wanted), reason))
+
+    def _places(self, wanted: set[str]) -> Iterator[tuple[WaitingState, str]]:
+        """Yield the places where tasks probably are, for as long as they are wanted."""
+        for task_id in sorted(wanted):
+            for state in [self._state] if self._state else get_args(WaitingState):
+                if task_id in wanted and (cursor := self._backlog.seek(self._queue, state, task_id)):
+                    yield state, cursor
+
+    def _rewrite(self, message: Message, warnings: Counter[str]) -> Message | Literal["keep", "delete"]:
+        """Return what becomes of a selected message."""
+        raise NotImplementedError
+
+    def _finish(self, messages: Sequence[Message]) -> None:
+        """Update the other stores after these messages were changed."""
+
+
+class RunNow(_WaitingAction):
+    """Makes delayed tasks due."""
+
+    makes_ready = True
+
+    def _rewrite(self, message: Message, warnings: Counter[str]) -> Message:
+        return replace(without_eta(message), eta_at=time.time())
+
+
+class Move(_WaitingAction):
+    """Moves tasks to the queue `to`, with a `warning` for each if one is given."""
+
+    def __init__(
+        self,
+        connections: Connections,
+        queue: str,
+        selection: str | Sequence[str] | WaitingFilter,
+        to: str,
+        warning: str,
+    ) -> None:
+        super().__init__(connections, queue, selection)
+        self._to, self._warning = to, warning
+
+    def _rewrite(self, message: Message, warnings: Counter[str]) -> Message:
+        warnings.update(filter(None, [self._warning]))
+        return replace(message, queue=self._to, exchange="", routing_key="")
+
+    def _finish(self, messages: Sequence[Message]) -> None:
+        move_calls(self._connections.app, [message.id for message in messages], self._to)
+
+
+class Delete(_WaitingAction):
+    """Deletes tasks, and stores REVOKED for them and for the steps that would have followed."""
+
+    def __init__(self, connections: Connections, queue: str, selection: str | Sequence[str] | WaitingFilter) -> None:
+        super().__init__(connections, queue, selection)
+        self._following: dict[str, list[str]] = {}
+
+    def step(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
+        """Carry out one step. Nothing is deleted while the result store is known to be unavailable."""
+        self._connections.records([self._queue])
+        self._following = {}
+        return super().step(cursor, dry_run=dry_run)
+
+    def _rewrite(self, message: Message, warnings: Counter[str]) -> Literal["keep", "delete"]:
+        app, formats = self._connections.app, self._connections.message_formats()
+        try:
+            if head_of(message).linked:
+                whole = (
+                    app.conf.derived(make_blobs).restore_message(message) if message.content_type == BLOB else message
+                )
+                if steps := following_steps(decode_request(whole, formats), app.result_consumer.plans, formats):
+                    self._following[message.id] = [step.id for step in steps]
+                    warnings[_IN_WORKFLOW] += 1
+        except ContentDisallowed:
+            if not formats.issuperset(app.conf["accept_content"]):
+                warnings[_PICKLED] += 1
+                return "keep"
+        except (DecodeError, SecurityError):
+            pass  # no worker could follow its links either
+        return "delete"
+
+    def _finish(self, messages: Sequence[Message]) -> None:
+        app, results = self._connections.app, self._connections.results()
+        forget_calls(app, [message.id for message in messages])
+        if not results.keeps_results():
+            return
+        reply_to = {message.id: message.reply_to for message in messages if not head_of(message).ignore_result}
+        reply_to |= {each: message.reply_to for message in messages for each in self._following.get(message.id, ())}
+        error, now = TaskRevokedError(f"deleted from queue {self._queue!r}"), time.time()
+        results.backend().write(
+            [
+                replace(encode_failure(make_record_head(app, each, None), error, None, now, REVOKED), reply_to=address)
+                for (each, address), old in zip(reply_to.items(), self._connections.records([*reply_to]), strict=True)
+                if old is None or old.state not in READY_STATES
+            ]
+        )
