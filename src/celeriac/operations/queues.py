@@ -197,6 +197,10 @@ class QueueOperations:
                 runs.update(activity.runs_by_queue if at < until_at else {})
         return {queue: count / span_s for queue, count in runs.items()}
 
+    def can_search(self) -> bool:
+        """Return whether the broker supports `search`, `count`, `moving`, `deleting` and `running_now`."""
+        return isinstance(self._connections.broker(), SupportsBacklog)
+
     def search(
         self,
         queue: str,
@@ -296,14 +300,12 @@ class QueueOperations:
         """
         if not to.strip() or to == queue:
             raise InvalidArgument("to", f"expected the name of a queue other than {queue!r}")
-        warning = ""
         try:
             self.check_name(to)
-            self.get(to)
         except BrokerRejected as exc:
             raise InvalidArgument("to", str(exc)) from exc
-        except NotFound:
-            warning = f"queue {to!r} is new or empty. Make sure that a worker consumes it."
+        is_used = to in self._connections.app.router().queues or self._connections.backlog().fronts(to)
+        warning = "" if is_used else f"queue {to!r} is not in the settings. Make sure that a worker consumes it."
         return Move(self._connections, queue, selection, to, warning)
 
     def deleting(self, queue: str, selection: str | Sequence[str] | WaitingFilter) -> BulkAction:

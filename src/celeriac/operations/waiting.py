@@ -107,7 +107,6 @@ class _WaitingAction(BulkAction):
             else:
                 step = self._backlog.change(self._queue, state, start, STEP_SIZE, Change(rewrite, self.makes_ready))
                 if step.messages:
-                    self._connections.depths.forget()
                     self._finish([view.message for view in step.messages])
             wanted.difference_update(view.message.id for view in step.messages)
             return step
@@ -120,6 +119,8 @@ class _WaitingAction(BulkAction):
             count, is_over = len(changed), after is None or (self._ids is not None and not wanted)
         if not is_over:
             return BulkReport(count, encode_cursor(_Position(at.until_at, [*wanted], after)), dict(warnings))
+        if not dry_run:
+            self._connections.depths.forget()
         reason = f"it is not {self._state or 'ready or delayed'} in queue {self._queue!r}"
         return BulkReport(count, None, dict(warnings), dict.fromkeys(sorted(wanted), reason))
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import sys
 import time
 from collections.abc import Sequence
@@ -15,7 +16,8 @@ from celeriac.cli.bulk import BulkWords, bulk_options, read_selection, run_bulk
 from celeriac.cli.command import CliCommand, CliGroup
 from celeriac.cli.invocation import Invocation, load_app, suggest_command
 from celeriac.cli.output import as_data
-from celeriac.operations import DeadLetterFilter, Depth, NotFound, Operations
+from celeriac.cli.output.text import counted
+from celeriac.operations import DeadLetterFilter, Depth, NotFound, Operations, WaitingFilter
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
@@ -26,8 +28,13 @@ _SHOWN = 20
 _EPILOG = """
 \b
 Examples:
-  celeriac -A proj queues                      count the messages in each queue
+  celeriac -A proj queues                      show each queue's tasks, age and rates
   celeriac -A proj queues peek celery          show the next messages
+  celeriac -A proj queues count celery --by tenant
+  celeriac -A proj queues search celery --match tenant=acme
+  celeriac -A proj queues move celery --match tenant=acme --to slow
+  celeriac -A proj queues delete celery --task proj.mail --dry-run
+  celeriac -A proj queues run-now celery ID
   celeriac -A proj queues dead --search Timeout
   celeriac -A proj retry ID ID                 run dead letters again
   celeriac -A proj queues revive --task proj.mail
@@ -42,14 +49,29 @@ claimed  held by a worker; running once it has started
 dead     given up; `dead` shows the reason, `celeriac retry` runs it again
 parked   the task is not registered; runs when a worker registers it
 paused   workers do not consume from the queue
+
+\b
+oldest   how long the oldest ready task has been ready
+in/s     tasks that arrive, and out/s those that leave, between two samples
+empty    the time until no task is ready, at these rates
+?        not known
 """
 
 
 @click.group(cls=CliGroup, invoke_without_command=True, epilog=_EPILOG, subcommand_metavar="[COMMAND] ...")
 @click.option("-Q", "--queues", "names", type=cli_params.NAMES, metavar="A,B", help="Show only these queues.")
+@click.option(
+    "--interval",
+    "interval_s",
+    type=click.FloatRange(0, 60),
+    default=1.0,
+    metavar="SECONDS",
+    show_default=True,
+    help="The time between the two samples for the rates; 0 takes only one.",
+)
 @click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
 @click.pass_context
-def queues(ctx: click.Context, /, names: Sequence[str] | None, wants_json: bool) -> int | None:
+def queues(ctx: click.Context, /, names: Sequence[str] | None, interval_s: float, wants_json: bool) -> int | None:
     """Show and manage queues and dead letters."""
     if ctx.invoked_subcommand is not None:
         return None
@@ -57,17 +79,17 @@ def queues(ctx: click.Context, /, names: Sequence[str] | None, wants_json: bool)
     app = load_app(invocation)
     if _report_missing_database(app, wants_json):
         return 0
-    depths = open_operations(app).queues.list(names or ())
+    stats = open_operations(app).queues.stats(names or (), interval_s=interval_s)
     if wants_json:
-        click.echo(as_data.dump([as_data.depth_to_dict(depth) for depth in depths]))
+        click.echo(as_data.dump([as_data.queue_to_dict(each) for each in stats]))
         return 0
-    if not depths:
+    if not stats:
         click.echo("There are no queues yet: nothing was sent, or it was sent to another broker.")
         return 0
     from celeriac.cli.output.tables import make_display, show_depths
 
-    show_depths(make_display(invocation, time.time()), depths)
-    _print_hints(invocation, depths)
+    show_depths(make_display(invocation, time.time()), [each.depth for each in stats], stats)
+    _print_hints(invocation, [each.depth for each in stats])
     return 0
 
 
@@ -126,6 +148,131 @@ def peek(invocation: Invocation, /, queue: str, limit: int, wants_json: bool) ->
 
     show_waiting(make_display(invocation, time.time()), waiting)
     return 0
+
+
+def _waiting_options(command: Any) -> Any:
+    """Add the argument QUEUE and the options of a `WaitingFilter`."""
+    for option in (
+        click.option("--state", type=click.Choice(["ready", "delayed"]), help="Only tasks in this state."),
+        click.option(
+            "--match", "--search", "search", metavar="WORDS", help="Only those with all these words, or argument=value."
+        ),
+        click.option("--task", metavar="NAME", help="Only this task."),
+        click.argument("queue"),
+    ):
+        command = option(command)
+    return command
+
+
+def _waiting_filter(params: dict[str, Any]) -> WaitingFilter:
+    return WaitingFilter(state=params["state"], task=params["task"], search=params["search"])
+
+
+def _open_queue(invocation: Invocation, queue: str) -> Operations:
+    operations = open_operations(load_app(invocation))
+    _warn_if_unknown(operations, queue)
+    return operations
+
+
+_WHOLE = click.option("--whole", is_flag=True, help="Read the whole queue, even if it has more than 10,000 tasks.")
+
+
+@queues.command(cls=CliCommand)
+@_waiting_options
+@_LIMIT
+@click.option("--cursor", metavar="CURSOR", help="Continue after an earlier page.")
+@_WHOLE
+@_AS_JSON
+@click.pass_obj
+def search(invocation: Invocation, /, queue: str, limit: int, **params: Any) -> int:
+    """List the ready and delayed tasks in QUEUE that match, page by page."""
+    page = _open_queue(invocation, queue).queues.search(
+        queue, _waiting_filter(params), limit=limit or None, cursor=params["cursor"], whole=params["whole"]
+    )
+    if params["wants_json"]:
+        tasks = [as_data.message_to_dict(one) for one in page.tasks]
+        click.echo(as_data.dump({"tasks": tasks, "cursor": page.cursor, "examined": page.examined}))
+        return 0
+    from celeriac.cli.output.tables import make_display, show_waiting
+
+    if page.tasks:
+        show_waiting(make_display(invocation, time.time()), page.tasks)
+    elif page.cursor is None:
+        click.echo("No matching tasks.")
+    if page.cursor is not None:
+        why = "" if len(page.tasks) == limit else f"Only {page.examined:,} tasks were searched; --whole searches all. "
+        click.echo(f"{why}For the next page, add: --cursor {shlex.quote(page.cursor)}", err=True)
+    return 0
+
+
+@queues.command(cls=CliCommand)
+@_waiting_options
+@click.option("--by", metavar="ARGUMENT", help="Count the values of this argument instead of the task names.")
+@_LIMIT
+@_WHOLE
+@_AS_JSON
+@click.pass_obj
+def count(invocation: Invocation, /, queue: str, by: str | None, limit: int, **params: Any) -> int:
+    """Count the ready and delayed tasks in QUEUE by task, or by an argument."""
+    found = _open_queue(invocation, queue).queues.count(queue, _waiting_filter(params), by=by, whole=params["whole"])
+    shown, total = [*found.counts.items()][: limit or None], sum(found.counts.values())
+    if params["wants_json"]:
+        rows = [{"value": value, "count": number} for value, number in shown]
+        click.echo(
+            as_data.dump({"counts": rows, "total": total, "examined": found.examined, "is_sample": found.is_sample})
+        )
+        return 0
+    from celeriac.cli.output.tables import make_display, show_counts
+
+    if shown:
+        show_counts(make_display(invocation, time.time()), by or "task", shown, total, found.is_sample)
+    else:
+        click.echo("No matching tasks.")
+    if len(found.counts) > len(shown):
+        click.echo(f"Showing the largest {limit} of {len(found.counts):,} (-n 0 shows all).", err=True)
+    if found.is_sample:
+        click.echo(
+            f"Estimated from a sample of {counted(found.examined, 'task')} of the whole queue; --whole counts all."
+        )
+    return 0
+
+
+def _waiting_action(command: Any) -> Any:
+    """Add the arguments and options of an action on waiting tasks."""
+    command = click.option("--all", "everything", is_flag=True, help="Select all tasks.")(bulk_options(command))
+    return _waiting_options(click.argument("ids", nargs=-1, metavar="[ID]... | -")(command))
+
+
+def _waiting_selection(params: dict[str, Any]) -> list[str] | WaitingFilter:
+    return read_selection(params, _waiting_filter(params), "--task, --match, --state")
+
+
+@queues.command(cls=CliCommand)
+@click.option("--to", required=True, metavar="QUEUE", help="The queue to move them to.")
+@_waiting_action
+@click.pass_obj
+def move(invocation: Invocation, /, queue: str, to: str, **params: Any) -> int:
+    """Move ready and delayed tasks from QUEUE to another queue."""
+    action = _open_queue(invocation, queue).queues.moving(queue, _waiting_selection(params), to=to)
+    return run_bulk(action, BulkWords("Move", "Moved", "task"), params, must_confirm=not params["ids"])
+
+
+@queues.command(cls=CliCommand)
+@_waiting_action
+@click.pass_obj
+def delete(invocation: Invocation, /, queue: str, **params: Any) -> int:
+    """Delete ready and delayed tasks of QUEUE. They and the rest of their workflows become REVOKED."""
+    action = _open_queue(invocation, queue).queues.deleting(queue, _waiting_selection(params))
+    return run_bulk(action, BulkWords("Delete", "Deleted", "task"), params, must_confirm=not params["ids"])
+
+
+@queues.command("run-now", cls=CliCommand)
+@_waiting_action
+@click.pass_obj
+def run_now(invocation: Invocation, /, queue: str, **params: Any) -> int:
+    """Make delayed tasks of QUEUE ready now."""
+    action = _open_queue(invocation, queue).queues.running_now(queue, _waiting_selection(params))
+    return run_bulk(action, BulkWords("Run", "Made ready", "delayed task"), params, must_confirm=not params["ids"])
 
 
 @queues.command(cls=CliCommand)

@@ -6,6 +6,8 @@ import json
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
+from celeriac.operations import QueueStats
+
 if TYPE_CHECKING:
     from celeriac.operations import DeadTask, Depth, FailureGroup, WaitingTask
 
@@ -28,6 +30,13 @@ def depth_to_dict(depth: Depth) -> dict[str, Any]:
     }
 
 
+def queue_to_dict(stats: QueueStats) -> dict[str, Any]:
+    """Return the counts, the age and the rates of a queue as a dict."""
+    figures = {name: getattr(stats, name) for name in stats.__struct_fields__ if name != "depth"}
+    rounded = {name: round(value, 3) if isinstance(value, float) else value for name, value in figures.items()}
+    return {**depth_to_dict(stats.depth), "is_estimate": stats.depth.is_estimate, **rounded}
+
+
 def message_to_dict(one: WaitingTask) -> dict[str, Any]:
     """Return a queued message as a dict."""
     return {
@@ -35,6 +44,7 @@ def message_to_dict(one: WaitingTask) -> dict[str, Any]:
         "task": one.message.task,
         "arguments": one.message.arguments,
         "state": "running" if one.state == "claimed" else one.state,
+        "sent": _format_time(one.sent_at),
         "due": _format_time(one.due_at),
         "priority": one.message.priority,
         "attempt": one.attempt,

@@ -14,7 +14,7 @@ from rich.text import Text
 from celeriac.cli.invocation import Invocation
 from celeriac.cli.output.fitting import FittedTable, UncroppedConsole
 from celeriac.cli.output.text import counted
-from celeriac.operations import DeadTask, Depth, FailureGroup, TaskMessage, WaitingTask
+from celeriac.operations import DeadTask, Depth, FailureGroup, QueueStats, TaskMessage, WaitingTask
 
 _MINUTE_S = 60
 _HOUR_S = 3600
@@ -55,8 +55,8 @@ def count(number: int, style: str = "") -> Text:
     return Text(f"{number:,}", style=style) if number else Text("-", style="dim")
 
 
-def show_depths(display: Display, depths: Sequence[Depth]) -> None:
-    """Print the message counts, one row per queue."""
+def show_depths(display: Display, depths: Sequence[Depth], stats: Sequence[QueueStats] = ()) -> None:
+    """Print the message counts, one row per queue, with the figures in `stats` if there is one for each."""
     rows = table(
         ("queue", False),
         ("ready", True),
@@ -64,18 +64,43 @@ def show_depths(display: Display, depths: Sequence[Depth]) -> None:
         ("claimed", True),
         ("dead", True),
         ("parked", True),
+        *((title, True) for title in ("oldest", "in/s", "out/s", "empty") if stats),
         ("", False),
     )
-    for depth in depths:
+    for index, depth in enumerate(depths):
         rows.add_row(
             Text(shorten(depth.queue)),
-            count(depth.ready),
+            Text("~" * depth.is_estimate) + count(depth.ready),
             count(depth.delayed),
             count(depth.claimed),
             count(depth.dead, "red"),
             count(depth.parked, "yellow"),
+            *(_figures(stats[index]) if stats else ()),
             Text("paused", style="yellow") if depth.paused else "",
         )
+    display.console.print(rows)
+
+
+def _figures(stats: QueueStats) -> list[str]:
+    age = "?" if stats.oldest_age_s is None else format_duration(stats.oldest_age_s)
+    rates = ["?" if rate is None else f"{rate:,.{int(0 < rate < 100)}f}" for rate in (stats.in_per_s, stats.out_per_s)]
+    if not stats.depth.ready:
+        return ["-", *rates, "-"]
+    if stats.empty_in_s is not None:
+        return [age, *rates, f"in {format_duration(stats.empty_in_s)}"]
+    return [age, *rates, "?" if stats.growth_per_s is None else "growing" if stats.growth_per_s > 0 else "steady"]
+
+
+def show_counts(
+    display: Display, title: str, counts: Iterable[tuple[str | None, int]], total: int, is_sample: bool
+) -> None:
+    """Print how many tasks have each value."""
+    rows = table((title, False), ("tasks", True), ("share", True))
+    for value, number in counts:
+        shown = (
+            Text("(not given)", style="dim") if value is None else Text(value if value.isprintable() else repr(value))
+        )
+        rows.add_row(shown, f"{'~' * is_sample}{number:,}", f"{number / total:.1%}")
     display.console.print(rows)
 
 
@@ -86,13 +111,14 @@ def shorten(name: str) -> str:
 
 def show_waiting(display: Display, waiting: Sequence[WaitingTask]) -> None:
     """Print queued messages in delivery order."""
-    rows = table(("id", False), ("task", False), ("state", False), ("prio", True), ("tries", True))
+    rows = table(("id", False), ("task", False), ("state", False), ("sent", True), ("prio", True), ("tries", True))
     for one in waiting:
         message = one.message
         rows.add_row(
             Text(message.id, no_wrap=True),
             Text(_call(message)),
             Text(_state(one, display.now)),
+            Text("?" if one.sent_at is None else f"{format_duration(max(0, display.now - one.sent_at))} ago"),
             Text("-" if message.priority is None else str(message.priority)),
             count(one.attempt),
         )

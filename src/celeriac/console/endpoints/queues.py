@@ -5,10 +5,26 @@ from __future__ import annotations
 import time
 from typing import Any
 
+from msgspec import Struct
+from msgspec.structs import asdict
+
 from celeriac.console.as_data import message_to_dict
+from celeriac.console.bulk import Step, answer_bulk
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Limit, Name, action, query
+from celeriac.model.errors import InvalidArgument
 from celeriac.model.message import MessageState
+from celeriac.operations import WaitingFilter, WaitingPage
+from celeriac.operations.activity import Period
+from celeriac.operations.waiting import WaitingState
+
+_COUNTS_SHOWN = 10
+
+
+class _Match(Struct, frozen=True, forbid_unknown_fields=True):
+    state: WaitingState | None = None
+    task: Name | None = None
+    search: Name | None = None
 
 
 @query("queues")
@@ -18,14 +34,95 @@ def queues(cluster: Cluster) -> dict[str, Any]:
     return {"queues": cluster.depths.get(), "now": time.time()}
 
 
+@query("queues/stats")
+def stats(cluster: Cluster, queue: Name | None = None) -> dict[str, Any]:
+    """Return the age and the rates of one queue, or of all. The rates come from the samples of earlier requests."""
+    found = cluster.operations.queues.stats(queue or (), configured=not queue, interval_s=0)
+    return {"stats": found, "now": time.time()}
+
+
+@query("queues/activity")
+def activity(cluster: Cluster, queue: Name, period: Period = "5m") -> dict[str, Any]:
+    """Return the points of a queue's chart."""
+    report = cluster.operations.activity.report(period, queue=queue)
+    return {"step_s": report.step_s, "points": [{"at": each.at, "waiting": each.waiting} for each in report.points]}
+
+
 @query("messages")
-def messages(cluster: Cluster, queue: Name, state: MessageState = "ready", limit: Limit = 50) -> dict[str, Any]:
-    """Return the next messages of a queue."""
-    facts = cluster.operations.servers.broker_facts()
+def messages(
+    cluster: Cluster,
+    queue: Name,
+    state: MessageState = "ready",
+    task: Name | None = None,
+    search: Name | None = None,
+    cursor: Name | None = None,
+    whole: bool = False,
+    limit: Limit = 50,
+) -> dict[str, Any]:
+    """Return a page of the messages of a queue."""
+    facts, operations = cluster.operations.servers.broker_facts(), cluster.operations.queues
     if not facts.admin_sees_all:  # on RabbitMQ, every refresh of the page would mark the messages as redelivered
         raise NotImplementedError(f"the messages in a queue of the {facts.name} broker cannot be listed")
-    waiting = cluster.operations.queues.peek(queue, state=state, limit=limit)
-    return {"messages": [{**message_to_dict(each.message), "due_at": each.due_at} for each in waiting]}
+    is_plain = not (task or search or cursor)
+    if is_plain and (state == "claimed" or not operations.can_search()):
+        page = WaitingPage(operations.peek(queue, state=state, limit=limit), None, 0)
+    elif state == "claimed":
+        raise InvalidArgument("state", "only ready and delayed tasks can be searched")
+    else:
+        selection = WaitingFilter(state=state, task=task, search=search)
+        page = operations.search(queue, selection, limit=limit, cursor=cursor, whole=whole)
+    rows = [{**message_to_dict(each.message), "due_at": each.due_at, "sent_at": each.sent_at} for each in page.tasks]
+    return {"messages": rows, "cursor": page.cursor, "examined": page.examined, "can_search": operations.can_search()}
+
+
+@query("queues/counts")
+def counts(
+    cluster: Cluster,
+    queue: Name,
+    state: WaitingState | None = None,
+    task: Name | None = None,
+    search: Name | None = None,
+    by: Name | None = None,
+) -> dict[str, Any]:
+    """Return the most frequent tasks of a queue, or values of the argument `by`."""
+    found = cluster.operations.queues.count(queue, WaitingFilter(state=state, task=task, search=search), by=by)
+    rows = [{"value": value, "count": count} for value, count in [*found.counts.items()][:_COUNTS_SHOWN]]
+    return {**asdict(found), "counts": rows, "total": sum(found.counts.values()), "values": len(found.counts)}
+
+
+@action("queues/move")
+def move(
+    cluster: Cluster,
+    queue: Name,
+    to: Name,
+    ids: tuple[Name, ...] = (),
+    match: _Match | None = None,
+    step: Step | None = None,
+) -> dict[str, Any]:
+    """Move the waiting tasks with these ids, or all that `match`, to another queue."""
+    return answer_bulk(cluster.operations.queues.moving(queue, _selection(ids, match), to=to), step)
+
+
+@action("queues/delete")
+def delete(
+    cluster: Cluster, queue: Name, ids: tuple[Name, ...] = (), match: _Match | None = None, step: Step | None = None
+) -> dict[str, Any]:
+    """Delete the waiting tasks with these ids, or all that `match`."""
+    return answer_bulk(cluster.operations.queues.deleting(queue, _selection(ids, match)), step)
+
+
+@action("queues/run-now")
+def run_now(
+    cluster: Cluster, queue: Name, ids: tuple[Name, ...] = (), match: _Match | None = None, step: Step | None = None
+) -> dict[str, Any]:
+    """Make the delayed tasks with these ids, or all that `match`, ready."""
+    return answer_bulk(cluster.operations.queues.running_now(queue, _selection(ids, match)), step)
+
+
+def _selection(ids: tuple[str, ...], match: _Match | None) -> tuple[str, ...] | WaitingFilter:
+    if bool(ids) == (match is not None):
+        raise InvalidArgument("ids", "give either a list of task ids, or `match`, which may be {} for all")
+    return ids if match is None else WaitingFilter(**asdict(match))
 
 
 @action("queues/pause")

@@ -1,8 +1,11 @@
+import { bulkAction } from "../bulk.js";
+import { chart } from "../charts.js";
 import { h } from "../dom.js";
-import { count, number, sentence } from "../format.js";
-import { action, amount, badge, card, empty, meter, table, tabs, taskCell, time, url } from "../widgets.js";
+import { count, number, sentence, span } from "../format.js";
+import { action, amount, badge, card, empty, meter, searchBox, table, tabs, taskCell, time, url } from "../widgets.js";
 
 const STATES = { ready: "Ready", delayed: "Delayed", claimed: "Claimed" };
+const PERIODS = { "5m": "5 min", "1h": "Hour", "24h": "Day", "7d": "Week" };
 
 const consumers = (page, { queue }) => page.data.workers?.workers.filter((worker) => worker.queues.includes(queue)).length;
 
@@ -28,56 +31,178 @@ function actions(page, { queue, paused, ready, delayed }) {
   );
 }
 
+const unknown = (title) => h("span.faint", { title }, "unknown");
+const NO_RATE = "Rates come from samples of the queue, which miss the tasks that pass through while it is nearly empty.";
+const rate = (value) => (value === null ? unknown(NO_RATE) : `${number(value)}/s`);
+const shownCount = (depth, state) => (depth.is_estimate && state !== "claimed" && depth[state] ? `~${number(depth[state])}` : amount(depth[state]));
+
+function emptyIn({ depth, empty_in_s: seconds, growth_per_s: growth }) {
+  if (!depth.ready) return "–";
+  if (seconds !== null) return span(seconds);
+  return growth === null ? unknown(NO_RATE) : growth > 0 ? h("span.bad.toned", "growing") : "steady";
+}
+
+/** The figures of a queue by title, each a function of its entry in `queues/stats`. */
+const FIGURES = {
+  Oldest: ({ depth, oldest_age_s: age }) => (!depth.ready ? "–" : age === null ? unknown("The first task does not tell when it was sent.") : span(age)),
+  In: (stats) => rate(stats.in_per_s),
+  Out: (stats) => rate(stats.out_per_s),
+  "Empty in": emptyIn,
+};
+
+function figure(page, queue, show) {
+  const stats = page.data.stats?.stats.find((each) => each.depth.queue === queue);
+  return stats ? show(stats) : "…";
+}
+
+export const runNowButton = (page, label, queue, selection) =>
+  bulkAction(page, label, {
+    path: "queues/run-now", body: { queue, ...selection }, verb: "Run", done: "Made ready", noun: "delayed task",
+    consequence: "They become ready at once, and start when a worker is free.", isHarmless: true,
+  });
+
 export const queues = {
   section: "queues",
   title: () => "Queues",
-  sources: () => ({ queues: ["queues"], workers: ["workers"] }),
+  sources: () => ({ queues: ["queues"], stats: ["queues/stats"], workers: ["workers"] }),
   render(page) {
-    const deepest = Math.max(1, ...page.depths.map((depth) => depth.ready));
     const counted = ([state, title]) => ({
-      title, class: "number", width: 100,
-      cell: (depth) => h("a.plain", { href: url("queue", { queue: depth.queue, state }) }, amount(depth[state])),
+      title, class: "number", width: state === "ready" ? 96 : 76,
+      cell: (depth) => h("a.plain", { href: url("queue", { queue: depth.queue, state }) }, shownCount(depth, state)),
     });
     const columns = [
       { title: "Queue", cell: ({ queue }) => h("a.name.clip", { href: url("queue", { queue }), title: queue }, queue) },
-      { title: "Status", width: 140, cell: (depth) => status(page, depth) },
-      { title: "Backlog", cell: (depth) => meter(depth.ready / deepest, "wait") },
+      { title: "Status", width: 108, cell: (depth) => status(page, depth) },
       ...Object.entries(STATES).map(counted),
-      { title: "Dead", class: "number", width: 84, cell: ({ queue, dead, parked }) => h("a.plain", { href: url("dead", { queue }) }, amount(dead + parked)) },
-      !page.info.read_only && { title: "", width: 190, cell: (depth) => actions(page, depth) },
+      { title: "Dead", class: "number", width: 60, cell: ({ queue, dead, parked }) => h("a.plain", { href: url("dead", { queue }) }, amount(dead + parked)) },
+      ...Object.entries(FIGURES).map(([title, show]) => ({ title, class: "number", width: 80, cell: ({ queue }) => figure(page, queue, show) })),
+      !page.info.read_only && { title: "", width: 168, cell: (depth) => actions(page, depth) },
     ];
     return [
-      card(null, table(columns, page.depths, (depth) => depth.queue)),
+      card(null, h("div.dense", table(columns, page.depths, (depth) => depth.queue))),
       h("p.faint", "Delayed tasks wait for their ETA, a retry or a limit. Claimed tasks are held by a worker, and running once they have started."),
     ];
   },
 };
+
+function depthChart(page) {
+  const { activity } = page.data;
+  const period = page.params.period ?? "5m";
+  const series = [{ label: "Ready", tone: "wait", value: (point) => point.waiting }];
+  const content = activity
+    ? chart({ title: "Ready tasks", points: activity.points, step: activity.step_s, series, kind: "area" })
+    : h("p.note", page.errors.activity ? sentence(page.errors.activity.message) : "Loading…");
+  return card("Ready tasks", content, tabs(Object.entries(PERIODS).map(([key, label]) => [label, page.url({ period: key }), key === period])));
+}
+
+function breakdown(page) {
+  const { by, search } = page.params;
+  const { counts: rows = [], total, values, examined, is_sample: isSample } = page.data.counts ?? {};
+  const narrowed = (value) => (by ? { search: [search, `${by}=${/^[^\s"']+$/.test(value) ? value : `"${value}"`}`].filter(Boolean).join(" ") } : { task: value });
+  const link = ({ value }) =>
+    value === null ? h("span.faint", "Not given") : h("a.name.clip", { href: page.url({ ...narrowed(value), cursor: null }), title: value }, value || '""');
+  const columns = [
+    { title: by ?? "Task", cell: link },
+    { title: "", width: 110, cell: (row) => meter(row.count / total, "wait") },
+    { title: "Tasks", class: "number", width: 100, cell: (row) => `${isSample ? "~" : ""}${number(row.count)}` },
+  ];
+  const content = page.errors.counts
+    ? h("p.note", sentence(page.errors.counts.message))
+    : [
+        rows.length ? table(columns, rows) : h("p.note", page.data.counts ? "There is nothing to count." : "Loading…"),
+        values > rows.length && h("p.note", `These are the largest ${rows.length} of ${number(values)}.`),
+        isSample && h("p.note", `Estimated from a sample of ${count(examined, "task")} from all parts of the queue.`),
+      ];
+  return card(`By ${by ?? "task"}`, content, searchBox("Count by an argument", by, (name) => page.change({ by: name })));
+}
+
+function bulkActions(page, state) {
+  if (page.info.read_only) return null;
+  const { queue, task, search } = page.params;
+  const match = { state, task, search };
+  const which = task || search ? "matching" : "all";
+  const target = (event) => {
+    page.state.to = event.target.value.trim();
+  };
+  // The target is read when the button is pressed, because typing does not draw the page.
+  const body = { queue, match, get to() { return page.state.to ?? ""; } };
+  return h(
+    "div.toolbar",
+    h("input", { placeholder: "Target queue", "aria-label": "Target queue", onchange: target }),
+    bulkAction(page, `Move ${which}`, {
+      path: "queues/move", body, verb: "Move", done: "Moved", isHarmless: true,
+      consequence: "They keep their priorities and due times, and their retries stay in the target queue.",
+    }),
+    state === "delayed" && runNowButton(page, `Run ${which} now`, queue, { match }),
+    bulkAction(page, `Delete ${which}`, {
+      path: "queues/delete", body: { queue, match }, verb: "Delete", done: "Deleted",
+      consequence: "They will not run, and their state becomes Revoked.",
+    }),
+  );
+}
+
+function listing(page, depth, state) {
+  const { messages, cursor, examined, can_search: canSearch } = page.data.messages ?? {};
+  if (page.errors.messages || !messages) return card(null, empty("The messages cannot be shown", sentence(page.errors.messages.message)));
+  const columns = [
+    { title: "Task", cell: taskCell },
+    { title: "Id", width: 320, cell: ({ id }) => h("div.mono.faint", id) },
+    { title: "Sent", class: "number", width: 120, cell: ({ sent_at: at }) => (at ? time(at) : unknown()) },
+    { title: "Retries", class: "number", width: 80, cell: ({ retries }) => amount(retries) },
+    state === "delayed" && { title: "Due", class: "number", width: 120, cell: (message) => time(message.due_at) },
+    state === "delayed" && canSearch && { title: "", width: 110, cell: ({ id }) => runNowButton(page, "Run now", depth.queue, { ids: [id] }) },
+  ];
+  const isPartial = cursor && messages.length < 50;
+  const nothing = isPartial ? "None in this part of the queue" : page.params.task || page.params.search ? "No matching tasks" : "No messages";
+  return [
+    card(null, messages.length ? table(columns, messages, (message) => message.id) : empty(nothing)),
+    h(
+      "div.toolbar",
+      page.params.cursor && h("a.button", { href: page.url({ cursor: null, whole: null }) }, "First page"),
+      cursor && h("a.button", { href: page.url({ cursor }) }, "Next page"),
+      isPartial && [h("a.button", { href: page.url({ whole: true }) }, "Search the whole queue"), h("span.faint", `Only ${count(examined, "task")} were searched.`)],
+      !(canSearch && state !== "claimed") && messages.length > 0 && depth[state] > messages.length && h("span.faint", `These are the first ${messages.length} of ${number(depth[state])}.`),
+    ),
+  ];
+}
 
 export const queue = {
   section: "queues",
   showsErrors: true,
   hasMovingRows: true,
   title: () => "Queue",
-  sources: ({ params: { queue, state } }) => ({ messages: ["messages", { queue, state }], workers: ["workers"] }),
+  sources({ params: { queue, state = "ready", task, search, cursor, whole, by, period }, data }) {
+    const filter = state === "claimed" ? {} : { task, search };
+    return {
+      // A search of the whole queue takes too long to be repeated.
+      ...(whole && data.messages ? { queues: ["queues"] } : { messages: ["messages", { queue, state, ...filter, cursor, whole }] }),
+      stats: ["queues/stats", { queue }],
+      activity: ["queues/activity", { queue, period }],
+      counts: ["queues/counts", { queue, state: state === "claimed" ? null : state, ...filter, by }],
+      workers: ["workers"],
+    };
+  },
   render(page) {
-    const { queue: name, state = "ready" } = page.params;
+    const { queue: name, state = "ready", task, search } = page.params;
     const depth = page.depths.find((each) => each.queue === name) ?? { queue: name, ready: 0, delayed: 0, claimed: 0 };
-    const messages = page.data.messages?.messages;
-    const columns = [
-      { title: "Task", cell: taskCell },
-      { title: "Id", width: 320, cell: ({ id }) => h("div.mono.faint.clip", id) },
-      { title: "Retries", class: "number", width: 90, cell: ({ retries }) => amount(retries) },
-      state === "delayed" && { title: "Due", class: "number", width: 130, cell: (message) => time(message.due_at) },
-    ];
-    const tab = ([key, label]) => [[label, h("span.faint", number(depth[key]))], page.url({ state: key }), key === state];
-    let content = empty("No messages");
-    if (!messages) content = empty("The messages cannot be shown", sentence(page.errors.messages.message));
-    else if (messages.length) content = table(columns, messages, (message) => message.id);
+    const first = { cursor: null, whole: null };
+    const tab = ([key, label]) => [[label, h("span.faint", shownCount(depth, key))], page.url({ state: key, ...first }), key === state];
+    const canSearch = state !== "claimed" && page.errors.counts?.status !== 501;
     return [
-      card(null, h("div.heading", h("div.inline", h("h2.clip", name), status(page, depth)), actions(page, depth))),
-      h("div.toolbar", tabs(Object.entries(STATES).map(tab)), h("a.end", { href: url("tasks", { queue: name }) }, "Finished tasks of this queue")),
-      card(null, content),
-      messages?.length > 0 && depth[state] > messages.length && h("p.faint", `These are the first ${messages.length} of ${number(depth[state])}.`),
+      card(null, [
+        h("div.heading", h("div.inline", h("h2.clip", name), status(page, depth)), actions(page, depth)),
+        h("dl.facts", Object.entries(FIGURES).map(([title, show]) => h("div", h("dt", title), h("dd", figure(page, name, show))))),
+      ]),
+      h("div.columns", depthChart(page), breakdown(page)),
+      h(
+        "div.toolbar",
+        tabs(Object.entries(STATES).map(tab)),
+        canSearch && searchBox("Search words, or argument=value", search, (words) => page.change({ search: words, ...first })),
+        canSearch && task && h("a.chip", { href: page.url({ task: null, ...first }), title: "Show all tasks" }, `${task} ×`),
+        h("a.end", { href: url("tasks", { queue: name }) }, "Finished tasks of this queue"),
+      ),
+      canSearch && bulkActions(page, state),
+      listing(page, depth, state),
     ];
   },
 };

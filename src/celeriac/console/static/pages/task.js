@@ -3,6 +3,7 @@ import { count, dateTime, duration, number, relative } from "../format.js";
 import { graph } from "../graph.js";
 import { deleteButton, retryButton } from "../letters.js";
 import { action, card, empty, historyHint, idLink, progressBar, queueLink, stateBadge, stateStyle, time, url } from "../widgets.js";
+import { runNowButton } from "./queues.js";
 import { failedSteps } from "./workflows.js";
 
 /** The heading and the colour for each kind of reason. */
@@ -135,7 +136,7 @@ export default {
         h(
           "div.heading",
           h("div", h("div.inline", h("h2.name.clip", task.name ?? "Unknown name"), stateBadge(task.state)), h("div.mono.faint", task.id)),
-          h("div.actions", actions(page, task)),
+          h("div.actions", task.state === "SCHEDULED" && task.queue && runNowButton(page, "Run now", task.queue, { ids: [task.id] }), actions(page, task)),
         ),
         facts(task),
       ]),

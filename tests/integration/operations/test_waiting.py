@@ -1,0 +1,336 @@
+"""A growing queue: its figures, and searching, counting, moving, deleting and running its tasks."""
+
+from __future__ import annotations
+
+import json
+import time
+import uuid
+from collections.abc import Iterator
+from contextlib import closing
+from datetime import datetime, timedelta, timezone
+
+import pytest
+from msgspec.structs import asdict
+
+from celeriac import Celeriac, chord
+from celeriac.adapters.redis import backlog as redis_backlog
+from celeriac.cli import main
+from celeriac.console import console_app
+from celeriac.exceptions import TaskRevokedError
+from celeriac.operations import InvalidArgument, WaitingFilter, queue_counts, queues
+from celeriac.result import diagnosis
+from support.console import WAIT_S, serving, shop_on
+from support.memory_app import drain, plain_environment
+from support.waiting import eventually
+
+__all__ = ["drain", "plain_environment"]
+
+STORES = [
+    "sqlite",
+    "redis",
+    "postgres",
+    *(pytest.param(name, marks=pytest.mark.proof) for name in ("mariadb", "memory")),
+]
+ACME = WaitingFilter(search="tenant=acme")
+on_sqlite = pytest.mark.parametrize("url", ["sqlite"], indirect=True)
+on_redis = pytest.mark.parametrize("url", ["redis"], indirect=True)
+
+
+@pytest.fixture(params=STORES)
+def url(request, tmp_path) -> str:
+    if request.param in {"postgres", "mariadb"}:
+        return request.getfixturevalue(f"{request.param}_server").new_database()
+    if request.param == "redis":
+        return request.getfixturevalue("redis_url")
+    return f"sqlite:///{tmp_path}/celeriac.db" if request.param == "sqlite" else f"memory://{uuid.uuid4().hex}"
+
+
+@pytest.fixture
+def app(url) -> Iterator[Celeriac]:
+    with Celeriac(
+        "waiting", broker=url, backend=url if url.startswith(("redis", "sqlite", "memory")) else f"db+{url}"
+    ) as app:
+
+        @app.task(name="export", bind=True, shared=False)
+        def export(self, number=0, tenant="", retries=0):
+            if self.request.retries < retries:
+                raise self.retry(countdown=0)
+            return [self.request.delivery_info["routing_key"], self.request.eta]
+
+        app.task(name="once", unique_for=3600, shared=False)(lambda: None)
+        yield app
+
+
+def flood(app: Celeriac, tenants: list[str], **options) -> list[str]:
+    with app.batch():
+        return [app.tasks["export"].apply_async((n, tenant), **options).id for n, tenant in enumerate(tenants)]
+
+
+def waiting(app: Celeriac, queue: str = "celery", state=None) -> list[str]:
+    return [
+        each.message.id for each in app.operations.queues.search(queue, WaitingFilter(state=state), limit=None).tasks
+    ]
+
+
+@pytest.mark.parametrize("way", ["python", "command", "console"])
+def test_one_tenant_is_found_and_its_tasks_are_moved_run_now_and_deleted(app, drain, capsys, way):
+    ready, delayed = flood(app, ["acme", "acme", "other"] * 2), flood(app, ["acme", "other"], countdown=3600)
+    operations = app.operations.queues
+
+    def command(line: str):
+        assert main(["queues", *line.split(), "--json"], app=app) == 0
+        return json.loads(capsys.readouterr().out)
+
+    if way == "python":
+        counts = dict(operations.count("celery", by="tenant").counts)
+        found = [(each.message.id, each.sent_at) for each in operations.search("celery", ACME).tasks]
+        moved = operations.moving("celery", ACME, to="slow").run().count
+        made_ready = operations.running_now("slow", delayed[0]).run().count
+        deleted = operations.deleting("celery", WaitingFilter(task="export", state="ready")).run().count
+    elif way == "command":
+        counts = {row["value"]: row["count"] for row in command("count celery --by tenant")["counts"]}
+        found = [(row["id"], row["sent"]) for row in command("search celery --match tenant=acme")["tasks"]]
+        assert command("delete celery --all --dry-run")["count"] == 8
+        moved = command("move celery --match tenant=acme --to slow --yes")["count"]
+        made_ready = command(f"run-now slow {delayed[0]}")["count"]
+        deleted = command("delete celery --task export --state ready --yes")["count"]
+    else:
+        with serving(console_app(app)) as client:
+            rows = client.get("/api/queues/counts?queue=celery&by=tenant").json()["counts"]
+            counts = {row["value"]: row["count"] for row in rows}
+            pages = [
+                client.get(f"/api/messages?queue=celery&search=tenant=acme&state={s}") for s in ("ready", "delayed")
+            ]
+            found = [(row["id"], row["sent_at"]) for page in pages for row in page.json()["messages"]]
+            moved, made_ready, deleted = (
+                client.post(f"/api/queues/{path}", json=body).json()["count"]
+                for path, body in {
+                    "move": {"queue": "celery", "match": asdict(ACME), "to": "slow"},
+                    "run-now": {"queue": "slow", "ids": delayed[:1]},
+                    "delete": {"queue": "celery", "match": {"task": "export", "state": "ready"}},
+                }.items()
+            )
+    acme = sorted([*ready[:2], *ready[3:5], delayed[0]])
+    assert (counts, moved, made_ready, deleted) == ({"acme": 5, "other": 3}, 5, 1, 2)
+    assert sorted(task_id for task_id, sent in found if sent) == acme
+    assert len(drain(app, "slow", "celery")) == 5
+    assert [app.AsyncResult(each).get(WAIT_S) for each in acme] == [["slow", None]] * 5
+    assert (waiting(app), app.AsyncResult(ready[2]).state) == (delayed[1:], "REVOKED")
+
+
+def test_a_moved_task_retries_in_its_new_queue(app, drain):
+    result = app.tasks["export"].delay(retries=1)
+    app.operations.queues.moving("celery", result.id, to="slow").run()
+    assert len(drain(app, "slow")) == 2
+    assert result.get(WAIT_S)[0] == "slow"
+
+
+def test_pages_cover_the_queue_and_a_long_search_says_where_it_stopped(app, monkeypatch):
+    ids, operations = flood(app, ["other"] * 1100 + ["acme"]), app.operations.queues
+    pages = [operations.search("celery", limit=400)]
+    while pages[-1].cursor:
+        pages.append(operations.search("celery", limit=400, cursor=pages[-1].cursor))
+    assert [each.message.id for page in pages for each in page.tasks] == ids
+    monkeypatch.setattr(queues, "READ_WHOLE_MAX", 1000)
+    monkeypatch.setattr(queues, "_EXAMINED_MAX", 500)
+    page = operations.search("celery", ACME)
+    assert not page.tasks
+    rest = operations.search("celery", ACME, cursor=page.cursor, whole=True)
+    assert ([each.message.id for each in rest.tasks], page.examined + rest.examined) == (ids[-1:], 1101)
+
+
+@pytest.mark.parametrize("elsewhere", [0, pytest.param(15_000, marks=pytest.mark.proof)])
+def test_a_sample_stands_for_the_whole_queue(app, monkeypatch, elsewhere):
+    flood(app, ["other"] * 300)
+    flood(app, ["other"] * elsewhere, queue="busy")
+    flood(app, ["acme"] * 900)
+    monkeypatch.setattr(queues, "READ_WHOLE_MAX", 1000)
+    monkeypatch.setattr(queues, "_SAMPLE_SIZE", 200)
+    found = app.operations.queues.count("celery", by="tenant")
+    assert (found.is_sample, found.counts) == (True, pytest.approx({"acme": 900, "other": 300}, abs=20))
+    assert app.operations.queues.count("celery", by="tenant", whole=True).counts == {"acme": 900, "other": 300}
+
+
+def test_deleting_ends_the_wait_for_a_task_its_chain_and_its_chord(app, drain):
+    export, operations = app.tasks["export"], app.operations.queues
+    results = [
+        export.delay(tenant="acme"),
+        (export.s(tenant="acme") | export.s() | export.s()).delay(),
+        chord([export.s(tenant="acme"), export.s()], export.s() | export.s()).delay(),
+        chord([export.s(tenant="acme") | export.s(), export.s()], export.s()).delay(),
+    ]
+    action = operations.deleting("celery", ACME)
+    assert list(action.preview().warnings.values()) == [3]
+    assert (action.run().count, len(drain(app))) == (4, 2)
+    for result in results:
+        with pytest.raises(TaskRevokedError, match="deleted from queue 'celery'"):
+            result.get(WAIT_S)
+
+
+def test_a_unique_task_is_free_again_once_it_is_deleted_but_not_once_it_is_moved(app):
+    once, operations = app.tasks["once"], app.operations.queues
+    first = once.delay().id
+    operations.moving("celery", first, to="slow").run()
+    operations.purge("celery")
+    assert once.delay().id == first
+    operations.deleting("slow", first).run()
+    assert once.delay().id != first
+
+
+@on_sqlite
+def test_the_console_leaves_a_pickled_task_whose_workflow_it_cannot_read(app):
+    app.conf.update(accept_content=["json", "pickle"], task_serializer="pickle")
+    last = (app.tasks["export"].s() | app.tasks["export"].s()).delay()
+    report = app.operations.without_pickle.queues.deleting("celery", WaitingFilter()).run()
+    assert (report.count, "does not unpickle" in str(report.warnings)) == (0, True)
+    assert (app.operations.queues.deleting("celery", WaitingFilter()).run().count, last.state) == (1, "REVOKED")
+
+
+@on_sqlite
+def test_an_action_leaves_later_tasks_alone_and_names_the_ids_that_it_did_not_find(app):
+    flood(app, ["acme"])
+    action = app.operations.queues.deleting("celery", ACME)
+    preview, later = action.preview(), flood(app, ["acme"])
+    assert (action.run(preview).count, waiting(app)) == (1, later)
+    assert list(app.operations.queues.running_now("celery", later).run().skipped) == later
+
+
+@on_sqlite
+@pytest.mark.parametrize(
+    ("field", "call"),
+    [
+        ("to", lambda ops: ops.moving("celery", ACME, to="celery")),
+        ("search", lambda ops: ops.deleting("celery", WaitingFilter(search=" "))),
+        ("state", lambda ops: ops.deleting("celery", WaitingFilter(state="claimed"))),
+        ("cursor", lambda ops: ops.search("celery", cursor="1,2")),
+        ("by", lambda ops: ops.count("celery", by="a=b")),
+        ("interval_s", lambda ops: ops.stats(interval_s=-1)),
+    ],
+)
+def test_bad_input_is_refused_by_name(app, field, call):
+    with pytest.raises(InvalidArgument, match=f"^{field}: "):
+        call(app.operations.queues)
+
+
+def test_other_brokers_give_what_they_can_and_name_what_they_cannot(tmp_path):
+    options = {"data_folder_in": str(tmp_path), "data_folder_out": str(tmp_path)}
+    with Celeriac(broker="filesystem://", broker_transport_options=options) as app:
+        app.send_task("export")
+        (stats,) = app.operations.queues.stats("celery", interval_s=0.01)
+        assert (stats.growth_per_s, stats.in_per_s, stats.out_per_s) == (0, None, None)
+        with pytest.raises(NotImplementedError, match="on the filesystem broker"):
+            app.operations.queues.deleting("celery", ACME)
+
+
+def test_rates_come_from_two_samples_and_are_unknown_if_tasks_may_have_passed_unseen(app, drain, monkeypatch):
+    monkeypatch.setattr(queue_counts, "_INTERVAL_MIN_S", 0)
+    monkeypatch.setattr(queue_counts, "_REUSE_FACTOR", 0)
+    monkeypatch.setattr(queue_counts, "_WINDOW_S", 0)
+    began_at, operations = time.time(), app.operations.queues
+    flood(app, ["acme"] * 10)
+    sent_at = time.time()
+    (first,) = operations.stats("celery", interval_s=0)
+    assert (first.in_per_s, first.out_per_s, first.empty_in_s) == (None, None, None)
+    flood(app, ["acme"] * 2)
+    with closing(app.make_broker()) as broker:
+        broker.open()
+        assert len(broker.take(["celery"], 6, 0)) == 6
+        asked_at = time.time()
+        (second,) = operations.stats("celery", interval_s=0)
+    assert asked_at - sent_at <= second.oldest_age_s <= time.time() - began_at + 0.001
+    assert (second.out_per_s, second.empty_in_s) == pytest.approx((3 * second.in_per_s, 3 / second.in_per_s))
+    drain(app)
+    flood(app, ["acme"] * 7)
+    (third,) = operations.stats("celery", interval_s=0)
+    assert (third.in_per_s, third.out_per_s, third.empty_in_s, third.growth_per_s > 0) == (None, None, None, True)
+
+
+@on_sqlite
+def test_the_command_takes_two_samples_and_each_queue_has_its_own_chart(app, capsys):
+    flood(app, ["acme"] * 3)
+    flood(app, ["acme"], queue="slow")
+    assert main(["queues", "-Q", "celery", "--interval", "0.01", "--json"], app=app) == 0
+    (row,) = json.loads(capsys.readouterr().out)
+    assert (row["in_per_s"], row["out_per_s"], row["rates_from"], row["oldest_age_s"] > 0) == (0, 0, "samples", True)
+    app.operations.activity.record(app.operations.queues.list())
+    reports = [app.operations.activity.report(queue=name) for name in ("celery", "slow", None)]
+    assert [max(point.waiting or 0 for point in report.points) for report in reports] == [3, 1, 4]
+
+
+@on_sqlite
+def test_the_count_of_a_long_queue_is_reused_and_marked(app, monkeypatch):
+    for name, value in {"LONG_FROM": 3, "_REUSE_FACTOR": 1e12, "_REUSE_MAX_S": 3600}.items():
+        monkeypatch.setattr(queue_counts, name, value)
+    counts = []
+    for exact in (False, False, True):
+        flood(app, ["acme"] * 3)
+        flood(app, ["acme"], queue="short")
+        counts.append([(depth.ready, depth.is_estimate) for depth in app.operations.queues.list(exact=exact)])
+    assert counts == [[(3, False), (1, False)], [(3, True), (2, False)], [(9, False), (3, False)]]
+
+
+def test_why_finds_a_task_behind_a_long_queue_or_names_the_queue(app, monkeypatch):
+    monkeypatch.setattr(diagnosis, "_MESSAGES_MAX", 1)
+    monkeypatch.setattr(diagnosis, "REPLY_TIMEOUT_S", 0.01)
+    ids = flood(app, ["acme"] * 700, queue="exports")
+    flood(app, ["acme"] * 30, queue="later", countdown=3600)
+    assert app.operations.tasks.why(ids[-1]).message.id == ids[-1]
+    reason = app.operations.tasks.why("unseen")
+    assert "queues 'exports', 'later', which could be searched only in part" in reason.text
+    assert reason.kind != "not_found"
+    for queue in ("exports", "later"):
+        app.operations.queues.purge(queue)
+    assert "the id is wrong" in app.operations.tasks.why("unseen").text
+
+
+@on_redis
+def test_a_long_redis_list_is_rotated_and_keeps_its_order(app, monkeypatch):
+    monkeypatch.setattr(redis_backlog, "DEEP_FROM", 100)
+    ids = flood(app, ["other", "acme", "other"] * 700)
+    assert app.operations.queues.moving("celery", ACME, to="slow").run().count == 700
+    assert (waiting(app, "slow"), waiting(app)) == (ids[1::3], [each for n, each in enumerate(ids) if n % 3 != 1])
+
+
+@on_redis
+def test_a_message_of_celery_is_moved_and_run_now_with_the_routing_and_eta_that_celery_reads(app, drain):
+    eta = (datetime.now(timezone.utc) + timedelta(hours=1)).isoformat()
+    sent = {
+        "body": "W1tdLCB7fSwge31d",
+        "content-encoding": "utf-8",
+        "content-type": "application/json",
+        "headers": {"lang": "py", "task": "export", "id": "theirs", "eta": eta, "trace": "t1"},
+        "properties": {
+            "correlation_id": "theirs",
+            "delivery_mode": 2,
+            "delivery_info": {"exchange": "", "routing_key": "celery"},
+            "priority": 0,
+            "body_encoding": "base64",
+            "delivery_tag": "tag",
+        },
+    }
+    call = app.producer.broker()._shared.call
+    call("LPUSH", "celery", json.dumps(sent))
+    assert app.operations.queues.moving("celery", "theirs", to="slow").run().count == 1
+    assert [each.sent_at for each in app.operations.queues.peek("slow", state="delayed")] == [None]
+    assert app.operations.queues.running_now("slow", "theirs").run().count == 1
+    (stored,) = map(json.loads, call("LRANGE", "slow", 0, -1))
+    assert stored["headers"] == sent["headers"] | {"eta": None}
+    assert (stored["properties"]["delivery_info"]["routing_key"], len(drain(app, "slow"))) == ("slow", 1)
+
+
+@pytest.mark.parametrize(
+    "url", ["redis", *(pytest.param(name, marks=pytest.mark.proof) for name in ("sqlite", "postgres"))], indirect=True
+)
+def test_each_task_is_either_moved_or_run_while_a_worker_consumes_the_queue(url, tmp_path):
+    with shop_on(tmp_path, url, backend=f"db+{url}" if url.startswith("postgres") else url) as (app, _):
+        operations = app.operations.queues
+        operations.pause("celery")
+        with app.batch():
+            ids = [app.tasks["add"].delay(n, n).id for n in range(3000)]
+        operations.resume("celery")
+        eventually(app.AsyncResult(ids[0]).ready, WAIT_S)
+        count = operations.moving("celery", WaitingFilter(), to="slow").run().count
+        eventually(lambda: not operations.peek("celery"), WAIT_S)
+        moved = waiting(app, "slow")
+        done = [each for each in ids if app.AsyncResult(each).ready()]
+        assert (len(moved), sorted(moved + done)) == (count, sorted(ids))
