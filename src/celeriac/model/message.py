@@ -251,6 +251,7 @@ class DeadLetter(Struct, frozen=True, gc=False):
 
 
 MessageState = Literal["ready", "delayed", "claimed"]
+WaitingState = Literal["ready", "delayed"]
 
 
 class PeekedMessage(Struct, frozen=True, gc=False):

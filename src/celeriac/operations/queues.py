@@ -14,9 +14,9 @@ from celeriac.client.unique import purge_queue
 from celeriac.control.queue_age import front_times, sent_at
 from celeriac.model.errors import BrokerRejected, CeleriacError, InvalidArgument, NotFound
 from celeriac.model.ids import one_or_many
-from celeriac.model.message import Depth, MessageState, PeekedMessage
+from celeriac.model.message import Depth, MessageState, PeekedMessage, WaitingState
 from celeriac.model.ports import SupportsBacklog, SupportsBindingList, SupportsTopology
-from celeriac.model.ports.backlog import ScanStep, WaitingState
+from celeriac.model.ports.backlog import ScanStep
 from celeriac.operations.bulk import STEP_SIZE, BulkAction
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import TaskMessage, describe_message, head_of, listing_limit

@@ -20,7 +20,7 @@ from celeriac.model.errors import CeleriacError, TaskRevokedError
 from celeriac.model.history import attempt_of, cause_of
 from celeriac.model.ids import one_or_many
 from celeriac.model.message import Record
-from celeriac.model.ports import BrokerAdmin, Bus
+from celeriac.model.ports import Broker, BrokerAdmin, Bus
 from celeriac.model.process_signals import signal_number
 from celeriac.model.progress import Progress
 from celeriac.model.states import FAILURE, PENDING, READY_STATES, REVOKED
@@ -109,7 +109,7 @@ class TaskOperations:
         broker = self._connections.broker()
         reason, state = Reason("not_found", ""), self._final_state(task_id)
         if isinstance(broker, BrokerAdmin) and state in {None, FAILURE}:  # a failed task may be a dead letter
-            explainer = Explainer(self._connections.app, broker, (task_id,), (), True, self._connections.depths.get)
+            explainer = self._explainer(broker, task_id)
             reason = explainer.explain(None, None) if state is None else explainer.find_message() or reason
         if reason.message is not None:
             return reason
@@ -225,8 +225,12 @@ class TaskOperations:
         broker = self._connections.broker()
         if not isinstance(broker, BrokerAdmin):
             return None
-        found = Explainer(self._connections.app, broker, (task_id,), (), is_thorough=True).find_message()
+        found = self._explainer(broker, task_id).find_message()
         return None if found is None or found.message is None else describe_message(found.message)
+
+    def _explainer(self, broker: Broker, task_id: str) -> Explainer:
+        count = self._connections.depths.get
+        return Explainer(self._connections.app, broker, (task_id,), (), is_thorough=True, count=count)
 
     def _final_state(self, task_id: str) -> str | None:
         """Return the state in which a task has finished, without decoding its result."""

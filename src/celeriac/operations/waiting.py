@@ -16,8 +16,8 @@ from celeriac.history.steps import following_steps
 from celeriac.model.blobs import BLOB
 from celeriac.model.errors import ContentDisallowed, DecodeError, InvalidArgument, SecurityError, TaskRevokedError
 from celeriac.model.ids import created_at
-from celeriac.model.message import Message
-from celeriac.model.ports.backlog import Change, ScannedMessage, ScanStep, WaitingState
+from celeriac.model.message import Message, WaitingState
+from celeriac.model.ports.backlog import Change, ScannedMessage, ScanStep
 from celeriac.model.states import READY_STATES, REVOKED
 from celeriac.operations.bulk import STEP_SIZE, BulkAction, BulkReport, decode_cursor, distinct_ids, encode_cursor
 from celeriac.operations.connections import Connections

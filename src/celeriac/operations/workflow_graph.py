@@ -211,7 +211,7 @@ class _Collector:
             admin = self._connections.admin()
         except NotImplementedError:
             return
-        for depth in admin.depth():
+        for depth in self._connections.depths.get():
             if (depth.ready or depth.delayed or depth.claimed) and self._connections.broker().facts.admin_sees_all:
                 for state in ("delayed", "ready", "claimed"):
                     views = admin.peek(depth.queue, _MESSAGES_MAX, state)

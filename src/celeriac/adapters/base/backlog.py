@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from typing import Annotated, TypeVar
+from typing import Annotated, NamedTuple, TypeVar
 
 import msgspec
 
@@ -13,6 +13,16 @@ T = TypeVar("T")
 
 Index = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
 """A whole number in a cursor."""
+
+
+Position = tuple[int, float, int]
+"""The cursor of a store with ordered keys: a part of the store, a due time or a rank in it, and a key."""
+
+
+class _CheckedPosition(NamedTuple):
+    part: Annotated[int, msgspec.Meta(ge=0, le=1)]
+    place: float
+    key: Index
 
 
 def encode_cursor(*numbers: float) -> str:
@@ -26,6 +36,11 @@ def decode_cursor(cursor: str, kind: type[T]) -> T:
         return msgspec.json.decode(f"[{cursor[:200]}]", type=kind)
     except (msgspec.DecodeError, UnicodeError):
         raise InvalidArgument("cursor", f"expected the cursor of an earlier page, not {cursor[:50]!r}") from None
+
+
+def decode_position(cursor: str) -> Position:
+    """Return the position in a cursor. Raises InvalidArgument."""
+    return decode_cursor(cursor, _CheckedPosition)
 
 
 def spread(total: int, count: int) -> list[int]:

@@ -5,11 +5,10 @@ from __future__ import annotations
 import heapq
 from collections.abc import Sequence
 
-from celeriac.adapters.base.backlog import Index, decode_cursor, encode_cursor, spread
+from celeriac.adapters.base.backlog import Position, decode_position, encode_cursor, spread
 from celeriac.adapters.memory.store import MemoryQueue, MemoryStore
-from celeriac.model.ports.backlog import Change, QueueMeasure, ScannedMessage, ScanStep, WaitingState
-
-_Cursor = tuple[Index, float, Index]
+from celeriac.model.message import WaitingState
+from celeriac.model.ports.backlog import Change, QueueMeasure, ScannedMessage, ScanStep
 
 
 class MemoryBacklog:
@@ -20,7 +19,7 @@ class MemoryBacklog:
 
     def scan(self, queue: str, state: WaitingState | None, cursor: str | None, limit: int) -> ScanStep:
         """Read the next waiting messages after `cursor`."""
-        start = decode_cursor(cursor, _Cursor) if cursor else ()
+        start = decode_position(cursor) if cursor else ()
         with self._store.lock:
             first = heapq.nsmallest(limit, (each for each in self._positions(queue, state) if each > start))
             return ScanStep([*map(self._view, first)], encode_cursor(*first[-1]) if len(first) == limit else None)
@@ -30,7 +29,7 @@ class MemoryBacklog:
     ) -> ScanStep:
         """Change the next waiting messages after `cursor`."""
         store, step = self._store, self.scan(queue, state, cursor, limit)
-        rewritten = {decode_cursor(old.cursor, _Cursor)[2]: (old, change.rewrite(old)) for old in step.messages}
+        rewritten = {decode_position(old.cursor)[2]: (old, change.rewrite(old)) for old in step.messages}
         with store.lock:
             keys = {key for *_, key in self._positions(queue, None) if key in rewritten and rewritten[key][1] != "keep"}
             source = store.queues_by_name.get(queue) or MemoryQueue()
@@ -75,15 +74,15 @@ class MemoryBacklog:
             arrived = sum(key > last_key for *_, key in waiting) if has_old else None
             return QueueMeasure(len(waiting), arrived, self._store.last_key)
 
-    def _positions(self, queue: str, state: WaitingState | None) -> list[_Cursor]:
+    def _positions(self, queue: str, state: WaitingState | None) -> list[Position]:
         """Return the positions of the waiting messages, in no order. The caller must hold the lock."""
         self._store.return_expired()
         found = self._store.queues_by_name.get(queue) or MemoryQueue()
         self._store.promote(found)
-        delayed: list[_Cursor] = [] if state == "ready" else [(0, *each) for each in found.delayed]
+        delayed: list[Position] = [] if state == "ready" else [(0, *each) for each in found.delayed]
         return delayed if state == "delayed" else [*delayed, *((1, *each) for each in found.ready)]
 
-    def _view(self, position: _Cursor) -> ScannedMessage:
+    def _view(self, position: Position) -> ScannedMessage:
         held, cursor = self._store.waiting[position[2]], encode_cursor(*position)
         state: WaitingState = "ready" if position[0] else "delayed"
         return ScannedMessage(held.message, state, held.due_at, held.attempt, held.crashes, held.published_at, cursor)

@@ -24,7 +24,8 @@ from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Argument, Command
 from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.model.ids import created_at
-from celeriac.model.ports.backlog import Change, QueueMeasure, ScannedMessage, ScanStep, WaitingState
+from celeriac.model.message import WaitingState
+from celeriac.model.ports.backlog import Change, QueueMeasure, ScannedMessage, ScanStep
 from celeriac.wire.envelope import decode_envelope, encode_envelope, with_counters
 
 DEEP_FROM = 20_000

@@ -10,17 +10,17 @@ from typing import Any
 
 import sqlalchemy as sa
 
-from celeriac.adapters.base.backlog import Index, decode_cursor, encode_cursor, spread
+from celeriac.adapters.base.backlog import Position, decode_position, encode_cursor, spread
 from celeriac.adapters.base.priorities import LEVELS
 from celeriac.adapters.sql.database import BATCH_ROWS, Database, Row, notify
 from celeriac.adapters.sql.deadlines import BULK
 from celeriac.adapters.sql.dialects import NOW
 from celeriac.adapters.sql.messages import decode_message, in_state, m, notifications_of, rows_of
 from celeriac.adapters.sql.schema import DELAYED, POSITION, READY, message
-from celeriac.model.ports.backlog import Change, QueueMeasure, ScannedMessage, ScanStep, WaitingState
+from celeriac.model.message import WaitingState
+from celeriac.model.ports.backlog import Change, QueueMeasure, ScannedMessage, ScanStep
 from celeriac.runtime.batches import batched
 
-_Cursor = tuple[Index, Index, Index]
 _PROBES_PER_ROW_MAX = 10
 """A sample guesses ids only if at least one in this many belongs to the queue. Otherwise it counts through the index."""
 _LATER = sa.case((in_state(DELAYED) & (m.due_at > NOW), m.due_at))
@@ -36,7 +36,7 @@ class SqlBacklog:
 
     def scan(self, queue: str, state: WaitingState | None, cursor: str | None, limit: int) -> ScanStep:
         """Read the next waiting messages after `cursor`."""
-        start = decode_cursor(cursor, _Cursor) if cursor else (DELAYED, 0, 0)
+        start = decode_position(cursor) if cursor else (DELAYED, 0, 0)
         return self._db.read(_scan, queue, state, start, limit, timeout=BULK)
 
     def change(
@@ -73,12 +73,12 @@ def _view(row: Any) -> ScannedMessage:
     return ScannedMessage(decode_message(row.data), state, row.later_at, row.attempt, row.crashes, None, cursor)
 
 
-def _scan(conn: sa.Connection, queue: str, state: WaitingState | None, start: _Cursor, limit: int) -> ScanStep:
+def _scan(conn: sa.Connection, queue: str, state: WaitingState | None, start: Position, limit: int) -> ScanStep:
     """Return the next messages after `start`: the delayed rows, then the ready ones."""
     stored, precedence, key = start
     first = in_state(READY) if stored == READY else _IS_DUE if state == "ready" else in_state(DELAYED)
-    precedence = min(precedence, LEVELS)
-    ranges = [first & (m.precedence == precedence) & (key < POSITION), first & (m.precedence > precedence)]
+    precedence = int(min(max(precedence, 0), LEVELS))
+    ranges: list[Any] = [first & (m.precedence == precedence) & (key < POSITION), first & (m.precedence > precedence)]
     if stored != READY and state != "delayed":
         ranges.append(in_state(READY))
     found: list[ScannedMessage] = []
@@ -94,7 +94,7 @@ def _change(
     conn: sa.Connection, queue: str, changes: Sequence[tuple[ScannedMessage, Row | None]], makes_ready: bool
 ) -> list[ScannedMessage]:
     """Replace each message that still waits, or delete it if it has no replacement. Return those messages."""
-    by_key = {decode_cursor(old.cursor, _Cursor)[2]: (old, new) for old, new in changes}
+    by_key = {decode_position(old.cursor)[2]: (old, new) for old, new in changes}
     # Only the primary key is named, so that no other index is read or locked. A locked row is being claimed or promoted.
     locked = conn.execute(sa.select(m.id, m.state, m.queue).where(m.id.in_(by_key)).order_by(m.id).with_for_update())
     states = {row.id: row.state for row in locked if row.queue == queue and row.state in {READY, DELAYED}}
@@ -162,5 +162,6 @@ def _measure(conn: sa.Connection, queue: str, mark: object) -> QueueMeasure:
     is_new = m.id > (mark or 0)
     counts = (sa.func.count(sa.case((where, 1))) for where in (is_new, in_state(READY) & ~is_new))
     query = sa.select(sa.func.count(), *counts, sa.func.max(m.id))
-    waiting, new, old, last = conn.execute(query.where(m.state.in_((READY, DELAYED)), m.queue == queue)).one()
+    row: Any = conn.execute(query.where(m.state.in_((READY, DELAYED)), m.queue == queue)).one()
+    waiting, new, old, last = row
     return QueueMeasure(waiting, new if old else None, last)

@@ -11,16 +11,16 @@ import time
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from celeriac.adapters.base.backlog import Index, decode_cursor, encode_cursor, spread
+from celeriac.adapters.base.backlog import Position, decode_position, encode_cursor, spread
 from celeriac.adapters.base.priorities import LEVELS
 from celeriac.adapters.sqlite import messages as messages_sql
 from celeriac.adapters.sqlite.admin import decode_or_placeholder
 from celeriac.adapters.sqlite.store import SqliteStore
 from celeriac.adapters.sqlite.wakeup import queue_fifo_name
 from celeriac.model.ids import created_at
-from celeriac.model.ports.backlog import Change, QueueMeasure, ScannedMessage, ScanStep, WaitingState
+from celeriac.model.message import WaitingState
+from celeriac.model.ports.backlog import Change, QueueMeasure, ScannedMessage, ScanStep
 
-_Cursor = tuple[Index, float, Index]
 _TABLES = (("due", "due_at"), ("ready", "rank"))
 _QUEUE = "queue=(select id from queue where name=:queue)"
 _NEAR_MAX = 2000
@@ -68,7 +68,7 @@ class SqliteBacklog:
         return self._store.main.read(_measure, queue, mark)
 
 
-def _read(conn: sqlite3.Connection, queue: str, start: _Cursor, limit: int, **bounds: float) -> list[ScannedMessage]:
+def _read(conn: sqlite3.Connection, queue: str, start: Position, limit: int, **bounds: float) -> list[ScannedMessage]:
     """Return the messages of one table after `start`. `until` bounds the due time or rank, and `skip` is an offset."""
     part, place, key = start
     (table, column), now = _TABLES[part], time.time()
@@ -95,7 +95,7 @@ def _read(conn: sqlite3.Connection, queue: str, start: _Cursor, limit: int, **bo
 def _scan(conn: sqlite3.Connection, queue: str, state: WaitingState | None, cursor: str | None, limit: int) -> ScanStep:
     """Return the next messages after `cursor`."""
     now = time.time()
-    part, place, key = decode_cursor(cursor, _Cursor) if cursor else (0, now if state == "delayed" else 0.0, 0)
+    part, place, key = decode_position(cursor) if cursor else (0, now if state == "delayed" else 0.0, 0)
     found = [] if part else _read(conn, queue, (0, place, key), limit, until=now if state == "ready" else math.inf)
     if state != "delayed" and len(found) < limit:
         found += _read(conn, queue, (1, place, key) if part else (1, 0, 0), limit - len(found))
@@ -114,7 +114,7 @@ def _change(
     deleted: list[int] = []
     targets: dict[str, int] = {}
     for old, new in changes:
-        part, place, key = decode_cursor(old.cursor, _Cursor)
+        part, place, key = decode_position(old.cursor)
         table, column = _TABLES[part]
         where = f"from {table} where {_QUEUE} and {column}=:place and key=:key"
         values = {"queue": queue, "place": place, "key": key}
@@ -132,7 +132,7 @@ def _change(
             (targets[new.queue],) = conn.execute("select id from queue where name=?", (new.queue,)).fetchone()
         target = targets[new.queue]
         if part or makes_ready:
-            messages_sql.release(conn, key, (target, *row), 0.0)
+            messages_sql.release(conn, key, (target, row[0], row[1], row[2]), 0.0)
         else:
             conn.execute(
                 "insert into due(queue, due_at, key, rank, attempt, crashes) values(?,?,?,?,?,?)",
@@ -163,7 +163,7 @@ def _seek(conn: sqlite3.Connection, queue: str, state: WaitingState, task_id: st
 def _sample(conn: sqlite3.Connection, queue: str, state: WaitingState, size: int, total: int) -> list[ScannedMessage]:
     """Return messages at evenly spread positions. Keys are times, so positions have to be counted in the index."""
     now = time.time()
-    starts: list[_Cursor] = [(0, now, 0)] if state == "delayed" else [(0, 0.0, 0), (1, 0, 0)]
+    starts: list[Position] = [(0, now, 0)] if state == "delayed" else [(0, 0.0, 0), (1, 0, 0)]
     until = now if state == "ready" else math.inf
     found: list[ScannedMessage] = []
     passed = 0
@@ -173,7 +173,7 @@ def _sample(conn: sqlite3.Connection, queue: str, state: WaitingState, size: int
         if not starts:
             break
         found += one
-        starts[0], passed = decode_cursor(one[0].cursor, _Cursor), index + 1
+        starts[0], passed = decode_position(one[0].cursor), index + 1
     return found
 
 
@@ -182,7 +182,7 @@ def _fronts(conn: sqlite3.Connection, queue: str) -> list[ScannedMessage]:
     found, rank = _read(conn, queue, (0, 0.0, 0), 1, until=time.time()), 0.0
     while first := _read(conn, queue, (1, rank, 0), 1):
         found += first
-        rank = decode_cursor(first[0].cursor, _Cursor)[1] + 1
+        rank = decode_position(first[0].cursor)[1] + 1
     return found
 
 

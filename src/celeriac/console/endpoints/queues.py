@@ -13,10 +13,9 @@ from celeriac.console.bulk import Step, answer_bulk
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Limit, Name, action, query
 from celeriac.model.errors import InvalidArgument
-from celeriac.model.message import MessageState
+from celeriac.model.message import MessageState, WaitingState
 from celeriac.operations import WaitingFilter, WaitingPage
 from celeriac.operations.activity import Period
-from celeriac.operations.waiting import WaitingState
 
 _COUNTS_SHOWN = 10
 

@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Literal, NamedTuple, Protocol, runtime_checkable
 
-from celeriac.model.message import Message, PeekedMessage
-
-WaitingState = Literal["ready", "delayed"]
+from celeriac.model.message import Message, PeekedMessage, WaitingState
 
 
 class ScannedMessage(PeekedMessage, frozen=True, gc=False):

@@ -12,9 +12,9 @@ from msgspec.structs import replace
 
 from celeriac.model.errors import InvalidArgument
 from celeriac.model.ids import new_id
-from celeriac.model.message import Message, Release
+from celeriac.model.message import Message, Release, WaitingState
 from celeriac.model.ports import Backlog, SupportsBacklog
-from celeriac.model.ports.backlog import Change, ScannedMessage, WaitingState
+from celeriac.model.ports.backlog import Change, ScannedMessage
 from celeriac.testing.conformance.broker.base import NEVER_S, BrokerTestBase, ids_of
 
 
@@ -56,7 +56,7 @@ class BrokerBacklogTests(BrokerTestBase):
 
     def publish_both_states(self) -> tuple[list[str], list[str]]:
         """Publish ready and delayed messages, of which a consumer has seen some, and return their ids."""
-        assert self.backlog
+        assert self.backlog is not None
         ready, delayed, eta_at = _numbered(20), _numbered(20, "d"), time.time() + NEVER_S
         self.publish(*delayed[:10], eta_at=eta_at)
         assert not self.take()
@@ -73,7 +73,7 @@ class BrokerBacklogTests(BrokerTestBase):
         assert self.walk(None, queue="unknown") == []
 
     def test_a_scan_misses_nothing_while_a_consumer_takes_messages(self) -> None:
-        assert self.backlog
+        assert self.backlog is not None
         self.publish(*_numbered(50))
         assert self.walk("ready", between=lambda: self.take(limit=2))[-40:] == _numbered(50)[-40:]
 
@@ -97,7 +97,7 @@ class BrokerBacklogTests(BrokerTestBase):
         assert not self.take("to")
 
     def test_a_moved_message_keeps_its_counters(self) -> None:
-        assert self.backlog
+        assert self.backlog is not None
         self.publish("m1")
         self.settle(self.take_one().receipt, Release(crashed=True))
         self.walk(None, _odd(lambda message: replace(message, queue="to")))
@@ -113,7 +113,7 @@ class BrokerBacklogTests(BrokerTestBase):
         assert sorted(self.walk(None)) == sorted(delayed[::2])
 
     def test_a_message_that_is_claimed_during_a_change_is_left_alone(self) -> None:
-        assert self.backlog
+        assert self.backlog is not None
         self.publish(*_numbered(5))
         taken: list[str] = []
 
@@ -139,7 +139,7 @@ class BrokerBacklogTests(BrokerTestBase):
         assert sorted(each.message.id for each in self.backlog.fronts("q")) == ["m0", "m10"]
 
     def test_arrivals_are_counted_only_while_an_earlier_message_waits(self) -> None:
-        assert self.backlog
+        assert self.backlog is not None
         self.publish(*_numbered(5))
         first = self.backlog.measure("q")
         self.publish("a", "b", "c")
