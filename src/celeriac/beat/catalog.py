@@ -11,6 +11,7 @@ from msgspec import Struct
 
 from celeriac.beat.scheduler import default_entries, send_entry
 from celeriac.beat.store import (
+    LATE_S,
     BeatApp,
     RunRecord,
     ScheduleStore,
@@ -53,6 +54,8 @@ class EntryInfo(Struct, frozen=True):
     last_run_at: datetime | None = None
     last_task_id: str | None = None
     total_run_count: int = 0
+    overdue_since: datetime | None = None
+    """The due time of a run that no scheduler has sent, if that was more than 10 seconds ago."""
 
 
 class Schedules:
@@ -220,6 +223,15 @@ class Schedules:
         rows = self._store.entries.read(approved)
         return [name for name, (_, signed) in approved.items() if rows.get(name) == signed]
 
+    def has_scheduler(self) -> bool | None:
+        """Return whether a scheduler is running, or was shut down in the last 10 seconds.
+
+        None means that this cannot be known: `beat_scheduler` is set, or there is no state store.
+        """
+        if self._app.conf["beat_scheduler"] or self._store.local_file is not None:
+            return None
+        return any(self._store.kv().get_many(self._store.scheduler_keys()))
+
     def close(self) -> None:
         """Close the local file that is used without a state store. `Celeriac.close` calls this."""
         self._store.close()
@@ -275,6 +287,15 @@ class Schedules:
         fingerprint = fingerprint_of(entry, getattr(entry.schedule, "tz", None))
         return coming_runs(entry, cursor_of(entry, record, fingerprint, since, now), now, count)
 
+    def _overdue(self, entry: PeriodicEntry, stored: StoredEntry | None, record: RunRecord | None) -> datetime | None:
+        if not (entry.enabled and entry.is_predictable) or self._app.conf["beat_scheduler"]:
+            return None
+        now, since = self._app.times.wall(), 0.0 if stored is None else stored.since
+        cursor = cursor_of(entry, record, fingerprint_of(entry, getattr(entry.schedule, "tz", None)), since, now)
+        return next(
+            (at for at in coming_runs(entry, cursor, cursor, 1) if max(at.timestamp(), since) < now - LATE_S), None
+        )
+
     def _info(
         self, name: str, declared: Any, stored: StoredEntry | None, records: Mapping[str, RunRecord] | None
     ) -> EntryInfo:
@@ -291,13 +312,16 @@ class Schedules:
         record = (self._store.runs.read([run_key(entry)]) if records is None else records).get(run_key(entry))
         try:
             coming = self._coming(entry, stored, record, 1) if entry.enabled else []
+            overdue = self._overdue(entry, stored, record)
         except Exception as exc:  # noqa: BLE001 - a schedule may be user code
             return EntryInfo(name, source, None, f"periodic task {name!r}: its schedule raised {exc!r}")
         next_run_at = coming[0] if coming else None
         if record is None or record.last_run_at is None:
-            return EntryInfo(name, source, entry, refusal, next_run_at)
+            return EntryInfo(name, source, entry, refusal, next_run_at, overdue_since=overdue)
         last_run_at = datetime.fromtimestamp(record.last_run_at, getattr(entry.schedule, "tz", timezone.utc))
-        return EntryInfo(name, source, entry, refusal, next_run_at, last_run_at, record.last_task_id, record.count)
+        return EntryInfo(
+            name, source, entry, refusal, next_run_at, last_run_at, record.last_task_id, record.count, overdue
+        )
 
 
 def _with_call(task: TaskLike | Mapping[str, Any] | str, fields: Mapping[str, Any]) -> dict[str, Any]:

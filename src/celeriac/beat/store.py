@@ -32,6 +32,8 @@ _Row = TypeVar("_Row")
 
 BUCKETS = 128
 """The number of keys per table. It is part of the stored format."""
+LATE_S = 10.0
+"""How long a run may be late, or a scheduler may take to restart, before that is reported."""
 _TRIES_MAX = 100
 """The limit on compare-and-set attempts. Each failure means that another process succeeded."""
 
@@ -175,6 +177,10 @@ class ScheduleStore:
     def key(self, name: str) -> str:
         """Return the full key for a name."""
         return f"beat:{self.namespace}:{name}"
+
+    def scheduler_keys(self) -> tuple[str, str]:
+        """Return the key that exists while a scheduler of this app runs, and the one that outlives it by `LATE_S`."""
+        return self.key(f"schedulers:{self.app.main or ''}"), self.key(f"stopped:{self.app.main or ''}")
 
     def sign(self, name: str, row: StoredEntry) -> StoredEntry:
         """Return a row with the signature of this process, or without one if it does not sign."""

@@ -32,6 +32,7 @@ from celeriac.beat.scheduler import (
     warn_of_future_run,
 )
 from celeriac.beat.store import (
+    LATE_S,
     RunRecord,
     ScheduleStore,
     StoredEntry,
@@ -310,7 +311,7 @@ class StoreScheduler(Scheduler):
 
     def _announce(self, now: float) -> None:
         """Keep a key alive that says since when schedulers have been able to send. Runs due before that are missed."""
-        kv, key, age_s = self.store.kv(), self._running_key(), now - self._announced_at
+        kv, key, age_s = self.store.kv(), self.store.scheduler_keys()[0], now - self._announced_at
         if not 0 <= age_s <= self._lease_s:
             # Another scheduler may be waiting for the lock of a dead one, so its recent runs are late, not missed.
             (since,) = kv.get_many([key])
@@ -318,9 +319,6 @@ class StoreScheduler(Scheduler):
         if not self._is_failing and not 0 <= age_s < self._lease_s / 3:
             kv.set(key, repr(self._running_since).encode("ascii"), self._lease_s)
             self._announced_at = now
-
-    def _running_key(self) -> str:
-        return self.store.key(f"schedulers:{self.app.main or ''}")
 
     def _send_due(self, now: float) -> bool:
         """Send one batch under the lock. Return False if another scheduler has the lock."""
@@ -472,7 +470,9 @@ class StoreScheduler(Scheduler):
         """Stop announcing this scheduler, so that the runs which are due from now on count as missed."""
         if self._announced_at > -inf:
             with suppress(BackendError):  # the key expires by itself
-                self.store.kv().delete_many([self._running_key()])
+                running, stopped = self.store.scheduler_keys()
+                self.store.kv().set(stopped, b"1", LATE_S)
+                self.store.kv().delete_many([running])
         self.store.close()
 
     @property

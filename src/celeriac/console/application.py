@@ -32,7 +32,7 @@ from celeriac.model.urls import mask_url
 from celeriac.operations import InvalidArgument, NotFound
 from celeriac.web.asgi import json_response
 from celeriac.web.parameters import read_body, read_query
-from celeriac.web.security import Access, AccessMiddleware, RequestError
+from celeriac.web.security import Access, AccessMiddleware, RequestError, user_name
 
 log = logging.getLogger("celeriac.console")
 
@@ -116,6 +116,21 @@ def _responder(cluster: Cluster, endpoint: ApiEndpoint) -> Callable[[Request], A
 
     async def respond(request: Request) -> Response:
         params = await read_body(request, kind, _BODY_BYTES_MAX) if is_action else read_query(request, kind)
+        if not is_action or getattr(getattr(params, "step", None), "dry_run", False):
+            return await run(params)
+        status = 500
+        try:
+            response = await run(params)
+            status = response.status_code
+        except RequestError as error:
+            status = error.status
+            raise
+        finally:
+            cluster.forget()
+            _log_action(request, endpoint, params, status)
+        return response
+
+    async def run(params: msgspec.Struct) -> Response:
         try:
             answer = await run_in_threadpool(endpoint.handler, cluster, **asdict(params))
         except InvalidArgument as exc:
@@ -126,9 +141,15 @@ def _responder(cluster: Cluster, endpoint: ApiEndpoint) -> Callable[[Request], A
             return json_response({"error": str(exc)}, 501)
         except CeleriacError as exc:
             return json_response({"error": str(exc)}, 503 if isinstance(exc, OperationalError) else 409)
-        if is_action:
-            cluster.depths.forget()  # so that the next request sees the effect
-            log.info("%s %.500r", request.url.path, params, extra={"action": "console_action"})
         return json_response(msgspec.to_builtins({} if answer is None else answer))
 
     return respond
+
+
+def _log_action(request: Request, endpoint: ApiEndpoint, params: msgspec.Struct, status: int) -> None:
+    """Log who did what. The arguments of a task are left out, because they may be secret."""
+    shown = {name: value for name, value in asdict(params).items() if value and name not in {"args", "kwargs", "step"}}
+    user, address = user_name(request.scope), request.client.host if request.client else "a local socket"
+    outcome = "done" if status < 400 else f"failed with status {status}"
+    extra = {"action": "console_action", "user": user}
+    log.info("User %.100r at %s: %s %.2000r: %s", user, address, endpoint.path, shown, outcome, extra=extra)

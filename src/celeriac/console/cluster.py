@@ -30,15 +30,15 @@ class _Cached(Generic[T]):
     def get(self) -> T:
         """Return the value, computing it if it is too old."""
         with self._lock:
-            if self._known is None or time.monotonic() >= self._known[0]:
+            known = self._known
+            if known is None or time.monotonic() >= known[0]:
                 value = self._compute()
-                self._known = (time.monotonic() + CACHE_S, value)
-            return self._known[1]
+                self._known = known = (time.monotonic() + CACHE_S, value)
+            return known[1]
 
     def forget(self) -> None:
         """Make the next `get` compute the value."""
-        with self._lock:
-            self._known = None
+        self._known = None  # without the lock, which is held while workers are asked
 
 
 class Cluster:
@@ -49,6 +49,7 @@ class Cluster:
         self.depths = _Cached(lambda: self.operations.queues.list(configured=True))
         self.workers = _Cached(lambda: self.operations.workers.list())  # noqa: PLW0108 - looked up on each call
         self.running = _Cached(lambda: self.operations.workers.running(progress=True))
+        self.warnings = _Cached(lambda: self.operations.health.warnings())  # noqa: PLW0108
         self._sampling = threading.Lock()
         self._sample_at = 0.0
 
@@ -56,6 +57,11 @@ class Cluster:
     def operations(self) -> Operations:
         """The app's operations. They unpickle nothing."""
         return self.app.operations.without_pickle
+
+    def forget(self) -> None:
+        """Empty the caches, so that the next request sees the effect of an action."""
+        for cached in (self.depths, self.workers, self.warnings):
+            cached.forget()
 
     def sample_depths(self) -> None:
         """Record the depth of the queues for the chart, if that is due and possible. Never raises the servers' errors."""

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from functools import cached_property
 
 from celeriac.client.protocols import AppLike
+from celeriac.control.roster import WorkerRecord
 from celeriac.model.errors import InvalidArgument, NotFound
 from celeriac.model.failures import FailureGroup
 from celeriac.model.message import Depth
@@ -18,6 +19,7 @@ from celeriac.operations.bulk import BulkAction, BulkReport
 from celeriac.operations.connections import Connections
 from celeriac.operations.dead_letters import DeadLetterOperations
 from celeriac.operations.failures import FailureList, FailureOperations, FailureSummary
+from celeriac.operations.health import HealthOperations, HealthWarning
 from celeriac.operations.letters import DeadLetterFilter, DeadTask, FailureFilter
 from celeriac.operations.messages import TaskMessage
 from celeriac.operations.queues import (
@@ -52,6 +54,7 @@ __all__ = [
     "FailureList",
     "FailureSummary",
     "GroupCounts",
+    "HealthWarning",
     "InvalidArgument",
     "NotFound",
     "Operations",
@@ -69,6 +72,7 @@ __all__ = [
     "WaitingFilter",
     "WaitingPage",
     "WaitingTask",
+    "WorkerRecord",
     "WorkerStatus",
     "WorkflowGraph",
     "WorkflowNode",
@@ -107,6 +111,8 @@ class Operations:
         """Single tasks, wherever they are."""
         self.activity = ActivityOperations(connections)
         """The number of runs and of waiting tasks over time."""
+        self.health = HealthOperations(connections, self.queues, self.workers)
+        """What is wrong now."""
         self.servers = ServerOperations(connections)
         """The broker and the stores themselves."""
 

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from celeriac.control.roster import LOST_S, Roster, WorkerRecord
+from celeriac.model.errors import ImproperlyConfigured, InvalidArgument, NotFound
 from celeriac.model.progress import Progress
 from celeriac.operations.connections import Connections
 from celeriac.result import diagnosis
@@ -130,6 +133,52 @@ class WorkerOperations:
         """
         timeout_s = REPLY_TIMEOUT_S if timeout_s is None else timeout_s
         return diagnosis.unconsumed(self._connections.app, self._connections.broker(), queues, timeout_s)
+
+    def records(self) -> Sequence[WorkerRecord]:
+        """List what the workers last wrote to the state store. Without one, and for Celery's workers, there is nothing."""
+        try:
+            return self._roster().read()
+        except ImproperlyConfigured:
+            return []
+
+    def lost(self, *, timeout_s: float | None = None) -> Sequence[WorkerRecord]:
+        """List the workers of the last day that have been silent for 15 seconds without having shut down.
+
+        Args:
+            timeout_s: The longest wait for the workers' answers. One second by default.
+        """
+        silent = [each for each in self.records() if not each.has_stopped and each.seen_at < time.time() - LOST_S]
+        answers = self._ask("ping", {}, timeout_s) if silent else {}  # its clock may be wrong, or its store away
+        return [each for each in silent if each.name not in answers]
+
+    def dismiss(self, name: str) -> None:
+        """Stop listing a lost worker. One that is alive appears again.
+
+        Raises:
+            NotFound: No worker of that name is listed.
+        """
+        if name not in {each.name for each in self.records()}:
+            raise NotFound("name", f"no worker named {name[:100]!r} is listed")
+        self._roster().remove([name])
+
+    def command(self, name: str, command: str, arguments: Mapping[str, Any], *, timeout_s: float = 5.0) -> str:
+        """Send a remote control command to one worker, and return its confirmation.
+
+        Raises:
+            NotFound: The worker did not answer within `timeout_s`.
+            InvalidArgument: It has refused the command.
+        """
+        app, broker = self._connections.app, self._connections.broker()
+        answers = diagnosis.ask_workers(app, broker, command, dict(arguments), timeout_s, destination=(name,))[0]
+        if name not in answers:
+            raise NotFound("name", f"no worker named {name[:100]!r} has answered")
+        answer = answers[name] if isinstance(answers[name], dict) else {}
+        if "error" in answer:
+            raise InvalidArgument(command, str(answer["error"]))
+        return str(answer.get("ok", "done"))
+
+    def _roster(self) -> Roster:
+        return Roster(self._connections.app.state_store.open("the list of workers"))
 
     def _ask(self, command: str, arguments: dict[str, Any], timeout_s: float | None) -> dict[str, Any]:
         timeout_s = REPLY_TIMEOUT_S if timeout_s is None else timeout_s

@@ -73,7 +73,12 @@ class Reason(Struct, frozen=True):
 
 
 def ask_workers(
-    app: AppLike, broker: Broker, command: str, arguments: dict[str, Any], timeout_s: float
+    app: AppLike,
+    broker: Broker,
+    command: str,
+    arguments: dict[str, Any],
+    timeout_s: float,
+    destination: tuple[str, ...] | None = None,
 ) -> tuple[dict[str, Any], bool]:
     """Return the workers' answers by node name, and whether all have answered. Pickled replies are not read."""
     from celeriac.client.control import make_control_channel
@@ -87,7 +92,7 @@ def ask_workers(
     if not accept:
         return {}, False
     channel = ControlChannel(broker, usual.clock, usual.name, accept)
-    answers = request_replies(channel, Request(command, arguments), timeout_s)
+    answers = request_replies(channel, Request(command, arguments, destination), timeout_s)
     return {reply.node: reply.answer for reply in answers.replies}, len(answers.replies) >= (answers.listeners or 0)
 
 

@@ -101,7 +101,7 @@ class Access:
         if origin is not None and not self._is_own_origin(origin, host):
             raise RequestError("Origin", f"requests from {origin[:100]!r} are not allowed", 403)
         if self.token is not None:
-            if not hmac.compare_digest(_secret_of(headers.get("authorization", "")), self.token.encode()):
+            if not hmac.compare_digest(_credentials(headers.get("authorization", ""))[1], self.token.encode()):
                 raise RequestError("Authorization", "send the token as `Bearer TOKEN`, or as a Basic password", 401)
         elif client and _ip_address(client) and not is_loopback(client) and not self.authenticated_elsewhere:
             raise RequestError("Authorization", "this server has no token, so it serves only its own machine", 403)
@@ -160,15 +160,23 @@ async def _send_error(send: Send, error: RequestError) -> None:
     await send({"type": "http.response.body", "body": body})
 
 
-def _secret_of(authorization: str) -> bytes:
-    """Return the bearer token or the Basic password of an Authorization header, or nothing if it has neither."""
+def user_name(scope: Scope) -> str:
+    """Return the user that the enclosing application has authenticated, or else the name given with the password."""
+    if name := getattr(scope.get("user"), "display_name", None) or getattr(scope.get("user"), "username", None):
+        return str(name)
+    given, _ = _credentials(dict(scope["headers"]).get(b"authorization", b"").decode("latin-1"))
+    return given.decode(errors="replace") or "anonymous"
+
+
+def _credentials(authorization: str) -> tuple[bytes, bytes]:
+    """Return the user name and the bearer token or Basic password of an Authorization header. Either may be empty."""
     scheme, _, value = authorization.partition(" ")
     if scheme.lower() == "bearer":
-        return value.strip().encode("latin-1")
+        return b"", value.strip().encode("latin-1")
     if scheme.lower() == "basic":
         with suppress(ValueError):  # not base64: the same as a wrong password
-            return base64.b64decode(value.strip(), validate=True).partition(b":")[2]
-    return b""
+            return base64.b64decode(value.strip(), validate=True).partition(b":")[::2]
+    return b"", b""
 
 
 def _host_name(authority: str) -> str:

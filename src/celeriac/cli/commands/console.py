@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from contextlib import closing
 from typing import Any
 
@@ -38,5 +39,18 @@ def console(invocation: Invocation, /, **params: Any) -> int:
 
     with closing(load_app(invocation)) as app, cwd_in_path():
         load_tasks(app)  # first, to report an import error with a hint
+        _print_actions(invocation)
         serve(console_app(app, access=access), params["host"], params["port"], access=access, on_listening=announce)
     return 0
+
+
+def _print_actions(invocation: Invocation) -> None:
+    """Log each action to standard error, unless the app has set up logging itself."""
+    log = logging.getLogger("celeriac.console")
+    if invocation.quiet:
+        return
+    log.setLevel(log.level or logging.INFO)
+    if not log.hasHandlers():
+        handler = logging.StreamHandler()
+        handler.setFormatter(logging.Formatter("[%(asctime)s] %(message)s"))
+        log.addHandler(handler)

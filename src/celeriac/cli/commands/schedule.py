@@ -128,6 +128,8 @@ def list_entries(invocation: Invocation, /, wants_json: bool) -> None:
             click.echo(as_data.dump([_as_dict(info) for info in infos]))
         elif infos:
             _show(invocation, infos)
+            for warning in load_app(invocation).operations.health.of_schedules(infos)[:1]:
+                notice(invocation, warning.text)
         else:
             click.echo("There are no periodic tasks.")
         app = load_app(invocation)
@@ -262,7 +264,7 @@ def _plain(value: Any) -> Any:
 
 
 def _as_dict(info: EntryInfo) -> dict[str, Any]:
-    times = {"next_run_at": info.next_run_at, "last_run_at": info.last_run_at}
+    times = {"next_run_at": info.next_run_at, "last_run_at": info.last_run_at, "overdue_since": info.overdue_since}
     data: dict[str, Any] = {"name": info.name, "source": info.source, "error": info.error}
     if info.entry is not None:
         entry = info.entry
@@ -294,6 +296,8 @@ def _show(invocation: Invocation, infos: Sequence[EntryInfo]) -> None:
             cells = [Text(""), Text(""), Text("invalid", style="red")]
         else:
             coming = Text(_local(info.next_run_at)) if entry.enabled else Text("paused", style="yellow")
+            if info.overdue_since:
+                coming = Text(f"overdue since {_local(info.overdue_since)}", style="red")
             cells = [Text(entry.task), Text(describe_schedule(entry.schedule)), coming]
         rows.add_row(Text(str(info.name)), *cells, _local(info.last_run_at), count(info.total_run_count), info.source)
     make_display(invocation, time.time()).console.print(rows)

@@ -1,17 +1,24 @@
-"""List the nodes that are online."""
+"""List the nodes that are online, and warn of what is wrong."""
 
 from __future__ import annotations
 
 import time
-from typing import Any
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
 
 import click
+import msgspec
 
 from celeriac.cli.command import CliCommand
+from celeriac.cli.failure import EXIT_FAILED, CommandError
+from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app
+from celeriac.cli.output import as_data
 from celeriac.cli.remote import (
     NodeReplies,
+    RemoteOptions,
     broadcast_command,
+    check_reachable,
     is_for_scripts,
     merge_remote_options,
     print_count,
@@ -20,7 +27,11 @@ from celeriac.cli.remote import (
     remote_options,
     warn_missing_replies,
 )
+from celeriac.model.errors import CeleriacError
 from celeriac.operations import WorkerStatus
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
 
 _EPILOG = """
 \b
@@ -28,6 +39,8 @@ Examples:
   celeriac -A proj status
   celeriac -A proj status --json
   celeriac -A proj status -d w1@box -t 5
+  celeriac -A proj status --warnings --json
+  celeriac -A proj status --dismiss w1@box
 
 \b
 pool      pool type and concurrency
@@ -36,17 +49,53 @@ claimed   further tasks that it holds for its next free slots
 done      tasks finished since the node started
 
 \b
-Exit code: 0, or 69 if no nodes replied.
+Exit code: 0, or 69 if no nodes replied. With --warnings: 1 if there are any.
 """
 
 
 @click.command(cls=CliCommand, epilog=_EPILOG)
 @remote_options
+@click.option("--warnings", "wants_warnings", is_flag=True, help="Print only what is wrong now.")
+@click.option("--dismiss", metavar="NODE", multiple=True, help="Stop listing this lost worker. May be repeated.")
 @click.pass_obj
 def status(invocation: Invocation, /, **params: Any) -> int:
-    """List the nodes that are online, with their pools and task counts."""
+    """List the nodes that are online, with their pools and task counts. Warnings go to standard error."""
     remote = merge_remote_options(params)
     app = load_app(invocation)
+    if params["dismiss"] or params["wants_warnings"]:
+        check_reachable(app, remote)
+    for name in params["dismiss"]:
+        app.operations.workers.dismiss(name)
+        click.echo(f"Dismissed {name}.", err=remote.wants_json)
+    if params["wants_warnings"]:
+        with cwd_in_path():
+            warnings = app.operations.health.warnings(timeout_s=remote.timeout_s)
+        text = "\n".join(each.text for each in warnings) or "No warnings."
+        click.echo(as_data.dump(msgspec.to_builtins(warnings)) if remote.wants_json else text)
+        return EXIT_FAILED if warnings else 0
+    if params["dismiss"]:
+        return 0
+    try:
+        code = _show_nodes(invocation, app, remote)
+    except CommandError:
+        _warn(invocation, app, remote)
+        raise
+    _warn(invocation, app, remote)
+    return code
+
+
+def _warn(invocation: Invocation, app: Celeriac, remote: RemoteOptions) -> None:
+    """Print the warnings, except for a probe of single nodes, which must stay fast."""
+    if invocation.quiet or remote.destination is not None:
+        return
+    servers = app.operations.servers
+    with suppress(CeleriacError), cwd_in_path():  # the exit code is about the nodes alone
+        if servers.broker_facts().shared and servers.missing_database() is None:
+            for warning in app.operations.health.warnings(timeout_s=remote.timeout_s):
+                click.echo(f"Warning: {warning.text}", err=True)
+
+
+def _show_nodes(invocation: Invocation, app: Celeriac, remote: RemoteOptions) -> int:
     received = broadcast_command(app, "stats", {}, remote)
     nodes = NodeReplies(
         {node: _node(node, stats) for node, stats in received.answers.items()}, received.replies, received.listeners

@@ -19,8 +19,10 @@ _NEXT_RUNS = 3
 @query("schedules")
 def schedules(cluster: Cluster) -> dict[str, Any]:
     """Return the periodic tasks with their next runs."""
+    infos = cluster.app.schedules.list()
     return {
-        "schedules": [_describe_entry(cluster, info) for info in cluster.app.schedules.list()],
+        "schedules": [_describe_entry(cluster, info) for info in infos],
+        "warnings": cluster.operations.health.of_schedules(infos),
         "scheduler": cluster.app.conf["beat_scheduler"] and str(cluster.app.conf["beat_scheduler"]),
     }
 
@@ -61,5 +63,6 @@ def _describe_entry(cluster: Cluster, info: EntryInfo) -> dict[str, Any]:
         "paused": not info.entry.enabled,
         "last_run_at": info.last_run_at and info.last_run_at.timestamp(),
         "last_task_id": info.last_task_id,
+        "overdue_since": info.overdue_since and info.overdue_since.timestamp(),
         "runs": info.total_run_count,
     }

@@ -1,12 +1,18 @@
-"""The workers that are online."""
+"""The workers, and the commands that they can be sent."""
 
 from __future__ import annotations
 
-from typing import Any
+import time
+from contextlib import suppress
+from typing import Annotated, Any
+
+from msgspec import Meta
 
 from celeriac.console.as_data import progress_to_dict
 from celeriac.console.cluster import Cluster
-from celeriac.console.endpoint import query
+from celeriac.console.endpoint import Name, action, query
+from celeriac.control.roster import LOST_S
+from celeriac.model.errors import BackendError
 from celeriac.operations import ActiveTask
 from celeriac.operations.workers import PROGRESS_READS_MAX
 
@@ -31,7 +37,49 @@ def workers(cluster: Cluster) -> dict[str, Any]:
                 "running": [_task_to_dict(task) for task in own[:PROGRESS_READS_MAX]],
             }
         )
-    return {"workers": found}
+    silent, names = [], {each["name"] for each in found}
+    with suppress(BackendError):  # the overview reports it
+        silent = [
+            {
+                "name": each.name,
+                "queues": each.queues,
+                "seen_at": each.seen_at,
+                "is_lost": each.seen_at < time.time() - LOST_S,
+            }
+            for each in cluster.operations.workers.records()
+            if not each.has_stopped and each.name not in names
+        ]
+    return {"workers": found, "silent": silent}
+
+
+@action("workers/dismiss")
+def dismiss(cluster: Cluster, name: Name) -> None:
+    """Stop listing a lost worker."""
+    cluster.operations.workers.dismiss(name)
+
+
+@action("workers/stop")
+def stop(cluster: Cluster, name: Name) -> dict[str, Any]:
+    """Shut a worker down after its running tasks."""
+    return {"text": cluster.operations.workers.command(name, "shutdown", {})}
+
+
+@action("workers/resize")
+def resize(cluster: Cluster, name: Name, by: Annotated[int, Meta(ge=-100, le=100)]) -> dict[str, Any]:
+    """Grow a worker's pool, or shrink it if `by` is negative."""
+    return {"text": cluster.operations.workers.command(name, "pool_grow" if by > 0 else "pool_shrink", {"n": abs(by)})}
+
+
+@action("workers/add-queue")
+def add_queue(cluster: Cluster, name: Name, queue: Name) -> dict[str, Any]:
+    """Make a worker consume a queue until it restarts."""
+    return {"text": cluster.operations.workers.command(name, "add_consumer", {"queue": queue})}
+
+
+@action("workers/remove-queue")
+def remove_queue(cluster: Cluster, name: Name, queue: Name) -> dict[str, Any]:
+    """Make a worker stop consuming a queue until it restarts."""
+    return {"text": cluster.operations.workers.command(name, "cancel_consumer", {"queue": queue})}
 
 
 def _task_to_dict(task: ActiveTask) -> dict[str, Any]:

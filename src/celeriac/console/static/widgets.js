@@ -159,3 +159,39 @@ export function action(page, label, { path, body, done, confirm, isHarmless, dis
   };
   return h("button", { onclick, disabled, class: confirm && !isHarmless && "danger" }, label);
 }
+
+/** A button that asks for `fields`, each [label, element with a name], and posts what `body` makes of their values. */
+export function formAction(page, label, { title, fields, path, body, done }) {
+  if (page.info.read_only) return null;
+  const onclick = () => {
+    const problem = h("p.toned.bad", { role: "status" });
+    const onsubmit = async (event) => {
+      event.preventDefault();
+      event.submitter.disabled = true;
+      try {
+        toast(done(await post(path, body(Object.fromEntries(new FormData(event.target))))));
+        dialog.close();
+        page.refresh();
+      } catch (error) {
+        problem.textContent = sentence(error.message);
+        event.submitter.disabled = false;
+      }
+    };
+    const buttons = h("div.actions", h("button", { type: "button", onclick: () => dialog.close() }, "Cancel"), h("button", label));
+    const dialog = h("dialog", h("form.stack", { onsubmit }, h("h2", title), fields().map(([text, field]) => h("label.stack", text, field)), problem, buttons));
+    dialog.addEventListener("close", () => dialog.remove());
+    document.body.append(dialog);
+    dialog.showModal();
+  };
+  return h("button", { onclick }, label);
+}
+
+const WARNING_PAGES = { no_scheduler: "schedules", overdue_schedule: "schedules", lost_worker: "workers", no_consumer: "queues", failures_rising: "failures" };
+
+/** What is wrong now, with a link to the page that shows more. */
+export const warnings = (page, found = []) =>
+  h("div.stack.warnings", { hidden: !found.length }, found.map(({ kind, text }) => {
+    const target = WARNING_PAGES[kind];
+    const parts = text.replace(/at (\d{4}-\S{14}\+00:00)/g, (_, iso) => relative(Date.parse(iso) / 1000)).split("`");
+    return h("div.notice.warn", parts.map((part, index) => (index % 2 ? h("code", part) : part)), target && target !== page.name && [" ", h("a", { href: url(target) }, "Show")]);
+  }));

@@ -45,6 +45,7 @@ from celeriac.worker.observers.events import EventObserver
 from celeriac.worker.observers.history import start_recorder
 from celeriac.worker.observers.log import ReceivedLogger
 from celeriac.worker.observers.mail import make_mailer
+from celeriac.worker.observers.presence import make_presence
 from celeriac.worker.observers.signals import SignalObserver
 from celeriac.worker.steps.controller import WorkController
 from celeriac.worker.steps.lifecycle import UserComponents
@@ -161,8 +162,11 @@ def _assemble(
         control = ControlService(context, channel, commands, components, host.end_worker)
         commands.adopt_revoked(() if state_file is None else state_file.ids)
         commands.adopt_revoked(mingle(config, channel) if config.events.mingle else ())
+    presence = make_presence(app, config.hostname, lambda: consumer.status().queues) if broker.facts.shared else None
     observers: list[NodeObserver] = []
-    for observer in filter(None, chain([components], make_observers(worker, context, events, probes), [gossip])):
+    for observer in filter(
+        None, chain([components], make_observers(worker, context, events, probes), [gossip, presence])
+    ):
         stores.callback(observer.close)
         observers.append(observer)
     permits = PermitService(app.make_state_store, config.lease_s, context.clock, post)

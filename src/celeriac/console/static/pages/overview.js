@@ -1,7 +1,7 @@
 import { chart, legend } from "../charts.js";
 import { h } from "../dom.js";
 import { count, duration, number, sentence, sum } from "../format.js";
-import { amount, badge, card, empty, go, historyHint, table, tabs, url } from "../widgets.js";
+import { amount, badge, card, empty, go, historyHint, table, tabs, url, warnings } from "../widgets.js";
 
 const PERIODS = { "5m": "5 minutes", "1h": "Hour", "24h": "Day", "7d": "Week" };
 const STEPS = { 5: "5 seconds", 60: "minute", 3600: "hour" };
@@ -84,11 +84,12 @@ export default {
   section: "overview",
   showsErrors: true,
   title: () => "Overview",
-  sources: ({ params }) => ({ activity: ["activity", { period: params.period }], workers: ["workers"] }),
+  sources: ({ params }) => ({ activity: ["activity", { period: params.period }], workers: ["workers"], warnings: ["warnings"] }),
   render(page) {
     const { activity } = page.data;
     const period = page.params.period ?? "5m";
     return [
+      warnings(page, page.data.warnings?.warnings),
       h("div.toolbar", tabs(Object.entries(PERIODS).map(([key, label]) => [label, page.url({ period: key }), key === period]))),
       !activity && h("div.notice.warn", h("b", "There are no charts. "), sentence(page.errors.activity.message)),
       activity?.has_history === false && h("div.notice.busy", h("b", "No runs have been recorded. "), historyHint()),

@@ -1,15 +1,23 @@
 import { h } from "../dom.js";
 import { callArguments, dateTime, relative } from "../format.js";
-import { action, amount, badge, card, empty, table, time, url } from "../widgets.js";
+import { action, amount, badge, card, empty, table, time, url, warnings } from "../widgets.js";
 
 function entryCell(entry) {
   const error = entry.error && h("div.toned.bad", entry.error);
-  if (!entry.task) return [h("b.clip", entry.name), error];
+  if (!entry.task) return [h("b.name.clip", entry.name), error];
   const call = `${entry.task}(${callArguments(entry)})`;
-  return [h("b.clip", entry.name), h("a.mono.faint.clip", { href: url("tasks", { name: entry.task }), title: call }, call), error];
+  return [h("b.name.clip", entry.name), h("a.mono.faint.clip", { href: url("tasks", { name: entry.task }), title: call }, call), error];
 }
 
-function nextRuns({ next_runs_at: [next, ...later] }) {
+function status({ task, paused, overdue_since: overdue }, found) {
+  if (!task) return badge("Invalid", "bad");
+  if (paused) return badge("Paused", "warn");
+  if (overdue) return badge("Overdue", "bad");
+  return found.some(({ kind }) => kind === "no_scheduler") ? badge("No scheduler", "warn") : badge("Active", "good");
+}
+
+function nextRuns({ next_runs_at: [next, ...later], overdue_since: overdue }) {
+  if (overdue) return h("span.toned.bad", "due ", time(overdue));
   if (!next) return "–";
   const then = later.map((at) => relative(at)).join(", ");
   return [time(next), then && h("div.faint.clip", { title: later.map(dateTime).join("\n") }, `then ${then}`)];
@@ -33,22 +41,22 @@ export default {
   title: () => "Schedules",
   sources: () => ({ schedules: ["schedules"] }),
   render(page) {
-    const { schedules, scheduler } = page.data.schedules;
+    const { schedules, scheduler, warnings: found } = page.data.schedules;
     const lastRun = ({ last_run_at: at, last_task_id: id }) => (id ? h("a", { href: url("task", { id }) }, time(at)) : time(at));
     const columns = [
       { title: "Name", cell: entryCell },
       { title: "Schedule", width: 200, cell: ({ schedule }) => h("div.mono.clip", { title: schedule }, schedule) },
-      { title: "Status", width: 104, cell: ({ task, paused }) => (!task ? badge("Invalid", "bad") : paused ? badge("Paused", "warn") : badge("Active", "good")) },
-      { title: "Next runs", width: 220, cell: nextRuns },
+      { title: "Status", width: 132, cell: (entry) => status(entry, found) },
+      { title: "Next runs", width: 180, cell: nextRuns },
       { title: "Last run", width: 116, cell: lastRun },
       { title: "Runs", class: "number", width: 72, cell: ({ runs }) => amount(runs ?? 0) },
       !page.info.read_only && { title: "", width: 200, cell: (entry) => actions(page, entry) },
     ];
     const none = empty("There are no periodic tasks", "Add them to ", h("code", "beat_schedule"), ", or with ", h("code", "celeriac schedule add"), ".");
     return [
+      warnings(page, found),
       scheduler && h("div.notice.warn", `The scheduler is ${scheduler}. Only the default scheduler uses the entries and runs shown here.`),
       card(null, schedules.length ? table(columns, schedules, (entry) => entry.name) : none),
-      schedules.length > 0 && h("p.faint", "Tasks are sent on time only while ", h("code", "celeriac beat"), " or a worker with ", h("code", "-B"), " is running."),
     ];
   },
 };

@@ -2,6 +2,7 @@ import { now } from "../api.js";
 import { h } from "../dom.js";
 import { dateTime, duration } from "../format.js";
 import { retryButton } from "../letters.js";
+import { sendButton } from "../send.js";
 import { AGES, card, empty, historyHint, queueLink, searchBox, select, stateBadge, stateStyle, table, tabs, taskCell, time, url } from "../widgets.js";
 
 const STATES = ["SUCCESS", "FAILURE", "RETRY", "INTERRUPTED", "REVOKED"];
@@ -40,6 +41,7 @@ function toolbar(page) {
       tabs([stateTab("All", undefined), ...STATES.map((state) => stateTab(stateStyle(state)[0], state))]),
       params.state === "FAILURE" && info.keeps_failures && h("a", { href: url("failures", { task: params.name, queue: params.queue, search: params.text, age: params.age, until: params.until }) }, "Group and retry these"),
       h("span.faint.end", "Not finished: ", h("a", { href: url("workers") }, "running"), " · ", h("a", { href: url("queues") }, "waiting")),
+      sendButton(page),
     ),
     h(
       "div.toolbar",

@@ -1,7 +1,7 @@
 import { now } from "../api.js";
 import { h } from "../dom.js";
-import { number, span } from "../format.js";
-import { badge, card, empty, meter, progressBar, queueLink, table, taskCell } from "../widgets.js";
+import { number, span, sentence } from "../format.js";
+import { action, badge, card, empty, formAction, meter, progressBar, queueLink, table, taskCell, time } from "../widgets.js";
 
 const COLUMNS = [
   { title: "Running task", cell: taskCell },
@@ -10,7 +10,42 @@ const COLUMNS = [
   { title: "Running for", class: "number", width: 120, cell: (task) => (task.started_at ? span(now() - task.started_at) : "–") },
 ];
 
-function worker({ name, pid, uptime_s: uptime, pool, slots, busy, reserved, processed, queues, running }) {
+function actions(page, name, queues) {
+  const done = ({ text }) => sentence(text);
+  const changeQueue = (label, path, field) =>
+    formAction(page, label, { title: `${label}: ${name}`, fields: () => [["Queue", field()]], path, body: ({ queue }) => ({ name, queue }), done });
+  return !page.info.read_only && h(
+    "div.heading",
+    h(
+      "div.toolbar",
+      formAction(page, "Resize", {
+        title: `Resize: ${name}`, path: "workers/resize", body: ({ by }) => ({ name, by: Number(by) }), done,
+        fields: () => [["Processes or slots to add (negative to remove)", h("input", { name: "by", type: "number", value: 1, required: true })]],
+      }),
+      changeQueue("Add queue", "workers/add-queue", () => h("input", { name: "queue", required: true })),
+      queues.length > 0 && changeQueue("Remove queue", "workers/remove-queue", () => h("select", { name: "queue" }, queues.map((queue) => h("option", queue)))),
+      action(page, "Stop", {
+        path: "workers/stop", body: { name }, done,
+        confirm: [`Stop ${name}?`, "It finishes its running tasks and exits. The console cannot start it again."],
+      }),
+    ),
+  );
+}
+
+function silentWorker(page, { name, queues, seen_at: seenAt, is_lost: isLost }) {
+  return card(null, h(
+    "div.heading",
+    h("div.inline", h("h2.clip", name), isLost ? badge("Lost", "bad") : badge("No answer", "muted")),
+    h(
+      "div.inline.wrap",
+      h("span.faint", "Last seen ", time(seenAt)),
+      queues.map(queueLink),
+      isLost && action(page, "Dismiss", { path: "workers/dismiss", body: { name }, done: () => `${name} was dismissed.` }),
+    ),
+  ));
+}
+
+function worker(page, { name, pid, uptime_s: uptime, pool, slots, busy, reserved, processed, queues, running }) {
   const facts = [
     ["Busy slots", h("div.inline", `${number(busy)} of ${number(slots ?? 0)}`, meter(busy / (slots || 1)))],
     ["Claimed, not started", reserved === null ? "–" : number(reserved)],
@@ -28,6 +63,7 @@ function worker({ name, pid, uptime_s: uptime, pool, slots, busy, reserved, proc
     h("dl.facts", facts.map(([label, value]) => h("div", h("dt", label), h("dd", value)))),
     running.length > 0 && table(COLUMNS, running, (task) => task.id),
     busy > running.length && h("p.note", `These are the ${running.length} that have run longest.`),
+    actions(page, name, queues),
   ]);
 }
 
@@ -35,8 +71,9 @@ export default {
   section: "workers",
   title: () => "Workers",
   sources: () => ({ workers: ["workers"] }),
-  render({ data: { workers: { workers } } }) {
-    if (workers.length) return workers.map(worker);
-    return card(null, empty("No worker has answered", "Start one with ", h("code", "celeriac worker"), ". Workers without remote control are not listed."));
+  render(page) {
+    const { workers, silent } = page.data.workers;
+    if (workers.length || silent.length) return [silent.map((each) => silentWorker(page, each)), workers.map((each) => worker(page, each))];
+    return card(null, empty("No worker has answered", "Start one with ", h("code", "celeriac worker"), "."));
   },
 };

@@ -1,0 +1,28 @@
+// The form that sends a registered task.
+
+import { h } from "./dom.js";
+import { formAction, url } from "./widgets.js";
+
+function parse(text, label, missing) {
+  try {
+    return text.trim() ? JSON.parse(text) : missing;
+  } catch {
+    throw new Error(`${label} are not valid JSON`);
+  }
+}
+
+export const sendButton = (page) =>
+  page.info.task_names.length > 0 && formAction(page, "Send a task", {
+    title: "Send a task",
+    fields: () => [
+      ["Task", h("select", { name: "name" }, page.info.task_names.map((name) => h("option", { selected: name === page.params.name }, name)))],
+      ["Positional arguments, as JSON", h("input", { name: "args", placeholder: '[1, "two"]' })],
+      ["Keyword arguments, as JSON", h("input", { name: "kwargs", placeholder: '{"three": 3}' })],
+      ["Queue", h("input", { name: "queue", placeholder: "The task's own" })],
+    ],
+    path: "task/send",
+    body: ({ name, args, kwargs, queue }) => ({
+      name, queue: queue || null, args: parse(args, "the positional arguments", []), kwargs: parse(kwargs, "the keyword arguments", {}),
+    }),
+    done: ({ id }) => ["The task was sent. ", h("a", { href: url("task", { id }) }, "Open the task")],
+  });

@@ -1,0 +1,87 @@
+"""The list of workers in the state store, by which a lost worker is told from one that has shut down.
+
+One key lists the names, and is changed only when a worker joins or leaves. Each worker renews a key of its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import suppress
+
+import msgspec
+from msgspec import Struct
+
+from celeriac.model.ports import AtomicKvStore
+
+RENEW_S = 5.0
+LOST_S = 15.0
+"""A worker that has not renewed its record for this long is lost, unless it answers remote control."""
+KEEP_S = 86400.0
+_NAMES_KEY = "workers:names"
+_TRIES_MAX = 100
+
+
+class WorkerRecord(Struct, frozen=True):
+    """What a worker last wrote about itself."""
+
+    name: str
+    queues: tuple[str, ...]
+    seen_at: float
+    """POSIX seconds on the worker's clock."""
+    has_stopped: bool = False
+
+
+class Roster:
+    """The records of the workers. All methods raise the errors of the store."""
+
+    def __init__(self, store: AtomicKvStore) -> None:
+        self._store = store
+        self._written: bytes | None = None
+
+    def read(self) -> list[WorkerRecord]:
+        """Return the records that have not expired, sorted by name."""
+        return self._records(_names(self._store.get_many([_NAMES_KEY])[0]))
+
+    def write(self, record: WorkerRecord) -> None:
+        """Write this worker's record: in one step, unless it is new or was removed meanwhile."""
+        key, value = _key(record.name), msgspec.json.encode(record)
+        keep_s = LOST_S if record.has_stopped else KEEP_S
+        if self._written is None or not self._store.compare_and_set(key, self._written, value, keep_s):
+            if record.has_stopped and self._written is not None:
+                return  # its successor has the same name
+            self._store.set(key, value, keep_s)
+            if not self._update_names({record.name}):
+                return
+        self._written = value
+
+    def remove(self, names: Collection[str]) -> None:
+        """Remove records. A worker that is alive writes its own again."""
+        self._store.delete_many([_key(name) for name in names])
+        self._update_names(set())
+
+    def _records(self, names: list[str]) -> list[WorkerRecord]:
+        found = []
+        for value in self._store.get_many([_key(name) for name in names]) if names else ():
+            with suppress(msgspec.MsgspecError):  # overwritten; its worker writes it again
+                found += [msgspec.json.decode(value, type=WorkerRecord)] if value else []
+        return found
+
+    def _update_names(self, added: set[str]) -> bool:
+        """Add names and drop those without a record. Return False if other workers kept changing the list."""
+        for _ in range(_TRIES_MAX):
+            (old,) = self._store.get_many([_NAMES_KEY])
+            names = sorted(added | {record.name for record in self._records(_names(old))})
+            if self._store.compare_and_set(_NAMES_KEY, old, msgspec.json.encode(names) if names else None, None):
+                return True
+        return False
+
+
+def _key(name: str) -> str:
+    return f"workers:record:{name}"
+
+
+def _names(value: bytes | None) -> list[str]:
+    try:
+        return msgspec.json.decode(value or b"[]", type=list[str])
+    except msgspec.MsgspecError:
+        return []

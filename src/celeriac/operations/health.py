@@ -1,0 +1,146 @@
+"""What is wrong now: `app.operations.health`."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
+from datetime import datetime, timezone
+from typing import Literal, cast
+
+from msgspec import Struct
+
+from celeriac.beat import EntryInfo, Schedules
+from celeriac.beat.store import BeatApp
+from celeriac.control.roster import LOST_S
+from celeriac.model.errors import ImproperlyConfigured, OperationalError
+from celeriac.model.ports.failures import FailureStore, SupportsFailures
+from celeriac.model.states import FAILURE
+from celeriac.operations.connections import Connections
+from celeriac.operations.queues import QueueOperations
+from celeriac.operations.workers import WorkerOperations
+
+_RECENT_S = 300
+_BASELINE_S = 3600
+_FAILURES_MIN = 10
+_RISE_FACTOR = 3
+_SAMPLE_MAX = 100
+_NAMED_MAX = 5
+
+
+class HealthWarning(Struct, frozen=True):
+    """Something that needs an operator."""
+
+    kind: Literal["no_scheduler", "overdue_schedule", "lost_worker", "no_consumer", "failures_rising", "not_checked"]
+    text: str
+    names: Sequence[str] = ()
+    """The schedules, workers, queues or tasks that it is about."""
+
+
+class HealthOperations:
+    """Checks of schedulers, workers, queues and failures. A check that the servers do not support is left out."""
+
+    def __init__(self, connections: Connections, queues: QueueOperations, workers: WorkerOperations) -> None:
+        self._connections = connections
+        self._queues = queues
+        self._workers = workers
+
+    def warnings(self, *, timeout_s: float | None = None) -> Sequence[HealthWarning]:
+        """Return what is wrong now, at most one warning of each kind. A check that fails is reported as ``not_checked``.
+
+        Args:
+            timeout_s: The longest wait for the workers' answers. One second by default.
+
+        Raises:
+            OperationalError: The broker cannot be reached.
+        """
+        found: list[HealthWarning] = []
+        for subject, check in (
+            ("queues", lambda: self._of_queues(timeout_s)),
+            ("workers", lambda: self._of_workers(timeout_s)),
+            ("schedules", self.of_schedules),
+            ("failures", self._of_failures),
+        ):
+            try:
+                with suppress(ImproperlyConfigured, NotImplementedError):
+                    found += check()
+            except Exception as exc:  # the schedules import the app's task modules, which may raise anything
+                if subject == "queues" and isinstance(exc, OperationalError):
+                    raise
+                found.append(HealthWarning("not_checked", f"The {subject} could not be checked: {exc}"))
+        return found
+
+    def of_schedules(self, entries: Sequence[EntryInfo] | None = None) -> Sequence[HealthWarning]:
+        """Return the warnings about schedules. `entries` is the result of `app.schedules.list`, if it is at hand."""
+        schedules = Schedules(cast("BeatApp", self._connections.app))
+        has_scheduler = schedules.has_scheduler()
+        if has_scheduler is None:
+            return []
+        # The built-in entries alone do not call for a scheduler.
+        own = [e for e in (schedules.list() if entries is None else entries) if not str(e.name).startswith("celery.")]
+        active = [str(each.name) for each in own if each.next_run_at or each.overdue_since]
+        overdue = {str(each.name): each.overdue_since.timestamp() for each in own if each.overdue_since}
+        found = []
+        if active and not has_scheduler:
+            text = "No scheduler is running, so no schedule is sent. Start `celeriac beat`, or a worker with -B."
+            found.append(HealthWarning("no_scheduler", text, active))
+        if overdue:
+            listed = _listed([f"{name} (due at {_time(at)})" for name, at in overdue.items()])
+            found.append(HealthWarning("overdue_schedule", f"Schedules are overdue: {listed}.", list(overdue)))
+        return found
+
+    def _of_workers(self, timeout_s: float | None) -> Sequence[HealthWarning]:
+        lost = self._workers.lost(timeout_s=timeout_s)
+        listed = _listed([f"{each.name} (last seen at {_time(each.seen_at)})" for each in lost])
+        text = f"Workers were lost without shutting down: {listed}."
+        return [HealthWarning("lost_worker", text, [each.name for each in lost])] if lost else []
+
+    def _of_queues(self, timeout_s: float | None) -> Sequence[HealthWarning]:
+        ready = {depth.queue: depth.ready for depth in self._queues.list() if depth.ready and not depth.paused}
+        # A worker that has just shut down counts too, because in a deploy its successor is starting.
+        since_at = time.time() - LOST_S
+        served = {queue for each in self._workers.records() if each.seen_at > since_at for queue in each.queues}
+        names = self._workers.unconsumed([queue for queue in ready if queue not in served], timeout_s=timeout_s)
+        if not names:
+            return []
+        listed = _listed([f"{name} ({ready[name]:,} ready)" for name in names])
+        return [HealthWarning("no_consumer", f"Tasks wait in queues that no worker consumes: {listed}.", names)]
+
+    def _of_failures(self) -> Sequence[HealthWarning]:
+        broker, now = self._connections.broker(), time.time()
+        if isinstance(broker, SupportsFailures) and self._connections.app.conf["task_keep_failures"] is not False:
+            recent, rate = _kept(broker.failures, now, _RECENT_S)
+            usual_rate = _kept(broker.failures, now - _RECENT_S, _BASELINE_S)[1] if recent else 0.0
+            amount = f"{'at least ' if recent.total() >= _SAMPLE_MAX else ''}{recent.total():,}"
+        else:
+            recent, earlier = Counter[str](), 0
+            for at, part in self._connections.history().activity(60, int(now - _RECENT_S - _BASELINE_S)).items():
+                failed = +Counter({name: runs.get(FAILURE, 0) for name, runs in part.runs.items()})
+                if at >= now - _RECENT_S:
+                    recent += failed
+                else:
+                    earlier += failed.total()
+            rate, usual_rate, amount = recent.total() / _RECENT_S, earlier / _BASELINE_S, f"{recent.total():,}"
+        if recent.total() < _FAILURES_MIN or rate < _RISE_FACTOR * usual_rate:
+            return []
+        names = [name for name, _ in recent.most_common()]
+        text = f"Failures are rising: {amount} in the last 5 minutes, most of them of {names[0]}."
+        return [HealthWarning("failures_rising", text, names)]
+
+
+def _kept(store: FailureStore, until_at: float, span_s: float) -> tuple[Counter[str], float]:
+    """Return the tasks of the newest failures in a period, and their number per second."""
+    letters = store.page(limit=_SAMPLE_MAX, since_at=until_at - span_s, until_at=until_at).letters
+    if letters:
+        # A full sample covers only the end of the period, and so does one of a cluster that is younger than the period.
+        span_s = max(until_at - letters[-1].buried_at, 1.0 if len(letters) >= _SAMPLE_MAX else _RECENT_S)
+    return Counter(letter.message.task for letter in letters), len(letters) / span_s
+
+
+def _listed(items: Sequence[str]) -> str:
+    return ", ".join(items[:_NAMED_MAX]) + (f" and {len(items) - _NAMED_MAX:,} more" if items[_NAMED_MAX:] else "")
+
+
+def _time(at: float) -> str:
+    return datetime.fromtimestamp(at, timezone.utc).isoformat(timespec="seconds")

@@ -1,0 +1,84 @@
+"""Renewal of the worker's record in the state store (`celeriac.control.roster`), on a thread of the node."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+
+from celeriac.control.roster import LOST_S, RENEW_S, Roster, WorkerRecord
+from celeriac.model.errors import CeleriacError, ImproperlyConfigured
+from celeriac.model.ports import StateBackend
+from celeriac.worker.config import WorkerApp
+from celeriac.worker.observers.base import NodeObserver
+
+log = logging.getLogger("celeriac.worker")
+
+_STOP_S = 2.0
+
+
+class PresenceWriter(NodeObserver):
+    """Writes that the worker is alive, and at last that it has shut down. `store` is not yet open."""
+
+    watches_tasks = False
+    needs_summary = False
+
+    def __init__(self, name: str, queues: Callable[[], tuple[str, ...]], store: StateBackend) -> None:
+        self._name = name
+        self._queues = queues
+        self._store = store
+        self._roster = Roster(store)
+        self._started_at = time.time()
+        self._seeks_predecessor = True
+        self._stopping = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="presence", daemon=True)
+
+    def on_node_start(self) -> None:
+        """Start writing."""
+        self._thread.start()
+
+    def close(self) -> None:
+        """Record the shutdown, waiting at most `_STOP_S` seconds."""
+        self._stopping.set()
+        if self._thread.is_alive():
+            self._thread.join(_STOP_S)
+
+    def _run(self) -> None:
+        self._write(has_stopped=False)
+        while not self._stopping.wait(RENEW_S):
+            self._write(has_stopped=False)
+        self._write(has_stopped=True)
+        with suppress(CeleriacError):  # the node is exiting
+            self._store.close()
+
+    def _write(self, has_stopped: bool) -> None:
+        record = WorkerRecord(self._name, self._queues(), time.time(), has_stopped)
+        try:
+            self._store.open()
+            self._roster.write(record)
+            if self._seeks_predecessor and not has_stopped:
+                self._replace_predecessor(record)
+        except Exception as exc:  # noqa: BLE001 - it must not end the node, which reports outages itself
+            log.debug("The worker's record was not written: %s", exc, extra={"action": "presence_not_written"})
+
+    def _replace_predecessor(self, own: WorkerRecord) -> None:
+        """Remove one lost worker that differs only in its host, so that restarted containers do not pile up."""
+        lost = [
+            other.name
+            for other in self._roster.read()
+            if other.seen_at < min(self._started_at, own.seen_at - LOST_S)
+            and (other.name.partition("@")[0], {*other.queues}) == (own.name.partition("@")[0], {*own.queues})
+        ]
+        if lost:
+            self._roster.remove(lost[:1])
+        self._seeks_predecessor = not lost and own.seen_at <= self._started_at + LOST_S
+
+
+def make_presence(app: WorkerApp, name: str, queues: Callable[[], tuple[str, ...]]) -> PresenceWriter | None:
+    """Return the writer, or None if there is no state store."""
+    try:
+        return PresenceWriter(name, queues, app.make_state_store("the list of workers"))
+    except ImproperlyConfigured:
+        return None
