@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, NoReturn
 
+from celeriac.client.hidden import with_hidden
 from celeriac.client.protocols import TaskLike
 from celeriac.client.signals import before_publish, has_publish_receivers
 from celeriac.core.prepare import prepare_retry
@@ -47,6 +48,8 @@ def collect_retry(
         )
         if (models := task.models()) is not None:
             models.check(call.args, call.kwargs, call.serializer)
+        if task.policy.hidden is not None:
+            call = with_hidden(task.policy.hidden, call)
         if has_publish_receivers() and not request.is_eager:
             call, on_published = before_publish(task.app, call, fields.protocol, options.get("retry_policy"))
             on_published()  # now, while the run is current; the message is committed with its outcome

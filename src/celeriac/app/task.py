@@ -27,6 +27,7 @@ from celeriac.canvas.workflow_form import make_plan_builder
 from celeriac.client.blobs import make_blobs
 from celeriac.client.blocking import blocking_detector, run_in_thread, warn_if_send_blocks
 from celeriac.client.calls import can_roll_back, make_follow_ups
+from celeriac.client.hidden import shown_reprs
 from celeriac.client.options import (
     FROM_SETTINGS,
     HOOKS,
@@ -440,6 +441,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
                 request.args,
                 request.kwargs,
                 current,
+                self.policy.hidden and shown_reprs(self.policy.hidden, request.args or (), request.kwargs or {}),
             ),
             exc,
             countdown_s=countdown,
@@ -752,7 +754,9 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         self._models = None
         self._read_models = None
         if not getattr(self, "pydantic", False) and may_name_models(function):
-            self._read_models = lambda: TaskModels(function, self.name, skip_first=function is not body)
+            self._read_models = lambda: TaskModels(
+                function, self.name, function is not body, lambda: self.policy.hidden
+            )
             self._body = self._first_body(self._body)
         self._read_options()
         self.on_bound(app)

@@ -14,6 +14,7 @@ from celeriac.core.route import Router
 from celeriac.model.entities import DIRECT
 from celeriac.model.errors import EncodeError, ImproperlyConfigured
 from celeriac.model.failures import FailureLimits
+from celeriac.model.hidden import HiddenArguments
 from celeriac.model.policy import EnginePolicy
 from celeriac.model.run import ResultPolicy
 from celeriac.settings import Settings
@@ -184,6 +185,7 @@ def _retries_last_s(retries: float | None) -> float | None:
 def _log_fields(conf: Settings, as_json: bool | None) -> dict[str, Any]:
     options = log_options(conf)
     return {
+        "hidden": HiddenArguments.of(conf["task_hidden_arguments"]),
         "log_format": options.format,
         "task_log_format": options.task_format,
         "log_date_format": options.date_format,

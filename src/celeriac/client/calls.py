@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any
 
 from celeriac.client.embedded_calls import with_models
+from celeriac.client.hidden import with_hidden
 from celeriac.client.options import MAP_TASKS, publish_retries_for_call, resolve_options_by_name
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.resolved import ResolvedOptions
@@ -64,6 +65,8 @@ def make_call(
         call = prepare(defaults, args, kwargs, chosen and times.placed(chosen), parent, now, new_id)
         if resolved.models is not None or call.callbacks or call.task in MAP_TASKS:
             call = with_models(app, resolved, call)
+        if resolved.policy.hidden is not None:
+            call = with_hidden(resolved.policy.hidden, call)
         # `has_publish_receivers` is inlined here because every message takes this path.
         if is_sent and (before_task_publish.receivers or after_task_publish.receivers or task_sent.receivers):
             call, on_published = before_publish(app, call, resolved.protocol, chosen.get("retry_policy"))

@@ -20,6 +20,7 @@ from celeriac.client.retry_policy import NO_RETRIES, PublishRetries, publish_ret
 from celeriac.core.options import check_options, drop_conflicting
 from celeriac.core.prepare import SendDefaults
 from celeriac.model.errors import MaxRetriesExceededError, NoEffectWarning, OperationalError
+from celeriac.model.hidden import HiddenArguments
 from celeriac.model.policy import GREEN_POOLS, TaskPolicy
 from celeriac.runtime.patching import is_patched
 from celeriac.settings.pools import check_task_pool
@@ -306,7 +307,9 @@ def _resolve_options(app: AppLike, name: str, task: TaskLike | None) -> Resolved
     models = None if task is None else task.models()
     if models is not None and not models.has_parameters:
         models = None
-    policy = TaskPolicy(name) if task is None else task.policy
+    policy = (
+        TaskPolicy(name, hidden=HiddenArguments.of(app.conf["task_hidden_arguments"])) if task is None else task.policy
+    )
     return ResolvedOptions(
         version=app.version(),
         send=send,
@@ -414,4 +417,5 @@ def make_task_policy(task: TaskLike, app: AppLike) -> TaskPolicy:
         send_events=bool(task.send_events),
         limits=make_limits(partial(explicit_option, task), task.run, conf),
         unique=make_uniqueness(partial(explicit_option, task), task.run),
+        hidden=HiddenArguments.of(conf["task_hidden_arguments"], task.run),
     )

@@ -90,6 +90,7 @@ class Attempt(Struct, frozen=True):
         retries: The number of earlier retries.
         max_retries: The retry limit, or None for no limit.
         current: The exception that was being handled when `retry` was called, if any.
+        reprs: The texts that an error shows instead of the arguments, if some are hidden.
     """
 
     name: str
@@ -99,6 +100,7 @@ class Attempt(Struct, frozen=True):
     task_args: object = ()
     task_kwargs: object = None
     current: BaseException | None = None
+    reprs: tuple[str, str] | None = None
 
 
 def decide_retry(
@@ -121,9 +123,7 @@ def decide_retry(
         return RetryLater(default_delay_s if countdown_s is None else countdown_s)
     if error is not None:
         return GiveUp(error, attempt.current if attempt.current is not error else None)
-    text = (
-        f"Can't retry {attempt.name}[{attempt.id}] args:{attempt.task_args} kwargs:{attempt.task_kwargs or {}}: "
-        f"all {limit} retries are used up"
-    )
+    args, kwargs = attempt.reprs or (attempt.task_args, attempt.task_kwargs or {})
+    text = f"Can't retry {attempt.name}[{attempt.id}] args:{args} kwargs:{kwargs}: all {limit} retries are used up"
     exceeded = MaxRetriesExceededError(text, task_args=attempt.task_args, task_kwargs=attempt.task_kwargs or {})
     return GiveUp(exceeded, attempt.current)

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from celeriac.model.errors import InvalidArgument
+from celeriac.model.hidden import HiddenArguments
 from celeriac.model.introspection import signature_of
 
 _WORD = re.compile(r'(?:([^\W\d]\w*)=)?(?:"([^"]*)"(?!\S)|(\S*))')
@@ -32,12 +33,20 @@ class Search:
         text: The words. None and an empty text match everything.
         load_tasks: Gives the parameter names of positional arguments. It is called only if one is needed.
         field: The name of the search in an error.
+        hidden_of: Returns what to hide of a task, in case its sender has not hidden it.
 
     Raises:
         InvalidArgument: A word ends with ``=``.
     """
 
-    def __init__(self, text: str | None, load_tasks: LoadTasks = dict, field: str = "search") -> None:
+    def __init__(
+        self,
+        text: str | None,
+        load_tasks: LoadTasks = dict,
+        field: str = "search",
+        hidden_of: Callable[[str], HiddenArguments | None] | None = None,
+    ) -> None:
+        self._hidden_of = hidden_of
         self._load_tasks = load_tasks
         self._parameters: dict[str, Sequence[str]] = {}
         self._words: list[str] = []
@@ -57,6 +66,7 @@ class Search:
 
     def matches(self, task: str, args: str, kwargs: str, *texts: str | None) -> bool:
         """Return whether a call matches. Plain words are also looked for in `texts`, such as its id and its error."""
+        args, kwargs = self._shown(task, args, kwargs)
         if self._words:
             text = "\n".join((task, args, kwargs, *filter(None, texts))).lower()
             if not all(word in text for word in self._words):
@@ -74,11 +84,16 @@ class Search:
 
         An argument is left out if its `repr` was cut off, or if it is positional and the app does not know the task.
         """
+        args, kwargs = self._shown(task, args, kwargs)
         positional = [_value_of(value) for _, value in _items(args)]
         if positional and task not in self._parameters:
             self._parameters[task] = _positional_names(self._load_tasks().get(task))
         named = dict(zip(self._parameters.get(task, ()), positional, strict=False))
         return named | {_value_of(key): _value_of(value) for key, value in _items(kwargs) if key}
+
+    def _shown(self, task: str, args: str, kwargs: str) -> tuple[str, str]:
+        hidden = self._hidden_of and self._hidden_of(task)
+        return hidden.in_reprs(args, kwargs) if hidden else (args, kwargs)
 
 
 def _positional_names(task: Any) -> Sequence[str]:

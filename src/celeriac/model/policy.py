@@ -6,6 +6,8 @@ from typing import Any, Literal
 
 from msgspec import Struct
 
+from celeriac.model.hidden import HiddenArguments
+
 GREEN_POOLS = ("gevent", "eventlet")
 """The pools that run tasks in greenlets, with the standard library patched."""
 InterruptKind = Literal["soft", "hard", "terminate", "shutdown"]
@@ -86,6 +88,8 @@ class TaskPolicy(Struct, frozen=True, gc=False):
     """Whether a message only waits, as a coroutine, for a run of many messages, which sends the task signals."""
     keep_failures: bool = False
     """Whether the message of a run that has finally failed is kept, if the broker can do that."""
+    hidden: HiddenArguments | None = None
+    """The arguments that logs, events and the history do not show."""
 
 
 class PoolPolicy(Struct, frozen=True, gc=False):

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from celeriac.client.blobs import make_blobs
+from celeriac.client.hidden import hidden_of
 from celeriac.client.producer import MessageProducer
 from celeriac.client.protocols import AppLike
 from celeriac.client.results import ResultConsumer
@@ -117,7 +119,8 @@ class Connections:
 
     def search(self, text: str | None) -> Search:
         """Return search words that know the parameters of the app's tasks. Raises InvalidArgument."""
-        return Search(text, self.app.load_tasks)
+        hides = partial(hidden_of, self.app) if self.app.conf["task_hidden_arguments"] else None
+        return Search(text, self.app.load_tasks, hidden_of=hides)
 
     def has_history(self) -> bool:
         """Return whether the task history has any run."""

@@ -33,12 +33,14 @@ class DeadLetterOperations:
         query, limit = LetterQuery(self._connections, selection), listing_limit(limit)
         is_narrowed = selection != DeadLetterFilter(queue=selection.queue)  # the broker can filter only by queue
         letters = self._connections.admin().dead(selection.queue, LISTED_MAX if is_narrowed else limit)
-        return [describe_letter(letter) for letter in islice(filter(query.matches, letters), limit)]
+        return [
+            describe_letter(self._connections.app, letter) for letter in islice(filter(query.matches, letters), limit)
+        ]
 
     def find(self, task_id: str) -> DeadTask | None:
         """Return the dead letter of a task, or None if it has none."""
         letters = find_letters(self._connections, [task_id])
-        return next((describe_letter(letter) for letter in letters if not letter.failed), None)
+        return next((describe_letter(self._connections.app, letter) for letter in letters if not letter.failed), None)
 
     def retrying(self, selection: Selection) -> BulkAction:
         """Return the action that retries a task id, several ids, or what a filter matches. Raises InvalidArgument."""

@@ -110,7 +110,7 @@ class FailureOperations:
             if len(found) == limit or (scanned_max is not None and index - len(found) > scanned_max):
                 return FailureList(found, letter.buried_at)
             if query.matches(letter):
-                found.append(describe_letter(letter))
+                found.append(describe_letter(self._connections.app, letter))
         return FailureList(found, None)
 
     def find(self, task_id: str) -> DeadTask | None:
@@ -119,7 +119,7 @@ class FailureOperations:
 
     def find_many(self, ids: Sequence[str]) -> Sequence[DeadTask]:
         """Return what `find` finds for these task ids, newest first."""
-        return [describe_letter(letter) for letter in find_letters(self._connections, ids)]
+        return [describe_letter(self._connections.app, letter) for letter in find_letters(self._connections, ids)]
 
     def retrying(self, selection: Selection) -> BulkAction:
         """Return the action that retries a task id, several ids, or what a filter matches.

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 
 from msgspec import Struct
 
+from celeriac.client.protocols import AppLike
 from celeriac.core.durations import Since, since_at
 from celeriac.model.errors import InvalidArgument
 from celeriac.model.failures import PAGE_MAX, FailureGroup
@@ -149,9 +150,9 @@ def newest_at(connections: Connections) -> float:
     return max(times + [letter.buried_at for letter in connections.admin().dead(None, 1)], default=0.0)
 
 
-def describe_letter(letter: DeadLetter) -> DeadTask:
+def describe_letter(app: AppLike, letter: DeadLetter) -> DeadTask:
     """Return what operations show of a letter."""
-    message = describe_message(letter.message)
+    message = describe_message(app, letter.message)
     return DeadTask(
         message, letter.reason, letter.buried_at, letter.crashes, letter.parked, letter.failed, letter.error
     )

@@ -5,6 +5,8 @@ from __future__ import annotations
 import msgspec
 from msgspec import Struct
 
+from celeriac.client.hidden import hidden_of
+from celeriac.client.protocols import AppLike
 from celeriac.model.errors import CeleriacError, InvalidArgument
 from celeriac.model.message import Head, Message, Priority
 from celeriac.result.diagnosis import DATA_FORMATS
@@ -63,9 +65,11 @@ def head_of(message: Message) -> Head:
         return Head(message.id, message.task, argsrepr=reprs.argsrepr or "", kwargsrepr=reprs.kwargsrepr or "")
 
 
-def describe_message(message: Message) -> TaskMessage:
-    """Return the call that a message holds."""
+def describe_message(app: AppLike, message: Message) -> TaskMessage:
+    """Return the call that a message holds, without its hidden arguments."""
     head = head_of(message)
+    if hidden := hidden_of(app, head.task):  # its sender may not have hidden them
+        head = hidden.in_fields(head)
     return TaskMessage(
         id=message.id,
         task=message.task,

@@ -150,7 +150,10 @@ class QueueOperations:
         """
         if state is not None and state not in get_args(MessageState):
             raise InvalidArgument("state", f"expected one of {', '.join(get_args(MessageState))}, not {state!r}")
-        return [*map(_describe, self._connections.admin().peek(queue, listing_limit(limit), state))]
+        return [
+            _describe(self._connections, view)
+            for view in self._connections.admin().peek(queue, listing_limit(limit), state)
+        ]
 
     def stats(
         self, names: str | Sequence[str] = (), *, configured: bool = False, interval_s: float = 1.0
@@ -231,7 +234,7 @@ class QueueOperations:
                 if matches(view.message):
                     if len(tasks) == wanted:
                         return WaitingPage(tasks, cursor, examined)
-                    tasks.append(_describe(view))
+                    tasks.append(_describe(self._connections, view))
                 examined, cursor = examined + 1, view.cursor
             if not whole and examined >= _EXAMINED_MAX:
                 if len(tasks) == wanted or sum(self._sizes(queue, None).values()) > READ_WHOLE_MAX:
@@ -271,7 +274,9 @@ class QueueOperations:
         counts, examined = dict[str | None, float](), 0
         for views, size in parts:
             examined += len(views)
-            for call in (describe_message(view.message) for view in views if matches(view.message)):
+            for call in (
+                describe_message(self._connections.app, view.message) for view in views if matches(view.message)
+            ):
                 key = matches.words.arguments(call.task, call.args, call.kwargs).get(by) if by else call.task
                 counts[key] = counts.get(key, 0) + size / len(views)
         largest_first = sorted(counts.items(), key=lambda item: (-item[1], item[0] or ""))
@@ -382,6 +387,8 @@ class QueueOperations:
         ]
 
 
-def _describe(view: PeekedMessage) -> WaitingTask:
+def _describe(connections: Connections, view: PeekedMessage) -> WaitingTask:
     at = sent_at(view, head_of(view.message))
-    return WaitingTask(describe_message(view.message), view.state, view.due_at, view.attempt, view.crashes, at)
+    return WaitingTask(
+        describe_message(connections.app, view.message), view.state, view.due_at, view.attempt, view.crashes, at
+    )

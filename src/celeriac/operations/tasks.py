@@ -11,12 +11,14 @@ from traceback import format_exception_only
 from msgspec import Struct
 
 from celeriac.client.control import make_control_channel
+from celeriac.client.hidden import hidden_of
 from celeriac.control.client import send_request
 from celeriac.control.messages import Request
 from celeriac.control.revocation import can_revoke_waiting, unclaimed_unfinished_ids
 from celeriac.history import TaskRun
 from celeriac.history.runs import CAUSE_TEXTS
 from celeriac.model.errors import CeleriacError, TaskRevokedError
+from celeriac.model.hidden import HiddenArguments
 from celeriac.model.history import attempt_of, cause_of
 from celeriac.model.ids import one_or_many
 from celeriac.model.message import Record
@@ -125,6 +127,10 @@ class TaskOperations:
             text += f", or it is in a queue, which cannot be searched on the {broker.facts.name} broker"
         return Reason("not_found", text)
 
+    def hidden_arguments(self, name: str) -> HiddenArguments | None:
+        """Return what `task_hidden_arguments` hides of the task with this name, or None if the setting is empty."""
+        return hidden_of(self._connections.app, name)
+
     def describe(self, task_id: str) -> TaskDetails:
         """Return all that the broker, the workers, the result store and the task history know about a task."""
         explained = self._workflows.explain(task_id, self._search(task_id))
@@ -133,7 +139,7 @@ class TaskOperations:
         runs = [run for run in self._connections.related_runs({task_id}) if run.id == task_id]
         call: TaskMessage | TaskRun | None = runs[-1] if runs else None
         if reason.message is not None and reason.message.id == task_id:
-            call = describe_message(reason.message)
+            call = describe_message(self._connections.app, reason.message)
         elif call is None and record is not None and record.state == REVOKED:
             call = self._revoked_call(task_id)
         name = explained.name if call is None else call.name
@@ -226,7 +232,9 @@ class TaskOperations:
         if not isinstance(broker, BrokerAdmin):
             return None
         found = self._explainer(broker, task_id).find_message()
-        return None if found is None or found.message is None else describe_message(found.message)
+        return (
+            None if found is None or found.message is None else describe_message(self._connections.app, found.message)
+        )
 
     def _explainer(self, broker: Broker, task_id: str) -> Explainer:
         count = self._connections.depths.get

@@ -53,6 +53,7 @@ class Matcher:
             if (text := getattr(selection, name)) is not None and not text.strip():
                 raise InvalidArgument(name, "it is empty; leave it out to select all tasks")
         self.state, self._task = selection.state, selection.task
+        self._app = connections.app
         self.words = connections.search(selection.search)
 
     def __call__(self, message: Message) -> bool:
@@ -61,7 +62,7 @@ class Matcher:
             return False
         if not self.words:
             return True
-        call = describe_message(message)
+        call = describe_message(self._app, message)
         return self.words.matches(call.task, call.args, call.kwargs, call.id, call.name)
 
 

@@ -233,7 +233,8 @@ class Settings(MutableMapping[str, Any]):
         """
         own = self.without_defaults()
         shown = {name: self[name] for name in (self if with_defaults else own)}
-        return {name: censor(name, value) for name, value in shown.items()} if censored else shown
+        hides = bool(self["task_hidden_arguments"])
+        return {name: censor(name, value, hides) for name, value in shown.items()} if censored else shown
 
     def humanize(self, with_defaults: bool = False, censored: bool = True) -> str:
         """Return the settings as text, one per line. The arguments are those of `table`."""

@@ -44,6 +44,7 @@ _ROWS: tuple[Setting, ...] = (
     Setting("task_failures_max", "positive", 100000, "", _USED, "maximum number of kept failures; the oldest are dropped"),
     Setting("task_failures_bytes_max", "positive", 268435456, "", _USED, "maximum size in bytes of all kept failures; on Redis also at most a quarter of maxmemory"),
     Setting("task_unknown", ("park", "fail"), "park", "", _USED, "what to do with an unregistered task: park it until a worker registers it, or fail it"),
+    Setting("task_hidden_arguments", "texts", (), "", _USED, "names of arguments and nested keys that are never shown, such as password or *_token"),
     Setting("task_body_bytes_max", "positive?", None, "", _USED, "maximum size in bytes of an encoded task or result; None: no limit"),
     Setting("task_blob_bytes_min", "positive?", None, "", _USED, "size in bytes from which message and result bodies are stored in task_blob_store; None: never"),
     Setting("task_blob_store", "any?", None, "", _USED, "storage for large bodies: a directory that all machines share, or a Redis, SQLite or S3 URL"),

@@ -114,12 +114,14 @@ def _check_value(name: str, value: Any) -> None:
         )
 
 
-def censor(name: str, value: Any) -> Any:
+def censor(name: str, value: Any, hides_arguments: bool = False) -> Any:
     """Return the value of a setting for display, with secrets and the passwords in URLs replaced by asterisks."""
+    if hides_arguments and name in {"args", "kwargs"}:  # of a schedule, whose task's parameters are not known here
+        return _STARS
     if isinstance(value, Mapping):
         within = f"{name} " if _PASSWORD.search(name) else ""  # all that a mapping of secrets holds is secret
         return {
-            censor("", key) if isinstance(key, str) else key: censor(f"{within}{key}", item)
+            censor("", key) if isinstance(key, str) else key: censor(f"{within}{key}", item, hides_arguments)
             for key, item in with_reprs(value).items()
         }
     if isinstance(value, (list, tuple, set, frozenset)):

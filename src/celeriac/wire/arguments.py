@@ -16,6 +16,7 @@ from typing import Any
 
 from celeriac.model.context import get_current_run
 from celeriac.model.errors import EncodeError
+from celeriac.model.hidden import HiddenArguments
 from celeriac.model.introspection import resolved_hints, signature_of
 from celeriac.model.ports import Serializer
 from celeriac.wire.converters import Converter, import_pydantic, make_converter, models_in
@@ -53,7 +54,14 @@ class TaskModels:
         skip_first: Whether the first parameter is the task itself.
     """
 
-    def __init__(self, function: Callable[..., Any], name: str, skip_first: bool = False) -> None:
+    def __init__(
+        self,
+        function: Callable[..., Any],
+        name: str,
+        skip_first: bool = False,
+        hidden: Callable[[], HiddenArguments | None] = lambda: None,
+    ) -> None:
+        self._hidden = hidden
         self._name = name
         hints = resolved_hints(function)
         self.result = make_converter(hints.pop("return", None))
@@ -118,7 +126,7 @@ class TaskModels:
                 try:
                     received = make(self._transmitted(name, value, used))
                 except ValueError as exc:
-                    raise EncodeError(f"{self._name}: argument {name}: {exc}") from None
+                    raise EncodeError(f"{self._name}: argument {name}: {self._shown(name, exc)}") from None
                 self._require_equal(name, value, received)
 
         if not is_pickle(used):
@@ -142,10 +150,17 @@ class TaskModels:
         except EncodeError as exc:
             raise EncodeError(f"{self._name}: {name}: {exc}") from exc
 
+    def _shown(self, name: str, problem: object) -> object:
+        """Return a problem, unless its text, which may quote a value, is about something hidden."""
+        hidden = self._hidden()
+        if hidden is None or not (hidden.has_name(name) or any(map(hidden.has_name, re.findall(r"\w+", f"{problem}")))):
+            return problem
+        return f"{name} does not fit its annotation or would not arrive equal; the details are hidden"
+
     def _require_equal(self, name: str, sent: Any, received: Any) -> None:
         changed = difference(sent, received, name)
         if changed is not None:
-            raise EncodeError(f"{self._name}: {changed}; {_ADVICE}")
+            raise EncodeError(f"{self._name}: {self._shown(name, changed)}; {_ADVICE}")
 
     def load_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Sequence[Any], Mapping[str, Any]]:
         """Return the arguments of the current run with plain data converted to the annotated models.
@@ -163,7 +178,7 @@ class TaskModels:
         try:
             return make(value)
         except ValueError as exc:
-            raise TypeError(f"{self._name}: argument {name}: {exc}") from None
+            raise TypeError(f"{self._name}: argument {name}: {self._shown(name, exc)}") from None
 
     def _converted(
         self, args: Sequence[Any], kwargs: Mapping[str, Any], convert: Callable[[str, Converter, Any], Any]

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from celeriac.logs.setup import LogOptions, file_pattern_in
 from celeriac.model.failures import FailureLimits
+from celeriac.model.hidden import HiddenArguments
 from celeriac.model.logical_clock import LogicalClock
 from celeriac.model.policy import GREEN_POOLS, EnginePolicy, PoolPolicy, TaskPolicy
 from celeriac.model.ports import Backend, Broker, StateBackend
@@ -67,6 +68,8 @@ class WorkerConfig(Struct, frozen=True):
     history: HistoryOptions | None = None
     """None if the worker does not record the task history."""
     failure_limits: FailureLimits = FailureLimits()
+    hidden: HiddenArguments | None = None
+    """The arguments that are hidden for every task, or None if there are none."""
     adds_pools: bool = False
     """True if the user chose no pools, so that `with_pools_of` adds those that tasks request."""
     added_threads: int = 1
@@ -224,3 +227,8 @@ class WorkerApp(Protocol):
     def make_state_store(self, needed_by: str) -> StateBackend:
         """Return a new, unopened state store. Raises ImproperlyConfigured, naming `needed_by`, if there is none."""
         ...
+
+
+def hidden_in_worker(config: WorkerConfig, tasks: Mapping[str, Runnable], name: str) -> HiddenArguments | None:
+    """Return what to hide of a task, also of one that the worker does not know."""
+    return tasks[name].policy.hidden if name in tasks else config.hidden

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -22,6 +22,9 @@ from celeriac.model.iso import parse_iso
 from celeriac.schedules import solar
 from celeriac.schedules.text import UNITS_S, describe_schedule
 from celeriac.wire.saferepr import saferepr
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
 
 _EPILOG = """
 \b
@@ -125,7 +128,7 @@ def list_entries(invocation: Invocation, /, wants_json: bool) -> None:
     with _schedules(invocation) as schedules:
         infos = schedules.list()
         if wants_json:
-            click.echo(as_data.dump([_as_dict(info) for info in infos]))
+            click.echo(as_data.dump([_as_dict(load_app(invocation), info) for info in infos]))
         elif infos:
             _show(invocation, infos)
             for warning in load_app(invocation).operations.health.of_schedules(infos)[:1]:
@@ -263,7 +266,7 @@ def _plain(value: Any) -> Any:
     return value if value is None or isinstance(value, (str, int, float)) else saferepr(value)
 
 
-def _as_dict(info: EntryInfo) -> dict[str, Any]:
+def _as_dict(app: Celeriac, info: EntryInfo) -> dict[str, Any]:
     times = {"next_run_at": info.next_run_at, "last_run_at": info.last_run_at, "overdue_since": info.overdue_since}
     data: dict[str, Any] = {"name": info.name, "source": info.source, "error": info.error}
     if info.entry is not None:
@@ -273,7 +276,9 @@ def _as_dict(info: EntryInfo) -> dict[str, Any]:
             "schedule": describe_schedule(entry.schedule),
             "timezone": entry.timezone and str(entry.timezone),
         }
-        data |= with_reprs({name: _plain(getattr(entry, name)) for name in ("args", "kwargs", "options")})
+        hidden = app.operations.tasks.hidden_arguments(entry.task)
+        args, kwargs = hidden.in_values(entry.args, entry.kwargs) if hidden else (entry.args, entry.kwargs)
+        data |= with_reprs(_plain({"args": args, "kwargs": kwargs, "options": entry.options}))
         data |= {name: getattr(entry, name) for name in ("enabled", "missed", "deadline_s", "overlap", "jitter_s")}
     return {
         **data,

@@ -52,7 +52,9 @@ def _describe_entry(cluster: Cluster, info: EntryInfo) -> dict[str, Any]:
     if info.entry.enabled:
         with suppress(CeleriacError):  # it was removed or changed meanwhile
             data["next_runs_at"] = [at.timestamp() for at in cluster.app.schedules.next(info.name, _NEXT_RUNS)]
-    arguments = {"args": saferepr(tuple(info.entry.args)), "kwargs": saferepr(dict(info.entry.kwargs))}
+    reprs = saferepr(tuple(info.entry.args)), saferepr(dict(info.entry.kwargs))
+    hidden = cluster.operations.tasks.hidden_arguments(info.entry.task)
+    arguments = dict(zip(("args", "kwargs"), hidden.in_reprs(*reprs) if hidden else reprs, strict=True))
     shown = with_reprs({**arguments, "options": info.entry.options})
     return {
         **data,

@@ -285,6 +285,8 @@ def _begin(
             return _fail_unknown(tasks, message, env, fields, final_state)
         return JobResult(states.REJECTED, Bury(f"task {fields.task!r} is not registered here", parked=True))
     policy = task.policy
+    if policy.hidden is not None:  # its sender may not have hidden them
+        fields = policy.hidden.in_fields(fields)
     redelivered = history > 0
     if history and policy.acks_late is False and cause_of(history) is Cause.HELD_BY_LOST_WORKER:
         history = 0  # it would have been acknowledged before its start

@@ -29,7 +29,7 @@ from celeriac.runtime.recent import RecentSet
 from celeriac.wire.protocol2 import decode_head, decode_request
 from celeriac.worker.autoreload import Reloader
 from celeriac.worker.autoscale import PoolScaling
-from celeriac.worker.config import WorkerApp, WorkerConfig
+from celeriac.worker.config import WorkerApp, WorkerConfig, hidden_in_worker
 from celeriac.worker.control.revoked import RevokedStamps, SetQueues, stamps_of
 from celeriac.worker.control.snapshot import (
     SHOWN_MAX,
@@ -162,7 +162,9 @@ class CommandHandlers:
             fields = decode_request(message, safe_formats(self._config))
         except CeleriacError:
             return {}
-        return {"args": fields.args, "kwargs": fields.kwargs}
+        hidden = hidden_in_worker(self._config, self._tasks, fields.task)
+        args, kwargs = hidden.in_values(fields.args, fields.kwargs) if hidden else (fields.args, fields.kwargs)
+        return {"args": args, "kwargs": kwargs}
 
     def _query(self, arguments: Arguments, snapshot: NodeSnapshot) -> dict[str, Any]:
         found = query(snapshot, arguments["ids"], self._config.hostname)
@@ -193,7 +195,8 @@ class CommandHandlers:
                     head = decode_head(waiting.message, accept)
                 except Exception:  # noqa: BLE001 - whatever is wrong with it, it is shown by its id
                     head = Head(waiting.message.id, waiting.message.task)
-                info = scheduled_info(waiting, head, self._config.hostname)
+                hidden = hidden_in_worker(self._config, self._tasks, head.task)
+                info = scheduled_info(waiting, hidden.in_fields(head) if hidden else head, self._config.hostname)
                 if not arguments["safe"]:
                     info["request"].update(self._values(waiting.message))
                 shown.append(info)

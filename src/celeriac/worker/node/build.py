@@ -110,7 +110,7 @@ def make_observers(
     yield ReceivedLogger() if log.isEnabledFor(logging.INFO) else None
     yield events
     yield make_mailer(context.config, worker.app, context.tasks)
-    yield start_recorder(context.config, worker.app)
+    yield start_recorder(context.config, worker.app, context.tasks)
     yield None if probes is None else probes.metrics
     yield SignalObserver(worker.notifier, worker.hub, context.state)
 

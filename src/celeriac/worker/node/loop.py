@@ -42,6 +42,7 @@ from celeriac.wire.ipc import (
 )
 from celeriac.wire.protocol2 import decode_head
 from celeriac.worker.child.ticks import TICK_BYTES
+from celeriac.worker.config import hidden_in_worker
 from celeriac.worker.control.responder import ControlRequest
 from celeriac.worker.control.revoked import RevokedTasks, SetQueues, StampsRevoked
 from celeriac.worker.control.service import ControlService
@@ -341,6 +342,8 @@ class Node:
             held[delivery.receipt] = delivery
             try:
                 head = decode_head(delivery.message, accept)
+                if self._config.hidden and (hidden := hidden_in_worker(self._config, self._context.tasks, head.task)):
+                    head = hidden.in_fields(head)  # its sender may not have hidden them
             except Exception as exc:  # noqa: BLE001 - no malformed message may end the node
                 log_tasks.message_unreadable(delivery.message.id, delivery.message.task, exc)
                 arrival = ev.Arrival(delivery, None, str(exc))

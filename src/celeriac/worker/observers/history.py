@@ -10,8 +10,9 @@ import logging
 import threading
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -29,13 +30,13 @@ from celeriac.model.derived_ids import is_derived
 from celeriac.model.errors import CeleriacError, ImproperlyConfigured
 from celeriac.model.message import Bury, Delivery, Head, Message, Release
 from celeriac.model.ports import StateBackend
-from celeriac.model.run import OutcomeSummary
+from celeriac.model.run import OutcomeSummary, Runnable
 from celeriac.model.states import FAILURE, RECEIVED, SUCCESS
 from celeriac.runtime.throttle import LogOnce
 from celeriac.wire.ipc import DoneFrame
 from celeriac.wire.protocol2 import decode_head, decode_request
 from celeriac.wire.saferepr import saferepr
-from celeriac.worker.config import HistoryOptions, WorkerApp, WorkerConfig
+from celeriac.worker.config import HistoryOptions, WorkerApp, WorkerConfig, hidden_in_worker
 from celeriac.worker.observers.base import NodeObserver
 from celeriac.worker.request import safe_formats
 
@@ -60,7 +61,10 @@ class HistoryRecorder(NodeObserver):
         store: The state store, which is not yet open.
     """
 
-    def __init__(self, config: WorkerConfig, options: HistoryOptions, store: StateBackend) -> None:
+    def __init__(
+        self, config: WorkerConfig, options: HistoryOptions, store: StateBackend, tasks: Mapping[str, Runnable]
+    ) -> None:
+        self._hidden_in = partial(hidden_in_worker, config, tasks)
         self._hostname = config.hostname
         self._accept = safe_formats(config)
         self._options = options
@@ -109,7 +113,9 @@ class HistoryRecorder(NodeObserver):
         if type(verdict) is Release and verdict.interruption and delivery is not None and item.ended is None:
             with suppress(CeleriacError):  # it was decoded before its run
                 summary = OutcomeSummary(CAUSE_TEXTS[verdict.interruption])
-                self._record(decode_head(delivery.message, self._accept), delivery, INTERRUPTED, None, summary, ())
+                head = decode_head(delivery.message, self._accept)
+                hidden = self._hidden_in(head.task)
+                self._record(hidden.in_fields(head) if hidden else head, delivery, INTERRUPTED, None, summary, ())
 
     def _record(
         self,
@@ -246,7 +252,7 @@ def _event(run: TaskRun, place: WorkflowPlace) -> StepEvent:
     return StepEvent(run.ended_at, run.id, run.name, run.state, place, run.runtime_s or 0.0, error, is_repeated)
 
 
-def start_recorder(config: WorkerConfig, app: WorkerApp) -> HistoryRecorder | None:
+def start_recorder(config: WorkerConfig, app: WorkerApp, tasks: Mapping[str, Runnable]) -> HistoryRecorder | None:
     """Return a running recorder, or None if the history is off. A store that cannot hold it causes a warning."""
     if config.history is None:
         return None
@@ -259,4 +265,4 @@ def start_recorder(config: WorkerConfig, app: WorkerApp) -> HistoryRecorder | No
         return None
     if config.history.is_default and store.facts.name != "sqlite":
         return None
-    return HistoryRecorder(config, config.history, store)
+    return HistoryRecorder(config, config.history, store, tasks)

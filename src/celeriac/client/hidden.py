@@ -1,0 +1,37 @@
+"""What senders and displays hide of a call's arguments: `task_hidden_arguments`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from celeriac.client.protocols import AppLike
+from celeriac.model.call import Call
+from celeriac.model.hidden import HiddenArguments
+from celeriac.wire.saferepr import DEPTH_MAX, saferepr
+
+
+def hidden_of(app: AppLike, name: str) -> HiddenArguments | None:
+    """Return what to hide of a task, or None if the setting is empty. Otherwise this imports the task modules."""
+    if not app.conf["task_hidden_arguments"]:
+        return None
+    task = app.load_tasks().get(name)
+    return HiddenArguments.of(app.conf["task_hidden_arguments"]) if task is None else task.policy.hidden
+
+
+def shown_reprs(hidden: HiddenArguments, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[str, str]:
+    """Return the `repr` of a call's arguments without what is hidden, also in the fields of objects."""
+    args, kwargs = hidden.in_values(args, kwargs, DEPTH_MAX)
+    return hidden.in_reprs(saferepr(args), saferepr(kwargs))
+
+
+def with_hidden(hidden: HiddenArguments, call: Call) -> Call:
+    """Return a call with the `argsrepr` and `kwargsrepr` that hide its arguments, unless it has its own."""
+    args, kwargs = shown_reprs(hidden, call.args, call.kwargs)
+    return replace(
+        call,
+        argsrepr=args if call.argsrepr is None else call.argsrepr,
+        kwargsrepr=kwargs if call.kwargsrepr is None else call.kwargsrepr,
+    )
