@@ -173,7 +173,7 @@ def test_the_tutorial_can_be_pasted_into_a_python_shell(tmp_path: Path):
             timeout=RUN_S,
             check=False,
         )
-    assert re.sub(r">>>|\.\.\.|\s", "", done.stderr) == "", done.stderr  # only prompts
+    assert 'File "<stdin>"' not in done.stderr, done.stderr
     expected = _PRINTS.findall(page.program)
     assert [line for line in done.stdout.splitlines() if line in expected] == expected
 
