@@ -10,7 +10,7 @@ from celeriac.history.runs import WorkflowStep
 from celeriac.history.workflows import WorkflowPlace
 from celeriac.model.call import RequestFields
 from celeriac.model.canvas import Chain, Chord, Group, Leaf, Node, is_empty, parts_of
-from celeriac.model.derived_ids import in_same_block, is_derived, position_of
+from celeriac.model.derived_ids import block_of, in_same_block, is_derived, position_of
 from celeriac.model.errors import DecodeError
 from celeriac.model.message import Head, Message
 from celeriac.model.plans import PlanStore
@@ -18,6 +18,7 @@ from celeriac.wire.plans import cursor_of
 from celeriac.wire.signatures import iter_task_ids, node_of
 
 _NESTING_MAX = 200
+_KNOWN_MAX = 20_000
 
 
 def following_steps(request: RequestFields, plans: PlanStore | None, accept: Collection[str]) -> list[WorkflowStep]:
@@ -56,12 +57,39 @@ def place_of(head: Head, request: RequestFields | None, sent: Sequence[Message] 
         sent: The messages that its run has sent.
     """
     if request is not None:
-        with suppress(DecodeError):
+        with suppress(DecodeError, TypeError, LookupError):  # its signatures are malformed
             return _place_in(request)
     if not is_derived(head.id):
         return None
     has_next = any(in_same_block(each.id, head.id) for each in sent)
     return WorkflowPlace("", role="step" if has_next else "last", group_ids=(head.group,) if head.group else ())
+
+
+class KnownPlaces:
+    """The places of recent runs, which spare decoding the messages of the successful runs beside and after them."""
+
+    def __init__(self) -> None:
+        self._places: dict[str, WorkflowPlace] = {}
+
+    def add(self, head: Head, request: RequestFields, place: WorkflowPlace) -> None:
+        """Remember the place that a message has given."""
+        if len(self._places) >= _KNOWN_MAX:
+            self._places.clear()
+        if head.group and request.chord is not None and head.id < head.group:
+            self._places[head.group] = place
+        elif request.chain and not place.group_ids and in_same_block(head.id, place.end_id):
+            self._places[block_of(head.id)] = WorkflowPlace(place.end_id, place.end_name)
+
+    def get(self, head: Head, sent: Sequence[Message]) -> WorkflowPlace | None:
+        """Return the place of a successful run, or None if its message has to be decoded."""
+        if head.group:
+            # The id of a member comes before that of its group, and the id of the body after it.
+            is_member = not sent and head.id < head.group and in_same_block(head.id, head.group)
+            return self._places.get(head.group) if is_member else None
+        place = self._places.get(block_of(head.id))
+        if place is not None and head.id == place.end_id:
+            return WorkflowPlace(head.id, head.task, "last")
+        return place if sent and head.parent_id else None
 
 
 def _place_in(request: RequestFields) -> WorkflowPlace | None:

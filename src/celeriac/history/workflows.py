@@ -39,6 +39,7 @@ _KEYS_PER_MERGE = 10
 _TRIM_RECORDS = 200
 _CLOSED_KEPT_S = 600.0
 """How long a finished workflow is remembered if some of its events are missing, so that they do not open it again."""
+_GROUPS_MAX = 1000
 _KEY_BYTES_MAX = 200
 
 
@@ -101,6 +102,8 @@ class WorkflowRecord(Struct, array_like=True):
     @property
     def state(self) -> str:
         """``open``, ``failed`` or ``closed``."""
+        if not self.steps:
+            return "closed" if self.is_ended else "open"
         states = {each.state for each in self.steps.values()}
         if not FAILED_STATES.isdisjoint(states):
             return "failed"
@@ -124,9 +127,10 @@ class WorkflowRecord(Struct, array_like=True):
         self.end_id, self.end_name = max((self.end_id, self.end_name), (place.end_id, place.end_name))
         self.known_total = self.known_total or place.total
         block = block_of(self.end_id or event.id)
-        if len(self.group_ids) < 10 * STEPS_MAX:
-            self.group_ids.update(each for each in place.group_ids if each == self.end_id or block_of(each) == block)
-        self.is_sequential &= block_of(event.id) == block
+        for group_id in place.group_ids:
+            if group_id.startswith(block) and len(self.group_ids) < _GROUPS_MAX:
+                self.group_ids.add(group_id)
+        self.is_sequential &= event.id.startswith(block)
         self.succeeded += event.state == SUCCESS
         if event.state in _ENDED_STATES and place.role != "step":
             if place.role == "member":

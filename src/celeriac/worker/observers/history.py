@@ -21,7 +21,7 @@ from celeriac.core.engine.state import InFlightJob
 from celeriac.execution.failures import exception_of
 from celeriac.history.runs import CAUSE_TEXTS, INTERRUPTED, TaskRun, WorkflowStep
 from celeriac.history.search import as_history_store
-from celeriac.history.steps import following_steps, place_of
+from celeriac.history.steps import KnownPlaces, following_steps, place_of
 from celeriac.history.workflows import StepEvent, WorkflowPlace
 from celeriac.history.writer import HistoryWriter
 from celeriac.logs.errors import log_server_error
@@ -50,6 +50,7 @@ _WAITING_MAX = 100_000
 _RUNS_PER_WRITE = 5000
 _TEXT_CHARS_MAX = 2048
 _ERROR_CHARS_MAX = 300
+_NO_STEPS: Sequence[WorkflowStep] = ()
 _STEPS_MAX = 200
 _NO_SUMMARY = OutcomeSummary()
 
@@ -76,6 +77,7 @@ class HistoryRecorder(NodeObserver):
         self._held: dict[str, tuple[float, Head, Message]] = {}
         """Tasks that may be in a workflow and have not ended, so that a workflow is open during its first step too."""
         self._events: deque[StepEvent] = deque(maxlen=_WAITING_MAX)
+        self._places = KnownPlaces()
         self._has_unmerged = False
         self._is_flushed = True
         self._trim_at = 0.0
@@ -181,10 +183,15 @@ class HistoryRecorder(NodeObserver):
                     self._events.append(StepEvent(at, head.id, head.shadow or head.task, RECEIVED, place))
         for _ in range(len(self._linked)):
             run, head, message, sent = self._linked.popleft()
-            request = self._decode(message)
-            planned = self._planned(run, request)
+            request, planned = None, _NO_STEPS
+            place = self._places.get(head, sent) if run.state == SUCCESS else None
+            if place is None:
+                request = self._decode(message)
+                planned, place = self._planned(run, request), place_of(head, request, sent)
+                if request is not None and place is not None:
+                    self._places.add(head, request, place)
             self._runs.append(replace(run, steps=_steps(run, request, sent, planned)) if sent or planned else run)
-            if place := place_of(head, request, sent):
+            if place is not None:
                 self._events.append(_event(run, place))
 
     def _decode(self, message: Message | None) -> RequestFields | None:
@@ -235,7 +242,8 @@ def _steps(
     run: TaskRun, request: RequestFields | None, sent: Sequence[Message], planned: Sequence[WorkflowStep]
 ) -> tuple[WorkflowStep, ...]:
     """Return the later tasks of a run's workflow: those that it has sent, and those that are planned."""
-    after, callbacks = (run.id,), list[object]()
+    after = (run.id,)
+    callbacks: Sequence[object] = ()
     if request is not None and request.chord is not None and run.group_id and run.state == SUCCESS:
         after, callbacks = (run.group_id,), [each.get("task") for each in request.callbacks or ()]
     steps = [

@@ -1,0 +1,231 @@
+"""Open and failed workflows, in Python, on the command line and in the console, with a real worker."""
+
+from __future__ import annotations
+
+import json
+import uuid
+from collections.abc import Iterator
+
+import pytest
+
+from celeriac import Celeriac, chain, chord, group
+from celeriac.cli import main
+from celeriac.console import console_app
+from celeriac.operations import InvalidArgument, WorkflowSummary
+from celeriac.testing.worker import start_worker
+from support.apps.shop_jobs import make_app
+from support.console import WAIT_S, serving, shop_on
+from support.databases import new_url
+from support.waiting import eventually
+
+pytestmark = pytest.mark.usefixtures("_generous_wait")
+
+
+@pytest.fixture
+def _generous_wait(monkeypatch):
+    monkeypatch.setattr("celeriac.result.diagnosis.REPLY_TIMEOUT_S", WAIT_S)
+
+
+@pytest.fixture(params=["sqlite", "redis", pytest.param("postgres", marks=pytest.mark.proof)])
+def url(request, tmp_path) -> str:
+    if request.param == "sqlite":
+        return f"sqlite:///{tmp_path}/celeriac.db"
+    return request.getfixturevalue("redis_url") if request.param == "redis" else new_url(request, "postgres", tmp_path)
+
+
+@pytest.fixture
+def shop(url, tmp_path) -> Iterator[Celeriac]:
+    with shop_on(tmp_path, url) as (app, _):
+        yield app
+
+
+def listed(app: Celeriac, state=None) -> dict[str, WorkflowSummary]:
+    return {each.id: each for each in app.operations.workflows.list(state).workflows}
+
+
+def shapes(app: Celeriac, step) -> dict[str, tuple]:
+    """Workflows in which `step()` stands once, each with its numbers of tasks that succeed without that step, and of all."""
+
+    def add(**options):
+        return app.signature("add", (1, 1), immutable=True, **options)
+
+    def own_id(signature):
+        return signature.set(task_id=str(uuid.uuid4()))
+
+    return {
+        "first step": (chain(step(), add(), add()), 0, 3),
+        "middle step": (chain(add(), step(), add()), 1, 3),
+        "last step": (chain(add(), step()), 1, 2),
+        "long chain": (chain(add(), step(), *(add() for _ in range(40))), 1, 42),
+        "chord": (chord([add(), step(), add()], add()), 2, 4),
+        "large chord": (chord([step(), *(add() for _ in range(20))], add() | add()), 20, 23),
+        "chord's body": (chord([add(), add()], step()), 2, 3),
+        "chord of chains": (chord([add() | add(), step() | add()], add()), 2, 5),
+        "chord in a chain": (chain(add(), chord([add(), step()], add()), add()), 2, 5),
+        "group": (group(add(), step(), add()), 2, 3),
+        "group of chains": (group(add() | add(), step() | add()), 2, 4),
+        "chain before a group": (chain(step(), group(add(), add())), 0, 3),
+        "chosen ids": (chain(own_id(add()), own_id(step()), own_id(add()), own_id(add())), 1, 4),
+    }
+
+
+def test_a_failed_workflow_is_listed_and_explained_until_its_step_is_retried(shop, tmp_path):
+    stock, operations, sent = tmp_path / "stock", shop.operations, {}
+    cases = shapes(shop, lambda: shop.signature("reviewed", (str(stock),), immutable=True))
+    for label, (workflow, _, _) in cases.items():
+        sent[label] = workflow.delay().id
+    fine = [each.delay() for each, _, _ in shapes(shop, lambda: shop.signature("add", (0, 0), immutable=True)).values()]
+    for result in fine:
+        result.get(timeout=WAIT_S)
+
+    def seen():
+        found = listed(shop)
+        rows = {label: found.pop(task_id, None) for label, task_id in sent.items()}
+        return {label: row and (row.state, row.succeeded, row.total) for label, row in rows.items()} | found
+
+    expected = {label: ("failed", succeeded, total) for label, (_, succeeded, total) in cases.items()}
+    with pytest.MonkeyPatch.context() as patch:  # the events alone must close the others
+        patch.setattr("celeriac.operations.workflows._awaited_ids", lambda _: [])
+        becomes(seen, expected)
+
+    steps = []
+    for label, task_id in sent.items():
+        (step,) = listed(shop, "failed")[task_id].failed
+        assert (step.name, step.can_retry, "FileNotFoundError" in step.error) == ("reviewed", True, True), label
+        graph, details = operations.workflows.graph(task_id), operations.tasks.describe(task_id)
+        assert graph.failed == [step], label
+        assert (graph.total, graph.is_group) == (cases[label][2], "group" in label), label
+        assert step.id in {node.id for node in graph.nodes}, label
+        assert graph.name == details.name, label
+        assert graph.name in {"add", "reviewed"}, label
+        assert step.id == task_id or (details.why.failed_id == step.id and step.id in details.why.text), label
+        for node in graph.nodes[:3]:
+            assert operations.workflows.graph(node.id).failed == [step], label
+        steps.append(step.id)
+
+    stock.write_text("1")
+    operations.queues.pause("celery")
+    eventually(lambda: not operations.workers.running(), WAIT_S)
+    assert operations.dead_letters.revive(steps) == len(steps)
+    assert listed(shop, "failed") == {}
+    operations.queues.resume("celery")
+    becomes(lambda: listed(shop), {})
+
+
+def becomes(read, expected) -> None:
+    """Wait until `read()` equals `expected`, and show the difference if it never does."""
+    try:
+        eventually(lambda: read() == expected, WAIT_S)
+    except (AssertionError, TimeoutError):
+        assert read() == expected
+
+
+def test_an_open_workflow_is_listed_from_its_first_step_and_why_knows_when_waiting_is_useless(shop, tmp_path):
+    gate, stock, add = tmp_path / "gate", tmp_path / "stock", shop.signature("add", (1, 1), immutable=True)
+    hold = shop.signature("hold", (str(gate),))
+    hanging = chain(hold, add).delay()
+    becomes(
+        lambda: {key: (each.state, each.name) for key, each in listed(shop).items()},
+        {hanging.id: ("open", "hold → add")},
+    )
+
+    late = shop.signature("add", (1, 1), queue="nowhere")
+    body = chord([late, shop.signature("reviewed", (str(stock),), queue="celery")], add).delay()
+    members = group(add, late).delay()
+    becomes(lambda: set(listed(shop, "failed")), {body.id})
+    reason = shop.operations.tasks.why(body.id)
+    assert (body.state, reason.kind, reason.failed_id) == ("PENDING", "step_failed", body.parent[1].id)
+    assert shop.operations.tasks.why(body.parent[0].id).kind == "no_worker"
+    becomes(
+        lambda: shop.operations.tasks.why(members.id).text,
+        "it is a group, whose workflow has these tasks: 1 QUEUED, 1 SUCCESS",
+    )
+
+    stock.write_text("1")
+    shop.operations.dead_letters.revive(reason.failed_id)
+    assert set(listed(shop, "open")) == {hanging.id, body.id, members.id}
+    assert shop.operations.tasks.why(body.id).kind == "earlier_step"
+    gate.touch()
+    becomes(lambda: set(listed(shop)), {body.id, members.id})
+
+
+def test_the_commands_and_the_console_show_the_same_workflows_and_runs(tmp_path, capsys, monkeypatch):
+    url = f"sqlite:///{tmp_path}/celeriac.db"
+
+    def run(*arguments: str, code: int = 0) -> tuple[str, str]:
+        assert main(arguments) == code
+        return tuple(capsys.readouterr())
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("CELERY_BROKER_URL", url)
+    for command in ("workflows", "history"):
+        assert "--task-history" in run(command)[1]
+    with shop_on(tmp_path, url) as (app, _), serving(console_app(app)) as client:
+        steps = [
+            app.signature("add", (1, 1)),
+            app.signature("reviewed", ("nothing",), immutable=True),
+            app.signature("total"),
+        ]
+        ends = [chain(*(step.clone() for step in steps)).delay() for _ in range(3)]
+        becomes(lambda: [each.succeeded for each in listed(app, "failed").values()], [1, 1, 1])
+        last, step = ends[0].id, ends[0].parent.id
+
+        page = json.loads(run("workflows", "--json", "-n", "2")[0])
+        assert page == client.get("/api/workflows", params={"limit": 2}).json()
+        rest = json.loads(run("workflows", "--json", "--before", str(page["next_before_at"]))[0])
+        assert sorted(each["id"] for each in page["workflows"] + rest["workflows"]) == sorted(end.id for end in ends)
+        assert f"{last}  failed  add → total  1 of 3 succeeded" in run("workflows")[0]
+        assert run("workflows", "--state", "open")[0] == "No open workflows.\n"
+        assert (
+            json.loads(run("workflows", last, "--json")[0]) == client.get("/api/workflow", params={"id": last}).json()
+        )
+        shown = run("workflows", last)[0]
+        assert shown.startswith("total: a workflow of 3 tasks\n")
+        assert shown.endswith(f" retry {step}\n")
+        assert json.loads(run("why", last, "--json")[0])["failed_step"] == step
+        assert "No workflow was found" in run("workflows", "unknown", code=1)[1]
+
+        failures = ("history", "--state", "failure", "--since", "1h", "--match", "nothing filenotfound", "--json")
+        page = json.loads(run(*failures, "-n", "2")[0])
+        rest = json.loads(run(*failures, "--before", str(page["next_before_at"]))[0])
+        assert sorted(each["id"] for each in page["runs"] + rest["runs"]) == sorted(end.parent.id for end in ends)
+        assert run("history", "--task", "add")[0].count("SUCCESS  add(1, 1)") == 3
+        assert run("history", "--queue", "other")[0] == "No runs match.\n"
+        assert "Traceback" in run("history", step)[0]
+        assert "--since" in run("history", "--since", "soon", code=2)[1]
+        assert client.get("/api/workflows", params={"state": "stuck"}).status_code == 400
+        with pytest.raises(InvalidArgument, match="state"):
+            app.operations.workflows.list("stuck")
+
+
+def test_without_the_history_the_id_of_a_workflow_still_leads_to_its_kept_step(url):
+    with make_app(broker=url) as app, start_worker(app, perform_ping_check=False, task_history=False):
+        last = chain(app.signature("add", (1, 1)), app.signature("fail"), app.signature("total")).delay()
+        eventually(lambda: app.operations.tasks.why(last.id).failed_id == last.parent.id, WAIT_S)
+        graph = app.operations.workflows.graph(last.id)
+        assert (graph.name, [step.name for step in graph.failed], graph.has_history) == ("total", ["fail"], False)
+        assert not app.operations.workflows.list().has_history
+
+
+def test_a_workflow_whose_last_runs_were_not_recorded_leaves_the_list(tmp_path):
+    with make_app(broker=f"sqlite:///{tmp_path}/celeriac.db") as app:
+        first, other = (
+            app.signature("add", (1, 1), immutable=True),
+            app.signature("add", (1, 1), queue="other", immutable=True),
+        )
+        with start_worker(app, perform_ping_check=False):
+            results = [chain(first, other).delay(), group(first, other).delay(), chord([first, other], other).delay()]
+            becomes(lambda: set(listed(app, "open")), {result.id for result in results})
+        with start_worker(app, perform_ping_check=False, task_history=False, queues=["other"]):
+            for result in results:
+                result.get(timeout=WAIT_S)
+        assert listed(app) == {}
+        assert app.history.workflow_index().newest("open", None, 10) == []
+
+
+def test_a_revoked_delayed_task_keeps_its_name(url):
+    with make_app(broker=url) as app:
+        result = app.send_task("add", (1, 2), countdown=3600)
+        app.operations.tasks.revoke(result.id)
+        details = app.operations.tasks.describe(result.id)
+        assert (details.name, details.args, details.state) == ("add", "(1, 2)", "REVOKED")
