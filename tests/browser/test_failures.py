@@ -74,6 +74,9 @@ def test_failures_are_found_from_the_chart_and_retried_by_search_selection_and_g
     check_widths(page, "failures")
 
     (tmp_path / "fixed").touch()
+    page.get_by_placeholder("Search words").fill("tenant=")
+    page.keyboard.press("Enter")
+    expect(page.get_by_text("tenant= has no value")).to_be_visible()
     page.get_by_placeholder("Search words").fill("KeyError tenant=umbrella")
     page.keyboard.press("Enter")
     press(page, "Retry all that match")

@@ -23,6 +23,7 @@ class DeadTask(Struct, frozen=True):
 
     message: TaskMessage
     reason: str
+    """For a failure, the exception and the beginning of its message."""
     buried_at: float
     """POSIX seconds."""
     crashes: int
@@ -152,7 +153,6 @@ def newest_at(connections: Connections) -> float:
 
 def describe_letter(app: AppLike, letter: DeadLetter) -> DeadTask:
     """Return what operations show of a letter."""
-    message = describe_message(app, letter.message)
-    return DeadTask(
-        message, letter.reason, letter.buried_at, letter.crashes, letter.parked, letter.failed, letter.error
-    )
+    message, error = describe_message(app, letter.message), letter.error
+    reason = ": ".join(filter(None, (error.exception, error.text))) if letter.failed and error else letter.reason
+    return DeadTask(message, reason, letter.buried_at, letter.crashes, letter.parked, letter.failed, error)

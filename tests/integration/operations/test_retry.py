@@ -80,7 +80,9 @@ def test_the_failures_of_a_deploy_are_grouped_and_each_runs_again_once(request, 
         assert "deploy_jobs.py:" in groups[0]["line"]
         assert [each["id"] for each in client.get("/api/failures").json()["groups"]] == [g["group"] for g in groups]
         listed = command(app, capsys, "failures", "list", "--group", groups[1]["group"])
-        assert [each["id"] for each in listed] == [results[9].id]
+        assert [(each["id"], each["reason"]) for each in listed] == [
+            (results[9].id, "PermissionError: the account of order 9 is locked")
+        ]
 
         (tmp_path / "fixed").touch()
         options = ("retry", "--task", "shop.charge", "--error", "KeyError", "--since", "1h", "--match", "tenant=acme")

@@ -1,6 +1,6 @@
 import { now } from "../api.js";
 import { h } from "../dom.js";
-import { count, dateTime, number } from "../format.js";
+import { count, dateTime, number, sentence } from "../format.js";
 import { deleteButton, letterTable, retryButton, selectionButtons } from "../letters.js";
 import { AGES, badge, card, empty, searchBox, select, time, url } from "../widgets.js";
 
@@ -9,16 +9,18 @@ function matchOf({ task, error, group, queue, search, age, since, until }) {
   return { task, error, group, queue, search, since: age ? now() - age : since && Number(since), until: until && Number(until) };
 }
 
-function toolbar(page, filter) {
-  const { params, info } = page;
+function toolbar(page) {
+  const { params, info, depths } = page;
+  const filter = (changes) => page.change({ ...changes, page_until: null });
   const options = (label, values) => [["", label], ...values.map((value) => [value, value])];
-  const errors = new Set(page.data.failures.groups.map((group) => group.error.exception).filter(Boolean));
+  const errors = new Set(page.data.failures?.groups.map((group) => group.error.exception).filter(Boolean));
   const period = [params.since && `from ${dateTime(params.since)}`, params.until && `until ${dateTime(params.until)}`].filter(Boolean).join(" ");
   return h(
     "div.toolbar",
     searchBox("Search words, or argument=value", params.search, (search) => filter({ search })),
     select("Task", params.task, options("All tasks", info.task_names), (task) => filter({ task })),
     select("Error", params.error, options("All errors", [...errors].sort()), (error) => filter({ error })),
+    select("Queue", params.queue, options("All queues", depths.map((depth) => depth.queue)), (queue) => filter({ queue })),
     select("Time", period ? "period" : params.age, period ? [...AGES, ["period", period]] : AGES, (age) => filter({ age, since: null, until: null })),
     params.group && h("a.button", { href: page.url({ group: null, page_until: null }) }, "All groups"),
   );
@@ -49,9 +51,14 @@ function groupRow(page, group) {
 export default {
   section: "failures",
   hasMovingRows: true,
+  showsErrors: true,
   title: () => "Failures",
   sources: ({ params }) => ({ failures: ["failures", { ...matchOf(params), page_until: params.page_until }] }),
   render(page) {
+    if (!page.data.failures) {
+      const title = page.info.keeps_failures ? "The failures cannot be listed" : "This page is not available";
+      return [page.info.keeps_failures && toolbar(page), card(null, empty(title, sentence(page.errors.failures.message)))];
+    }
     const { groups, partial, totals, tasks, next_until: next, is_on: isOn } = page.data.failures;
     const match = matchOf(page.params);
     const isFiltered = Object.values(match).some(Boolean);
@@ -66,7 +73,7 @@ export default {
       next && h("a.button", { href: page.url({ page_until: next }) }, "Older"),
     ];
     return [
-      toolbar(page, (changes) => page.change({ ...changes, page_until: null })),
+      toolbar(page),
       totals.dropped > 0 && h("div.notice.warn", h("b", `Dropped so far for lack of room: ${number(totals.dropped)}. `), "The limits are ", h("code", "task_failures_max"), " and ", h("code", "task_failures_bytes_max"), "."),
       partial.length > 0 && h("div.notice.busy", "Only the newest failures of large groups were searched. Retry and Delete search all of them, and show the exact number first."),
       card(
