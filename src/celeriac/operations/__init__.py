@@ -97,10 +97,6 @@ class Operations:
         self._connections = connections = Connections(app, make_broker, allow_pickle=allow_pickle)
         self.queues = QueueOperations(connections)
         """Queues and the tasks that wait in them."""
-        self.failures = FailureOperations(connections)
-        """The tasks that have failed and can be retried."""
-        self.dead_letters = DeadLetterOperations(connections)
-        """The tasks that workers have given up or do not know."""
         self.results = ResultOperations(connections)
         """The stored states of tasks and groups."""
         self.workers = WorkerOperations(connections)
@@ -109,6 +105,10 @@ class Operations:
         """Chains, groups and chords."""
         self.tasks = TaskOperations(connections, self.workflows)
         """Single tasks, wherever they are."""
+        self.failures = FailureOperations(connections, self.tasks)
+        """The tasks that have failed and can be retried."""
+        self.dead_letters = DeadLetterOperations(connections, self.tasks)
+        """The tasks that workers have given up or do not know."""
         self.activity = ActivityOperations(connections)
         """The number of runs and of waiting tasks over time."""
         self.health = HealthOperations(connections, self.queues, self.workers)

@@ -10,6 +10,7 @@ from celeriac.operations.connections import Connections
 from celeriac.operations.letter_actions import DeleteLetters, RetryLetters, Selection
 from celeriac.operations.letters import DeadLetterFilter, DeadTask, LetterQuery, describe_letter, find_letters
 from celeriac.operations.messages import LISTED_MAX, listing_limit
+from celeriac.operations.tasks import TaskOperations
 
 ALL = DeadLetterFilter()
 
@@ -17,8 +18,9 @@ ALL = DeadLetterFilter()
 class DeadLetterOperations:
     """The tasks that workers have given up or do not know. Its actions are those of `app.operations.failures`."""
 
-    def __init__(self, connections: Connections) -> None:
+    def __init__(self, connections: Connections, tasks: TaskOperations) -> None:
         self._connections = connections
+        self._tasks = tasks
 
     def list(self, selection: DeadLetterFilter = ALL, *, limit: int | None = 50) -> Sequence[DeadTask]:
         """List dead letters and parked messages, newest first.
@@ -44,11 +46,11 @@ class DeadLetterOperations:
 
     def retrying(self, selection: Selection) -> BulkAction:
         """Return the action that retries a task id, several ids, or what a filter matches. Raises InvalidArgument."""
-        return RetryLetters(self._connections, selection)
+        return RetryLetters(self._connections, self._tasks, selection)
 
     def deleting(self, selection: Selection) -> BulkAction:
         """Return the action that deletes a task id, several ids, or what a filter matches. Raises InvalidArgument."""
-        return DeleteLetters(self._connections, selection)
+        return DeleteLetters(self._connections, self._tasks, selection)
 
     def revive(self, selection: Selection) -> int:
         """Run `retrying`, and return the number of tasks. An id without a dead letter is not counted."""

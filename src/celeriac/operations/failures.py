@@ -24,6 +24,7 @@ from celeriac.operations.letters import (
     find_letters,
 )
 from celeriac.operations.messages import listing_limit
+from celeriac.operations.tasks import TaskOperations
 
 ALL = FailureFilter()
 SCANNED_MAX = 1000
@@ -57,8 +58,9 @@ class FailureOperations:
     letters. Every method raises `InvalidArgument` for an invalid selection.
     """
 
-    def __init__(self, connections: Connections) -> None:
+    def __init__(self, connections: Connections, tasks: TaskOperations) -> None:
         self._connections = connections
+        self._tasks = tasks
 
     def groups(self, selection: FailureFilter = ALL, *, scanned_max: int | None = SCANNED_MAX) -> FailureSummary:
         """Group the failures by task, exception and raising line.
@@ -126,11 +128,11 @@ class FailureOperations:
 
         Each task runs once more with its id and its message. It is PENDING until then, and its workflow resumes.
         """
-        return RetryLetters(self._connections, selection)
+        return RetryLetters(self._connections, self._tasks, selection)
 
     def deleting(self, selection: Selection) -> BulkAction:
         """Return the action that permanently deletes a task id, several ids, or what a filter matches."""
-        return DeleteLetters(self._connections, selection)
+        return DeleteLetters(self._connections, self._tasks, selection)
 
     def retry(self, selection: Selection) -> BulkReport:
         """Run `retrying` without a preview."""

@@ -25,6 +25,7 @@ from celeriac.operations.letters import DeadLetterFilter, LetterQuery, failure_s
 from celeriac.operations.messages import head_of
 from celeriac.operations.not_kept import why_not_kept
 from celeriac.operations.resume import Resumption, prepare_resume, preview_resume
+from celeriac.operations.tasks import TaskOperations
 from celeriac.runtime.backoff import Backoff
 from celeriac.runtime.batches import batched
 
@@ -52,8 +53,9 @@ class _Position(Struct, frozen=True, array_like=True):
 class LetterAction(BulkAction):
     """An action on the letters of a selection. Raises InvalidArgument."""
 
-    def __init__(self, connections: Connections, selection: Selection) -> None:
+    def __init__(self, connections: Connections, tasks: TaskOperations, selection: Selection) -> None:
         self._connections = connections
+        self._tasks = tasks
         self._query = LetterQuery(connections, selection) if isinstance(selection, DeadLetterFilter) else None
         self._ids = [] if isinstance(selection, DeadLetterFilter) else distinct_ids(selection)
 
@@ -101,7 +103,7 @@ class LetterAction(BulkAction):
         ids = self._ids[start:end]
         letters = find_letters(self._connections, ids)
         found = {letter.message.id for letter in letters}
-        skipped = why_not_kept(self._connections, [task_id for task_id in ids if task_id not in found])
+        skipped = why_not_kept(self._connections, self._tasks, [task_id for task_id in ids if task_id not in found])
         for letter in letters:
             if letter.buried_at > at.until_at:
                 skipped[letter.message.id] = "it has failed since this action began"

@@ -14,6 +14,7 @@ from celeriac.model.states import FAILURE, REVOKED, SUCCESS
 from celeriac.operations.connections import Connections
 from celeriac.operations.letters import failure_store
 from celeriac.operations.tasks import TaskOperations
+from celeriac.result.diagnosis import Reason
 from celeriac.wire.headers import aware
 
 _SEARCHED_MAX = 3
@@ -21,27 +22,26 @@ _SEARCHED_MAX = 3
 _ENDED = {SUCCESS: "it has succeeded", REVOKED: "it was revoked", "IGNORED": "it has ended without a failure"}
 
 
-def why_not_kept(connections: Connections, ids: Sequence[str]) -> dict[str, str]:
+def why_not_kept(connections: Connections, tasks: TaskOperations, ids: Sequence[str]) -> dict[str, str]:
     """Return a reason for each of these tasks, which are neither failures, dead letters nor parked."""
-    records = connections.records(ids)
-    return {
-        task_id: _reason(connections, task_id, record, len(ids) <= _SEARCHED_MAX)
-        for task_id, record in zip(ids, records, strict=True)
-    }
+    reasons: dict[str, str] = {}
+    for task_id, record in zip(ids, connections.records(ids), strict=True):
+        if record is not None and record.state in _ENDED:
+            reasons[task_id] = _ENDED[record.state]
+        elif len(ids) > _SEARCHED_MAX:
+            reasons[task_id] = "it is not kept; retry this id alone to learn why"
+        else:
+            reasons[task_id] = _reason(connections, task_id, record, tasks.why(task_id))
+    return reasons
 
 
-def _reason(connections: Connections, task_id: str, record: Record | None, may_search: bool) -> str:
-    state = None if record is None else record.state
-    if state in _ENDED:
-        return _ENDED[state]
-    if not may_search:
-        return "it is not kept; `why` tells where it is"
+def _reason(connections: Connections, task_id: str, record: Record | None, why: Reason) -> str:
+    if why.failed_id is not None:
+        return f"it depends on the step {why.failed_id} of its workflow, which has not succeeded; retry that step"
+    if why.kind not in {"finished", "not_found"}:
+        return f"it is not a failure: {why.text}"
     runs = [run for run in connections.related_runs({task_id}) if run.id == task_id]
-    if state != FAILURE:
-        why = TaskOperations(connections).why(task_id)
-        if why.message is not None or why.kind == "running":
-            return f"it has not ended: {why.text}"
-        state = runs[-1].state if runs else None
+    state = record.state if record is not None else runs[-1].state if runs else None
     if state in _ENDED:
         return _ENDED[state]
     if failure_store(connections) is None:
@@ -71,6 +71,6 @@ def _why_left_out(connections: Connections, name: str | None, error: object) -> 
     if not (connections.app.conf["task_keep_failures"] if known is None else known.policy.keep_failures):
         return "it has failed, but its failures are not kept (task_keep_failures, keep_failures)"
     return (
-        "it has failed but is not kept: an earlier step of its workflow failed in its place (retry that one), or the "
-        "failure was deleted, dropped for lack of room, or not kept by its worker"
+        "it has failed but is not kept: the failure was deleted, dropped for lack of room or not kept by its worker, "
+        "or it comes from an earlier step of its workflow"
     )

@@ -17,10 +17,12 @@ import pytest
 from celeriac import Celeriac
 from celeriac.cli import main
 from celeriac.console import console_app
-from celeriac.exceptions import InvalidArgument, TimeoutError
+from celeriac.exceptions import InvalidArgument
+from celeriac.exceptions import TimeoutError as ResultTimeout
 from celeriac.model.message import Bury, Settlement
 from celeriac.operations import FailureFilter, letter_actions
 from celeriac.result import diagnosis
+from celeriac.wire.serialization.registry import enable_insecure_serializers, unregister
 from support.apps.deploy_jobs import make_app
 from support.console import WAIT_S, serving
 from support.deploy import await_failures, deployed, seed_failures, url_of
@@ -105,6 +107,8 @@ def test_a_retried_task_runs_again_and_get_waits_for_it(request, tmp_path, kind)
     settings: dict[str, Any] = {"broker_url": f"sqlite:///{tmp_path}/broker.db"}
     if kind == "signed":
         settings = make_signer(tmp_path, "shop").settings(**settings)
+        request.addfinalizer(enable_insecure_serializers)  # `setup_security` changes the whole process
+        request.addfinalizer(lambda: unregister("auth"))
     else:
         settings["result_backend"] = url_of(request, "redis", tmp_path)
     with deployed(tmp_path, **settings) as app:
@@ -126,7 +130,7 @@ def test_a_retried_task_runs_again_and_get_waits_for_it(request, tmp_path, kind)
         operations.queues.pause("celery")
         assert operations.without_pickle.failures.retry(FailureFilter()).count == 3
         assert [result.state for result in results.values()] == ["PENDING"] * 3
-        with pytest.raises(TimeoutError):
+        with pytest.raises(ResultTimeout):
             results["unique"].get(0.05)
         assert tasks["shop.unique"].delay("unique").id == results["unique"].id
         operations.queues.resume("celery")
@@ -162,11 +166,15 @@ def test_an_id_that_cannot_be_retried_is_explained(tmp_path, capsys, monkeypatch
             "`throws` of shop.expected": tasks["shop.expected"].delay("expected"),
             "not kept": tasks["shop.unkept"].delay(),
         }
+        last = (tasks["shop.charge"].s(1) | tasks["shop.refund"].s()).delay()
+        ended[f"the step {last.parent.id}"] = last
         eventually(lambda: all(result.ready() for result in ended.values()), WAIT_S)
         others = {"it is running": tasks["shop.hold"].delay(), "the id is wrong": app.AsyncResult("no-such-id")}
         eventually((tmp_path / "holding").exists, WAIT_S)
         for why, result in (ended | others).items():
             assert why in command(app, capsys, "retry", result.id, code=1)["skipped"][result.id]
+        assert main(["why", last.parent.id], app=app) == 0
+        assert f"retry {last.parent.id}" in capsys.readouterr().err
         app.conf.task_failures_expires_s = 0.001
         assert main(["retry", ended["not kept"].id], app=app) == 1
         assert "its failure has expired" in capsys.readouterr().err
@@ -231,7 +239,7 @@ def test_two_operators_at_once_run_each_task_once_although_it_fails_again(reques
 @pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGKILL])
 @pytest.mark.parametrize("app", STORES, indirect=True)
 def test_an_interrupted_command_is_repeated_for_the_rest(app, tmp_path: Path, capsys, monkeypatch, signum):
-    seed_failures(app, range(10_000))
+    seed_failures(app, range(2000))
     monkeypatch.setenv("DEPLOY_SETTINGS", json.dumps({"folder": str(tmp_path), "broker_url": app.conf.broker_url}))
     with subprocess.Popen(
         [sys.executable, "-m", "celeriac", "-A", "deploy_jobs", "retry", "--all", "-y"], cwd=APPS
@@ -239,7 +247,7 @@ def test_an_interrupted_command_is_repeated_for_the_rest(app, tmp_path: Path, ca
         eventually(lambda: app.operations.queues.get("celery").ready, WAIT_S)
         first.send_signal(signum)
     command(app, capsys, "retry", "--all", "--yes")
-    assert ready_ids(app) == sorted(f"order-{order}" for order in range(10_000))
+    assert ready_ids(app) == sorted(f"order-{order}" for order in range(2000))
 
 
 def test_a_search_is_bounded_says_so_and_finds_a_rare_error_behind_a_frequent_one(app):

@@ -44,13 +44,19 @@ def why(invocation: Invocation, /, task_id: str, wants_json: bool) -> int:
     """
     with closing(load_app(invocation)) as app, cwd_in_path():
         load_tasks(app)  # for their limits
-        reason = app.operations.tasks.why(task_id)
+        operations = app.operations
+        reason = operations.tasks.why(task_id)
+        is_kept = (
+            reason.kind == "finished" and operations.servers.keeps_failures() and operations.failures.find(task_id)
+        )
     failed = {"failed_step": reason.failed_id} if reason.failed_id else {}
     if wants_json:
         click.echo(as_data.dump({"id": task_id, "kind": reason.kind, "reason": reason.sentence, **failed}))
     else:
         click.echo(reason.sentence)
-        if reason.failed_id or reason.kind == "group":
+        if is_kept:
+            click.echo(f"Retry it with: {suggest_command(f'retry {shlex.quote(task_id)}')}", err=True)
+        elif reason.failed_id or reason.kind == "group":
             click.echo(f"Show the workflow with: {suggest_command(f'workflows {shlex.quote(task_id)}')}", err=True)
         elif reason.message is not None and reason.kind in _REMEDIES:
             introduction, command = _REMEDIES[reason.kind]

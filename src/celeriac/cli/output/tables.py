@@ -13,7 +13,7 @@ from rich.text import Text
 
 from celeriac.cli.invocation import Invocation
 from celeriac.cli.output.fitting import FittedTable, UncroppedConsole
-from celeriac.cli.output.text import counted
+from celeriac.cli.output.text import counted, one_line
 from celeriac.operations import DeadTask, Depth, FailureGroup, QueueStats, TaskMessage, WaitingTask
 
 _MINUTE_S = 60
@@ -153,7 +153,7 @@ def show_dead_letters(display: Display, dead_letters: Iterable[DeadTask]) -> Non
         display.console.print(head, soft_wrap=True)
         why = Text("    ")
         why.append("parked: " if dead_letter.parked else "", style="yellow")
-        why.append(dead_letter.reason, style="yellow" if dead_letter.parked else "red")
+        why.append(one_line(dead_letter.reason, 2000), style="yellow" if dead_letter.parked else "red")
         display.console.print(why, soft_wrap=True)
 
 
@@ -164,7 +164,7 @@ def show_failure_groups(display: Display, groups: Iterable[FailureGroup]) -> Non
         first, last = (format_duration(display.now - at) for at in (group.first_at, group.last_at))
         text = Text.assemble((f"{group.count:>7,}  {'various errors, such as ' * group.is_mixed}{group.task}", "bold"))
         text.append(f"  group {group.id}{'' if group.failed else ', dead letters'}", style="dim")
-        raised = ": ".join(filter(None, (error.exception, " ".join(error.text.split()))))
+        raised = one_line(": ".join(filter(None, (error.exception, error.text))))
         for line, style in (
             (raised, "red"),
             (error.line and f"at {error.line}", ""),
