@@ -39,6 +39,7 @@ USES = {
     "revoke": lambda app: app.control.revoke("some-id"),
     "purge": lambda app: app.control.purge(),
     "operations": lambda app: app.operations.queues.purge("celery"),
+    "backlog": lambda app: app.producer.broker().backlog.measure("celery"),
     "connection": lambda app: app.connection_for_write().broker.purge("celery"),
     "new broker": lambda app: app.make_broker().open(),
 }
