@@ -39,6 +39,8 @@ class _Parameter(NamedTuple):
             converted = self.convert(JSON.loads(JSON.dumps(value)))  # as the worker will read it
         except (ValueError, TypeError, RecursionError, EncodeError, DecodeError) as exc:
             raise RequestError(name[:100] or self.declared.name, str(exc)[:300]) from None
+        except Exception:  # noqa: BLE001 - a model's validator may need what only a worker has
+            return value
         if models_in(self.annotation):  # the worker builds those from plain data
             return value
         typed = msgspec.to_builtins(converted, builtin_types=_TYPED, str_keys=True)

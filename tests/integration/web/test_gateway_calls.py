@@ -54,8 +54,9 @@ def make_app(url="memory://", **settings):
         status: Status = Status.OPEN,
         point: Point | None = None,
         orders: list[Order] | None = None,
+        by_day: dict[date, int] | None = None,
     ):
-        app.calls.append(day or prices or point or orders or status)
+        app.calls.append(day or prices or point or orders or by_day or status)
 
     @app.task(name="shop.loose")
     def loose(plain=0, path: Path | str = "", call: Callable = print, lost: "Lost" = 0, text: str | date = ""):  # noqa: F821
@@ -135,6 +136,7 @@ def test_a_wrong_argument_is_refused_by_name_and_by_the_schema(document, task, b
         ("charge", {"args": [5, None, 1, 2.5], "kwargs": {"urgent": True}}, 5),
         ("rich", {"args": ["2030-01-02"]}, date(2030, 1, 2)),
         ("rich", {"kwargs": {"prices": {"tea": "1.10"}}}, {"tea": Decimal("1.10")}),
+        ("rich", {"kwargs": {"by_day": {"2030-01-02": 1}}}, {"2030-01-02": 1}),
         ("rich", {"kwargs": {"status": "open"}}, "open"),
         ("rich", {"kwargs": {"point": {"x": 1}}}, Point(1)),
         ("rich", {"kwargs": {"orders": [{"number": 1}]}}, [Order(number=1)]),
