@@ -40,9 +40,12 @@ def banner(folder, *options):
         worker.kill_all()
 
 
-def test_the_banner_names_the_queues_that_are_left_out(folder):
-    assert "used by tasks: exports, mail (see -Q)" in banner(folder)
-    assert "used by tasks" not in banner(folder, "-Q", "celery,mail,exports")
+def test_the_banner_names_the_queues_that_are_left_out_and_a_missing_scheduler(folder):
+    plain, complete = banner(folder), banner(folder, "-B", "-Q", "celery,mail,exports")
+    for remark in ("used by tasks: exports, mail (see -Q)", "no scheduler is running"):
+        assert remark in plain
+    assert "used by tasks" not in complete
+    assert "no scheduler" not in complete
 
 
 @pytest.mark.parametrize(

@@ -237,7 +237,11 @@ def _run(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> int:
         remember_launch(config.workdir)
         purge = config.queues if params["purge"] and not was_restarted() else None
         with patch_suspended(config.green_pool):  # probe the broker as the node will use it
-            banner = None if invocation.quiet and purge is None else _banner(invocation, app, config, purge)
+            banner = (
+                None
+                if invocation.quiet and purge is None
+                else _banner(invocation, app, config, purge, has_beat=instance.beat is not None)
+            )
         release_terminal()
         instance.start(banner)
         return instance.exitcode or 0
@@ -252,7 +256,7 @@ def _check_root(config: WorkerConfig) -> None:
 
 
 def _banner(
-    invocation: Invocation, app: Celeriac, config: WorkerConfig, purge: Sequence[str] | None
+    invocation: Invocation, app: Celeriac, config: WorkerConfig, purge: Sequence[str] | None, *, has_beat: bool
 ) -> Callable[[WorkerConfig], str]:
     """Probe the broker, purge the queues in `purge`, and return the function that formats the banner."""
     address = broker_url(app.conf)
@@ -283,6 +287,7 @@ def _banner(
         database=database,
         database_is_new=is_new,
         purged=answer.purged,
+        lacks_scheduler=answer.lacks_scheduler and not has_beat,
         task_queues=_queues_of(app, tasks),
     )
     color = invocation.color is not False and sys.stderr.isatty()

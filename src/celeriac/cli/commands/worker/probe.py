@@ -32,11 +32,12 @@ _BLOCK = 65536
 
 
 class ProbeResult(Struct, frozen=True):
-    """The broker's properties, and the number of purged messages."""
+    """The broker's properties, the number of purged messages, and whether periodic tasks have no scheduler."""
 
     durability: Durability
     shared: bool
     purged: int | None = None
+    lacks_scheduler: bool = False
 
 
 class _ProbeError(Struct, frozen=True):
@@ -140,12 +141,13 @@ def _probe_in_process(app: Celeriac, purge: Sequence[str] | None) -> ProbeResult
     """Open the broker and the backend once, to report configuration errors before the worker starts."""
     broker = app.make_broker()
     facts = broker.facts
-    purged = None
+    purged, lacks_scheduler = None, False
     try:
         broker.open()
         if purge is not None:
             purged = _purge(app, broker, purge)
         _check_backend(app)
+        lacks_scheduler = _lacks_scheduler(app)
     except LoginRefused:
         raise
     except (BrokerUnavailable, BackendUnavailable):
@@ -154,7 +156,7 @@ def _probe_in_process(app: Celeriac, purge: Sequence[str] | None) -> ProbeResult
             raise
     finally:
         broker.close()
-    return ProbeResult(facts.durability, facts.shared, purged)
+    return ProbeResult(facts.durability, facts.shared, purged, lacks_scheduler)
 
 
 def _purge(app: Celeriac, broker: object, queues: Sequence[str]) -> int:
@@ -162,6 +164,12 @@ def _purge(app: Celeriac, broker: object, queues: Sequence[str]) -> int:
         raise CommandError("This broker does not support purging.", "Start the worker without --purge.")
     with closing(app.state_store):
         return sum(purge_queue(app, broker, queue) for queue in queues)
+
+
+def _lacks_scheduler(app: Celeriac) -> bool:
+    with suppress(CeleriacError), closing(app.state_store):  # a remark must not keep the worker from starting
+        return any(warning.kind == "no_scheduler" for warning in app.operations.health.of_schedules())
+    return False
 
 
 def _check_backend(app: Celeriac) -> None:
