@@ -11,8 +11,8 @@ theme:
   name: material
   # No requests to a font service.
   font: false
-  icon:
-    logo: material/sprout
+  logo: images/logo.svg
+  favicon: images/logo.svg
   features:
     - content.code.copy
     - navigation.footer
