@@ -137,7 +137,8 @@ def test_the_oldest_failures_are_dropped_counted_and_logged(request, tmp_path, s
             app.send_task("late", [how], task_id=name).get(limit_s(30), propagate=False)
         eventually(lambda: broker.failures.totals().dropped == 2)
         assert [letter.message.id for letter in broker.failures.page(limit=9).letters] == list("edcx")
-        eventually(lambda: "oldest kept failures" in worker.output())
+        assert worker.stop() == 0
+        assert sum(map(int, re.findall(r"Dropped the (\d+) oldest kept failures", worker.output()))) == 2
 
 
 def test_an_idle_worker_deletes_expired_failures(tmp_path):

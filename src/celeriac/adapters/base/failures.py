@@ -17,8 +17,8 @@ from celeriac.model.message import Bury, DeadLetter, ErrorSummary
 
 TRIM_MAX = 256
 """The most failures that one step deletes."""
-OVERHEAD_BYTES = 600
-"""What a failure is taken to need in indexes, in addition to its message and texts."""
+OVERHEAD_BYTES = 1000
+"""What a failure is taken to need in indexes, in addition to its message and texts. Measured on Redis."""
 MIXED_GROUPS = ("mixed-dead", "mixed-failed")
 """The ids of the groups beyond `GROUPS_MAX`, indexed by `Bury.failed`."""
 _POSITION_MAX = 2**53

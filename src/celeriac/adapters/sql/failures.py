@@ -63,9 +63,13 @@ def _is_count(kind: int, name: str) -> sa.ColumnElement[bool]:
 
 def _add(conn: sa.Connection, kind: int, name: str, number: int, size_bytes: int = 0) -> None:
     """Add to a count, and lock it. If two transactions create it, one is repeated."""
+    ends: dict[str, Any] = {}
+    if kind == _GROUP:  # stored, because MySQL finds the ends of an index range quickly only for a constant name
+        for column, end in (("first_us", sa.func.min), ("last_us", sa.func.max)):
+            ends[column] = conn.scalar(sa.select(end(entry.buried_us)).where(entry.group_id == name))
     added = {"total": counts.total + number, "size_bytes": counts.size_bytes + size_bytes}
-    if not conn.execute(letter_count.update().where(_is_count(kind, name)).values(added)).rowcount:
-        conn.execute(letter_count.insert().values(kind=kind, name=name, total=number, size_bytes=size_bytes))
+    if not conn.execute(letter_count.update().where(_is_count(kind, name)).values(added | ends)).rowcount:
+        conn.execute(letter_count.insert().values(kind=kind, name=name, total=number, size_bytes=size_bytes, **ends))
 
 
 def lock_index(conn: sa.Connection) -> None:
@@ -185,19 +189,19 @@ class SqlFailures(base.BaseFailureStore):
         _, expired, dropped = self._db.read(_outside, limits, 1)
         return self._db.write(_trim, limits) if expired or dropped else (0, 0)
 
-    def _groups(self) -> list[FailureGroup]:
-        rows = self._db.read(_rows, _select_groups())
-        query = sa.select(m.id, m.task_id, m.task, entry.error, entry.failed).where(entry.message_id == m.id)
-        query = query.where(m.id.in_([row.newest for row in rows]), _IS_INDEXED_STATE)
-        examples = {row.id: row for row in self._db.read(_rows, query)}
+    def _groups(self, *, may_repair: bool = True) -> list[FailureGroup]:
+        rows = self._db.read(_rows, letter_count.select().where(counts.kind == _GROUP))
+        query = sa.select(entry.buried_us, m.task_id, m.task, entry.error, entry.failed).where(entry.message_id == m.id)
+        is_newest = entry.failed.in_((0, 1)) & entry.buried_us.in_([row.last_us for row in rows])
+        examples = {row.buried_us: row for row in self._db.read(_rows, query.where(is_newest, _IS_INDEXED_STATE))}
         groups = []
-        for name, total, first, last, newest in rows:
-            if each := examples.get(newest):
+        for row in rows:
+            if each := examples.get(row.last_us):
                 example = each.task_id, each.task, each.error, bool(each.failed)
-                groups.append(base.make_group(name, total, first, last, *example))
-            else:
-                self.page(name, limit=BATCH_ROWS)  # removes the entries that have no message
-        return groups
+                groups.append(base.make_group(row.name, row.total, row.first_us, row.last_us, *example))
+            elif may_repair:
+                self.page(row.name, limit=BATCH_ROWS)  # removes the entries that have no message
+        return self._groups(may_repair=False) if may_repair and len(groups) < len(rows) else groups
 
     def _between(
         self, group: str | None, low: int, high: int, limit: int, oldest_first: bool
@@ -216,18 +220,6 @@ class SqlFailures(base.BaseFailureStore):
             with suppress(*STORE_ERRORS):  # the user may be allowed only to read
                 self._db.write(unindex_removed, gone)
         return [(position, letters.get(position)) for position, _ in entries]
-
-
-def _select_groups() -> sa.Select[Any]:
-    member = letter.alias("member")
-    first, last = (
-        sa.select(end(member.c.buried_us)).where(member.c.group_id == counts.name).scalar_subquery()
-        for end in (sa.func.min, sa.func.max)
-    )
-    newest = sa.select(member.c.message_id).where(member.c.group_id == counts.name).order_by(member.c.buried_us.desc())
-    newest_key = newest.limit(1).scalar_subquery()
-    columns = counts.name, counts.total, first.label("first_us"), last.label("last_us"), newest_key.label("newest")
-    return sa.select(*columns).where(counts.kind == _GROUP)
 
 
 def _rows(conn: sa.Connection, query: sa.Select[Any]) -> Sequence[Any]:

@@ -141,6 +141,8 @@ letter_count = sa.Table(
     sa.Column("name", name_type(), primary_key=True),
     sa.Column("total", sa.BigInteger, nullable=False),
     sa.Column("size_bytes", sa.BigInteger, nullable=False),
+    sa.Column("first_us", sa.BigInteger),
+    sa.Column("last_us", sa.BigInteger),
 )
 
 lease = sa.Table(

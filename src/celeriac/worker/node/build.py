@@ -146,6 +146,7 @@ def _assemble(
     trimmer = None
     if isinstance(broker, SupportsFailures):
         trimmer = FailureTrimmer(broker.failures, config.failure_limits, context.clock)
+        stores.callback(trimmer.close)
     consumer = _make_consumer(context, refusals, trimmer)
     size = PoolSize(context.state.default_pool, post, broker, lambda: consumer.status().queues)
     scaling = PoolScaling(size, context.state.default_pool.policy, config.autoscaler)

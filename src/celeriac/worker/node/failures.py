@@ -54,6 +54,11 @@ class FailureTrimmer:
             self.trim()
         self._log(0)
 
+    def close(self) -> None:
+        """Log the dropped failures that have not been logged yet."""
+        self._throttle = LogThrottle(1, 0.0)
+        self._log(0)
+
     def _log(self, dropped: int) -> None:
         with self._lock:
             self._unlogged += dropped
