@@ -10,7 +10,7 @@ from msgspec.structs import asdict
 from celeriac.operations import BulkAction
 
 
-class Step(Struct, frozen=True, forbid_unknown_fields=True):
+class BulkStep(Struct, frozen=True, forbid_unknown_fields=True):
     """The step that a request asks for."""
 
     cursor: str | None = None
@@ -18,7 +18,7 @@ class Step(Struct, frozen=True, forbid_unknown_fields=True):
     dry_run: bool = False
 
 
-def answer_bulk(action: BulkAction, step: Step | None) -> dict[str, Any]:
+def answer_bulk(action: BulkAction, step: BulkStep | None) -> dict[str, Any]:
     """Carry out one step and return its `BulkReport` with the cursor that it had as `start`. Without `step`, run all."""
     if step is None:
         report = action.run()

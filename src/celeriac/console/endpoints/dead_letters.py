@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from celeriac.console.as_data import letter_to_dict
-from celeriac.console.bulk import Step, answer_bulk
+from celeriac.console.bulk import BulkStep, answer_bulk
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Limit, Name, action, query
 from celeriac.operations import DeadLetterFilter, InvalidArgument
@@ -29,7 +29,7 @@ def retry(
     all: bool = False,
     queue: Name | None = None,
     text: Name | None = None,
-    step: Step | None = None,
+    step: BulkStep | None = None,
 ) -> dict[str, Any]:
     """Return dead letters to their queues, and return their number."""
     return answer_bulk(cluster.operations.dead_letters.retrying(_selection(ids, all, queue, text)), step)
@@ -42,7 +42,7 @@ def drop(
     all: bool = False,
     queue: Name | None = None,
     text: Name | None = None,
-    step: Step | None = None,
+    step: BulkStep | None = None,
 ) -> dict[str, Any]:
     """Delete dead letters, and return their number."""
     return answer_bulk(cluster.operations.dead_letters.deleting(_selection(ids, all, queue, text)), step)

@@ -8,7 +8,7 @@ from msgspec import Struct
 from msgspec.structs import asdict
 
 from celeriac.console.as_data import letter_to_dict
-from celeriac.console.bulk import Step, answer_bulk
+from celeriac.console.bulk import BulkStep, answer_bulk
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Limit, Name, Time, action, query
 from celeriac.operations import FailureFilter, InvalidArgument
@@ -55,7 +55,7 @@ def failures(
 
 @action("failures/retry")
 def retry(
-    cluster: Cluster, ids: tuple[Name, ...] = (), match: _Match | None = None, step: Step | None = None
+    cluster: Cluster, ids: tuple[Name, ...] = (), match: _Match | None = None, step: BulkStep | None = None
 ) -> dict[str, Any]:
     """Retry the tasks with these ids, or all that `match`."""
     return answer_bulk(cluster.operations.failures.retrying(_selection(ids, match)), step)
@@ -63,7 +63,7 @@ def retry(
 
 @action("failures/delete")
 def delete(
-    cluster: Cluster, ids: tuple[Name, ...] = (), match: _Match | None = None, step: Step | None = None
+    cluster: Cluster, ids: tuple[Name, ...] = (), match: _Match | None = None, step: BulkStep | None = None
 ) -> dict[str, Any]:
     """Delete the failures with these ids, or all that `match`."""
     return answer_bulk(cluster.operations.failures.deleting(_selection(ids, match)), step)

@@ -9,7 +9,7 @@ from msgspec import Struct
 from msgspec.structs import asdict
 
 from celeriac.console.as_data import message_to_dict
-from celeriac.console.bulk import Step, answer_bulk
+from celeriac.console.bulk import BulkStep, answer_bulk
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Limit, Name, action, query
 from celeriac.model.errors import InvalidArgument
@@ -96,7 +96,7 @@ def move(
     to: Name,
     ids: tuple[Name, ...] = (),
     match: _Match | None = None,
-    step: Step | None = None,
+    step: BulkStep | None = None,
 ) -> dict[str, Any]:
     """Move the waiting tasks with these ids, or all that `match`, to another queue."""
     return answer_bulk(cluster.operations.queues.moving(queue, _selection(ids, match), to=to), step)
@@ -104,7 +104,7 @@ def move(
 
 @action("queues/delete")
 def delete(
-    cluster: Cluster, queue: Name, ids: tuple[Name, ...] = (), match: _Match | None = None, step: Step | None = None
+    cluster: Cluster, queue: Name, ids: tuple[Name, ...] = (), match: _Match | None = None, step: BulkStep | None = None
 ) -> dict[str, Any]:
     """Delete the waiting tasks with these ids, or all that `match`."""
     return answer_bulk(cluster.operations.queues.deleting(queue, _selection(ids, match)), step)
@@ -112,7 +112,7 @@ def delete(
 
 @action("queues/run-now")
 def run_now(
-    cluster: Cluster, queue: Name, ids: tuple[Name, ...] = (), match: _Match | None = None, step: Step | None = None
+    cluster: Cluster, queue: Name, ids: tuple[Name, ...] = (), match: _Match | None = None, step: BulkStep | None = None
 ) -> dict[str, Any]:
     """Make the delayed tasks with these ids, or all that `match`, ready."""
     return answer_bulk(cluster.operations.queues.running_now(queue, _selection(ids, match)), step)
