@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Literal, get_args
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from celeriac.client.unique import purge_queue
 from celeriac.control.queue_age import front_times, sent_at
@@ -17,11 +18,13 @@ from celeriac.model.ids import one_or_many
 from celeriac.model.message import Depth, MessageState, PeekedMessage, WaitingState
 from celeriac.model.ports import SupportsBacklog, SupportsBindingList, SupportsTopology
 from celeriac.model.ports.backlog import ScanStep
+from celeriac.model.states import REVOKED
 from celeriac.operations.bulk import STEP_SIZE, BulkAction
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import TaskMessage, describe_message, head_of, listing_limit
 from celeriac.operations.queue_counts import RateMeter, Rates
 from celeriac.operations.waiting import Delete, Matcher, Move, RunNow, WaitingFilter
+from celeriac.runtime.batches import batched
 from celeriac.settings.adapters import make_entities
 
 READ_WHOLE_MAX = 10_000
@@ -46,6 +49,8 @@ class WaitingTask(Struct, frozen=True):
     crashes: int
     sent_at: float | None = None
     """POSIX seconds. Except on SQLite, it is not known for a retry, a later step of a workflow or another kind of id."""
+    is_revoked: bool = False
+    """Whether its stored state is REVOKED. The message stays until it is due, and is then discarded by a worker."""
 
 
 class WaitingPage(Struct, frozen=True):
@@ -150,10 +155,8 @@ class QueueOperations:
         """
         if state is not None and state not in get_args(MessageState):
             raise InvalidArgument("state", f"expected one of {', '.join(get_args(MessageState))}, not {state!r}")
-        return [
-            _describe(self._connections, view)
-            for view in self._connections.admin().peek(queue, listing_limit(limit), state)
-        ]
+        views = self._connections.admin().peek(queue, listing_limit(limit), state)
+        return _mark_revoked(self._connections, [_describe(self._connections, view) for view in views])
 
     def stats(
         self, names: str | Sequence[str] = (), *, configured: bool = False, interval_s: float = 1.0
@@ -233,14 +236,14 @@ class QueueOperations:
             for view in step.messages:
                 if matches(view.message):
                     if len(tasks) == wanted:
-                        return WaitingPage(tasks, cursor, examined)
+                        return WaitingPage(_mark_revoked(self._connections, tasks), cursor, examined)
                     tasks.append(_describe(self._connections, view))
                 examined, cursor = examined + 1, view.cursor
             if not whole and examined >= _EXAMINED_MAX:
                 if len(tasks) == wanted or sum(self._sizes(queue, None).values()) > READ_WHOLE_MAX:
-                    return WaitingPage(tasks, step.cursor, examined)
+                    return WaitingPage(_mark_revoked(self._connections, tasks), step.cursor, examined)
                 whole = True
-        return WaitingPage(tasks, None, examined)
+        return WaitingPage(_mark_revoked(self._connections, tasks), None, examined)
 
     def count(
         self, queue: str, selection: WaitingFilter | None = None, *, by: str | None = None, whole: bool = False
@@ -385,6 +388,14 @@ class QueueOperations:
             for name in sorted({*entities.names(), *app.router().queues})
             for exchange, key, _ in entities.queue(name).all_bindings
         ]
+
+
+def _mark_revoked(connections: Connections, tasks: Sequence[WaitingTask]) -> Sequence[WaitingTask]:
+    revoked: set[str] = set()
+    with suppress(CeleriacError):  # the queue can be listed without the result store
+        for ids in batched([task.message.id for task in tasks], 500):
+            revoked.update(each.id for each in connections.records(ids) if each is not None and each.state == REVOKED)
+    return [replace(task, is_revoked=True) if task.message.id in revoked else task for task in tasks]
 
 
 def _describe(connections: Connections, view: PeekedMessage) -> WaitingTask:

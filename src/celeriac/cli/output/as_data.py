@@ -49,6 +49,7 @@ def message_to_dict(one: WaitingTask) -> dict[str, Any]:
         "priority": one.message.priority,
         "attempt": one.attempt,
         "crashes": one.crashes,
+        "is_revoked": one.is_revoked,
     }
 
 

@@ -134,6 +134,8 @@ def _call(message: TaskMessage) -> str:
 
 
 def _state(one: WaitingTask, now: float) -> str:
+    if one.is_revoked:
+        return f"{one.state}, revoked"
     if one.state == "delayed" and one.due_at is not None:
         return f"due in {format_duration(one.due_at - now)}" if one.due_at > now else "due"
     return one.state

@@ -70,7 +70,10 @@ def messages(
     else:
         selection = WaitingFilter(state=state, task=task, search=search)
         page = operations.search(queue, selection, limit=limit, cursor=cursor, whole=whole)
-    rows = [{**message_to_dict(each.message), "due_at": each.due_at, "sent_at": each.sent_at} for each in page.tasks]
+    rows = [
+        {**message_to_dict(each.message), "due_at": each.due_at, "sent_at": each.sent_at, "is_revoked": each.is_revoked}
+        for each in page.tasks
+    ]
     return {"messages": rows, "cursor": page.cursor, "examined": page.examined, "can_search": operations.can_search()}
 
 

@@ -2,7 +2,7 @@ import { bulkAction } from "../bulk.js";
 import { chart } from "../charts.js";
 import { h } from "../dom.js";
 import { count, number, sentence, span } from "../format.js";
-import { action, amount, badge, card, empty, meter, searchBox, table, tabs, taskCell, time, url } from "../widgets.js";
+import { action, amount, badge, card, empty, meter, searchBox, stateBadge, table, tabs, taskCell, time, url } from "../widgets.js";
 
 const STATES = { ready: "Ready", delayed: "Delayed", claimed: "Claimed" };
 const PERIODS = { "5m": "5 min", "1h": "Hour", "24h": "Day", "7d": "Week" };
@@ -145,12 +145,12 @@ function listing(page, depth, state) {
   const { messages, cursor, examined, can_search: canSearch } = page.data.messages ?? {};
   if (page.errors.messages || !messages) return card(null, empty("The messages cannot be shown", sentence(page.errors.messages.message)));
   const columns = [
-    { title: "Task", cell: taskCell },
+    { title: "Task", cell: (message) => [taskCell(message), message.is_revoked && stateBadge("REVOKED")] },
     { title: "Id", width: 320, cell: ({ id }) => h("div.mono.faint", id) },
     { title: "Sent", class: "number", width: 120, cell: ({ sent_at: at }) => (at ? time(at) : unknown()) },
     { title: "Retries", class: "number", width: 80, cell: ({ retries }) => amount(retries) },
     state === "delayed" && { title: "Due", class: "number", width: 120, cell: (message) => time(message.due_at) },
-    state === "delayed" && canSearch && { title: "", width: 110, cell: ({ id }) => runNowButton(page, "Run now", depth.queue, { ids: [id] }) },
+    state === "delayed" && canSearch && { title: "", width: 110, cell: ({ id, is_revoked: isRevoked }) => !isRevoked && runNowButton(page, "Run now", depth.queue, { ids: [id] }) },
   ];
   const isPartial = cursor && messages.length < 50;
   const nothing = isPartial ? "None in this part of the queue" : page.params.task || page.params.search ? "No matching tasks" : "No messages";
