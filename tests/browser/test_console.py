@@ -23,7 +23,7 @@ expect.set_options(timeout=WAIT_S * 1000)
 
 pytestmark = pytest.mark.proof
 
-PAGES = ("overview", "tasks", "queues", "workers", "schedules", "failures", "dead")
+PAGES = ("overview", "tasks", "workflows", "queues", "workers", "schedules", "failures", "dead")
 MARKUP = "<b id=planted>bold</b>"
 
 

@@ -64,6 +64,7 @@ class StepEvent(Struct, frozen=True, gc=False, array_like=True):
     at: float
     id: str
     name: str
+    """Empty if the event was not seen by a worker, but concluded from the stored result of the last task."""
     state: str
     """The state of a run, RECEIVED, or PENDING after an operator has retried it."""
     place: WorkflowPlace
@@ -137,6 +138,10 @@ class WorkflowRecord(Struct, array_like=True):
                 self.members_left += (0 if self.has_size else place.group_size or 0) - 1
                 self.has_size |= place.group_size is not None
             self.is_ended |= place.role == "last" or (self.has_size and self.members_left <= 0)
+        if not event.name and event.state != SUCCESS and self.failed:
+            return
+        if event.name and event.state != SUCCESS and not self.steps.get(self.end_id, event).name:
+            del self.steps[self.end_id]  # the step that it stood for has been recorded, or retried
         known = self.steps.get(event.id)
         if event.at >= known.at if known else event.is_repeated or event.state in FAILED_STATES:
             self.steps[event.id] = event

@@ -15,7 +15,7 @@ from celeriac.history.workflows import FAILED_STATES, StepEvent, WorkflowPlace, 
 from celeriac.model.derived_ids import ids_before, is_derived
 from celeriac.model.errors import CeleriacError, ImproperlyConfigured, InvalidArgument
 from celeriac.model.message import Message
-from celeriac.model.states import FAILURE, PENDING, REVOKED, SUCCESS
+from celeriac.model.states import FAILURE, PENDING, RECEIVED, REVOKED, SUCCESS
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import head_of
 from celeriac.operations.workers import WorkerOperations
@@ -24,6 +24,7 @@ from celeriac.result.diagnosis import DATA_FORMATS, Reason, steps_after
 from celeriac.runtime.batches import batched
 from celeriac.wire.protocol2 import decode_request
 
+_UNRECORDED = "this task or an earlier one has failed or was revoked, but no worker has recorded that"
 _LISTED_MAX = 1000
 _LISTED_STEPS_MAX = 3
 _EARLIER_IDS_MAX = 5000
@@ -190,19 +191,19 @@ class WorkflowOperations:
 
     def _failed_steps(self, task_id: str, record: WorkflowRecord | None) -> Sequence[FailedStep]:
         """Return failed steps that may be in the workflow of a task, oldest first."""
-        if record is not None and record.failed:
-            return [_step(event, can_retry=False) for event in record.failed]
+        if record is not None and (events := [event for event in record.failed if event.name]):
+            return [_step(event, can_retry=False) for event in events]
         # A task with a random id in the middle of a workflow has no record of its own.
         naming = (run for run in self._connections.related_runs({task_id}) if run.state in FAILED_STATES)
         for end_id in {run.steps[-1].id for run in naming if run.steps} - {task_id} if record is None else ():
             if (found := self._record(end_id)) is not None:
-                return [_step(event, can_retry=False) for event in found.failed]
+                return [_step(event, can_retry=False) for event in found.failed if event.name]
         # The failures are kept also without a history, and before its next write.
         letters = self._connections.letters(ids_before(task_id, _EARLIER_IDS_MAX)).values()
         return sorted((letter_step(each) for each in letters if not each.parked), key=lambda step: step.failed_at)
 
     def _catch_up(self, records: Sequence[WorkflowRecord]) -> Sequence[StepEvent]:
-        """Add the successes that only the result store knows to these records, and return them as events.
+        """Add the outcomes that only the result store knows to these records, and return them as events.
 
         The history lacks the last runs of a killed worker, and those of workers that do not record it.
         """
@@ -210,9 +211,16 @@ class WorkflowOperations:
         stored = self._connections.records([task_id for _, task_id in watched])
         events: list[StepEvent] = []
         for (record, task_id), result in zip(watched, stored, strict=True):
-            if result is None or result.state != SUCCESS:
-                continue
             is_group = record.end_id in record.group_ids
+            if result is None or result.state != SUCCESS:
+                # A step that was retried may have left its old failure in the later ones.
+                is_retried = any(event.state in {PENDING, RECEIVED} for event in record.steps.values())
+                is_news = task_id == record.end_id and record.state == "open" and not is_retried
+                if is_news and result is not None and result.state in FAILED_STATES:
+                    place = WorkflowPlace(task_id)
+                    events.append(StepEvent(record.updated_at, task_id, "", result.state, place, error=_UNRECORDED))
+                    record.add(events[-1])
+                continue
             is_last = self._is_group_done(record) if is_group else task_id == record.end_id
             if is_last or task_id in record.steps:
                 # Not at the current time, so that a later failure of a task with the same id still counts.

@@ -12,6 +12,7 @@ import pytest
 from celeriac import Celeriac
 from celeriac.exceptions import ImproperlyConfigured
 from celeriac.history import Activity, TaskRun, search
+from celeriac.history.workflows import StepEvent, WorkflowPlace
 from celeriac.history.writer import HistoryWriter
 from celeriac.model.ids import new_id
 from support.databases import new_url
@@ -137,3 +138,29 @@ def test_a_store_that_cannot_hold_the_history_is_named(tmp_path):
     app = Celeriac(broker="memory://", state_backend=f"file://{tmp_path}", set_as_current=False)
     with app, pytest.raises(ImproperlyConfigured, match="set state_backend to a Redis, SQLite or SQL"):
         app.history.search()
+
+
+def test_the_events_of_a_workflow_give_the_same_record_in_any_order(app):
+    index, choose = app.history.workflow_index(), random.Random(1)
+    states = ["RECEIVED", "FAILURE", "PENDING", "SUCCESS"]
+    for length, expected in enumerate(["open", "failed", "open", "open", "closed"], 1):
+        for number in range(4):
+            end = f"end-{length}-{number}"
+            steps = [("step", state, "step") for state in states] + [(end, "SUCCESS", "last")]
+            events = [
+                StepEvent(NOW + at, task_id, "add", state, WorkflowPlace(end, "add", role), is_repeated=at > 1)
+                for at, (task_id, state, role) in enumerate(steps[:length])
+            ]
+            for event in choose.sample(events, length):
+                index.add([event])
+            assert (index.get(end).state, index.get(end).started_at) == (expected, NOW)
+    assert [len(index.newest(state, None, 100)) for state in ("open", "failed")] == [12, 4]
+
+
+def test_workflows_are_limited_by_age_and_number(app):
+    index, writer = app.history.workflow_index(), HistoryWriter(app.history.store())
+    index.add([StepEvent(NOW + at, f"s{at}", "add", "FAILURE", WorkflowPlace(f"end{at}")) for at in range(10)])
+    for now, expires_s, count_max, left in ((NOW + 10, 8.5, None, 8), (NOW, None, 3, 3), (NOW + 99, 1, None, 0)):
+        writer.trim(now, expires_s, count_max)
+        assert [each.end_id for each in index.newest("failed", None, 100)] == [f"end{9 - n}" for n in range(left)]
+    assert app.history.store().scan_sorted(EVERYTHING, 10) == []

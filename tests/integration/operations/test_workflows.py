@@ -11,7 +11,7 @@ import pytest
 from celeriac import Celeriac, chain, chord, group
 from celeriac.cli import main
 from celeriac.console import console_app
-from celeriac.operations import InvalidArgument, WorkflowSummary
+from celeriac.operations import InvalidArgument, WaitingFilter, WorkflowSummary
 from celeriac.testing.worker import start_worker
 from support.apps.shop_jobs import make_app
 from support.console import WAIT_S, serving, shop_on
@@ -207,7 +207,7 @@ def test_without_the_history_the_id_of_a_workflow_still_leads_to_its_kept_step(u
         assert not app.operations.workflows.list().has_history
 
 
-def test_a_workflow_whose_last_runs_were_not_recorded_leaves_the_list(tmp_path):
+def test_a_workflow_whose_last_runs_were_not_recorded_leaves_the_list_or_fails(tmp_path):
     with make_app(broker=f"sqlite:///{tmp_path}/celeriac.db") as app:
         first, other = (
             app.signature("add", (1, 1), immutable=True),
@@ -215,17 +215,26 @@ def test_a_workflow_whose_last_runs_were_not_recorded_leaves_the_list(tmp_path):
         )
         with start_worker(app, perform_ping_check=False):
             results = [chain(first, other).delay(), group(first, other).delay(), chord([first, other], other).delay()]
-            becomes(lambda: set(listed(app, "open")), {result.id for result in results})
+            broken = chain(first, app.signature("fail", queue="other"), other).delay()
+            becomes(lambda: set(listed(app, "open")), {result.id for result in (*results, broken)})
         with start_worker(app, perform_ping_check=False, task_history=False, queues=["other"]):
             for result in results:
                 result.get(timeout=WAIT_S)
-        assert listed(app) == {}
+            broken.get(timeout=WAIT_S, propagate=False)
+        assert {key: each.state for key, each in listed(app).items()} == {broken.id: "failed"}
+        assert app.operations.tasks.why(broken.id).failed_id == broken.parent.id
         assert app.history.workflow_index().newest("open", None, 10) == []
+        app.operations.failures.retrying(broken.parent.id).run()
+        assert {key: each.state for key, each in listed(app).items()} == {broken.id: "open"}
 
 
-def test_a_revoked_delayed_task_keeps_its_name(url):
+def test_a_revoked_delayed_task_keeps_its_name_and_is_marked_in_its_queue(url):
     with make_app(broker=url) as app:
         result = app.send_task("add", (1, 2), countdown=3600)
+        other = app.send_task("add", (3, 4), countdown=3600)
         app.operations.tasks.revoke(result.id)
+        queues = app.operations.queues
+        for tasks in (queues.peek("celery"), queues.search("celery", WaitingFilter(state="delayed")).tasks):
+            assert {task.message.id: task.is_revoked for task in tasks} == {result.id: True, other.id: False}
         details = app.operations.tasks.describe(result.id)
         assert (details.name, details.args, details.state) == ("add", "(1, 2)", "REVOKED")

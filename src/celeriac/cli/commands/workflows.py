@@ -126,4 +126,4 @@ def _show_graph(invocation: Invocation, graph: WorkflowGraph) -> None:
 
 
 def _describe(step: FailedStep) -> str:
-    return f"{step.name}[{step.id}]: {one_line(step.error)}"
+    return f"{step.name or 'unknown step'}[{step.id}]: {one_line(step.error)}"

@@ -6,7 +6,7 @@ import { badge, card, empty, historyHint, meter, table, tabs, time, url } from "
 const SHOWN_STEPS_MAX = 5;
 
 const stepCell = (step) => [
-  h("a.name.clip", { href: url("task", { id: step.id }), title: step.id }, step.name),
+  h("a.name.clip", { href: url("task", { id: step.id }), title: step.id }, step.name || "Unknown step"),
   h("div.mono.clip.toned.bad", { title: step.error }, step.error),
 ];
 

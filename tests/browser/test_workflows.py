@@ -1,0 +1,80 @@
+"""An operator finds a stuck workflow in the console, and retries its failed step."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from starlette.applications import Starlette
+from starlette.routing import Mount
+
+from celeriac import Celeriac, chain, chord, group
+from celeriac.console import console_app
+from support.console import WAIT_S, serving, shop_on
+
+expect = pytest.importorskip("playwright.sync_api", reason="needs Playwright; run `make test-console`").expect
+expect.set_options(timeout=WAIT_S * 1000)
+
+pytestmark = pytest.mark.proof
+
+
+@pytest.fixture
+def shop(tmp_path) -> Iterator[Celeriac]:
+    with shop_on(tmp_path, f"sqlite:///{tmp_path}/celeriac.db") as (app, _):
+        yield app
+
+
+@pytest.fixture
+def site(shop) -> Iterator[str]:
+    with serving(Starlette(routes=[Mount("/console", console_app(shop))])) as client:
+        yield str(client.base_url)
+
+
+def check_widths(page, name: str) -> None:
+    for width in (390, 1280):
+        page.set_viewport_size({"width": width, "height": 900})
+        assert page.evaluate("document.documentElement.scrollWidth") <= width
+        if folder := os.environ.get("SCREENSHOTS"):
+            page.screenshot(path=Path(folder, f"{name}-{width}.png"))
+
+
+def test_a_failed_workflow_is_found_retried_and_leaves_the_list(page, shop, tmp_path):
+    page.goto("#/workflows")
+    expect(page.get_by_text("--task-history")).to_be_visible()
+    stock, gate, add = tmp_path / "stock", tmp_path / "gate", shop.signature("add", (1, 1), immutable=True)
+    header = [add, shop.signature("reviewed", (str(stock),), immutable=True), add]
+    order = chain(add, chord(header, add), shop.signature("hold", (str(gate),), immutable=True)).delay()
+    members = group(add, shop.signature("add", (2, 2), queue="nowhere")).delay()
+    row = page.locator("tbody tr", has_text="add → hold")
+    expect(row).to_contain_text("FileNotFoundError")
+    expect(row).to_contain_text("3 of 6")
+    expect(page.locator("tbody tr", has_text="Open")).to_contain_text("1 of 2")
+    check_widths(page, "workflows")
+
+    row.get_by_role("link", name="add → hold").click()
+    expect(page.locator(".heading")).to_contain_text(order.id)
+    expect(page.locator(".heading h2")).to_have_text("hold")
+    expect(page.locator(".node[data-failed]")).to_contain_text("reviewed")
+    check_widths(page, "failed-workflow")
+    stock.write_text("1")
+    page.locator(".card", has_text="Failed step").get_by_role("button", name="Retry").click()
+    expect(page.locator(".heading .badge")).to_have_text("Running")
+    expect(page.get_by_text("Failed step")).to_have_count(0)
+
+    page.goto("#/workflows?state=open")
+    expect(row).to_contain_text("5 of 6")
+    gate.touch()
+    expect(row).to_have_count(0)
+    page.goto(f"#/task?id={members.id}")
+    expect(page.get_by_text("A group of tasks")).to_be_visible()
+    expect(page.locator(".node")).to_have_count(2)
+    check_widths(page, "group")
+
+
+def test_a_revoked_delayed_task_is_marked_in_its_queue_and_keeps_its_name(page, shop):
+    shop.revoke(shop.send_task("add", (1, 2), countdown=3600).id)
+    page.goto("#/queue?queue=celery&state=delayed")
+    page.locator("tbody tr", has_text="Revoked").get_by_role("link", name="add").click()
+    expect(page.locator(".heading h2")).to_have_text("add")
