@@ -69,6 +69,15 @@ def die(*args: Any) -> None:
 
 
 @app.task
+def until_fixed(value: int, dies: bool = False) -> int:
+    """Fail, or be killed, until the file `fixed` exists."""
+    if not Path("fixed").exists():
+        (die if dies else fail)(value)
+    note("succeeded", value)
+    return value
+
+
+@app.task
 def die_once(value: int, name: str) -> int:
     """Be killed at the first run."""
     first = not Path(name).exists()
