@@ -13,6 +13,7 @@ from types import CoroutineType
 from typing import Any
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from celeriac.core.execute import call_while_handling
 from celeriac.core.workflow.advance import Links, after_success, errback_starts
@@ -40,7 +41,7 @@ from celeriac.model.canvas import Leaf, Node
 from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.context import Context, Run, enter_run, leave_run
 from celeriac.model.derived_ids import DerivedIds
-from celeriac.model.errors import CeleriacError, DecodeError, EncodeError
+from celeriac.model.errors import CeleriacError, DecodeError, EncodeError, Interruption
 from celeriac.model.message import Message, Record
 from celeriac.model.plans import FollowingSteps, NextStep, PlanBuilder, PlanPage
 from celeriac.model.result_handle import tuple_if_handle
@@ -212,7 +213,14 @@ class Workflow(Struct, eq=False):
             header_outcome(env, position, states.FAILURE, error, "" if at or own else self.fields.id)
             for at, position in enumerate(skipped)
         ]
-        return ends if own is None else [header_outcome(env, own, state, error), *ends]
+        ends = ends if own is None else [header_outcome(env, own, state, error), *ends]
+        policy = self.run.task.policy
+        # Our own errors, such as a lost process or a rejection, may make a dead letter whatever the policy says.
+        is_kept = outcome.state != states.FAILURE or isinstance(error, (CeleriacError, Interruption))
+        if is_kept or policy.keep_failures or policy.acks_on_failure is False:
+            return ends
+        # Nothing can be retried, so the chord need not keep its results.
+        return [replace(end, part=replace(end.part, is_failure=False)) for end in ends]
 
     # The `ChordWorkflow` protocol.
 

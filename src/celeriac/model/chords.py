@@ -32,7 +32,7 @@ class HeaderResult(Struct, frozen=True, gc=False, array_like=True):
     If this task completes the chord, the header results are kept for at most this long.
     """
     is_failure: bool = False
-    """Whether the state is FAILURE, so that a retry may change it. Only a `ResumableChordStore` reads this."""
+    """Whether the task has failed and may be retried. Only a `ResumableChordStore` reads this."""
 
 
 class CompletedHeader(Struct, frozen=True):

@@ -37,8 +37,8 @@ class Shop:
     """An app whose tasks are named by their last argument, which is also their id, and fail while they are `broken`."""
 
     def __init__(self, url: str) -> None:
-        self.app = app = Celeriac("resume", broker=url, backend=url)
-        app.conf.update(workflow_form="stored", workflow_stored_steps_min=3)
+        self.app = app = Celeriac("resume", broker=url)
+        app.conf.update(result_backend=url, workflow_form="stored", workflow_stored_steps_min=3)
         self.broken: Counter[str] = Counter()
         """How many more runs of each task fail."""
         self.succeeded: Counter[str] = Counter()
@@ -209,6 +209,33 @@ def test_a_task_that_was_added_to_a_chord_resumes_it(shop):
     assert sorted(result.get(timeout=5)[0]) == ["added", "adder"]
 
 
+@on_all_stores
+def test_a_step_that_fails_before_a_group_in_a_header_fails_and_resumes_each_of_its_members(shop):
+    result = shop.start(chord([shop.s("a") | group(shop.s("b"), shop.s("c")), shop.s("d")], shop.s("body")), "a")
+    assert result.state == "FAILURE"
+    shop.retry("a")
+    assert result.state == "PENDING"
+    shop.work()
+    assert result.get(timeout=5) == [[[["a", "b"], ["a", "c"]], "d"], "body"]
+
+
+@pytest.mark.parametrize(("acks_on_failure", "is_kept"), [(True, False), (False, True)])
+def test_a_chord_keeps_its_results_only_for_a_failure_that_can_be_retried(shop, acks_on_failure, is_kept):
+    shop.app.conf.update(task_keep_failures=False, task_acks_on_failure=acks_on_failure)
+    result = shop.start(chord(map(shop.s, "ab"), shop.s("body")), "a")
+    assert result.state == "FAILURE"
+    assert (shop.app.result_consumer.backend().withdraw_failures(result.parent.id, {}, True) is not None) is is_kept
+
+
+def test_a_chord_on_a_store_that_cannot_count_again_says_so(shop, tmp_path):
+    (tmp_path / "results").mkdir()
+    shop.app.conf.update(result_backend=f"file://{tmp_path}/results", workflow_form="embedded")
+    result = shop.start(chord(map(shop.s, "ab"), shop.s("body")), "a")
+    assert "cannot count a member of a chord again" in shop.preview("a").obstacle
+    shop.retry("a")
+    assert (shop.app.AsyncResult("a").state, result.state) == ("PENDING", "FAILURE")
+
+
 def test_the_same_group_result_waits_for_a_retried_member(shop):
     result = shop.start(group(shop.s("a"), shop.s("b") | shop.s("c")), "b")
     with pytest.raises(KeyError):
@@ -249,6 +276,16 @@ def test_a_workflow_that_cannot_resume_says_why_and_stays_failed(shop, redis_ser
     results.plans = StoredPlans(results.keys)  # as a worker that has not cached the pages
     shop.work()
     assert (result.state, shop.succeeded["body"]) == ("FAILURE", 0)
+
+
+@on_all_stores
+def test_the_console_resets_pickled_results(shop):
+    shop.app.conf.update(result_serializer="pickle", accept_content=["pickle", "json"])
+    result = shop.start(chord(map(shop.s, "ab"), shop.s("body")), "a")
+    assert shop.app.operations.without_pickle.failures.retry("a").warnings == {}
+    assert result.state == "PENDING"
+    shop.work()
+    assert result.get(timeout=5) == [["a", "b"], "body"]
 
 
 def test_a_large_message_resumes_its_chain_while_its_blob_exists(shop, tmp_path):
