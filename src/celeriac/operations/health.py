@@ -83,7 +83,7 @@ class HealthOperations:
         overdue = {str(each.name): each.overdue_since.timestamp() for each in own if each.overdue_since}
         found = []
         if active and not has_scheduler:
-            text = "No scheduler is running, so no schedule is sent. Start `celeriac beat`, or a worker with -B."
+            text = "No scheduler is running, so no schedule is sent. Start `celeriac beat`, or a worker with `-B`."
             found.append(HealthWarning("no_scheduler", text, active))
         if overdue:
             listed = _listed([f"{name} (due at {_time(at)})" for name, at in overdue.items()])
@@ -125,7 +125,7 @@ class HealthOperations:
         if recent.total() < _FAILURES_MIN or rate < _RISE_FACTOR * usual_rate:
             return []
         names = [name for name, _ in recent.most_common()]
-        text = f"Failures are rising: {amount} in the last 5 minutes, most of them of {names[0]}."
+        text = f"Failures are rising: {amount} in the last 5 minutes, mostly of the task {names[0]}."
         return [HealthWarning("failures_rising", text, names)]
 
 
