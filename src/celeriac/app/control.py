@@ -431,6 +431,10 @@ class Inspect:
             ids = tuple(ids[0])
         return self._ask("query_task", ids=list(ids))
 
+    def stack(self, task_id: str) -> Any:
+        """Return the stack of a task, or None from a node that is not running it. See `app.operations.tasks.stack`."""
+        return self._ask("stack", task_id=task_id)
+
     def report(self) -> Any:
         """Return versions and settings as ``{"ok": text}``."""
         return self._ask("report")

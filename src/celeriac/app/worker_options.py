@@ -194,6 +194,7 @@ def _log_fields(conf: Settings, as_json: bool | None) -> dict[str, Any]:
         "redirect_stdouts": options.redirect_stdouts,
         "redirect_stdouts_level": options.redirect_stdouts_level,
         "log_color": options.color,
+        "log_lines_max": conf["task_log_lines_max"],
         "log_json": bool(_first(as_json, options.json)),
     }
 

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
 
 _HELP_ORDER = (
-    "worker", "beat", "schedule", "call", "result", "why", "history", "workflows", "gateway", "status", "inspect", "control", "events",
+    "worker", "beat", "schedule", "call", "result", "task", "why", "history", "workflows", "gateway", "status", "inspect", "control", "events",
     "console", "queues", "purge", "migrate", "schema", "serve", "list", "multi", "chaos", "logtool", "shell",
     "graph", "report", "doctor", "upgrade",
 )  # fmt: skip

@@ -104,6 +104,12 @@ _DECLARED = (
         "Show which workers hold these tasks and whether they are running.",
         (Argument("ids", "texts", "Task ids.", is_required=True),),
     ),
+    Command(
+        "stack",
+        "inspect",
+        "Show where a running task is now, without disturbing it.",
+        (Argument("task_id", "text", "Task id.", is_required=True),),
+    ),
     Command("report", "inspect", "Show a worker's versions and settings as text."),
     Command(
         "conf",

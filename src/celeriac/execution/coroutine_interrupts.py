@@ -27,10 +27,10 @@ class InterruptibleCoroutine:
     It adds no overhead until then, because `send` is the coroutine's own method.
     """
 
-    __slots__ = ("_coroutine", "_error", "send", "task")
+    __slots__ = ("_error", "coroutine", "send", "task")
 
     def __init__(self, coroutine: Coroutine[Any, Any, Any]) -> None:
-        self._coroutine = coroutine
+        self.coroutine = coroutine
         self._error: BaseException | None = None
         self.send: Callable[[Any], Any] = coroutine.send
         self.task: asyncio.Task[Any] | None = None
@@ -55,19 +55,19 @@ class InterruptibleCoroutine:
         An unstarted coroutine is started instead: code that cancels all tasks of a loop cannot mean a job that has not
         begun, and a coroutine that never starts would occupy its slot forever.
         """
-        if inspect.getcoroutinestate(self._coroutine) == inspect.CORO_CREATED:
+        if inspect.getcoroutinestate(self.coroutine) == inspect.CORO_CREATED:
             while self._uncancel():
                 pass
             return self.send(None)
-        return self._coroutine.throw(self._reason_for(error))
+        return self.coroutine.throw(self._reason_for(error))
 
     def close(self) -> None:
         """Close the coroutine, unless it has yet to start."""
-        if inspect.getcoroutinestate(self._coroutine) != inspect.CORO_CREATED:
-            self._coroutine.close()
+        if inspect.getcoroutinestate(self.coroutine) != inspect.CORO_CREATED:
+            self.coroutine.close()
 
     def __await__(self) -> Any:
-        return self._coroutine.__await__()
+        return self.coroutine.__await__()
 
     def _reason_for(self, error: BaseException) -> BaseException:
         from asyncio import CancelledError
@@ -102,10 +102,10 @@ class GuardedCoroutine(InterruptibleCoroutine):
 
     def throw(self, error: BaseException, value: object = None, traceback: object = None) -> Any:
         """Throw into the coroutine, replacing our own cancellation with the interrupt that caused it."""
-        return self._step(self._coroutine.throw, self._reason_for(error))
+        return self._step(self.coroutine.throw, self._reason_for(error))
 
     def _send(self, value: Any) -> Any:
-        return self._step(self._coroutine.send, value)
+        return self._step(self.coroutine.send, value)
 
     def _step(self, call: Callable[[Any], Any], value: Any) -> Any:
         guard = self._guard
@@ -119,10 +119,10 @@ class GuardedCoroutine(InterruptibleCoroutine):
                     guard.enter()
             except INTERRUPT_ERRORS as error:
                 guard.inside = depth
-                if is_finished(self._coroutine):
+                if is_finished(self.coroutine):
                     raise
                 # The interrupt arrived just before or after the coroutine's own code.
-                call, value = self._coroutine.throw, as_cancelled(error)
+                call, value = self.coroutine.throw, as_cancelled(error)
 
 
 def as_cancelled(error: BaseException) -> BaseException:

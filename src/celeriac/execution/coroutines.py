@@ -53,7 +53,8 @@ class CoroutineRunner:
         self._thread = threading.get_ident()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._pid = 0
-        self._interruptible: InterruptibleCoroutine | None = None
+        self.interruptible: InterruptibleCoroutine | None = None
+        """The coroutine that is being run, if it can be interrupted."""
 
     def __call__(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         """Run the coroutine and return its result, or raise its exception."""
@@ -91,7 +92,7 @@ class CoroutineRunner:
         """
         import asyncio
 
-        interruptible = self._interruptible
+        interruptible = self.interruptible
         task = None if interruptible is None else interruptible.task
         if interruptible is None or task is None or task.done() or (running_loop() and asyncio.current_task() is task):
             return False
@@ -100,7 +101,7 @@ class CoroutineRunner:
 
     def wake_coroutine(self) -> None:
         """Wake the suspended coroutine, if any, to deliver the guard's deferred interrupt. Called by another thread."""
-        interruptible = self._interruptible
+        interruptible = self.interruptible
         if interruptible is not None and (task := interruptible.task) is not None:
             with suppress(RuntimeError):  # closed: the thread is ending
                 task.get_loop().call_soon_threadsafe(self._deliver, interruptible)
@@ -116,7 +117,7 @@ class CoroutineRunner:
         guard = self._guard
         if (
             guard is not None
-            and interruptible is self._interruptible
+            and interruptible is self.interruptible
             and isinstance(guard.pending_interrupt, BaseException)
         ):
             error, guard.pending_interrupt = guard.pending_interrupt, None
@@ -131,13 +132,13 @@ class CoroutineRunner:
         outcome: Future[Any] = Future()
 
         async def report() -> None:
-            self._interruptible = interruptible
+            self.interruptible = interruptible
             loop.call_soon(self._deliver, interruptible)  # an interrupt that arrived before this step
             try:
                 try:
                     value = await _unwrap_interrupts(coroutine)
                 finally:
-                    self._interruptible = None
+                    self.interruptible = None
             except BaseException as error:  # noqa: BLE001 - raised again in the caller
                 outcome.set_exception(error)
             else:
@@ -157,11 +158,11 @@ class CoroutineRunner:
         body: Any = interruptible
         # Bypass any task factory set by user code, which is meant for the user's own asyncio tasks.
         task = interruptible.task = asyncio.Task(body, loop=loop)
-        self._interruptible = interruptible
+        self.interruptible = interruptible
         try:
             return loop.run_until_complete(task)
         finally:
-            self._interruptible = None
+            self.interruptible = None
             if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:
                 coroutine.close()  # interrupted before its first step
             if not task.done():

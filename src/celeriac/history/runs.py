@@ -5,6 +5,7 @@ from __future__ import annotations
 from msgspec import Struct, field
 
 from celeriac.model.history import Cause
+from celeriac.model.inspection import LogLine
 
 INTERRUPTED = "INTERRUPTED"
 """The state of a run that ended without an outcome, after which its message went back to the queue."""
@@ -61,6 +62,12 @@ class TaskRun(Struct, frozen=True, gc=False, array_like=True):
     group_id: str | None = None
     steps: tuple[WorkflowStep, ...] = ()
     """Later tasks of its workflow: those that it sent, and those that its message named if it was first or failed."""
+    started_at: float | None = None
+    """POSIX seconds on the worker's clock. None if the task did not start, or an older release recorded the run."""
+    pid: int | None = None
+    """The process that ran it."""
+    log: tuple[LogLine, ...] = ()
+    """The last lines that it logged or printed, oldest first."""
 
 
 class RunFilter(Struct, frozen=True, kw_only=True):

@@ -16,6 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.model.call import Call, RequestFields, Signature
+from celeriac.model.inspection import LogTail
 from celeriac.model.message import Record
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.run import Outcome, Runnable
@@ -331,6 +332,8 @@ class Run(Struct, eq=False):
     the app sends or runs them itself.
     """
     retry_calls: list[Call] = []
+    log: LogTail | None = None
+    """Keeps the last lines that the run logs. None outside a worker."""
     parent: Run | None = None
     """The run that called this one."""
     in_body: bool = False

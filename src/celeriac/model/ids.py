@@ -67,6 +67,12 @@ def created_at(task_id: str) -> float | None:
     return at if abs(time.time() - at) < _AGE_MAX_S else None
 
 
+def is_cut_off(task_id: str) -> bool:
+    """Return whether an id looks like the beginning of a UUID, as if it was copied from a narrow window."""
+    shape = "".join("0" if char in "0123456789abcdef" else char for char in task_id.rstrip(".…"))
+    return 8 < len(shape) < 36 and "00000000-0000-0000-0000-000000000000".startswith(shape)
+
+
 def random_id() -> str:
     """Return a version 4 UUID string, for names that must not reveal their creation time."""
     return str(uuid.uuid4())

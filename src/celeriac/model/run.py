@@ -116,6 +116,8 @@ class OutcomeSummary(Struct, frozen=True, gc=False, array_like=True):
     """Whether the exception is one of those in the task's `throws`."""
     error: Record | None = None
     """The exception as a JSON record, for the hooks of `Task.Request`."""
+    log: bytes = b""
+    """The last lines that the run has logged, as `LogTail.data`."""
 
 
 class JobResult(Struct, frozen=True, gc=False):

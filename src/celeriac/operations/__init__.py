@@ -12,6 +12,7 @@ from celeriac.client.protocols import AppLike
 from celeriac.control.roster import WorkerRecord
 from celeriac.model.errors import InvalidArgument, NotFound
 from celeriac.model.failures import FailureGroup
+from celeriac.model.inspection import LogLine, Stack, StackFrame, TaskStack
 from celeriac.model.message import Depth
 from celeriac.model.ports import Broker
 from celeriac.operations.activity import ActivityOperations, ActivityPoint, ActivityReport, TaskTotals
@@ -31,6 +32,7 @@ from celeriac.operations.queues import (
     WaitingTask,
 )
 from celeriac.operations.results import GroupCounts, ResultOperations, TaskStatus
+from celeriac.operations.running import CurrentRun
 from celeriac.operations.servers import SchemaChange, ServerOperations
 from celeriac.operations.tasks import ResultText, TaskAttempt, TaskDetails, TaskOperations
 from celeriac.operations.waiting import WaitingFilter
@@ -45,6 +47,7 @@ __all__ = [
     "ActivityReport",
     "BulkAction",
     "BulkReport",
+    "CurrentRun",
     "DeadLetterFilter",
     "DeadTask",
     "Depth",
@@ -56,6 +59,7 @@ __all__ = [
     "GroupCounts",
     "HealthWarning",
     "InvalidArgument",
+    "LogLine",
     "NotFound",
     "Operations",
     "QueueBinding",
@@ -63,9 +67,12 @@ __all__ = [
     "Reason",
     "ResultText",
     "SchemaChange",
+    "Stack",
+    "StackFrame",
     "TaskAttempt",
     "TaskDetails",
     "TaskMessage",
+    "TaskStack",
     "TaskStatus",
     "TaskTotals",
     "WaitingCounts",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -9,18 +10,20 @@ from functools import partial
 from traceback import format_exception_only
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from celeriac.client.control import make_control_channel
 from celeriac.client.hidden import hidden_of
-from celeriac.control.client import send_request
+from celeriac.control.client import NO_REPLY_TTL_S, request_replies, send_request
 from celeriac.control.messages import Request
 from celeriac.control.revocation import can_revoke_waiting, unclaimed_unfinished_ids
 from celeriac.history import TaskRun
 from celeriac.history.runs import CAUSE_TEXTS
-from celeriac.model.errors import CeleriacError, TaskRevokedError
+from celeriac.model.errors import CeleriacError, NotFound, TaskRevokedError
 from celeriac.model.hidden import HiddenArguments
 from celeriac.model.history import attempt_of, cause_of
-from celeriac.model.ids import one_or_many
+from celeriac.model.ids import created_at, is_cut_off, one_or_many
+from celeriac.model.inspection import TaskStack
 from celeriac.model.message import Record
 from celeriac.model.ports import Broker, BrokerAdmin, Bus
 from celeriac.model.process_signals import signal_number
@@ -28,11 +31,23 @@ from celeriac.model.progress import Progress
 from celeriac.model.states import FAILURE, PENDING, READY_STATES, REVOKED
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import TaskMessage, describe_message
+from celeriac.operations.running import (
+    STACK_TIMEOUT_S,
+    CurrentRun,
+    current_run,
+    find_active,
+    not_terminated,
+    read_stack,
+)
+from celeriac.operations.workers import REPLY_TIMEOUT_S, ActiveTask
 from celeriac.operations.workflows import WorkflowOperations
 from celeriac.result.backend import make_record_head
 from celeriac.result.diagnosis import Explainer, Reason, steps_after
 from celeriac.wire.records import encode_failure
 from celeriac.wire.saferepr import saferepr
+from celeriac.wire.serialization.serializers import RUNS_CODE
+
+log = logging.getLogger("celeriac.operations")
 
 TEXT_CHARS_MAX = 20_000
 """The longest text of a result or a traceback."""
@@ -91,6 +106,9 @@ class TaskDetails(Struct, frozen=True, kw_only=True):
     result: ResultText | None
     attempts: Sequence[TaskAttempt]
     """The runs in the task history, oldest first."""
+    sent_at: float | None = None
+    """When it was first sent, or its workflow was, in POSIX seconds. Only an id that Celeriac has generated tells."""
+    running: CurrentRun | None = None
 
 
 class TaskOperations:
@@ -137,7 +155,10 @@ class TaskOperations:
         reason = explained.reason
         (record,) = self._connections.records([task_id])
         runs = [run for run in self._connections.related_runs({task_id}) if run.id == task_id]
-        call: TaskMessage | TaskRun | None = runs[-1] if runs else None
+        active = find_active(self._connections, task_id) if reason.kind in {"running", "reserved"} else None
+        if active is not None:
+            reason = Reason("running", f"it is running on {active.worker}", reason.message)
+        call: TaskMessage | TaskRun | ActiveTask | None = runs[-1] if runs else active
         if reason.message is not None and reason.message.id == task_id:
             call = describe_message(self._connections.app, reason.message)
         elif call is None and record is not None and record.state == REVOKED:
@@ -156,7 +177,7 @@ class TaskOperations:
             queue=None if call is None else call.queue,
             args=None if call is None else call.args,
             kwargs=None if call is None else call.kwargs,
-            parent_id=None if call is None else call.parent_id,
+            parent_id=None if call is None or isinstance(call, ActiveTask) else call.parent_id,
             state=state,
             why=reason,
             progress=self._connections.progress(record),
@@ -165,7 +186,55 @@ class TaskOperations:
                 TaskAttempt(number, run, attempt_of(run.starts) - 1, CAUSE_TEXTS.get(cause_of(run.starts)))
                 for number, run in enumerate(runs, 1)
             ],
+            sent_at=None if reason.kind == "not_found" and not runs else created_at(task_id),
+            running=None if active is None else current_run(self._connections, active),
         )
+
+    def stack(self, task_id: str, *, timeout_s: float | None = None) -> TaskStack:
+        """Return where a running task is now, without local variables. The task is not disturbed.
+
+        Args:
+            task_id: The task's id.
+            timeout_s: The longest wait for the workers to say which one runs it, and then for the stack. By default
+                one second and five seconds.
+
+        Raises:
+            NotFound: No worker says that it is running the task. The message tells what is known instead.
+            NotImplementedError: Its worker runs Celery or an older release, or workers cannot be asked on this broker.
+            OperationalError: Its worker did not answer in time.
+        """
+        broker = self._connections.broker()
+        if not (isinstance(broker, Bus) and self._connections.app.conf["worker_enable_remote_control"]):
+            cause = "is off" if isinstance(broker, Bus) else f"the {broker.facts.name} broker does not support"
+            raise NotImplementedError(f"stacks need remote control, which {cause}")
+        active = find_active(self._connections, task_id, timeout_s)
+        if active is None:
+            known = "the id looks cut off" if is_cut_off(task_id) else self.why(task_id).text
+            raise NotFound("task_id", f"no worker says that it is running task {task_id}; {known}")
+        return read_stack(self._connections, active, STACK_TIMEOUT_S if timeout_s is None else timeout_s)
+
+    def terminate(
+        self, task_id: str | Sequence[str], *, signal: str | None = None, timeout_s: float = REPLY_TIMEOUT_S
+    ) -> Sequence[str]:
+        """Revoke tasks and stop those that are running, as `revoke` does, and wait for the workers' answers.
+
+        Returns:
+            The ids that no worker has said that it is stopping. They are revoked, so they will not start.
+        """
+        app, answers = self._connections.app, list[object]()
+
+        def send(request: Request) -> None:
+            broker = app.producer.broker()
+            assert isinstance(broker, Bus)
+            channel = make_control_channel(app, broker)
+            if accept := frozenset(channel.accept) - RUNS_CODE:  # pickled answers are not read
+                found = request_replies(replace(channel, accept=accept), request, timeout_s, life_s=NO_REPLY_TTL_S)
+                answers.extend(reply.answer for reply in found.replies)
+            else:
+                send_request(channel, request)
+
+        self.revoke(task_id, terminate=True, signal=signal, send=send)
+        return not_terminated(one_or_many(task_id), answers)
 
     def revoke(
         self,
@@ -194,6 +263,9 @@ class TaskOperations:
             return
         if signal is not None:
             signal_number(signal)
+        if cut_off := next(filter(is_cut_off, ids), None):
+            text = "The id %s looks cut off: a task id usually has 36 characters. Only this exact id is revoked."
+            log.warning(text, cut_off, extra={"action": "revoked_id_cut_off"})
         broker = app.producer.broker()  # senders revoke too, and need no second connection for it
         if not isinstance(broker, BrokerAdmin):
             raise NotImplementedError(f"the {broker.facts.name} broker cannot store cancellations")

@@ -76,6 +76,8 @@ class ActiveTask(Struct, frozen=True, kw_only=True):
     started_at: float | None
     """POSIX seconds on the worker's clock."""
     progress: Progress | None = None
+    pid: int | None = None
+    """The process that runs it."""
 
 
 class WorkerOperations:
@@ -205,4 +207,5 @@ def _active_task(worker: str, task: dict[str, Any]) -> ActiveTask:
         args=text("args"),
         kwargs=text("kwargs"),
         started_at=task.get("time_start"),
+        pid=task.get("worker_pid"),
     )

@@ -37,6 +37,8 @@ from celeriac.wire.ipc import InterruptFrame, JobFrame, ReadyFrame, RecordFrame,
 class AsyncJobRunner(JobRunner, Protocol):
     """A runner of jobs in one slot of the loop, or on one thread."""
 
+    on_loop: InterruptibleCoroutine | None
+
     def perform_async(self, job: JobFrame) -> Coroutine[Any, Any, JobResult]:
         """Run one job of a coroutine task. Await it in its own `asyncio.Task`."""
         ...
@@ -288,7 +290,7 @@ class AsyncioHost:
                 return
             # asyncio accepts it as a coroutine; the type stubs do not.
             body: Any = InterruptibleCoroutine(self._run_job(loop_slot))
-            loop_slot.interruptible = body
+            loop_slot.interruptible = loop_slot.runner.on_loop = body
             # Bypass any task factory set by user code, which might start the task eagerly.
             loop_slot.task = body.task = asyncio.Task(body, loop=self._loop)
             self._starting += 1

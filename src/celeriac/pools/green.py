@@ -41,16 +41,16 @@ CallSoon = Callable[[Callable[[], None]], object]
 class GreenGuard(ThreadGuard):
     """The interrupt guard of a greenlet. The exception is raised where the greenlet waits."""
 
-    __slots__ = ("_call_soon", "_greenlet")
+    __slots__ = ("_call_soon", "greenlet")
 
     def __init__(self, call_soon: CallSoon) -> None:
         super().__init__()
         self._call_soon = call_soon
-        self._greenlet = getcurrent()
+        self.greenlet = getcurrent()
 
     def adopt(self) -> None:
         """Guard the calling greenlet from now on."""
-        self._greenlet = getcurrent()
+        self.greenlet = getcurrent()
 
     def send_interrupt(self, error: BaseException, is_open: Callable[[], bool]) -> bool:
         """Interrupt the greenlet. Return False if `is_open` returns False."""
@@ -61,7 +61,7 @@ class GreenGuard(ThreadGuard):
             if self.inside:
                 self.pending_interrupt = error
             else:
-                self._greenlet.throw(error)
+                self.greenlet.throw(error)
 
         if not is_open():
             return False

@@ -12,7 +12,7 @@ import signal
 import socket
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 from msgspec import Struct
@@ -22,6 +22,7 @@ from celeriac.model.facts import PoolFacts
 from celeriac.model.policy import GREEN_POOLS, ISOLATED_CHILDREN_MAX, InterruptKind, PoolPolicy
 from celeriac.model.process_signals import signal_number
 from celeriac.pools.hosts import SOFT_SIGNAL
+from celeriac.pools.inspection import InspectedChild
 from celeriac.pools.slot_table import SlotTable
 from celeriac.pools.spawner import ABANDON, SHUTDOWN_SIGNAL, Exited, Spawned, Spawner
 from celeriac.wire.ipc import (
@@ -91,6 +92,10 @@ class ChildExit(Struct, frozen=True, gc=False):
     unread_frames: tuple[FromChild, ...]
     garbled: bool = False
     """Whether its output was corrupt, so that outcomes may be missing."""
+    logs: Mapping[int, bytes] = {}
+    """The last log lines of the running jobs, as `LogTail.data`."""
+    started_at: Mapping[int, float] = {}
+    """The monotonic start times of the running jobs."""
 
 
 class ChildInfo(Struct, frozen=True, gc=False):
@@ -160,6 +165,8 @@ class HostedPool:
         """The running and the most recently exited children."""
         self._exited: deque[int] = deque()
         """The exited children, oldest first."""
+        self.inspected: dict[int, InspectedChild] = {}
+        """The access to the log lines and stacks of each child that is ready. Any thread may look one up."""
         self.is_congested = False
         """Set when much data waits in a child's socket, in either direction. The node resets it."""
 
@@ -204,6 +211,12 @@ class HostedPool:
         self._connections[child] = connection
         self._child_info[child] = ChildInfo(self._child_slots[child].facts.name, spawned.child, spawned.pid)
         self.selector.register(connection.data, selectors.EVENT_READ, ("child", child))
+
+    def on_ready(self, child: int) -> None:
+        """Take over the access to the log lines and stacks of a child that has reported as ready."""
+        connection = self._connections.get(child)
+        if connection is not None and (inspected := InspectedChild.receive(connection.control, connection.pid)):
+            self.inspected[child] = inspected
 
     def submit(self, child: int, jobs: Sequence[JobFrame]) -> bool:
         """Send jobs to a child. Return False if it has exited, which `ChildExit` reports."""
@@ -328,17 +341,19 @@ class HostedPool:
             if connection.broken:
                 # Its outcomes are unreadable, and one of the latest jobs most likely corrupted the stream.
                 running = self._slot_table.all_last(child_slots.first, child_slots.count)
-        self._slot_table.wipe(child_slots.first, child_slots.count)
         records = range(child_slots.first, child_slots.first + child_slots.count)
+        started_at = dict(map(self._slot_table.running, records))
+        self._slot_table.wipe(child_slots.first, child_slots.count)
         self._free[child_slots.facts.name, child_slots.alone].append(records)
         self._limit_recycling(child_slots.facts.name)
         self._exited.append(child)
         if len(self._exited) > _EXITED_MAX:
             self._child_info.pop(self._exited.popleft(), None)
         jobs = tuple(seq for seq in running if seq)
-        return ChildExit(
-            child, exited.pid, jobs, exited.status, tuple(unread_frames), connection is not None and connection.broken
-        )
+        inspected = self.inspected.pop(child, None)
+        logs = {} if inspected is None else inspected.logs(frozenset(jobs))
+        is_garbled = connection is not None and connection.broken
+        return ChildExit(child, exited.pid, jobs, exited.status, tuple(unread_frames), is_garbled, logs, started_at)
 
     def newly_started(self) -> list[tuple[int, int, float]]:
         """Return (child, job number, monotonic start time) for each running job not reported before."""
@@ -386,6 +401,7 @@ class HostedPool:
             connection.data.close()
             connection.control.close()
         self._connections.clear()
+        self.inspected.clear()
 
     def _drain(self, connection: _ChildConnection) -> list[FromChild]:
         frames: list[FromChild] = []

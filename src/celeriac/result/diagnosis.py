@@ -257,7 +257,8 @@ class Explainer:
         if eta_at is not None and eta_at > time.time():
             return Reason("not_due", f"it is not due until {_format_timestamp(eta_at)}")
         admin_sees_all = self._broker.facts.admin_sees_all
-        if self._is_thorough and not admin_sees_all and (node := self._node_running(self._ids)[0]):
+        # A running task has no message that could be found on RabbitMQ, or with `acks_late=False`.
+        if self._is_thorough and (node := self._node_running(self._ids)[0]):
             return Reason("running", f"it is running on {node}")
         unsearched = [depth for depth in self._depths if not admin_sees_all or depth.queue in self._searched_in_part]
         if queue:

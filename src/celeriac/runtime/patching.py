@@ -97,6 +97,16 @@ def is_patched(pool: str) -> bool:
     return patcher is not None and all(map(patcher.is_monkey_patched, ("socket", "thread")))
 
 
+def start_native_thread(target: Callable[[], None]) -> None:
+    """Start a thread of the operating system, also where threads are greenlets. It must not use green locks or sockets."""
+    start = _thread.start_new_thread
+    if is_patched("gevent"):
+        start = importlib.import_module("gevent.monkey").get_original("_thread", "start_new_thread")
+    elif is_patched("eventlet"):
+        start = importlib.import_module("eventlet.patcher").original("_thread").start_new_thread
+    start(target, ())
+
+
 def patch(pool: str) -> None:
     """Patch the standard library for a green pool. Idempotent. Raises ImproperlyConfigured if the library is missing."""
     if is_patched(pool):

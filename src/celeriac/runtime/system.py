@@ -47,6 +47,7 @@ READABLE = 1
 READABLE_EXCLUSIVE = READABLE | 1 << 28
 """Like `READABLE`, but Linux wakes only one of the processes that wait."""
 
+_TGKILL = {"x86_64": 234, "aarch64": 131}
 _OOM_SCORE_CHILD = 300
 _SHARED_MEMORY = "/dev/shm"  # noqa: S108 - only for files without a name
 _PARENT_POLL_S = 0.2
@@ -94,6 +95,15 @@ def is_running(pid: int) -> bool:
     fields = stat.rpartition(")")[2].split()
     # The state is that of the first thread, which is a zombie for a moment while another thread calls exec.
     return (fields[0], fields[17]) != ("Z", "1")
+
+
+def signal_thread(pid: int, native_id: int, signum: int) -> bool:
+    """Send a signal to one thread of another process, if that handles it. Return False where this is not possible."""
+    caught = (read_proc(f"{pid}/status") or "").partition("\nSigCgt:")[2].split()
+    if not (caught and int(caught[0], 16) >> (signum - 1) & 1):
+        return False
+    number = _TGKILL.get(os.uname().machine) if sys.maxsize > 1 << 32 else None  # musl has no function for it
+    return number is not None and not _libc().syscall(number, pid, native_id, int(signum))
 
 
 def die_with_parent(parent_pid: int) -> None:

@@ -63,6 +63,7 @@ _ROWS: tuple[Setting, ...] = (
     Setting("worker_task_history", "flag?", None, "", _USED, "record each finished run in the state store, for the console and app.history; None: only if that store is SQLite"),
     Setting("task_history_expires_s", "secs?", 604800.0, "", _USED, "seconds that runs stay in the task history; None: no limit"),
     Setting("task_history_runs_max", "positive?", 100000, "", _USED, "number of runs in the task history above which the oldest are deleted; None: no limit"),
+    Setting("task_log_lines_max", "count", 50, "", _USED, "number of log lines that are kept of each run, within 8 KiB, for the console and the task history; 0: none"),
     Setting("error_mail_to", "texts", (), "", _USED, "addresses that get a mail when a task fails; empty: no mail is sent"),
     Setting("error_mail_from", "text", "celeriac@localhost", "", _USED, "sender address of failure mail"),
     Setting("error_mail_server", "text", "smtp://localhost", "", _USED, "mail server: smtp://user:password@host:587 (STARTTLS) or smtps://host (TLS)"),

@@ -114,6 +114,8 @@ class WorkerConfig(Struct, frozen=True):
     """The prefix of the remote control topics, or None to disable remote control."""
     log_color: bool | None = None
     log_json: bool = False
+    log_lines_max: int = 0
+    """The number of log lines that are kept of each run."""
     hijack_root_logger: bool = True
     mails_failures: bool = False
     """Whether failures are mailed. The server is not named here, because children started by exec get a copy."""

@@ -21,6 +21,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from celeriac.execution.thread_interrupts import ThreadGuard
+from celeriac.logs.capture import capture_logs
 from celeriac.model.policy import PoolPolicy, TaskPolicy
 from celeriac.model.run import Runnable
 from celeriac.model.shield import shield
@@ -31,6 +32,7 @@ from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
 from celeriac.pools.spawner import ABANDON, Exited, Signalled, Spawned, SpawnerEvent
 from celeriac.runtime.signals import task_received
 from celeriac.worker.child.execute import JobSlot
+from celeriac.worker.child.inspection import start_inspector
 from celeriac.worker.child.main import error_of_signal, make_env
 from celeriac.worker.config import WorkerApp, WorkerConfig
 from celeriac.worker.node.build import NodeHost, build_node
@@ -145,6 +147,8 @@ class _ThreadSpawner:
         status = "left"
         thread.guard = shield.mine = ThreadGuard()
         env = make_env(self._config, self._tasks, self._slot_table.is_stopping)
+        start_inspector(env, sockets, SlotRef(self._slot_table, record), owns_process=False)
+        capture_logs()
         thread.job_slot = job_slot = JobSlot(self._tasks, env, thread.guard)
         config = self._config
         allowance = ChildLimits(config.tasks_per_child_max, config.memory_per_child_max_kib)

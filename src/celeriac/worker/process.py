@@ -18,7 +18,7 @@ from celeriac.runtime.system import thread_count
 
 _DESCRIPTORS_NODE = 48
 """Open files that a node needs apart from children and wakeups: about thirty, plus a margin."""
-_DESCRIPTORS_CHILD = 2
+_DESCRIPTORS_CHILD = 4
 
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)

@@ -1,19 +1,33 @@
-"""The stack traces that a worker logs on SIGUSR1."""
+"""Stack traces: those that a worker logs on SIGUSR1, and those of one task for the remote command ``stack``."""
 
 from __future__ import annotations
 
+import linecache
 import logging
 import os
+import re
 import signal
 import sys
 import threading
 import traceback
+from collections.abc import Sequence
+from itertools import dropwhile
 from types import FrameType
+
+from msgspec.structs import replace
+
+from celeriac.model.inspection import PACKAGE_DIR, Stack, StackFrame, TaskStack
+from celeriac.pools.inspection import InspectedChild
 
 log = logging.getLogger("celeriac.worker")
 
 CHILD_STACKS_SIGNAL = signal.SIGWINCH
 """Makes a child log its stacks. SIGUSR1 is its soft time limit; this one is ignored by a child that is still starting."""
+STACKS_MAX = 10
+_FRAMES_MAX = 100
+_SOURCE_CHARS_MAX = 200
+_DUMPED_FRAME = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
+_RUN_FILES = tuple(f"{PACKAGE_DIR}{name}" for name in ("core/execute.py", "execution/coroutines.py"))
 
 
 def format_stacks() -> str:
@@ -28,3 +42,46 @@ def format_stacks() -> str:
 def log_stacks(_signum: int = 0, _frame: FrameType | None = None) -> None:
     """Log the stacks of this process. Can be used as a signal handler."""
     log.warning("stacks of process %d:\n%s", os.getpid(), format_stacks(), extra={"action": "stacks"})
+
+
+def make_stack(title: str, frames: Sequence[StackFrame]) -> Stack:
+    """Return a stack of bounded depth that begins with the task's own code, if it has reached that."""
+    frames = list(dropwhile(lambda frame: frame.file.startswith(PACKAGE_DIR), frames)) or frames
+    if len(frames) > _FRAMES_MAX:
+        title = f"{title}, the last {_FRAMES_MAX} of {len(frames)} calls"
+    return Stack(title, tuple(frames[-_FRAMES_MAX:]))
+
+
+def read_task_stack(child: InspectedChild | None, seq: int, *, is_alone: bool) -> TaskStack:
+    """Ask a child for the stack of job `seq`, and add the source lines. `is_alone` if it runs no other job."""
+    answer = None if child is None else child.stack(seq)
+    if answer is None:
+        note = "The task's process did not answer. It is stopped, has just ended, or is in a call that holds the GIL."
+        return TaskStack((), note)
+    found = _from_dump(answer, is_alone) if isinstance(answer, str) else answer
+    stacks = [replace(stack, frames=tuple(map(_with_source, stack.frames))) for stack in found.stacks]
+    return replace(found, stacks=tuple(stacks))
+
+
+def _from_dump(dump: str, is_alone: bool) -> TaskStack:
+    """Read the output of `faulthandler`, which does not tell which task a thread is running."""
+    threads = [
+        [StackFrame(file, int(line), function) for file, line, function in reversed(_DUMPED_FRAME.findall(part))]
+        for part in dump.split("\n\n")
+    ]
+    title = "The task" if is_alone else "A task of this process"
+    stacks = [
+        make_stack(title, frames[starts[-1] :])
+        for frames in threads
+        if (starts := [index for index, frame in enumerate(frames) if frame.file in _RUN_FILES])
+    ]
+    note = "A call into compiled code holds the GIL, so no other Python code of this process can run."
+    if not (is_alone and stacks):
+        note += " These are the threads that are running; the task may be one of them, or be waiting for them."
+    stacks = stacks or [make_stack("A thread of this process", frames) for frames in threads if frames]
+    # Many threads usually wait at the same place, and the one that holds the GIL is elsewhere.
+    return TaskStack(tuple(sorted(dict.fromkeys(stacks), key=stacks.count))[:STACKS_MAX], note)
+
+
+def _with_source(frame: StackFrame) -> StackFrame:
+    return replace(frame, source=linecache.getline(frame.file, frame.line).strip()[:_SOURCE_CHARS_MAX])

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from celeriac.cli.failure import EXIT_CONFIG, EXIT_USAGE, CommandError
+from celeriac.cli.failure import EXIT_CONFIG, EXIT_FAILED, EXIT_UNAVAILABLE, EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.remote import (
     NodeReplies,
@@ -38,15 +39,17 @@ Examples:
   celeriac -A proj control shutdown                  stop all workers
 
 \b
-Exit code: 0 success, 1 a node reported an error, 69 no nodes replied.
+Exit code: 0 success, 1 a node reported an error or a task to terminate is not running, 69 no nodes replied.
 A revocation is stored and applies even if no node replied.
 """
 
 
 def _run(invocation: Invocation, command: Command, arguments: dict[str, Any], remote: RemoteOptions) -> int:
     app = load_app(invocation)
-    if command.name in {"revoke", "terminate"}:
-        received = _revoke(app, command, arguments, remote)
+    terminate = command.name == "terminate" or (command.name == "revoke" and arguments.get("terminate", False))
+    missed: Sequence[str] = ()
+    if terminate or command.name == "revoke":
+        received, missed = _revoke(app, terminate, arguments, remote)
     else:
         received = broadcast_command(app, command.name, arguments, remote)
     if remote.wants_json:
@@ -59,6 +62,12 @@ def _run(invocation: Invocation, command: Command, arguments: dict[str, Any], re
             text = click.style(f"error: {error}", fg="red") if error else _reply_text(answer)
             click.echo(f"{click.style(node, bold=True)}: {text}")
     warn_missing_replies(invocation, received, remote)
+    if missed:
+        raise CommandError(
+            f"Nothing was terminated for {', '.join(missed)}: no worker says that it is running such a task.",
+            "The revocation is stored, so it will not start. Check the id with `celeriac -A APP inspect active`.",
+            EXIT_FAILED if received.replies else EXIT_UNAVAILABLE,
+        )
     return received.exit_code
 
 
@@ -71,9 +80,12 @@ def _reply_text(answer: Any) -> Any:
     return "done" if found is None else found
 
 
-def _revoke(app: Celeriac, command: Command, arguments: dict[str, Any], remote: RemoteOptions) -> NodeReplies:
-    """Revoke tasks. The revocation is also stored, so it applies even if no node replies."""
-    terminate = command.name == "terminate" or arguments.get("terminate", False)
+def _revoke(
+    app: Celeriac, terminate: bool, arguments: dict[str, Any], remote: RemoteOptions
+) -> tuple[NodeReplies, Sequence[str]]:
+    """Revoke tasks, also if no node replies. Return the replies, and the ids that could not be terminated."""
+    from celeriac.operations.running import not_terminated
+
     try:
         check_reachable(app, remote)
         replies = app.control.revoke(
@@ -90,7 +102,9 @@ def _revoke(app: Celeriac, command: Command, arguments: dict[str, Any], remote: 
         raise CommandError(
             f"{exc}.", "Use a broker that supports remote control, such as sqlite:///celeriac.db.", EXIT_CONFIG
         ) from exc
-    if not replies and not remote.wants_json:
+    if not (replies or terminate or remote.wants_json):
         click.echo("Marked as revoked. No nodes replied; workers that start later will see the revocation.", err=True)
     found = {node: answer for reply in replies or () for node, answer in reply.items()}
-    return NodeReplies(dict(sorted(found.items())), len(replies or ()), None)
+    answers = [answer for reply in replies or () for answer in reply.values()]  # two nodes may have one name
+    missed = not_terminated(arguments["task_id"], answers) if terminate else ()
+    return NodeReplies(dict(sorted(found.items())), len(replies or ()), None), missed

@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
+from msgspec import to_builtins
 
+from celeriac.cli.failure import EXIT_CONFIG, EXIT_FAILED, CommandError
 from celeriac.cli.invocation import Invocation, load_app
+from celeriac.cli.output import as_data
 from celeriac.cli.remote import (
+    DEFAULT_TIMEOUT_S,
     NodeReplies,
     RemoteOptions,
     broadcast_command,
+    check_reachable,
     error_of,
     is_for_scripts,
     print_count,
@@ -22,6 +27,10 @@ from celeriac.cli.remote import (
     warn_missing_replies,
 )
 from celeriac.control.commands import Command
+from celeriac.model.errors import NotFound
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
 
 _DOC = "Query the state of workers without changing it."
 
@@ -32,10 +41,12 @@ Examples:
   celeriac -A proj inspect active                list running tasks, with age and process id
   celeriac -A proj inspect stats -d w1@box --json
   celeriac -A proj inspect query_task ID         find the node that has this task
+  celeriac -A proj inspect stack ID              show where this running task is now
   celeriac -A proj inspect registered rate_limit
 
 \b
 Exit code: 0 success, 1 a node reported an error, 69 no nodes replied.
+For stack also: 1 the task is not running, 78 its worker cannot show stacks.
 """
 
 _TASKS = {
@@ -48,6 +59,8 @@ _TASKS = {
 
 def _run(invocation: Invocation, command: Command, arguments: dict[str, Any], remote: RemoteOptions) -> int:
     app = load_app(invocation)
+    if command.name == "stack":
+        return _stack(app, arguments["task_id"], remote)
     if command.name in _TASKS and not remote.wants_json and not is_for_scripts():
         arguments = {**arguments, "safe": True}
     received = broadcast_command(app, command.name, arguments, remote)
@@ -64,6 +77,25 @@ def _run(invocation: Invocation, command: Command, arguments: dict[str, Any], re
 
 
 inspect = remote_group("inspect", _DOC, _EPILOG, _run)
+
+
+def _stack(app: Celeriac, task_id: str, remote: RemoteOptions) -> int:
+    from celeriac.cli.output.task import echo_lines, stack_lines
+
+    check_reachable(app, remote)
+    timeout_s = None if remote.timeout_s == DEFAULT_TIMEOUT_S else remote.timeout_s
+    try:
+        found = app.operations.tasks.stack(task_id, timeout_s=timeout_s)
+    except NotFound as exc:
+        raise CommandError(f"{exc.message}.", "`celeriac -A APP inspect active` lists the running tasks.") from exc
+    except NotImplementedError as exc:
+        hint = "On the worker's machine, SIGUSR1 makes it log the stacks of all its threads."
+        raise CommandError(f"{exc}.", hint, EXIT_CONFIG) from exc
+    if remote.wants_json:
+        click.echo(as_data.dump({"id": task_id, **to_builtins(found)}))
+    else:
+        echo_lines(stack_lines(found))
+    return 0 if found.stacks else EXIT_FAILED
 
 
 def _show(invocation: Invocation, command: Command, received: NodeReplies) -> None:

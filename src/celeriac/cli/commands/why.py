@@ -12,6 +12,7 @@ from celeriac.cli.failure import EXIT_FAILED
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, load_tasks, suggest_command
 from celeriac.cli.output import as_data
+from celeriac.cli.output.task import echo_lines, running_lines, suggest_stack
 
 _EPILOG = """
 \b
@@ -23,6 +24,7 @@ Examples:
 Exit code: 0 the task was found, 1 nothing is known about it.
 """
 
+_LOG_LINES_MAX = 5
 _REMEDIES = {
     "paused": ("Resume the queue with", "queues resume {queue}"),
     "no_worker": ("Start one with", "worker -Q {queue}"),
@@ -49,13 +51,19 @@ def why(invocation: Invocation, /, task_id: str, wants_json: bool) -> int:
         is_kept = (
             reason.kind == "finished" and operations.servers.keeps_failures() and operations.failures.find(task_id)
         )
+        found = operations.tasks.describe(task_id) if reason.kind == "running" else None
+    running, sent_at = (None, None) if found is None else (found.running, found.sent_at)
     failed = {"failed_step": reason.failed_id} if reason.failed_id else {}
     if wants_json:
-        click.echo(as_data.dump({"id": task_id, "kind": reason.kind, "reason": reason.sentence, **failed}))
+        run = {} if running is None else {"sent_at": sent_at, "running": running.as_dict()}
+        click.echo(as_data.dump({"id": task_id, "kind": reason.kind, "reason": reason.sentence, **failed, **run}))
     else:
         click.echo(reason.sentence)
         if is_kept:
             click.echo(f"Retry it with: {suggest_command(f'retry {shlex.quote(task_id)}')}", err=True)
+        elif running is not None:
+            echo_lines(running_lines(running, sent_at, _LOG_LINES_MAX))
+            suggest_stack(task_id)
         elif reason.failed_id or reason.kind == "group":
             click.echo(f"Show the workflow with: {suggest_command(f'workflows {shlex.quote(task_id)}')}", err=True)
         elif reason.message is not None and reason.kind in _REMEDIES:

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from typing import Any, Literal
 
+from msgspec.structs import asdict
+
 from celeriac.console.as_data import LISTED_CHARS_MAX, progress_to_dict
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Limit, Name, Time, action, query
 from celeriac.history import TaskRun
+from celeriac.operations import TaskStack
 from celeriac.operations.tasks import TEXT_CHARS_MAX
 
 # ruff: noqa: A002 - `id` is a key of the request
@@ -55,11 +58,16 @@ def task(cluster: Cluster, id: Name) -> dict[str, Any]:
         "progress": progress_to_dict(found.progress),
         "is_kept": bool(_kept_ids(cluster, [id])),
         "result": found.result,
+        "sent_at": found.sent_at,
+        "running": found.running and found.running.as_dict(),
         "attempts": [
             {
                 **_run_to_dict(attempt.run, TEXT_CHARS_MAX),
                 "number": attempt.number,
                 "traceback": attempt.run.traceback,
+                "started_at": attempt.run.started_at,
+                "pid": attempt.run.pid,
+                "log": list(map(asdict, attempt.run.log)),
                 "earlier_starts": attempt.earlier_starts,
                 "earlier_cause": attempt.earlier_cause,
             }
@@ -68,10 +76,19 @@ def task(cluster: Cluster, id: Name) -> dict[str, Any]:
     }
 
 
+@query("task/stack")
+def stack(cluster: Cluster, id: Name) -> TaskStack:
+    """Return where a running task is now."""
+    return cluster.operations.tasks.stack(id)
+
+
 @action("task/revoke")
-def revoke(cluster: Cluster, id: Name, terminate: bool = False) -> None:
+def revoke(cluster: Cluster, id: Name, terminate: bool = False) -> dict[str, bool] | None:
     """Revoke a task, and with `terminate` also stop it if it is running."""
-    cluster.operations.tasks.revoke(id, terminate=terminate)
+    if terminate:
+        return {"terminated": not cluster.operations.tasks.terminate(id)}
+    cluster.operations.tasks.revoke(id)
+    return None
 
 
 def _kept_ids(cluster: Cluster, ids: list[str]) -> list[str]:

@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
+from functools import partial
 
 from celeriac.execution.chords import DeferredParts
+from celeriac.execution.coroutine_interrupts import InterruptibleCoroutine
 from celeriac.execution.coroutines import CoroutineRunner
 from celeriac.model.clock import SystemClock
 from celeriac.model.context import Run, RunEnvironment
 from celeriac.model.errors import SoftTimeLimitExceeded, TimeLimitExceeded
+from celeriac.model.inspection import LogTail
 from celeriac.model.message import Record
 from celeriac.model.ports import Clock
 from celeriac.model.run import ChordCounter, ResultPolicy, Runnable
 from celeriac.model.shield import Guard, shield
+from celeriac.pools.inspection import Inspector
 from celeriac.wire.serialization.serializers import serializer_named
 
 
@@ -51,6 +56,17 @@ class ProcessEnv:
         """`Run.propagates` of every run."""
         self.has_blocked_thread = False
         """Whether an interrupted task has left a blocked thread, so that the process must be replaced."""
+        self.slots: list[ExecutionSlot] = []
+        self.log_lines_max = 0
+        """The number of log lines that are kept of each run."""
+        self.inspector: Inspector | None = None
+        self._log_areas = itertools.count()
+
+    def make_log(self) -> LogTail:
+        """Return the log of a new slot, which the node can read."""
+        if self.inspector is None:
+            return LogTail(self.log_lines_max, lambda _seq, _data: None)
+        return LogTail(self.log_lines_max, partial(self.inspector.share_log, next(self._log_areas)))
 
 
 class ExecutionSlot:
@@ -63,7 +79,7 @@ class ExecutionSlot:
         waiting: The value of `Run.waiting` for its runs.
     """
 
-    __slots__ = ("early", "env", "guard", "run", "run_coroutine", "waiting", "wants_summary")
+    __slots__ = ("early", "env", "guard", "log", "on_loop", "run", "run_coroutine", "waiting", "wants_summary")
 
     def __init__(
         self,
@@ -81,6 +97,10 @@ class ExecutionSlot:
         """Whether the current job's outcome also needs a text summary, for task events."""
         self.run: Run | None = None
         """The run of the current job, from before its first hook until its outcome is encoded."""
+        self.on_loop: InterruptibleCoroutine | None = None
+        """For a slot on an event loop, the coroutine of its latest job."""
+        self.log = env.make_log()
+        env.slots.append(self)
 
     def break_in(self, error: BaseException) -> None:
         """Raise `error` in the task body, now or as soon as it starts. Has no effect once the body has ended.

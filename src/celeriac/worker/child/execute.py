@@ -215,7 +215,7 @@ class JobSlot(ExecutionSlot):
     def perform(self, job: JobFrame) -> JobResult:
         """Run one job. Raises only exceptions that must end the process."""
         final_state = None if job.final_state is None else FinalState(*job.final_state)
-        self.wants_summary = job.wants_summary
+        self.wants_summary, self.log.seq = job.wants_summary, job.seq
         try:
             if TICK_BYTES in job.message.headers:
                 return self._perform_tick(job, final_state)
@@ -228,7 +228,7 @@ class JobSlot(ExecutionSlot):
 
     def perform_async(self, job: JobFrame) -> Coroutine[Any, Any, JobResult]:
         """Run one job of a coroutine task. Await it in its own `asyncio.Task`."""
-        self.wants_summary = job.wants_summary
+        self.wants_summary, self.log.seq = job.wants_summary, job.seq
         if TICK_BYTES in job.message.headers:
             return self._perform_tick_async(job)
         return perform_async(self._tasks, job.message, self, history=job.history)
@@ -294,7 +294,7 @@ def _begin(
     run = Run(
         task, context_of(fields, policy, env.run_environment, redelivered, attempt), collects=True, waiting=slot.waiting
     )
-    run.propagates = env.propagates
+    run.propagates, run.log = env.propagates, slot.log
     ignored = policy.ignore_result if fields.ignore_result is None else fields.ignore_result
     builder = OutcomeBuilder(env, run, policy, fields, ignored or env.results.is_disabled, slot.wants_summary)
     if any(map(get_receivers, RUN_SIGNALS)) and not policy.is_batched:

@@ -22,6 +22,7 @@ import msgspec
 from msgspec import Struct
 
 from celeriac.execution.chords import DeferredParts
+from celeriac.logs.capture import capture_logs
 from celeriac.logs.setup import level_of, setup_logs
 from celeriac.model.context import RunEnvironment
 from celeriac.model.errors import (
@@ -48,6 +49,7 @@ from celeriac.runtime.system import die_with_parent, name_process, prefer_for_oo
 from celeriac.wire.ipc import JobFrame
 from celeriac.worker.child.env import ProcessEnv
 from celeriac.worker.child.execute import JobSlot
+from celeriac.worker.child.inspection import start_inspector
 from celeriac.worker.child.signals import process_signals
 from celeriac.worker.config import WorkerApp, WorkerConfig
 from celeriac.worker.log import name_in_log
@@ -69,7 +71,9 @@ def make_env(
         soft_time_limit_s=config.policy.soft_time_limit_s,
         is_stopping=is_stopping,
     )
-    return ProcessEnv(run_environment, config.results, tasks=tasks, clock=clock)
+    env = ProcessEnv(run_environment, config.results, tasks=tasks, clock=clock)
+    env.log_lines_max = config.log_lines_max
+    return env
 
 
 def map_slot_table(fd: int, offset: int, size: int) -> SlotTable:
@@ -107,6 +111,7 @@ def run_child(
     adopt_multiprocessing(name, position.index)
     limits = ChildLimits(config.tasks_per_child_max, config.memory_per_child_max_kib)
     env = make_env(config, tasks, slot_table.is_stopping)
+    start_inspector(env, sockets, SlotRef(slot_table, position.record))
     policy = next(pool for pool in config.policy.pools if pool.name == position.pool)
     if facts_of(policy).by_signal:
         with _custom_pool(policy, tasks) as custom:
@@ -131,6 +136,7 @@ def serve_in_main(
     `on_start` is called before the first job.
     """
     env, policy = make_env(config, tasks, slot_ref.slot_table.is_stopping), config.policy.pools[0]
+    start_inspector(env, sockets, slot_ref)
     if not config.is_solo:
         _serve_slots(sockets, slot_ref, tasks, env, ChildLimits(), policy, on_start)
         return not env.has_blocked_thread
@@ -148,6 +154,7 @@ def serve_in_main(
     signal.signal(SOFT_SIGNAL, on_signal)
     with process_signals(config.hostname):
         on_start()
+        capture_logs(lambda: slot.run)
         host.serve(soft_signal=False)
     return not env.has_blocked_thread
 
@@ -199,6 +206,7 @@ def _serve_slots(
         env.on_started = host.keep
         with process_signals(env.run_environment.hostname):
             on_start()
+            capture_logs()
             host.serve()
 
 
@@ -253,6 +261,7 @@ def _serve_prefork(
         signal.signal(signum, on_end)
     try:
         with process_signals(env.run_environment.hostname):
+            capture_logs(lambda: slot.run)
             host.serve()
     except _Terminating as terminating:
         # The node concludes the task when it learns of this death, and the main process kills the task's subprocesses.

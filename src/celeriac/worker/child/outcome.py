@@ -351,8 +351,9 @@ class OutcomeBuilder(Struct, eq=False):
 
     def _summarize(self, outcome: Outcome) -> OutcomeSummary:
         """Summarize the outcome as text. Call it before the exception's frames are released."""
+        log = b"" if self.run.log is None else self.run.log.data
         if outcome.state == states.SUCCESS:
-            return OutcomeSummary(writable(saferepr(outcome.value, self.run.task.resultrepr_maxsize)))
+            return OutcomeSummary(writable(saferepr(outcome.value, self.run.task.resultrepr_maxsize)), log=log)
         error = outcome.raised if outcome.error is None else outcome.error
         text = None if error is None else writable(saferepr(error))
         traceback = None if outcome.traceback is None else writable(outcome.traceback[-_TRACEBACK_CHARS_MAX:])
@@ -360,7 +361,7 @@ class OutcomeBuilder(Struct, eq=False):
         record = None
         if error is not None and getattr(self.run.task, "Request", None) is not None:
             record = failure_record(RecordHead(self.fields.id), error, None, 0.0, states.FAILURE, _ERROR_BYTES_MAX)
-        return OutcomeSummary(text, traceback, outcome.state == states.REJECTED, is_expected=is_expected, error=record)
+        return OutcomeSummary(text, traceback, outcome.state == states.REJECTED, is_expected, record, log)
 
     def records(self) -> tuple[Record, ...]:
         """Return all records that are committed with the outcome."""

@@ -10,7 +10,8 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
-from msgspec import Struct
+from msgspec import Struct, to_builtins
+from msgspec.structs import replace
 
 from celeriac.control.commands import BadArguments
 from celeriac.control.revocation import can_revoke_waiting, unclaimed_unfinished_ids
@@ -18,13 +19,16 @@ from celeriac.core.engine.effects import FinalState
 from celeriac.core.engine.events import RateLimitChanged, TasksCancelled, TimeLimitsChanged
 from celeriac.core.limits import rate_interval_s
 from celeriac.execution.failures import final_record
+from celeriac.logs.setup import level_of
 from celeriac.model.entities import Exchange, Queue
 from celeriac.model.errors import CeleriacError
+from celeriac.model.inspection import decode_log
 from celeriac.model.message import Head, Message
 from celeriac.model.ports import Backend, Broker, BrokerAdmin, SupportsTopology
 from celeriac.model.process_signals import signal_number
 from celeriac.model.run import Runnable
 from celeriac.model.states import REVOKED
+from celeriac.pools.inspection import InspectedChild
 from celeriac.runtime.recent import RecentSet
 from celeriac.wire.protocol2 import decode_head, decode_request
 from celeriac.worker.autoreload import Reloader
@@ -33,6 +37,7 @@ from celeriac.worker.config import WorkerApp, WorkerConfig, hidden_in_worker
 from celeriac.worker.control.revoked import RevokedStamps, SetQueues, stamps_of
 from celeriac.worker.control.snapshot import (
     SHOWN_MAX,
+    HeldTask,
     NodeSnapshot,
     broker_facts,
     pool_facts,
@@ -46,6 +51,7 @@ from celeriac.worker.control.snapshot import (
 from celeriac.worker.control.state_file import StateFile
 from celeriac.worker.memory import MemoryUse
 from celeriac.worker.request import safe_formats
+from celeriac.worker.stacks import read_task_stack
 
 log = logging.getLogger("celeriac.worker")
 
@@ -82,6 +88,8 @@ class ControlTargets(Struct, frozen=True):
     reloader: Reloader | None = None
     state_file: StateFile | None = None
     """Keeps the revoked ids across restarts."""
+    inspected: Callable[[int], InspectedChild | None] = lambda _child: None
+    """Returns the access to the log lines and stacks of a child."""
 
 
 class CommandHandlers:
@@ -110,6 +118,7 @@ class CommandHandlers:
         """Whether the node must take no task yet, because the receivers of `worker_ready` are running."""
         self._post, self._emitter, self._scaling = targets.post, targets.events, targets.scaling
         self._reloader, self._state_file = targets.reloader, targets.state_file
+        self._inspected = targets.inspected
         self._handlers: dict[str, Callable[[Arguments, NodeSnapshot], Any]] = {
             "ping": lambda _, __: {"ok": "pong"},
             "active": lambda arguments, snapshot: self._infos(arguments, snapshot, snapshot.running),
@@ -120,6 +129,7 @@ class CommandHandlers:
             "stats": self._stats,
             "active_queues": lambda _, __: [queue_record(self._entity(name)) for name in self.queues],
             "query_task": self._query,
+            "stack": self._stack,
             "report": lambda _, __: {"ok": worker_app.bugreport()},
             "conf": self._conf,
             "clock": lambda _, __: {"clock": worker_app.clock.value},
@@ -171,11 +181,33 @@ class CommandHandlers:
         for held in (*snapshot.running, *snapshot.waiting):
             if held.head.id in found:
                 found[held.head.id][1].update(self._values(held.delivery.message))
+        for held in snapshot.running:
+            if held.head.id in found:
+                found[held.head.id][1].update(self._log_of(held))
         if missing := set(arguments["ids"]) - found.keys():
             for entry in self._scheduled({"safe": False}, snapshot):
                 if entry["request"]["id"] in missing:
                     found[entry["request"]["id"]] = ["scheduled", entry["request"]]
         return found
+
+    def _child_of(self, held: HeldTask) -> InspectedChild | None:
+        return None if held.child is None else self._inspected(held.child)
+
+    def _log_of(self, held: HeldTask) -> dict[str, Any]:
+        """Return the last log lines of a running task, and the level from which they are kept or None if none are."""
+        child = self._child_of(held)
+        data = b"" if child is None else child.logs(frozenset({held.seq})).get(held.seq, b"")
+        level = logging.getLevelName(level_of(self._config.loglevel)) if self._config.log_lines_max else None
+        return {"log": to_builtins(decode_log(data)), "log_level": level}
+
+    def _stack(self, arguments: Arguments, snapshot: NodeSnapshot) -> Any:
+        """Return the `TaskStack` of a task, or None if it is not running here. This may take seconds."""
+        held = next((held for held in snapshot.running if held.head.id == arguments["task_id"]), None)
+        if held is None:
+            return None
+        is_alone = sum(other.pid == held.pid for other in snapshot.running) == 1
+        found = read_task_stack(self._child_of(held), held.seq, is_alone=is_alone)
+        return to_builtins(replace(found, worker=self._config.hostname, pid=held.pid))
 
     def _conf(self, arguments: Arguments, _snapshot: NodeSnapshot) -> dict[str, Any]:
         """Return the settings. As in Celery, `include` also lists the modules of the registered tasks."""

@@ -48,6 +48,8 @@ class ControlService:
             subscription = channel.bus.subscribe([control_topic(channel.name)])
         self._listener = ControlListener(channel, name, context.mailbox, clock, log_server_error, subscription)
         self._responder = ControlResponder(name, commands, channel, shut_down, clock.wall, user_code)
+        self._stacks = ControlResponder(name, commands, channel, shut_down, clock.wall, user_code)
+        """Answers ``stack``, whose wait for a child must not delay other commands. It starts on first use."""
 
     def start(self) -> None:
         """Start both threads."""
@@ -56,16 +58,23 @@ class ControlService:
 
     def answer(self, asked: Sequence[ControlRequest]) -> None:
         """Snapshot the node and pass the requests to the responder. Runs on the node's thread and does not block."""
-        self._responder.submit(asked, self._context.take_snapshot())
+        snapshot = self._context.take_snapshot()
+        self._responder.submit([one for one in asked if one.request.command != "stack"], snapshot)
+        if stacks := [one for one in asked if one.request.command == "stack"]:
+            self._stacks.submit(stacks, snapshot)
+            with suppress(RuntimeError):  # it is running already, or the system has no room for a thread
+                self._stacks.start()
 
     def stop(self) -> None:
-        """Ask both threads to stop, without waiting."""
+        """Ask the threads to stop, without waiting."""
         self._responder.stop()
+        self._stacks.stop()
         self._listener.stop()
 
     def close(self) -> None:
-        """Wait for both threads to exit."""
+        """Wait for the threads to exit."""
         self._responder.close()
+        self._stacks.close()
         self._listener.join(timeout=_JOIN_S)
 
 

@@ -38,6 +38,10 @@ class HeldTask(NamedTuple):
     """The monotonic start time, or None if the task has not started."""
     acked: bool
     pid: int | None
+    child: int | None = None
+    """The child that is running it."""
+    seq: int = 0
+    """The node's number of its job."""
 
 
 class NodeSnapshot(Struct, frozen=True):
@@ -71,7 +75,7 @@ def take_snapshot(state: EngineState, pids: Mapping[int, int], totals: Mapping[s
         if len(running) < SHOWN_MAX or len(waiting) < SHOWN_MAX:
             for job in child.in_flight.values():
                 if job.started_at is not None:
-                    running.append(_held(job, pid))
+                    running.append(_held(job, pid, child.id))
                 else:
                     waiting.append(_held(job, None))
     waiting_count += len(state.backlog)
@@ -90,8 +94,8 @@ def take_snapshot(state: EngineState, pids: Mapping[int, int], totals: Mapping[s
     )
 
 
-def _held(job: InFlightJob, pid: int | None) -> HeldTask:
-    return HeldTask(job.arrival.delivery, job.head, job.started_at, job.acked, pid)
+def _held(job: InFlightJob, pid: int | None, child: int | None = None) -> HeldTask:
+    return HeldTask(job.arrival.delivery, job.head, job.started_at, job.acked, pid, child, job.seq)
 
 
 def task_info(held: HeldTask, node: str, now: Now) -> dict[str, Any]:

@@ -153,7 +153,7 @@ def _assemble(
     emitter, gossip, channel = _make_broadcasts(worker, context)
     events = None if emitter is None else EventObserver(context, emitter)
     state_file = None if channel is None else open_state_file(config)
-    targets = ControlTargets(post, events, scaling, worker.reloader, state_file)
+    targets = ControlTargets(post, events, scaling, worker.reloader, state_file, context.pool.inspected.get)
     commands = CommandHandlers(config, app, context.tasks, broker, context.backend, targets)
     worker.node = components = UserComponents(
         worker, context, scaling, commands, emitter, host.end_worker, host.notify_main

@@ -307,6 +307,7 @@ class Node:
                 events.append(ev.JobResumed(child, frame.seq))
             else:
                 self._start_failures.is_settled = True
+                self._pool.on_ready(child)
                 events.append(ev.ChildReady(child, self._pool.slots(child)))
 
     def _from_spawner(self, events: list[ev.Event]) -> None:
@@ -327,7 +328,7 @@ class Node:
                     [last_frame for last_frame in gone.unread_frames if not isinstance(last_frame, ReadyFrame)],
                     events,
                 )
-                self._observers.child_lost(gone.child, gone.status, gone.running)
+                self._observers.child_lost(gone)
                 if self._consumer.chords is not None:
                     self._consumer.chords.try_count()  # before its other jobs can be counted by another child
                 events.append(ev.ChildDied(gone.child, gone.running, gone.status, gone.garbled))

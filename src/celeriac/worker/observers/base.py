@@ -10,6 +10,7 @@ from celeriac.core.engine.events import StopRequested
 from celeriac.core.engine.state import InFlightJob
 from celeriac.model.message import Delivery, Head, Release
 from celeriac.model.states import FAILURE, RETRY
+from celeriac.pools.pool import ChildExit
 from celeriac.runtime.throttle import LogThrottle
 from celeriac.wire.ipc import DoneFrame
 from celeriac.worker.node.context import NodeContext
@@ -79,6 +80,9 @@ class NodeObserver:
 
     def on_settled(self, item: SettleItem, delivery: Delivery | None) -> None:
         """A message is about to be acknowledged, released or made a dead letter, as `item.verdict` says."""
+
+    def on_killed(self, job: InFlightJob, pid: int, at: float | None, log: bytes) -> None:
+        """A run has ended with its process, with its monotonic start and its `LogTail.data`. Its state follows."""
 
     def on_child_lost(self, child: int, status: str, running: Sequence[InFlightJob]) -> None:
         """A child has exited, with a `status` such as ``signal 9 (SIGKILL)``. `running` has its unfinished jobs.
@@ -175,13 +179,17 @@ class Observers:
             self.tell(self.watching, "on_ended", item.head, delivery, item.ended)
         self.tell(self.watching, "on_settled", item, delivery)
 
-    def child_lost(self, child: int, status: str, running: Sequence[int]) -> None:
-        """Report a child that has exited, with the numbers of the jobs that it was running."""
-        known = self._context.state.children.get(child)
+    def child_lost(self, gone: ChildExit) -> None:
+        """Report a child that has exited, and the jobs that it was running."""
+        known = self._context.state.children.get(gone.child)
         in_flight = {} if known is None else known.in_flight
         self._started.difference_update(in_flight)
-        jobs = [in_flight[seq] for seq in running if seq in in_flight]
-        self.tell(self.watching, "on_child_lost", child, status, jobs)
+        jobs = [in_flight[seq] for seq in gone.running if seq in in_flight]
+        for job in jobs:
+            if not (job.is_failure_path or job.lost):
+                at = gone.started_at.get(job.seq)
+                self.tell(self.watching, "on_killed", job, gone.pid, at, gone.logs.get(job.seq, b""))
+        self.tell(self.watching, "on_child_lost", gone.child, gone.status, jobs)
 
     def _job(self, child: int, seq: int) -> InFlightJob | None:
         known = self._context.state.children.get(child)

@@ -28,6 +28,7 @@ from celeriac.logs.errors import log_server_error
 from celeriac.model.call import RequestFields
 from celeriac.model.derived_ids import is_derived
 from celeriac.model.errors import CeleriacError, ImproperlyConfigured
+from celeriac.model.inspection import decode_log
 from celeriac.model.message import Bury, Delivery, Head, Message, Release
 from celeriac.model.ports import StateBackend
 from celeriac.model.run import OutcomeSummary, Runnable
@@ -53,6 +54,7 @@ _ERROR_CHARS_MAX = 300
 _NO_STEPS: Sequence[WorkflowStep] = ()
 _STEPS_MAX = 200
 _NO_SUMMARY = OutcomeSummary()
+_NOT_STARTED = (None, None, b"")
 
 
 class HistoryRecorder(NodeObserver):
@@ -79,6 +81,8 @@ class HistoryRecorder(NodeObserver):
         self._events: deque[StepEvent] = deque(maxlen=_WAITING_MAX)
         self._places = KnownPlaces()
         self._has_unmerged = False
+        self._started: dict[str, tuple[float | None, int | None, bytes]] = {}
+        """The monotonic start, the process and the log lines of the runs that are not recorded yet, by task id."""
         self._is_flushed = True
         self._trim_at = 0.0
         self._log_once = LogOnce(log_server_error)
@@ -96,13 +100,29 @@ class HistoryRecorder(NodeObserver):
         if head is not None and (head.linked or head.group):
             self._held[head.id] = (time.time(), head, delivery.message)
 
+    def on_started(self, job: InFlightJob, pid: int | None, at: float) -> None:
+        """Remember the start and the process of a run."""
+        if len(self._started) >= _WAITING_MAX:  # a run that has lost its lease is never recorded
+            self._started.clear()
+        self._started[job.head.id] = at, pid, b""
+
+    def on_interrupted(self, job: InFlightJob, done: DoneFrame) -> None:
+        """Remember the log lines of a run until the node has decided its state."""
+        at, pid, _ = self._started.get(job.head.id, _NOT_STARTED)
+        self._started[job.head.id] = at, pid, (done.summary or _NO_SUMMARY).log
+
+    def on_killed(self, job: InFlightJob, pid: int, at: float | None, log: bytes) -> None:
+        """Do the same for a run whose process has ended."""
+        self._started[job.head.id] = at, pid, log
+
     def on_finished(self, job: InFlightJob, done: DoneFrame) -> None:
         """Record the outcome that a child has reported."""
         state, delivery, summary = done.state, job.arrival.delivery, done.summary or _NO_SUMMARY
         if type(done.verdict) is Release:
+            self._started.pop(job.head.id, None)
             return
         if state == FAILURE and summary.text is None and isinstance(done.verdict, Bury):
-            summary = OutcomeSummary(done.verdict.reason)
+            summary = OutcomeSummary(done.verdict.reason, log=summary.log)
         self._record(job.head, delivery, state, done.runtime_s, summary, done.follow_ups)
 
     def on_ended(self, head: Head, delivery: Delivery | None, final: FinalState) -> None:
@@ -129,8 +149,10 @@ class HistoryRecorder(NodeObserver):
         sent: Sequence[Message],
     ) -> None:
         root_id = head.root_id
+        now, (at, pid, log) = time.time(), self._started.pop(head.id, _NOT_STARTED)
+        log = summary.log or log
         run = TaskRun(
-            time.time(),
+            now,
             head.id,
             head.shadow or head.task,
             state,
@@ -146,6 +168,9 @@ class HistoryRecorder(NodeObserver):
             None if root_id == head.id else root_id,
             head.parent_id,
             head.group,
+            started_at=None if at is None else now - (time.monotonic() - at),
+            pid=pid,
+            log=decode_log(log) if log else (),
         )
         if head.linked or head.group:
             self._held.pop(head.id, None)

@@ -1,5 +1,6 @@
+import { get, now } from "../api.js";
 import { h } from "../dom.js";
-import { count, dateTime, duration, number, relative } from "../format.js";
+import { clock, count, dateTime, duration, number, relative, sentence } from "../format.js";
 import { graph } from "../graph.js";
 import { deleteButton, retryButton } from "../letters.js";
 import { action, card, empty, historyHint, idLink, progressBar, queueLink, stateBadge, stateStyle, time, url } from "../widgets.js";
@@ -47,17 +48,24 @@ function actions(page, { id, state, why, is_kept: isKept }) {
     path: "task/revoke",
     body: { id, terminate },
     confirm: terminate ? ["Terminate this task?", "It is stopped in the middle of its work."] : ["Revoke this task?", "It will not run."],
-    done: () => "The task was revoked.",
+    done({ terminated }) {
+      if (terminated === false) throw new Error("the task was revoked, but no worker says that it is running it, so nothing was terminated");
+      return terminate ? "The task was terminated." : "The task was revoked.";
+    },
   });
 }
 
 function facts(task) {
-  const last = task.attempts.at(-1);
+  const run = task.running ?? task.attempts.at(-1);
   const rows = [
     ["Queue", task.queue && queueLink(task.queue)],
-    ["Last worker", last?.worker],
-    ["Last run ended", last && dateTime(last.ended_at)],
-    ["Runtime", last && duration(last.runtime_s)],
+    ["Sent", task.sent_at && dateTime(task.sent_at)],
+    ["Started", run?.started_at && dateTime(run.started_at)],
+    ["Running for", task.running && duration(task.running.running_s)],
+    ["Last run ended", !task.running && run && dateTime(run.ended_at)],
+    ["Runtime", !task.running && run && duration(run.runtime_s)],
+    [task.running ? "Worker" : "Last worker", run?.worker],
+    ["Process", run?.pid],
     ["Sent by", task.parent_id && idLink(task.parent_id)],
   ];
   const shown = rows.filter(([, value]) => value);
@@ -92,6 +100,46 @@ function workflow({ nodes, states, total, failed, is_complete: isComplete, has_h
   return card(["Workflow", h("span.faint", size)], [graph(nodes, id, failed[0]?.id), hint], h("div.legend", keys));
 }
 
+function logLines(log) {
+  const dropped = log[0].number - 1;
+  return h(
+    "div.log",
+    dropped > 0 && h("div.faint", `${count(dropped, "earlier line")} not kept`),
+    log.map(({ at, level, text }) => h("div", h("span.faint", { title: dateTime(at) }, `${clock(at, 1)} ${level}`), h("span", text))),
+  );
+}
+
+function stackOf({ title, frames }) {
+  const lines = frames.map(({ file, line, function: name, source }) => `File "${file}", line ${line}, in ${name}${source && `\n  ${source}`}`);
+  return [h("p.note", `${title}, most recent call last:`), h("pre.traceback", lines.join("\n"))];
+}
+
+/** The stack is read only on request. It stays on the page after the task has ended. */
+function stack(page, task) {
+  const { state } = page;
+  const onclick = async () => {
+    state.isReading = true;
+    page.draw();
+    const found = await get("task/stack", { id: task.id }).catch((error) => ({ stacks: [], note: sentence(error.message) }));
+    Object.assign(state, { stack: { ...found, at: now() }, isReading: false });
+    page.draw();
+  };
+  const { at, note, stacks } = state.stack ?? { note: "See where the task is now. This does not disturb it.", stacks: [] };
+  return card(
+    ["Stack", at && h("span.faint", relative(at))],
+    [note && h("p.note", note), stacks.map(stackOf)],
+    task.running && h("button", { onclick, disabled: state.isReading }, at ? "Refresh stack" : "Show stack"),
+  );
+}
+
+function currentRun(page, task) {
+  const { log, log_note: note } = task.running ?? {};
+  return [
+    log && card("Log", [log.length > 0 && logLines(log), h("p.note", log.length ? note : `No log lines. ${note}`)]),
+    (log || page.state.stack) && stack(page, task),
+  ];
+}
+
 function attempt(run, index, newestFirst) {
   // A worker that is killed cannot record its runs, but the message counts them.
   const isUnrecorded = run.earlier_starts > 0 && !["INTERRUPTED", "FAILURE"].includes(newestFirst[index + 1]?.state);
@@ -108,6 +156,8 @@ function attempt(run, index, newestFirst) {
       h("span.number", time(run.ended_at)),
     ),
     isUnrecorded && h("p.note", `It was started ${count(run.earlier_starts, "time")} before without an outcome: ${run.earlier_cause}.`),
+    run.started_at && h("p.note", `Started ${dateTime(run.started_at)} on ${run.worker}${run.pid ? `, process ${run.pid}` : ""}.`),
+    run.log.length > 0 && logLines(run.log),
     h("pre.traceback", run.traceback ?? run.outcome),
   );
 }
@@ -141,6 +191,7 @@ export default {
         facts(task),
       ]),
       reason(task),
+      currentRun(page, task),
       h("div", { hidden: !failed.length }, failed.length > 0 && failedSteps(page, failed)),
       h("div", { hidden: !(flow?.total > 1) }, flow?.total > 1 && workflow(flow, task.id)),
       !flow?.is_group && callAndResult(task),

@@ -1,0 +1,133 @@
+"""One task as text and as plain data: its times, its log lines and its stack."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import datetime
+from typing import TYPE_CHECKING, Any
+
+import click
+from msgspec import to_builtins
+from msgspec.structs import asdict
+
+from celeriac.cli.invocation import suggest_command
+from celeriac.cli.output.tables import format_duration
+from celeriac.cli.output.text import counted
+from celeriac.logs.format import on_one_line
+
+if TYPE_CHECKING:
+    from celeriac.operations import CurrentRun, LogLine, TaskAttempt, TaskDetails, TaskStack
+
+
+def echo_lines(lines: Iterable[str]) -> None:
+    """Print text that comes from tasks, with its terminal control characters escaped."""
+    for text in lines:
+        click.echo("\n".join(on_one_line(line.expandtabs()) for line in text.split("\n")))
+
+
+def suggest_stack(task_id: str) -> None:
+    """Print the command that shows the stack of a running task."""
+    click.echo(f"See where it is with: {suggest_command(f'inspect stack {shlex.quote(task_id)}')}", err=True)
+
+
+def task_to_dict(task: TaskDetails) -> dict[str, Any]:
+    """Return all that is known about a task. Times are POSIX seconds."""
+    return {
+        **{name: getattr(task, name) for name in ("id", "name", "state", "queue", "args", "kwargs", "parent_id")},
+        "kind": task.why.kind,
+        "reason": task.why.sentence,
+        "sent_at": task.sent_at,
+        "running": task.running and task.running.as_dict(),
+        "progress": to_builtins(task.progress),
+        "result": to_builtins(task.result),
+        "attempts": [_attempt_to_dict(each) for each in task.attempts],
+    }
+
+
+def _attempt_to_dict(attempt: TaskAttempt) -> dict[str, Any]:
+    names = ("state", "worker", "pid", "started_at", "ended_at", "runtime_s", "outcome", "traceback")
+    run = {name: getattr(attempt.run, name) for name in names}
+    return {"number": attempt.number, **run, "log": list(map(asdict, attempt.run.log))}
+
+
+def task_lines(task: TaskDetails) -> Iterator[str]:
+    """Yield all that is known about a task, with its newest run last."""
+    result = task.result
+    yield from _facts(
+        ("Task", task.name),
+        ("Id", task.id),
+        ("State", f"{task.state}. {task.why.sentence}"),
+        ("Queue", task.queue),
+        ("Arguments", " ".join(filter(None, (task.args, task.kwargs)))),
+        ("Sent", _date_time(task.sent_at)),
+        ("Sent by", task.parent_id),
+        ("Result", result and result.text),
+    )
+    if result is not None and result.traceback and not task.attempts:
+        yield _indented(result.traceback)
+    for attempt in task.attempts:
+        run = attempt.run
+        yield f"\nAttempt {attempt.number}: {run.state}"
+        yield from _facts(
+            ("Started", _date_time(run.started_at)),
+            ("Ended", _date_time(run.ended_at)),
+            ("Runtime", run.runtime_s is not None and f"{run.runtime_s:.3f} s"),
+            ("Worker", _process(run.worker, run.pid)),
+            ("Outcome", run.outcome),
+        )
+        yield from _log_lines(run.log)
+        if run.traceback:
+            yield _indented(run.traceback)
+    if task.running is not None:
+        yield f"\nAttempt {len(task.attempts) + 1}: RUNNING"
+        yield from running_lines(task.running)
+
+
+def running_lines(run: CurrentRun, sent_at: float | None = None, lines_max: int | None = None) -> Iterator[str]:
+    """Yield the start, the process and the last log lines of the run that a task is in."""
+    yield from _facts(
+        ("Sent", _date_time(sent_at)),
+        ("Started", _date_time(run.task.started_at)),
+        ("Running for", run.running_s is not None and format_duration(run.running_s)),
+        ("Worker", _process(run.task.worker, run.task.pid)),
+    )
+    yield from _log_lines(run.log[-lines_max:] if lines_max else run.log)
+    if not run.log:
+        yield f"No log lines. {run.log_note}"
+
+
+def stack_lines(found: TaskStack) -> Iterator[str]:
+    """Yield a task's stack in the format of a traceback."""
+    yield from _facts(("Worker", _process(found.worker, found.pid)))
+    if found.note:
+        yield found.note
+    for stack in found.stacks:
+        yield f"\n{stack.title}, most recent call last:"
+        for frame in stack.frames:
+            yield f'  File "{frame.file}", line {frame.line}, in {frame.function}'
+            if frame.source:
+                yield f"    {frame.source}"
+
+
+def _log_lines(log: Sequence[LogLine]) -> Iterator[str]:
+    if log:
+        yield f"Log, after {counted(log[0].number - 1, 'earlier line')}:" if log[0].number > 1 else "Log:"
+    for line in log:
+        yield _indented(f"{datetime.fromtimestamp(line.at).astimezone():%H:%M:%S} {line.level:7} {line.text}")
+
+
+def _facts(*facts: tuple[str, object]) -> Iterator[str]:
+    return (f"{label + ':':13}{value}" for label, value in facts if value)
+
+
+def _indented(text: str) -> str:
+    return "  " + text.rstrip().replace("\n", "\n  ")
+
+
+def _process(worker: str, pid: int | None) -> str:
+    return worker if pid is None else f"{worker}, process {pid}"
+
+
+def _date_time(at: float | None) -> str | None:
+    return None if at is None else datetime.fromtimestamp(at).astimezone().isoformat(timespec="seconds")

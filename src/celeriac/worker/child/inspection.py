@@ -1,0 +1,121 @@
+"""Finding the stack of one job among the threads, greenlets and coroutines of a child, while they keep running."""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Iterator
+from functools import partial
+from itertools import islice
+from types import FrameType
+from typing import Any
+
+from celeriac.execution.coroutine_interrupts import InterruptibleCoroutine
+from celeriac.model.inspection import Stack, StackFrame, TaskStack
+from celeriac.pools.hosts import Sockets
+from celeriac.pools.inspection import Inspector
+from celeriac.pools.prefork import SlotRef
+from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
+from celeriac.worker.stacks import STACKS_MAX, make_stack
+
+log = logging.getLogger("celeriac.worker")
+
+
+def start_inspector(env: ProcessEnv, sockets: Sockets, slot_ref: SlotRef, *, owns_process: bool = True) -> None:
+    """Let the node read the log lines and stacks of this child's jobs. Call it before the child reports as ready."""
+    areas = len(slot_ref.slot_table.assigned(slot_ref.record))
+    try:
+        env.inspector = Inspector(sockets.control, areas, partial(_stack_of, env), owns_process=owns_process)
+    except (OSError, RuntimeError) as exc:
+        text = "the log lines and stacks of this child's running tasks cannot be shown: %s"
+        log.warning(text, exc, extra={"action": "inspection_unavailable"})
+
+
+def _stack_of(env: ProcessEnv, seq: int) -> TaskStack:
+    slot = next((slot for slot in tuple(env.slots) if slot.log.seq == seq), None)
+    stacks = () if slot is None else tuple(islice(_stacks(env, slot), STACKS_MAX))
+    if slot is None or slot.log.seq != seq or not stacks:
+        return TaskStack((), "The task has just ended.")
+    return TaskStack(stacks)
+
+
+def _stacks(env: ProcessEnv, slot: ExecutionSlot) -> Iterator[Stack]:
+    threads = [_callers(frame) for frame in sys._current_frames().values()]  # noqa: SLF001 - documented
+    performing = dict(filter(None, map(_performer, threads)))
+    run, body = slot.run, slot.on_loop or slot.run_coroutine.interruptible
+    if body is not None and body.task is not None:
+        yield from _coroutine_stacks("The task's coroutine", body.task, threads)
+    elif id(slot) in performing:
+        yield _stack("The task", performing[id(slot)])
+        return
+    elif found := _performer(_callers(getattr(getattr(slot.guard, "greenlet", None), "gr_frame", None))):
+        yield _stack("The task's greenlet", found[1])
+    else:
+        return
+    for call in tuple((run and run.thread_calls) or ()):
+        if id(call) in performing:
+            yield _stack("Its call on another thread", performing[id(call)])
+    # A task that waits cannot go on while another one occupies their thread.
+    for other in tuple(env.slots):
+        if other is slot or (other_run := other.run) is None:
+            continue
+        title = f"Task {other_run.task.name}[{other_run.context.id}], which is running on the same event loop"
+        if slot.on_loop and other.on_loop and getattr(other.on_loop.coroutine, "cr_running", False):
+            yield from _coroutine_stacks(title, other.on_loop.task, threads)
+        elif hasattr(slot.guard, "greenlet") and id(other) in performing:
+            yield _stack(title, performing[id(other)])
+
+
+def _callers(frame: FrameType | None) -> list[FrameType]:
+    """Return a frame and its callers, with the outermost first."""
+    frames: list[FrameType] = []
+    while frame is not None:
+        frames.append(frame)
+        frame = frame.f_back
+    return frames[::-1]
+
+
+def _performer(frames: list[FrameType]) -> tuple[int, list[FrameType]] | None:
+    """Return the id of the slot or the thread call whose method `perform` is in a stack, and the frames from there."""
+    for index, frame in enumerate(frames):
+        if frame.f_code.co_name == "perform" and frame.f_globals.get("__name__") in _PERFORMING_MODULES:
+            return id(frame.f_locals.get("self")), frames[index:]
+    return None
+
+
+_PERFORMING_MODULES = ("celeriac.worker.child.execute", "celeriac.execution.thread_calls")
+
+
+def _coroutine_stacks(title: str, task: Any, threads: list[list[FrameType]]) -> Iterator[Stack]:
+    """Yield the chain of awaits of an asyncio task, and then those of the asyncio tasks that it awaits."""
+    awaited = None if task is None else task.get_coro()
+    if isinstance(awaited, InterruptibleCoroutine):
+        awaited = awaited.coroutine
+    frames: list[FrameType] = []
+    while (frame := _attribute(awaited, "frame")) is not None:
+        # A coroutine that runs is in the stack of its thread, with the plain functions that it has called.
+        if running := next((each[each.index(frame) :] for each in threads if frame in each), None):
+            yield _stack(f"{title} (running)", frames + running)
+            return
+        frames.append(frame)
+        awaited = None if _attribute(awaited, "running") else _attribute(awaited, "await")
+    if not frames:
+        return
+    yield _stack(f"{title} (waiting)", frames)
+    future = getattr(task, "_fut_waiter", None)  # asyncio has no public way to the awaited future before 3.14
+    # Before Python 3.12, `wait_for` awaits a future of its own.
+    inner = frames[-1].f_locals.get("fut") if frames[-1].f_code.co_name == "wait_for" else None
+    for each in tuple(getattr(future, "_children", None) or [inner or future]):
+        if hasattr(each, "get_coro"):
+            yield from _coroutine_stacks("An asyncio task that it awaits", each, threads)
+
+
+def _attribute(awaitable: object, name: str) -> Any:
+    """Return an attribute of a coroutine, or its equivalent of a generator."""
+    return getattr(awaitable, f"cr_{name}", None) or getattr(
+        awaitable, f"gi_{name.replace('await', 'yieldfrom')}", None
+    )
+
+
+def _stack(title: str, frames: list[FrameType]) -> Stack:
+    return make_stack(title, [StackFrame(f.f_code.co_filename, f.f_lineno or 0, f.f_code.co_name) for f in frames])

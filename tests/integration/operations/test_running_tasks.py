@@ -1,0 +1,272 @@
+"""What a task is doing: its times, its log lines and its stack, in every pool and on every store."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from celeriac import Celeriac
+from celeriac.cli import main
+from celeriac.console import console_app
+from celeriac.exceptions import SoftTimeLimitExceeded
+from celeriac.model.inspection import LINE_CHARS_MAX, LOG_BYTES_MAX
+from celeriac.operations import CurrentRun, NotFound, TaskStack, running, workers
+from celeriac.result import diagnosis
+from support.console import WAIT_S, runs_of, serving
+from support.paths import APPS
+from support.waiting import eventually
+from support.workers import Worker, stands_still
+
+proof = pytest.mark.proof
+NODE = "watched@test"
+POOLS = ["prefork", "asyncio", "gevent", *(pytest.param(name, marks=proof) for name in ("threads", "solo", "eventlet"))]
+
+
+@pytest.fixture(autouse=True)
+def patient(monkeypatch):
+    """Wait for a busy machine. The waits end with the worker's answer."""
+    for module, name in (
+        (workers, "REPLY_TIMEOUT_S"),
+        (diagnosis, "REPLY_TIMEOUT_S"),
+        (running, "_LOG_TIMEOUT_S"),
+    ):
+        monkeypatch.setattr(module, name, WAIT_S)
+
+
+class Site:
+    def __init__(self, folder: Path, url: str, app: Celeriac, worker: Worker) -> None:
+        self.folder, self.url, self.app, self.worker = folder, url, app, worker
+        self.tasks = app.operations.tasks
+
+    def send(self, task: str, *args: object, **options: object) -> str:
+        return self.app.send_task(f"watched_jobs.{task}", args, **options).id
+
+    def await_lines(self, task_id: str, count: int) -> CurrentRun:
+        return eventually(lambda: (run := self.tasks.describe(task_id).running) and len(run.log) >= count and run)
+
+    def await_stack(self, task_id: str, function: str) -> TaskStack:
+        def find():
+            found = self.tasks.stack(task_id, timeout_s=WAIT_S)
+            return any(function in names for names in functions(found)) and found
+
+        return eventually(find)
+
+    def release(self, name: str) -> None:
+        (self.folder / f"{name}.go").touch()
+
+    def get(self, task_id: str) -> object:
+        return self.app.AsyncResult(task_id).get(timeout=WAIT_S)
+
+    def command(self, capsys, *words: str) -> tuple[int, str, str]:
+        with mock.patch.dict(os.environ):  # the command line exports its options
+            code = main(["-b", self.url, "--result-backend", self.url, *words])
+        return code, *capsys.readouterr()
+
+
+@contextmanager
+def site_on(folder: Path, pool: str = "prefork", url: str = "", **environment: str) -> Iterator[Site]:
+    if pool in ("gevent", "eventlet"):
+        pytest.importorskip(pool)
+    shutil.copy(APPS / "watched_jobs.py", folder)
+    url = url or f"sqlite:///{folder}/celeriac.db"
+    environment |= {"CELERY_BROKER_URL": url, "CELERY_RESULT_BACKEND": url}
+    size = {"solo": (), "prefork": ("-c", "3")}.get(pool, ("-c", "8"))
+    worker = Worker(folder, "-P", pool, *size, "-n", NODE, app="watched_jobs", environment=environment)
+    try:
+        with Celeriac("client", broker=url, backend=url, set_as_current=False) as app:
+            yield Site(folder, url, app, worker.ready())
+    finally:
+        worker.kill_all()
+
+
+@pytest.fixture(scope="module", params=POOLS)
+def pool(request) -> str:
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory, pool) -> Iterator[Site]:
+    with site_on(tmp_path_factory.mktemp(pool), pool) as made:
+        yield made
+
+
+def functions(found: TaskStack) -> list[list[str]]:
+    return [[frame.function for frame in stack.frames] for stack in found.stacks]
+
+
+def texts(log) -> list[str]:
+    return [line.text for line in log]
+
+
+def announced(name: str) -> list[tuple[str, str]]:
+    library = f"{name} <b id=planted>called</b> a library"
+    return [("INFO", f"{name} began"), ("WARNING", library), ("PRINT", f"{name} printed")]
+
+
+def test_each_of_several_tasks_has_its_own_lines_and_stack_while_it_runs_and_its_lines_afterwards(site, pool):
+    calls = {"a": "export", "b": "export_once", "c": "crawl"}
+    for names in calls if pool == "solo" else ["abc"]:
+        before_at = time.time() - 0.01
+        ids = {name: site.send(calls[name], name) for name in names}
+        runs = {name: site.await_lines(ids[name], 3) for name in names}
+        for name, run in runs.items():
+            assert [(line.level, line.text) for line in run.log] == announced(name)
+            assert before_at <= site.tasks.describe(ids[name]).sent_at <= run.task.started_at + 0.01 <= time.time()
+            assert (run.task.worker, run.task.pid in site.worker.tree()) == (NODE, True)
+            found = site.await_stack(ids[name], "fetch_page" if name == "c" else "wait_for_release")
+            assert functions(found)[0][0] == calls[name]
+            assert "secret-of" not in repr(found)
+        for name, run in runs.items():
+            site.release(name)
+            (ended,) = runs_of(site.app, ids[name])
+            assert (ended.state, ended.log, ended.pid) == ("SUCCESS", tuple(run.log), run.task.pid)
+            assert ended.started_at == pytest.approx(run.task.started_at, abs=1)
+
+
+@pytest.mark.parametrize("holds_gil", [False, True])
+def test_a_task_that_blocks_in_c_shows_its_lines_and_stack_and_its_system_call_goes_on(site, pool, holds_gil):
+    name = f"block-{holds_gil}"
+    os.mkfifo(site.folder / f"{name}.pipe")
+    task_id = site.send("block_loop" if pool == "asyncio" else "block", name, holds_gil)
+    assert texts(site.await_lines(task_id, 1).log) == ["entering C"]
+
+    def in_call():
+        found = site.await_stack(task_id, "read_in_c")
+        return "libc.poll" in found.stacks[0].frames[-1].source and ("GIL" in found.note) == holds_gil
+
+    eventually(in_call)
+    (site.folder / f"{name}.pipe").write_text("go")
+    assert site.get(task_id) == 1, "a signal has ended the call"
+
+
+@pytest.mark.parametrize("pool", ["asyncio", "gevent", pytest.param("eventlet", marks=proof)], indirect=True)
+def test_a_waiting_task_names_the_task_that_blocks_its_event_loop(site, pool):
+    waiting = site.send("crawl" if pool == "asyncio" else "export", "neighbour")
+    site.await_lines(waiting, 3)
+    os.mkfifo(site.folder / "hog.pipe")
+    hog = site.send("block_loop" if pool == "asyncio" else "block", "hog", False)
+    site.await_lines(hog, 1)
+    found = site.await_stack(waiting, "read_in_c")
+    assert functions(found)[0][0] in ("crawl", "export")
+    assert hog in found.stacks[-1].title
+    (site.folder / "hog.pipe").write_text("go")
+    site.release("neighbour")
+    site.get(waiting)
+
+
+@pytest.mark.parametrize("pool", ["prefork", "asyncio"], indirect=True)
+def test_a_coroutine_shows_the_call_that_it_awaits_on_a_thread(site):
+    task_id = site.send("crawl_on_thread", "thread")
+    site.await_lines(task_id, 3)
+    assert functions(site.await_stack(task_id, "wait_for_release"))[0][0] == "crawl_on_thread"
+    site.release("thread")
+    site.get(task_id)
+
+
+def test_the_lines_are_bounded_in_number_and_in_size(site):
+    many, long = (site.send("chatter", *size) for size in ((120, 1), (30, 5000)))
+    (run,) = runs_of(site.app, many)
+    assert [(line.number, line.text) for line in run.log] == [(each, f"{each} x") for each in range(71, 121)]
+    (run,) = runs_of(site.app, long)
+    assert {len(text) for text in texts(run.log)} == {LINE_CHARS_MAX}
+    assert (run.log[-1].number, len(run.log)) == (30, LOG_BYTES_MAX // (LINE_CHARS_MAX + 40))
+
+
+def test_a_soft_time_limit_ends_a_task_whose_stack_is_being_read(site):
+    task_id = site.send("end_badly", "hang", soft_time_limit=0.5)
+
+    def is_over():
+        with pytest.raises(NotFound):
+            while True:
+                site.tasks.stack(task_id, timeout_s=WAIT_S)
+        return site.app.AsyncResult(task_id).ready()
+
+    eventually(is_over)
+    with pytest.raises(SoftTimeLimitExceeded):
+        site.get(task_id)
+
+
+@pytest.mark.parametrize(
+    ("how", "expected"),
+    [
+        ("retry", [("RETRY", ["attempt 1"]), ("SUCCESS", ["attempt 2"])]),
+        ("hang", [("FAILURE", ["attempt 1"])]),
+        ("die", [("INTERRUPTED", ["attempt 1"]), ("SUCCESS", ["attempt 1"])]),
+    ],
+)
+def test_each_attempt_keeps_its_lines_however_it_ends(site, how, expected):
+    task_id = site.send("end_badly", how, **({"time_limit": 1} if how == "hang" else {}))
+    runs = runs_of(site.app, task_id, len(expected))
+    assert [(run.state, texts(run.log)) for run in runs] == expected
+    assert all(run.pid and run.started_at <= run.ended_at for run in runs)
+
+
+@pytest.mark.parametrize("store", ["sqlite", "redis", pytest.param("postgres", marks=proof)])
+def test_the_command_line_and_the_console_show_and_terminate_a_running_task(request, tmp_path, capsys, caplog, store):
+    url = "" if store == "sqlite" else request.getfixturevalue(f"{store}_url")
+    with site_on(tmp_path, url=url) as site, serving(console_app(site.app)) as console:
+        task_id, wait = site.send("export", "a"), ("-t", str(WAIT_S))
+        pid = site.await_lines(task_id, 3).task.pid
+        site.await_stack(task_id, "wait_for_release")
+
+        for command in ("why", "task"):
+            code, out, err = site.command(capsys, command, task_id)
+            assert (code, f"inspect stack {task_id}" in err) == (0, True)
+            assert all(part in out for part in ("Sent:", "Running for:", f"{NODE}, process {pid}", "PRINT   a printed"))
+        shown = [json.loads(site.command(capsys, command, task_id, "--json")[1]) for command in ("why", "task")]
+        for each in (*shown, console.get("/api/task", params={"id": task_id}).json()):
+            assert each["sent_at"] <= each["running"]["started_at"] + 0.01
+            assert [(line["level"], line["text"]) for line in each["running"]["log"]] == announced("a")
+
+        code, out, _ = site.command(capsys, "inspect", "stack", task_id, *wait)
+        assert (code, "in export\n    wait_for_release(name)\n" in out) == (0, True)
+        shown = json.loads(site.command(capsys, "inspect", "stack", task_id, "--json", *wait)[1])
+        for each in (shown, console.get("/api/task/stack", params={"id": task_id}).json()):
+            assert (each["pid"], each["stacks"][0]["frames"][0]["function"]) == (pid, "export")
+
+        code, _, err = site.command(capsys, "control", "revoke", task_id[:30], "--terminate", *wait)
+        assert (code, f"Nothing was terminated for {task_id[:30]}" in err) == (1, True)
+        assert "looks cut off" in err + caplog.text
+        assert console.post("/api/task/revoke", json={"id": "other", "terminate": True}).json() == {"terminated": False}
+        assert site.command(capsys, "control", "revoke", task_id, "--terminate", *wait)[0] == 0
+
+        runs_of(site.app, task_id)
+        (attempt,) = json.loads(site.command(capsys, "task", task_id, "--json")[1])["attempts"]
+        assert (attempt["state"], attempt["pid"], attempt["log"][-1]["text"]) == ("REVOKED", pid, "a printed")
+        for unknown, text in ((task_id, "finished with the state REVOKED"), ("nothing", "no worker says")):
+            code, _, err = site.command(capsys, "inspect", "stack", unknown, *wait)
+            assert (code, text in err) == (1, True)
+            assert console.get("/api/task/stack", params={"id": unknown}).status_code == 404
+        assert site.command(capsys, "task", "nothing")[0] == 1
+
+
+def test_no_lines_are_kept_with_a_limit_of_zero_and_a_stopped_process_gets_an_answer(tmp_path):
+    with site_on(tmp_path, LINES_MAX="0") as site:
+        task_id = site.send("export", "a")
+        eventually(lambda: "a printed" in site.worker.output())
+        run = site.await_lines(task_id, 0)
+        assert (run.log, "task_log_lines_max" in run.log_note) == ([], True)
+
+        os.kill(run.task.pid, signal.SIGSTOP)
+        eventually(lambda: stands_still(run.task.pid))
+        found = site.tasks.stack(task_id, timeout_s=WAIT_S)
+        assert (found.stacks, "did not answer" in found.note) == ((), True)
+        os.kill(run.task.pid, signal.SIGCONT)
+        site.await_stack(task_id, "wait_for_release")
+
+        assert site.tasks.terminate([task_id, "other"], timeout_s=WAIT_S) == ["other"]
+        assert runs_of(site.app, task_id)[0].log == ()
+
+
+def test_a_process_that_runs_one_task_at_a_time_keeps_the_lines_of_its_threads(site, pool):
+    (run,) = runs_of(site.app, site.send("use_thread"))
+    assert texts(run.log) == (["from a thread"] if pool in ("prefork", "solo") else [])
