@@ -102,11 +102,8 @@ function workflow({ nodes, states, total, failed, is_complete: isComplete, has_h
 
 function logLines(log) {
   const dropped = log[0].number - 1;
-  return h(
-    "div.log",
-    dropped > 0 && h("div.faint", `${count(dropped, "earlier line")} not kept`),
-    log.map(({ at, level, text }) => h("div", h("span.faint", { title: dateTime(at) }, `${clock(at, 1)} ${level}`), h("span", text))),
-  );
+  const lines = log.map(({ at, level, text }) => h("p", h("span.faint", { title: dateTime(at) }, `${clock(at, 1)} ${level}`), h("span", text)));
+  return h("div.log", h("div", dropped > 0 && h("p.faint", `${count(dropped, "earlier line")} not kept`), lines));
 }
 
 function stackOf({ title, frames }) {
