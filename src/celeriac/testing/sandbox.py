@@ -166,7 +166,7 @@ class Sandbox:
         undo.close()
         self._crashes.clear()
         if self._node is not None:
-            self._node.close()
+            self._call_outside_loop(self._node.close)
         discard_memory_store(self._store.name)
         if error is None:
             self._raise_failure()

@@ -123,3 +123,15 @@ def test_propagate_raises_final_failures_that_nobody_has_received(app, fail):
     with pytest.raises(KeyError), Sandbox(app, propagate=True):
         fail.delay("key")
         assert done.delay().get() == 1
+
+
+def test_a_coroutine_gets_the_exception_once_and_can_close_the_sandbox(app):
+    @app.task
+    async def fail():
+        raise KeyError
+
+    async def main():
+        with Sandbox(app, propagate=True), pytest.raises(KeyError):
+            await (await fail.adelay())
+
+    asyncio.run(main())
