@@ -81,6 +81,7 @@ class TaskLike(Runnable, Protocol):
 class AppLike(Protocol):
     """The members of `celeriac.Celeriac` that clients, results and workflows use."""
 
+    main: str | None
     conf: Settings
     clock: LogicalClock
     times: AppClock
