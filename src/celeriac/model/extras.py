@@ -7,10 +7,10 @@ def install_advice(extra: str) -> str:
     """Return ``run: COMMAND``, where the command adds an extra from the source that Celeriac was installed from."""
     import shlex  # all are imported lazily: only errors need them
     import sys
-    from importlib.util import find_spec
+    from importlib import metadata
 
     python = shlex.quote(sys.executable)
-    pip = f"{python} -m pip install" if find_spec("pip") else f"uv pip install --python {python}"
+    pip = f"{python} -m pip install" if any(metadata.distributions(name="pip")) else f"uv pip install --python {python}"
     return f"run: {pip} {shlex.join(_requirement(extra))}"
 
 
