@@ -97,7 +97,10 @@ class Search:
 
 
 def _positional_names(task: Any) -> Sequence[str]:
-    parameters = signature_of(task.run).parameters.values() if task is not None else ()
+    try:
+        parameters = signature_of(task.run).parameters.values() if task is not None else ()
+    except (TypeError, ValueError):  # some built-in functions have no signature
+        return ()
     return [one.name for one in parameters if one.kind in {one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD}]
 
 

@@ -19,6 +19,7 @@ from celeriac.cli import main
 from celeriac.console import console_app
 from celeriac.exceptions import InvalidArgument
 from celeriac.exceptions import TimeoutError as ResultTimeout
+from celeriac.model.failures import FailureLimits
 from celeriac.model.message import Bury, Settlement
 from celeriac.operations import FailureFilter, letter_actions
 from celeriac.result import diagnosis
@@ -271,6 +272,15 @@ def test_a_search_is_bounded_says_so_and_finds_a_rare_error_behind_a_frequent_on
     assert [each.message.id for page in pages for each in page.tasks] == [
         f"order-{order}" for order in range(4, -1, -1)
     ]
+
+
+def test_the_command_prints_each_group_and_how_many_failures_were_dropped(app, capsys):
+    seed_failures(app, range(5))
+    app.producer.broker().failures.trim(FailureLimits(count_max=3))
+    assert main(["failures"], app=app) == 0
+    shown = " ".join(capsys.readouterr().out.split())
+    for part in ("3 shop.charge", "KeyError: 'price' at shop/tasks.py:12 first", "e.g. order-4", "lack of room: 2"):
+        assert part in shown
 
 
 @pytest.mark.parametrize(
