@@ -13,7 +13,8 @@ from starlette.applications import Starlette
 from starlette.routing import Mount
 
 from celeriac import Celeriac, chord
-from celeriac.console import Access, cluster, console_app
+from celeriac.console import Access, console_app
+from celeriac.operations import workers
 from support.console import NODE, WAIT_S, runs_of, serving, shop_on
 from support.waiting import eventually
 
@@ -31,7 +32,7 @@ MARKUP = "<b id=planted>bold</b>"
 def shop(tmp_path_factory) -> Iterator[Celeriac]:
     folder = tmp_path_factory.mktemp("shop")
     with shop_on(folder, f"sqlite:///{folder}/celeriac.db") as (app, _), pytest.MonkeyPatch.context() as patch:
-        patch.setattr(cluster, "REPLY_TIMEOUT_S", WAIT_S)
+        patch.setattr(workers, "REPLY_TIMEOUT_S", WAIT_S)
         yield app
 
 
