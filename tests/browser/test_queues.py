@@ -1,0 +1,93 @@
+"""A growing queue in the console: one tenant's tasks are found, moved, run now and deleted."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from starlette.applications import Starlette
+from starlette.routing import Mount
+
+from celeriac import Celeriac
+from celeriac.console import console_app
+from support.console import WAIT_S, serving
+
+playwright = pytest.importorskip("playwright.sync_api", reason="needs Playwright; run `make test-console`")
+expect = playwright.expect
+expect.set_options(timeout=WAIT_S * 1000)
+
+pytestmark = pytest.mark.proof
+
+
+@pytest.fixture
+def app(tmp_path) -> Iterator[Celeriac]:
+    with Celeriac("shop", broker=f"sqlite:///{tmp_path}/celeriac.db") as app:
+        app.task(name="orders.tasks.export_catalog", shared=False)(lambda number, tenant: None)
+        yield app
+
+
+@pytest.fixture
+def site(app) -> Iterator[str]:
+    with serving(Starlette(routes=[Mount("/console", console_app(app))])) as client:
+        yield str(client.base_url)
+
+
+def send(app: Celeriac, tenants: list[str], **options) -> None:
+    with app.batch():
+        for number, tenant in enumerate(tenants):
+            app.tasks["orders.tasks.export_catalog"].apply_async((number, tenant), queue="exports", **options)
+
+
+def look(page, name: str) -> None:
+    """Check that the page fits a phone, and leave pictures of it if they are wanted."""
+    for width in (390, 1280):
+        page.set_viewport_size({"width": width, "height": 1000})
+        assert page.evaluate("document.documentElement.scrollWidth") <= width
+        if folder := os.environ.get("SCREENSHOTS"):
+            page.screenshot(path=Path(folder, f"{name}-{width}.png"), full_page=name != "queue")
+
+
+def test_the_tenant_that_floods_a_queue_is_found_and_moved_aside(app, page):
+    send(app, ["acme"] * 3 + ["umbrella"] * 1200)
+    send(app, ["acme", "globex"], countdown=3600)
+    page.goto("#/queues")
+    expect(page.locator("tr", has_text="exports")).to_contain_text("steady")
+    send(app, ["umbrella"] * 100)
+    expect(page.locator("tr", has_text="exports")).to_contain_text("growing")
+    look(page, "queues")
+
+    page.get_by_role("link", name="exports").click()
+    page.get_by_role("link", name="Next page").click()
+    expect(page.get_by_text("50, 'umbrella'", exact=True)).to_be_visible()
+    page.get_by_label("Count by an argument").fill("tenant")
+    page.keyboard.press("Enter")
+    expect(page.locator('tr:has(a[title="umbrella"])')).to_contain_text("1,300")
+    look(page, "queue")
+
+    page.get_by_role("link", name="umbrella", exact=True).click()
+    page.get_by_label("Target queue").fill("slow")
+    page.get_by_role("button", name="Move matching").click()
+    expect(page.locator("dialog")).to_contain_text("Move 1,300 tasks?")
+    page.locator("dialog").get_by_role("button", name="Move").click()
+    expect(page.get_by_text("Moved 1,300 tasks.")).to_be_visible()
+    expect(page.get_by_text("No matching tasks")).to_be_visible()
+
+    page.goto("#/queue?queue=exports&state=delayed")
+    expect(page.get_by_role("button", name="Run now")).to_have_count(2)
+    look(page, "delayed")
+    page.get_by_role("button", name="Run now").first.click()
+    expect(page.get_by_role("button", name="Run now")).to_have_count(1)
+    page.get_by_role("button", name="Delete all").click()
+    page.locator("dialog").get_by_role("button", name="Delete").click()
+    expect(page.get_by_text("Deleted 1 task.")).to_be_visible()
+    assert [(each.ready, each.delayed) for each in app.operations.queues.list()] == [(4, 0), (1300, 0)]
+
+
+def test_a_task_that_may_be_in_a_long_queue_can_be_revoked(app, page):
+    send(app, ["umbrella"] * 5100)
+    send(app, ["acme"], task_id="order-18")
+    page.goto("#/task?id=order-18")
+    expect(page.locator(".why")).to_contain_text("queue 'exports', which could be searched only in part")
+    expect(page.get_by_role("button", name="Revoke")).to_be_visible()
