@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from celeriac.model.message import Depth
+from celeriac.model.message import Depth, PeekedMessage, WaitingState
 from celeriac.model.ports import Backlog, BrokerAdmin
 from celeriac.model.ports.backlog import QueueMeasure
 
@@ -40,6 +40,9 @@ class DepthCache:
         self._admin = admin
         self._known: tuple[float, Sequence[str], dict[str, Depth]] = (0.0, (), {})
         """Until when they may be used: the names of all queues, if they were listed, and the counts of the long ones."""
+        self._samples: dict[tuple[str, WaitingState, int], tuple[float, Sequence[PeekedMessage]]] = {}
+        self.forgotten_at = 0.0
+        """The monotonic time at which this process last changed a queue."""
 
     def get(self, names: Sequence[str] = ()) -> Sequence[Depth]:
         """Count these queues, or all. Counts that are reused have `is_estimate`."""
@@ -55,9 +58,20 @@ class DepthCache:
             self._known = (_reuse_until(started_at), () if names else [depth.queue for depth in depths], long)
         return depths
 
+    def sample(
+        self, backlog: Backlog, queue: str, state: WaitingState, size: int, total: int
+    ) -> Sequence[PeekedMessage]:
+        """Return `Backlog.sample`, which is reused like a count."""
+        key, started_at = (queue, state, size), time.monotonic()
+        known = {each: found for each, found in self._samples.items() if started_at < found[0]}
+        if key not in known:
+            views = backlog.sample(queue, state, size, total)
+            self._samples = known = {**known, key: (_reuse_until(started_at), views)}
+        return known[key][1]
+
     def forget(self) -> None:
-        """Make the next `get` count every queue."""
-        self._known = (0.0, (), {})
+        """Make the next calls read every queue again."""
+        self._known, self._samples, self.forgotten_at = (0.0, (), {}), {}, time.monotonic()
 
 
 class Rates(NamedTuple):
@@ -66,6 +80,8 @@ class Rates(NamedTuple):
     growth: float | None = None
     arriving: float | None = None
     leaving: float | None = None
+    has_just_shrunk: bool = False
+    """Whether the last sample has fewer tasks than the one before."""
 
 
 class _Sample(NamedTuple):
@@ -75,9 +91,10 @@ class _Sample(NamedTuple):
 
 
 class RateMeter:
-    """The recent samples of each queue. Thread-safe."""
+    """The recent samples of each queue. Those from before an action of this process do not count. Thread-safe."""
 
-    def __init__(self) -> None:
+    def __init__(self, depths: DepthCache) -> None:
+        self._depths = depths
         self._lock = threading.Lock()
         self._samples: dict[str, list[_Sample]] = {}
 
@@ -85,7 +102,8 @@ class RateMeter:
         """Take a sample if one is due, and return the rates of a queue."""
         with self._lock:
             now = time.monotonic()
-            samples = [each for each in self._samples.get(depth.queue, ()) if now - each.at < _GAP_MAX_S]
+            since = max(now - _GAP_MAX_S, self._depths.forgotten_at)
+            samples = [each for each in self._samples.get(depth.queue, ()) if each.at >= since]
             if not samples or is_forced or now >= samples[-1].next_at:
                 measure = QueueMeasure(depth.ready + depth.delayed, None, None)
                 if backlog is not None and measure.waiting:
@@ -104,8 +122,8 @@ def _rates(samples: Sequence[_Sample]) -> Rates:
     arrivals = [*takewhile(lambda count: count is not None, (each.measure.arrived for each in samples[:0:-1]))]
     first, last = samples[-len(arrivals) - 1 if arrivals else 0], samples[-1]
     span_s, grown = last.at - first.at, last.measure.waiting - first.measure.waiting
-    arrived = sum(filter(None, arrivals))
+    arrived, has_shrunk = sum(filter(None, arrivals)), last.measure.waiting < samples[-2].measure.waiting
     # Tasks that were moved here or returned by a worker make a queue grow without being new.
     if not arrivals or arrived < grown * (1 - _UNEXPLAINED_MAX):
-        return Rates(grown / span_s)
-    return Rates(grown / span_s, max(arrived, grown) / span_s, max(arrived - grown, 0) / span_s)
+        return Rates(grown / span_s, None, None, has_shrunk)
+    return Rates(grown / span_s, max(arrived, grown) / span_s, max(arrived - grown, 0) / span_s, has_shrunk)

@@ -105,7 +105,7 @@ class QueueOperations:
 
     def __init__(self, connections: Connections) -> None:
         self._connections = connections
-        self._meter = RateMeter()
+        self._meter = RateMeter(connections.depths)
 
     def list(
         self, names: str | Sequence[str] = (), *, configured: bool = False, exact: bool = False
@@ -183,7 +183,8 @@ class QueueOperations:
 
     def _stats(self, depth: Depth, rates: Rates, runs_per_s: float | None) -> QueueStats:
         times = [*((depth.ready and front_times(self._connections.broker(), depth.queue)) or {}).values()]
-        is_shrinking = rates.growth is not None and rates.growth < 0 and not depth.paused
+        is_consumed = not depth.paused and (depth.claimed > 0 or rates.has_just_shrunk)
+        is_shrinking = is_consumed and rates.growth is not None and rates.growth < 0
         return QueueStats(
             depth,
             max(0.0, time.time() - min(filter(None, times))) if times and all(times) else None,
@@ -270,7 +271,8 @@ class QueueOperations:
             sizes = self._sizes(queue, matches.state)
             shares = {state: -(-_SAMPLE_SIZE * size // sum(sizes.values())) for state, size in sizes.items() if size}
             parts = (
-                (backlog.sample(queue, state, share, sizes[state]), sizes[state]) for state, share in shares.items()
+                (self._connections.depths.sample(backlog, queue, state, share, sizes[state]), sizes[state])
+                for state, share in shares.items()
             )
         else:
             parts = ((step.messages, len(step.messages)) for step in self._steps(queue, matches.state, None, STEP_SIZE))

@@ -21,6 +21,7 @@ from celeriac.operations import InvalidArgument, WaitingFilter, queue_counts, qu
 from celeriac.result import diagnosis
 from support.console import WAIT_S, serving, shop_on
 from support.memory_app import drain, plain_environment
+from support.signers import make_signer
 from support.waiting import eventually
 
 __all__ = ["drain", "plain_environment"]
@@ -178,6 +179,16 @@ def test_a_unique_task_is_free_again_once_it_is_deleted_but_not_once_it_is_moved
 
 
 @on_sqlite
+def test_a_signed_task_is_still_valid_after_it_was_moved_and_run_now(app, drain, tmp_path):
+    app.conf.update(make_signer(tmp_path, "shop").settings())
+    app.setup_security()
+    result = app.tasks["export"].apply_async(countdown=3600)
+    app.operations.queues.moving("celery", result.id, to="slow").run()
+    app.operations.queues.running_now("slow", result.id).run()
+    assert [each.state for each in drain(app, "slow")] == ["SUCCESS"]
+
+
+@on_sqlite
 def test_the_console_leaves_a_pickled_task_whose_workflow_it_cannot_read(app):
     app.conf.update(accept_content=["json", "pickle"], task_serializer="pickle")
     last = (app.tasks["export"].s() | app.tasks["export"].s()).delay()
@@ -246,6 +257,15 @@ def test_rates_come_from_two_samples_and_are_unknown_if_tasks_may_have_passed_un
 
 
 @on_sqlite
+def test_moving_tasks_away_is_not_taken_for_progress(app):
+    flood(app, ["acme"] * 5 + ["other"])
+    app.operations.queues.stats(interval_s=0.01)
+    app.operations.queues.moving("celery", ACME, to="slow").run()
+    (stats,) = app.operations.queues.stats("celery", interval_s=0.01)
+    assert (stats.out_per_s, stats.empty_in_s) == (0, None)
+
+
+@on_sqlite
 def test_the_command_takes_two_samples_and_each_queue_has_its_own_chart(app, capsys):
     flood(app, ["acme"] * 3)
     flood(app, ["acme"], queue="slow")
@@ -289,6 +309,25 @@ def test_a_long_redis_list_is_rotated_and_keeps_its_order(app, monkeypatch):
     ids = flood(app, ["other", "acme", "other"] * 700)
     assert app.operations.queues.moving("celery", ACME, to="slow").run().count == 700
     assert (waiting(app, "slow"), waiting(app)) == (ids[1::3], [each for n, each in enumerate(ids) if n % 3 != 1])
+
+
+@on_redis
+def test_a_rotation_misses_no_task_while_others_are_put_at_the_front(app, monkeypatch):
+    monkeypatch.setattr(redis_backlog, "DEEP_FROM", 100)
+    for _ in range(12):
+        flood(app, ["other"] * 100)
+        flood(app, ["acme"] * 100, countdown=3600)
+    assert app.operations.queues.running_now("celery", ACME).run().count == 1200
+    assert len(set(waiting(app, state="ready"))) == app.operations.queues.get("celery").ready == 2400
+
+
+@on_sqlite
+@pytest.mark.proof
+def test_the_history_gives_the_rate_of_a_queue_that_is_empty_in_every_sample(url, tmp_path):
+    with shop_on(tmp_path, url) as (app, _):
+        app.tasks["add"].delay(1, 2).get(WAIT_S)
+        eventually(lambda: app.operations.queues.stats("celery")[0].rates_from == "history", WAIT_S)
+        assert app.operations.queues.stats("celery")[0].out_per_s == 1 / 30
 
 
 @on_redis

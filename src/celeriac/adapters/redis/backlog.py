@@ -49,7 +49,7 @@ class _Cursor(NamedTuple):
     deep: Index = 0
     """The number of slow removals so far."""
     to_rotate: Index = 0
-    """In a rotation, the most messages that may be left."""
+    """In a rotation, the most messages that are still read, in case a worker takes the one that marks its end."""
 
 
 class _Entry(NamedTuple):
@@ -84,12 +84,12 @@ class RedisBacklog:
             length = self._shared.call("LLEN", self._list(queue, start))
             start = start._replace(deep=start.deep + len(chosen) * (length - start.place > DEEP_FROM))
             if start.deep > _DEEP_REMOVALS_MAX:
-                return ScanStep([], encode_cursor(*_Cursor(start.part, to_rotate=length)))
+                return ScanStep([], encode_cursor(*_Cursor(start.part, to_rotate=2 * length)))
         changed = self._apply(queue, start, len(entries), chosen, change.makes_ready) if chosen else []
         gone = {each.stored for each, _ in chosen}
         kept = [each for each in entries if each.stored not in gone]
-        if start.to_rotate:
-            after = self._rotate(queue, start, kept, len(changed))
+        if start.part and start.to_rotate and entries:
+            after = self._rotate(queue, start, kept, len(changed), len(changed) == len(chosen))
         elif start.part and chosen:
             # If a message was missed, it was either claimed or has moved too far. Reading again tells which.
             if kept and len(changed) == len(chosen):
@@ -141,12 +141,15 @@ class RedisBacklog:
     def fronts(self, queue: str) -> Sequence[ScannedMessage]:
         """Return the first ready message of the due set and of each list."""
         now = self._shared.server_time()
-        reads: list[Command] = [("LRANGE", key, -_SLACK, -1) for key in self._keys.lists_of(queue)]
-        due, *lists = self._run([("ZRANGE", self._keys.due(queue), 0, 0, "WITHSCORES"), *reads])
+        lists = self._keys.lists_of(queue)
+        reads: list[Command] = [("LINDEX", key, -1) for key in lists]
+        due, *firsts = self._run([("ZRANGE", self._keys.due(queue), 0, 0, "WITHSCORES"), *reads])
         found = [each.view for each in _due_entries(queue, due, now) if each.view.state == "ready"]
-        for raws in lists:
-            views = (_view(raw, queue, None, now, "") for raw in reversed(raws))
-            found += filter(None, [next((view for view in views if view.state == "ready"), None)])
+        for key, first in zip(lists, firsts, strict=True):
+            views = [_view(first, queue, None, now, "")] if first else []
+            if views and views[0].state == "delayed":  # no worker has put it aside yet
+                views = [_view(raw, queue, None, now, "") for raw in self._shared.call("LRANGE", key, -_SLACK, -1)]
+            found += [view for view in views if view.state == "ready"][-1:]
         return found
 
     def measure(self, queue: str, mark: object = None) -> QueueMeasure:
@@ -235,14 +238,14 @@ class RedisBacklog:
         positions = self._shared.eval(script("change_waiting"), [keys.own_prefix, source], arguments)
         return [chosen[position][0].view for position in positions]
 
-    def _rotate(self, queue: str, start: _Cursor, kept: Sequence[_Entry], changed: int) -> str | None:
+    def _rotate(self, queue: str, start: _Cursor, kept: Sequence[_Entry], changed: int, has_all: bool) -> str | None:
         """Move the entries that stay to the back of their list, and return the next cursor."""
         raws = [each.raw for each in kept]
         end = next((index for index, raw in enumerate(raws) if _checksum(raw) == start.last), None)
         names = [self._keys.own_prefix, self._list(queue, start)]
         count, first = self._shared.eval(script("rotate"), names, raws[:end])
-        left = start.to_rotate - count - changed
-        if end is None and left > 0 and (kept or changed):
+        left = start.to_rotate - max(1, count + changed)
+        if left > 0 and not (count == end and has_all):
             return encode_cursor(*start._replace(to_rotate=left, last=start.last or (_checksum(first) if first else 0)))
         return encode_cursor(*_Cursor(start.part + 1)) if start.part < len(self._keys.steps) else None
 

@@ -95,9 +95,10 @@ def _change(
 ) -> list[ScannedMessage]:
     """Replace each message that still waits, or delete it if it has no replacement. Return those messages."""
     by_key = {decode_position(old.cursor)[2]: (old, new) for old, new in changes}
-    # Only the primary key is named, so that no other index is read or locked. A locked row is being claimed or promoted.
+    # Only the primary key is named, so that no other index is read or locked.
     locked = conn.execute(sa.select(m.id, m.state, m.queue).where(m.id.in_(by_key)).order_by(m.id).with_for_update())
-    states = {row.id: row.state for row in locked if row.queue == queue and row.state in {READY, DELAYED}}
+    allowed = {DELAYED} if makes_ready else {READY, DELAYED}
+    states = {row.id: row.state for row in locked if row.queue == queue and row.state in allowed}
     if deleted := [key for key in states if by_key[key][1] is None]:
         conn.execute(message.delete().where(m.id.in_(deleted)))
     for state in (READY, DELAYED):

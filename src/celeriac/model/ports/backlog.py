@@ -52,7 +52,7 @@ class Backlog(Protocol):
     """Access to all the waiting messages of a queue, in steps that are short enough not to delay workers."""
 
     def scan(self, queue: str, state: WaitingState | None, cursor: str | None, limit: int) -> ScanStep:
-        """Read up to about `limit` messages. A whole scan returns each message that waits from its start to its end.
+        """Read up to about `limit` messages. A whole scan returns each message that no worker touches meanwhile.
 
         Ready messages come in delivery order, except that those that have just become due come first.
 

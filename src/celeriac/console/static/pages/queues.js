@@ -71,12 +71,11 @@ export const queues = {
       cell: (depth) => h("a.plain", { href: url("queue", { queue: depth.queue, state }) }, shownCount(depth, state)),
     });
     const columns = [
-      { title: "Queue", cell: ({ queue }) => h("a.name.clip", { href: url("queue", { queue }), title: queue }, queue) },
-      { title: "Status", width: 108, cell: (depth) => status(page, depth) },
+      { title: "Queue", cell: (depth) => [h("a.name.clip", { href: url("queue", { queue: depth.queue }), title: depth.queue }, depth.queue), status(page, depth)] },
       ...Object.entries(STATES).map(counted),
       { title: "Dead", class: "number", width: 60, cell: ({ queue, dead, parked }) => h("a.plain", { href: url("dead", { queue }) }, amount(dead + parked)) },
       ...Object.entries(FIGURES).map(([title, show]) => ({ title, class: "number", width: 80, cell: ({ queue }) => figure(page, queue, show) })),
-      !page.info.read_only && { title: "", width: 168, cell: (depth) => actions(page, depth) },
+      !page.info.read_only && { title: "", width: 152, cell: (depth) => actions(page, depth) },
     ];
     return [
       card(null, h("div.dense", table(columns, page.depths, (depth) => depth.queue))),
@@ -121,21 +120,24 @@ function bulkActions(page, state) {
   const { queue, task, search } = page.params;
   const match = { state, task, search };
   const which = task || search ? "matching" : "all";
-  const target = (event) => {
-    page.state.to = event.target.value.trim();
-  };
-  // The target is read when the button is pressed, because typing does not draw the page.
-  const body = { queue, match, get to() { return page.state.to ?? ""; } };
+  const onDone = () => page.change({ cursor: null, whole: null });
+  // Read when the button is pressed, because typing does not draw the page.
+  const target = () => document.getElementById("target-queue").value.trim();
   return h(
     "div.toolbar",
-    h("input", { placeholder: "Target queue", "aria-label": "Target queue", onchange: target }),
+    h("input", { id: "target-queue", placeholder: "Target queue", "aria-label": "Target queue" }),
     bulkAction(page, `Move ${which}`, {
-      path: "queues/move", body, verb: "Move", done: "Moved", isHarmless: true,
-      consequence: "They keep their priorities and due times, and their retries stay in the target queue.",
+      path: "queues/move", verb: "Move", done: "Moved", isHarmless: true, onDone,
+      get body() {
+        return { queue, match, to: target() || " " }; // the server explains what a blank name lacks
+      },
+      get consequence() {
+        return `They go to queue ${target()} with their priorities and due times, and their retries stay there.`;
+      },
     }),
     state === "delayed" && runNowButton(page, `Run ${which} now`, queue, { match }),
     bulkAction(page, `Delete ${which}`, {
-      path: "queues/delete", body: { queue, match }, verb: "Delete", done: "Deleted",
+      path: "queues/delete", body: { queue, match }, verb: "Delete", done: "Deleted", onDone,
       consequence: "They will not run, and their state becomes Revoked.",
     }),
   );
