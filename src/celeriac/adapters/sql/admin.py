@@ -31,11 +31,12 @@ _IS_DUE = in_state(DELAYED) & (m.due_at <= NOW)
 _IS_PARKED = in_state(PARKED) & m.due_at.is_not(None)
 _IS_BURIED = m.state.in_((DEAD, PARKED)) & m.due_at.is_not(None)
 """Such messages always have a ``due_at``. Saying so lets PostgreSQL use the index on it."""
-_LISTED = sa.select(m.data, m.due_at, m.attempt, m.crashes)
-_VIEWS: dict[MessageState, Any] = {
-    "ready": _LISTED.where(in_state(READY) | _IS_DUE).order_by(m.precedence, POSITION),
-    "delayed": _LISTED.where(in_state(DELAYED), ~_IS_DUE).order_by(m.due_at, m.id),
-    "claimed": _LISTED.where(in_state(CLAIMED)).order_by(m.id),
+_LISTED = sa.select(m.data, m.due_at, m.attempt, m.crashes, m.precedence, m.id)
+_VIEWS: dict[MessageState, list[Any]] = {
+    # Two statements, because one for both states would sort the whole queue.
+    "ready": [_LISTED.where(each).order_by(m.precedence, POSITION) for each in (in_state(READY), _IS_DUE)],
+    "delayed": [_LISTED.where(in_state(DELAYED), ~_IS_DUE).order_by(m.due_at, m.id)],
+    "claimed": [_LISTED.where(in_state(CLAIMED)).order_by(m.id)],
 }
 
 
@@ -67,10 +68,13 @@ def depth(conn: sa.Connection, queues: Sequence[str]) -> list[Depth]:
 def peek(conn: sa.Connection, queue: str, limit: int, state: MessageState | None) -> list[PeekedMessage]:
     """Return the next messages in delivery order, optionally only those in `state`."""
     found: list[PeekedMessage] = []
-    for name, view in _VIEWS.items():
+    for name, views in _VIEWS.items():
         if state in {None, name} and len(found) < limit:
-            rows: Any = conn.execute(view.where(m.queue == queue).limit(limit - len(found)))
-            for data, due_at, attempt, crashes in rows:
+            left = limit - len(found)
+            rows: list[Any] = [row for view in views for row in conn.execute(view.where(m.queue == queue).limit(left))]
+            if name == "ready":
+                rows.sort(key=lambda row: (row.precedence, row.id))
+            for data, due_at, attempt, crashes, *_ in rows[:left]:
                 found.append(
                     PeekedMessage(decode_message(data), name, due_at if name == "delayed" else None, attempt, crashes)
                 )
