@@ -29,6 +29,19 @@ _SHOWN_MAX = 200
 _SIBLINGS_MAX = 6
 """If more tasks have the same name and place, the rest is shown as one node."""
 _MESSAGE_STATES = {"ready": "QUEUED", "delayed": "SCHEDULED", "claimed": "RESERVED"}
+_STATE_WORDS = {state: word for word, state in _MESSAGE_STATES.items()} | {
+    "SUCCESS": "succeeded", "FAILURE": "failed", "RETRY": "retried", "DEAD": "dead letter",
+}  # fmt: skip
+
+
+def count_states(states: Mapping[str, int]) -> str:
+    """Return numbers of tasks by state as text, such as ``2 succeeded, 1 ready``."""
+    return ", ".join(f"{count:,} {state_word(state)}" for state, count in sorted(states.items()))
+
+
+def state_word(state: str) -> str:
+    """Return the word for the state of a node."""
+    return _STATE_WORDS.get(state, state.lower())
 
 
 class WorkflowNode(Struct, frozen=True):

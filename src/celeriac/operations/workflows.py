@@ -19,7 +19,7 @@ from celeriac.model.states import FAILURE, PENDING, RECEIVED, REVOKED, SUCCESS
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import head_of
 from celeriac.operations.workers import WorkerOperations
-from celeriac.operations.workflow_graph import FailedStep, WorkflowGraph, build_graph, letter_step
+from celeriac.operations.workflow_graph import FailedStep, WorkflowGraph, build_graph, count_states, letter_step
 from celeriac.result.diagnosis import DATA_FORMATS, Reason, steps_after
 from celeriac.runtime.batches import batched
 from celeriac.wire.protocol2 import decode_request
@@ -152,7 +152,7 @@ class WorkflowOperations:
         if reason.message is None or (record is not None and task_id in record.group_ids):
             graph = self.graph(task_id)
             if graph.is_group:
-                counts = ", ".join(f"{count:,} {state}" for state, count in sorted(graph.states.items()))
+                counts = count_states(graph.states)
                 state = SUCCESS if set(graph.states) == {SUCCESS} else None
                 return Explanation(
                     Reason("group", f"it is a group, whose workflow has these tasks: {counts}"), graph.name, state

@@ -138,7 +138,7 @@ def test_an_open_workflow_is_listed_from_its_first_step_and_why_knows_when_waiti
     assert shop.operations.tasks.why(body.parent[0].id).kind == "no_worker"
     becomes(
         lambda: shop.operations.tasks.why(members.id).text,
-        "it is a group, whose workflow has these tasks: 1 QUEUED, 1 SUCCESS",
+        "it is a group, whose workflow has these tasks: 1 ready, 1 succeeded",
     )
 
     stock.write_text("1")

@@ -19,6 +19,7 @@ from celeriac.cli.output import as_data
 from celeriac.cli.output.text import counted, one_line
 from celeriac.model.states import PENDING
 from celeriac.operations import FailedStep, WorkflowGraph, WorkflowPage
+from celeriac.operations.workflow_graph import count_states, state_word
 
 _EPILOG = """
 \b
@@ -107,11 +108,8 @@ def _show_graph(invocation: Invocation, graph: WorkflowGraph) -> None:
     rows = table(("step", True), ("id", False), ("task", False), ("state", False))
     failed = {step.id for step in graph.failed}
     for node in graph.nodes:
-        state = Text(node.state, style="red") if node.id in failed else Text(node.state)
-        if node.folded:
-            state = Text(", ".join(f"{count:,} {name}" for name, count in node.folded.items()))
-        elif node.id in failed:
-            state.append(" <- failed here")
+        word = count_states(node.folded) or state_word(node.state)
+        state = Text(f"{word} <- failed here", style="red") if node.id in failed and not node.folded else Text(word)
         shown_id = f"{sum(node.folded.values()):,} more" if node.folded else node.id
         rows.add_row(str(node.column + 1), Text(shown_id, no_wrap=True), Text(node.name or "?"), state)
     make_display(invocation, time.time()).console.print(rows)

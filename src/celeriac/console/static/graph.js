@@ -28,23 +28,25 @@ function edge(from, to) {
   return h("path.edge", { d: `M${x1} ${y1}H${x2 - GAP_X}C${bend} ${y1} ${bend} ${y2} ${x2 - 7} ${y2}H${x2 - 1}m-5 -4l5 4l-5 4` });
 }
 
-function box(node, corner, currentId, failedId) {
+function box(node, corner, currentId, failedIds) {
   const style = { left: `${corner.x}px`, top: `${corner.y}px`, width: `${WIDTH}px`, height: `${HEIGHT}px` };
   const folded = Object.entries(node.folded);
   if (folded.length) {
     const states = folded.map(([state, count]) => `${number(count)} ${stateStyle(state)[0].toLowerCase()}`).join(", ");
     return h("div.node.folded", { style, title: states }, h("b.clip", `${number(sum(Object.values(node.folded)))} more`), h("span.clip", states));
   }
-  const [label, tone] = stateStyle(node.state);
+  // A failure is stored for the later steps too.
+  const isSkipped = node.state === "FAILURE" && failedIds.length > 0 && node.runtime_s === null && !failedIds.includes(node.id);
+  const [label, tone] = isSkipped ? ["Failed without running", "muted"] : stateStyle(node.state);
   return h(
     "a.node",
-    { class: tone, style, href: url("task", { id: node.id }), title: `${node.name} ${node.id}`, "aria-current": node.id === currentId && "true", "data-failed": node.id === failedId },
+    { class: tone, style, href: url("task", { id: node.id }), title: `${node.name} ${node.id}`, "aria-current": node.id === currentId && "true", "data-failed": node.id === failedIds[0] },
     h("b.clip", node.name || node.id),
     h("span.clip", label, node.runtime_s !== null && ["SUCCESS", "FAILURE"].includes(node.state) && h("i", ` · ${duration(node.runtime_s)}`)),
   );
 }
 
-export function graph(nodes, currentId, failedId) {
+export function graph(nodes, currentId, failedIds) {
   const { corners, width, height } = place(nodes);
   const edges = nodes.flatMap((node) => node.after.map((id) => edge(corners.get(id), corners.get(node.id))));
   return h(
@@ -53,7 +55,7 @@ export function graph(nodes, currentId, failedId) {
       "div.canvas",
       { style: { width: `${width}px`, height: `${height}px` } },
       h("svg", { width, height, "aria-hidden": "true" }, edges),
-      nodes.map((node) => box(node, corners.get(node.id), currentId, failedId)),
+      nodes.map((node) => box(node, corners.get(node.id), currentId, failedIds)),
     ),
   );
 }

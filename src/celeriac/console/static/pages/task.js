@@ -97,7 +97,7 @@ function workflow({ nodes, states, total, failed, is_complete: isComplete, has_h
   });
   const size = count(total, "task") + (isComplete ? "" : ", of which the nearest are shown");
   const hint = !hasHistory && h("p.note", "Steps that have succeeded may be missing. ", historyHint());
-  return card(["Workflow", h("span.faint", size)], [graph(nodes, id, failed[0]?.id), hint], h("div.legend", keys));
+  return card(["Workflow", h("span.faint", size)], [graph(nodes, id, failed.map((step) => step.id)), hint], h("div.legend", keys));
 }
 
 function logLines(log) {

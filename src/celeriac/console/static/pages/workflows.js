@@ -36,7 +36,7 @@ const COLUMNS = [
   {
     title: "Succeeded",
     width: 120,
-    cell: ({ succeeded, total }) => [total ? `${number(succeeded)} of ${number(total)}` : number(succeeded), total && meter(succeeded / total, "good")],
+    cell: ({ succeeded, total }) => [h("span", total ? `${number(succeeded)} of ${number(total)}` : number(succeeded)), total && meter(succeeded / total, "good")],
   },
   { title: "Started", class: "number", width: 112, cell: (each) => time(each.started_at) },
   { title: "Changed", class: "number", width: 124, cell: (each) => time(each.updated_at) },
