@@ -167,6 +167,9 @@ class WorkflowOperations:
     def _failed_before(self, task_id: str, record: WorkflowRecord | None) -> tuple[FailedStep | None, str | None]:
         """Return the first failed step that a task or a group depends on, and the task's name. Each may be None."""
         is_end = record is not None and record.end_id == task_id
+        if record is not None and not record.end_id and task_id not in record.steps:
+            # Its messages cannot be decoded, but a task that has failed without a run can only follow a failed step.
+            is_end = any(each is not None and each.state == FAILURE for each in self._connections.records([task_id]))
         steps = [step for step in self._failed_steps(task_id, record) if step.id != task_id][:_DECODED_MAX]
         letters = self._connections.letters([step.id for step in steps])
         runs = {run.id: run for run in self._connections.related_runs({step.id for step in steps})} if steps else {}

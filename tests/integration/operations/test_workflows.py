@@ -238,3 +238,13 @@ def test_a_revoked_delayed_task_keeps_its_name_and_is_marked_in_its_queue(url):
             assert {task.message.id: task.is_revoked for task in tasks} == {result.id: True, other.id: False}
         details = app.operations.tasks.describe(result.id)
         assert (details.name, details.args, details.state) == ("add", "(1, 2)", "REVOKED")
+
+
+def test_a_workflow_whose_messages_the_node_cannot_decode_is_listed_under_one_of_its_steps(tmp_path):
+    settings = {"task_blob_store": str(tmp_path / "blobs"), "task_blob_bytes_min": 1}
+    with make_app(broker=f"sqlite:///{tmp_path}/celeriac.db", **settings) as app, start_worker(app):
+        add = app.signature("add", (1, 1), immutable=True)
+        chain(add, chord([add, add], add)).delay().get(timeout=WAIT_S)
+        last = chain(add, app.signature("fail"), add).delay()
+        becomes(lambda: {key: each.state for key, each in listed(app).items()}, {last.parent.id: "failed"})
+        assert app.operations.tasks.why(last.id).failed_id == last.parent.id

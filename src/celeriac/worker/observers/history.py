@@ -132,7 +132,11 @@ class HistoryRecorder(NodeObserver):
     def on_settled(self, item: SettleItem, delivery: Delivery | None) -> None:
         """Record a run that was interrupted and will start again."""
         verdict = item.verdict
-        if type(verdict) is Release and verdict.interruption and delivery is not None and item.ended is None:
+        if type(verdict) is not Release or delivery is None:
+            return
+        if not verdict.after_s:  # another worker may finish the whole workflow before the next write of this one
+            self._held.pop(delivery.message.id, None)
+        if verdict.interruption and item.ended is None:
             with suppress(CeleriacError):  # it was decoded before its run
                 summary = OutcomeSummary(CAUSE_TEXTS[verdict.interruption])
                 head = decode_head(delivery.message, self._accept)
