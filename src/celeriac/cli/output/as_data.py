@@ -26,6 +26,7 @@ def depth_to_dict(depth: Depth) -> dict[str, Any]:
         "running": depth.claimed,
         "dead": depth.dead,
         "parked": depth.parked,
+        "failed": depth.failed,
         "paused": depth.paused,
     }
 

@@ -39,10 +39,11 @@ class WorkerMetrics(NodeObserver):
                 ("celeriac_task_wait_seconds", "Time from when a task could run to its start."),
             )
         )
-        self._messages, self._age_s, self._paused, self._slots, self._busy = (
+        self._messages, self._failures, self._age_s, self._paused, self._slots, self._busy = (
             Gauge(name, text, labels, registry=registry)
             for name, text, labels in (
                 ("celeriac_queue_messages", "Ready, delayed, claimed, dead and parked tasks.", ("queue", "state")),
+                ("celeriac_queue_failures", "Failed tasks that are kept for a retry.", ("queue",)),
                 ("celeriac_queue_age_seconds", "Age of the oldest message at the front of a queue.", ("queue",)),
                 ("celeriac_queue_paused", "1 if the queue is paused.", ("queue",)),
                 ("celeriac_slots", "Tasks that a pool can run at once.", ("pool",)),
@@ -87,11 +88,12 @@ class WorkerMetrics(NodeObserver):
 
     def render(self, engine: EngineState | None, depths: Sequence[Depth], *, is_ready: bool) -> bytes:
         """Return all metrics in Prometheus' text format. Calls must not overlap."""
-        for gauge in (self._messages, self._age_s, self._paused):
+        for gauge in (self._messages, self._failures, self._age_s, self._paused):
             gauge.clear()
         for depth in depths:
             for state in _MESSAGE_STATES:
                 self._messages.labels(depth.queue, state).set(getattr(depth, state))
+            self._failures.labels(depth.queue).set(depth.failed)
             self._paused.labels(depth.queue).set(depth.paused)
         now = time.time()
         for queue, times in self._ready_at.items():
