@@ -141,8 +141,9 @@ def test_who_looks_for_celery_among_the_installed_distributions_finds_a_version_
 from importlib.metadata import version
 import celery
 print(version("celery"), celery.__version__, celery.VERSION >= (5, 6), celery.Celery("x").conf.task_unknown)
+print(celery.Celery("x").conf.task_keep_failures)
 """
-    assert say(program) == ["5.7.0+celeriac 5.7.0 True fail"]
+    assert say(program) == ["5.7.0+celeriac 5.7.0 True fail", "False"]
 
 
 def test_what_other_packages_import_beside_the_documented_names_is_there():

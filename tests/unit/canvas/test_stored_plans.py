@@ -122,14 +122,16 @@ def test_results_parents_and_children_are_those_that_the_client_knows(tasks, wor
     assert pages() == []
 
 
-def test_a_step_that_fails_is_told_to_all_behind_it_and_ends_the_plan(tasks, work, pages):
+@pytest.mark.parametrize("is_kept", [False, True])
+def test_a_step_that_fails_fails_all_behind_it_and_ends_the_plan_unless_it_is_kept(tasks, work, pages, is_kept):
+    tasks.app.conf.task_keep_failures = is_kept
     result = chain(tasks.add.s(0, 1), tasks.fail.s(), *(tasks.add.s(1) for _ in range(98))).delay()
     done = work(lose=True)
     handles = [result, *result.parents()]
     assert len(done) == 2
     assert [handle.state for handle in handles] == ["FAILURE"] * 99 + ["SUCCESS"]
     assert {repr(handle.result) for handle in handles[:-1]} == {"ValueError('no', 1)"}
-    assert pages() == []
+    assert len(pages()) == (4 if is_kept else 0)
 
 
 def test_what_is_a_dead_letter_keeps_its_plan_and_goes_on_when_it_is_revived(tasks, work, pages):

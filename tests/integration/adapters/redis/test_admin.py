@@ -37,7 +37,8 @@ class Store:
         self.bury_script = register_script(
             "bury in a test",
             script("dead_letters").text
-            + "\nbury(KEYS[1], tonumber(ARGV[7]), ARGV[1], 3, ARGV[2], ARGV[3], ARGV[4], ARGV[5], ARGV[6] == '1', 2, 1)",
+            + "\nlocal about = ARGV[6] == '0' and {'group', 'mixed', 1, 0, 0, ''}"
+            + "\nbury(KEYS[1], tonumber(ARGV[7]), ARGV[1], 3, ARGV[2], ARGV[3], ARGV[4], ARGV[5], about, 2, 1)",
         )
 
     def envelope(self, name, queue="q", **fields):
@@ -257,7 +258,9 @@ def test_nothing_is_left_of_dead_letters_that_are_gone(store):
     store.bury("b", parked=True)
     assert store.admin.drop(["a", "b"]) == 2
     own_prefix = store.keys.own_prefix.encode()
-    assert set(store.client.scan_iter()) - before == {own_prefix + b"letters:last", own_prefix + b"queues"}
+    assert set(store.client.scan_iter()) - before == {
+        own_prefix + name for name in (b"letters:last", b"index:totals", b"queues")
+    }
 
 
 def test_reviving_deletes_the_record_of_a_failure_in_another_database_and_never_a_success(store, redis_server):

@@ -44,6 +44,10 @@ while count > 0 and expired + dropped < tonumber(ARGV[4]) do
   end
   count, bytes = count - 1, tonumber(redis.call('HGET', totals, 'bytes') or 0)
 end
+if count == 0 then
+  -- If notes were evicted or deleted, their bytes would otherwise count against the limit for ever.
+  redis.call('HDEL', totals, 'bytes')
+end
 if dropped > 0 then
   redis.call('HINCRBY', totals, 'dropped', dropped)
 end
