@@ -36,6 +36,10 @@ _ERRBACKS_RAN = "error callbacks have already run, and a retry does not undo wha
 _OTHER_MEMBERS = "several members of the chord have failed, and its body runs only once all of them have been retried"
 _EXPIRED = "not retried, because the sender's `expires` has passed and a worker would discard the task"
 
+_UNGROUPED = "~"
+"""Sorts after the id of every group."""
+_UNGROUPED_STEPS = 8
+
 _LOCK_KEY = "operations:retry"
 _LOCK_S = 10.0
 """For how long a process that is killed during a step holds up the next one."""
@@ -83,7 +87,7 @@ class LetterAction(BulkAction):
         store = failure_store(self._connections)
         names = [] if store is None else sorted(group.id for group in query.groups(store) if group.id >= at.group)
         if store is None or not names:
-            return [letter for letter in reversed(query.ungrouped()) if letter.buried_at <= at.until_at], None
+            return _next_ungrouped(query, at)
         page = store.page(
             names[0],
             limit=STEP_SIZE,
@@ -163,6 +167,22 @@ class RetryLetters(LetterAction):
                 with suppress(ImproperlyConfigured):  # without a state store no run is skipped
                     store = self._connections.app.state_store.open("periodic tasks")
                     store.set(mark.started_key, mark.copy.encode(), mark.keep_s)
+
+
+def _next_ungrouped(query: LetterQuery, at: _Position) -> tuple[Sequence[DeadLetter], _Position | None]:
+    """Return the oldest of the letters that have no index. Each step reads them all, so it takes a share of them."""
+    letters = [letter for letter in reversed(query.ungrouped()) if letter.buried_at <= at.until_at]
+    size = max(STEP_SIZE, len(letters) // _UNGROUPED_STEPS)
+    if at.group == _UNGROUPED and at.offset is not None:
+        letters = [letter for letter in letters if _microsecond(letter) > at.offset]
+    if len(letters) <= size:
+        return letters, None
+    last = sorted(map(_microsecond, letters))[size - 1]
+    return [letter for letter in letters if _microsecond(letter) <= last], _Position(at.until_at, _UNGROUPED, last)
+
+
+def _microsecond(letter: DeadLetter) -> int:
+    return round(letter.buried_at * 1e6)
 
 
 def _warnings(letters: Sequence[DeadLetter], resumptions: Sequence[Resumption]) -> Iterator[str]:

@@ -21,7 +21,7 @@ from celeriac.exceptions import InvalidArgument
 from celeriac.exceptions import TimeoutError as ResultTimeout
 from celeriac.model.failures import FailureLimits
 from celeriac.model.message import Bury, Settlement
-from celeriac.operations import FailureFilter, letter_actions
+from celeriac.operations import DeadLetterFilter, FailureFilter, letter_actions
 from celeriac.result import diagnosis
 from celeriac.wire.serialization.registry import enable_insecure_serializers, unregister
 from support.apps.deploy_jobs import make_app
@@ -249,6 +249,23 @@ def test_an_interrupted_command_is_repeated_for_the_rest(app, tmp_path: Path, ca
         first.send_signal(signum)
     command(app, capsys, "retry", "--all", "--yes")
     assert ready_ids(app) == sorted(f"order-{order}" for order in range(2000))
+
+
+@pytest.mark.parametrize("app", ["sqlite", "redis"], indirect=True)
+def test_the_filter_of_dead_letters_covers_parked_messages_in_steps_and_no_failures(app, monkeypatch):
+    monkeypatch.setattr(letter_actions, "STEP_SIZE", 2)
+    seed_failures(app, range(2))
+    broker, progress = app.producer.broker(), []
+    for number in range(6):
+        app.send_task("unknown", task_id=f"letter-{number}")
+        (taken,) = broker.take(["celery"], 1, 0)
+        broker.settle([Settlement(taken.receipt, Bury("given up", parked=number > 0))])
+    assert app.operations.failures.retrying(FailureFilter()).preview().count == 3
+    action = app.operations.dead_letters.retrying(DeadLetterFilter())
+    assert action.preview().count == 6
+    action.run(on_progress=progress.append)
+    assert progress == [1, 3, 5, 6]
+    assert ready_ids(app) == [f"letter-{number}" for number in range(6)]
 
 
 def test_a_search_is_bounded_says_so_and_finds_a_rare_error_behind_a_frequent_one(app):
