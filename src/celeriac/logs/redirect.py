@@ -8,6 +8,8 @@ import threading
 from contextlib import suppress
 from typing import Any, TextIO
 
+from celeriac.model.context import Run, leave_run, peek_run, set_current_run
+
 _LINE_CHARS_MAX = 8192
 """An unterminated line longer than this is logged in pieces."""
 
@@ -16,6 +18,8 @@ class _Pending(threading.local):
     """Per-thread state: the unterminated text, and whether a redirected line is being logged."""
 
     text = ""
+    run: Run | None = None
+    """The run that has written the text. Coroutines share a thread, and so do the successive tasks of a slot."""
     logging = False
 
 
@@ -72,11 +76,13 @@ class RedirectedStream(io.TextIOBase):
             with suppress(OSError, ValueError, AttributeError):
                 self.original.write(text)
             return len(text)
+        if pending.text and pending.run is not peek_run():
+            self.flush()
         *lines, rest = (pending.text + text).split("\n")
         if len(rest) > _LINE_CHARS_MAX:
             lines.append(rest)
             rest = ""
-        pending.text = rest
+        pending.text, pending.run = rest, peek_run() if rest else None
         for line in lines:
             self._log(line)
         return len(text)
@@ -89,8 +95,12 @@ class RedirectedStream(io.TextIOBase):
         except RuntimeError:
             return  # greenlet-local state is gone during interpreter shutdown; raising would change the exit code
         if text and not pending.logging:
-            pending.text = ""
-            self._log(text)
+            token = set_current_run(pending.run)
+            pending.text, pending.run = "", None
+            try:
+                self._log(text)
+            finally:
+                leave_run(token)
 
     def close(self) -> None:
         """Flush, but stay open for later tasks."""

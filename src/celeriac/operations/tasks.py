@@ -39,7 +39,7 @@ from celeriac.operations.running import (
     not_terminated,
     read_stack,
 )
-from celeriac.operations.workers import REPLY_TIMEOUT_S, ActiveTask
+from celeriac.operations.workers import ActiveTask
 from celeriac.operations.workflows import WorkflowOperations
 from celeriac.result.backend import make_record_head
 from celeriac.result.diagnosis import Explainer, Reason, steps_after
@@ -214,7 +214,7 @@ class TaskOperations:
         return read_stack(self._connections, active, STACK_TIMEOUT_S if timeout_s is None else timeout_s)
 
     def terminate(
-        self, task_id: str | Sequence[str], *, signal: str | None = None, timeout_s: float = REPLY_TIMEOUT_S
+        self, task_id: str | Sequence[str], *, signal: str | None = None, timeout_s: float = 3.0
     ) -> Sequence[str]:
         """Revoke tasks and stop those that are running, as `revoke` does, and wait for the workers' answers.
 

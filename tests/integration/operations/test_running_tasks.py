@@ -181,6 +181,12 @@ def test_the_lines_are_bounded_in_number_and_in_size(site):
     assert (run.log[-1].number, len(run.log)) == (30, LOG_BYTES_MAX // (LINE_CHARS_MAX + 40))
 
 
+def test_an_unfinished_line_does_not_become_a_part_of_the_next_task(site):
+    for _ in range(4):  # until every process of the pool has had one
+        site.get(site.send("say", "unfinished", ""))
+    assert texts(runs_of(site.app, site.send("say", "own", "\n"))[0].log) == ["own"]
+
+
 def test_a_soft_time_limit_ends_a_task_whose_stack_is_being_read(site):
     task_id = site.send("end_badly", "hang", soft_time_limit=0.5)
 
@@ -234,7 +240,7 @@ def test_the_command_line_and_the_console_show_and_terminate_a_running_task(requ
             assert (each["pid"], each["stacks"][0]["frames"][0]["function"]) == (pid, "export")
 
         code, _, err = site.command(capsys, "control", "revoke", task_id[:30], "--terminate", *wait)
-        assert (code, f"Nothing was terminated for {task_id[:30]}" in err) == (1, True)
+        assert (code, f"No worker has terminated {task_id[:30]}" in err) == (1, True)
         assert "looks cut off" in err + caplog.text
         assert console.post("/api/task/revoke", json={"id": "other", "terminate": True}).json() == {"terminated": False}
         assert site.command(capsys, "control", "revoke", task_id, "--terminate", *wait)[0] == 0

@@ -94,6 +94,11 @@ def chatter(count, chars):
 
 
 @app.task
+def say(text, end):
+    print(text, end=end)
+
+
+@app.task
 def use_thread():
     thread = threading.Thread(target=logger.warning, args=("from a thread",))
     thread.start()

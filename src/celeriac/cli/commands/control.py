@@ -64,7 +64,8 @@ def _run(invocation: Invocation, command: Command, arguments: dict[str, Any], re
     warn_missing_replies(invocation, received, remote)
     if missed:
         raise CommandError(
-            f"Nothing was terminated for {', '.join(missed)}: no worker says that it is running such a task.",
+            f"No worker has terminated {', '.join(missed)}: "
+            + ("none that has answered is running it." if received.replies else "none has answered in time."),
             "The revocation is stored, so it will not start. Check the id with `celeriac -A APP inspect active`.",
             EXIT_FAILED if received.replies else EXIT_UNAVAILABLE,
         )

@@ -49,7 +49,7 @@ function actions(page, { id, state, why, is_kept: isKept }) {
     body: { id, terminate },
     confirm: terminate ? ["Terminate this task?", "It is stopped in the middle of its work."] : ["Revoke this task?", "It will not run."],
     done({ terminated }) {
-      if (terminated === false) throw new Error("the task was revoked, but no worker says that it is running it, so nothing was terminated");
+      if (terminated === false) throw new Error("the task was revoked, but no worker has confirmed that it terminated it");
       return terminate ? "The task was terminated." : "The task was revoked.";
     },
   });
