@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from celeriac import Celeriac
 from interop.stage import OURS, REDIS, RPC, THEIRS, Client, Stage, app_of, eventually, package_of
 from interop.worlds import on
 from support.waiting import SCALE
@@ -91,6 +92,28 @@ def test_a_running_task_is_told_with_all_that_is_known_of_it(fleet: Stage, asker
     assert (state, info["id"]) == ("active", task_id)
     fleet.open(gate)
     eventually(lambda: not [task for task in ask(fleet, asker, node, "active") if task["id"] == task_id])
+
+
+@pytest.mark.parametrize("node", [OURS, THEIRS])
+def test_a_running_task_is_described_and_only_our_worker_shows_its_stack(fleet: Stage, node: str) -> None:
+    gate = f"described-{node}"
+    task_id = fleet.client(OURS, node).send("gated", gate)
+    with Celeriac("operator", broker=fleet.place.broker, set_as_current=False) as app:
+        tasks = app.operations.tasks
+        run = eventually(
+            lambda: (run := tasks.describe(task_id).running) and "did not send" not in run.log_note and run
+        )
+        assert (run.task.worker, run.task.pid > 0, "Celery" in run.log_note) == (
+            f"{node}@interop",
+            True,
+            node == THEIRS,
+        )
+        if node == OURS:
+            assert tasks.stack(task_id, timeout_s=5.0 * SCALE).stacks[0].frames[0].function == "gated"
+        else:
+            with pytest.raises(NotImplementedError, match="runs Celery"):
+                tasks.stack(task_id, timeout_s=5.0 * SCALE)
+    fleet.open(gate)
 
 
 @both_ways

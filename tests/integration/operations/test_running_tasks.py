@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
 import shutil
 import signal
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -21,6 +23,7 @@ from celeriac.exceptions import SoftTimeLimitExceeded
 from celeriac.model.inspection import LINE_CHARS_MAX, LOG_BYTES_MAX
 from celeriac.operations import CurrentRun, NotFound, TaskStack, running, workers
 from celeriac.result import diagnosis
+from celeriac.testing import start_worker
 from support.console import WAIT_S, runs_of, serving
 from support.paths import APPS
 from support.waiting import eventually
@@ -276,3 +279,25 @@ def test_no_lines_are_kept_with_a_limit_of_zero_and_a_stopped_process_gets_an_an
 def test_a_process_that_runs_one_task_at_a_time_keeps_the_lines_of_its_threads(site, pool):
     (run,) = runs_of(site.app, site.send("use_thread"))
     assert texts(run.log) == (["from a thread"] if pool in ("prefork", "solo") else [])
+
+
+def test_an_embedded_worker_keeps_a_line_as_the_applications_formatter_writes_it():
+    class Masking(logging.Formatter):
+        def format(self, record):
+            return super().format(record).replace("4111", "****")
+
+    logger, handler, released = logging.getLogger("payments"), logging.StreamHandler(), threading.Event()
+    handler.setFormatter(Masking())
+    with Celeriac("embedded", broker="memory://running-tasks", set_as_current=False) as app:
+
+        @app.task(shared=False)
+        def charge():
+            logger.warning("card %s", "4111")
+            released.wait(WAIT_S)
+
+        with mock.patch.object(logger, "handlers", [handler]), start_worker(app, perform_ping_check=False):
+            tasks, task_id = app.operations.tasks, charge.delay().id
+            log = eventually(lambda: (run := tasks.describe(task_id).running) and run.log)
+            assert texts(log) == ["card ****"]
+            assert functions(tasks.stack(task_id, timeout_s=WAIT_S))[0][0] == "charge"
+            released.set()
