@@ -185,4 +185,5 @@ def prepare_eager_call(
     """Check and complete a call that runs in this process. Raises the errors of `Task.apply_async`."""
     send, run = resolved.send, get_worker_run()
     routed, parent = send.routed(args, kwargs, options, task), None if run is None else run.context
-    return with_models(app, resolved, prepare(send, args, kwargs, routed, parent, app.times.wall(), new_id))
+    call = with_models(app, resolved, prepare(send, args, kwargs, routed, parent, app.times.wall(), new_id))
+    return call if resolved.policy.hidden is None else with_hidden(resolved.policy.hidden, call)

@@ -50,6 +50,7 @@ def test_the_sender_hides_in_the_headers_and_in_errors_and_the_task_gets_the_val
         @app.task(bind=True, max_retries=0)
         def charge(self, user_token, card: Card):
             assert user_token == card.card_token == SECRET
+            assert "s3cret" not in (self.request.argsrepr or "")
             raise self.retry()
 
         charge.delay(SECRET, Card("ada", SECRET))

@@ -246,9 +246,9 @@ def test_settings_without_effect_are_reported_once_with_what_replaces_them():
 
 
 def test_secrets_are_hidden_when_settings_are_shown():
-    app = make(broker="sqlite://me:hidden@/x.db", security_key="hidden-too", my_api_token="and-this")
+    app = make(broker="sqlite://me:concealed@/x.db", security_key="concealed-too", my_api_token="and-this")
     text = app.conf.humanize(with_defaults=True)
-    assert "hidden" not in text
+    assert "concealed" not in text
     assert "and-this" not in text
     assert "sqlite://me:**@/x.db" in text
     assert app.conf.table(censored=False)["my_api_token"] == "and-this"
