@@ -180,12 +180,12 @@ def test_crashed_tasks_are_listed_searched_revived_and_dropped(celeriac: Program
     )
 
     celeriac("-A", "proj", "queues", "pause", "celery")
-    assert celeriac("-A", "proj", "queues", "revive", sent[0]).stdout == "Revived 1 dead letter.\n"
+    assert celeriac("-A", "proj", "queues", "revive", sent[0]).stdout == "Retried 1 dead letter.\n"
     assert [row["ready"] for row in data(celeriac("-A", "proj", "queues", "--json"))] == [1]
     refused = celeriac("-A", "proj", "queues", "drop", "--all")
     assert refused.returncode == 2
     assert "-f" in refused.stderr
-    assert celeriac("-A", "proj", "queues", "drop", "--all", "-f").stdout == "Dropped 1 dead letter.\n"
+    assert celeriac("-A", "proj", "queues", "drop", "--all", "-f").stdout == "Deleted 1 dead letter.\n"
     assert dead() == []
 
 
@@ -213,7 +213,7 @@ print(result.parent.id, result.id)
     )
     first, last = done.stdout.split()
     assert "RuntimeError" in celeriac("-A", "proj", "result", last).stderr
-    assert celeriac("-A", "proj", "queues", "revive", first).stdout == "Revived 1 dead letter.\n"
+    assert celeriac("-A", "proj", "queues", "revive", first).stdout == "Retried 1 dead letter.\n"
     told = [json.loads(celeriac("-A", "proj", "result", one, "--json").stdout) for one in (first, last)]
     assert [answer["state"] for answer in told] == ["PENDING", "PENDING"]
 
@@ -233,7 +233,7 @@ def test_a_task_of_unknown_name_is_parked_and_its_result_says_so(celeriac: Progr
     shown = celeriac("-A", "proj", "queues", "dead").stdout
     assert "parked: " in shown
     assert "(1,)" in shown
-    assert celeriac("-A", "proj", "queues", "revive", task_id).stdout == "Revived 1 dead letter.\n"
+    assert celeriac("-A", "proj", "queues", "revive", task_id).stdout == "Retried 1 dead letter.\n"
 
 
 def test_depths_peek_and_purge_tell_what_waits(celeriac: Program):
@@ -281,7 +281,7 @@ def test_ids_by_the_thousand_pass_through_a_pipe(celeriac: Program, folder: Path
     assert len(shown.stdout.splitlines()) == 10
     assert "of 3,000" in shown.stderr
     done = celeriac("-A", "proj", "queues", "revive", "-", stdin=ids)
-    assert done.stdout == "Revived 3,000 dead letters.\n"
+    assert done.stdout == "Retried 3,000 dead letters.\n"
     missing = celeriac("-A", "proj", "queues", "drop", "-f", *ids.split()[:2])
     assert missing.returncode == 1
     assert "Skipped 2 ids" in missing.stderr

@@ -24,10 +24,10 @@ def dead_letters_are_found_and_revived(stage: Stage, *, letters: int) -> None:
     assert found["id"] == doomed[1]
     assert len(stage.command_json("queues", "dead", "--task", "jobs.fatal_unless", "-n", "2")) == 2
     Path(stage.folder / "repaired").touch()
-    assert "Revived 1 dead letter" in stage.command("queues", "revive", doomed[1])
+    assert "Retried 1 dead letter" in stage.command("queues", "revive", doomed[1])
     assert jobs.app.AsyncResult(doomed[1]).get(timeout=20) == "customer-1"
     assert stage.count("dead") == letters - 1
-    assert f"Revived {letters - 1}" in stage.command("queues", "revive", "--task", "jobs.fatal_unless")
+    assert f"Retried {letters - 1}" in stage.command("queues", "revive", "--task", "jobs.fatal_unless")
     for number, task_id in enumerate(doomed):
         assert jobs.app.AsyncResult(task_id).get(timeout=20) == f"customer-{number}"
     assert stage.count("dead") == 0

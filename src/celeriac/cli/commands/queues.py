@@ -37,7 +37,6 @@ Examples:
   celeriac -A proj queues run-now celery ID
   celeriac -A proj queues dead --search Timeout
   celeriac -A proj retry ID ID                 run dead letters again
-  celeriac -A proj queues revive --task proj.mail
   celeriac -A proj queues dead --ids -n 0 | celeriac -A proj queues drop -f -
   celeriac -A proj queues pause mail           stop consuming until it is resumed
   celeriac -A proj queues resume mail
@@ -335,7 +334,7 @@ def revive(invocation: Invocation, /, **params: Any) -> int:
     selection = read_selection(params, _filter(params), "--queue, --task, --search")
     action = open_operations(load_app(invocation)).dead_letters.retrying(selection)
     must_confirm = not params["ids"] and sys.stdin.isatty()  # scripts have always called it without a flag
-    return run_bulk(action, BulkWords("Retry", "Revived", "dead letter"), params, must_confirm=must_confirm)
+    return run_bulk(action, BulkWords("Retry", "Retried", "dead letter"), params, must_confirm=must_confirm)
 
 
 @queues.command(cls=CliCommand)
@@ -346,7 +345,7 @@ def drop(invocation: Invocation, /, **params: Any) -> int:
     """Delete dead letters and parked messages permanently. Use - to read ids from standard input."""
     selection = read_selection(params, _filter(params), "--queue, --task, --search")
     action = open_operations(load_app(invocation)).dead_letters.deleting(selection)
-    return run_bulk(action, BulkWords("Delete", "Dropped", "dead letter"), params, must_confirm=not params["ids"])
+    return run_bulk(action, BulkWords("Delete", "Deleted", "dead letter"), params, must_confirm=not params["ids"])
 
 
 def _filter(params: dict[str, Any]) -> DeadLetterFilter:
