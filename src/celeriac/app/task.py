@@ -441,7 +441,9 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
                 request.args,
                 request.kwargs,
                 current,
-                self.policy.hidden and shown_reprs(self.policy.hidden, request.args or (), request.kwargs or {}),
+                shown_reprs(hidden, request.args or (), request.kwargs or {})
+                if (hidden := self.policy.hidden)
+                else None,
             ),
             exc,
             countdown_s=countdown,

@@ -77,7 +77,8 @@ class HiddenArguments(Struct, frozen=True):
         return type(value)(self._in_value(item, depth - 1) for item in value)
 
     def _in_text(self, text: str, has_positions: bool) -> str:
-        parts, copied, depth, index = [], 0, 0, 0
+        parts: list[str] = []
+        copied = depth = index = 0
         hidden_depth = None  # the depth of the value that is being skipped
         for token in _TOKEN.finditer(text):
             mark, (string, colon, word, equals) = token[0], token.groups()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import datetime, timezone
 from typing import Literal, cast
@@ -56,12 +56,13 @@ class HealthOperations:
             OperationalError: The broker cannot be reached.
         """
         found: list[HealthWarning] = []
-        for subject, check in (
+        checks: tuple[tuple[str, Callable[[], Sequence[HealthWarning]]], ...] = (
             ("queues", lambda: self._of_queues(timeout_s)),
             ("workers", lambda: self._of_workers(timeout_s)),
             ("schedules", self.of_schedules),
             ("failures", self._of_failures),
-        ):
+        )
+        for subject, check in checks:
             try:
                 with suppress(ImproperlyConfigured, NotImplementedError):
                     found += check()

@@ -35,7 +35,9 @@ class FittedTable(Table):
     """
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        cells = [[Text(cell) if isinstance(cell, str) else cell for cell in column.cells] for column in self.columns]
+        cells: list[list[Any]] = [
+            [Text(cell) if isinstance(cell, str) else cell for cell in column.cells] for column in self.columns
+        ]
         widths = _fit(self.columns, cells, options.max_width - _GAP_CHARS * (len(cells) - 1))
         if widths is None:
             yield from self._as_lines(cells, options.max_width)
