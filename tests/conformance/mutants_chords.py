@@ -203,3 +203,42 @@ class ReadsBeforeItCounts(MemoryChords):
     def add_result(self, part):
         self.add_header_task("other", part.task_id, 60.0)
         return super().add_result(part)
+
+
+@caught_by("test_an_open_chord_waits_again_for_a_withdrawn_failure_but_keeps_a_success")
+class WithdrawsInADryRun(MemoryChords):
+    def withdraw_failures(self, group_id, tasks, dry_run=False):
+        return super().withdraw_failures(group_id, tasks)
+
+
+@caught_by("test_a_chord_that_has_failed_completes_again_only_once_each_failure_is_withdrawn")
+class ReopensWithTheFirstWithdrawal(MemoryChords):
+    def withdraw_failures(self, group_id, tasks, dry_run=False):
+        before = super().withdraw_failures(group_id, tasks, dry_run)
+        self.chords[group_id].failed_by = None
+        return before
+
+
+@caught_by(
+    "test_a_success_replaces_a_failure_that_was_not_withdrawn",
+    "test_an_added_task_is_waited_for_once_after_its_failure_is_withdrawn",
+)
+class TakesAFailureAsFinal(MemoryChords):
+    def add_result(self, part):
+        return super().add_result(replace(part, is_failure=False))
+
+
+@caught_by("test_a_batch_replaces_failures_and_leaves_out_who_completes_the_chord")
+class CompletesAChordInABatch(SqliteChords):
+    def add_results(self, parts):
+        for part in parts:
+            self.add_result(part)
+        return []
+
+
+@caught_by("test_a_chord_that_has_failed_outlives_the_lifetime_of_results")
+class KeepsAFailedChordLikeItsResults(MemoryChords):
+    def add_result(self, part):
+        whole = super().add_result(part)
+        self.chords[part.group_id].until = time.monotonic() + part.expires_s
+        return whole

@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from msgspec import Struct, field
 
@@ -160,7 +160,7 @@ class _Batch:
 
     def _read_steps(self, following: FollowingSteps) -> _Steps:
         try:
-            signatures = [*map(plain, self._plans.remaining_steps(following, self._accept).signatures)]
+            signatures: list[Any] = [*map(plain, self._plans.remaining_steps(following, self._accept).signatures)]
             if any(isinstance(each, Mapping) and each.get("task") == "" for each in signatures):  # placeholders
                 self._plans.next_step(following, self._accept, 0.0)  # its error tells why
                 return _Steps(obstacle=_STEPS_GONE)

@@ -21,11 +21,12 @@ def test_long_chains_and_wide_chords_come_to_their_ends_and_leave_no_plan(flows,
 
     line = chain(flows.add.s(0, 1), *(flows.add.s(1) for _ in range(39))).delay()
     wide = (group(flows.add.s(i, i) for i in range(12)) | flows.total.s() | flows.mul.s(10)).delay()
-    broken = chain(flows.add.s(0, 1), flows.fail.s(), *(flows.add.s(1) for _ in range(39))).delay()
     assert bool(plans()) == (os.environ["FLOWS_FORM"] == "stored")
     start()
     assert line.get(timeout=WAIT_S) == 40
     assert wide.get(timeout=WAIT_S) == 1320
+    eventually(lambda: not plans())
+    broken = chain(flows.add.s(0, 1), flows.fail.s(), *(flows.add.s(1) for _ in range(39))).delay()
     with pytest.raises(ValueError, match="1"):
         broken.get(timeout=WAIT_S)
-    eventually(lambda: not plans())
+    assert bool(plans()) == (os.environ["FLOWS_FORM"] == "stored"), "a retry of the failure needs them"

@@ -108,8 +108,10 @@ def add_result(conn: sqlite3.Connection, part: HeaderResult) -> int | CompletedH
     if row.taker is not None:
         return None
     params = {"key": row.key, "task": part.task_id, "place": part.index, "entry": part.entry}
-    is_new = conn.execute(_ADD_RESULT, params).rowcount
-    if is_new or (not part.is_failure and _withdraw(conn, row, part.task_id) and conn.execute(_ADD_RESULT, params)):
+    is_added = is_new = conn.execute(_ADD_RESULT, params).rowcount
+    if not is_new and not part.is_failure and _withdraw(conn, row, part.task_id):
+        is_added = conn.execute(_ADD_RESULT, params).rowcount
+    if is_added:
         conn.execute(_COUNT, {"key": row.key, "added": 1})
         row.counted += 1
         if part.is_failure:
