@@ -31,7 +31,7 @@ def brokers_blocked(app: object) -> Generator[None]:
     is_open = True
     replaced: list[tuple[Any, type]] = []
 
-    def block(broker: Any) -> None:
+    def block(broker: ports.Broker) -> None:
         cls: Any = type(broker)
 
         def get(self: Any, name: str) -> Any:
