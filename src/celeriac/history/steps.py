@@ -95,7 +95,7 @@ class KnownPlaces:
 def _place_in(request: RequestFields) -> WorkflowPlace | None:
     own = {"task_id": request.id, "group_id": request.group, "group_index": request.group_index}
     following = request.chord or (request.chain[0] if request.chain else None)  # a chain is in reverse order
-    groups = (request.group,) if request.group else ()
+    groups: tuple[str, ...] = (request.group,) if request.group else ()
     if following is not None:
         end_id, end_name, is_group = _end_of(following)
         groups = (*groups, end_id) if is_group else groups

@@ -190,8 +190,13 @@ class WorkflowIndex:
     def newest(self, state: WorkflowState, before_at: float | None, limit: int) -> list[WorkflowRecord]:
         """Return the workflows in a state that started last before a time."""
         term = b"w" + state.encode()
-        keys = self._store.scan_sorted((key_at(term, 0), key_at(term, before_at)), limit, reverse=True)
-        return [each for each in self._read(list(map(_record_key, keys))) if each is not None and each.state == state]
+        low, high = _span(term, before_at)
+        found: list[WorkflowRecord] = []
+        while len(found) < limit and (keys := self._store.scan_sorted((low, high), limit - len(found), reverse=True)):
+            # A record may have changed its state since the scan.
+            found += [each for each in self._read(list(map(_record_key, keys))) if each and each.state == state]
+            high = keys[-1]
+        return found
 
     def add(self, events: Sequence[StepEvent]) -> None:
         """Store events, and merge them unless another process is merging."""

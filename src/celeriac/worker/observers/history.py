@@ -181,7 +181,7 @@ class HistoryRecorder(NodeObserver):
         # A message that is not JSON always looks linked, so a successful one needs another sign of a workflow.
         is_linked = head.linked and (state != SUCCESS or head.parent_id)
         if sent or is_linked or head.group or (head.parent_id and is_derived(head.id)):
-            self._linked.append((run, head, delivery and delivery.message, sent))
+            self._linked.append((run, head, None if delivery is None else delivery.message, sent))
         else:
             self._runs.append(run)
 
@@ -207,8 +207,8 @@ class HistoryRecorder(NodeObserver):
     def _read_workflows(self) -> None:
         for task_id in list(self._held):
             if (held := self._held.pop(task_id, None)) is not None:
-                at, head, message = held
-                if place := place_of(head, self._decode(message)):
+                at, head, held_message = held
+                if place := place_of(head, self._decode(held_message)):
                     self._events.append(StepEvent(at, head.id, head.shadow or head.task, RECEIVED, place))
         for _ in range(len(self._linked)):
             run, head, message, sent = self._linked.popleft()
