@@ -93,16 +93,27 @@ def test_the_warnings_lead_to_their_remedies(page, shop, width):
     expect(page.locator(".card", has_text="Result").locator("pre")).to_have_text("42")
 
 
-def test_nothing_scrolls_sideways_on_a_phone(page, shop):
+def test_nothing_scrolls_sideways_on_a_phone(page, shop, tmp_path):
+    flow = (shop.signature("fail", ("no stock",)) | shop.signature(LONG_NAME)).delay()
+    running = shop.send_task("hold", (str(tmp_path / "gate"),), shadow=LONG_NAME)
+    runs_of(shop, flow.parent.id)
     page.set_viewport_size({"width": 390, "height": 1100})
     page.goto("")
     expect(page.locator("#sidebar nav a").first).to_be_visible()
     sections = page.locator("#sidebar nav a").evaluate_all("(links) => links.map((link) => link.hash)")
     failed = shop.history.search(state="FAILURE").runs[0].id
-    for index, address in enumerate([*sections, "#/queue?queue=exports-of-large-customers", f"#/task?id={failed}"]):
+    for index, address in enumerate(
+        [
+            *sections,
+            "#/queue?queue=exports-of-large-customers",
+            *(f"#/task?id={each}" for each in (failed, flow.id, running.id)),
+        ]
+    ):
         page.goto(address)
         page.reload()
         expect(page.locator("#page .card").first).to_be_visible()
-        page.wait_for_load_state("networkidle")
+        expect(page.locator(".loading")).to_have_count(0)
+        with page.expect_response("**/api/**"):  # the further sources of the page, or its next refresh
+            pass
         picture(page, f"page{index}")
         assert page.evaluate(OVERFLOWING) == [], address

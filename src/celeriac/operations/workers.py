@@ -163,8 +163,8 @@ class WorkerOperations:
             raise NotFound("name", f"no worker named {name[:100]!r} is listed")
         self._roster().remove([name])
 
-    def command(self, name: str, command: str, arguments: Mapping[str, Any], *, timeout_s: float = 5.0) -> str:
-        """Send a remote control command to one worker, and return its confirmation.
+    def command(self, name: str, command: str, arguments: Mapping[str, Any], *, timeout_s: float = 5.0) -> None:
+        """Send a remote control command to one worker, and wait for its confirmation.
 
         Raises:
             NotFound: The worker did not answer within `timeout_s`.
@@ -177,7 +177,6 @@ class WorkerOperations:
         answer = answers[name] if isinstance(answers[name], dict) else {}
         if "error" in answer:
             raise InvalidArgument(command, str(answer["error"]))
-        return str(answer.get("ok", "done"))
 
     def _roster(self) -> Roster:
         return Roster(self._connections.app.state_store.open("the list of workers"))

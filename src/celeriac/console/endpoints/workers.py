@@ -59,27 +59,27 @@ def dismiss(cluster: Cluster, name: Name) -> None:
 
 
 @action("workers/stop")
-def stop(cluster: Cluster, name: Name) -> dict[str, Any]:
+def stop(cluster: Cluster, name: Name) -> None:
     """Shut a worker down after its running tasks."""
-    return {"text": cluster.operations.workers.command(name, "shutdown", {})}
+    cluster.operations.workers.command(name, "shutdown", {})
 
 
 @action("workers/resize")
-def resize(cluster: Cluster, name: Name, by: Annotated[int, Meta(ge=-100, le=100)]) -> dict[str, Any]:
+def resize(cluster: Cluster, name: Name, by: Annotated[int, Meta(ge=-100, le=100)]) -> None:
     """Grow a worker's pool, or shrink it if `by` is negative."""
-    return {"text": cluster.operations.workers.command(name, "pool_grow" if by > 0 else "pool_shrink", {"n": abs(by)})}
+    cluster.operations.workers.command(name, "pool_grow" if by > 0 else "pool_shrink", {"n": abs(by)})
 
 
 @action("workers/add-queue")
-def add_queue(cluster: Cluster, name: Name, queue: Name) -> dict[str, Any]:
+def add_queue(cluster: Cluster, name: Name, queue: Name) -> None:
     """Make a worker consume a queue until it restarts."""
-    return {"text": cluster.operations.workers.command(name, "add_consumer", {"queue": queue})}
+    cluster.operations.workers.command(name, "add_consumer", {"queue": queue})
 
 
 @action("workers/remove-queue")
-def remove_queue(cluster: Cluster, name: Name, queue: Name) -> dict[str, Any]:
+def remove_queue(cluster: Cluster, name: Name, queue: Name) -> None:
     """Make a worker stop consuming a queue until it restarts."""
-    return {"text": cluster.operations.workers.command(name, "cancel_consumer", {"queue": queue})}
+    cluster.operations.workers.command(name, "cancel_consumer", {"queue": queue})
 
 
 def _task_to_dict(task: ActiveTask) -> dict[str, Any]:

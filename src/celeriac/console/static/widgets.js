@@ -2,7 +2,7 @@
 
 import { post, queryString } from "./api.js";
 import { h } from "./dom.js";
-import { callArguments, dateTime, number, relative, sentence } from "./format.js";
+import { callArguments, dateTime, number, relative, sentence, sum } from "./format.js";
 
 const STATES = {
   SUCCESS: ["Succeeded", "good"],
@@ -69,7 +69,8 @@ export function table(columns, rows, key) {
     return h("td", { class: column.class, "data-label": column.width && label, "data-wide": !column.width }, [column.cell(row)]);
   };
   const body = rows.map((row) => h("tr", { "data-key": key?.(row) }, shown.map(cell(row))));
-  return h("div.scroll", h("table", h("thead", h("tr", head)), h("tbody", body)));
+  const style = { minWidth: `${sum(shown.map((column) => column.width ?? 100))}px` }; // so that no column vanishes
+  return h("div.scroll", h("table", { style }, h("thead", h("tr", head)), h("tbody", body)));
 }
 
 export function card(title, content, aside) {

@@ -45,12 +45,12 @@ export default {
     const lastRun = ({ last_run_at: at, last_task_id: id }) => (id ? h("a", { href: url("task", { id }) }, time(at)) : time(at));
     const columns = [
       { title: "Name", cell: entryCell },
-      { title: "Schedule", width: 200, cell: ({ schedule }) => h("div.mono.clip", { title: schedule }, schedule) },
+      { title: "Schedule", width: 160, cell: ({ schedule }) => h("div.mono.clip", { title: schedule }, schedule) },
       { title: "Status", width: 132, cell: (entry) => status(entry, found) },
-      { title: "Next runs", width: 180, cell: nextRuns },
-      { title: "Last run", width: 116, cell: lastRun },
+      { title: "Next runs", width: 150, cell: nextRuns },
+      { title: "Last run", width: 108, cell: lastRun },
       { title: "Runs", class: "number", width: 72, cell: ({ runs }) => amount(runs ?? 0) },
-      !page.info.read_only && { title: "", width: 200, cell: (entry) => actions(page, entry) },
+      !page.info.read_only && { title: "", width: 176, cell: (entry) => actions(page, entry) },
     ];
     const none = empty("There are no periodic tasks", "Add them to ", h("code", "beat_schedule"), ", or with ", h("code", "celeriac schedule add"), ".");
     return [

@@ -1,6 +1,6 @@
 import { now } from "../api.js";
 import { h } from "../dom.js";
-import { number, span, sentence } from "../format.js";
+import { number, span } from "../format.js";
 import { action, badge, card, empty, formAction, meter, progressBar, queueLink, table, taskCell, time } from "../widgets.js";
 
 const COLUMNS = [
@@ -11,7 +11,7 @@ const COLUMNS = [
 ];
 
 function actions(page, name, queues) {
-  const done = ({ text }) => sentence(text);
+  const done = () => `${name} has accepted the command.`;
   const changeQueue = (label, path, field) =>
     formAction(page, label, { title: `${label}: ${name}`, fields: () => [["Queue", field()]], path, body: ({ queue }) => ({ name, queue }), done });
   return !page.info.read_only && h(
