@@ -1,6 +1,6 @@
 """The web console on the demo's job: `make console`, or `python examples/console_demo.py [FOLDER]`.
 
-It starts two workers and the console on a temporary SQLite file, and keeps sending them the files below a folder
+It starts three workers and the console on a temporary SQLite file, and keeps sending them the files below a folder
 (Python's standard library unless you name another) until Ctrl-C. The tasks are in `survey_service.py`.
 """
 
@@ -22,11 +22,29 @@ from pathlib import Path
 
 from demo import HERE, STDLIB, files_below, stop_worker
 
+from celeriac import chord
+
 FILES_PER_WORKFLOW_MAX = 40
 WORKERS = (
-    ("-n", "files@demo", "-Q", "files", "-c", "2"),
+    ("-n", "files@demo", "-Q", "files", "-c", "3"),
+    ("-n", "exports@demo", "-Q", "exports,slow", "-c", "1"),
     ("-n", "reports@demo", "-Q", "reports", "-P", "threads", "-c", "8", "-B"),
 )
+
+
+def cause_incidents(fixed_file: Path) -> None:
+    """Leave failed tasks, a failed workflow, a flooded queue and a task that hangs, as docs/guides/incidents.md describes."""
+    import survey_service as service
+
+    service.upload.delay("survey.zip")
+    with service.app.batch():
+        for order in range(2000):
+            service.export.delay(order, "umbrella" if order % 20 else "acme")
+        for order in range(5020):
+            service.price.delay(order, "acme" if order % 251 else "initech", str(fixed_file))
+    members = [service.price.s(order, "acme", str(fixed_file if order == 3 else HERE)) for order in (1, 2, 3)]
+    (chord(members, service.invoice.s()) | service.notify.s()).delay().get(timeout=120, propagate=False)
+    fixed_file.touch()
 
 
 def send_work(paths: Sequence[str], console: subprocess.Popen[bytes]) -> None:
@@ -49,6 +67,8 @@ def send_work(paths: Sequence[str], console: subprocess.Popen[bytes]) -> None:
             for path in random.choices(paths, k=round(14 + 8 * math.sin(tick / 17) + 5 * math.sin(tick / 5))):
                 service.survey.delay(path)
             service.count_functions.delay(random.choice(sources if random.random() < 0.8 else paths))
+            for order in range(4):
+                service.export.delay(2000 + 4 * tick + order, "umbrella")
             if tick % 6 == 0:
                 service.survey_folder(name, files)
             if tick % 25 == 0:
@@ -87,6 +107,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             start("worker", *words, output=subprocess.DEVNULL)
         console = start("console", "--port", options.port)
         with suppress(KeyboardInterrupt):
+            cause_incidents(Path(folder, "fixed"))
             send_work(paths, console)
             return console.returncode
     return 0

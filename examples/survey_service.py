@@ -1,14 +1,17 @@
 """The demo's survey as a running service, so that `make console` has something to show.
 
 For each folder, a workflow surveys the files, sums them up and publishes a report. Some tasks fail on real input:
-`count_functions` meets files that are not valid Python. Only the outage of `publish` is simulated.
+`count_functions` meets files that are not valid Python. The outage of `publish` is simulated, and so are the
+incidents to practise on: `price`, `export` and `upload`.
 """
 
 from __future__ import annotations
 
 import ast
+import logging
 import os
 import random
+import socket
 import tempfile
 import time
 import zipfile
@@ -93,6 +96,37 @@ def disk_usage() -> int:
     """Return the free bytes of the working directory's disk."""
     disk = os.statvfs(".")
     return disk.f_bavail * disk.f_frsize
+
+
+@app.task(name="survey.price", queue="files")
+def price(order: int, tenant: str, fixed_file: str) -> int:
+    """Fail, as after a bad deploy, until `fixed_file` exists."""
+    if Path(fixed_file).exists():
+        return order % 90
+    if tenant == "initech":
+        raise PermissionError("the price list of initech cannot be read")
+    raise KeyError("currency")
+
+
+@app.task(name="survey.invoice")
+def invoice(prices: list[int]) -> int:
+    """Add up prices."""
+    return sum(prices)
+
+
+@app.task(name="survey.export", queue="exports")
+def export(order: int, tenant: str) -> str:
+    """Take longer than there is between two of these tasks."""
+    time.sleep(0.5)
+    return f"{tenant}/{order}.csv"
+
+
+@app.task(name="survey.upload", queue="files")
+def upload(name: str) -> bytes:
+    """Wait, without a timeout, for a server that never answers."""
+    ours, _server = socket.socketpair()
+    logging.getLogger(__name__).warning("uploading %s", name)
+    return ours.recv(1)
 
 
 def survey_folder(folder: str, paths: list[str]) -> None:

@@ -70,7 +70,7 @@ def test_a_difference_from_the_plain_loop_is_noticed(tmp_path: Path):
 
 
 @pytest.mark.proof
-def test_the_console_demo_shows_runs_and_ends_cleanly(tmp_path: Path):
+def test_the_console_demo_shows_runs_and_incidents_and_ends_cleanly(tmp_path: Path):
     (tmp_path / "a.py").write_text("def one(): ...\n")
     command = [sys.executable, str(DEMO.with_name("console_demo.py")), "--port", "0", str(tmp_path)]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as demo:
@@ -78,6 +78,12 @@ def test_the_console_demo_shows_runs_and_ends_cleanly(tmp_path: Path):
             url = demo.stderr.readline().split()[-1]
             runs = f"{url}/api/runs?name=survey.summarize&state=SUCCESS"
             eventually(lambda: httpx.get(runs, timeout=RUN_S, trust_env=False).json()["runs"], RUN_S)
+            with httpx.Client(base_url=f"{url}/api", timeout=RUN_S, trust_env=False) as api:
+                groups = [each for each in api.get("/failures").json()["groups"] if each["task"] == "survey.price"]
+                assert [each["count"] for each in groups] == [5001, 20]
+                assert "survey.price" in api.get("/workflows?state=failed").text
+                assert "umbrella" in api.get("/queues/counts?queue=exports&by=tenant").text
+                assert "survey.upload" in api.get("/workers").text
         finally:
             demo.terminate()
     assert demo.returncode == 0
