@@ -15,7 +15,14 @@ from celeriac.testing.conformance.chord_suite import ChordSuite
 from celeriac.testing.conformance.clients import MIN_WAIT_VARIABLE, SCALE_VARIABLE
 from celeriac.testing.conformance.kv_suite import KvSuite
 from celeriac.testing.conformance.mutation import names_of_tests, run_test
-from conformance import mutants_backends, mutants_brokers, mutants_bus_and_kv, mutants_costs, mutants_failures  # noqa: F401 - they plant more
+from conformance import (  # noqa: F401 - they plant more
+    mutants_backends,
+    mutants_backlog,
+    mutants_brokers,
+    mutants_bus_and_kv,
+    mutants_costs,
+    mutants_failures,
+)
 from conformance.mutants import MUTANTS, Bus, SqliteBus
 from conformance.mutants_chords import MemoryChords, SqliteChords
 from conformance.mutants_kv import Kv, SqliteKv
