@@ -223,7 +223,7 @@ def test_bad_input_is_refused_by_name(app, field, call):
         call(app.operations.queues)
 
 
-def test_other_brokers_give_what_they_can_and_name_what_they_cannot(tmp_path):
+def test_other_brokers_give_what_they_can_and_name_what_they_cannot(tmp_path, capsys):
     options = {"data_folder_in": str(tmp_path), "data_folder_out": str(tmp_path)}
     with Celeriac(broker="filesystem://", broker_transport_options=options) as app:
         app.send_task("export")
@@ -231,6 +231,11 @@ def test_other_brokers_give_what_they_can_and_name_what_they_cannot(tmp_path):
         assert (stats.growth_per_s, stats.in_per_s, stats.out_per_s) == (0, None, None)
         with pytest.raises(NotImplementedError, match="on the filesystem broker"):
             app.operations.queues.deleting("celery", ACME)
+        assert main(["queues", "count", "celery"], app=app) == 69
+        assert "on the filesystem broker" in capsys.readouterr().err
+        with serving(console_app(app)) as client:
+            answers = [client.get(f"/api/queues/{path}?queue=celery").status_code for path in ("stats", "counts")]
+        assert answers == [200, 501]
 
 
 def test_rates_come_from_two_samples_and_are_unknown_if_tasks_may_have_passed_unseen(app, drain, monkeypatch):

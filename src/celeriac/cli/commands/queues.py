@@ -14,6 +14,7 @@ from celeriac.cli import params as cli_params
 from celeriac.cli.admin import open_operations
 from celeriac.cli.bulk import BulkWords, bulk_options, read_selection, run_bulk
 from celeriac.cli.command import CliCommand, CliGroup
+from celeriac.cli.failure import EXIT_UNAVAILABLE, CommandError
 from celeriac.cli.invocation import Invocation, load_app, suggest_command
 from celeriac.cli.output import as_data
 from celeriac.cli.output.text import counted
@@ -169,6 +170,13 @@ def _waiting_filter(params: dict[str, Any]) -> WaitingFilter:
 
 def _open_queue(invocation: Invocation, queue: str) -> Operations:
     operations = open_operations(load_app(invocation))
+    if not operations.queues.can_search():
+        name = operations.servers.broker_facts().name
+        raise CommandError(
+            f"Waiting tasks cannot be searched, counted, moved, deleted or run now on the {name} broker.",
+            "That needs SQLite, Redis, PostgreSQL or MySQL. `queues peek`, `purge` and `migrate` work here.",
+            EXIT_UNAVAILABLE,
+        )
     _warn_if_unknown(operations, queue)
     return operations
 
