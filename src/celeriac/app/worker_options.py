@@ -77,8 +77,7 @@ def worker_config(
         "hostname": name,
         "queues": _queues(router, queues, exclude_queues) + ((name + DIRECT,) if conf["worker_direct"] else ()),
         "policy": policy,
-        "results": result_policy(conf),
-        "failure_limits": _failure_limits(conf),
+        **_outcome_fields(conf),
         **_pool_fields(conf, chosen),
         "start": start or conf["worker_start"],
         "workdir": conf.resolve_path(),
@@ -103,9 +102,10 @@ def worker_config(
     return WorkerConfig(**{**fields, **others})
 
 
-def _failure_limits(conf: Settings) -> FailureLimits:
+def _outcome_fields(conf: Settings) -> dict[str, Any]:
     expires_s = conf.seconds("task_failures_expires_s") or None
-    return FailureLimits(expires_s, conf["task_failures_max"], conf["task_failures_bytes_max"])
+    limits = FailureLimits(expires_s, conf["task_failures_max"], conf["task_failures_bytes_max"])
+    return {"results": result_policy(conf), "failure_limits": limits}
 
 
 def _pool_fields(conf: Settings, chosen: PoolSelection) -> dict[str, Any]:

@@ -61,12 +61,13 @@ def position_at(at: float) -> int:
     return round(min(max(at * 1e6, 0), _POSITION_MAX))
 
 
-def make_group(
-    name: str, count: int, first: int, last: int, task_id: str, task: str, error: bytes | None, failed: bool
-) -> FailureGroup:
-    """Build a group from its first and last positions and the stored fields of its newest member."""
+def make_group(name: str, count: int, first: int, last: int, newest: tuple[str, str, bytes, int]) -> FailureGroup:
+    """Build a group from its first and last positions, and the task id, task, error and `failed` of its newest member."""
+    task_id, task, error, failed = newest
     summary = decode_error(error) or ErrorSummary("", "")
-    return FailureGroup(name, task, summary, task_id, count, first / 1e6, last / 1e6, failed, name in MIXED_GROUPS)
+    return FailureGroup(
+        name, task, summary, task_id, count, first / 1e6, last / 1e6, bool(failed), name in MIXED_GROUPS
+    )
 
 
 def count_outside(

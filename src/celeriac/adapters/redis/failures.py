@@ -56,8 +56,8 @@ class RedisFailures(base.BaseFailureStore):
         groups = []
         for name, count, first, last, text in self._shared.eval(script("failure_groups"), [self._own], [base.TRIM_MAX]):
             if note := parse_note(text):
-                example = note.task_id, note.task, note.error.encode(), bool(note.failed)
-                groups.append(base.make_group(name.decode(), count, int(float(first)), int(float(last)), *example))
+                example = note.task_id, note.task, note.error.encode(), note.failed
+                groups.append(base.make_group(name.decode(), count, int(float(first)), int(float(last)), example))
         return groups
 
     def _between(

@@ -197,8 +197,8 @@ class SqlFailures(base.BaseFailureStore):
         groups = []
         for row in rows:
             if each := examples.get(row.last_us):
-                example = each.task_id, each.task, each.error, bool(each.failed)
-                groups.append(base.make_group(row.name, row.total, row.first_us, row.last_us, *example))
+                example = each.task_id, each.task, each.error, each.failed
+                groups.append(base.make_group(row.name, row.total, row.first_us, row.last_us, example))
             elif may_repair:
                 self.page(row.name, limit=BATCH_ROWS)  # removes the entries that have no message
         return self._groups(may_repair=False) if may_repair and len(groups) < len(rows) else groups

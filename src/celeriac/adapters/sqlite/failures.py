@@ -55,7 +55,7 @@ class SqliteFailures(base.BaseFailureStore):
 
     def _groups(self) -> list[FailureGroup]:
         rows = self._connection().read(lambda conn: conn.execute(_GROUPS).fetchall())
-        return [base.make_group(*row) for row in rows]
+        return [base.make_group(name, count, first, last, tuple(newest)) for name, count, first, last, *newest in rows]
 
     def _between(
         self, group: str | None, low: int, high: int, limit: int, oldest_first: bool
