@@ -41,7 +41,7 @@ function box(node, corner, currentId, failedIds) {
   return h(
     "a.node",
     { class: tone, style, href: url("task", { id: node.id }), title: `${node.name} ${node.id}`, "aria-current": node.id === currentId && "true", "data-failed": node.id === failedIds[0] },
-    h("b.clip", node.name || node.id),
+    h("b.name.clip", node.name || node.id),
     h("span.clip", label, node.runtime_s !== null && ["SUCCESS", "FAILURE"].includes(node.state) && h("i", ` · ${duration(node.runtime_s)}`)),
   );
 }
