@@ -117,3 +117,12 @@ def test_a_restart_of_the_scheduler_or_of_a_worker_is_no_fault(tmp_path, monkeyp
         app.send_task("add", (1, 2))
         Roster(app.state_store.open("test")).write(WorkerRecord("web@a", ("celery",), time.time(), has_stopped=True))
         assert warned(app) == {}
+
+
+@pytest.mark.proof
+def test_without_kept_failures_the_history_shows_that_they_rise(rabbit_url, redis_url, tmp_path):
+    with shop_on(tmp_path, rabbit_url, backend=redis_url) as (app, _):
+        for _ in range(10):
+            app.send_task("fail", ("declined",))
+        expected = {"no_scheduler", "failures_rising"}
+        eventually(lambda: {each.kind for each in app.operations.health.warnings()} == expected, WAIT_S)
