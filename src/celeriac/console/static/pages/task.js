@@ -63,7 +63,7 @@ function facts(task) {
     ["Started", run?.started_at && dateTime(run.started_at)],
     ["Running for", task.running && duration(task.running.running_s)],
     ["Last run ended", !task.running && run && dateTime(run.ended_at)],
-    ["Runtime", !task.running && run && duration(run.runtime_s)],
+    ["Runtime", !task.running && run && duration(run.runtime_s ?? (run.started_at && run.ended_at - run.started_at))],
     [task.running ? "Worker" : "Last worker", run?.worker],
     ["Process", run?.pid],
     ["Sent by", task.parent_id && idLink(task.parent_id)],
