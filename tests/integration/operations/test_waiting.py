@@ -19,6 +19,7 @@ from celeriac.console import console_app
 from celeriac.exceptions import TaskRevokedError
 from celeriac.operations import InvalidArgument, WaitingFilter, queue_counts, queues
 from celeriac.result import diagnosis
+from celeriac.wire.serialization.registry import enable_insecure_serializers, unregister
 from support.console import WAIT_S, serving, shop_on
 from support.memory_app import drain, plain_environment
 from support.signers import make_signer
@@ -179,9 +180,11 @@ def test_a_unique_task_is_free_again_once_it_is_deleted_but_not_once_it_is_moved
 
 
 @on_sqlite
-def test_a_signed_task_is_still_valid_after_it_was_moved_and_run_now(app, drain, tmp_path):
+def test_a_signed_task_is_still_valid_after_it_was_moved_and_run_now(app, drain, tmp_path, request):
     app.conf.update(make_signer(tmp_path, "shop").settings())
     app.setup_security()
+    request.addfinalizer(enable_insecure_serializers)  # `setup_security` changes the whole process
+    request.addfinalizer(lambda: unregister("auth"))
     result = app.tasks["export"].apply_async(countdown=3600)
     app.operations.queues.moving("celery", result.id, to="slow").run()
     app.operations.queues.running_now("slow", result.id).run()
