@@ -177,7 +177,12 @@ def test_task_data_is_shown_as_text(page, shop):
     shop.send_task("add", (MARKUP, MARKUP), queue=MARKUP)
     shop.schedules.add(MARKUP, "add", 3600, args=(MARKUP, MARKUP))
     runs_of(shop, failed.id)
-    for address in (f"task?id={MARKUP}", f"queue?queue={MARKUP}", f"tasks?text={MARKUP}", *(set(PAGES) - {"workers"})):
+    for address in (
+        f"task?id={MARKUP}",
+        f"queue?queue={MARKUP}",
+        f'tasks?text="{MARKUP}"',
+        *(set(PAGES) - {"workers"}),
+    ):
         page.goto(f"#/{address}")
         page.reload()
         expect(page.locator("#page .card").get_by_text(MARKUP).first).to_be_visible()

@@ -172,7 +172,7 @@ def test_a_worker_whose_store_cannot_hold_the_history_warns_and_works(tmp_path):
 def test_the_history_is_on_by_default_only_on_sqlite(request, tmp_path, store, settings, option, is_recorded):
     url = f"sqlite:///{tmp_path}/celeriac.db" if store == "sqlite" else request.getfixturevalue("redis_url")
     with make_app(broker=url, **settings) as app:
+        result = app.send_task("add", (1, 2))
         with start_worker(app, perform_ping_check=False, task_history=option):
-            result = app.send_task("add", (1, 2))
             assert result.get(timeout=WAIT_S) == 3
         assert bool(app.history.runs(result.id)) is is_recorded

@@ -199,9 +199,10 @@ def test_the_commands_and_the_console_show_the_same_workflows_and_runs(tmp_path,
 
 
 def test_without_the_history_the_id_of_a_workflow_still_leads_to_its_kept_step(url):
-    with make_app(broker=url) as app, start_worker(app, perform_ping_check=False, task_history=False):
+    with make_app(broker=url) as app:
         last = chain(app.signature("add", (1, 1)), app.signature("fail"), app.signature("total")).delay()
-        eventually(lambda: app.operations.tasks.why(last.id).failed_id == last.parent.id, WAIT_S)
+        with start_worker(app, perform_ping_check=False, task_history=False):
+            eventually(lambda: app.operations.tasks.why(last.id).failed_id == last.parent.id, WAIT_S)
         graph = app.operations.workflows.graph(last.id)
         assert (graph.name, [step.name for step in graph.failed], graph.has_history) == ("total", ["fail"], False)
         assert not app.operations.workflows.list().has_history
@@ -213,9 +214,9 @@ def test_a_workflow_whose_last_runs_were_not_recorded_leaves_the_list_or_fails(t
             app.signature("add", (1, 1), immutable=True),
             app.signature("add", (1, 1), queue="other", immutable=True),
         )
+        results = [chain(first, other).delay(), group(first, other).delay(), chord([first, other], other).delay()]
+        broken = chain(first, app.signature("fail", queue="other"), other).delay()
         with start_worker(app, perform_ping_check=False):
-            results = [chain(first, other).delay(), group(first, other).delay(), chord([first, other], other).delay()]
-            broken = chain(first, app.signature("fail", queue="other"), other).delay()
             becomes(lambda: set(listed(app, "open")), {result.id for result in (*results, broken)})
         with start_worker(app, perform_ping_check=False, task_history=False, queues=["other"]):
             for result in results:
@@ -242,9 +243,10 @@ def test_a_revoked_delayed_task_keeps_its_name_and_is_marked_in_its_queue(url):
 
 def test_a_workflow_whose_messages_the_node_cannot_decode_is_listed_under_one_of_its_steps(tmp_path):
     settings = {"task_blob_store": str(tmp_path / "blobs"), "task_blob_bytes_min": 1}
-    with make_app(broker=f"sqlite:///{tmp_path}/celeriac.db", **settings) as app, start_worker(app):
+    with make_app(broker=f"sqlite:///{tmp_path}/celeriac.db", **settings) as app:
         add = app.signature("add", (1, 1), immutable=True)
-        chain(add, chord([add, add], add)).delay().get(timeout=WAIT_S)
-        last = chain(add, app.signature("fail"), add).delay()
-        becomes(lambda: {key: each.state for key, each in listed(app).items()}, {last.parent.id: "failed"})
-        assert app.operations.tasks.why(last.id).failed_id == last.parent.id
+        fine, last = chain(add, chord([add, add], add)).delay(), chain(add, app.signature("fail"), add).delay()
+        with start_worker(app, perform_ping_check=False):
+            fine.get(timeout=WAIT_S)
+            becomes(lambda: {key: each.state for key, each in listed(app).items()}, {last.parent.id: "failed"})
+            assert app.operations.tasks.why(last.id).failed_id == last.parent.id

@@ -45,7 +45,7 @@ function toolbar(page) {
     ),
     h(
       "div.toolbar",
-      searchBox("Search by words or key=value", params.text, (text) => filter({ text })),
+      searchBox("Search arguments, errors or key=value", params.text, (text) => filter({ text })),
       select("Task", params.name, options("All tasks", info.task_names), (name) => filter({ name })),
       select("Queue", params.queue, options("All queues", depths.map((depth) => depth.queue)), (queue) => filter({ queue })),
       select("Time", params.age, AGES, (age) => filter({ age })),
