@@ -174,6 +174,7 @@ def test_selected_dead_letters_are_retried_and_the_rest_dropped(page, shop, tmp_
 def test_task_data_is_shown_as_text(page, shop):
     failed = shop.send_task("fail", (MARKUP,), task_id=MARKUP, shadow=MARKUP)
     shop.send_task(MARKUP, (MARKUP,))
+    (shop.signature("fail", (MARKUP,)) | shop.signature(MARKUP)).delay()
     shop.send_task("add", (MARKUP, MARKUP), queue=MARKUP)
     shop.schedules.add(MARKUP, "add", 3600, args=(MARKUP, MARKUP))
     runs_of(shop, failed.id)
