@@ -56,7 +56,7 @@ class SqliteBroker:
             self._store, float(options.get("dead_expires_s", DEFAULT_DEAD_EXPIRES_S)), lease_s
         )
         self._listener: FifoListener | None = None
-        self._seen_version = -1
+        self._seen_version = (-1, -1)
         self._notified = False
         self._facts = BrokerFacts(
             name="sqlite",
@@ -232,7 +232,7 @@ class SqliteBroker:
         return self._notified
 
     def has_changed(self) -> bool:
-        """Return whether another connection has committed since the last call."""
+        """Return whether anything was committed since the last call."""
         version = self._store.data_version()
         changed = version != self._seen_version
         self._seen_version = version

@@ -307,9 +307,9 @@ class SqliteStore:
 
         return self.renewal.write(work)
 
-    def data_version(self) -> int:
-        """Return a number that changes whenever another connection commits."""
-        return self.main.read(lambda conn: int(conn.execute("pragma data_version").fetchone()[0]))
+    def data_version(self) -> tuple[int, int]:
+        """Return a value that changes with each commit. The pragma leaves out this process's own connection."""
+        return self.main.read(lambda conn: (conn.execute("pragma data_version").fetchone()[0], conn.total_changes))
 
     # ---------------------------------------------------------------- results
 

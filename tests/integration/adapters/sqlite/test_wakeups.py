@@ -9,6 +9,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -372,3 +373,16 @@ def test_a_cancellation_outlasts_its_time_while_its_message_waits(broker: Sqlite
     broker.publish([message("later")])
     broker.sweep()
     assert [(one.message.id, one.cancelled) for one in broker.take(["q"], 9, 0)] == [("a", True), ("later", False)]
+
+
+def test_a_worker_notices_a_message_of_its_own_process_without_a_wakeup(tmp_path):
+    """They share a connection, whose own commits SQLite's ``data_version`` does not count."""
+    url = f"sqlite:///{tmp_path}/queue.db"
+    with closing(SqliteBroker(url, {})) as worker, closing(SqliteBroker(url, {})) as sender:
+        worker.open()
+        sender.open()
+        worker.has_changed()
+        assert not worker.has_changed()
+        sender.publish([message("a")])
+        assert worker.has_changed()
+        assert not worker.has_changed()
