@@ -233,7 +233,10 @@ class HearsOnlyItself(_Hiding):
         return found
 
 
-@caught_by("test_a_waiter_that_comes_back_for_a_forgotten_record_waits")
+@caught_by(
+    "test_a_waiter_that_comes_back_for_a_forgotten_record_waits",
+    "test_a_failure_that_was_taken_back_between_two_waits_is_not_reported",
+)
 class RemembersWhatItTold(Backend):
     def __init__(self, url, options):
         super().__init__(url, options)

@@ -20,7 +20,7 @@ from celeriac.adapters.redis.client.resp import PushNotification
 from celeriac.adapters.redis.client.transport import NOTHING
 from celeriac.adapters.redis.results import RecordLayout
 from celeriac.model.message import Record
-from celeriac.model.states import READY_STATES, SUCCESS
+from celeriac.model.states import PROPAGATE_STATES, READY_STATES, SUCCESS
 from celeriac.runtime.backoff import Backoff
 from celeriac.runtime.batches import batched
 
@@ -51,6 +51,8 @@ class _Lookup(Struct):
     """The request number that its reply completes, or 0 for none."""
     due_at: float
     """The monotonic time at which the reply is overdue."""
+    new: list[str]
+    """Those of `ids` that were subscribed to with it."""
 
 
 class RedisResultListener:
@@ -158,7 +160,7 @@ class RedisResultListener:
             if new:
                 self._subscribed.update(new)
                 commands.insert(0, (b"SUBSCRIBE", *map(key, new)))
-            self._lookups.append(_Lookup(ids, number, time.monotonic() + self._layout.address.timeout_s))
+            self._lookups.append(_Lookup(ids, number, time.monotonic() + self._layout.address.timeout_s, new))
             self._send(commands)
 
     def _send(self, commands: Sequence[Sequence[bytes]]) -> None:
@@ -204,19 +206,29 @@ class RedisResultListener:
                     record = record_of(task_id, data, self._layout.formats)
                     if record.state == SUCCESS:
                         self._succeeded = task_id
-                    self._on_record(record)
+                    self._report(record)
             return
         conn.check(reply)
         assert isinstance(reply, list)
         lookup = self._lookups.popleft()
         for task_id, value in zip(lookup.ids, reply, strict=True):
             if value is not None:
-                self._on_record(record_of(task_id, value, self._layout.formats))
+                self._report(record_of(task_id, value, self._layout.formats))
         self.answered = max(self.answered, lookup.number)
         # Only a reply ends an outage: a server accepts connections while it is still loading its data.
         self._down_since = None
         self._connect_backoff.reset()
         self._send_lookups()
+
+    def _report(self, record: Record) -> None:
+        """Pass on a record, except a failure that was sent for an earlier wait.
+
+        Nothing is read between two waits, and the task may have been retried since. The current wait has its own lookup.
+        """
+        if record.state not in PROPAGATE_STATES or (
+            record.id in self._subscribed and not any(record.id in lookup.new for lookup in self._lookups)
+        ):
+            self._on_record(record)
 
     # ---------------------------------------------------------------- the connection
 

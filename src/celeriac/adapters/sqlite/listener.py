@@ -19,7 +19,7 @@ import msgspec
 from celeriac.adapters.base.watch import WatchState
 from celeriac.model.message import Record
 from celeriac.model.shield import shield
-from celeriac.model.states import READY_STATES, SUCCESS
+from celeriac.model.states import PROPAGATE_STATES, READY_STATES, SUCCESS
 from celeriac.runtime.backoff import Backoff, PollPacer
 
 # A datagram must fit the sender's socket buffer. The waiter reads larger results from the database.
@@ -47,6 +47,15 @@ _EMPTY_DATAGRAM = _encode(ResultDatagram([], []))
 def _ids_only(records: Sequence[Record]) -> ResultDatagram:
     """Return a datagram with only the ids, for when the store may have kept an older SUCCESS instead of a record."""
     return ResultDatagram([], [record.id for record in records])
+
+
+def _without_failures(datagram: ResultDatagram) -> ResultDatagram:
+    """Replace failures with their ids. A datagram can lie unread for any time, and the task may have been retried since."""
+    failed = [record.id for record in datagram.records if record.state in PROPAGATE_STATES]
+    if not failed:
+        return datagram
+    others = [record for record in datagram.records if record.state not in PROPAGATE_STATES]
+    return ResultDatagram(others, datagram.ids + failed)
 
 
 def _datagrams(records: Sequence[Record], all_stored: bool) -> list[bytes]:
@@ -241,7 +250,7 @@ class SqliteResultListener:
         except OSError:
             return  # timed out or closed meanwhile; the caller polls the database
         with suppress(msgspec.MsgspecError, UnicodeDecodeError):
-            self._dispatch(_decode(data))
+            self._dispatch(_without_failures(_decode(data)))
 
     # ---------------------------------------------------------------- watches
 

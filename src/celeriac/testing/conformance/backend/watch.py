@@ -68,6 +68,24 @@ class BackendWatchTests(BackendTestBase):
         (found,) = call.result(prompt_s())
         assert found.state == "SUCCESS"
 
+    def test_a_failure_that_was_taken_back_between_two_waits_is_not_reported(self) -> None:
+        self.needs(not self.facts.addressed, "sends results to their callers")
+        ids = [f"t{number}" for number in range(_MANY)]
+        assert not self.waiter.wait(ids[:1], 0.05)
+        failures = [Record(each, "FAILURE", b"1", reply_to=self.waiter.address) for each in ids]
+        if self.facts.shared:
+            self.client().call("write", failures)
+        else:
+            self.write_all(failures)
+        # The caller leaves at the first failure, while the others may be on their way.
+        assert self.waiter.wait(ids[:1], LONG_WAIT_S, final=True)
+        watch = self.watch(*ids)
+        assert watch.wait(LONG_WAIT_S)
+        watch.close()
+        self.backend.forget(ids)
+        assert not self.watch(*ids).wait(_SHORT_WAIT_S)
+        assert not self.waiter.wait(ids[:1], 0.05, final=True)
+
     # Watches
 
     def test_a_watch_tells_what_is_there_already(self) -> None:
