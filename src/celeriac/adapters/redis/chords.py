@@ -23,6 +23,7 @@ _TTL_S_MAX = 10**9
 _PARTS_PER_SCRIPT = 500
 """A script blocks the server, and Lua's stack is small."""
 _SUFFIXES = (".j", ".t", ".s", ".d", ".c", "", ".celeriac:1:failures")
+_FAILED_CHORDS = ("celeriac:1:failed-chords", "celeriac:1:failed-chord-bytes")
 _TAKEN = ".celeriac:1:taken:"
 _LAST = ".celeriac:1:last:"
 
@@ -38,6 +39,11 @@ class RedisChordStore:
         self._shared = shared
         self._layout = layout
         self._ordered = ordered
+        self._failed_keys = [layout.prefix + name for name in _FAILED_CHORDS]
+
+    def _keys(self, base: str) -> list[str]:
+        """Return the keys that ``chord_failures.lua`` describes."""
+        return [base + end for end in _SUFFIXES] + self._failed_keys
 
     def register_chords(self, headers: Sequence[ChordHeader]) -> None:
         """Store the group and size of each header as a Celery client does, so that Celery workers can count too."""
@@ -60,7 +66,7 @@ class RedisChordStore:
         """Record one header result. Return all results if it completed the chord, otherwise None."""
         base = self._layout.group_key(part.group_id)
         score = _score(part.index)
-        keys = [f"{base}{end}" for end in (*_SUFFIXES, _TAKEN + part.task_id, _LAST + part.task_id)]
+        keys = [*self._keys(base), base + _TAKEN + part.task_id, base + _LAST + part.task_id]
         ttl_s = _seconds(part.expires_s)
         args: list[Argument] = [
             f"{part.task_id}:{score}",
@@ -82,7 +88,7 @@ class RedisChordStore:
     def add_results(self, parts: Sequence[HeaderResult]) -> list[str]:
         """Record header results of one chord. Return the ids of those that would complete it, without recording them."""
         base = self._layout.group_key(parts[0].group_id)
-        keys, ttl_s = [base + end for end in _SUFFIXES], _seconds(parts[0].expires_s)
+        keys, ttl_s = self._keys(base), _seconds(parts[0].expires_s)
         refused: list[bytes] = []
         for some in batched(parts, _PARTS_PER_SCRIPT):
             # The server's msgpack has no binary type, so the entries are separate arguments.
@@ -95,7 +101,7 @@ class RedisChordStore:
         self, group_id: str, tasks: Mapping[str, int | None], dry_run: bool = False
     ) -> ChordFailures | None:
         """Make a chord wait again for these failed tasks, and return its earlier state."""
-        keys = [self._layout.group_key(group_id) + end for end in _SUFFIXES]
+        keys = self._keys(self._layout.group_key(group_id))
         members = [f"{task_id}:{_score(index)}" for task_id, index in tasks.items()]
         reply = self._shared.eval(script("chord_withdraw"), keys, [int(dry_run), int(FAILED_CHORD_TTL_S), *members])
         if not reply:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import threading
+from contextlib import closing
 
 import pytest
 
@@ -12,7 +13,7 @@ from celeriac.adapters.redis.backend import result_store
 from celeriac.adapters.redis.results import RecordLayout
 from celeriac.core.engine.effects import FinalState
 from celeriac.execution import chords
-from celeriac.model.chords import HeaderResult
+from celeriac.model.chords import ChordHeader, HeaderResult
 from celeriac.model.context import RunEnvironment
 from celeriac.model.errors import BackendUnavailable, ChordError
 from celeriac.model.message import Ack, Release
@@ -435,3 +436,23 @@ def test_a_chord_of_ours_is_known_for_weeks_however_soon_results_expire(app, out
     assert outsider.ttl(size) > 29 * 86400
     perform_next()
     assert outsider.ttl(size) > 29 * 86400
+
+
+def test_failed_chords_leave_room_for_tasks_on_a_server_with_maxmemory(make_redis):
+    server = make_redis({"maxmemory": "16mb"})
+    with closing(Celeriac("full", broker=server.url(), set_as_current=False)) as app, server.client() as client:
+        store = app.result_consumer.chord_store()
+
+        def fail(name):
+            store.register_chords([ChordHeader(name, 2)])
+            store.add_result(HeaderResult(name, "large", 0, b"x" * 500_000))
+            assert store.add_result(HeaderResult(name, "failed", 1, b"error", is_failure=True))
+
+        fail("retried")
+        assert store.withdraw_failures("retried", {"failed": 1}).has_failed
+        for number in range(40):
+            fail(f"c{number}")
+        kept = [number for number in range(40) if store.withdraw_failures(f"c{number}", {"failed": 1}, dry_run=True)]
+        assert kept == [*range(32, 40)]
+        assert not client.keys(f"{BASE}c0*")
+        assert len(store.add_result(HeaderResult("retried", "failed", 1, b"fixed")).entries) == 2

@@ -7,7 +7,8 @@
 -- that took the results gets them again until they expire, so that it can be rerun after a crash.
 --@include maxmemory
 --@include chord_failures
-local taken, last = KEYS[8], KEYS[9]
+--@include chord_room
+local taken, last = KEYS[10], KEYS[11]
 allow_at_maxmemory(taken)
 
 local function kind_of(key)
@@ -78,6 +79,7 @@ if (has_own_keys or is_failure) and redis.call('EXISTS', failures) == 1 then
   redis.call('HSET', failures, 'by', ARGV[1])
   redis.call('INCR', extra)
   keep_failed(ARGV[8])
+  make_room_for_failed(completed[2], ARGV[8])
   return completed
 end
 redis.call('SET', last, 1, 'EX', ARGV[7])

@@ -1,8 +1,20 @@
 -- Functions on the failures of a chord, for inclusion in scripts with these KEYS: results (zset or list), extra (number),
--- size (number), counted (set), claim, saved group; and Celeriac's own hash `failures`.
+-- size (number), counted (set), claim, saved group; and Celeriac's own hash `failures`; and, for all chords together,
+-- `failed_chords` (zset of their `saved` keys, by time) and `failed_bytes` (hash of their sizes, with the sum in '').
 -- That hash has the entry of each failed member of `counted`. If the chord has failed, `extra` is increased by one, and
 -- the field 'by' names the member that completed it ('' once that member's own failure is withdrawn).
-local results, extra, size, counted, claim, saved, failures = unpack(KEYS)
+local results, extra, size, counted, claim, saved, failures, failed_chords, failed_bytes = unpack(KEYS)
+
+-- Stop counting a chord among the failed ones, and return its size in bytes.
+local function uncount_failed(chord)
+  redis.call('ZREM', failed_chords, chord)
+  local bytes = tonumber(redis.call('HGET', failed_bytes, chord) or 0)
+  if bytes > 0 then
+    redis.call('HDEL', failed_bytes, chord)
+    redis.call('HINCRBY', failed_bytes, '', -bytes)
+  end
+  return bytes
+end
 
 -- Remove a member's result if it is a failure. The last failure ends the hold.
 local function withdraw(member)
@@ -19,6 +31,7 @@ local function withdraw(member)
   end
   if redis.call('HLEN', failures) == 1 and redis.call('HDEL', failures, 'by') == 1 then
     redis.call('DECR', extra)
+    uncount_failed(saved)
   end
 end
 

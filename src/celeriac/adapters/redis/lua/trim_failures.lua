@@ -4,6 +4,7 @@
 --@include clock
 --@include dead_letters
 --@include maxmemory
+--@include room
 local own = KEYS[1]
 local failed, totals = own .. 'index:failed', own .. 'index:totals'
 local count = redis.call('ZCARD', failed)
@@ -13,18 +14,7 @@ end
 local keep_s, count_max, bytes_max = tonumber(ARGV[1]), tonumber(ARGV[2]), tonumber(ARGV[3])
 local expired_until = keep_s > 0 and (server_time() - keep_s) * 1e6 or 0
 local bytes = tonumber(redis.call('HGET', totals, 'bytes') or 0)
-
--- Failures must never be the reason why a server refuses tasks. They get at most a quarter of its memory, and no more
--- than is left free. A server that evicts keys is always full, so only the first rule applies to it.
-local memory = redis.pcall('INFO', 'memory') -- the user may lack the permission
-local maxmemory = type(memory) == 'string' and tonumber(string.match(memory, '\nmaxmemory:(%d+)')) or 0
-if maxmemory > 0 then
-  bytes_max = math.min(bytes_max, maxmemory / 4)
-  if string.find(memory, 'maxmemory_policy:noeviction', 1, true) then
-    local free = maxmemory - tonumber(string.match(memory, '\nused_memory:(%d+)') or 0)
-    bytes_max = math.min(bytes_max, (bytes + free) / 2)
-  end
-end
+bytes_max = math.min(bytes_max, room_for(bytes) or bytes_max)
 
 allow_at_maxmemory(own)
 local expired, dropped = 0, 0
