@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import datetime, timezone
+from statistics import median
 from typing import Literal, cast
 
 from msgspec import Struct
@@ -23,6 +24,8 @@ from celeriac.operations.workers import WorkerOperations
 
 _RECENT_S = 300
 _BASELINE_S = 3600
+_BASELINE_PARTS = 3
+"""The usual rate is the median of this many parts, so that the beginning of an incident does not count as usual."""
 _FAILURES_MIN = 10
 _RISE_FACTOR = 3
 _SAMPLE_MAX = 100
@@ -112,7 +115,10 @@ class HealthOperations:
         broker, now = self._connections.broker(), time.time()
         if isinstance(broker, SupportsFailures) and self._connections.app.conf["task_keep_failures"] is not False:
             recent, rate = _kept(broker.failures, now, _RECENT_S)
-            usual_rate = _kept(broker.failures, now - _RECENT_S, _BASELINE_S)[1] if recent else 0.0
+            part_s, usual_rate = _BASELINE_S / _BASELINE_PARTS, 0.0
+            if recent.total() >= _FAILURES_MIN:
+                ends_at = [now - _RECENT_S - index * part_s for index in range(_BASELINE_PARTS)]
+                usual_rate = median(_kept(broker.failures, at, part_s)[1] for at in ends_at)
             amount = f"{'at least ' if recent.total() >= _SAMPLE_MAX else ''}{recent.total():,}"
         else:
             recent, earlier = Counter[str](), 0
@@ -133,9 +139,8 @@ class HealthOperations:
 def _kept(store: FailureStore, until_at: float, span_s: float) -> tuple[Counter[str], float]:
     """Return the tasks of the newest failures in a period, and their number per second."""
     letters = store.page(limit=_SAMPLE_MAX, since_at=until_at - span_s, until_at=until_at).letters
-    if letters:
-        # A full sample covers only the end of the period, and so does one of a cluster that is younger than the period.
-        span_s = max(until_at - letters[-1].buried_at, 1.0 if len(letters) >= _SAMPLE_MAX else _RECENT_S)
+    if len(letters) >= _SAMPLE_MAX:  # a full sample covers only the end of the period
+        span_s = max(until_at - letters[-1].buried_at, 1.0)
     return Counter(letter.message.task for letter in letters), len(letters) / span_s
 
 

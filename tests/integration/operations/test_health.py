@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import time
+from contextlib import closing
 
 import pytest
 
@@ -12,6 +13,7 @@ from celeriac.beat import catalog
 from celeriac.beat.store_scheduler import StoreScheduler
 from celeriac.console import Access, console_app
 from celeriac.control.roster import LOST_S, Roster, WorkerRecord
+from celeriac.model.message import Bury, Settlement
 from celeriac.operations import health, workers
 from celeriac.worker.observers.presence import make_presence
 from support.apps.shop_jobs import make_app
@@ -106,6 +108,21 @@ def test_a_new_worker_replaces_one_lost_worker_that_differs_only_in_its_host(tmp
         eventually(lambda: "web@a" not in {each.name for each in app.operations.workers.records()}, WAIT_S)
         successor.close()
         assert [each.name for each in app.operations.workers.lost(timeout_s=0)] == ["batch@a", "web@0", "web@b"]
+
+
+@pytest.mark.parametrize(("minutes", "is_rising"), [(2, True), (10, True), (20, True), (40, False)])
+def test_failures_that_go_on_are_reported_until_they_are_usual(tmp_path, monkeypatch, minutes, is_rising):
+    monkeypatch.setattr(health, "_SAMPLE_MAX", 20)
+    now = time.time()
+    with make_app(broker=f"sqlite:///{tmp_path}/q.db") as app, closing(app.make_broker()) as broker:
+        broker.open()
+        for age_s in range(minutes * 60, 0, -10):
+            app.send_task("fail", ("declined",))
+            (delivery,) = broker.take(["celery"], 1, 0)
+            with monkeypatch.context() as patch:
+                patch.setattr(time, "time", lambda at=now - age_s: at)
+                broker.settle([Settlement(delivery.receipt, Bury("declined", failed=True))])
+        assert ("failures_rising" in warned(app)) is is_rising
 
 
 def test_a_restart_of_the_scheduler_or_of_a_worker_is_no_fault(tmp_path, monkeypatch):
