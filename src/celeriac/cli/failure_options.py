@@ -20,7 +20,7 @@ def filter_options(command: Callable[..., Any]) -> Callable[..., Any]:
         click.option("--group", metavar="GROUP", help="Only this group of `celeriac failures`."),
         click.option("--queue", metavar="QUEUE", help="Only this queue."),
         click.option("--since", type=cli_params.SINCE, help="Only failures since then: 15m, 2h, 7d, or an ISO time."),
-        click.option("--until", type=cli_params.SINCE, help="Only failures up to then."),
+        click.option("--until", "--before", "until", type=cli_params.SINCE, help="Only failures up to then."),
         click.option("--match", "search", metavar="WORDS", help="Only those with all these words, or argument=value."),
     )):  # fmt: skip
         command = option(command)

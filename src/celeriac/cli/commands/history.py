@@ -43,7 +43,12 @@ Exit code: 0, or 1 if ID has no run.
 )
 @click.option("--since", "since_at", metavar="TIME", type=cli_params.SINCE, help="An age such as 15m, or a time.")
 @click.option(
-    "--before", "before_at", metavar="TIME", type=cli_params.SINCE, help="List runs that ended before this time."
+    "--before",
+    "--until",
+    "before_at",
+    metavar="TIME",
+    type=cli_params.SINCE,
+    help="List runs that ended before this time.",
 )
 @click.option(
     "-n",

@@ -36,7 +36,7 @@ Examples:
   celeriac -A proj queues move celery --match tenant=acme --to slow
   celeriac -A proj queues delete celery --task proj.mail --dry-run
   celeriac -A proj queues run-now celery ID
-  celeriac -A proj queues dead --search Timeout
+  celeriac -A proj queues dead --match Timeout
   celeriac -A proj retry ID ID                 run dead letters again
   celeriac -A proj queues dead --ids -n 0 | celeriac -A proj queues drop -f -
   celeriac -A proj queues pause mail           stop consuming until it is resumed
@@ -44,16 +44,17 @@ Examples:
 
 \b
 ready    waiting for a worker
-delayed  not due yet
+delayed  not due yet, or held back by a limit
 claimed  held by a worker; running once it has started
+failed   raised an exception and is kept; see `celeriac failures`
 dead     given up; `dead` shows the reason, `celeriac retry` runs it again
 parked   the task is not registered; runs when a worker registers it
 paused   workers do not consume from the queue
 
 \b
-oldest   how long the oldest ready task has been ready
+oldest   how long the oldest ready or limited task has waited
 in/s     tasks that arrive, and out/s those that leave, between two samples
-empty    the time until no task is ready, at these rates
+empty    the time until no task is ready or limited, at these rates
 ?        not known
 """
 
@@ -74,6 +75,9 @@ empty    the time until no task is ready, at these rates
 def queues(ctx: click.Context, /, names: Sequence[str] | None, interval_s: float, wants_json: bool) -> int | None:
     """Show and manage queues and dead letters."""
     if ctx.invoked_subcommand is not None:
+        if names is not None:  # a filter must never be ignored
+            raise click.UsageError(f"-Q does not apply to `{ctx.invoked_subcommand}`; name the queue after it", ctx)
+        ctx.default_map = {ctx.invoked_subcommand: {"wants_json": wants_json}}
         return None
     invocation: Invocation = ctx.obj
     app = load_app(invocation)
@@ -107,6 +111,8 @@ def _report_missing_database(app: Celeriac, wants_json: bool) -> bool:
 def _print_hints(invocation: Invocation, depths: Sequence[Depth]) -> None:
     if invocation.quiet or not sys.stdout.isatty():
         return
+    if any(depth.failed for depth in depths):
+        click.echo(f"\nTo see why tasks have failed: {suggest_command('failures')}")
     if any(depth.dead or depth.parked for depth in depths):
         click.echo(f"\nTo see why tasks are dead or parked: {suggest_command('queues dead')}")
     if any(depth.paused for depth in depths):
@@ -121,6 +127,9 @@ _LIMIT = click.option(
     default=_SHOWN,
     show_default=True,
     help="Maximum number to show; 0 for all.",
+)
+_MATCH = click.option(
+    "--match", "--search", "search", metavar="WORDS", help="Only those with all these words, or argument=value."
 )
 _AS_JSON = click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
 
@@ -154,9 +163,7 @@ def _waiting_options(command: Any) -> Any:
     """Add the argument QUEUE and the options of a `WaitingFilter`."""
     for option in (
         click.option("--state", type=click.Choice(["ready", "delayed"]), help="Only tasks in this state."),
-        click.option(
-            "--match", "--search", "search", metavar="WORDS", help="Only those with all these words, or argument=value."
-        ),
+        _MATCH,
         click.option("--task", metavar="NAME", help="Only this task."),
         click.argument("queue"),
     ):
@@ -285,7 +292,7 @@ def run_now(invocation: Invocation, /, queue: str, **params: Any) -> int:
 @queues.command(cls=CliCommand)
 @click.argument("queue", required=False)
 @click.option("--task", metavar="NAME", help="Show only this task.")
-@click.option("--search", metavar="WORDS", help="Show only those with all these words, or argument=value.")
+@_MATCH
 @_LIMIT
 @click.option("--ids", "wants_ids", is_flag=True, help="Print only the ids, for `revive -` and `drop -`.")
 @_AS_JSON
@@ -323,7 +330,7 @@ def dead(invocation: Invocation, /, **params: Any) -> int:
 def _selection_options(command: Any) -> Any:
     """Add the options that select dead letters."""
     for option in (
-        click.option("--search", metavar="WORDS", help="Select those with all these words, or argument=value."),
+        _MATCH,
         click.option("--task", metavar="NAME", help="Select by task name."),
         click.option("--queue", metavar="QUEUE", help="Select by queue."),
         click.option("--all", "everything", is_flag=True, help="Select all dead letters."),
@@ -339,7 +346,7 @@ def _selection_options(command: Any) -> Any:
 @click.pass_obj
 def revive(invocation: Invocation, /, **params: Any) -> int:
     """Retry dead letters and parked messages. Use - to read ids from standard input."""
-    selection = read_selection(params, _filter(params), "--queue, --task, --search")
+    selection = read_selection(params, _filter(params), "--queue, --task, --match")
     action = open_operations(load_app(invocation)).dead_letters.retrying(selection)
     must_confirm = not params["ids"] and sys.stdin.isatty()  # scripts have always called it without a flag
     return run_bulk(action, BulkWords("Retry", "Retried", "dead letter"), params, must_confirm=must_confirm)
@@ -351,7 +358,7 @@ def revive(invocation: Invocation, /, **params: Any) -> int:
 @click.pass_obj
 def drop(invocation: Invocation, /, **params: Any) -> int:
     """Delete dead letters and parked messages permanently. Use - to read ids from standard input."""
-    selection = read_selection(params, _filter(params), "--queue, --task, --search")
+    selection = read_selection(params, _filter(params), "--queue, --task, --match")
     action = open_operations(load_app(invocation)).dead_letters.deleting(selection)
     return run_bulk(action, BulkWords("Delete", "Deleted", "dead letter"), params, must_confirm=not params["ids"])
 
@@ -362,27 +369,33 @@ def _filter(params: dict[str, Any]) -> DeadLetterFilter:
 
 @queues.command(cls=CliCommand)
 @click.argument("names", nargs=-1, required=True, metavar="QUEUE...")
+@_AS_JSON
 @click.pass_obj
-def pause(invocation: Invocation, /, names: Sequence[str]) -> int:
+def pause(invocation: Invocation, /, names: Sequence[str], wants_json: bool) -> int:
     """Stop all workers consuming from QUEUE until it is resumed. Running tasks continue."""
     operations = open_operations(load_app(invocation))
     for name in names:
         _warn_if_unknown(operations, name)
         operations.queues.pause(name)
-        click.echo(f"Paused {name}.")
+        click.echo(f"Paused {name}.", err=wants_json)
+    if wants_json:
+        click.echo(as_data.dump([{"queue": name, "paused": True} for name in names]))
     return 0
 
 
 @queues.command(cls=CliCommand)
 @click.argument("names", nargs=-1, required=True, metavar="QUEUE...")
+@_AS_JSON
 @click.pass_obj
-def resume(invocation: Invocation, /, names: Sequence[str]) -> int:
+def resume(invocation: Invocation, /, names: Sequence[str], wants_json: bool) -> int:
     """Let workers consume from QUEUE again."""
     operations = open_operations(load_app(invocation))
     for name in names:
         _warn_if_unknown(operations, name)
         operations.queues.resume(name)
-        click.echo(f"Resumed {name}.")
+        click.echo(f"Resumed {name}.", err=wants_json)
+    if wants_json:
+        click.echo(as_data.dump([{"queue": name, "paused": False} for name in names]))
     return 0
 
 

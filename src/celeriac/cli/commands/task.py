@@ -46,4 +46,4 @@ def task(invocation: Invocation, /, task_id: str, wants_json: bool) -> int:
         elif found.why.kind == "finished" and not found.attempts:
             hint = "No attempt is recorded. Except on SQLite, start workers with --task-history to record them."
             click.echo(hint, err=True)
-    return EXIT_FAILED if found.why.kind == "not_found" and not found.attempts else 0
+    return EXIT_FAILED if found.why.kind in {"not_found", "not_searched"} and not found.attempts else 0

@@ -37,7 +37,14 @@ Exit code: 0, or 1 if nothing is known about ID.
 @click.command(cls=CliCommand, epilog=_EPILOG)
 @click.argument("task_id", metavar="[ID]", required=False)
 @click.option("--state", type=click.Choice(["open", "failed"]), help="List only these.")
-@click.option("--before", metavar="TIME", type=cli_params.SINCE, help="List those that started before this time.")
+@click.option(
+    "--before",
+    "--until",
+    "before",
+    metavar="TIME",
+    type=cli_params.SINCE,
+    help="List those that started before this time.",
+)
 @click.option(
     "-n",
     "--limit",

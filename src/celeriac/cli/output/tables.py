@@ -62,6 +62,7 @@ def show_depths(display: Display, depths: Sequence[Depth], stats: Sequence[Queue
         ("ready", True),
         ("delayed", True),
         ("claimed", True),
+        ("failed", True),
         ("dead", True),
         ("parked", True),
         *((title, True) for title in ("oldest", "in/s", "out/s", "empty") if stats),
@@ -73,6 +74,7 @@ def show_depths(display: Display, depths: Sequence[Depth], stats: Sequence[Queue
             Text("~" * depth.is_estimate) + count(depth.ready),
             count(depth.delayed),
             count(depth.claimed),
+            count(depth.failed, "red"),
             count(depth.dead, "red"),
             count(depth.parked, "yellow"),
             *(_figures(stats[index]) if stats else ()),
@@ -84,7 +86,7 @@ def show_depths(display: Display, depths: Sequence[Depth], stats: Sequence[Queue
 def _figures(stats: QueueStats) -> list[str]:
     age = "?" if stats.oldest_age_s is None else format_duration(stats.oldest_age_s)
     rates = ["?" if rate is None else f"{rate:,.{int(0 < rate < 100)}f}" for rate in (stats.in_per_s, stats.out_per_s)]
-    if not stats.depth.ready:
+    if not (stats.depth.ready or stats.limited):
         return ["-", *rates, "-"]
     if stats.empty_in_s is not None:
         return [age, *rates, f"in {format_duration(stats.empty_in_s)}"]
