@@ -28,6 +28,8 @@ from celeriac.wire.records import encode_failure
 
 _SOUGHT_MAX = 20
 """Up to this many ids are looked up one by one before the queue is scanned for them."""
+_PASSES_MAX = 4
+"""A worker that delays a task may put it into a part of the queue that was already visited, so an action looks again."""
 _IN_WORKFLOW = "the rest of the workflow is revoked too, and its error callbacks do not run."
 _PICKLED = "not deleted, because the console does not unpickle a task to find its workflow. Use the command line."
 
@@ -71,6 +73,9 @@ class _Position(Struct, frozen=True, array_like=True):
     ids: list[str] | None = None
     """Those that were not found yet, or None before the first step."""
     cursor: str | None = None
+    passes: int = 1
+    may_have_missed: bool = False
+    """Whether this pass has changed a task that was delayed, so that others like it may have been under way."""
 
 
 class _WaitingAction(BulkAction):
@@ -91,7 +96,7 @@ class _WaitingAction(BulkAction):
 
     def step(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
         at, warnings = decode_cursor(cursor, _Position), Counter[str]()
-        wanted = set(self._ids or () if at.ids is None else at.ids)
+        wanted, seen = set(self._ids or () if at.ids is None else at.ids), list[ScannedMessage]()
 
         def rewrite(view: ScannedMessage) -> Message | Literal["keep", "delete"]:
             message = view.message
@@ -109,6 +114,7 @@ class _WaitingAction(BulkAction):
                 step = self._backlog.change(self._queue, state, start, STEP_SIZE, Change(rewrite, self.makes_ready))
                 if step.messages:
                     self._finish([view.message for view in step.messages])
+                    seen.extend(step.messages)
             wanted.difference_update(view.message.id for view in step.messages)
             return step
 
@@ -118,8 +124,16 @@ class _WaitingAction(BulkAction):
         else:
             changed, after, _ = visit(self._state, at.cursor)
             count, is_over = len(changed), after is None or (self._ids is not None and not wanted)
+        if at.passes > 1:
+            del warnings[_PICKLED]  # they were counted in the first
+        may_have_missed = at.may_have_missed or any(view.attempt or view.state == "delayed" for view in seen)
+        following = _Position(at.until_at, [*wanted], after, at.passes, may_have_missed)
+        # A task that was run now stays in its queue, and another pass could find it again.
+        if is_over and may_have_missed and not self.makes_ready and at.passes < _PASSES_MAX:
+            following = _Position(at.until_at, [*wanted], None, at.passes + 1)
+            is_over = self._ids is not None and not wanted
         if not is_over:
-            return BulkReport(count, encode_cursor(_Position(at.until_at, [*wanted], after)), dict(warnings))
+            return BulkReport(count, encode_cursor(following), dict(warnings))
         if not dry_run:
             self._connections.depths.forget()
         reason = f"it is not {self._state or 'ready or delayed'} in queue {self._queue!r}"

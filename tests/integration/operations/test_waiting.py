@@ -17,6 +17,7 @@ from celeriac.adapters.redis import backlog as redis_backlog
 from celeriac.cli import main
 from celeriac.console import console_app
 from celeriac.exceptions import TaskRevokedError
+from celeriac.model.message import Bury, Release, Settlement
 from celeriac.operations import InvalidArgument, WaitingFilter, queue_counts, queues
 from celeriac.result import diagnosis
 from celeriac.wire.serialization.registry import enable_insecure_serializers, unregister
@@ -262,6 +263,76 @@ def test_rates_come_from_two_samples_and_are_unknown_if_tasks_may_have_passed_un
     flood(app, ["acme"] * 7)
     (third,) = operations.stats("celery", interval_s=0)
     assert (third.in_per_s, third.out_per_s, third.empty_in_s, third.growth_per_s > 0) == (None, None, None, True)
+
+
+def settle(app: Celeriac, count: int, verdict: Bury | Release) -> None:
+    """Take the next tasks and give them this verdict, as a worker would."""
+    with closing(app.make_broker()) as broker:
+        broker.open()
+        deliveries = broker.take(["celery"], count, 0)
+        assert len(deliveries) == count
+        broker.settle([Settlement(each.receipt, verdict) for each in deliveries])
+
+
+def test_the_age_and_the_time_until_empty_include_tasks_that_wait_for_a_limit(app, monkeypatch):
+    for name in ("_INTERVAL_MIN_S", "_REUSE_FACTOR"):
+        monkeypatch.setattr(queue_counts, name, 0)
+    flood(app, ["acme"] * 12)
+    sent_at, operations = time.time(), app.operations.queues
+    settle(app, 10, Release(3600))
+    flood(app, ["acme"] * 5, countdown=7200)
+    operations.stats("celery", interval_s=0)
+    with closing(app.make_broker()) as broker:
+        broker.open()
+        assert len(broker.take(["celery"], 2, 0)) == 2
+        asked_at = time.time()
+        (stats,) = operations.stats("celery", interval_s=0)
+    assert (stats.depth.ready, stats.limited) == (0, 10)
+    assert stats.oldest_age_s >= asked_at - sent_at
+    assert stats.empty_in_s == pytest.approx(10 / -stats.growth_per_s)
+
+
+def test_an_action_finds_the_tasks_that_a_limit_delays_while_it_runs(app):
+    ids = flood(app, ["acme"] * 620)
+    settle(app, 10, Release(3600))
+    action = app.operations.queues.moving("celery", ACME, to="slow")
+    report = action.step(action.start())
+    settle(app, 10, Release(60))
+    while report.cursor:
+        report = action.step(report.cursor)
+    assert (waiting(app), sorted(waiting(app, "slow"))) == ([], sorted(ids))
+
+
+def test_the_preview_of_a_move_creates_no_queue(app):
+    flood(app, ["acme"])
+    assert app.operations.queues.moving("celery", ACME, to="typo").preview().count == 1
+    assert [depth.queue for depth in app.operations.queues.list()] == ["celery"]
+
+
+@on_redis
+def test_a_target_that_redis_cannot_hold_is_refused(app):
+    app.producer.broker()._shared.call("SET", "taken", "1")
+    for name in ("unacked", "taken"):
+        with pytest.raises(InvalidArgument, match=r"^to: "):
+            app.operations.queues.moving("celery", ACME, to=name)
+
+
+@on_sqlite
+def test_the_commands_show_failures_and_share_their_options(app, capsys):
+    def run(line: str, code: int = 0) -> str:
+        assert main(line.split(), app=app) == code
+        return capsys.readouterr().out
+
+    flood(app, ["acme"] * 4)
+    settle(app, 3, Bury("KeyError", failed=True))
+    settle(app, 1, Bury("crashed"))
+    titles, row = (line.split() for line in run("queues").splitlines())
+    assert (row[titles.index("failed")], row[titles.index("dead")]) == ("3", "1")
+    assert len(json.loads(run("queues --json dead --match tenant=acme"))) == 1
+    assert run("queues -Q other drop --all --yes", 2) == ""
+    assert json.loads(run("queues pause celery --json")) == [{"queue": "celery", "paused": True}]
+    for command in ("failures", "retry --dry-run", "history", "workflows"):
+        assert run(f"{command} --before 1h --json") == run(f"{command} --until 1h --json")
 
 
 @on_sqlite

@@ -140,6 +140,7 @@ class RedisBacklog:
 
     def fronts(self, queue: str) -> Sequence[ScannedMessage]:
         """Return the first ready message of the due set and of each list."""
+        self._keys.check(queue)
         now = self._shared.server_time()
         lists = self._keys.lists_of(queue)
         reads: list[Command] = [("LINDEX", key, -1) for key in lists]

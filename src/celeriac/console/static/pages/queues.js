@@ -36,15 +36,15 @@ const NO_RATE = "Rates come from samples of the queue, which miss the tasks that
 const rate = (value) => (value === null ? unknown(NO_RATE) : `${number(value)}/s`);
 const shownCount = (depth, state) => (depth.is_estimate && state !== "claimed" && depth[state] ? `~${number(depth[state])}` : amount(depth[state]));
 
-function emptyIn({ depth, empty_in_s: seconds, growth_per_s: growth }) {
-  if (!depth.ready) return "–";
+function emptyIn({ depth, limited, empty_in_s: seconds, growth_per_s: growth }) {
+  if (!depth.ready && !limited) return "–";
   if (seconds !== null) return span(seconds);
   return growth === null ? unknown(NO_RATE) : growth > 0 ? h("span.bad.toned", "growing") : "steady";
 }
 
 /** The figures of a queue by title, each a function of its entry in `queues/stats`. */
 const FIGURES = {
-  Oldest: ({ depth, oldest_age_s: age }) => (!depth.ready ? "–" : age === null ? unknown("The first task does not tell when it was sent.") : span(age)),
+  Oldest: ({ depth, limited, oldest_age_s: age }) => (!depth.ready && !limited ? "–" : age === null ? unknown("The first task does not tell when it was sent.") : span(age)),
   In: (stats) => rate(stats.in_per_s),
   Out: (stats) => rate(stats.out_per_s),
   "Empty in": emptyIn,
@@ -73,6 +73,7 @@ export const queues = {
     const columns = [
       { title: "Queue", cell: (depth) => [h("a.name.clip", { href: url("queue", { queue: depth.queue }), title: depth.queue }, depth.queue), status(page, depth)] },
       ...Object.entries(STATES).map(counted),
+      page.info.keeps_failures && { title: "Failed", class: "number", width: 70, cell: ({ queue, failed }) => h("a.plain", { href: url("failures", { queue }) }, amount(failed)) },
       { title: "Dead", class: "number", width: 60, cell: ({ queue, dead, parked }) => h("a.plain", { href: url("dead", { queue }) }, amount(dead + parked)) },
       ...Object.entries(FIGURES).map(([title, show]) => ({ title, class: "number", width: 80, cell: ({ queue }) => figure(page, queue, show) })),
       !page.info.read_only && { title: "", width: 152, cell: (depth) => actions(page, depth) },
@@ -201,6 +202,7 @@ export const queue = {
         tabs(Object.entries(STATES).map(tab)),
         canSearch && searchBox("Search words, or argument=value", search, (words) => page.change({ search: words, ...first })),
         canSearch && task && h("a.chip", { href: page.url({ task: null, ...first }), title: "Show all tasks" }, `${task} ×`),
+        depth.failed > 0 && h("a", { href: url("failures", { queue: name }) }, count(depth.failed, "failure")),
         h("a.end", { href: url("tasks", { queue: name }) }, "Finished tasks of this queue"),
       ),
       canSearch && bulkActions(page, state),
