@@ -57,6 +57,7 @@ def count(number: int, style: str = "") -> Text:
 
 def show_depths(display: Display, depths: Sequence[Depth], stats: Sequence[QueueStats] = ()) -> None:
     """Print the message counts, one row per queue, with the figures in `stats` if there is one for each."""
+    has_parked = any(depth.parked for depth in depths)  # rare, and the table should fit 80 columns
     rows = table(
         ("queue", False),
         ("ready", True),
@@ -64,7 +65,7 @@ def show_depths(display: Display, depths: Sequence[Depth], stats: Sequence[Queue
         ("claimed", True),
         ("failed", True),
         ("dead", True),
-        ("parked", True),
+        *([("parked", True)] if has_parked else ()),
         *((title, True) for title in ("oldest", "in/s", "out/s", "empty") if stats),
         ("", False),
     )
@@ -76,7 +77,7 @@ def show_depths(display: Display, depths: Sequence[Depth], stats: Sequence[Queue
             count(depth.claimed),
             count(depth.failed, "red"),
             count(depth.dead, "red"),
-            count(depth.parked, "yellow"),
+            *([count(depth.parked, "yellow")] if has_parked else ()),
             *(_figures(stats[index]) if stats else ()),
             Text("paused", style="yellow") if depth.paused else "",
         )
