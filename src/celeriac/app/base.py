@@ -399,7 +399,8 @@ class Celeriac(MissingAttributeHints):
             warn_if_duplicate(self._tasks[name], function)
             return self._tasks[name]
         if options.get("pydantic"):
-            function = with_pydantic_validation(function, options, {"celery_app": self, "celery_task_name": name})
+            context = {"celery_app": self, "celery_task_name": name}
+            function = with_pydantic_validation(function, options, context, lambda: self.conf["task_hidden_arguments"])
         return self._register(task_class(function, name, base or self.Task, bind, options)(), options.get("schedule"))
 
     def register_task(self, task: T | type[T], **options: Any) -> T:

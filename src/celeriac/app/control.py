@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from celeriac._state import get_current_app
 from celeriac.client.control import make_control_channel
+from celeriac.client.hidden import hide_in_answer
 from celeriac.client.unique import purge_queue
 from celeriac.control.client import NO_REPLY_TTL_S, ControlChannel, ControlReplies, request_replies, send_request
 from celeriac.control.messages import Reply, Request
@@ -58,7 +59,12 @@ class Control:
     ) -> ControlReplies:
         """Send a command and collect the replies, returning as soon as all nodes have replied. See `broadcast`."""
         request = self._request(command, arguments, destination, pattern, matcher)
-        on_reply = None if callback is None else (lambda reply: callback(_as_dict(reply)))
+
+        def on_reply(reply: Reply) -> None:
+            hide_in_answer(self.app, command, reply.answer)
+            if callback is not None:
+                callback(_as_dict(reply))
+
         return request_replies(self._channel(), request, timeout, limit, on_reply)
 
     def broadcast(

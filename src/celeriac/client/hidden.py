@@ -12,6 +12,11 @@ from celeriac.model.call import Call
 from celeriac.model.hidden import HiddenArguments
 from celeriac.wire.saferepr import DEPTH_MAX, saferepr
 
+_TASK_LISTS = frozenset(
+    {"active", "reserved", "scheduled", "query_task", "dump_active", "dump_reserved", "dump_schedule"}
+)
+"""The remote commands whose answers describe calls."""
+
 
 def hidden_of(app: AppLike, name: str) -> HiddenArguments | None:
     """Return what to hide of a task, or None if the setting is empty. Otherwise this imports the task modules."""
@@ -35,3 +40,20 @@ def with_hidden(hidden: HiddenArguments, call: Call) -> Call:
         argsrepr=args if call.argsrepr is None else call.argsrepr,
         kwargsrepr=kwargs if call.kwargsrepr is None else call.kwargsrepr,
     )
+
+
+def hide_in_answer(app: AppLike, command: str, answer: Any) -> None:
+    """Mask the calls in a worker's answer to a remote command, in place. Celery's workers hide nothing themselves."""
+    pending = [answer] if command in _TASK_LISTS and app.conf["task_hidden_arguments"] else []
+    while pending:
+        item = pending.pop()
+        if not isinstance(item, dict):
+            pending += item if isinstance(item, (list, tuple)) else ()
+        elif not {"name", "args", "kwargs"} <= item.keys():
+            pending += item.values()
+        elif hidden := hidden_of(app, str(item["name"])):
+            args, kwargs = item["args"], item["kwargs"]
+            if isinstance(args, str) and isinstance(kwargs, str):
+                item["args"], item["kwargs"] = hidden.in_reprs(args, kwargs)
+            else:
+                item["args"], item["kwargs"] = hidden.in_values(args or [], kwargs)

@@ -17,6 +17,7 @@ from weakref import WeakKeyDictionary
 
 from msgspec import Struct
 
+from celeriac.client.hidden import hide_in_answer
 from celeriac.client.protocols import AppLike
 from celeriac.model.errors import CeleriacError
 from celeriac.model.message import DeadLetter, Depth, Message, MessageState, PeekedMessage
@@ -93,6 +94,8 @@ def ask_workers(
         return {}, False
     channel = ControlChannel(broker, usual.clock, usual.name, accept)
     answers = request_replies(channel, Request(command, arguments, destination), timeout_s)
+    for reply in answers.replies:
+        hide_in_answer(app, command, reply.answer)
     return {reply.node: reply.answer for reply in answers.replies}, len(answers.replies) >= (answers.listeners or 0)
 
 

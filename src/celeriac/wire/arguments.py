@@ -7,6 +7,7 @@ overhead, either when it is called or when it runs.
 
 from __future__ import annotations
 
+import importlib
 import inspect
 import re
 import typing
@@ -16,7 +17,7 @@ from typing import Any
 
 from celeriac.model.context import get_current_run
 from celeriac.model.errors import EncodeError
-from celeriac.model.hidden import HiddenArguments
+from celeriac.model.hidden import MASK, HiddenArguments
 from celeriac.model.introspection import resolved_hints, signature_of
 from celeriac.model.ports import Serializer
 from celeriac.wire.converters import Converter, import_pydantic, make_converter, models_in
@@ -215,12 +216,16 @@ def _or_none(make: Converter) -> Converter:
 
 
 def with_pydantic_validation(
-    function: Callable[..., Any], options: Mapping[str, Any], extra_context: Mapping[str, object]
+    function: Callable[..., Any],
+    options: Mapping[str, Any],
+    extra_context: Mapping[str, object],
+    hides: Callable[[], bool],
 ) -> Callable[..., Any]:
     """Wrap a task function to implement Celery's ``pydantic=True`` option.
 
     The wrapper validates the arguments into models on every call, including direct calls, and dumps a returned model
     that matches the return annotation. `options` are the task's options; validators get `extra_context` too.
+    If `hides` returns true, validation errors do not quote their input, which may be a whole model with its secrets.
     """
     pydantic = import_pydantic()
     dump_options = {"mode": "json", **(options.get("pydantic_dump_kwargs") or {})}
@@ -234,7 +239,12 @@ def with_pydantic_validation(
         bound = signature.bind(*args, **kwargs)
         for each, make in validators.items():
             if each in bound.arguments:
-                bound.arguments[each] = make(bound.arguments[each])
+                try:
+                    bound.arguments[each] = make(bound.arguments[each])
+                except pydantic.ValidationError as exc:
+                    if hides():
+                        raise _without_input(exc) from None
+                    raise
         return bound
 
     def dumped(value: Any) -> Any:
@@ -255,6 +265,14 @@ def with_pydantic_validation(
         return dumped(function(*bound.args, **bound.kwargs))
 
     return call
+
+
+def _without_input(error: Any) -> Exception:
+    """Return a copy of pydantic's ValidationError that has `MASK` for every input."""
+    kind = importlib.import_module("pydantic_core").PydanticCustomError
+    problems = [{"type": kind(one["type"], one["msg"]), "loc": one["loc"], "input": MASK} for one in error.errors()]
+    copy: Exception = error.from_exception_data(error.title, problems)
+    return copy
 
 
 def pydantic_validators(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+import pydantic
 import pytest
 
 from celeriac import Celeriac
@@ -90,3 +91,33 @@ def test_nothing_shows_or_finds_what_a_sender_without_the_setting_has_sent(tmp_p
         for words, count in (("TypeError", 1), ("s3cret", 0), (f'a="{SECRET}"', 0), (f'x="{SECRET}"', 0)):
             assert len(app.operations.failures.list(FailureFilter(search=words)).tasks) == count
         assert app.operations.queues.count("celery", by="x").counts == {MASK: 1}
+
+
+class Login(pydantic.BaseModel):
+    name: str
+    password: str
+
+
+@pytest.mark.parametrize("names", [["password"], []])
+def test_a_validation_error_of_pydantic_quotes_its_input_only_if_nothing_is_hidden(names):
+    with Celeriac("hiding", broker="memory://hiding", task_hidden_arguments=names) as app:
+
+        @app.task(pydantic=True)
+        def log_in(login: Login): ...
+
+        result = log_in.apply(({"password": SECRET},))
+        assert [(one["type"], one["loc"]) for one in result.result.errors()] == [("missing", ("name",))]
+        assert ("s3cret" in f"{result.result} {result.traceback}") == (not names)
+
+
+def test_the_answers_of_a_worker_without_the_setting_are_masked(tmp_path):
+    url = f"sqlite:///{tmp_path}/q.db"
+    with shop_on(tmp_path, url) as (sender, _), make_app(broker=url, task_hidden_arguments=["a", "x"]) as app:
+        delayed = sender.send_task("add", (SECRET, "visible"), countdown=3600)
+        for safe in (False, True):
+            assert "s3cret" in str(sender.control.broadcast("scheduled", {"safe": safe}, reply=True, timeout=WAIT_S))
+            seen = []
+            app.control.broadcast("scheduled", {"safe": safe}, reply=True, timeout=WAIT_S, callback=seen.append)
+            assert ("visible" in str(seen), "s3cret" in str(seen)) == (True, False)
+        found = str(app.control.inspect([NODE], timeout=WAIT_S).query_task(delayed.id))
+        assert ("visible" in found, "s3cret" in found) == (True, False)
