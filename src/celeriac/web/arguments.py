@@ -18,7 +18,7 @@ from celeriac.web.security import RequestError
 from celeriac.wire.arguments import pydantic_validators
 from celeriac.wire.converters import Converter, import_pydantic, make_converter, models_in
 from celeriac.wire.serialization.models import is_pydantic
-from celeriac.wire.serialization.serializers import JSON
+from celeriac.wire.serialization.serializers import JSON, serializer_named
 
 _TYPED = (datetime, date, time, Decimal, UUID, bytes)
 """The types that a client can only write as text, and that a message can carry."""
@@ -31,7 +31,7 @@ class _Parameter(NamedTuple):
     convert: Converter | None = None
     """None if the parameter accepts anything."""
 
-    def checked(self, value: Any, name: str = "") -> Any:
+    def checked(self, value: Any, serializer: str, name: str = "") -> Any:
         """Return the value to send. Raises RequestError."""
         if self.convert is None or (value is None and self.declared.default is None):
             return value
@@ -44,7 +44,22 @@ class _Parameter(NamedTuple):
         if models_in(self.annotation):  # the worker builds those from plain data
             return value
         typed = msgspec.to_builtins(converted, builtin_types=_TYPED, str_keys=True)
-        return value if typed == msgspec.to_builtins(converted, str_keys=True) else typed
+        if typed == msgspec.to_builtins(converted, str_keys=True):
+            return value
+        try:
+            serializer_named(serializer).dumps(([typed], {}, {}))  # a custom one may accept only whole bodies
+        except Exception:  # noqa: BLE001 - serializers are user code
+            return value
+        return _with_undeclared_keys(typed, value)
+
+
+def _with_undeclared_keys(typed: Any, value: Any) -> Any:
+    """Return `typed` with the keys of `value` that the conversion to a TypedDict has left out."""
+    if isinstance(typed, dict) and isinstance(value, dict):
+        return {key: _with_undeclared_keys(typed.get(key, item), item) for key, item in value.items()}
+    if isinstance(typed, (list, tuple)) and isinstance(value, list) and len(typed) == len(value):
+        return list(map(_with_undeclared_keys, typed, value))
+    return typed
 
 
 class TaskParameters:
@@ -53,6 +68,7 @@ class TaskParameters:
     def __init__(self, task: Task[Any, Any]) -> None:
         function = getattr(task.run, "__func__", task.run)
         self._is_checked = bool(task.app.strict_typing if task.typing is None else task.typing)
+        self._serializer = task.serializer or task.app.conf["task_serializer"]
         hints = resolved_hints(function) if self._is_checked else {}
         own: Mapping[str, Converter] = {}
         if getattr(task, "pydantic", False):
@@ -80,8 +96,14 @@ class TaskParameters:
         positions = [*self._positional, *[self._more_args] * len(args)]
         named = {name: self._named.get(name, self._more_kwargs) for name in kwargs}
         return (
-            [one.checked(value) if one else value for value, one in zip(args, positions, strict=False)],
-            {name: one.checked(kwargs[name], name) if one else kwargs[name] for name, one in named.items()},
+            [
+                one.checked(value, self._serializer) if one else value
+                for value, one in zip(args, positions, strict=False)
+            ],
+            {
+                name: one.checked(kwargs[name], self._serializer, name) if one else kwargs[name]
+                for name, one in named.items()
+            },
         )
 
     def schemas(self, of_annotation: Mapping[int, dict[str, Any]]) -> dict[str, Any]:

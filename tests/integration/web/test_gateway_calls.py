@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from datetime import date
 from decimal import Decimal
 from pathlib import Path
-from typing import Literal
+from typing import Literal, TypedDict
 
 import httpx
 import pydantic
@@ -221,3 +221,19 @@ def test_a_key_is_refused_without_a_state_store(tmp_path):
         keyed, plain = ask(app, ["charge", {"args": [1]}, "key"], ["charge", {"args": [1]}])
         assert (keyed.status_code, plain.status_code, waiting(app)) == (501, 202, 1)
         assert "state_backend" in keyed.json()["error"]
+
+
+class Visit(TypedDict):
+    day: date
+
+
+@pytest.mark.parametrize(("serializer", "day"), [("json", date(2030, 1, 2)), ("msgpack", "2030-01-02")])
+def test_a_valid_argument_arrives_whole_with_any_serializer(serializer, day):
+    with make_app(task_serializer=serializer, accept_content=["json", serializer]) as app, Sandbox(app) as sandbox:
+
+        @app.task(name="shop.visit")
+        def visit(visits: list[Visit]): ...
+
+        (response,) = ask(app, ["visit", {"args": [[{"day": "2030-01-02", "note": "late"}]]}])
+        assert response.status_code == 202
+        sandbox.assert_sent(visit, ([{"day": day, "note": "late"}],))
