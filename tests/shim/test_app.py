@@ -466,3 +466,17 @@ def test_without_a_result_store_a_task_may_return_any_object(run):
         worker.stop()
         thread.join()
     """)
+
+
+def test_a_kombu_connection_of_the_app_does_not_reach_the_broker_during_a_sandbox(run):
+    run("""
+        import pytest
+        from celery import Celery
+        from celeriac.testing import Sandbox
+        app = Celery(broker="amqp://127.0.0.1:1")
+        with Sandbox(app) as sandbox, app.producer_pool.acquire() as producer:
+            app.send_task("x", producer=producer)
+            sandbox.assert_sent("x")
+            with pytest.raises(RuntimeError, match="sandbox"):
+                producer.publish({"plain": 1}, routing_key="x")
+    """)

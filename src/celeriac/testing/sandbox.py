@@ -12,7 +12,9 @@ from contextlib import ExitStack
 from contextvars import copy_context
 from math import inf
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+
+from msgspec.structs import replace
 
 from celeriac._state import use_as_current
 from celeriac.adapters.memory.broker import MemoryBroker
@@ -59,6 +61,14 @@ TaskOrName = Runnable | Mapping[str, Any] | str
 """A task, a signature of it, or its name."""
 
 
+class _Failure(NamedTuple):
+    task_id: str
+    has_later_steps: bool
+    error: BaseException
+    trace: TracebackType | None
+    """Kept apart, because the run clears the traceback of the error."""
+
+
 class _SandboxBroker(MemoryBroker):
     """The memory broker of a sandbox. Its node has no listener thread, so control messages are passed to it directly."""
 
@@ -89,7 +99,7 @@ class Sandbox:
     def __init__(self, app: Celeriac, *, propagate: bool = False, schedules: bool = True, **worker: Any) -> None:
         self.app = app
         self._propagates = propagate
-        self._failures: list[tuple[BaseException, TracebackType | None]] = []
+        self._failures: list[_Failure] = []
         """The exceptions that are still to be raised."""
         self._has_schedules = schedules
         self._scheduler: StoreScheduler | None = None
@@ -331,8 +341,7 @@ class Sandbox:
             ends_at, failed_before = self.clock.monotonic() + wait_s, len(self._failures)
             while True:
                 found = poll()
-                if any(getattr(record, "state", None) == FAILURE for record in found):
-                    del self._failures[failed_before:]  # the caller is told, also of an earlier step of a workflow
+                self._forget_received(found, failed_before)
                 if found or wait_s <= 0:
                     return found
                 if self._turn():
@@ -383,13 +392,25 @@ class Sandbox:
 
     def _note_failure(self, sender: Any, exception: BaseException, **_: Any) -> None:
         if sender.app is self.app and not sender.request.is_eager and not isinstance(exception, tuple(sender.throws)):
-            self._failures.append((exception, exception.__traceback__))  # the run clears the traceback
+            request = sender.request
+            is_step = bool(request.chain or request.chord)
+            self._failures.append(_Failure(request.id, is_step, exception, exception.__traceback__))
+
+    def _forget_received(self, records: Sequence[Any], first: int) -> None:
+        """Forget the failures that a wait returns. A later step repeats one of those from the index `first` on."""
+        ids = {record.id for record in records if getattr(record, "state", None) == FAILURE}
+        if ids:
+            has_inherited = bool(ids - {one.task_id for one in self._failures})
+            self._failures = [
+                one
+                for index, one in enumerate(self._failures)
+                if one.task_id not in ids and not (has_inherited and one.has_later_steps and index >= first)
+            ]
 
     def _raise_failure(self) -> None:
         failures, self._failures = self._failures, []
         if failures:
-            error, trace = failures[0]
-            raise error.with_traceback(trace)
+            raise failures[0].error.with_traceback(failures[0].trace)
 
     def _record_sent(self, messages: Sequence[Message]) -> None:
         accept = frozenset(self.app.conf["accept_content"])
@@ -444,6 +465,7 @@ class Sandbox:
             tasks = app.load_tasks()
             options = {"hostname": "celery@sandbox", "pool": "prefork", "concurrency": 1, "prefetch_multiplier": 1}
             config = app.worker_config(**{**options, **self._worker})
+            config = replace(config, results=replace(config.results, is_disabled=False))  # the store is the sandbox's
             queues = config.queues if "queues" in self._worker else None
             broker = self._worker_broker()
             revive_known(broker, tasks)

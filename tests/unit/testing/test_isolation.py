@@ -135,3 +135,27 @@ def test_a_coroutine_gets_the_exception_once_and_can_close_the_sandbox(app):
             await (await fail.adelay())
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("is_step", [False, True])
+def test_an_expected_failure_does_not_excuse_that_of_another_task(app, fail, is_step):
+    other = app.task(name="other")(lambda: 1 / 0)
+    with Sandbox(app, propagate=True) as sandbox:
+        other.delay()
+        with pytest.raises(KeyError):
+            (fail.s("key") | other.si() if is_step else fail.s("key")).delay().get()
+        with pytest.raises(ZeroDivisionError):
+            sandbox.drain()
+
+
+def test_a_failure_during_one_wait_can_be_received_by_the_next(app, fail):
+    with Sandbox(app, propagate=True):
+        failed = fail.delay("key")
+        assert app.task(name="done")(lambda: 1).delay().get() == 1
+        with pytest.raises(KeyError):
+            failed.get()
+
+
+def test_results_are_kept_although_the_app_has_no_result_store():
+    with Celeriac("bare", backend="disabled", set_as_current=False) as app, Sandbox(app):
+        assert app.task(name="done")(lambda: 1).delay().get() == 1

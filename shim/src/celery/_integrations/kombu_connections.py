@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 import kombu
 
+from celeriac.adapters.registry import BROKER_HOOKS
 from celeriac.adapters.table import broker_row
 from celeriac.app.base import Celeriac
 from celeriac.app.connection import Connection
@@ -57,6 +58,13 @@ class KombuConnection(kombu.Connection):
     def broker(self) -> Any:
         """Celeriac's open adapter for the same broker."""
         return self._own.broker
+
+    def _ensure_connection(self, *args: Any, **kwargs: Any) -> Any:
+        if BROKER_HOOKS:
+            raise RuntimeError(
+                "kombu cannot use the real broker while a sandbox is open; publish with app.producer_or_acquire()"
+            )
+        return super()._ensure_connection(*args, **kwargs)
 
     def _reraise_as_library_errors(self, **_: Any) -> Any:
         # Celeriac's class extends kombu's, so it can be caught by either name.
