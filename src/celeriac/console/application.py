@@ -152,4 +152,4 @@ def _log_action(request: Request, endpoint: ApiEndpoint, params: msgspec.Struct,
     user, address = user_name(request.scope), request.client.host if request.client else "a local socket"
     outcome = "done" if status < 400 else f"failed with status {status}"
     extra = {"action": "console_action", "user": user}
-    log.info("User %.100r at %s: %s %.2000r: %s", user, address, endpoint.path, shown, outcome, extra=extra)
+    log.info("User %.100r at %s: %s %r: %s", user, address, endpoint.path, shown, outcome, extra=extra)

@@ -87,7 +87,9 @@ class HealthOperations:
         overdue = {str(each.name): each.overdue_since.timestamp() for each in own if each.overdue_since}
         found = []
         if active and not has_scheduler:
-            text = "No scheduler is running, so no schedule is sent. Start `celeriac beat`, or a worker with `-B`."
+            text = (
+                "No scheduler is running, so no schedule is sent. Start `celeriac -A APP beat`, or a worker with `-B`."
+            )
             found.append(HealthWarning("no_scheduler", text, active))
         if overdue:
             listed = _listed([f"{name} (due at {_time(at)})" for name, at in overdue.items()])

@@ -87,7 +87,7 @@ def _rows(config: WorkerConfig, facts: BannerFacts) -> Iterable[_Row]:
     if others := [queue for queue in facts.task_queues if queue not in config.queues]:
         yield _Row("", f"not consumed here, but used by tasks: {', '.join(others)} (see -Q)")
     if facts.lacks_scheduler:
-        yield _Row("schedules", "no scheduler is running; add -B, or start `celeriac beat`")
+        yield _Row("schedules", "no scheduler is running; add -B, or start `celeriac -A APP beat`")
     if facts.purged is not None:
         yield _Row("purged", counted(facts.purged, "message"))
     yield _Row("tasks", _tasks(config.loglevel, facts.tasks))

@@ -74,6 +74,6 @@ export default {
   render(page) {
     const { workers, silent } = page.data.workers;
     if (workers.length || silent.length) return [silent.map((each) => silentWorker(page, each)), workers.map((each) => worker(page, each))];
-    return card(null, empty("No worker has answered", "Start one with ", h("code", "celeriac worker"), "."));
+    return card(null, empty("No worker has answered", "Start one with ", h("code", "celeriac -A APP worker"), "."));
   },
 };
