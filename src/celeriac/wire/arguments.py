@@ -7,7 +7,6 @@ overhead, either when it is called or when it runs.
 
 from __future__ import annotations
 
-import importlib
 import inspect
 import re
 import typing
@@ -17,11 +16,11 @@ from typing import Any
 
 from celeriac.model.context import get_current_run
 from celeriac.model.errors import EncodeError
-from celeriac.model.hidden import MASK, HiddenArguments
+from celeriac.model.hidden import HiddenArguments
 from celeriac.model.introspection import resolved_hints, signature_of
 from celeriac.model.ports import Serializer
 from celeriac.wire.converters import Converter, import_pydantic, make_converter, models_in
-from celeriac.wire.serialization.models import difference, holds_model, plain_value
+from celeriac.wire.serialization.models import difference, holds_model, plain_value, without_input
 from celeriac.wire.serialization.serializers import JSON, PickleSerializer, is_built_in, is_pickle, serializer_named
 
 _PLAIN = frozenset(
@@ -243,7 +242,7 @@ def with_pydantic_validation(
                     bound.arguments[each] = make(bound.arguments[each])
                 except pydantic.ValidationError as exc:
                     if hides():
-                        raise _without_input(exc) from None
+                        raise without_input(exc) from None
                     raise
         return bound
 
@@ -265,14 +264,6 @@ def with_pydantic_validation(
         return dumped(function(*bound.args, **bound.kwargs))
 
     return call
-
-
-def _without_input(error: Any) -> Exception:
-    """Return a copy of pydantic's ValidationError that has `MASK` for every input."""
-    kind = importlib.import_module("pydantic_core").PydanticCustomError
-    problems = [{"type": kind(one["type"], one["msg"]), "loc": one["loc"], "input": MASK} for one in error.errors()]
-    copy: Exception = error.from_exception_data(error.title, problems)
-    return copy
 
 
 def pydantic_validators(

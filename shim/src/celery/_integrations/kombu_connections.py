@@ -59,12 +59,16 @@ class KombuConnection(kombu.Connection):
         """Celeriac's open adapter for the same broker."""
         return self._own.broker
 
-    def _ensure_connection(self, *args: Any, **kwargs: Any) -> Any:
-        if BROKER_HOOKS:
-            raise RuntimeError(
-                "kombu cannot use the real broker while a sandbox is open; publish with app.producer_or_acquire()"
-            )
-        return super()._ensure_connection(*args, **kwargs)
+    def channel(self) -> Any:
+        """Return a new channel. Raises RuntimeError while a sandbox is open."""
+        _refuse_in_sandbox()
+        return super().channel()
+
+    @property
+    def default_channel(self) -> Any:
+        """The connection's shared channel. Raises RuntimeError while a sandbox is open."""
+        _refuse_in_sandbox()
+        return super().default_channel
 
     def _reraise_as_library_errors(self, **_: Any) -> Any:
         # Celeriac's class extends kombu's, so it can be caught by either name.
@@ -77,6 +81,11 @@ class KombuConnection(kombu.Connection):
         super().release()
 
     close = release
+
+
+def _refuse_in_sandbox() -> None:
+    if BROKER_HOOKS:
+        raise RuntimeError("kombu cannot use the real broker while a sandbox is open; use app.producer_or_acquire()")
 
 
 class QueueInfo(NamedTuple):

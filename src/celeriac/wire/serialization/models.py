@@ -12,6 +12,8 @@ from uuid import UUID
 
 import msgspec
 
+from celeriac.model.hidden import MASK
+
 _KEPT = (datetime, date, time, Decimal, UUID, bytes)
 """Types left unchanged, because each serializer either supports them or rejects them explicitly."""
 _MARKS = ("__dataclass_fields__", "__struct_fields__", "__attrs_attrs__")
@@ -177,3 +179,11 @@ def is_same(sent: Any, received: Any) -> bool:
         return isinstance(sent, datetime) and bool(sent - received == timedelta(0))
     except Exception:  # noqa: BLE001 - comparisons are user code
         return False
+
+
+def without_input(error: Any) -> Exception:
+    """Return a copy of pydantic's ValidationError that has `MASK` for every input."""
+    kind = importlib.import_module("pydantic_core").PydanticCustomError
+    problems = [{"type": kind(one["type"], one["msg"]), "loc": one["loc"], "input": MASK} for one in error.errors()]
+    copy: Exception = error.from_exception_data(error.title, problems)
+    return copy
