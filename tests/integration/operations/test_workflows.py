@@ -183,6 +183,7 @@ def test_the_commands_and_the_console_show_the_same_workflows_and_runs(tmp_path,
         assert shown.startswith("total: a workflow of 3 tasks\n")
         assert shown.endswith(f" retry {step}\n")
         assert json.loads(run("why", last, "--json")[0])["failed_step"] == step
+        assert run("task", last)[1].endswith(f" workflows {last}\n")
         assert "No workflow was found" in run("workflows", "unknown", code=1)[1]
 
         failures = ("history", "--state", "failure", "--since", "1h", "--match", "nothing filenotfound", "--json")

@@ -11,7 +11,7 @@ from celeriac.cli.failure import EXIT_FAILED
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, load_tasks
 from celeriac.cli.output import as_data
-from celeriac.cli.output.task import echo_lines, suggest_stack, task_lines, task_to_dict
+from celeriac.cli.output.task import echo_lines, suggest_stack, suggest_workflow, task_lines, task_to_dict
 
 _EPILOG = """
 \b
@@ -43,6 +43,8 @@ def task(invocation: Invocation, /, task_id: str, wants_json: bool) -> int:
         echo_lines(task_lines(found))
         if found.running is not None:
             suggest_stack(task_id)
+        elif found.why.failed_id not in {None, task_id}:
+            suggest_workflow(task_id)
         elif found.why.kind == "finished" and not found.attempts:
             hint = "No attempt is recorded. Except on SQLite, start workers with --task-history to record them."
             click.echo(hint, err=True)

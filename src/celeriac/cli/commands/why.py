@@ -12,7 +12,7 @@ from celeriac.cli.failure import EXIT_FAILED
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, load_tasks, suggest_command
 from celeriac.cli.output import as_data
-from celeriac.cli.output.task import echo_lines, running_lines, suggest_stack
+from celeriac.cli.output.task import echo_lines, running_lines, suggest_stack, suggest_workflow
 
 _EPILOG = """
 \b
@@ -65,7 +65,7 @@ def why(invocation: Invocation, /, task_id: str, wants_json: bool) -> int:
             echo_lines(running_lines(running, sent_at, _LOG_LINES_MAX))
             suggest_stack(task_id)
         elif reason.failed_id or reason.kind == "group":
-            click.echo(f"Show the workflow with: {suggest_command(f'workflows {shlex.quote(task_id)}')}", err=True)
+            suggest_workflow(task_id)
         elif reason.message is not None and reason.kind in _REMEDIES:
             introduction, command = _REMEDIES[reason.kind]
             command = command.format(queue=shlex.quote(reason.message.queue), id=shlex.quote(reason.message.id))

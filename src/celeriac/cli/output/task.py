@@ -31,6 +31,11 @@ def suggest_stack(task_id: str) -> None:
     click.echo(f"See where it is with: {suggest_command(f'inspect stack {shlex.quote(task_id)}')}", err=True)
 
 
+def suggest_workflow(task_id: str) -> None:
+    """Print the command that shows the workflow of a task."""
+    click.echo(f"Show the workflow with: {suggest_command(f'workflows {shlex.quote(task_id)}')}", err=True)
+
+
 def task_to_dict(task: TaskDetails) -> dict[str, Any]:
     """Return all that is known about a task. Times are POSIX seconds."""
     return {
