@@ -69,7 +69,7 @@ class LogTail:
         share: Called after each line with the job's number and `data`.
     """
 
-    __slots__ = ("_count", "_data", "_lines", "_lines_max", "_of_seq", "_share", "last_record", "seq")
+    __slots__ = ("_count", "_data", "_kept", "_lines_max", "_of_seq", "_share", "last_record", "seq")
 
     def __init__(self, lines_max: int, share: Callable[[int, bytes], None]) -> None:
         self.seq = 0
@@ -78,8 +78,7 @@ class LogTail:
         """Identifies the last record, which several handlers may write."""
         self._lines_max = lines_max
         self._share = share
-        self._of_seq = self._count = 0
-        self._lines: list[bytes] = []
+        self._of_seq = self._count = self._kept = 0
         self._data = b""
 
     @property
@@ -92,19 +91,17 @@ class LogTail:
         if not self._lines_max:
             return
         if self._of_seq != self.seq:
-            self._lines, self._data, self._count, self._of_seq = [], b"", 0, self.seq
+            self._data, self._kept, self._count, self._of_seq = b"", 0, 0, self.seq
         if len(text) > LINE_CHARS_MAX:
             text = f"{text[: LINE_CHARS_MAX // 2 - 2]} ... {text[3 - LINE_CHARS_MAX // 2 :]}"
         if not text.isascii():
             text = text.encode("utf-8", "replace").decode()  # lone surrogates
         self._count += 1
-        self._lines.append(_encode(LogLine(self._count, at, level[:20], text)) + b"\n")
-        del self._lines[: -self._lines_max]
-        data = b"".join(self._lines)
-        if len(data) > LOG_BYTES_MAX:
-            data = data[data.index(b"\n", -LOG_BYTES_MAX - 1) + 1 :]
-            del self._lines[: -data.count(b"\n")]
-        self._data = data
+        line = _encode(LogLine(self._count, at, level[:20], text)) + b"\n"
+        data, kept = self._data + line, self._kept + 1
+        while kept > self._lines_max or len(data) > LOG_BYTES_MAX:
+            data, kept = data[data.find(b"\n") + 1 :], kept - 1
+        self._data, self._kept = data, kept
         self._share(self._of_seq, data)
 
 
