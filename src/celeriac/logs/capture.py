@@ -7,8 +7,10 @@ application has removed from its log.
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Callable
 from functools import partial
+from logging.handlers import QueueHandler
 
 from celeriac.logs.format import ColorFormatter, JsonFormatter, TaskFormatter
 from celeriac.model.context import Run, peek_run
@@ -16,6 +18,7 @@ from celeriac.model.inspection import PACKAGE_DIR
 from celeriac.runtime import logger_names
 
 _OWN_FORMATTERS = (ColorFormatter, TaskFormatter, JsonFormatter)
+_COLOR = re.compile(r"\x1b\[[0-9;]*m")
 
 
 def capture_logs(only_run: Callable[[], Run | None] = lambda: None) -> None:
@@ -26,6 +29,8 @@ def capture_logs(only_run: Callable[[], Run | None] = lambda: None) -> None:
     """
     for logger in (logging.root, *tuple(logging.root.manager.loggerDict.values())):
         for handler in logger.handlers if isinstance(logger, logging.Logger) else ():
+            if isinstance(handler, QueueHandler):  # it formats a line before the filters of its listener have seen it
+                continue
             format_record = handler.format
             if getattr(format_record, "func", None) is not _format_and_keep:
                 vars(handler)["format"] = partial(_format_and_keep, handler, format_record, only_run)
@@ -49,6 +54,8 @@ def _format_and_keep(
         formatter = handler.formatter
         # Another formatter may hide secrets. Ours only add what is known anyway, such as the task's id.
         text = _message(record, formatter) if formatter and type(formatter) in _OWN_FORMATTERS else str(formatted)
+        if "\x1b" in text:
+            text = _COLOR.sub("", text)
         log.add(record.created, "PRINT" if is_printed else str(record.levelname), text)
     return formatted
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 import logging
+import logging.handlers
 import os
+import queue
 import shutil
 import signal
 import threading
@@ -281,10 +283,10 @@ def test_a_process_that_runs_one_task_at_a_time_keeps_the_lines_of_its_threads(s
     assert texts(run.log) == (["from a thread"] if pool in ("prefork", "solo") else [])
 
 
-def test_an_embedded_worker_keeps_a_line_as_the_applications_formatter_writes_it():
+def test_an_embedded_worker_keeps_a_line_as_the_applications_formatter_writes_it_but_without_colors():
     class Masking(logging.Formatter):
         def format(self, record):
-            return super().format(record).replace("4111", "****")
+            return super().format(record).replace("4111", "\x1b[1;31m****\x1b[0m")
 
     logger, handler, released = logging.getLogger("payments"), logging.StreamHandler(), threading.Event()
     handler.setFormatter(Masking())
@@ -295,7 +297,9 @@ def test_an_embedded_worker_keeps_a_line_as_the_applications_formatter_writes_it
             logger.warning("card %s", "4111")
             released.wait(WAIT_S)
 
-        with mock.patch.object(logger, "handlers", [handler]), start_worker(app, perform_ping_check=False):
+        # A listener could still hide what its queue gets.
+        handlers = [logging.handlers.QueueHandler(queue.SimpleQueue()), handler]
+        with mock.patch.object(logger, "handlers", handlers), start_worker(app, perform_ping_check=False):
             tasks, task_id = app.operations.tasks, charge.delay().id
             log = eventually(lambda: (run := tasks.describe(task_id).running) and run.log)
             assert texts(log) == ["card ****"]
