@@ -9,6 +9,9 @@ from collections.abc import Callable
 from celeriac.execution.coroutine_interrupts import INTERRUPT_ERRORS
 from celeriac.model.shield import Guard
 
+_DELIVERY_STEPS = 100
+"""An exception arrives at the latest when a loop repeats."""
+
 
 class ThreadGuard(Guard):
     """The interrupt guard of the thread that creates it.
@@ -44,10 +47,30 @@ class ThreadGuard(Guard):
                 if self.pending_interrupt is None:
                     return
                 self._await_check()
-                _send(self._thread, None)
+                _withdraw(self._thread)
                 self.pending_interrupt = None
             except INTERRUPT_ERRORS:
                 continue
+
+
+class _Withdrawn(BaseException):
+    """Takes the place of an exception that must no longer arrive."""
+
+
+def _withdraw(thread: int) -> None:
+    """Make sure that no exception is waiting for a thread.
+
+    The thread replaces the exception and receives the replacement, because CPython 3.11 looks for exceptions until it
+    has delivered one. That slows every thread, and has made a process hang.
+    """
+    try:
+        if thread == threading.get_ident():
+            _send(thread, _Withdrawn)
+            for _ in range(_DELIVERY_STEPS):
+                pass
+        _send(thread, None)
+    except _Withdrawn:
+        pass
 
 
 def _send(thread: int, kind: type[BaseException] | None) -> None:
