@@ -357,11 +357,17 @@ class OutcomeBuilder(Struct, eq=False):
         error = outcome.raised if outcome.error is None else outcome.error
         text = None if error is None else writable(saferepr(error))
         traceback = None if outcome.traceback is None else writable(outcome.traceback[-_TRACEBACK_CHARS_MAX:])
-        is_expected = isinstance(error, self.run.task.throws)
+        is_expected = self._is_expected(error)
         record = None
         if error is not None and getattr(self.run.task, "Request", None) is not None:
             record = failure_record(RecordHead(self.fields.id), error, None, 0.0, states.FAILURE, _ERROR_BYTES_MAX)
         return OutcomeSummary(text, traceback, outcome.state == states.REJECTED, is_expected, record, log)
+
+    def _is_expected(self, error: BaseException | None) -> bool:
+        try:
+            return isinstance(error, self.run.task.throws)
+        except TypeError:  # the task has changed `throws` since it was checked; logging the outcome reports that
+            return False
 
     def records(self) -> tuple[Record, ...]:
         """Return all records that are committed with the outcome."""
@@ -397,7 +403,7 @@ class OutcomeBuilder(Struct, eq=False):
 
         The node decides whether it is kept. For a dead letter of its own making, it takes only the summary.
         """
-        if self.run.retry_calls or isinstance(error, self.run.task.throws):
+        if self.run.retry_calls or self._is_expected(error):
             return ACK
         summary = self.error_summary(error)
         return ACK if summary is None else failure_of(summary)
