@@ -95,14 +95,14 @@ RUN = ["received", "started"]
     ("how", "options", "expected"),
     [
         ("return", {}, [*RUN, "finished SUCCESS", "settled Ack"]),
-        ("raise", {}, [*RUN, "finished FAILURE", "settled Ack"]),
+        ("raise", {}, [*RUN, "finished FAILURE", "settled Bury"]),
         ("retry", {}, [*RUN, "finished RETRY", "settled Ack", *RUN, "finished SUCCESS", "settled Ack"]),
         ("reject", {}, [*RUN, "finished FAILURE", "settled Bury"]),
-        ("spin", {"soft_time_limit": 0.1}, [*RUN, "interrupting soft", "finished FAILURE", "settled Ack"]),
+        ("spin", {"soft_time_limit": 0.1}, [*RUN, "interrupting soft", "finished FAILURE", "settled Bury"]),
         (
             "spin",
             {"time_limit": 0.1},
-            [*RUN, "interrupting hard", "interrupted", "ended TimeLimitExceeded", "settled Ack"],
+            [*RUN, "interrupting hard", "interrupted", "ended TimeLimitExceeded", "settled Bury"],
         ),
         ("return", {"expires": -1}, ["received", "ended TaskRevokedError", "settled Ack"]),
     ],

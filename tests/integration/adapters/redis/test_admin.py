@@ -136,7 +136,7 @@ def test_a_long_list_is_told_apart_as_far_as_it_is_looked_at(store, monkeypatch)
         for number in range(1300):
             pipe.lpush(store.keys.list_of("q", 0), store.envelope(f"m{number}", eta_at=time.time() + 3600))
         pipe.execute()
-    assert store.depth() == Depth("q", ready=100, delayed=1200)
+    assert store.depth() == Depth("q", ready=100, delayed=1200, is_estimate=True)
     assert len(store.peek(1200, "delayed")) == 1200
     assert len(store.peek(5000, "delayed")) == 1300
     assert not store.peek(5000, "ready")

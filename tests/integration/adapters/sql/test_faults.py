@@ -142,7 +142,7 @@ def test_errors_of_the_url_name_the_fix_and_hide_the_password(postgres_server, o
         (f"postgresql://guarded:hunter2@{address}", BrokerMisconfigured, "user name and password"),
         (f"postgresql://test:hunter2@{address}_not", BrokerMisconfigured, "create the database"),
         (f"postgresql://test:hunter2@127.0.0.1:{free_port()}/a", BrokerUnavailable, "server is running"),
-        ("mysql+pymysql://test:hunter2@localhost/a", BrokerMisconfigured, r"celeriac\[mysql\]"),
+        ("mysql+pymysql://test:hunter2@localhost/a", BrokerMisconfigured, r"pip install .*\[mysql\]"),
         ("sqla+oracle://test:hunter2@localhost/a", BrokerMisconfigured, "results only"),
     ):
         with pytest.raises(kind, match=fix) as raised:
