@@ -13,12 +13,11 @@ from celeriac.control.messages import CONTROL_NAME
 from celeriac.core.route import Router
 from celeriac.model.entities import DIRECT
 from celeriac.model.errors import EncodeError, ImproperlyConfigured
-from celeriac.model.failures import FailureLimits
 from celeriac.model.hidden import HiddenArguments
 from celeriac.model.policy import EnginePolicy
 from celeriac.model.run import ResultPolicy
 from celeriac.settings import Settings
-from celeriac.settings.adapters import backend_url, worker_lease_s
+from celeriac.settings.adapters import backend_url, failure_limits, worker_lease_s
 from celeriac.settings.logs import log_options
 from celeriac.settings.pools import PoolSelection, import_subclass
 from celeriac.wire.serialization.compression import get_compression
@@ -103,9 +102,7 @@ def worker_config(
 
 
 def _outcome_fields(conf: Settings) -> dict[str, Any]:
-    expires_s = conf.seconds("task_failures_expires_s") or None
-    limits = FailureLimits(expires_s, conf["task_failures_max"], conf["task_failures_bytes_max"])
-    return {"results": result_policy(conf), "failure_limits": limits}
+    return {"results": result_policy(conf), "failure_limits": failure_limits(conf)}
 
 
 def _pool_fields(conf: Settings, chosen: PoolSelection) -> dict[str, Any]:

@@ -75,6 +75,8 @@ class LetterQuery:
         self.words = connections.search(wanted.search)
         self.since_at = 0.0 if wanted.since is None else since_at(wanted.since, time.time())
         self.until_at = math.inf if wanted.until is None else since_at(wanted.until, time.time(), "until")
+        if self.until_at < self.since_at:
+            raise InvalidArgument("until", "it is before `since`; with ages, `since` takes the larger one")
 
     def matches(self, letter: DeadLetter) -> bool:
         """Return whether a letter of one of `groups`, or of no group, is selected."""

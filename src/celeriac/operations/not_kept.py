@@ -15,6 +15,7 @@ from celeriac.operations.connections import Connections
 from celeriac.operations.letters import failure_store
 from celeriac.operations.tasks import TaskOperations
 from celeriac.result.diagnosis import Reason
+from celeriac.settings.adapters import failure_limits
 from celeriac.wire.headers import aware
 
 _SEARCHED_MAX = 3
@@ -53,12 +54,12 @@ def _reason(connections: Connections, task_id: str, record: Record | None, why: 
             meta = connections.decode(record)
             name, error = name or meta.name, meta.result
             ended_at = ended_at or aware(parse_iso(meta.date_done or "")).timestamp()
-    expires_s = connections.app.conf.seconds("task_failures_expires_s")
+    expires_s = failure_limits(connections.app.conf).expires_s
     is_old = bool(expires_s) and (ended_at or created_at(task_id) or time.time()) + (expires_s or 0) < time.time()
     if state != FAILURE:
         unknown = "nothing is known about it: the id is wrong, or it has ended and its result is gone"
-        return f"{unknown}; a failure of its age has expired (task_failures_expires_s)" if is_old else unknown
-    return "its failure has expired (task_failures_expires_s)" if is_old else _why_left_out(connections, name, error)
+        return f"{unknown}; a failure of its age has expired (task_failure_limits)" if is_old else unknown
+    return "its failure has expired (task_failure_limits)" if is_old else _why_left_out(connections, name, error)
 
 
 def _why_left_out(connections: Connections, name: str | None, error: object) -> str:

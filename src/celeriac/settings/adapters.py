@@ -7,10 +7,13 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, TypeGuard
 
+import msgspec
+
 from celeriac.adapters.registry import can_keep_results, open_backend_class, open_broker_class
 from celeriac.adapters.table import Adapter, backend_row, broker_row
 from celeriac.model.entities import Entities, Exchange, Queue, queue_of
 from celeriac.model.errors import BackendMisconfigured, BrokerMisconfigured, ImproperlyConfigured
+from celeriac.model.failures import FailureLimits
 from celeriac.model.ports import Backend, Broker, ImplicitTransactions, StateBackend
 from celeriac.model.tls import find_tls_options
 from celeriac.model.urls import parse_url
@@ -339,3 +342,12 @@ def _options(conf: Settings) -> dict[str, Any]:
         "result_expires_s": conf.seconds("result_expires"),
         "dead_expires_s": conf.seconds("dead_letter_expires_s"),
     }
+
+
+def failure_limits(conf: Settings) -> FailureLimits:
+    """Return the limits on kept failures. Raises ImproperlyConfigured."""
+    try:
+        return msgspec.convert(dict(conf["task_failure_limits"] or {}), FailureLimits)
+    except msgspec.ValidationError as exc:
+        advice = "give positive numbers for any of expires_s, count_max and bytes_max"
+        raise ImproperlyConfigured(f"setting task_failure_limits: {exc}; {advice}") from None

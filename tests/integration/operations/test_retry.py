@@ -176,7 +176,7 @@ def test_an_id_that_cannot_be_retried_is_explained(tmp_path, capsys, monkeypatch
             assert why in command(app, capsys, "retry", result.id, code=1)["skipped"][result.id]
         assert main(["why", last.parent.id], app=app) == 0
         assert f"retry {last.parent.id}" in capsys.readouterr().err
-        app.conf.task_failures_expires_s = 0.001
+        app.conf.task_failure_limits = {"expires_s": 0.001}
         assert main(["retry", ended["not kept"].id], app=app) == 1
         assert "its failure has expired" in capsys.readouterr().err
 
@@ -304,6 +304,7 @@ def test_the_command_prints_each_group_and_how_many_failures_were_dropped(app, c
     ("arguments", "named"),
     [
         (["retry", "--since", "soon", "-y"], "--since"),
+        (["retry", "--since", "1h", "--until", "2h", "-y"], "until"),
         (["retry", "--match", "tenant=", "-y"], "tenant= has no value"),
         (["retry", "--task", "", "-y"], "task: it is empty"),
         (["retry", "order-0", "--all"], "cannot be combined"),

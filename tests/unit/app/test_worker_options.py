@@ -257,3 +257,10 @@ def test_several_addresses_come_later():
 def test_a_task_sees_the_log_level_as_a_number_however_it_was_given(app, given):
     env = make_env(app.worker_config(loglevel=given), {}, lambda: False)
     assert env.run_environment.loglevel == 20
+
+
+@pytest.mark.parametrize(("limits", "named"), [({"count": 1}, "count"), ({"bytes_max": 0}, "bytes_max")])
+def test_an_invalid_limit_on_failures_is_named(app, limits, named):
+    app.conf.task_failure_limits = limits
+    with pytest.raises(ImproperlyConfigured, match=f"task_failure_limits: .*{named}`"):
+        app.worker_config()

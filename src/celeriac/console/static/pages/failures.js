@@ -74,7 +74,7 @@ export default {
     ];
     return [
       toolbar(page),
-      totals.dropped > 0 && h("div.notice.warn", h("b", `Dropped so far for lack of room: ${number(totals.dropped)}. `), "The limits are ", h("code", "task_failures_max"), " and ", h("code", "task_failures_bytes_max"), "."),
+      totals.dropped > 0 && h("div.notice.warn", h("b", `Dropped so far for lack of room: ${number(totals.dropped)}. `), "The limits are set by ", h("code", "task_failure_limits"), "."),
       partial.length > 0 && h("div.notice.busy", "Only the newest failures of large groups were searched. Retry and Delete search all of them, and show the exact number first."),
       card(
         ["Groups", h("span.faint", size)],
