@@ -26,6 +26,7 @@ from celeriac.adapters.sql.schema import (
 from celeriac.model.message import DeadLetter, Depth, MessageState, PeekedMessage
 from celeriac.runtime.batches import batched
 
+_SHORT_QUEUE_MAX = 5000
 _IS_DUE = in_state(DELAYED) & (m.due_at <= NOW)
 """Such a message counts as ready, although only a consumer changes its state."""
 _IS_PARKED = in_state(PARKED) & m.due_at.is_not(None)
@@ -40,13 +41,30 @@ _VIEWS: dict[MessageState, list[Any]] = {
 }
 
 
+def _count(conn: sa.Connection, queues: Sequence[str]) -> Sequence[Any]:
+    """Return (queue, state, number of messages, number that are due) for each state that a queue has messages in."""
+    messages = sa.select(m.queue, m.state, sa.case((_IS_DUE, 1)).label("due"))
+    messages = messages.where(m.state.in_(range(PARKED + 1)), m.queue.in_(queues) if queues else m.queue.is_not(None))
+
+    def grouped(rows: Any) -> Sequence[Any]:
+        each = rows.subquery().c
+        query = sa.select(each.queue, each.state, sa.func.count(), sa.func.count(each.due))
+        return conn.execute(query.group_by(each.state, each.queue)).all()
+
+    if queues:
+        # PostgreSQL takes a queue with many failures for a long one, and would read the whole table to count it.
+        # The order and the limit make it use the index.
+        counts = grouped(messages.order_by(m.state, m.queue, m.precedence, POSITION).limit(_SHORT_QUEUE_MAX))
+        if sum(row[2] for row in counts) < _SHORT_QUEUE_MAX:
+            return counts
+    return grouped(messages)
+
+
 def depth(conn: sa.Connection, queues: Sequence[str]) -> list[Depth]:
     """Return the message counts of the named queues, or of all that have messages or are paused, sorted by name."""
-    query = sa.select(m.queue, m.state, sa.func.count(), sa.func.count(sa.case((_IS_DUE, 1))))
-    query = query.where(m.state.in_(range(PARKED + 1)), m.queue.in_(queues) if queues else m.queue.is_not(None))
     failed = failures.failed_by_queue(conn)
     counts = Counter[tuple[str, int]]()
-    for queue, state, total, due in conn.execute(query.group_by(m.state, m.queue)):
+    for queue, state, total, due in _count(conn, queues):
         counts[queue, state] += total - due
         counts[queue, READY] += due
     paused = set(conn.scalars(sa.select(paused_queue.c.queue)))

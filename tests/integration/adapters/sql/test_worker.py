@@ -12,6 +12,7 @@ import pytest
 
 from celeriac import Celeriac, chord, group
 from celeriac.exceptions import BackendRejected, TaskRevokedError
+from celeriac.model.message import Message
 from celeriac.result import GroupResult
 from support.databases import WAIT_S, new_url, variants, working
 from support.servers.sql import PostgresServer, sql
@@ -156,3 +157,9 @@ def test_chaos_passes_and_leaves_nothing(request, database, tmp_path):
     assert sql(url, "SELECT table_name FROM information_schema.tables WHERE table_name LIKE '%chaos%'") == []
     assert sql(url, "SELECT trigger_name FROM information_schema.triggers WHERE trigger_name LIKE '%chaos%'") == []
     assert sql(url, "SELECT count(*) FROM celery_taskmeta") == [(0,)]
+
+
+def test_a_queue_beyond_the_bounded_count_is_counted_in_full(site):
+    broker = site.app.producer.broker()
+    broker.publish([Message(f"m{number}", "t", "long", b"{}", b"[]") for number in range(5001)])
+    assert [depth.ready for depth in broker.depth(["long"])] == [5001]
