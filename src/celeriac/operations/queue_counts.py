@@ -62,11 +62,13 @@ class DepthCache:
         self, backlog: Backlog, queue: str, state: WaitingState, size: int, total: int
     ) -> Sequence[PeekedMessage]:
         """Return `Backlog.sample`, which is reused like a count."""
-        key, started_at = (queue, state, size), time.monotonic()
+        key: tuple[str, WaitingState, int] = (queue, state, size)
+        started_at = time.monotonic()
         known = {each: found for each, found in self._samples.items() if started_at < found[0]}
         if key not in known:
             views = backlog.sample(queue, state, size, total)
-            self._samples = known = {**known, key: (_reuse_until(started_at), views)}
+            known[key] = (_reuse_until(started_at), views)
+            self._samples = known
         return known[key][1]
 
     def forget(self) -> None:

@@ -290,7 +290,9 @@ class QueueOperations:
         """Messages, and the number of tasks that they stand for."""
         if is_sample:
             sizes = self._sizes(queue, matches.state)
-            shares = {state: -(-_SAMPLE_SIZE * size // sum(sizes.values())) for state, size in sizes.items() if size}
+            shares: dict[WaitingState, int] = {
+                state: -(-_SAMPLE_SIZE * size // sum(sizes.values())) for state, size in sizes.items() if size
+            }
             parts = (
                 (self._connections.depths.sample(backlog, queue, state, share, sizes[state]), sizes[state])
                 for state, share in shares.items()

@@ -54,7 +54,8 @@ class Matcher:
         for name in ("task", "search"):  # an empty variable in a script must not select everything
             if (text := getattr(selection, name)) is not None and not text.strip():
                 raise InvalidArgument(name, "it is empty; leave it out to select all tasks")
-        self.state, self._task = selection.state, selection.task
+        self.state: WaitingState | None = selection.state
+        self._task = selection.task
         self._app = connections.app
         self.words = connections.search(selection.search)
 
@@ -141,8 +142,9 @@ class _WaitingAction(BulkAction):
 
     def _places(self, wanted: set[str]) -> Iterator[tuple[WaitingState, str]]:
         """Yield the places where tasks probably are, for as long as they are wanted."""
+        states: Sequence[WaitingState] = [self._state] if self._state else get_args(WaitingState)
         for task_id in sorted(wanted):
-            for state in [self._state] if self._state else get_args(WaitingState):
+            for state in states:
                 if task_id in wanted and (cursor := self._backlog.seek(self._queue, state, task_id)):
                     yield state, cursor
 

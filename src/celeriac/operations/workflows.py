@@ -103,7 +103,8 @@ class WorkflowOperations:
         history = self._connections.history()
         index = history.workflow_index()
         index.merge()
-        found = [each for one in ([state] if state else states) for each in index.newest(one, before_at, limit + 1)]
+        wanted: Sequence[WorkflowState] = [state] if state else states
+        found = [each for one in wanted for each in index.newest(one, before_at, limit + 1)]
         found.sort(key=lambda record: record.started_at, reverse=True)
         records = found[:limit]
         index.add(self._catch_up(records))

@@ -147,7 +147,10 @@ class Sandbox:
             # Changing a setting also clears the resolved options that were cached for the previous producer.
             undo.callback(self._restore_eager, app.conf.changes.get("task_always_eager"))
             for name, value in {**connections, **others}.items():
-                undo.callback(*((setattr, app, name, vars(app)[name]) if name in vars(app) else (delattr, app, name)))
+                if name in vars(app):
+                    undo.callback(setattr, app, name, vars(app)[name])
+                else:
+                    undo.callback(delattr, app, name)
                 setattr(app, name, value)
             for connection in connections.values():
                 undo.callback(connection.close)

@@ -175,7 +175,8 @@ def _credentials(authorization: str) -> tuple[bytes, bytes]:
         return b"", value.strip().encode("latin-1")
     if scheme.lower() == "basic":
         with suppress(ValueError):  # not base64: the same as a wrong password
-            return base64.b64decode(value.strip(), validate=True).partition(b":")[::2]
+            user, _, password = base64.b64decode(value.strip(), validate=True).partition(b":")
+            return user, password
     return b"", b""
 
 

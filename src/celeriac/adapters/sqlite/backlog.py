@@ -166,6 +166,7 @@ def _sample(conn: sqlite3.Connection, queue: str, state: WaitingState, size: int
     starts: list[Position] = [(0, now, 0)] if state == "delayed" else [(0, 0.0, 0), (1, 0, 0)]
     until = now if state == "ready" else math.inf
     found: list[ScannedMessage] = []
+    one: Sequence[ScannedMessage] = []
     passed = 0
     for index in spread(total, size):
         while starts and not (one := _read(conn, queue, starts[0], 1, skip=index - passed, until=until)):

@@ -24,7 +24,8 @@ class UncroppedConsole(Console):
 
     def print(self, *objects: Any, **options: Any) -> None:
         """Print as `Console.print` does, without cropping."""
-        super().print(*objects, **{"crop": False, **options})
+        options.setdefault("crop", False)
+        super().print(*objects, **options)
 
 
 class FittedTable(Table):
