@@ -50,8 +50,8 @@ def test_a_chord_runs_its_body_once_and_leaves_no_message(site):
     flow = chord([site.s("add", (n, n)) for n in range(20)], site.s("total")) | site.s("add", (1,))
     assert flow.apply_async().get(WAIT_S) == 381
     assert len(lines(site.folder / "totals")) == 1
-    # A member is counted before its own commit, which the body can overtake.
-    eventually(lambda: sql(site.url, "SELECT count(*) FROM celeriac_message") == [(0,)])
+    # The failure of an earlier test is kept in the same table.
+    assert sql(site.url, "SELECT count(*) FROM celeriac_message WHERE task <> 'fail'") == [(0,)]
 
 
 def test_a_saved_group_can_be_saved_again_and_restored(site):
