@@ -84,6 +84,13 @@ class BrokerFacts(Struct, frozen=True):
     """False if `peek` cannot list ready messages."""
     prefetch_scale: float = 1.0
     """A factor for the work that adaptive prefetch reserves. Above 1 for a broker whose requests are slow or billed."""
+    lanes: Literal["none", "fair", "ordered"] = "none"
+    """What the broker does with `Message.lane`.
+
+    - `none`: It is ignored.
+    - `fair`: The server is told the lane, and shares its deliveries among lanes in its own way.
+    - `ordered`: Everything that `SupportsLanes` describes.
+    """
 
 
 class BackendFacts(Struct, frozen=True):

@@ -28,6 +28,9 @@ On the memory and SQLite brokers, larger numbers go first and None equals ``norm
 numbers go first and None equals ``high``.
 """
 
+LANE_CHARS_MAX = 100
+"""The longest name of a lane."""
+
 _BROKER_HEADERS = frozenset({"x-death", "x-delivery-count", "x-acquired-count", "x-celeriac"})
 _BROKER_HEADER_PREFIXES = ("x-first-death-", "x-last-death-", "x-celeriac-")
 
@@ -44,7 +47,7 @@ def strip_broker_headers(headers: Mapping[str, Any]) -> dict[str, Any]:
 class Message(Struct, frozen=True, gc=False, array_like=True):
     """An encoded task message, as a broker stores and delivers it.
 
-    A broker never inspects `headers` or `body`. It places the message by `queue`, `priority` and `eta_at`.
+    A broker never inspects `headers` or `body`. It places the message by `queue`, `priority`, `eta_at` and `lane`.
     """
 
     id: str
@@ -69,6 +72,15 @@ class Message(Struct, frozen=True, gc=False, array_like=True):
     """The exchange to publish to, on brokers that have exchanges. If empty, the message goes directly to `queue`."""
     routing_key: str = ""
     """The key by which `exchange` routes the message."""
+    lane: str = ""
+    """The part of the queue that the message waits in (see `SupportsLanes`), or empty for none.
+
+    It has at most `LANE_CHARS_MAX` printable ASCII characters and no space. A broker returns a message with a lane only
+    if it has kept the message in that lane.
+    """
+    ordered: bool = False
+    """Whether the lane delivers one message at a time. It is the same for all messages of a lane, and they have no
+    priority."""
 
 
 class Receipt(NamedTuple):

@@ -24,6 +24,7 @@ from celeriac.model.ports.bus import Bus, Subscription
 from celeriac.model.ports.chords import BatchChordStore, ChordStore, ResumableChordStore
 from celeriac.model.ports.diagnostics import SupportsConsumerCount, SupportsNotices, SupportsParkedHint
 from celeriac.model.ports.failures import FailureStore, SupportsFailures
+from celeriac.model.ports.lanes import SupportsLanes
 from celeriac.model.ports.leases import (
     SupportsFencing,
     SupportsLiveness,
@@ -63,6 +64,7 @@ __all__ = [
     "SupportsConsumerCount",
     "SupportsFailures",
     "SupportsFencing",
+    "SupportsLanes",
     "SupportsLiveness",
     "SupportsNotices",
     "SupportsParkedHint",

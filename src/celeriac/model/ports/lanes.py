@@ -1,0 +1,56 @@
+"""Lanes: parts of a queue that take turns, and that can deliver one message at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple, Protocol, runtime_checkable
+
+from celeriac.model.message import PeekedMessage
+
+
+class Lane(NamedTuple):
+    """The state of one lane of a queue."""
+
+    name: str
+    waiting: int
+    """The number of ready and delayed messages."""
+    first: PeekedMessage | None
+    """The message that holds up an ordered lane, also if it is claimed, or the next one of any other lane."""
+    is_estimate: bool = False
+    """Whether the lane is so long that `waiting` is a lower bound, or comes from a sample."""
+    is_parked: bool = False
+    """Whether `first` is parked. Its state is then ``delayed``."""
+
+
+@runtime_checkable
+class SupportsLanes(Protocol):
+    """A broker that keeps each message in its `Message.lane`. Its `facts.lanes` is ``ordered``.
+
+    Within a queue and priority, the lanes that have ready messages take turns, and the messages without a lane count as
+    one lane. A lane that is alone can fill a whole claim. A claim interleaves the lanes that it takes from. Within a
+    lane, messages keep their publishing order, and a released one returns to its place.
+
+    Of an ordered lane, only the first message is ever claimed, by any lease owner. It stays first when it is released,
+    when its lease ends, and while it is parked. A follow-up with the id, queue and lane of the settled message (a retry)
+    inherits its place, and holds up the lane until it is due. Otherwise the lane is freed by an acknowledgement, a
+    burial or a deletion, which wakes a consumer. A revived dead letter goes last. Another message with an `eta_at`
+    takes its place when it is published.
+
+    A message that is moved to another queue keeps its lane. An empty lane leaves nothing in the store.
+    """
+
+    def skip_lanes(self, names: frozenset[str]) -> None:
+        """Leave these lanes, in any queue, out of this object's later claims and waits. Replaces the previous set.
+
+        It makes no request to the store. Other lease owners are not affected, and are still woken for these lanes. A
+        lane that leaves the set is considered by the next claim, without a further wakeup.
+        """
+        ...
+
+    def largest_lanes(self, queue: str, limit: int) -> Sequence[Lane]:
+        """Return up to `limit` named lanes, the longest first. The cost does not grow with the backlog."""
+        ...
+
+    def lane(self, queue: str, name: str) -> Lane | None:
+        """Return one lane, or None if it is empty. The cost does not grow with the backlog."""
+        ...
