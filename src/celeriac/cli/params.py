@@ -8,13 +8,14 @@ import logging
 import math
 import re
 import time
+from contextlib import suppress
 from datetime import datetime, timedelta, timezone
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from celeriac.cli.command import DID_YOU_MEAN_CUTOFF
-from celeriac.core.durations import since_at
+from celeriac.core.durations import seconds_of, since_at
 from celeriac.model.errors import ImproperlyConfigured, InvalidArgument
 from celeriac.model.message import PRIORITY_MAX
 from celeriac.settings.pools import parse_pool_names
@@ -119,6 +120,24 @@ class SecondsOrDateTimeType(DateTimeType):
         return seconds
 
 
+class DurationType(_ParamType):
+    """A duration such as ``300ms`` or ``1h 30m``, or a number of seconds."""
+
+    name = "duration"
+
+    def __init__(self, *, may_be_zero: bool = True) -> None:
+        self._may_be_zero = may_be_zero
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        """Return seconds."""
+        with suppress(ValueError):  # reported below
+            seconds = seconds_of(value if str(value).strip()[-1:].isalpha() else float(value))
+            if seconds or self._may_be_zero:
+                return seconds
+        text = f"{value!r} is not a valid duration. Use 300ms, 30s, 5m, 2h, 1d, or a number of seconds."
+        raise _bad_parameter(text, param, ctx)
+
+
 class SinceType(_ParamType):
     """A past time: an age such as ``15m``, an ISO 8601 date and time, or POSIX seconds as in JSON output."""
 
@@ -217,6 +236,7 @@ JSON_LIST = JsonType(list, "-a '[2, \"text\"]'")
 JSON_OBJECT = JsonType(dict, "-k '{\"x\": 2}'")
 DATETIME = DateTimeType()
 SECONDS_OR_DATETIME = SecondsOrDateTimeType()
+DURATION = DurationType()
 SINCE = SinceType()
 NAMES = NameListType()
 LEVEL = LogLevelType()

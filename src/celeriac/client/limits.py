@@ -6,7 +6,8 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, TypeVar
 
-from celeriac.core.limits import duration_s, key_arguments, rate_interval_s
+from celeriac.core.durations import seconds_of
+from celeriac.core.limits import key_arguments, rate_interval_s
 from celeriac.model.policy import TaskLimits, Uniqueness
 
 T = TypeVar("T")
@@ -42,7 +43,7 @@ def make_limits(
 
 def make_uniqueness(option: Callable[[str], Any], function: Callable[..., Any]) -> Uniqueness | None:
     """Return which calls of a task are duplicates, or None if it is not unique. Arguments as for `make_limits`."""
-    for_s = _parsed(option, "unique_for", duration_s)
+    for_s = 0.0 if option("unique_for") is None else _parsed(option, "unique_for", seconds_of)
     by = _parsed(option, "unique_by", partial(key_arguments, function))
     if option("unique_by") is None:
         return Uniqueness(for_s) if for_s else None

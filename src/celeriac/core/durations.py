@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 from datetime import datetime, timedelta
-from typing import Union
+from typing import SupportsFloat, Union
 
 from celeriac.model.errors import InvalidArgument
 from celeriac.model.iso import parse_iso
@@ -16,7 +16,7 @@ Duration = Union[float, timedelta, str]
 Since = Union[float, datetime, timedelta, str]
 """A past time: POSIX seconds, a datetime, an age as a timedelta or as text such as ``"15m"``, or ISO 8601 text."""
 
-_UNITS_S = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0, "w": 604800.0}
+UNITS_S = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0, "w": 604800.0}
 _NAMES = {
     "ms": "ms", "millisecond": "ms", "s": "s", "sec": "s", "second": "s", "m": "m", "min": "m", "minute": "m",
     "h": "h", "hr": "h", "hour": "h", "d": "d", "day": "d", "w": "w", "week": "w",
@@ -24,14 +24,17 @@ _NAMES = {
 _PART = re.compile(r"\s*(\d+(?:\.\d+)?)\s*([a-z]+)\s*(?:,|and\b)?", re.IGNORECASE)
 
 
-def seconds_of(duration: Duration) -> float:
-    """Convert a duration to seconds. Raises ValueError if it is negative, infinite or cannot be parsed."""
+def seconds_of(duration: object) -> float:
+    """Convert a `Duration` to seconds. Raises ValueError for anything else, and if it is negative or infinite."""
     if isinstance(duration, timedelta):
         seconds = duration.total_seconds()
     elif isinstance(duration, str):
         seconds = _parse_duration(duration)
-    else:
+    elif isinstance(duration, SupportsFloat) and not isinstance(duration, bool):
         seconds = float(duration)
+    else:
+        text = f"{duration!r} is not a duration; use a number of seconds, a timedelta or text such as '5m'"
+        raise ValueError(text)  # noqa: TRY004 - callers report every bad value alike
     if not 0 <= seconds < math.inf:
         raise ValueError(f"a duration must be finite and not negative, got {duration!r}")
     return seconds
@@ -47,7 +50,7 @@ def _parse_duration(duration: str) -> float:
             raise ValueError(
                 f"{duration!r} is not a valid duration; use a form like '3 days', '1h 30m' or '90 seconds'"
             )
-        seconds += float(part[1]) * _UNITS_S[unit]
+        seconds += float(part[1]) * UNITS_S[unit]
         at = part.end()
     if not text:
         raise ValueError("an empty string is not a valid duration; use a form like '3 days', '1h 30m' or '90 seconds'")

@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from datetime import timedelta
 from math import inf
 from types import FunctionType
 from typing import Any
 
+from celeriac.core.durations import UNITS_S
 from celeriac.model.introspection import signature_of
 from celeriac.model.policy import KeyArgument
 
@@ -18,7 +18,6 @@ LIMIT_KEY_HEADER = "celeriac_limit_key"
 RESERVE_AHEAD_S = 1.0
 """How far ahead a worker may reserve starts under a global rate limit."""
 
-_UNITS_S = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 _KEY_CHARS = 32
 _PICKLE_PROTOCOL = 4
 
@@ -33,20 +32,12 @@ def rate_interval_s(rate: object) -> float:
         return 0.0
     count, slash, unit = str(rate).partition("/")
     try:
-        starts, unit_s = float(count), _UNITS_S[unit.strip()] if slash else 1.0
+        starts, unit_s = float(count), UNITS_S[unit.strip()] if slash else 1.0
     except (ValueError, KeyError):
         starts = unit_s = -1.0
     if not 0 <= starts < inf or (starts and unit_s / starts == inf):
         raise ValueError(f"invalid rate {str(rate)[:80]!r}; use a number per second, or text such as 10/s, 10/m, 10/h")
     return unit_s / starts if starts else 0.0
-
-
-def duration_s(value: object) -> float:
-    """Return a number of seconds or a timedelta as seconds; None is 0. Raises ValueError for anything else."""
-    seconds = value.total_seconds() if isinstance(value, timedelta) else 0 if value is None else value
-    if isinstance(seconds, bool) or not isinstance(seconds, (int, float)) or not 0 <= seconds < inf:
-        raise ValueError(f"{value!r} is not a duration; use a number of seconds or a timedelta")
-    return float(seconds)
 
 
 def key_arguments(function: Callable[..., Any], names: object) -> tuple[KeyArgument, ...]:

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from celeriac.core.durations import UNITS_S
 from celeriac.schedules import clocked, crontab, schedule, solar
-
-UNITS_S = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
 
 def describe_schedule(of: Any) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import secrets
 import shlex
 import signal
@@ -23,16 +22,12 @@ from celeriac.cli.command import CliCommand, DeferredRun
 from celeriac.cli.failure import EXIT_FAILED, EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, load_app, notice
 from celeriac.cli.output.text import counted
+from celeriac.cli.params import DurationType
 from celeriac.model.urls import parse_url
 from celeriac.settings.adapters import broker_url
 
 if TYPE_CHECKING:
     from rich.console import Console
-
-    _ParamType = click.ParamType[Any]
-else:
-    # ParamType is generic only in newer releases of click.
-    _ParamType = click.ParamType
 
 _EPILOG = """
 \b
@@ -55,29 +50,8 @@ recovery         time from a kill until all of that process's tasks are running 
 Exit code: 0 if no task was lost or wrongly completed twice and recovery p99 is below
 --recovery-max; otherwise 1.
 """
-_DURATION = re.compile(r"(\d+(?:\.\d+)?)\s*(ms|s|m|)")
-_UNITS_S = {"ms": 0.001, "s": 1.0, "m": 60.0, "": 1.0}
 _REFRESH_INTERVAL_S = 0.2
-
-
-class _Duration(_ParamType):
-    """A positive duration, such as 300ms, 1s, 2m or 1.5."""
-
-    name = "duration"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        """Return the duration in seconds."""
-        if isinstance(value, float):
-            return value
-        match = _DURATION.fullmatch(str(value).strip())
-        seconds = float(match[1]) * _UNITS_S[match[2]] if match else 0.0
-        if not seconds:
-            text = f"{value!r} is not a valid duration. Use 300ms, 1s, 2m, or a number of seconds."
-            raise click.BadParameter(text, ctx=ctx, param=param)
-        return seconds
-
-
-_DURATION_TYPE = _Duration()
+_DURATION_TYPE = DurationType(may_be_zero=False)
 _COUNT = click.IntRange(min=1)
 
 

@@ -20,7 +20,7 @@ from celeriac.cli.output import as_data
 from celeriac.core.options import with_reprs
 from celeriac.model.iso import parse_iso
 from celeriac.schedules import solar
-from celeriac.schedules.text import UNITS_S, describe_schedule
+from celeriac.schedules.text import describe_schedule
 from celeriac.wire.saferepr import saferepr
 
 if TYPE_CHECKING:
@@ -43,14 +43,6 @@ _CALL_OPTIONS = ("queue", "priority", "expires")
 _TIME_FORMAT = "%a %Y-%m-%d %H:%M:%S %Z"
 
 
-def _duration_s(text: str) -> float:
-    """Parse seconds, or a number with one of the units s, m, h and d."""
-    try:
-        return float(text[:-1]) * UNITS_S[text[-1]] if text[-1:] in UNITS_S else float(text)
-    except ValueError:
-        raise ValueError(f"{text!r} is not a duration such as 30, 30s, 5m, 2h or 1d") from None
-
-
 def _solar(text: str) -> solar:
     event, *place = text.split(",")
     if len(place) != 2:
@@ -61,7 +53,7 @@ def _solar(text: str) -> solar:
 def _entry_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add the options that describe an entry."""
     for option in reversed((
-        click.option("--every", type=_duration_s, metavar="DURATION", help="Run at an interval: 30s, 5m, 2h, 1d."),
+        click.option("--every", type=cli_params.DURATION, metavar="DURATION", help="Run at an interval: 30s, 5m, 2h, 1d."),
         click.option("--cron", metavar="'M H DOM MON DOW'", help="Run at the times of a crontab."),
         click.option("--at", type=parse_iso, metavar="TIME", help="Run once, as in 2030-01-31T09:00."),
         click.option("--solar", type=_solar, metavar="EVENT,LAT,LON", help="Run at a solar event: sunrise,51.5,-0.13."),
@@ -69,10 +61,10 @@ def _entry_options(command: Callable[..., Any]) -> Callable[..., Any]:
         click.option("-k", "--kwargs", type=cli_params.JSON_OBJECT, metavar="JSON", help="Keyword arguments."),
         click.option("--timezone", metavar="ZONE", help="Time zone, such as Europe/Berlin. [default: the app's]"),
         click.option("--missed", type=click.Choice(["once", "skip", "all"]), help="Runs to send after an outage. [default: once]"),
-        click.option("--deadline", "deadline_s", type=_duration_s, metavar="DURATION", help="Leave out missed runs older than this."),
+        click.option("--deadline", "deadline_s", type=cli_params.DURATION, metavar="DURATION", help="Leave out missed runs older than this."),
         click.option("--overlap", type=click.Choice(["allow", "skip"]), help="Whether a run may start while the last is running."),
-        click.option("--jitter", "jitter_s", type=_duration_s, metavar="DURATION", help="Delay each run by up to this."),
-        click.option("--expires", type=_duration_s, metavar="DURATION", help="Discard a run that has not started by then."),
+        click.option("--jitter", "jitter_s", type=cli_params.DURATION, metavar="DURATION", help="Delay each run by up to this."),
+        click.option("--expires", type=cli_params.DURATION, metavar="DURATION", help="Discard a run that has not started by then."),
         click.option("--queue", metavar="NAME", help="Send to this queue."),
         click.option("--priority", type=int, metavar="N", help="Send with this priority."),
         click.option("--options", type=cli_params.JSON_OBJECT, metavar="JSON", help="All options of apply_async."),
