@@ -15,7 +15,7 @@ from starlette.routing import Mount
 from celeriac import Celeriac
 from celeriac.beat import catalog
 from celeriac.console import console_app
-from celeriac.control.roster import Roster, WorkerRecord
+from celeriac.control.worker_registry import WorkerRecord, WorkerRegistry
 from support.console import NODE, WAIT_S, runs_of, serving, shop_on
 
 playwright = pytest.importorskip("playwright.sync_api", reason="needs Playwright; run `make test-console`")
@@ -59,7 +59,7 @@ def press(within, label: str) -> None:
 
 @pytest.mark.parametrize("width", [1280, 390])
 def test_the_warnings_lead_to_their_remedies(page, shop, width):
-    Roster(shop.state_store.open("test")).write(WorkerRecord("batch@gone", ("celery",), time.time() - 600))
+    WorkerRegistry(shop.state_store.open("test")).write(WorkerRecord("batch@gone", ("celery",), time.time() - 600))
     page.set_viewport_size({"width": width, "height": 900})
     page.goto("")
     warnings = page.locator(".warnings .notice")

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from functools import cached_property
 
 from celeriac.client.protocols import AppLike
-from celeriac.control.roster import WorkerRecord
+from celeriac.control.worker_registry import WorkerRecord
 from celeriac.model.errors import InvalidArgument, NotFound
 from celeriac.model.failures import FailureGroup
 from celeriac.model.inspection import LogLine, Stack, StackFrame, TaskStack

@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from celeriac.beat import EntryInfo, Schedules
 from celeriac.beat.store import BeatApp
-from celeriac.control.roster import LOST_S
+from celeriac.control.worker_registry import LOST_S
 from celeriac.model.errors import ImproperlyConfigured, OperationalError
 from celeriac.model.ports.failures import FailureStore, SupportsFailures
 from celeriac.model.states import FAILURE

@@ -9,7 +9,7 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.control.roster import LOST_S, Roster, WorkerRecord
+from celeriac.control.worker_registry import LOST_S, WorkerRecord, WorkerRegistry
 from celeriac.model.errors import ImproperlyConfigured, InvalidArgument, NotFound
 from celeriac.model.progress import Progress
 from celeriac.operations.connections import Connections
@@ -139,7 +139,7 @@ class WorkerOperations:
     def records(self) -> Sequence[WorkerRecord]:
         """List what the workers last wrote to the state store. Without one, and for Celery's workers, there is nothing."""
         try:
-            return self._roster().read()
+            return self._registry().read()
         except ImproperlyConfigured:
             return []
 
@@ -161,7 +161,7 @@ class WorkerOperations:
         """
         if name not in {each.name for each in self.records()}:
             raise NotFound("name", f"no worker named {name[:100]!r} is listed")
-        self._roster().remove([name])
+        self._registry().remove([name])
 
     def command(self, name: str, command: str, arguments: Mapping[str, Any], *, timeout_s: float = 5.0) -> None:
         """Send a remote control command to one worker, and wait for its confirmation.
@@ -178,8 +178,8 @@ class WorkerOperations:
         if "error" in answer:
             raise InvalidArgument(command, str(answer["error"]))
 
-    def _roster(self) -> Roster:
-        return Roster(self._connections.app.state_store.open("the list of workers"))
+    def _registry(self) -> WorkerRegistry:
+        return WorkerRegistry(self._connections.app.state_store.open("the list of workers"))
 
     def _ask(self, command: str, arguments: dict[str, Any], timeout_s: float | None) -> dict[str, Any]:
         timeout_s = REPLY_TIMEOUT_S if timeout_s is None else timeout_s

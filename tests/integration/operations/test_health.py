@@ -12,7 +12,7 @@ import pytest
 from celeriac.beat import catalog
 from celeriac.beat.store_scheduler import StoreScheduler
 from celeriac.console import Access, console_app
-from celeriac.control.roster import LOST_S, Roster, WorkerRecord
+from celeriac.control.worker_registry import LOST_S, WorkerRecord, WorkerRegistry
 from celeriac.model.message import Bury, Settlement
 from celeriac.operations import health, workers
 from celeriac.worker.observers.presence import make_presence
@@ -102,7 +102,7 @@ def test_a_worker_is_changed_and_stopped_from_the_console_and_is_not_lost(tmp_pa
 def test_a_new_worker_replaces_one_lost_worker_that_differs_only_in_its_host(tmp_path):
     with make_app(broker=f"sqlite:///{tmp_path}/q.db") as app:
         for name, queue in (("web@a", "mail"), ("web@b", "mail"), ("web@0", "other"), ("batch@a", "mail")):
-            Roster(app.state_store.open("test")).write(WorkerRecord(name, (queue,), time.time() - 2 * LOST_S))
+            WorkerRegistry(app.state_store.open("test")).write(WorkerRecord(name, (queue,), time.time() - 2 * LOST_S))
         successor = make_presence(app, "web@c", lambda: ("mail",))
         successor.on_node_start()
         eventually(lambda: "web@a" not in {each.name for each in app.operations.workers.records()}, WAIT_S)
@@ -132,7 +132,9 @@ def test_a_restart_of_the_scheduler_or_of_a_worker_is_no_fault(tmp_path, monkeyp
         scheduler.tick()
         scheduler.close()
         app.send_task("add", (1, 2))
-        Roster(app.state_store.open("test")).write(WorkerRecord("web@a", ("celery",), time.time(), has_stopped=True))
+        WorkerRegistry(app.state_store.open("test")).write(
+            WorkerRecord("web@a", ("celery",), time.time(), has_stopped=True)
+        )
         assert warned(app) == {}
 
 

@@ -11,7 +11,7 @@ from msgspec import Meta
 from celeriac.console.as_data import progress_to_dict
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Name, action, query
-from celeriac.control.roster import LOST_S
+from celeriac.control.worker_registry import LOST_S
 from celeriac.model.errors import BackendError
 from celeriac.operations import ActiveTask
 from celeriac.operations.workers import PROGRESS_READS_MAX

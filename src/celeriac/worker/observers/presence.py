@@ -1,4 +1,4 @@
-"""Renewal of the worker's record in the state store (`celeriac.control.roster`), on a thread of the node."""
+"""Renewal of the worker's record in the state store (`celeriac.control.worker_registry`), on a thread of the node."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
-from celeriac.control.roster import LOST_S, RENEW_S, Roster, WorkerRecord
+from celeriac.control.worker_registry import LOST_S, RENEW_S, WorkerRecord, WorkerRegistry
 from celeriac.model.errors import CeleriacError, ImproperlyConfigured
 from celeriac.model.ports import StateBackend
 from celeriac.worker.config import WorkerApp
@@ -29,7 +29,7 @@ class PresenceWriter(NodeObserver):
         self._name = name
         self._queues = queues
         self._store = store
-        self._roster = Roster(store)
+        self._registry = WorkerRegistry(store)
         self._started_at = time.time()
         self._seeks_predecessor = True
         self._stopping = threading.Event()
@@ -57,7 +57,7 @@ class PresenceWriter(NodeObserver):
         record = WorkerRecord(self._name, self._queues(), time.time(), has_stopped)
         try:
             self._store.open()
-            self._roster.write(record)
+            self._registry.write(record)
             if self._seeks_predecessor and not has_stopped:
                 self._replace_predecessor(record)
         except Exception as exc:  # noqa: BLE001 - it must not end the node, which reports outages itself
@@ -67,12 +67,12 @@ class PresenceWriter(NodeObserver):
         """Remove one lost worker that differs only in its host, so that restarted containers do not pile up."""
         lost = [
             other.name
-            for other in self._roster.read()
+            for other in self._registry.read()
             if other.seen_at < min(self._started_at, own.seen_at - LOST_S)
             and (other.name.partition("@")[0], {*other.queues}) == (own.name.partition("@")[0], {*own.queues})
         ]
         if lost:
-            self._roster.remove(lost[:1])
+            self._registry.remove(lost[:1])
         self._seeks_predecessor = not lost and own.seen_at <= self._started_at + LOST_S
 
 

@@ -31,7 +31,7 @@ class WorkerRecord(Struct, frozen=True):
     has_stopped: bool = False
 
 
-class Roster:
+class WorkerRegistry:
     """The records of the workers. All methods raise the errors of the store."""
 
     def __init__(self, store: AtomicKvStore) -> None:
