@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
-from celeriac.adapters.memory.store import CancelFlag, MemoryStore, StoredMessage
+from celeriac.adapters.memory.queue import StoredMessage
+from celeriac.adapters.memory.store import CancelFlag, MemoryStore
 from celeriac.model.message import DeadLetter, Depth, MessageState, PeekedMessage
+from celeriac.model.ports.lanes import Lane
 from celeriac.runtime.wakeup import Wakeup
 
 
@@ -44,19 +46,30 @@ def peek(store: MemoryStore, queue: str, limit: int, state: MessageState | None 
         if queue_state is None:
             return []
         store.promote(queue_state)
-        held = [store.waiting[key] for _, key in sorted(queue_state.ready) + sorted(queue_state.delayed)]
-        views = [
-            PeekedMessage(
-                one.message, "ready" if one.due_at is None else "delayed", one.due_at, one.attempt, one.crashes
-            )
-            for one in held
-        ]
-        for key in sorted(store.claimed):
-            one = store.claimed[key][0]
-            if one.message.queue == queue:
-                views.append(PeekedMessage(one.message, "claimed", None, one.attempt, one.crashes))
+        held = [store.waiting[key] for _, key in sorted(queue_state.ready_positions()) + sorted(queue_state.delayed)]
+        held += [one for _, (one, _) in sorted(store.claimed.items()) if one.message.queue == queue]
+        views = [_view(store, one) for one in held]
         wanted = views if state is None else [view for view in views if view.state == state]
         return wanted[: max(limit, 0)]
+
+
+def _view(store: MemoryStore, held: StoredMessage) -> PeekedMessage:
+    if held.receipt_key in store.claimed:
+        return PeekedMessage(held.message, "claimed", None, held.attempt, held.crashes)
+    state: MessageState = "ready" if held.due_at is None and held.key in store.waiting else "delayed"
+    return PeekedMessage(held.message, state, held.due_at, held.attempt, held.crashes)
+
+
+def lanes(store: MemoryStore, queue: str) -> dict[str, Lane]:
+    """Return the named lanes of a queue."""
+    with store.lock:
+        waiting = peek(store, queue, len(store.waiting) + len(store.claimed))
+        counts = Counter(each.message.lane for each in waiting if each.state != "claimed" and each.message.lane)
+        firsts = {each.message.lane: each for each in reversed(waiting)}
+        found = {name: Lane(name, count, firsts[name]) for name, count in counts.items()}
+        for name, members in store.queues_by_name[queue].ordered.items() if queue in store.queues_by_name else ():
+            found[name] = Lane(name, counts[name], _view(store, members[0]), is_parked=members[0].key in store.buried)
+        return found
 
 
 def purge(store: MemoryStore, queue: str) -> int:
@@ -65,9 +78,8 @@ def purge(store: MemoryStore, queue: str) -> int:
         queue_state = store.queues_by_name.get(queue)
         if queue_state is None:
             return 0
-        keys = [key for _, key in queue_state.ready] + [key for _, key in queue_state.delayed]
-        queue_state.ready.clear()
-        queue_state.delayed.clear()
+        keys = [*queue_state.ready, *(key for _, key in queue_state.delayed)]
+        queue_state.remove([store.waiting[key] for key in keys])
         for key in keys:
             store.start_cancellation_expiry(store.waiting.pop(key))
         return len(keys)
@@ -101,10 +113,11 @@ def drop(store: MemoryStore, ids: Sequence[str], until_at: float | None) -> int:
 
 
 def _requeue_dead(store: MemoryStore, keys: Sequence[int]) -> list[StoredMessage]:
+    parked = {key for key in keys if key in store.letters.dead and store.letters.dead[key].parked}
     held = [store.pop_buried(key) for key in keys]
     for one in held:
         one.crashes = 0
-        store.enqueue(one, None)
+        (store.enqueue if one.key in parked else store.enqueue_as_new)(one, None)
     if held:
         store.wake()
     return held

@@ -6,7 +6,8 @@ import heapq
 from collections.abc import Sequence
 
 from celeriac.adapters.base.backlog import Position, decode_position, encode_cursor, spread
-from celeriac.adapters.memory.store import MemoryQueue, MemoryStore
+from celeriac.adapters.memory.queue import MemoryQueue
+from celeriac.adapters.memory.store import MemoryStore
 from celeriac.model.message import WaitingState
 from celeriac.model.ports.backlog import Change, QueueMeasure, ScannedMessage, ScanStep
 
@@ -32,16 +33,18 @@ class MemoryBacklog:
         rewritten = {decode_position(old.cursor)[2]: (old, change.rewrite(old)) for old in step.messages}
         with store.lock:
             keys = {key for *_, key in self._positions(queue, None) if key in rewritten and rewritten[key][1] != "keep"}
-            source = store.queues_by_name.get(queue) or MemoryQueue()
-            source.ready = sorted(each for each in source.ready if each[1] not in keys)
-            source.delayed = sorted(each for each in source.delayed if each[1] not in keys)
-            for key in keys:
-                held, new = store.waiting.pop(key), rewritten[key][1]
-                if isinstance(new, str):
+            changed = {key: store.waiting[key] for key in rewritten if key in keys}
+            # A message that only becomes due keeps its place, which matters in an ordered lane.
+            kept = {key for key in changed if not isinstance(new := rewritten[key][1], str) and new.queue == queue}
+            (store.queues_by_name.get(queue) or MemoryQueue()).remove(changed.values(), kept)
+            for key, held in changed.items():
+                del store.waiting[key]
+                if isinstance(new := rewritten[key][1], str):
                     store.start_cancellation_expiry(held)
                 else:
                     held.message = new
-                    store.enqueue(held, None if change.makes_ready else held.due_at)
+                    enqueue = store.enqueue if key in kept else store.enqueue_as_new
+                    enqueue(held, None if change.makes_ready else held.due_at)
             store.wake()
         return ScanStep([old for key, (old, _) in rewritten.items() if key in keys], step.cursor)
 
@@ -80,7 +83,7 @@ class MemoryBacklog:
         found = self._store.queues_by_name.get(queue) or MemoryQueue()
         self._store.promote(found)
         delayed: list[Position] = [] if state == "ready" else [(0, *each) for each in found.delayed]
-        return delayed if state == "delayed" else [*delayed, *((1, *each) for each in found.ready)]
+        return delayed if state == "delayed" else [*delayed, *((1, *each) for each in found.ready_positions())]
 
     def _view(self, position: Position) -> ScannedMessage:
         held, cursor = self._store.waiting[position[2]], encode_cursor(*position)

@@ -23,12 +23,13 @@ from celeriac.model.message import (
     SettleResult,
 )
 from celeriac.model.ports import FailureStore, Subscription
+from celeriac.model.ports.lanes import Lane
 from celeriac.model.urls import parse_url
 from celeriac.runtime.wakeup import Wakeup
 
 
 class MemoryBroker:
-    """The in-memory broker. Implements `Broker`, `BrokerAdmin`, `Bus`, `SupportsFailures` and `SupportsWakeup`.
+    """Implements `Broker`, `BrokerAdmin`, `Bus`, and the optional ports for failures, lanes, backlogs and wakeups.
 
     Args:
         url: A ``memory://`` URL, whose host names the store.
@@ -56,6 +57,7 @@ class MemoryBroker:
             claims_in_settle=True,
             counts_crashes=True,
             cancels=True,
+            lanes="ordered",
             store_id=f"memory://{name}",
         )
 
@@ -96,6 +98,18 @@ class MemoryBroker:
     def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
         """Renew the lease on all of this broker's claims and return the receipts that it no longer holds."""
         return self._store.extend(self.owner, receipts, lease_s)
+
+    def skip_lanes(self, names: frozenset[str]) -> None:
+        """Leave these lanes out of this broker's later claims."""
+        self.owner.skipped_lanes = names
+
+    def largest_lanes(self, queue: str, limit: int) -> Sequence[Lane]:
+        """Return up to `limit` named lanes, the longest first."""
+        return sorted(admin.lanes(self._store, queue).values(), key=lambda lane: -lane.waiting)[: max(limit, 0)]
+
+    def lane(self, queue: str, name: str) -> Lane | None:
+        """Return one lane, or None if it is empty."""
+        return admin.lanes(self._store, queue).get(name)
 
     @property
     def backlog(self) -> MemoryBacklog:

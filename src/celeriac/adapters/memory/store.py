@@ -12,11 +12,13 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
 
+from celeriac.adapters.base.lanes import is_retry_in_lane
 from celeriac.adapters.base.priorities import rotated, validate_message
 from celeriac.adapters.memory.bus import MemoryTopics
 from celeriac.adapters.memory.chords import MemoryChordStore
 from celeriac.adapters.memory.failures import MemoryFailures
 from celeriac.adapters.memory.kv import MemoryKv
+from celeriac.adapters.memory.queue import MemoryQueue, StoredMessage
 from celeriac.adapters.memory.results import MemoryResults
 from celeriac.model.clock import SystemClock
 from celeriac.model.errors import BrokerUnavailable
@@ -39,35 +41,6 @@ from celeriac.runtime.wakeup import Wakeup
 
 # A blocked consumer checks again after this long without a wakeup, because tests may move the clock.
 _POLL_INTERVAL_S = 0.25
-
-
-class StoredMessage:
-    """A message in the store, with its mutable delivery state."""
-
-    __slots__ = ("attempt", "crashes", "due_at", "history", "key", "level", "message", "published_at")
-
-    def __init__(self, key: int, level: int, message: Message, published_at: float) -> None:
-        self.key = key
-        self.level = level
-        self.message = message
-        self.published_at = published_at
-        self.attempt = 0
-        self.crashes = 0
-        self.history = 0
-        self.due_at: float | None = None
-
-
-class MemoryQueue:
-    """One queue: the ready messages by priority and age, and the delayed messages by due time."""
-
-    __slots__ = ("delayed", "paused", "ready")
-
-    def __init__(self) -> None:
-        self.ready: list[tuple[int, int]] = []
-        """Heap of (minus level, key)."""
-        self.delayed: list[tuple[float, int]] = []
-        """Heap of (due, key)."""
-        self.paused = False
 
 
 class CancelFlag:
@@ -96,6 +69,7 @@ class MemoryStore:
         self.queues_by_name: dict[str, MemoryQueue] = {}
         self.waiting: dict[int, StoredMessage] = {}
         self.claimed: dict[int, tuple[StoredMessage, int]] = {}
+        """By the key of its receipt, each claimed message and its owner."""
         self.buried: dict[int, StoredMessage] = {}
         self.letters = MemoryFailures(self.lock, self.clock, self.delete_buried)
         self.flags: dict[str, CancelFlag] = {}
@@ -129,14 +103,34 @@ class MemoryStore:
             self._insert(messages, levels)
             self.wake()
 
-    def _insert(self, messages: Sequence[Message], levels: Iterable[int]) -> None:
+    def _insert(self, messages: Sequence[Message], levels: Iterable[int], acked: StoredMessage | None = None) -> None:
         now = self.clock.wall()
         if self.on_messages is not None:
             self.on_messages(messages)
         for message, level in zip(messages, levels):  # noqa: B905 - same length by construction
             self.last_key += 1
             held = StoredMessage(self.last_key, level, message, now)
+            queue_state = self.queue_state(message.queue)
+            if acked is not None and is_retry_in_lane(acked.message, message):
+                held.key, acked = acked.key, None
+                queue_state.ordered[message.lane][0] = held
+            else:
+                queue_state.join_lane(held)
             self.enqueue(held, message.eta_at if message.eta_at is not None and message.eta_at > now else None)
+        if acked is not None:
+            self._leave_lane(acked)
+
+    def _leave_lane(self, held: StoredMessage) -> None:
+        if held.message.ordered and self.queue_state(held.message.queue).leave_lane(held):
+            self.wake()
+
+    def enqueue_as_new(self, held: StoredMessage, due_at: float | None) -> None:
+        """Put a message that was revived or moved into its queue. It goes last if its lane is ordered."""
+        if held.message.ordered:
+            self.last_key += 1
+            held.key = self.last_key
+            self.queue_state(held.message.queue).join_lane(held)
+        self.enqueue(held, due_at)
 
     def enqueue(self, held: StoredMessage, due_at: float | None) -> None:
         """Put `held` into its queue. Its key preserves its original position."""
@@ -144,7 +138,7 @@ class MemoryStore:
         held.due_at = due_at
         self.waiting[held.key] = held
         if due_at is None:
-            heapq.heappush(queue_state.ready, (-held.level, held.key))
+            queue_state.make_ready(held)
         else:
             heapq.heappush(queue_state.delayed, (due_at, held.key))
 
@@ -192,29 +186,28 @@ class MemoryStore:
             if queue_state is None or queue_state.paused:
                 continue
             self.promote(queue_state)
-            while queue_state.ready and len(deliveries) < claim.limit:
-                deliveries.append(self._deliver(owner, heapq.heappop(queue_state.ready)[1]))
+            while len(deliveries) < claim.limit and (key := queue_state.pop_next(owner.skipped_lanes)) is not None:
+                deliveries.append(self._deliver(owner, key))
         if deliveries:
             self._leases[owner.id] = self.clock.monotonic() + owner.lease_s
         return deliveries
 
     def promote(self, queue_state: MemoryQueue) -> None:
-        """Move the delayed messages that are due to the ready heap."""
+        """Move the delayed messages that are due to the ready ones."""
         now = self.clock.wall()
         while queue_state.delayed and queue_state.delayed[0][0] <= now:
             held = self.waiting[heapq.heappop(queue_state.delayed)[1]]
             held.due_at = None
-            heapq.heappush(queue_state.ready, (-held.level, held.key))
+            queue_state.make_ready(held)
 
     def _deliver(self, owner: MemoryLeaseOwner, key: int) -> Delivery:
         held = self.waiting.pop(key)
         held.attempt += 1
-        self.claimed[key] = (held, owner.id)
+        self.claimed[held.receipt_key] = (held, owner.id)
         flag = self.flags.get(held.message.id) if self.flags else None
         cancelled = flag is not None and self.in_force(flag, held)
-        return Delivery(
-            held.message, Receipt(key, held.attempt), held.crashes, held.attempt > 1, cancelled, False, held.history
-        )
+        receipt = Receipt(held.receipt_key, held.attempt)
+        return Delivery(held.message, receipt, held.crashes, held.attempt > 1, cancelled, False, held.history)
 
     def in_force(self, flag: CancelFlag, held: StoredMessage) -> bool:
         """Return whether a cancellation covers this message, that is, had not expired when it was published."""
@@ -233,27 +226,29 @@ class MemoryStore:
         with self.lock:
             owner.check_open()
             for settlement, its_levels in zip(settlements, levels):  # noqa: B905 - same length
-                if settlement.receipt is not None and not self._apply_verdict(owner, settlement.receipt, settlement):
-                    stale.append(settlement.receipt)
-                    continue
-                verdict = settlement.verdict
-                if settlement.receipt is None and isinstance(verdict, Bury) and (message := verdict.message):
+                verdict, held = settlement.verdict, None
+                if settlement.receipt is not None:
+                    held = self._apply_verdict(owner, settlement.receipt, settlement)
+                    if held is None:
+                        stale.append(settlement.receipt)
+                        continue
+                elif isinstance(verdict, Bury) and (message := verdict.message):
                     self.last_key += 1
                     self._bury(
                         StoredMessage(self.last_key, validate_message(message), message, self.clock.wall()), verdict
                     )
                 self.results.write(settlement.records)
-                self._insert(settlement.follow_ups, its_levels)
+                self._insert(settlement.follow_ups, its_levels, held if isinstance(verdict, Ack) else None)
             deliveries = self._claim(owner, then_take) if then_take is not None else []
             # A node also receives its own wakeups, so send none for acks, which make no message available.
             if any(one.follow_ups or isinstance(one.verdict, Release) for one in settlements):
                 self.wake()
         return SettleResult(tuple(stale), tuple(deliveries))
 
-    def _apply_verdict(self, owner: MemoryLeaseOwner, receipt: Receipt, settlement: Settlement) -> bool:
-        """Apply a verdict. Return False if the receipt is no longer held."""
+    def _apply_verdict(self, owner: MemoryLeaseOwner, receipt: Receipt, settlement: Settlement) -> StoredMessage | None:
+        """Apply a verdict and return the message, or None if the receipt is no longer held."""
         if not self.holds(owner, receipt):
-            return False
+            return None
         held, _ = self.claimed.pop(int(receipt.key))
         verdict = settlement.verdict
         now = self.clock.wall()
@@ -265,12 +260,13 @@ class MemoryStore:
             held.crashes += verdict.crashed
             held.history = after(held.history, verdict.interruption)
             self.enqueue(held, now + verdict.after_s if verdict.after_s > 0 else None)
-        return True
+        return held
 
     def _bury(self, held: StoredMessage, verdict: Bury) -> None:
         held.crashes += verdict.crashed
         if not verdict.parked:
             held.history = 0
+            self._leave_lane(held)
         self.buried[held.key] = held
         letter = DeadLetter(held.message, verdict.reason, self.clock.wall(), held.crashes, verdict.parked)
         self.letters.add(held.key, letter, verdict)
@@ -282,6 +278,8 @@ class MemoryStore:
 
     def delete_buried(self, key: int) -> None:
         """Delete a dead letter permanently."""
+        if key in self.letters.dead and self.letters.dead[key].parked:
+            self._leave_lane(self.buried[key])
         self.start_cancellation_expiry(self.pop_buried(key))
 
     def start_cancellation_expiry(self, held: StoredMessage) -> None:
@@ -321,7 +319,7 @@ class MemoryStore:
             del self._leases[owner]
         back = [held for held, owner in self.claimed.values() if owner in over]
         for held in back:
-            del self.claimed[held.key]
+            del self.claimed[held.receipt_key]
             held.history = after(held.history, Cause.HELD_BY_LOST_WORKER)
             self.enqueue(held, None)
         if back:
@@ -348,6 +346,7 @@ class MemoryLeaseOwner:
         self.id = next(self._ids)
         self.lease_s = lease_s
         self.is_open = False
+        self.skipped_lanes = frozenset[str]()
 
     def check_open(self) -> None:
         """Raise BrokerUnavailable unless the broker is open."""

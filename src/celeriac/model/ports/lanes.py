@@ -13,7 +13,7 @@ class Lane(NamedTuple):
 
     name: str
     waiting: int
-    """The number of ready and delayed messages."""
+    """The number of ready and delayed messages. Delayed ones may be left out unless the lane is ordered."""
     first: PeekedMessage | None
     """The message that holds up an ordered lane, also if it is claimed, or the next one of any other lane."""
     is_estimate: bool = False
@@ -36,7 +36,8 @@ class SupportsLanes(Protocol):
     burial or a deletion, which wakes a consumer. A revived dead letter goes last. Another message with an `eta_at`
     takes its place when it is published.
 
-    A message that is moved to another queue keeps its lane. An empty lane leaves nothing in the store.
+    A message that is moved to another queue keeps its lane, and never overtakes a claimed one there. A message that
+    waits for an earlier one of its lane counts as ready. An empty lane leaves nothing in the store.
     """
 
     def skip_lanes(self, names: frozenset[str]) -> None:

@@ -34,6 +34,7 @@ from celeriac.testing.conformance.broker.delivery import BrokerDeliveryTests
 from celeriac.testing.conformance.broker.facts import BrokerFactTests
 from celeriac.testing.conformance.broker.failures import BrokerFailureTests
 from celeriac.testing.conformance.broker.histories import BrokerModelTests
+from celeriac.testing.conformance.broker.lanes import BrokerLaneTests
 from celeriac.testing.conformance.broker.settlement import BrokerSettlementTests
 from celeriac.testing.conformance.broker.waiting import BrokerWaitTests
 
@@ -45,6 +46,7 @@ class BrokerContractTests(
     BrokerAdminTests,
     BrokerBacklogTests,
     BrokerFailureTests,
+    BrokerLaneTests,
     BrokerFactTests,
 ):
     """Level 1 of the broker suite: every rule of the contract and every declared fact."""
