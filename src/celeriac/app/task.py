@@ -183,6 +183,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
                   and ``soft_time_limit`` (seconds).
                 - Routing: ``queue``, ``exchange``, ``routing_key``, ``priority`` (a number, ``"low"``, ``"normal"`` or
                   ``"high"``).
+                - Lanes: ``fair_key``, ``order_key`` (a value, or a mapping of parameter names to values).
                 - Message: ``serializer``, ``compression``, ``headers``, ``argsrepr``, ``kwargsrepr``.
                 - Publishing: ``retry``, ``retry_policy``, ``transaction`` (a session or connection on a SQL broker's
                   database; the task is sent if and when that commits).

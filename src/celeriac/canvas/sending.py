@@ -18,6 +18,7 @@ from celeriac.client.embedded_calls import check_workflow
 from celeriac.client.options import resolve_options_by_name
 from celeriac.client.producer import BatchBlock
 from celeriac.client.protocols import AppLike
+from celeriac.core.options import check_lane_options
 from celeriac.core.prepare import check_deferred_options
 from celeriac.core.workflow.start import BeginChord, SendCall, StartAction, freeze, handle_of, options_of, starts
 from celeriac.execution.chords import header_of
@@ -291,6 +292,8 @@ def check_node_options(node: Node, app: AppLike, *, warn_long_chains: bool) -> b
     options = node.options
     if options:
         check_deferred_options(options, time.time(), app.router().priority_max)
+        if isinstance(node, Leaf):
+            check_lane_options(resolve_options_by_name(app, node.task).policy, options)
         serializer, compression = options.get("serializer"), options.get("compression")
         if serializer is not None:
             serializer_named(serializer)

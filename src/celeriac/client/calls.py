@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
 from celeriac.client.embedded_calls import with_models
 from celeriac.client.hidden import with_hidden
+from celeriac.client.lanes import with_lane
 from celeriac.client.options import MAP_TASKS, publish_retries_for_call, resolve_options_by_name
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.client.retry_policy import PublishRetries
 from celeriac.client.signals import before_publish
 from celeriac.client.unique import send_once, unique_key
-from celeriac.core.limits import LIMIT_KEY_HEADER, argument_key
 from celeriac.core.prepare import prepare
 from celeriac.model.call import Call
 from celeriac.model.context import get_current_run, get_worker_run, peek_run
@@ -55,11 +55,6 @@ def make_call(
         shield.mine.enter()
     try:
         chosen = options if defaults.router.is_static else defaults.routed(args, kwargs, options, task)
-        limits = resolved.policy.limits
-        if limits is not None and limits.by:
-            with suppress(Exception):  # the worker then reads the arguments, or warns that it cannot
-                key = argument_key(limits.by, args, kwargs)
-                chosen = {**chosen, "headers": {**(chosen.get("headers") or {}), LIMIT_KEY_HEADER: key}}
         times = app.times
         now = times.wall() if chosen or defaults.is_timed else 0.0
         call = prepare(defaults, args, kwargs, chosen and times.placed(chosen), parent, now, new_id)
@@ -70,6 +65,8 @@ def make_call(
         # `has_publish_receivers` is inlined here because every message takes this path.
         if is_sent and (before_task_publish.receivers or after_task_publish.receivers or task_sent.receivers):
             call, on_published = before_publish(app, call, resolved.protocol, chosen.get("retry_policy"))
+        if resolved.policy.lane or resolved.policy.limits or "order_key" in options or "fair_key" in options:
+            call = with_lane(app.conf if is_sent else None, resolved.policy, call, options)
         message = encode_call(call, serializer if call.serializer == serializer.name else None, resolved.protocol)
     finally:
         if in_task:
@@ -186,4 +183,5 @@ def prepare_eager_call(
     send, run = resolved.send, get_worker_run()
     routed, parent = send.routed(args, kwargs, options, task), None if run is None else run.context
     call = with_models(app, resolved, prepare(send, args, kwargs, routed, parent, app.times.wall(), new_id))
+    call = with_lane(None, resolved.policy, call, options)
     return call if resolved.policy.hidden is None else with_hidden(resolved.policy.hidden, call)

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 from celeriac.core.durations import seconds_of
 from celeriac.core.limits import key_arguments, rate_interval_s
-from celeriac.model.policy import TaskLimits, Uniqueness
+from celeriac.model.policy import LaneRule, TaskLimits, Uniqueness
 
 T = TypeVar("T")
 
@@ -39,6 +39,24 @@ def make_limits(
     by = _parsed(option, "limit_by", partial(key_arguments, function))
     limits = TaskLimits(interval_s, scope == "global", concurrency or 0, by)
     return None if limits == TaskLimits() else limits
+
+
+def make_lane_rule(option: Callable[[str], Any], function: Callable[..., Any]) -> LaneRule | None:
+    """Return a task's `fair_by` or `ordered_by`, or None if it has neither. Arguments as for `make_limits`."""
+    keys = {name: _parsed(option, name, partial(key_arguments, function)) for name in ("ordered_by", "fair_by")}
+    given = [name for name in (*keys, "limit_by") if option(name)]
+    if len(given) > 1:
+        raise ValueError(f"{given[0]} cannot be combined with {given[1]}, because a call waits in only one lane")
+    if not keys["ordered_by"]:
+        return LaneRule(keys["fair_by"], is_ordered=False) if keys["fair_by"] else None
+    if option("acks_late") is False:
+        raise ValueError("ordered_by cannot be combined with acks_late=False: the next call would start during the run")
+    for name in ("priority", "debounce"):
+        if option(name) not in (None, 0, "normal"):
+            raise ValueError(
+                f"ordered_by cannot be combined with {name}: calls run in the order in which they are sent"
+            )
+    return LaneRule(keys["ordered_by"], is_ordered=True)
 
 
 def make_uniqueness(option: Callable[[str], Any], function: Callable[..., Any]) -> Uniqueness | None:

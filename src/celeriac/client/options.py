@@ -13,7 +13,7 @@ from typing import Any, ClassVar, Literal
 
 from msgspec import structs
 
-from celeriac.client.limits import make_limits, make_uniqueness
+from celeriac.client.limits import make_lane_rule, make_limits, make_uniqueness
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.client.retry_policy import NO_RETRIES, PublishRetries, publish_retries
@@ -87,6 +87,10 @@ class TaskOptions:
     """The maximum number of runs at once, on all workers together."""
     limit_by: str | Sequence[str] | None = None
     """Parameters of the task. `rate_limit` and `max_concurrency` apply separately to each value of them."""
+    fair_by: str | Sequence[str] | None = None
+    """Parameters of the task. The calls with different values of them take turns, however many each has waiting."""
+    ordered_by: str | Sequence[str] | None = None
+    """Parameters of the task. The calls with equal values of them run one at a time, in the order of sending."""
     unique_for: float | timedelta | None = None
     """Seconds after a call in which an equal call sends nothing and returns the result of the first."""
     unique_by: str | Sequence[str] | None = None
@@ -249,6 +253,7 @@ def check_task(task: TaskLike) -> None:
             check_task_pool(task.pool)
         make_limits(partial(explicit_option, task), task.run)
         make_uniqueness(partial(explicit_option, task), task.run)
+        make_lane_rule(partial(explicit_option, task), task.run)
     except (TypeError, ValueError) as exc:
         raise type(exc)(f"task {task.name}: {exc}") from None
     for name, why in _WITHOUT_EFFECT.items():
@@ -400,11 +405,13 @@ def make_task_policy(task: TaskLike, app: AppLike) -> TaskPolicy:
     failure = choose("acks_on_failure", "task_acks_on_failure")
     timeout = choose("acks_on_timeout", "task_acks_on_timeout")
     expires = explicit_option(task, "expires")
+    lane, acks_late = make_lane_rule(partial(explicit_option, task), task.run), choose("acks_late", "task_acks_late")
     return TaskPolicy(
         name=task.name,
+        lane=lane,
         time_limit_s=explicit_option(task, "time_limit") or None,
         soft_time_limit_s=explicit_option(task, "soft_time_limit") or None,
-        acks_late=choose("acks_late", "task_acks_late"),
+        acks_late=(acks_late or None) if lane is not None and lane.is_ordered else acks_late,
         acks_on_failure=both if failure is None else failure,
         acks_on_timeout=both if timeout is None else timeout,
         keep_failures=bool(choose("keep_failures", "task_keep_failures")),

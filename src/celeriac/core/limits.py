@@ -66,14 +66,17 @@ def key_arguments(function: Callable[..., Any], names: object) -> tuple[KeyArgum
 
 def argument_key(arguments: Sequence[KeyArgument], args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
     """Return a key that is equal for calls in which these arguments are equal, however they are passed."""
-    return digest_of(
-        [
-            args[one.position]
-            if one.position is not None and one.position < len(args)
-            else kwargs.get(one.name, one.default)
-            for one in arguments
-        ]
-    )
+    return digest_of(argument_values(arguments, args, kwargs))
+
+
+def argument_values(arguments: Sequence[KeyArgument], args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Any]:
+    """Return the values of these arguments in a call, whether they are passed by position, by name or by default."""
+    return [
+        args[one.position]
+        if one.position is not None and one.position < len(args)
+        else kwargs.get(one.name, one.default)
+        for one in arguments
+    ]
 
 
 def digest_of(value: object) -> str:

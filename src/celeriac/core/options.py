@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import re
+import warnings
 from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime, timedelta
 from functools import lru_cache
 from typing import Any
 
 from celeriac.model.canvas import NODES, as_signatures
-from celeriac.model.errors import UnknownOption
+from celeriac.model.errors import BrokerMisconfigured, NoEffectWarning, UnknownOption
+from celeriac.model.facts import BrokerFacts
 from celeriac.model.iso import parse_iso
 from celeriac.model.message import PRIORITY_MAX
+from celeriac.model.policy import TaskPolicy
 from celeriac.model.tolerance import refuse_or_warn
 
 CALL_OPTIONS: frozenset[str] = frozenset(
@@ -63,6 +67,8 @@ CALL_OPTIONS: frozenset[str] = frozenset(
         "message_id",
         "expiration",
         "declare",
+        "fair_key",
+        "order_key",
     }
 )
 """The options of `apply_async`. Any other name becomes a message property."""
@@ -86,6 +92,7 @@ TASK_OPTIONS: frozenset[str] = frozenset(
         "dont_autoretry_for",
         "exchange",
         "expires",
+        "fair_by",
         "filter",
         "ignore_result",
         "immediate",
@@ -95,6 +102,7 @@ TASK_OPTIONS: frozenset[str] = frozenset(
         "max_concurrency",
         "max_retries",
         "name",
+        "ordered_by",
         "pool",
         "priority",
         "pydantic",
@@ -131,6 +139,20 @@ TASK_OPTIONS: frozenset[str] = frozenset(
 
 _NEW_OPTIONS = frozenset({"limit_by", "max_concurrency", "rate_scope", "unique_by", "unique_for"})
 """Task options that Celery lacks. Only one edit counts as a typo of them, because add-ons use names like `unique_on`."""
+
+_GUESSES = (
+    (r"fair(ness|ly)?(_(by|on|per|for|keys?|shares?))?", ("fair_by", "fair_key")),
+    (r"order(ed|ing)?_(by|on|per|for|keys?)|ordered|fifo(_by|_key)?", ("ordered_by", "order_key")),
+    (r"limit(ed)?_(by|on|per|keys?)", ("limit_by",)),
+    (r"debounced?_(by|on|per|keys?)", ("debounce_by",)),
+    (r"debounced?_(max\w*|limit|timeout)|max_debounce", ("debounce_max",)),
+    (r"debounced?(_(for|s|secs|seconds|delay|wait|time|period|window|interval))?", ("debounce",)),
+    (r"durab(le|ility)|is_durable", ("durable",)),
+)
+"""Names that people guess for an option, and the task or call options that they mean.
+
+They cause only a warning, because an application may have given such a name a meaning of its own.
+"""
 
 
 _COUNTDOWN_S_MIN = -(2**31)
@@ -197,11 +219,42 @@ def check_options(options: Mapping[str, Any]) -> None:
             check(name, value)
 
 
+def check_lane_options(policy: TaskPolicy, options: Mapping[str, Any]) -> None:
+    """Raise ValueError if the options of a call conflict with its lane."""
+    keys, rule = [name for name in ("fair_key", "order_key") if options.get(name) is not None], policy.lane
+    if rule is not None:
+        own, same = ("ordered_by", "order_key") if rule.is_ordered else ("fair_by", "fair_key")
+        keys = [own, *(name for name in keys if name != same)]
+    elif policy.limits is not None and policy.limits.by:
+        keys.append("limit_by")
+    if len(keys) > 1:
+        raise ValueError(f"task {policy.name}: {keys[0]} cannot be combined with {keys[1]}; use one of them")
+    for name in ("priority", "countdown", "eta") if keys in (["ordered_by"], ["order_key"]) else ():
+        if options.get(name) not in (None, 0, "normal"):
+            raise ValueError(
+                f"task {policy.name}: {name} cannot be combined with {keys[0]}, whose calls run in the order in which "
+                f"they are sent; leave out {name}"
+            )
+
+
+def require_lanes(facts: BrokerFacts, task: str, *, is_ordered: bool) -> None:
+    """Raise BrokerMisconfigured if a broker cannot keep the order of a task, or warn if it gives no fair shares."""
+    if is_ordered and facts.lanes != "ordered":
+        raise BrokerMisconfigured(
+            f"task {task}: the {facts.name} broker cannot keep the order that ordered_by and order_key promise; "
+            "use Redis, PostgreSQL, MySQL or SQLite, or give the task a queue that one worker with one slot consumes"
+        )
+    if facts.lanes == "none":
+        text = f"task {task}: fair_by and fair_key have no effect on the {facts.name} broker; use a queue for each tier"
+        warnings.warn(text, NoEffectWarning, stacklevel=2)
+
+
 def check_name(name: str, known: frozenset[str], what: str) -> None:
-    """Raise `UnknownOption` if `name` is not in `known` but is close enough to a known name to be a typo."""
+    """Raise `UnknownOption` if `name` is close enough to one in `known` to be a typo, or warn if it is a guess at one."""
     if name not in known:
-        meant = _nearest_of(name, known)
-        if meant is not None:
+        if (meant := _guessed(name, known)) is not None:
+            warnings.warn(f"{what} {name!r} has no effect: did you mean {meant!r}?", NoEffectWarning, stacklevel=4)
+        elif (meant := _nearest_of(name, known)) is not None:
             refuse_or_warn(UnknownOption(f"unknown {what} {name!r}: did you mean {meant!r}?"), "it has no effect")
 
 
@@ -270,6 +323,12 @@ def nearest(name: str, known: Iterable[str]) -> str | None:
 @lru_cache(maxsize=1024)  # programs repeat the same names; bounded because names can be arbitrary
 def _nearest_of(name: str, known: frozenset[str]) -> str | None:
     return nearest(name, known)
+
+
+@lru_cache(maxsize=1024)
+def _guessed(name: str, known: frozenset[str]) -> str | None:
+    meanings = next((meanings for pattern, meanings in _GUESSES if re.fullmatch(pattern, name)), ())
+    return next((meant for meant in meanings if meant in known), None)
 
 
 def _edits_allowed(length: int) -> int:
@@ -376,6 +435,11 @@ def _check_mapping(name: str, value: Any) -> None:
         raise TypeError(f"{name}={value!r} is not a mapping")
 
 
+def _check_key(name: str, value: Any) -> None:
+    if isinstance(value, Mapping) and not (value and all(isinstance(each, str) for each in value)):
+        raise TypeError(f"{name} is a mapping, so its keys must be the names of parameters, as in {{'account': 7}}")
+
+
 def _check_limit(name: str, value: Any) -> None:
     if value == "":
         return
@@ -426,6 +490,8 @@ CHECKS: Mapping[str, Callable[[str, Any], None]] = {
     "group_index": _check_count,
     "retries": _check_count,
     "replaced_task_nesting": _check_count,
+    "fair_key": _check_key,
+    "order_key": _check_key,
     "headers": _check_mapping,
     "retry_policy": _check_mapping,
     "time_limit": _check_limit,

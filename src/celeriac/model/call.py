@@ -69,6 +69,9 @@ class Call(Struct, frozen=True, gc=False, kw_only=True):
     exchange: str = ""
     """The exchange to publish to. If empty, the message goes directly to `queue`."""
     routing_key: str = ""
+    lane: str = ""
+    ordered: bool = False
+    """See `Message.lane` and `Message.ordered`."""
 
 
 class RequestFields(Struct, frozen=True, gc=False):
@@ -113,6 +116,8 @@ class RequestFields(Struct, frozen=True, gc=False):
     """The language that the producer's library declares."""
     protocol: int = 2
     """The version of the message protocol: 1 or 2."""
+    lane: str = ""
+    """The lane that the broker has delivered the message from."""
 
     @property
     def is_linked(self) -> bool:

@@ -50,6 +50,18 @@ class TaskLimits(Struct, frozen=True):
         return self.concurrency_max > 0 or (self.is_global and self.interval_s > 0)
 
 
+class LaneRule(Struct, frozen=True):
+    """A task's `fair_by` or `ordered_by`."""
+
+    by: tuple[KeyArgument, ...]
+    is_ordered: bool
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The names of the parameters."""
+        return tuple(one.name for one in self.by)
+
+
 class Uniqueness(Struct, frozen=True):
     """Which calls of a task are duplicates of an earlier call."""
 
@@ -90,6 +102,7 @@ class TaskPolicy(Struct, frozen=True, gc=False):
     """Whether the message of a run that has finally failed is kept, if the broker can do that."""
     hidden: HiddenArguments | None = None
     """The arguments that logs, events and the history do not show."""
+    lane: LaneRule | None = None
 
 
 class PoolPolicy(Struct, frozen=True, gc=False):

@@ -65,6 +65,8 @@ def encode_call(call: Call, serializer: Serializer | None = None) -> Message:
         properties=encode_mapping("properties", call.properties) if call.properties else b"",
         exchange=call.exchange,
         routing_key=call.routing_key,
+        lane=call.lane,
+        ordered=call.ordered,
     )
 
 
@@ -169,6 +171,7 @@ def decode_request(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -
         chord=body.get("chord"),
         properties=decode_mapping("properties", message.properties),
         protocol=1,
+        lane=message.lane,
     )
 
 

@@ -112,6 +112,8 @@ def encode_call(call: Call, serializer: Serializer | None = None, protocol: int 
         encode_mapping("properties", call.properties) if call.properties else b"",
         call.exchange,
         call.routing_key,
+        call.lane,
+        call.ordered,
     )
 
 
@@ -384,6 +386,8 @@ def _request(
         chord,
         decode_mapping("properties", message.properties) if message.properties else {},
         fields.lang or "",
+        2,
+        message.lane,
     )
 
 

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from celeriac.adapters.registry import CLIENT_BROKERS
 from celeriac.control.client import ControlChannel
 from celeriac.core.engine.step import new_state
+from celeriac.core.options import require_lanes
 from celeriac.logs.errors import log_server_error
 from celeriac.model.clock import SystemClock
 from celeriac.model.errors import ImproperlyConfigured
@@ -87,6 +88,9 @@ def build_node(worker: WorkController, tasks: Mapping[str, Runnable], host: Node
     require_state_store(app, tasks)
     broker = app.make_broker()
     CLIENT_BROKERS.pop(id(broker), None)  # the worker of a test session outlives the sandboxes of its tests
+    for name, task in tasks.items():
+        if task.policy.lane is not None:
+            require_lanes(broker.facts, name, is_ordered=task.policy.lane.is_ordered)
     backend = app.make_backend()
     if not (broker.facts.shared or config.is_solo):
         raise ImproperlyConfigured(f"{UNREACHABLE}. {UNREACHABLE_HINT}")

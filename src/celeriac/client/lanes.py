@@ -1,0 +1,78 @@
+"""The lane of a call: from the task's `fair_by`, `ordered_by` or `limit_by`, or the call's `fair_key` or `order_key`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+from msgspec.structs import replace
+
+from celeriac.core.lanes import FAIR, LANE_HEADER, ORDER, keyed_lane, lane_of, limit_lane
+from celeriac.core.limits import LIMIT_KEY_HEADER, argument_key
+from celeriac.core.options import check_lane_options, require_lanes
+from celeriac.model.call import Call
+from celeriac.model.policy import TaskPolicy
+from celeriac.settings import Settings
+from celeriac.settings.adapters import broker_facts
+
+
+def with_lane(conf: Settings | None, policy: TaskPolicy, call: Call, options: Mapping[str, Any]) -> Call:
+    """Return a call with its lane.
+
+    Args:
+        conf: The settings that name the broker, or None if the call runs in this process.
+        policy: The task's policy.
+        call: The prepared call.
+        options: The caller's own options. An ordered call silently loses a priority that comes from anywhere else.
+
+    Raises:
+        TypeError, ValueError: The key is invalid, or does not fit the task or the other options.
+        BrokerMisconfigured: The call is ordered, and the broker cannot keep an order.
+    """
+    check_lane_options(policy, options)
+    option = next((name for name in ("order_key", "fair_key") if options.get(name) is not None), None)
+    if option is None and policy.lane is None:
+        return _with_limit_lane(policy, call)
+    try:
+        own = "" if policy.lane is None else lane_of(policy, call.args, call.kwargs)
+        lane = own if option is None else _lane_of_key(policy, option, options[option])
+    except TypeError as exc:
+        raise TypeError(f"task {call.task}: {exc}") from None
+    if own and lane != own:
+        raise ValueError(f"task {call.task}: {option} is not the key that its arguments give; leave it out")
+    if conf is not None:
+        require_lanes(conf.derived(broker_facts), call.task, is_ordered=lane.startswith(ORDER))
+    return _in_lane(call, lane)
+
+
+def with_retry_lane(policy: TaskPolicy, call: Call, lane: str) -> Call:
+    """Return the retry of a message from `lane`. An ordered one stays there, whatever its arguments are now."""
+    if not lane.startswith(ORDER):
+        if policy.lane is not None:
+            lane = lane_of(policy, call.args, call.kwargs)
+        elif not lane.startswith(FAIR):
+            call = _with_limit_lane(policy, call)
+            lane = call.lane or lane
+    return _in_lane(call, lane) if lane else call
+
+
+def _lane_of_key(policy: TaskPolicy, option: str, key: object) -> str:
+    if not isinstance(key, Mapping):
+        names = ("key",) if policy.lane is None else policy.lane.names
+        values = key if len(names) > 1 and isinstance(key, (list, tuple)) else (key,)
+        key = dict(zip(names, values, strict=False))
+    return keyed_lane(ORDER if option == "order_key" else FAIR, key)
+
+
+def _with_limit_lane(policy: TaskPolicy, call: Call) -> Call:
+    if policy.limits is not None and policy.limits.by:
+        with suppress(Exception):  # the worker then reads the arguments, or warns that it cannot
+            key = argument_key(policy.limits.by, call.args, call.kwargs)
+            return _in_lane(replace(call, headers={**call.headers, LIMIT_KEY_HEADER: key}), limit_lane(call.task, key))
+    return call
+
+
+def _in_lane(call: Call, lane: str) -> Call:
+    ordered, headers = lane.startswith(ORDER), {**call.headers, LANE_HEADER: lane}
+    return replace(call, lane=lane, ordered=ordered, headers=headers, priority=None if ordered else call.priority)

@@ -1,0 +1,95 @@
+"""The names of lanes: ``fair:PARAMETER:DIGEST``, ``order:PARAMETER:DIGEST`` and ``limit:TASK:DIGEST``.
+
+A name holds a digest and not the value, which may be long or secret. Names must stay the same across releases, because
+an ordered key whose lane changes loses its order.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from datetime import date, datetime, timezone
+from decimal import Decimal
+from enum import Enum
+from functools import lru_cache
+from typing import Any
+from uuid import UUID
+
+from celeriac.core.limits import argument_key, argument_values, digest_of
+from celeriac.model.policy import LaneRule, TaskPolicy
+
+LANE_HEADER = "celeriac_lane"
+"""The header in which a sender passes the lane, for workers that cannot decode the body."""
+FAIR = "fair:"
+ORDER = "order:"
+LIMIT = "limit:"
+
+_LABEL_CHARS_MAX = 40
+_NOT_IN_LABEL = re.compile(r"[^\w.,-]", re.ASCII)
+_SOURCE_CHARS = 16
+
+
+def lane_of(policy: TaskPolicy, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+    """Return the lane to which a call of a task is sent, or "" for none.
+
+    Raises:
+        TypeError: The argument of `fair_by` or `ordered_by` cannot be a key.
+        Exception: The argument of `limit_by` cannot be compared.
+    """
+    if (rule := policy.lane) is not None:
+        values = argument_values(rule.by, args, kwargs)
+        return keyed_lane(ORDER if rule.is_ordered else FAIR, dict(zip(rule.names, values, strict=True)))
+    if policy.limits is not None and policy.limits.by:
+        return limit_lane(policy.name, argument_key(policy.limits.by, args, kwargs))
+    return ""
+
+
+def keyed_lane(kind: str, key: Mapping[str, Any]) -> str:
+    """Return the `FAIR` or `ORDER` lane for these parameter names and values. Raises TypeError for an invalid value."""
+    names = tuple(sorted(key))
+    return _prefix(kind, names) + digest_of([(name, _as_text(name, key[name])) for name in names])
+
+
+def is_lane_of(rule: LaneRule, lane: str) -> bool:
+    """Return whether a lane has the kind and the parameters of a task's `fair_by` or `ordered_by`."""
+    return lane.startswith(_prefix(ORDER if rule.is_ordered else FAIR, rule.names))
+
+
+def limit_lane(task: str, key: str) -> str:
+    """Return the lane of a task's limit. `key` is the `argument_key` under `limit_by`, or ""."""
+    return _prefix(LIMIT, (task,)) + digest_of([task, key])
+
+
+def lane_within(limit: str, source: str) -> str:
+    """Return the lane in which a message from the lane `source` waits for a limit. Fair lanes go on taking turns there."""
+    return f"{limit}:{digest_of(source)[:_SOURCE_CHARS]}" if source.startswith(FAIR) else limit
+
+
+@lru_cache(maxsize=1024)
+def _prefix(kind: str, names: tuple[str, ...]) -> str:
+    return f"{kind}{_NOT_IN_LABEL.sub('_', ','.join(sorted(names)))[-_LABEL_CHARS_MAX:]}:"
+
+
+def _as_text(name: str, value: Any) -> object:
+    """Return a key in the form that every serializer and language preserves, so that 7 and "7" share a lane."""
+    if isinstance(value, Enum):
+        return _as_text(name, value.value)
+    if value is None or isinstance(value, str):
+        return value
+    if isinstance(value, (list, tuple)):
+        return [_as_text(name, item) for item in value]
+    if isinstance(value, (int, float, Decimal)):
+        text = format(Decimal(repr(float(value)) if isinstance(value, float) else value), "f")
+        return text.rstrip("0").rstrip(".") if "." in text else text
+    if isinstance(value, datetime) and value.tzinfo is not None:
+        return value.astimezone(timezone.utc).isoformat()
+    if isinstance(value, date):
+        return value.isoformat()
+    if isinstance(value, UUID):
+        return str(value)
+    if isinstance(value, bytes):
+        return value.decode("utf-8", "surrogateescape")
+    raise TypeError(
+        f"{name} is a {type(value).__name__}, which cannot be the key of a fair share or an order; "
+        "use text, a number, a UUID, a date or a tuple of these"
+    )
