@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
-from celeriac.adapters.memory.queue import StoredMessage
-from celeriac.adapters.memory.store import CancelFlag, MemoryStore
+from celeriac.adapters.memory.store import CancelFlag, MemoryStore, StoredMessage
 from celeriac.model.message import DeadLetter, Depth, MessageState, PeekedMessage
 from celeriac.model.ports.lanes import Lane
 from celeriac.runtime.wakeup import Wakeup

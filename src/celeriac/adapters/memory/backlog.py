@@ -6,8 +6,7 @@ import heapq
 from collections.abc import Sequence
 
 from celeriac.adapters.base.backlog import Position, decode_position, encode_cursor, spread
-from celeriac.adapters.memory.queue import MemoryQueue
-from celeriac.adapters.memory.store import MemoryStore
+from celeriac.adapters.memory.store import MemoryQueue, MemoryStore
 from celeriac.model.message import WaitingState
 from celeriac.model.ports.backlog import Change, QueueMeasure, ScannedMessage, ScanStep
 
