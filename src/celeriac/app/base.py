@@ -615,7 +615,7 @@ class Celeriac(MissingAttributeHints):
         **options: Any,
     ) -> Result[Any]:
         """Send a task by name without blocking the event loop. See `send_task`."""
-        if resolve_options_by_name(self, name).policy.unique is not None:
+        if resolve_options_by_name(self, name).policy.compares_calls:
             return await self.producer.run_sync(lambda: self._send_by_name(name, args, kwargs, options))
         return await self.producer.sending(lambda: self._send_by_name(name, args, kwargs, options))
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from celeriac.client.calls import make_call, record_child, send_unique
+from celeriac.client.calls import make_call, record_child, send_debounced, send_unique
+from celeriac.client.debounce import debounced_options
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.model.context import peek_run
@@ -24,9 +25,13 @@ def publish_call(
 
     For a duplicate of a unique call, nothing is published, and the result is that of the earlier call.
     """
-    message, retries, ignored, on_published = make_call(app, resolved, args, kwargs, options, task)
+    debounce = resolved.policy.debounce
+    delayed = None if task is None or debounce is None else debounced_options(task, debounce, options)
+    message, retries, ignored, on_published = make_call(app, resolved, args, kwargs, delayed or options, task)
     task_id = message.id
-    if task is None or resolved.policy.unique is None:
+    if task is not None and delayed is not None:
+        send_debounced(task, message, retries, on_published, args, kwargs, options)
+    elif task is None or resolved.policy.unique is None:
         app.producer.send(message, retries, on_published)
     else:
         task_id = send_unique(task, message, retries, on_published, args, kwargs, options)

@@ -191,7 +191,7 @@ async def aapply_node(
     if "transaction" in options:  # the caller's connection must stay on the caller's thread
         return send_node(node, app, args, kwargs, options)
     if isinstance(node, Leaf):
-        if resolve_options_by_name(app, node.task).policy.unique is not None:
+        if resolve_options_by_name(app, node.task).policy.compares_calls:
             return await app.producer.run_sync(lambda: send_node(node, app, args, kwargs, options))
         return await app.producer.sending(lambda: send_node(node, app, args, kwargs, options))
     ready = _prepare_workflow(node, app, args, kwargs, options)

@@ -7,6 +7,7 @@ from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
+from celeriac.client.debounce import send_last
 from celeriac.client.embedded_calls import with_models
 from celeriac.client.hidden import with_hidden
 from celeriac.client.lanes import with_lane
@@ -15,7 +16,7 @@ from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.client.retry_policy import PublishRetries
 from celeriac.client.signals import before_publish
-from celeriac.client.unique import send_once, unique_key
+from celeriac.client.unique import OWN_IDENTITY, call_key, send_once
 from celeriac.core.prepare import prepare
 from celeriac.model.call import Call
 from celeriac.model.context import get_current_run, get_worker_run, peek_run
@@ -94,7 +95,9 @@ def send_unique(
 ) -> str:
     """Publish the message of a task with `unique_for`, unless an equal call was sent. Return the id of the one task."""
     app, uniqueness = task.app, task.policy.unique
-    key = None if uniqueness is None else unique_key(uniqueness, task, args, kwargs, options)
+    key = None
+    if uniqueness is not None and not any(options.get(name) for name in OWN_IDENTITY):
+        key = call_key("unique_for", uniqueness.by, task, args, kwargs)
     if uniqueness is None or key is None:
         app.producer.send(message, retries, on_published)
         return message.id
@@ -112,9 +115,29 @@ def send_unique(
     return task_id
 
 
+def send_debounced(
+    task: TaskLike,
+    message: Message,
+    retries: PublishRetries,
+    on_published: Callable[[], None] | None,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    options: Mapping[str, Any],
+) -> None:
+    """Publish the message of a task with `debounce`, also inside a batch, and cancel the call that it supersedes."""
+    debounce, publish = task.policy.debounce, partial(task.app.producer.send_now, message, retries)
+    key = None if debounce is None else call_key("debounce", debounce.by, task, args, kwargs)
+    if debounce is None or key is None:
+        publish()
+    else:
+        send_last(task, debounce, key, message.id, publish, may_repeat=bool(options.get("task_id")))
+    if on_published is not None:
+        on_published()
+
+
 def can_roll_back(task: TaskLike, transactions: ImplicitTransactions) -> bool:
     """Return whether a rollback undoes everything that sending `task` does."""
-    if task.resolved().always_eager:
+    if task.resolved().always_eager or task.policy.debounce is not None:
         return False
     needed_by = f"option unique_for of task {task.name}"
     return task.policy.unique is None or transactions.includes(task.app.state_store.open(needed_by))

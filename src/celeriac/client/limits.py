@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from datetime import timedelta
 from functools import partial
 from typing import Any, TypeVar
 
 from celeriac.core.durations import seconds_of
 from celeriac.core.limits import key_arguments, rate_interval_s
-from celeriac.model.policy import LaneRule, TaskLimits, Uniqueness
+from celeriac.model.policy import Debounce, LaneRule, TaskLimits, Uniqueness
 
 T = TypeVar("T")
+
+_DEBOUNCE_MAX_FACTOR = 10
 
 
 def make_limits(
@@ -68,6 +71,29 @@ def make_uniqueness(option: Callable[[str], Any], function: Callable[..., Any]) 
     if option("unique_for") is None:
         raise ValueError("unique_by needs unique_for, the number of seconds in which equal calls give one task")
     return Uniqueness(for_s, by) if for_s else None
+
+
+def make_debounce(option: Callable[[str], Any], function: Callable[..., Any]) -> Debounce | None:
+    """Return which calls of a task are superseded, or None if it is not debounced. Arguments as for `make_limits`."""
+    if option("debounce") is None:
+        for name in ("debounce_by", "debounce_max"):
+            if option(name) is not None:
+                raise ValueError(f"{name} needs debounce, the number of seconds for which a call waits for a later one")
+        return None
+    wait_s = _parsed(option, "debounce", seconds_of)
+    max_s = _DEBOUNCE_MAX_FACTOR * wait_s
+    if option("debounce_max") is not None:
+        max_s = _parsed(option, "debounce_max", seconds_of)
+    if not wait_s:
+        raise ValueError("debounce: 0 is not a positive duration; use None to run every call")
+    if max_s <= wait_s:
+        raise ValueError(f"debounce_max: {max_s:g} s is not above debounce ({wait_s:g} s); raise it or leave it out")
+    if option("unique_for"):
+        raise ValueError("debounce cannot be combined with unique_for; remove one of them")
+    if isinstance(expires := option("expires"), (int, float, timedelta)) and 0 < seconds_of(expires) <= wait_s:
+        raise ValueError(f"expires: every call would expire within its debounce ({wait_s:g} s); raise it")
+    by = None if option("debounce_by") is None else _parsed(option, "debounce_by", partial(key_arguments, function))
+    return Debounce(wait_s, max_s, by)
 
 
 def _parsed(option: Callable[[str], Any], name: str, parse: Callable[[Any], T]) -> T:

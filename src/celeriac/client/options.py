@@ -13,7 +13,7 @@ from typing import Any, ClassVar, Literal
 
 from msgspec import structs
 
-from celeriac.client.limits import make_lane_rule, make_limits, make_uniqueness
+from celeriac.client.limits import make_debounce, make_lane_rule, make_limits, make_uniqueness
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.client.retry_policy import NO_RETRIES, PublishRetries, publish_retries
@@ -95,6 +95,12 @@ class TaskOptions:
     """Seconds after a call in which an equal call sends nothing and returns the result of the first."""
     unique_by: str | Sequence[str] | None = None
     """The parameters that `unique_for` compares. None compares all arguments."""
+    debounce: float | timedelta | None = None
+    """Seconds for which a call waits. An equal call within that time supersedes it."""
+    debounce_by: str | Sequence[str] | None = None
+    """The parameters that `debounce` compares. None compares all arguments, and ``()`` none."""
+    debounce_max: float | timedelta | None = None
+    """The most seconds that a stream of calls can put off a run. Defaults to ten times `debounce`."""
     Request: Any = None
     """A subclass of `celeriac.worker.request.Request`, or its dotted name, whose hooks the worker calls."""
 
@@ -254,6 +260,7 @@ def check_task(task: TaskLike) -> None:
         make_limits(partial(explicit_option, task), task.run)
         make_uniqueness(partial(explicit_option, task), task.run)
         make_lane_rule(partial(explicit_option, task), task.run)
+        make_debounce(partial(explicit_option, task), task.run)
     except (TypeError, ValueError) as exc:
         raise type(exc)(f"task {task.name}: {exc}") from None
     for name, why in _WITHOUT_EFFECT.items():
@@ -424,5 +431,6 @@ def make_task_policy(task: TaskLike, app: AppLike) -> TaskPolicy:
         send_events=bool(task.send_events),
         limits=make_limits(partial(explicit_option, task), task.run, conf),
         unique=make_uniqueness(partial(explicit_option, task), task.run),
+        debounce=make_debounce(partial(explicit_option, task), task.run),
         hidden=HiddenArguments.of(conf["task_hidden_arguments"], task.run),
     )

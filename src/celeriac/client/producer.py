@@ -310,6 +310,12 @@ class MessageProducer:
         transactions = self.transactions()
         return None if transactions is None or transactions.current() is None else transactions
 
+    def is_in_transaction(self) -> bool:
+        """Return whether a rollback could undo what the caller publishes now."""
+        batch = self._own_batch()
+        is_given = batch is not None and batch.is_open and batch.transaction is not None
+        return is_given or self.open_transaction() is not None
+
     def collect_messages(self, call: Callable[[], object]) -> list[Message]:
         """Run `call` and return the messages that it sends, without publishing them. They count as published."""
         batch = Batch(self, _batch.get())

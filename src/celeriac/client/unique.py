@@ -22,7 +22,7 @@ from celeriac.model.errors import BackendError, BackendUnavailable, ImproperlyCo
 from celeriac.model.ids import random_id
 from celeriac.model.introspection import signature_of
 from celeriac.model.message import Message
-from celeriac.model.policy import Uniqueness
+from celeriac.model.policy import KeyArgument
 from celeriac.model.ports import AtomicKvStore, BrokerAdmin
 from celeriac.model.shield import shield
 from celeriac.model.states import PENDING, RETRY
@@ -42,29 +42,31 @@ _PURGE_KEY = "unique-purge:"
 _PURGE_KEEP_S = 366 * 86400.0
 """Longer than the periods of tasks, which the process that purges may not know."""
 _SURVIVORS_MAX = 1000
-_OWN_IDENTITY = ("task_id", "link", "link_error", "chain", "chord", "group_id")
+OWN_IDENTITY = ("task_id", "link", "link_error", "chain", "chord", "group_id")
 """Options of a call that others depend on. Such a call is always sent."""
 
 
-def unique_key(
-    uniqueness: Uniqueness, task: TaskLike, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
+def call_key(
+    option: str, by: Sequence[KeyArgument] | None, task: TaskLike, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> str | None:
-    """Return the key that equal calls of `task` share, or None if this call must be sent in any case."""
-    if any(options.get(name) for name in _OWN_IDENTITY):
-        return None
+    """Return the key that equal calls of `task` share, or None if the arguments cannot be compared.
+
+    `option` is ``unique_for`` or ``debounce``, and `by` has the arguments to compare, or is None for all.
+    """
+    kind = option.partition("_")[0]
     try:
-        if uniqueness.by is not None:
-            return f"unique:{task.name}:{argument_key(uniqueness.by, args, kwargs)}"
+        if by is not None:
+            return f"{kind}:{task.name}:{argument_key(by, args, kwargs)}"
         arguments: object = (args, kwargs)
         # Arguments that do not fit the signature are compared as they were passed.
         with suppress(TypeError):
             bound = signature_of(task.run).bind(*args, **kwargs)
             bound.apply_defaults()
             arguments = bound.arguments
-        return f"unique:{task.name}:{digest_of(arguments)}"
+        return f"{kind}:{task.name}:{digest_of(arguments)}"
     except Exception as exc:  # noqa: BLE001 - reading an object's state runs its code
-        text = "Task %s is sent despite unique_for: its arguments cannot be compared (%r); name others in unique_by"
-        log.warning(text, task.name, exc, extra={"action": "unique_not_compared"})
+        text = "Task %s is sent despite %s: its arguments cannot be compared (%r); name others in %s_by"
+        log.warning(text, task.name, option, exc, kind, extra={"action": f"{kind}_not_compared"})
         return None
 
 
@@ -73,7 +75,7 @@ def send_once(app: AppLike, key: str, for_s: float, message: Message, publish: C
 
     Args:
         app: The app.
-        key: The result of `unique_key`.
+        key: The result of `call_key`.
         for_s: Seconds in which equal calls give one task.
         message: The message that `publish` sends.
         publish: Publishes the message. Its errors propagate.

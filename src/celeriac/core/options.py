@@ -87,6 +87,9 @@ TASK_OPTIONS: frozenset[str] = frozenset(
         "base",
         "bind",
         "compression",
+        "debounce",
+        "debounce_by",
+        "debounce_max",
         "default_retry_delay",
         "delivery_mode",
         "dont_autoretry_for",
@@ -137,7 +140,9 @@ TASK_OPTIONS: frozenset[str] = frozenset(
 )
 """The options of the task decorator. Any other name becomes an attribute of the task."""
 
-_NEW_OPTIONS = frozenset({"limit_by", "max_concurrency", "rate_scope", "unique_by", "unique_for"})
+_NEW_OPTIONS = frozenset(
+    {"debounce", "debounce_by", "debounce_max", "limit_by", "max_concurrency", "rate_scope", "unique_by", "unique_for"}
+)
 """Task options that Celery lacks. Only one edit counts as a typo of them, because add-ons use names like `unique_on`."""
 
 _GUESSES = (

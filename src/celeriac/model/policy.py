@@ -71,6 +71,17 @@ class Uniqueness(Struct, frozen=True):
     """The arguments that are compared, or None for all."""
 
 
+class Debounce(Struct, frozen=True):
+    """Which calls of a task are superseded by a later call."""
+
+    wait_s: float
+    """The time after a call in which a later one supersedes it."""
+    max_s: float
+    """The longest time from the first call of a burst until a call is due."""
+    by: tuple[KeyArgument, ...] | None = None
+    """The arguments that are compared, or None for all."""
+
+
 class TaskPolicy(Struct, frozen=True, gc=False):
     """The resolved options of one task that a node needs. None means that the worker's default applies."""
 
@@ -103,6 +114,12 @@ class TaskPolicy(Struct, frozen=True, gc=False):
     hidden: HiddenArguments | None = None
     """The arguments that logs, events and the history do not show."""
     lane: LaneRule | None = None
+    debounce: Debounce | None = None
+
+    @property
+    def compares_calls(self) -> bool:
+        """Whether a sender compares each call with earlier ones, for which it waits for the state store."""
+        return self.unique is not None or self.debounce is not None
 
 
 class PoolPolicy(Struct, frozen=True, gc=False):

@@ -13,6 +13,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.client.control import make_control_channel
+from celeriac.client.debounce import successor_of
 from celeriac.client.hidden import hidden_of
 from celeriac.control.client import NO_REPLY_TTL_S, request_replies, send_request
 from celeriac.control.messages import Request
@@ -59,6 +60,7 @@ _STATES = {
     "running": "RUNNING",
     "reserved": "RESERVED",
     "not_due": "SCHEDULED",
+    "superseded": REVOKED,
     "unknown_task": "PARKED",
     "dead_letter": "DEAD",
     "earlier_step": PENDING,
@@ -134,6 +136,8 @@ class TaskOperations:
         if reason.message is not None:
             return reason
         state = state or self._final_state(task_id)  # it may have finished during the search
+        if state == REVOKED and (later := successor_of(self._connections.app, task_id)):
+            return Reason("finished", f"it is not waiting: it was superseded by the later call {later} (debounce)")
         if state is not None:
             return Reason("finished", f"it is not waiting: it has finished with the state {state}")
         if reason.text:

@@ -17,6 +17,7 @@ from weakref import WeakKeyDictionary
 
 from msgspec import Struct
 
+from celeriac.client.debounce import successor_of
 from celeriac.client.hidden import hide_in_answer
 from celeriac.client.protocols import AppLike
 from celeriac.model.errors import CeleriacError
@@ -52,7 +53,7 @@ _WORKFLOW_SEARCH_S = 2.0
 
 Kind = Literal[
     "finished", "running", "reserved", "queued", "not_due", "paused", "limited", "no_worker", "unknown_task",
-    "earlier_step", "step_failed", "group", "dead_letter", "not_searched", "not_found",
+    "earlier_step", "step_failed", "group", "dead_letter", "not_searched", "not_found", "superseded",
 ]  # fmt: skip
 
 
@@ -343,12 +344,19 @@ class Explainer:
     def _describe(self, depth: Depth, found: PeekedMessage) -> Reason:
         if found.state == "claimed":
             return self._describe_claimed(depth.queue, found.message)
+        task = self._app.tasks.get(found.message.task)
+        debounce = None if task is None else task.policy.debounce
+        if (task is None or debounce is not None) and (later := successor_of(self._app, found.message.id)):
+            return Reason("superseded", f"was superseded by the later call {later} (debounce), and will not run")
         if found.state == "delayed" and found.due_at is not None:
             due = _format_timestamp(found.due_at)
             if found.crashes:
                 return Reason("not_due", f"is not due until {due}, because the process of its last run died")
             if not found.attempt:
-                return Reason("not_due", f"is not due until {due}{_retry_note(found.message)}")
+                note = _retry_note(found.message)
+                if debounce is not None and not note:
+                    note = f": it waits for its debounce time ({debounce.wait_s:g} s), and a later call supersedes it"
+                return Reason("not_due", f"is not due until {due}{note}")
             limit = self._limit_of(found.message) or "a rate limit or concurrency limit"
             return Reason("limited", f"is held back by {limit}; a worker looks at it again at {due}")
         waiting, obstacle = f"is waiting in queue {depth.queue!r} ({depth.ready} ready)", self._obstacle([depth])

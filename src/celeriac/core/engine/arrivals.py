@@ -22,6 +22,8 @@ from celeriac.model.policy import TaskPolicy
 from celeriac.model.states import FAILURE, REVOKED
 
 _EXPIRED = FinalState(REVOKED, "TaskRevokedError", ("expired",))
+_SUPERSEDED = FinalState(REVOKED, "TaskRevokedError", ("superseded by a later call, or revoked",))
+"""A cancellation does not record its cause."""
 _ONCE_MEMORY = 16.0
 """The approximate number of arrivals over which the share of at-most-once tasks is averaged."""
 _PINNED_HOLD_S = 0.5
@@ -117,7 +119,7 @@ def _handle_special(
     Return its job if that is to run and its task has limits.
     """
     if arrival.delivery.cancelled:
-        _end(state, arrival, head, task, REVOKED_FINAL, now, out)
+        _end(state, arrival, head, task, _SUPERSEDED if task and task.debounce else REVOKED_FINAL, now, out)
     elif head.expires_at is not None and head.expires_at <= now.wall:
         _end(state, arrival, head, task, _EXPIRED, now, out)
     elif task is None:

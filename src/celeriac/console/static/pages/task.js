@@ -21,6 +21,7 @@ const REASONS = {
   step_failed: ["A step of its workflow has failed", "bad"],
   group: ["A group of tasks", "muted"],
   dead_letter: ["Dead letter", "bad"],
+  superseded: ["Superseded by a later call", "wait"],
   not_searched: ["Possibly in a long queue", "wait"],
   not_found: ["Not found", "muted"],
 };

@@ -1,0 +1,171 @@
+"""Sending of debounced tasks: every call is published with a delay, and then cancels the call before it.
+
+``debounce:<task>:<key>`` holds the burst that is in progress, and expires when its last call is due. A sender takes a
+ticket from the burst's counter, publishes, and only then enters its call. Of two calls, the one with the lower ticket is
+cancelled, in whichever order they are entered. So a call is only ever cancelled in favor of a message that was published
+after the call began, and a sender that stops at any step causes at most an extra run.
+
+``debounce-call:<id>`` holds the id of the call that superseded this one.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from celeriac.client.protocols import AppLike, TaskLike
+from celeriac.client.unique import OWN_IDENTITY
+from celeriac.model.errors import BackendError, ImproperlyConfigured, OperationalError
+from celeriac.model.policy import Debounce
+from celeriac.model.ports import AtomicKvStore, Broker, BrokerAdmin
+from celeriac.model.shield import shield
+from celeriac.model.ticks import TICK_HEADER
+from celeriac.runtime.throttle import LogThrottle
+
+log = logging.getLogger("celeriac.client")
+
+_KEEP_S = 3600.0
+"""How long cancellations and counters outlast their burst."""
+_TRIES_MAX = 100
+"""A try fails only because another sender has succeeded."""
+_CALL_KEY = "debounce-call:"
+_warnings = LogThrottle(1, 60.0)
+
+
+class _Burst(msgspec.Struct, frozen=True):
+    name: str
+    """The id of its first call."""
+    ends_at: float
+    """The POSIX time after which a call begins another burst."""
+    ticket: int = 0
+    task_id: str = ""
+    """The call with the highest ticket so far."""
+
+
+def debounced_options(task: TaskLike, debounce: Debounce, options: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Return the options of a call with its delay, or None if others depend on the call, so that it is sent as it is.
+
+    Raises:
+        ValueError: The call has a time of its own, or is part of a transaction.
+    """
+    is_tick = TICK_HEADER in (options.get("headers") or ())  # its id and countdown are those of a scheduler or gateway
+    if any(options.get(name) for name in OWN_IDENTITY if not (is_tick and name == "task_id")):
+        return None
+    for name in ("eta",) if is_tick else ("eta", "countdown"):
+        if options.get(name) is not None:
+            raise ValueError(f"{name}: {task.name} has debounce, which decides when a call runs; leave {name} out")
+    if task.app.producer.is_in_transaction():
+        raise ValueError(
+            f"transaction: {task.name} has debounce, and a rollback would lose the call that this one supersedes; send "
+            "it after the commit, as delay_on_commit does"
+        )
+    return {**options, "countdown": debounce.wait_s + (options.get("countdown") or 0)}
+
+
+def require_cancellations(broker: Broker, task_name: str) -> BrokerAdmin:
+    """Return the broker, or raise ImproperlyConfigured if it cannot cancel the superseded calls of a task."""
+    if not (broker.facts.cancels and isinstance(broker, BrokerAdmin)):
+        raise ImproperlyConfigured(
+            f"option debounce of task {task_name} needs a broker that stores cancellations, which the "
+            f"{broker.facts.name} broker does not; set state_backend, or use another broker"
+        )
+    return broker
+
+
+def send_last(
+    task: TaskLike, debounce: Debounce, key: str, task_id: str, publish: Callable[[], object], *, may_repeat: bool
+) -> None:
+    """Call `publish`, and cancel the call that this one supersedes. Later failures are only logged.
+
+    Args:
+        task: The task.
+        debounce: Its options.
+        key: The name that the calls of one burst share.
+        task_id: The id of the call.
+        publish: Publishes the call at once. Its errors propagate.
+        may_repeat: Whether a call with this id may have been sent before.
+
+    Raises:
+        ImproperlyConfigured: There is no state store, or the broker cannot cancel. Nothing was sent.
+    """
+    app, place = task.app, None
+    shield.mine.enter()  # a time limit must not interrupt the store's connection
+    try:
+        broker = None
+        try:
+            store = app.state_store.open(f"option debounce of task {task.name}")
+            broker = require_cancellations(app.producer.broker(), task.name)
+            # An id that was sent before may be cancelled, and must then supersede nothing.
+            if not may_repeat or store.add_if_absent(_CALL_KEY + task_id, b"", debounce.max_s + _KEEP_S):
+                place = store, _take_ticket(store, key, debounce, task_id, app.times.wall())
+        except (OperationalError, BackendError) as exc:
+            _warn(task, exc)
+        publish()
+        if place is None or broker is None:
+            return
+        store, own = place
+        try:
+            if pair := own and _enter(store, key, own, min(debounce.wait_s, own.ends_at - app.times.wall())):
+                loser, winner = pair
+                broker.cancel([loser], debounce.wait_s + _KEEP_S)
+                store.set(_CALL_KEY + loser, winner.encode(), debounce.wait_s + _KEEP_S)
+                log.debug("Task %s[%s] is superseded by %s", task.name, loser, winner, extra={"action": "superseded"})
+        except (OperationalError, BackendError) as exc:
+            _warn(task, exc)
+    finally:
+        shield.mine.leave()
+
+
+def _take_ticket(store: AtomicKvStore, key: str, debounce: Debounce, task_id: str, now: float) -> _Burst | None:
+    """Join or begin a burst, and return its record as it is with this call as the last. None leaves the call out."""
+    open_s = debounce.max_s - debounce.wait_s
+    for _ in range(_TRIES_MAX):
+        (value,) = store.get_many([key])
+        burst = _decode(value)
+        if burst is None or not now < burst.ends_at <= now + debounce.max_s:  # or begun under another debounce_max
+            burst = _Burst(task_id, now + open_s)
+            if not store.compare_and_set(key, value, msgspec.json.encode(burst), min(debounce.wait_s, open_s)):
+                continue
+        ticket = store.incr(f"debounce-tickets:{burst.name}", 1, debounce.max_s + _KEEP_S)
+        # A ticket is too low only if the store has lost the counter.
+        return _Burst(burst.name, burst.ends_at, ticket, task_id) if ticket > burst.ticket else None
+    return None
+
+
+def _enter(store: AtomicKvStore, key: str, own: _Burst, ttl_s: float) -> tuple[str, str] | None:
+    """Enter a published call. Return the id that is superseded, which may be its own, and the id that supersedes it."""
+    for _ in range(_TRIES_MAX if ttl_s > 0 else 0):
+        (value,) = store.get_many([key])
+        burst = _decode(value)
+        if burst is None or burst.name != own.name:
+            return None
+        if burst.ticket > own.ticket:
+            return own.task_id, burst.task_id
+        if store.compare_and_set(key, value, msgspec.json.encode(own), ttl_s):
+            return (burst.task_id, own.task_id) if burst.task_id else None
+    return None
+
+
+def _decode(value: bytes | None) -> _Burst | None:
+    with suppress(msgspec.DecodeError):  # a record in another format is replaced
+        return None if value is None else msgspec.json.decode(value, type=_Burst)
+    return None
+
+
+def _warn(task: TaskLike, error: Exception) -> None:
+    if _warnings.allow(time.monotonic()):
+        text = "Task %s may run more often than its debounce allows: %s"
+        log.warning(text, task.name, error, extra={"action": "debounce_skipped"})
+
+
+def successor_of(app: AppLike, task_id: str) -> str:
+    """Return the id of the call that has superseded this one, or an empty string if none is known."""
+    with suppress(ImproperlyConfigured, OperationalError, BackendError):  # the caller only explains
+        (value,) = app.state_store.open("debounced tasks").get_many([_CALL_KEY + task_id])
+        return (value or b"").decode()
+    return ""

@@ -1,0 +1,267 @@
+"""Debounced tasks, with the sandbox as the worker."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+from contextlib import suppress
+
+import pytest
+
+from celeriac import Celeriac, chain, chord, group
+from celeriac.exceptions import BackendUnavailable, ImproperlyConfigured, TaskRevokedError
+from celeriac.model.ticks import TICK_HEADER
+from celeriac.testing import Sandbox
+
+
+@pytest.fixture
+def app(tmp_path):
+    with Celeriac("debounce", broker=f"memory://{tmp_path.name}", set_as_current=False) as made:
+        yield made
+
+
+@pytest.fixture
+def sandbox(app):
+    with Sandbox(app) as opened:
+        yield opened
+
+
+def define(app, sandbox, **options):
+    """Return a debounced task, and the list of its runs: the seconds since now, and the revision."""
+    runs, began = [], sandbox.clock.wall()
+
+    @app.task(name="index", **{"debounce": 5, "debounce_by": "doc", **options})
+    def index(revision=0, doc=1):
+        runs.append((round(sandbox.clock.wall() - began, 1), revision))
+        return revision
+
+    return index, runs
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        ({"debounce": 0}, "debounce: 0 is not a positive"),
+        ({"debounce": -1}, "debounce: "),
+        ({"debounce": True}, "debounce: "),
+        ({"debounce": 5, "debounce_max": 5}, "debounce_max: 5 s is not above"),
+        ({"debounce": 5, "debounce_by": "y"}, "debounce_by: 'y' is not a parameter"),
+        ({"debounce_by": "x"}, "debounce_by needs debounce"),
+        ({"debounce_max": 9}, "debounce_max needs debounce"),
+        ({"debounce": 5, "unique_for": 9}, "debounce cannot be combined with unique_for"),
+        ({"debounce": 5, "ordered_by": "x"}, "ordered_by cannot be combined with debounce"),
+        ({"debounce": 5, "expires": 5}, "expires: every call would expire"),
+    ],
+)
+def test_an_invalid_option_is_refused(app, options, text):
+    with pytest.raises(ValueError, match=f"task one: {text}"):
+        app.task(name="one", **options)(lambda x: x)
+
+
+@pytest.mark.parametrize(("name", "value"), [("countdown", 1), ("eta", "2030-01-01T00:00:00"), ("transaction", 1)])
+def test_a_call_with_a_time_or_a_transaction_is_refused(app, sandbox, name, value):
+    index, _ = define(app, sandbox)
+    with pytest.raises(ValueError, match=f"^{name}: index has debounce"):
+        index.apply_async(**{name: value})
+    assert not sandbox.sent
+
+
+def test_a_call_without_a_state_store_is_refused():
+    with Celeriac(broker="amqp://127.0.0.1:1", set_as_current=False) as app:
+        task = app.task(name="one", debounce=1)(lambda: None)
+        with pytest.raises(ImproperlyConfigured, match="option debounce of task one"):
+            task.delay()
+
+
+def in_batch(task, revision):
+    with task.app.batch():
+        return task.delay(revision)
+
+
+SENDERS = {
+    "delay": lambda task, n: task.delay(n),
+    "adelay": lambda task, n: asyncio.run(task.adelay(n)),
+    "signature": lambda task, n: task.s(n).delay(),
+    "async signature": lambda task, n: asyncio.run(task.s(n).adelay()),
+    "send_task": lambda task, n: task.app.send_task(task.name, (n,)),
+    "asend_task": lambda task, n: asyncio.run(task.app.asend_task(task.name, (n,))),
+    "batch": in_batch,
+}
+
+
+@pytest.mark.parametrize(
+    ("sender", "options"),
+    [
+        *((name, {}) for name in SENDERS),
+        ("delay", {"max_concurrency": 1, "limit_by": "doc"}),
+        ("delay", {"fair_by": "doc"}),
+        ("delay", {"debounce_by": ()}),
+    ],
+)
+def test_the_last_call_of_a_burst_runs_and_the_others_are_superseded(app, sandbox, caplog, sender, options):
+    index, runs = define(app, sandbox, **options)
+    results = []
+    for revision in range(3):
+        results.append(SENDERS[sender](index, revision))
+        sandbox.advance(2)
+    sandbox.advance(60)
+    assert runs == [(9, 2)]
+    assert results[-1].get() == 2
+    for result in results[:-1]:
+        with pytest.raises(TaskRevokedError, match="superseded"):
+            result.get()
+    assert not sandbox.dead()
+    assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
+
+
+@pytest.mark.parametrize(("by", "revisions"), [("doc", [2, 3]), (None, [1, 2, 3]), ((), [3])])
+def test_only_equal_calls_supersede_each_other(app, sandbox, by, revisions):
+    index, runs = define(app, sandbox, debounce_by=by)
+    for revision, doc in [(1, "a"), (2, "a"), (2, "a"), (3, "b")]:
+        index.delay(revision, doc=doc)
+    sandbox.advance(5)
+    assert [revision for _, revision in runs] == revisions
+
+
+def test_an_endless_stream_runs_within_debounce_max(app, sandbox):
+    index, runs = define(app, sandbox, debounce_max=20)
+    for second in range(0, 60, 2):
+        index.delay(second)
+        sandbox.advance(2)
+    sandbox.advance(60)
+    assert runs == [(19, 14), (35, 30), (51, 46), (63, 58)]
+
+
+def test_a_call_during_a_run_gives_another_run_and_leaves_its_retry(app, sandbox):
+    seen = []
+
+    @app.task(bind=True, debounce=5, debounce_by=())
+    def sync(self, revision):
+        seen.append(revision)
+        if seen == [1]:
+            sync.delay(2)
+            raise self.retry(countdown=1)
+
+    sync.delay(1)
+    sandbox.advance(6)
+    assert seen == [1, 1]
+    sandbox.advance(4)
+    assert seen == [1, 1, 2]
+
+
+def test_calls_that_others_depend_on_are_not_debounced(app, sandbox):
+    index, runs = define(app, sandbox)
+    index.delay(9)
+    chain(index.si(1), index.si(1)).delay()
+    group(index.si(1), index.si(1)).delay()
+    chord([index.si(1)], index.si(1)).delay()
+    index.apply_async((1,), link=index.si(1))
+    index.apply_async((1,), task_id="own")
+    sandbox.advance(5)
+    assert runs == [*[(0, 1)] * 9, (5, 9)]
+
+
+def test_periodic_calls_are_debounced(app, sandbox):
+    _, runs = define(app, sandbox, debounce_max=20)
+    app.conf.beat_schedule = {"often": {"task": "index", "schedule": 2}}
+    sandbox.advance(45)
+    assert len(runs) == 2
+
+
+def test_a_copy_of_a_superseded_periodic_call_supersedes_nothing(app, sandbox):
+    index, runs = define(app, sandbox)
+    tick = {"task_id": "tick", "headers": {TICK_HEADER: {"id": "tick", "copy": "a", "keep_s": 60}}}
+    index.apply_async((1,), **tick)
+    index.delay(2)
+    index.apply_async((1,), **tick)
+    sandbox.advance(5)
+    assert runs == [(5, 2)]
+
+
+def test_a_burst_from_before_a_change_of_the_options_holds_up_no_call(app, sandbox):
+    index, runs = define(app, sandbox, debounce=1000)
+    index.delay(1)
+    index.debounce = 1
+    index.delay(2)
+    index.delay(3)
+    sandbox.advance(1)
+    assert runs == [(1, 3)]
+
+
+def test_why_tells_of_the_wait_and_of_the_later_call(app, sandbox):
+    index, _ = define(app, sandbox)
+    first, last = index.delay(1), index.delay(2)
+    why = app.operations.tasks.why
+    assert "waits for its debounce time (5 s)" in why(last.id).text
+    assert why(first.id).kind == "superseded"
+    sandbox.advance(5)
+    assert f"superseded by the later call {last.id}" in why(first.id).text
+
+
+class Killed(BaseException):
+    """Ends a sender between two requests."""
+
+
+def before_request(patch, app, number, action):
+    """Call `action` before the sender's request with this number. Return a list that is true once that has happened."""
+    store, broker = app.state_store.open("a test"), app.producer.broker()
+    count, happened = itertools.count(), []
+
+    def watch(owner, name):
+        def request(*args):
+            if next(count) == number:
+                happened.append(name)
+                action()
+            return real(*args)
+
+        real = getattr(owner, name)
+        patch.setattr(owner, name, request)
+
+    for name in ("get_many", "incr", "compare_and_set", "set"):
+        watch(store, name)
+    for name in ("publish", "cancel"):
+        watch(broker, name)
+    return happened
+
+
+@pytest.mark.parametrize("number", range(7))
+@pytest.mark.parametrize("error", [Killed, BackendUnavailable])
+def test_a_sender_that_fails_at_any_step_loses_no_call(app, sandbox, monkeypatch, error, number):
+    index, runs = define(app, sandbox)
+    index.delay(1)
+
+    def fail():
+        raise error("at this step")
+
+    last = 1
+    with monkeypatch.context() as patch, suppress(error):
+        happened = before_request(patch, app, number, fail)
+        index.delay(2)
+        last = 2
+    assert happened
+    assert last == 2 or error is Killed or happened == ["publish"]
+    sandbox.advance(5)
+    assert runs[-1][1] >= last
+
+
+@pytest.mark.parametrize("number", range(7))
+@pytest.mark.parametrize("stall_s", [0, 4, 6])
+def test_a_run_follows_a_call_that_is_made_while_another_sender_stalls(app, sandbox, monkeypatch, stall_s, number):
+    index, runs = define(app, sandbox)
+    index.delay(1)
+
+    def overtake():
+        sandbox.advance(stall_s)
+        index.delay(3)
+
+    with monkeypatch.context() as patch:
+        happened = before_request(patch, app, number, overtake)
+        index.delay(2)
+    sandbox.advance(60)
+    assert happened
+    assert any(at >= stall_s and revision > 1 for at, revision in runs)
+    if number > 1:  # the stalled call has its ticket, so the other is the later one
+        assert runs[-1] == (stall_s + 5, 3)
+    if not stall_s:
+        assert len(runs) == 1
