@@ -28,6 +28,17 @@ class TestRedisBroker(BrokerSuite):
     def cost_probe(self, adapter):
         return RedisBrokerProbe(adapter)
 
+    def store_contents(self) -> str:
+        with self.server.client() as client:
+            keys = client.keys(self.url.rpartition("=")[2] + "*")
+            read = {
+                b"hash": client.hgetall,
+                b"set": client.smembers,
+                b"zset": lambda key: client.zrange(key, 0, -1),
+                b"list": lambda key: client.lrange(key, 0, -1),
+            }
+            return repr([(key, read.get(client.type(key), client.get)(key)) for key in keys])
+
     def test_a_listener_is_woken_by_a_publish_and_is_quiet_after_looking(self):
         if KVROCKS:
             pytest.skip("without CLIENT UNBLOCK a listener subscribes, and the confirmation counts as one more wakeup")

@@ -7,7 +7,7 @@ parsing the rest::
     {"celeriac": [1, <eta in POSIX seconds or null>, <deliveries>, <crashes>, <run history>], "body": ...
 
 A message without a marker gets one when it is requeued. On Redis it then also ends with ``"celeriac_place": <number>``,
-which only the scripts read. Headers and custom properties are preserved byte for byte.
+which only the scripts read. In a lane on Redis, ``"celeriac_lane": "<entry>"`` follows the marker. Headers and custom properties are preserved byte for byte.
 `Message` fields that the format cannot express (a task name that is in no header, a named priority) are stored as
 properties with the prefix ``celeriac_``.
 """
@@ -23,10 +23,11 @@ from typing import Annotated, Literal, NamedTuple, Union, cast
 
 import msgspec
 from msgspec import Meta, Raw, Struct
+from msgspec.structs import replace
 
 from celeriac.model.errors import BrokerRejected, DecodeError
 from celeriac.model.history import Cause, after
-from celeriac.model.message import Message, Priority
+from celeriac.model.message import LANE_CHARS_MAX, Message, Priority
 from celeriac.wire.envelope_parts import (
     COUNT_MAX,
     RESERVED,
@@ -62,6 +63,8 @@ _RESTORED = after(0, Cause.REDELIVERED)
 """The history of a message that was restored from one of Celery's workers."""
 
 _encode = msgspec.json.Encoder().encode
+_is_lane = re.compile(f"[!-~]{{1,{LANE_CHARS_MAX}}}").fullmatch
+_lane_entry = re.compile(rb'\{"celeriac": \[[^]"]*\], "celeriac_lane": "([!-~]+) ([fo])\d [0-9a-fA-F]{16}"').match
 
 
 class Envelope(NamedTuple):
@@ -179,6 +182,20 @@ def with_counters(encoded: bytes, attempts: int, crashes: int, history: int) -> 
     return encoded.replace(b", 0, 0, 0]", b", %d, %d, %d]" % (attempts, crashes, history), 1)
 
 
+def lane_text(name: str) -> bytes:
+    """Return the name of a lane as it stands in an entry. Raises `BrokerRejected`."""
+    if not _is_lane(name):
+        raise BrokerRejected(
+            f"lane is {name[:200]!r}; it must have 1 to {LANE_CHARS_MAX} printable ASCII characters and no space"
+        )
+    return _encode(name)[1:-1]
+
+
+def with_lane_entry(encoded: bytes, entry: bytes) -> bytes:
+    """Return the result of `encode_envelope` with an entry as described in ``lanes.lua``."""
+    return encoded.replace(b'], "body"', b'], "celeriac_lane": "%b", "body"' % entry, 1)
+
+
 def _direct_route(queue: str) -> bytes:
     """Encode the delivery info of a message sent directly to its queue."""
     return b'"exchange": "", "routing_key": %b' % _text("queue", queue)
@@ -279,11 +296,12 @@ class _StrictEnvelope(Struct, frozen=True, gc=False, rename="kebab"):
     headers: Raw
     properties: _Properties
     celeriac: Union[tuple[Literal[1], Union[float, None], _Count, _Count, _Count], None] = None
+    lane: Union[str, None] = msgspec.field(default=None, name="celeriac_lane")
 
 
 _decode_strict = msgspec.json.Decoder(_StrictEnvelope).decode
 _LARGE_BYTES = 4096
-_up_to_body = re.compile(rb'\{(?:"celeriac": \[[^]"]*\], )?"body": "').match
+_up_to_body = re.compile(rb'\{(?:"celeriac": \[[^]"]*\], (?:"celeriac_lane": "[^"]*", )?)?"body": "').match
 
 
 def decode_envelope(raw: bytes, queue: str) -> Envelope:
@@ -327,8 +345,23 @@ def decode_envelope(raw: bytes, queue: str) -> Envelope:
         mark[1],
         sent.reply_to,
     )
+    if strict.lane is not None:
+        message = _in_lane(message, raw)
     history = mark[4] or info.redelivered * _RESTORED
     return Envelope(message, mark[2] or int(info.redelivered), mark[3], history, info.exchange, info.routing_key)
+
+
+def _in_lane(message: Message, raw: bytes) -> Message:
+    """Return the message with the lane of its envelope, if that has an entry where the scripts look for it."""
+    found = _lane_entry(raw)
+    if found is None:
+        return message
+    return replace(message, lane=lane_name(found[1]), ordered=found[2] == b"o")
+
+
+def lane_name(text: bytes) -> str:
+    """Reverse `lane_text`."""
+    return (re.sub(rb"\\(.)", rb"\1", text) if b"\\" in text else text).decode("ascii", "replace")
 
 
 def _decode_lenient(raw: bytes, queue: str) -> Envelope:
@@ -374,20 +407,21 @@ def _envelope(parts: EnvelopeFields, raw: bytes, queue: str) -> Envelope:
         known_as = f"message-{sha256(raw).hexdigest()[:_DIGEST_CHARS]}"
     if not known_as:
         return _unreadable(raw, queue, "message has no id: header 'id' is missing and so is the correlation id")
+    message = Message(
+        known_as,
+        parts.task or task or "",
+        queue,
+        parts.headers,
+        parts.body,
+        parts.content_type,
+        parts.content_encoding,
+        _priority(parts),
+        eta_at,
+        parts.reply_to,
+        parts.properties,
+    )
     return Envelope(
-        Message(
-            known_as,
-            parts.task or task or "",
-            queue,
-            parts.headers,
-            parts.body,
-            parts.content_type,
-            parts.content_encoding,
-            _priority(parts),
-            eta_at,
-            parts.reply_to,
-            parts.properties,
-        ),
+        message if mark is None else _in_lane(message, raw),
         attempts or int(parts.redelivered),
         crashes,
         history or parts.redelivered * _RESTORED,
@@ -423,4 +457,4 @@ def _unreadable(raw: bytes, queue: str, reason: str) -> Envelope:
         content_encoding="binary",
         properties=_encode({"unreadable": reason}),
     )
-    return Envelope(message, 0, 0, 0, "", queue)
+    return Envelope(_in_lane(message, raw), 0, 0, 0, "", queue)

@@ -18,6 +18,7 @@ from celeriac.adapters.redis.client.transport import Command
 from celeriac.adapters.redis.dead_letters import FailureKeys, RedisDeadLetters
 from celeriac.adapters.redis.exchanges import RedisBindings
 from celeriac.adapters.redis.keys import RedisKeys, escape_glob
+from celeriac.adapters.redis.lanes import RedisLanes
 from celeriac.model.message import DeadLetter, Depth, MessageState, PeekedMessage
 from celeriac.runtime.batches import batched
 from celeriac.wire.envelope import decode_envelope
@@ -58,6 +59,7 @@ class RedisAdmin:
         self._shared = shared
         self._keys = keys
         self._dead_letters = RedisDeadLetters(shared, keys, failures)
+        self.lanes = RedisLanes(shared, keys)
 
     # ---------------------------------------------------------------- inspection
 
@@ -76,12 +78,12 @@ class RedisAdmin:
             claimed.update(dict.fromkeys(queues_of, claims[kind]))
         found: list[Depth] = []
         for name, response in zip(names, counted, strict=True):
-            due, later, dead, parked, paused, in_inboxes, failed, *lengths = response
+            due, later, dead, parked, paused, elsewhere, failed, *lengths = response
             late = self._count_not_due(name, lengths)
             found.append(
                 Depth(
                     name,
-                    ready=due + in_inboxes + sum(lengths) - late,
+                    ready=due + elsewhere + sum(lengths) - late,
                     delayed=later + late,
                     claimed=claimed[name],
                     dead=dead,
@@ -126,7 +128,8 @@ class RedisAdmin:
     def purge(self, queue: str) -> int:
         """Delete the ready and delayed messages of a queue and return their number."""
         keys = self._keys
-        return int(self._shared.eval(script("purge"), [keys.due(queue), *keys.lists_of(queue)], []))
+        names = [keys.due(queue), *keys.lanes(queue), *keys.lists_of(queue), *keys.turns(queue)]
+        return int(self._shared.eval(script("purge"), names, [len(keys.steps)]))
 
     def revive(
         self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = (), until_at: float | None = None
@@ -213,12 +216,20 @@ class RedisAdmin:
         return found
 
     def _ready(self, queue: str, limit: int) -> list[PeekedMessage]:
-        """Return the next `limit` ready messages. Within a priority step, delayed messages that are due come first."""
+        """Return the next `limit` ready messages.
+
+        Within a priority step, delayed messages that are due come first, then the first message of each lane, and then
+        the list. The other messages of the lanes come last.
+        """
         keys, now = self._keys, self._shared.server_time()
         due = list(self._read_due_set(queue, 0, min(limit, self._due_by(queue, now))))
         views: list[PeekedMessage] = []
+        firsts: set[bytes] = set()
         for step in keys.steps:
             views += [_view(raw, queue, "ready") for at_step, raw, _ in due if at_step == step]
+            for entry, raw in self.lanes.in_turn(queue, step, limit - len(views)) if len(views) < limit else ():
+                firsts.add(entry)
+                views.append(_view(raw, queue, "ready"))
             last = -1
             while len(views) < limit:
                 size = min(max(limit - len(views), _PEEK_CHUNK_MIN), _PEEK_CHUNK_MAX)
@@ -230,6 +241,10 @@ class RedisAdmin:
                 if len(raws) < size:
                     break
                 last -= size
+        after: bytes | None = b""
+        while after is not None and len(views) < limit:
+            found, after = self.lanes.read(queue, after, _PEEK_CHUNK_MIN)
+            views += [_view(raw, queue, "ready") for entry, raw in found if entry not in firsts]
         return views[:limit]
 
     def _due_by(self, queue: str, now: float) -> int:

@@ -1,4 +1,4 @@
-"""`Backlog` for Redis: the due set of a queue, and then its lists, which also hold delayed messages.
+"""`Backlog` for Redis: the due set of a queue, then its lists, which also hold delayed messages, and its lanes.
 
 An index into a list changes whenever a worker takes a message. A cursor therefore has the checksum of the last message
 that was read, which is looked for around its old index.
@@ -9,6 +9,7 @@ ends, the list is rotated instead: each step handles the front and moves the mes
 
 from __future__ import annotations
 
+import re
 import secrets
 from bisect import bisect_left
 from collections.abc import Sequence
@@ -23,6 +24,7 @@ from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Argument, Command
 from celeriac.adapters.redis.keys import RedisKeys
+from celeriac.adapters.redis.lanes import RedisLanes, Stored, with_lane
 from celeriac.model.ids import created_at
 from celeriac.model.message import WaitingState
 from celeriac.model.ports.backlog import Change, QueueMeasure, ScannedMessage, ScanStep
@@ -37,6 +39,8 @@ _SEARCH_CHUNK = 500
 _SAMPLE_RUN = 20
 """A sample reads this many neighbours at a time, because each read walks to its position."""
 _ARRIVALS_MAX = 100_000
+_lanes_cursor = re.compile(r"lanes,((?:[0-9a-f]{2}){0,300})").fullmatch
+"""In the lanes, a cursor has the last entry that was read."""
 
 
 class _Cursor(NamedTuple):
@@ -54,7 +58,7 @@ class _Cursor(NamedTuple):
 
 class _Entry(NamedTuple):
     stored: bytes
-    """The element of the list, or the member of the due set."""
+    """The element of the list, the member of the due set, or the entry in the lanes."""
     raw: bytes
     step: int
     view: ScannedMessage
@@ -66,10 +70,11 @@ class RedisBacklog:
     def __init__(self, shared: SharedRedisConnection, keys: RedisKeys) -> None:
         self._shared = shared
         self._keys = keys
+        self._lanes = RedisLanes(shared, keys)
 
     def scan(self, queue: str, state: WaitingState | None, cursor: str | None, limit: int) -> ScanStep:
         """Return the next messages after `cursor`."""
-        _, entries, after = self._read(queue, state, cursor, limit)
+        entries, after = self._read_lanes(queue, state, cursor, limit) or self._read(queue, state, cursor, limit)[1:]
         views = [each.view for each in entries if state in {None, each.view.state}]
         return ScanStep(views, after, len(entries) - len(views))
 
@@ -77,9 +82,12 @@ class RedisBacklog:
         self, queue: str, state: WaitingState | None, cursor: str | None, limit: int, change: Change
     ) -> ScanStep:
         """Change the next messages after `cursor`."""
-        start, entries, after = self._read(queue, state, cursor, limit)
+        in_lanes = self._read_lanes(queue, state, cursor, limit)
+        start, entries, after = (None, *in_lanes) if in_lanes else self._read(queue, state, cursor, limit)
         rewritten = [(each, change.rewrite(each.view)) for each in entries if state in {None, each.view.state}]
         chosen = [(each, new) for each, new in rewritten if new != "keep"]
+        if start is None:
+            return ScanStep(self._apply(queue, None, 0, chosen, change.makes_ready) if chosen else [], after)
         if start.part and chosen and start.place > DEEP_FROM:
             length = self._shared.call("LLEN", self._list(queue, start))
             start = start._replace(deep=start.deep + len(chosen) * (length - start.place > DEEP_FROM))
@@ -113,11 +121,10 @@ class RedisBacklog:
         return encode_cursor(*_Cursor(part + 1, max(0, index - 2 * _SLACK)))
 
     def sample(self, queue: str, state: WaitingState, size: int, total: int) -> Sequence[ScannedMessage]:
-        """Return the messages in this state from runs that are spread over the due set and the lists."""
+        """Return the messages in this state from runs that are spread over the due set, the lists and the lanes."""
         due, now, lists = self._keys.due(queue), self._shared.server_time(), self._keys.lists_of(queue)
-        is_due, in_set, *lengths = self._run(
-            [("ZCOUNT", due, "-inf", now), ("ZCARD", due), *(("LLEN", key) for key in lists)]
-        )
+        sizes: list[Command] = [*(("LLEN", key) for key in lists), ("ZCARD", self._keys.lanes(queue)[0])]
+        is_due, in_set, *lengths = self._run([("ZCOUNT", due, "-inf", now), ("ZCARD", due), *sizes])
         first, last = (0, is_due) if state == "ready" else (is_due, in_set)
         counts = [last - first, *(lengths if total > last - first else ())]
         entries: list[_Entry] = []
@@ -129,6 +136,9 @@ class RedisBacklog:
                 ]
                 entries += [each for reply in self._run(reads) for each in _due_entries(queue, reply, now)]
                 continue
+            if part > len(lists):
+                entries += _lane_entries(queue, self._lanes.at_ranks(queue, spread(count, share)), now)
+                continue
             run = _SAMPLE_RUN if count > DEEP_FROM else 1
             reads = [
                 ("LRANGE", lists[part - 1], i * run, (i + 1) * run - 1) for i in spread(count // run, share // run)
@@ -139,27 +149,33 @@ class RedisBacklog:
         return [each.view for each in entries if each.view.state == state]
 
     def fronts(self, queue: str) -> Sequence[ScannedMessage]:
-        """Return the first ready message of the due set and of each list."""
+        """Return the first ready message of the due set, of each list, and of the next lane of each priority."""
         self._keys.check(queue)
         now = self._shared.server_time()
         lists = self._keys.lists_of(queue)
         reads: list[Command] = [("LINDEX", key, -1) for key in lists]
-        due, *firsts = self._run([("ZRANGE", self._keys.due(queue), 0, 0, "WITHSCORES"), *reads])
+        reads += [("ZRANGE", self._keys.due(queue), 0, 0, "WITHSCORES"), ("EXISTS", self._keys.lanes(queue)[1])]
+        *firsts, due, has_lanes = self._run(reads)
         found = [each.view for each in _due_entries(queue, due, now) if each.view.state == "ready"]
         for key, first in zip(lists, firsts, strict=True):
             views = [_view(first, queue, None, now, "")] if first else []
             if views and views[0].state == "delayed":  # no worker has put it aside yet
                 views = [_view(raw, queue, None, now, "") for raw in self._shared.call("LRANGE", key, -_SLACK, -1)]
             found += [view for view in views if view.state == "ready"][-1:]
+        if has_lanes:
+            stored = [each for step in self._keys.steps for each in self._lanes.in_turn(queue, step, 1)]
+            found += [each.view for each in _lane_entries(queue, stored, now)]
         return found
 
     def measure(self, queue: str, mark: object = None) -> QueueMeasure:
         """Count the waiting messages. The mark is the last message of each list, whose index counts the later ones."""
         keys = self._keys
         marks = cast("list[bytes]", mark) or [b""] * len(keys.steps)
-        waiting, *lists = self._shared.eval(
-            script("measure"), [keys.due(queue), *keys.lists_of(queue)], [_ARRIVALS_MAX, *marks]
+        waiting, in_lanes, *lists = self._shared.eval(
+            script("measure"), [keys.due(queue), *keys.lists_of(queue)], [_ARRIVALS_MAX, *marks, keys.lanes(queue)[1]]
         )
+        if in_lanes:  # their messages leave in another order than they came
+            return QueueMeasure(waiting, None, None)
         counts = [index if before else length for before, (length, _, index) in zip(marks, lists, strict=True)]
         return QueueMeasure(
             waiting, sum(counts) if any(marks) and -1 not in counts else None, [row[1] for row in lists]
@@ -170,6 +186,22 @@ class RedisBacklog:
 
     def _list(self, queue: str, cursor: _Cursor) -> str:
         return self._keys.list_of(queue, self._keys.steps[cursor.part - 1])
+
+    def _read_lanes(
+        self, queue: str, state: WaitingState | None, cursor: str | None, limit: int
+    ) -> tuple[list[_Entry], str | None] | None:
+        """Return the entries that follow a cursor in the lanes and the next cursor, or None for any other cursor."""
+        found = _lanes_cursor(cursor or "")
+        if found is None:
+            return None
+        stored, last = ([], None) if state == "delayed" else self._lanes.read(queue, bytes.fromhex(found[1]), limit)
+        return _lane_entries(queue, stored, self._shared.server_time()), f"lanes,{last.hex()}" if last else None
+
+    def _next_part(self, queue: str, part: int) -> str | None:
+        """Return the cursor at the beginning of the part after this one, or None."""
+        if part < len(self._keys.steps):
+            return encode_cursor(*_Cursor(part + 1))
+        return "lanes," if self._shared.call("EXISTS", self._keys.lanes(queue)[1]) else None
 
     def _read(
         self, queue: str, state: WaitingState | None, cursor: str | None, limit: int
@@ -190,7 +222,7 @@ class RedisBacklog:
             entries = self._list_entries(queue, start, raws, now)
         if not is_last:
             return start, entries, entries[-1].view.cursor if entries else encode_cursor(*start)
-        return start, entries, encode_cursor(*_Cursor(start.part + 1)) if start.part < steps else None
+        return start, entries, self._next_part(queue, start.part)
 
     def _read_list(self, key: str, start: _Cursor, limit: int) -> tuple[_Cursor, list[bytes], bool]:
         """Return the present position of `start`, the messages after it, and whether they are the last."""
@@ -217,12 +249,18 @@ class RedisBacklog:
         return entries
 
     def _apply(
-        self, queue: str, start: _Cursor, count: int, chosen: Sequence[tuple[_Entry, Any]], makes_ready: bool
+        self, queue: str, start: _Cursor | None, count: int, chosen: Sequence[tuple[_Entry, Any]], makes_ready: bool
     ) -> list[ScannedMessage]:
-        """Replace or delete the chosen ones among the `count` entries after `start`, and return those that were."""
-        keys, place, now = self._keys, int(start.place), self._shared.server_time()
-        bounds = (max(0, place - _SEARCH_CHUNK), place + count + _SLACK) if start.part else (-1, -1)
-        arguments: list[Argument] = [*bounds, int(makes_ready)]
+        """Replace or delete the chosen ones among the `count` entries after `start`, and return those that were.
+
+        Without `start`, they are in the lanes.
+        """
+        keys, now = self._keys, self._shared.server_time()
+        source, bounds = (keys.lanes(queue)[1], (-2, -2)) if start is None else (keys.due(queue), (-1, -1))
+        if start is not None and start.part:
+            place = int(start.place)
+            source, bounds = self._list(queue, start), (max(0, place - _SEARCH_CHUNK), place + count + _SLACK)
+        arguments: list[Argument] = [*bounds, int(makes_ready), queue]
         for entry, new in chosen:
             if new == "delete":
                 arguments += (entry.stored, "", "", "", 0)
@@ -230,12 +268,12 @@ class RedisBacklog:
             old = decode_envelope(entry.raw, queue)
             raw = encode_envelope(replace(new, eta_at=now) if makes_ready else new, tag=secrets.token_hex(16))
             raw = with_counters(raw, old.attempts, old.crashes, old.history)
+            raw = with_lane(raw, new, keys.steps) if new.lane else raw
             step = entry.step if entry.step in keys.steps else keys.steps[0]
             arguments += (entry.stored, raw, new.queue, keys.list_of(new.queue, step), step)
         for target in {new.queue for _, new in chosen if new != "delete"} - {queue}:
             keys.check(target)
             self._run([keys.even_when_full(*command) for command in keys.declaration(target)])
-        source = self._list(queue, start) if start.part else keys.due(queue)
         positions = self._shared.eval(script("change_waiting"), [keys.own_prefix, source], arguments)
         return [chosen[position][0].view for position in positions]
 
@@ -248,7 +286,7 @@ class RedisBacklog:
         left = start.to_rotate - max(1, count + changed)
         if left > 0 and not (count == end and has_all):
             return encode_cursor(*start._replace(to_rotate=left, last=start.last or (_checksum(first) if first else 0)))
-        return encode_cursor(*_Cursor(start.part + 1)) if start.part < len(self._keys.steps) else None
+        return self._next_part(queue, start.part)
 
 
 def _checksum(raw: bytes) -> int:
@@ -261,6 +299,13 @@ def _view(raw: bytes, queue: str, due_at: float | None, now: float, cursor: str)
     later_at = due_at if due_at is not None and due_at > now else None
     state: WaitingState = "ready" if later_at is None else "delayed"
     return ScannedMessage(envelope.message, state, later_at, envelope.attempts, envelope.crashes, None, cursor)
+
+
+def _lane_entries(queue: str, stored: Sequence[Stored], now: float) -> list[_Entry]:
+    return [
+        _Entry(entry, raw, int(entry[-18:-17]), _view(raw, queue, None, now, f"lanes,{entry.hex()}"))
+        for entry, raw in stored
+    ]
 
 
 def _due_entries(queue: str, reply: Sequence[bytes], now: float) -> list[_Entry]:

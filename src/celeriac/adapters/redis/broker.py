@@ -56,6 +56,7 @@ from celeriac.model.message import (
     SettleResult,
 )
 from celeriac.model.ports import FailureStore, Subscription
+from celeriac.model.ports.lanes import Lane
 
 _DAY_S = 86400.0
 _SWEEP_S = 0.5
@@ -140,6 +141,7 @@ class RedisBroker:
             claims_in_settle=True,
             counts_crashes=True,
             cancels=True,
+            lanes="ordered",
             store_id=address.store_id if layout is None else layout.store_id,
         )
 
@@ -513,6 +515,20 @@ class RedisBroker:
         """Mark tasks as cancelled and requeue their parked letters."""
         self._check_open()
         self._admin.cancel(ids, keep_s)
+
+    def skip_lanes(self, names: frozenset[str]) -> None:
+        """Leave these lanes out of later claims."""
+        self._claims.skipped = names
+
+    def largest_lanes(self, queue: str, limit: int) -> Sequence[Lane]:
+        """Return up to `limit` lanes, the longest first."""
+        self._check_open()
+        return self._admin.lanes.describe(queue, limit)
+
+    def lane(self, queue: str, name: str) -> Lane | None:
+        """Return one lane, or None if it is empty."""
+        self._check_open()
+        return next(iter(self._admin.lanes.describe(queue, 1, name)), None) if name else None
 
     # ---------------------------------------------------------------- Bus
 

@@ -31,7 +31,7 @@ _REMOVE_MAX = 500
 class _Location(NamedTuple):
     """A key that holds messages."""
 
-    kind: Literal["registry", "due", "list"]
+    kind: Literal["hash", "due", "list"]
     key: str
 
 
@@ -84,12 +84,13 @@ class CancellationExpirer:
         keys = self._keys
         began_at, queues = self._shared.server_time(), self._shared.call("SMEMBERS", keys.queues)
         names = sorted(name.decode("utf-8", "replace") for name in queues)
-        # Follow the direction in which messages move: due sets, lists, registry. The registry is also scanned first,
-        # to catch the messages that are requeued during the scan.
-        locations = [_Location("registry", keys.unacked)]
+        # Follow the direction in which messages move: due sets, lists, lanes, registry. The registry is also scanned
+        # first, to catch the messages that are requeued during the scan.
+        locations = [_Location("hash", keys.unacked)]
         locations += [_Location("due", keys.due(name)) for name in names]
         locations += [_Location("list", key) for name in names for key in keys.lists_of(name)]
-        locations.append(_Location("registry", keys.unacked))
+        locations += [_Location("hash", keys.lanes(name)[1]) for name in names]
+        locations.append(_Location("hash", keys.unacked))
         return _Scan(began_at, locations)
 
     def _scan_batch(self, scan: _Scan, location: _Location) -> int:

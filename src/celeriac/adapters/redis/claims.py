@@ -9,17 +9,23 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+from msgspec import Raw
+
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.lanes import is_retry_in_lane
 from celeriac.adapters.redis.client.errors import ServerError, check_replies, translate_error
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Command
 from celeriac.adapters.redis.dead_letters import index_arguments
 from celeriac.adapters.redis.keys import RedisKeys, claim_tag
+from celeriac.adapters.redis.lanes import stored_names
 from celeriac.adapters.redis.publish import RedisPublisher
 from celeriac.adapters.redis.results import RecordLayout
 from celeriac.adapters.redis.step import (
     LOST,
     NO_DEMAND,
+    NONE_SKIPPED,
+    SKIPPED,
     ClaimDemand,
     HeldClaim,
     Inbox,
@@ -97,6 +103,8 @@ class RedisClaims:
         self.owner = self._new_owner(0.0)
         self.error_epoch = 0
         """Incremented on every server error or reconnect, after which blocked connections may be dead too."""
+        self.skipped = frozenset[str]()
+        """The lanes that steps leave out."""
         self.can_unblock: bool | None = None
         """Whether the server allows CLIENT UNBLOCK, without which no connection may block. None until it is asked."""
         shared.on_connected(self.note_connected)
@@ -175,7 +183,6 @@ class RedisClaims:
                 receipts = self._fill(batch, settlements, stale)
                 answer = self._run_step(owner, batch, demand, receipts, settlements)
                 if answer is None:
-                    self.replace_owner(owner)
                     continue
                 if answer.unsure:
                     assert self._layout is not None  # the batch has records
@@ -243,9 +250,15 @@ class RedisClaims:
         receipts: Sequence[Receipt],
         settlements: Sequence[Settlement],
     ) -> StepReply | None:
-        """Run the step script once. Return None if the server no longer knows the owner."""
+        """Run the step script once. Return None if it did nothing and must be repeated."""
         self._numbers += 1
         number = self._numbers
+        skipped, version = self.skipped, 0
+        if skipped and demand.limit > 0:
+            base, known = owner.skipped
+            version = base if skipped is known else number
+            changes = (stored_names(skipped - known), stored_names(known - skipped)) if version != base else ((), ())
+            demand = ClaimDemand(demand.queues, demand.limit, None, (base, version, *changes))
         declare = self._publisher.declare(batch.queues) if batch.queues else ()
         try:
             reply = self._shared.run(
@@ -261,7 +274,12 @@ class RedisClaims:
             self.error_epoch += 1
             raise translate_error(reply, self._shared.conn.where)
         if reply == LOST:
+            self.replace_owner(owner)
             return None
+        if version:
+            owner.skipped = NONE_SKIPPED if reply == SKIPPED else (version, skipped)
+            if reply == SKIPPED:
+                return None
         owner.is_registered = True
         return parse_step_reply(reply)
 
@@ -298,7 +316,7 @@ class RedisClaims:
         held, tags, seen = self.owner.held, batch.tags, set()
         others: list[tuple[int, Settlement, HeldClaim]] = []
         for settlement in settlements:
-            receipt = settlement.receipt
+            receipt, follow_ups = settlement.receipt, settlement.follow_ups
             position = 0
             if receipt is not None:
                 key = receipt.key
@@ -313,14 +331,16 @@ class RedisClaims:
                 position = len(tags)
                 if type(settlement.verdict) is not Ack:
                     others.append((position, settlement, claim))
+                elif claim.ordered is not None:
+                    follow_ups = self._add_ordered_ack(batch, position, claim.ordered, follow_ups)
             elif self._done_without_receipt and settlement in self._done_without_receipt:
                 continue
             elif isinstance(verdict := settlement.verdict, Bury) and verdict.message is not None:
                 batch.others.append(self._bury_acknowledged(verdict.message, verdict))
             if settlement.records:
                 self._add_records(batch, position, settlement.records)
-            if settlement.follow_ups:
-                self._add_follow_ups(batch, position, settlement.follow_ups)
+            if follow_ups:
+                self._add_follow_ups(batch, position, follow_ups)
         for claim in self._unprocessed.values():
             tags.append(claim.tag)
             counts = claim.attempt - 1, claim.crashes, claim.history
@@ -362,8 +382,19 @@ class RedisClaims:
 
     def _bury_acknowledged(self, message: Message, verdict: Bury) -> tuple[object, ...]:
         step, about = priority_step(message.priority, self._keys.steps), index_arguments(message.task, verdict)
-        envelope = self._publisher.encode(message)[1].decode()  # the script's msgpack has no binary type
+        envelope = _as_text(self._publisher.encode(message)[1])
         return 0, "B", step, message.queue, message.id, message.task, verdict.reason, about, 1, 0, envelope
+
+    def _add_ordered_ack(
+        self, batch: StepBatch, position: int, settled: Message, follow_ups: tuple[Message, ...]
+    ) -> tuple[Message, ...]:
+        """Free an ordered lane, or pass the place in it on to a retry. Return the other follow-ups."""
+        for at, message in enumerate(follow_ups):
+            if is_retry_in_lane(settled, message):
+                batch.others.append((position, "A", 0, settled.queue, _as_text(self._publisher.encode(message)[1])))
+                return follow_ups[:at] + follow_ups[at + 1 :]
+        batch.others.append((position, "A", 0, settled.queue))
+        return follow_ups
 
     def _add_records(self, batch: StepBatch, position: int, records: Sequence[Record]) -> None:
         if self._layout is None:
@@ -377,7 +408,10 @@ class RedisClaims:
             batch.broadcasts += broadcasts
         for message in messages:
             batch.queues.add(message.queue)
-            batch.follow_ups += (position, *self._publisher.encode(message))
+            if message.lane:
+                batch.others.append((position, "F", 0, message.queue, _as_text(self._publisher.encode(message)[1])))
+            else:
+                batch.follow_ups += (position, *self._publisher.encode(message))
 
     # ---------------------------------------------------------------- replies
 
@@ -406,6 +440,7 @@ class RedisClaims:
                     history,
                     now_us + at,
                     scored_at,
+                    message if message.ordered else None,
                 )
                 if message.eta_at is not None and message.eta_at > answer.now:
                     # The ETA is only in the message body, which the scripts do not read.
@@ -446,3 +481,8 @@ class RedisClaims:
                     self._unprocessed[one.receipt.key] = claim
             with suppress(*STORE_ERRORS):
                 self.step((), NO_DEMAND)
+
+
+def _as_text(envelope: bytes) -> Raw:
+    """Return bytes as a msgpack string, because the script's msgpack has no binary type."""
+    return Raw(b"\xdb%b%b" % (len(envelope).to_bytes(4, "big"), envelope))

@@ -6,6 +6,8 @@ along with any other ready messages. The reply that wakes a node therefore alrea
 Lists beyond the limit on blocking connections use pub/sub wakeups instead. Celeriac producers publish a list's name
 when they push to it. Celery producers do not, so these lists are also polled. On a server that refuses CLIENT UNBLOCK,
 a wait cannot be ended when the node has enough work, so all lists are treated this way.
+
+Lanes always use wakeups, on one channel per queue, because no connection can block on them.
 """
 
 from __future__ import annotations
@@ -37,18 +39,23 @@ _REGISTRATION_TTL_S = 30
 """Seconds for which producers keep sending wakeups after the last registration."""
 _REGISTER_EACH_S = 10.0
 _LISTS_PER_COMMAND = 500
-_NO_WAKEUPS = "cannot subscribe to wakeups, so queues without a blocking connection are only polled: %s"
+_NO_WAKEUPS = "cannot subscribe to wakeups, so lanes and queues without a blocking connection are only polled: %s"
 _NO_UNBLOCK = "%s does not allow CLIENT UNBLOCK, so this process waits for wakeups and polls its queues every %g s"
 
 
 class RedisWakeupSubscriber:
-    """A subscription to the wakeups for a set of lists. Not thread-safe."""
+    """A subscription to the wakeups for a set of lists, and for the lanes of some queues. Not thread-safe."""
 
-    def __init__(self, shared: SharedRedisConnection, keys: RedisKeys, lists: Collection[str]) -> None:
+    def __init__(
+        self, shared: SharedRedisConnection, keys: RedisKeys, lists: Collection[str], queues: Sequence[str]
+    ) -> None:
         self._shared = shared
         self._keys = keys
         self._lists = frozenset(each.encode() for each in lists)
-        self._register_at = 0.0
+        self._queues = queues
+        self._channels = [f"{keys.wakeup_channel}:{queue}" for queue in queues] + [keys.wakeup_channel] * bool(lists)
+        self._register_at = 0.0 if lists else inf
+        self.has_seen_lanes = False
         self._is_subscribed = False
         self._is_refused = False
         """Whether the server refused the subscription, so that the lists are only polled."""
@@ -59,6 +66,11 @@ class RedisWakeupSubscriber:
         """Whether `subscribe` has nothing to do."""
         return self._is_refused or (self._is_subscribed and time.monotonic() < self._register_at)
 
+    @property
+    def needs_polls(self) -> bool:
+        """Whether messages can arrive without a wakeup."""
+        return self._is_refused or bool(self._lists)
+
     def subscribe(self) -> bool:
         """Register the lists for wakeups and subscribe. Return True if a new connection was opened.
 
@@ -67,14 +79,34 @@ class RedisWakeupSubscriber:
         if self.is_current:
             return False
         is_new = not self.conn.is_open
-        if is_new or time.monotonic() >= self._register_at:
+        if self._lists and (is_new or time.monotonic() >= self._register_at):
             self._register()
         if is_new:
             self.conn.connect()
         if is_new or not self._is_subscribed:
-            self.conn.send((("SUBSCRIBE", self._keys.wakeup_channel),))
+            self.conn.send((("SUBSCRIBE", *self._channels),))
             self._is_subscribed = True
         return is_new
+
+    def confirm(self, timeout_s: float) -> bool:
+        """Wait for a new connection's subscription, and return whether a wakeup for a lane may have been missed.
+
+        That spares a consumer without lanes the poll that a confirmation causes otherwise. Raises a store error.
+        """
+        if self._lists:
+            return False
+        for _ in self._channels:
+            reply = self.conn.receive(timeout_s)
+            if reply is NOTHING:
+                self.close()
+                raise StoreUnavailable(f"{self.conn.where} did not confirm a subscription in time")
+            self._is_wakeup(reply)
+            if self._is_refused:
+                return True
+        missed = self.was_notified()
+        keys = [self._keys.lanes(queue)[0] for queue in self._queues]
+        self.has_seen_lanes |= bool(self._shared.call("EXISTS", *keys, timeout_s=timeout_s))
+        return missed or self.has_seen_lanes
 
     def _register(self) -> None:
         keys, lists = self._keys, list(self._lists)
@@ -85,8 +117,8 @@ class RedisWakeupSubscriber:
         self._register_at = time.monotonic() + _REGISTER_EACH_S
 
     def unsubscribe(self) -> None:
-        """Stop the wakeups, but keep the connection for the next `subscribe`."""
-        if self._is_subscribed:
+        """Stop the wakeups, but keep the connection for the next `subscribe`. A silent subscription stays."""
+        if self._is_subscribed and (self._lists or self.has_seen_lanes):
             self._is_subscribed = False
             with suppress(StoreUnavailable):  # `subscribe` reconnects
                 self.conn.send((("UNSUBSCRIBE",),))
@@ -97,20 +129,26 @@ class RedisWakeupSubscriber:
         self.conn.close()
 
     def was_notified(self) -> bool:
-        """Return whether one of the lists may have a new message, without blocking. Raises `StoreUnavailable`."""
+        """Return whether a list or lane may have a new message, without blocking. Raises `StoreUnavailable`."""
         notified = False
-        while (reply := self.conn.receive(0.0)) is not NOTHING:
-            if isinstance(reply, ServerError):
-                self.close()
-                error = self.conn.translate_error(reply)
-                if isinstance(error, StoreUnavailable):
-                    raise error
-                self._is_refused = True
-                log.warning(_NO_WAKEUPS, error, extra={"action": "no_wakeups"})
-                return True
-            # The wakeups that were sent before the subscription began are lost, so its confirmation counts as one.
-            notified = notified or reply[0] == b"subscribe" or (reply[0] == b"message" and reply[2] in self._lists)
+        while not self._is_refused and (reply := self.conn.receive(0.0)) is not NOTHING:
+            notified = self._is_wakeup(reply) or notified
         return notified
+
+    def _is_wakeup(self, reply: Any) -> bool:
+        if isinstance(reply, ServerError):
+            self.close()
+            error = self.conn.translate_error(reply)
+            if isinstance(error, StoreUnavailable):
+                raise error
+            self._is_refused = True
+            log.warning(_NO_WAKEUPS, error, extra={"action": "no_wakeups"})
+            return True
+        if reply[0] == b"message" and not reply[2]:
+            self.has_seen_lanes = True
+            return True
+        # The wakeups that were sent before the subscription began are lost, so its confirmation counts as one.
+        return reply[0] == b"subscribe" or (reply[0] == b"message" and reply[2] in self._lists)
 
 
 _BLOCK_S = 90
@@ -175,7 +213,7 @@ class RedisQueueListener:
             for at, (step, queue) in enumerate(lists[:blocking_max])
         }
         polled = [keys.list_of(queue, step) for step, queue in lists[blocking_max:]]
-        self._wakeup = RedisWakeupSubscriber(shared, keys, polled) if polled else None
+        self._wakeup = RedisWakeupSubscriber(shared, keys, polled, self._queues)
         self._poll = new_poller()
         self._pipe = Wakeup()
         self._wake_fd = self._pipe.fileno()
@@ -199,8 +237,10 @@ class RedisQueueListener:
         self.wake()
 
     def poll_soon(self) -> None:
-        """Make the next `needs_poll` return True if any list is polled."""
+        """Make the next `needs_poll` return True if any list is polled. With lanes, request a poll now."""
         self._polled_at = -inf
+        if self._wakeup.has_seen_lanes:
+            self.request_poll()
 
     def wake(self) -> None:
         """Wake the waiting thread without requesting a poll. Thread-safe."""
@@ -216,7 +256,7 @@ class RedisQueueListener:
     @property
     def is_armed(self) -> bool:
         """Whether every list that is not paused has a blocked connection or wakeups, with no server error since."""
-        if self._wakeup is not None and not self._wakeup.is_current:
+        if not self._wakeup.is_current:
             return False
         for waiter in self._waiters.values():
             if not (waiter.is_armed or waiter.is_paused):
@@ -238,8 +278,10 @@ class RedisQueueListener:
                     self._drop(waiter)
                 if not waiter.is_armed and not waiter.is_paused:
                     self._arm(waiter)
-            if self._wakeup is not None and self._wakeup.subscribe():
+            if self._wakeup.subscribe():
                 self._poll.register(self._wakeup.conn.fileno(), READABLE)
+                if self._wakeup.confirm(claims.step_timeout_s):
+                    self.request_poll()
         except STORE_ERRORS:
             # After any failure the caller must poll, or it would never notice that the server has recovered.
             claims.error_epoch += 1
@@ -254,7 +296,7 @@ class RedisQueueListener:
             self._reset_connections()
             self._waiters = {}
             lists = [name for queue in self._queues for name in self._keys.lists_of(queue)]
-            self._wakeup = RedisWakeupSubscriber(self._shared, self._keys, lists)
+            self._wakeup = RedisWakeupSubscriber(self._shared, self._keys, lists, self._queues)
 
     def _note_unblock(self, reply: Any) -> None:
         """Record whether the server accepted CLIENT UNBLOCK. Raises `StoreUnavailable` for a temporary error."""
@@ -332,7 +374,6 @@ class RedisQueueListener:
         return got
 
     def _read_wakeup(self) -> None:
-        assert self._wakeup is not None
         try:
             self.poll_requested = self._wakeup.was_notified() or self.poll_requested
         except StoreUnavailable:
@@ -392,7 +433,7 @@ class RedisQueueListener:
                     return True
                 if waiter.owner is not self._claims.owner:
                     return True
-        polls = self._wakeup is not None or any(waiter.is_paused for waiter in self._waiters.values())
+        polls = self._wakeup.needs_polls or any(waiter.is_paused for waiter in self._waiters.values())
         if polls and now - self._polled_at > (_POLL_S if self._waiters else _POLL_ALL_S):
             self._polled_at = now
             for waiter in self._waiters.values():
@@ -405,8 +446,7 @@ class RedisQueueListener:
     def stop(self) -> list[Delivery]:
         """End all waits and return the messages that arrived. Never raises; unread claims are requeued later."""
         self.is_listening = False
-        if self._wakeup is not None:
-            self._wakeup.unsubscribe()
+        self._wakeup.unsubscribe()
         armed = [waiter for waiter in self._waiters.values() if waiter.is_armed]
         got: list[Delivery] = []
         if not armed:
@@ -433,8 +473,7 @@ class RedisQueueListener:
         """Close all connections. Idempotent. Call `stop` first."""
         for waiter in self._waiters.values():
             self._drop(waiter)
-        if self._wakeup is not None:
-            self._wakeup.close()
+        self._wakeup.close()
         if not self._poll.closed:
             self._poll.close()
             self._pipe.close()
@@ -442,8 +481,7 @@ class RedisQueueListener:
     def _reset_connections(self) -> None:
         """Drop all connections after a server error, because blocked ones may have died unnoticed."""
         self._seen_error_epoch = self._claims.error_epoch
-        if self._wakeup is not None:
-            self._wakeup.close()
+        self._wakeup.close()
         for waiter in self._waiters.values():
             self._drop(waiter)
 

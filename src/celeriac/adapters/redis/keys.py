@@ -20,6 +20,8 @@ broker.
 - ``paused`` (set): paused queues.
 - ``cancelled`` (zset): task id -> server time at which the cancellation expires.
 - ``letters`` and related keys: dead and parked letters, described in ``dead_letters.lua``.
+- ``lanes:<queue>`` and related keys: the messages that wait in lanes, described in ``lanes.lua``.
+- ``skip:<owner>`` (hash, expiring): the lanes that an owner skips, described in ``skipped_lanes.lua``.
 - ``history:keys`` (zset) and ``history:values`` (hash): the task history, described in ``sorted_keys.py``.
 - ``swept``, ``grace`` (strings, expiring): exist after each sweep, and for one lease after an outage.
 - ``janitor`` (string, expiring): the id of the process that currently does the maintenance.
@@ -138,6 +140,15 @@ class RedisKeys:
     def due(self, queue: str) -> str:
         """Return the key of the sorted set of a queue's delayed messages."""
         return f"{self.own_prefix}due:{queue}"
+
+    def lanes(self, queue: str) -> tuple[str, str, str]:
+        """Return the keys of the entries of a queue's lanes, of their ready messages, and of where the others are."""
+        own = self.own_prefix
+        return f"{own}lanes:{queue}", f"{own}lanes-ready:{queue}", f"{own}lanes-away:{queue}"
+
+    def turns(self, queue: str) -> tuple[str, ...]:
+        """Return the keys of the turns of a queue's lanes, for all priority steps."""
+        return tuple(f"{self.own_prefix}turns:{step}:{queue}" for step in self.steps)
 
     def even_when_full(self, command: str, key: str, *args: str | bytes | int) -> Command:
         """Return a form of a small write command that a server at ``maxmemory`` accepts."""

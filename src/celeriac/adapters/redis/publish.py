@@ -6,17 +6,19 @@ import secrets
 import threading
 import time
 import uuid
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, cast
 
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.redis.client.errors import ServerError, check_replies, connection_error, translate_error
+from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Command, pack
 from celeriac.adapters.redis.exchanges import RedisExchanges
 from celeriac.adapters.redis.keys import RedisKeys
+from celeriac.adapters.redis.lanes import with_lane
 from celeriac.model.message import Message
 from celeriac.runtime.fork import after_fork_each
 from celeriac.wire.envelope import encode_envelope, priority_step
@@ -83,7 +85,7 @@ class RedisPublisher:
             self._store(messages)
 
     def _store(self, messages: Sequence[Message]) -> None:
-        """Push each message onto the list of its queue."""
+        """Push each message onto the list of its queue, or add it to its lane."""
         called_at = time.monotonic()
         with self._lock:
             self._number = number = self._number + 1
@@ -92,20 +94,25 @@ class RedisPublisher:
                 timeout_s -= time.monotonic() - called_at
                 if timeout_s < _PAUSE_S:
                     raise StoreUnavailable(f"{self._shared.conn.where or 'Redis'} did not answer in time; try again")
-            if len(messages) == 1:
+            send = self._send
+            if len(messages) == 1 and not messages[0].lane:
                 pushes: list[Command] = [("LPUSH", *self._encode(messages[0], tag))]
             else:
-                pushes = self._pushes(messages, tag)
+                if any(message.lane for message in messages):
+                    send = self._send_with_lanes
+                    pushes = [(each.queue, *self._encode(each, f"{tag}-{at:x}")) for at, each in enumerate(messages)]
+                else:
+                    pushes = self._pushes(messages, tag)
                 timeout_s += sum(len(message.body) for message in messages) / _SLOWEST_BYTES_PER_S
                 self._marker_s = max(self._marker_s, int(timeout_s) + _MARKER_EXTRA_S)
             deadline = time.monotonic() + timeout_s
             try:
-                self._send(pushes, number, _FIRST_SHARE * timeout_s)
+                send(pushes, number, _FIRST_SHARE * timeout_s)
             except StoreUnavailable as exc:
                 self._unanswered_at = deadline
                 if not exc.maybe_done:
                     raise
-                self._confirm_or_resend(pushes, number, deadline, exc)
+                self._confirm_or_resend(partial(send, pushes, number), number, deadline, exc)
 
     def encode(self, message: Message) -> tuple[str, bytes]:
         """Return a message's list key and envelope. Raises `BrokerRejected`."""
@@ -163,6 +170,8 @@ class RedisPublisher:
         if message.eta_at is not None:
             self.note_due(message.queue, message.eta_at)
         step = priority_step(message.priority, self._keys.steps)
+        if message.lane:
+            envelope = with_lane(envelope, message, self._keys.steps)
         return self._keys.list_of(message.queue, step), envelope
 
     def _pushes(self, messages: Sequence[Message], tag: str) -> list[Command]:
@@ -219,6 +228,32 @@ class RedisPublisher:
         if self._replicas:
             self._check_replicas(replies[-1])
 
+    def _send_with_lanes(self, rows: Sequence[Command], number: int, timeout_s: float) -> None:
+        """Store a batch with one script. Each row has a queue, a list and an envelope."""
+        shared, deadline = self._shared, time.monotonic() + timeout_s
+        arguments = [number, self._marker_s, *(each for row in rows for each in row)]
+        store = script("publish").command([self._keys.own_prefix, self._marker], arguments)
+        try:
+            # Apart from the script, because its messages would be stored although a declaration has failed.
+            if fresh := self.declare({str(row[0]) for row in rows}):
+                check_replies(shared.run(fresh, timeout_s), shared.conn.where)
+            shared.call(*store, timeout_s=max(deadline - time.monotonic(), 0.001))
+        except STORE_ERRORS:
+            self._generation = -1
+            raise
+        if self._replicas:  # in a later request, because a script that the server must load first runs last
+            self._await_replicas(number, max(deadline - time.monotonic(), 0.001))
+
+    def _await_replicas(self, number: int, left_s: float) -> None:
+        # A replica that confirms this write also has all earlier writes.
+        mark = ("SET", self._marker, number, "EX", self._marker_s)
+        try:
+            replies = self._shared.run((mark, ("WAIT", self._replicas, max(1, int(left_s * 800)))), left_s)
+        except StoreUnavailable as exc:
+            exc.maybe_done = True  # the batch is stored
+            raise
+        self._check_replicas(replies[-1])
+
     def _pack_single(self, list_key: str, envelope: bytes, number: int, is_transaction: bool) -> bytes:
         """Return the RESP encoding of one push and its marker, in a fifth of the time that `pack` takes."""
         before, between, after = _single_frame(list_key, self._marker, self._marker_s, is_transaction)
@@ -263,7 +298,7 @@ class RedisPublisher:
                 self._shared.run(back)
 
     def _confirm_or_resend(
-        self, pushes: Sequence[Command], number: int, deadline: float, cause: StoreUnavailable
+        self, send: Callable[[float], None], number: int, deadline: float, cause: StoreUnavailable
     ) -> None:
         """After a lost reply, check whether the batch was stored and resend it if not."""
         old_id = self._shared.conn.client_id
@@ -275,12 +310,9 @@ class RedisPublisher:
                 marker = self._shared.call("GET", self._marker, timeout_s=left_s)
                 if marker is not None and int(marker) == number:
                     if self._replicas:
-                        # A replica that confirms this write also has all earlier writes.
-                        mark = ("SET", self._marker, number, "EX", self._marker_s)
-                        response = self._shared.run((mark, ("WAIT", self._replicas, int(left_s * 800))), left_s)
-                        self._check_replicas(response[-1])
+                        self._await_replicas(number, left_s)
                     return
-                self._send(pushes, number, max(deadline - time.monotonic(), 0.001))
+                send(max(deadline - time.monotonic(), 0.001))
                 return
             except StoreUnavailable as exc:
                 cause = exc

@@ -18,12 +18,15 @@ from celeriac.adapters.redis.client.scripts import Script, register_script, scri
 from celeriac.adapters.redis.client.transport import Command
 from celeriac.adapters.redis.diagnostics import log_bad_keys
 from celeriac.adapters.redis.keys import RedisKeys
+from celeriac.model.message import Message
 from celeriac.model.states import SUCCESS
 from celeriac.wire.result_formats import ResultFormats
 
 _encode = msgspec.msgpack.Encoder().encode
 LOST = b"lost"
 """Script reply: the server no longer knows the lease owner, because its claims were reclaimed."""
+SKIPPED = b"skipped"
+"""Script reply: the server does not have the set of skipped lanes that the request builds on."""
 SHORT = b"short"
 """Script reply: the longer idle lease was refused, because the owner claimed a message recently."""
 
@@ -43,6 +46,8 @@ class HeldClaim(msgspec.Struct, frozen=True, gc=False):
     """The server's time of the claim in microseconds, plus the message's position in it. Orders released messages."""
     scored_at: float
     """The monotonic time at which the claim's score in Celery's index was last set."""
+    ordered: Message | None
+    """The message, if it holds up an ordered lane."""
 
 
 class Inbox(NamedTuple):
@@ -119,9 +124,12 @@ class ClaimDemand(NamedTuple):
     queues: Sequence[str]
     limit: int
     inbox: Inbox | None = None
+    skipped: tuple[int, int, Sequence[str], Sequence[str]] | None = None
+    """The ``change`` of ``skipped_lanes.lua``."""
 
 
 NO_DEMAND = ClaimDemand((), 0)
+NONE_SKIPPED = 0, frozenset[str]()
 
 
 class StepReply(NamedTuple):
@@ -185,6 +193,7 @@ class LeaseScripts:
                 demand.inbox,
                 owner.base,
                 owner.janitor_id,
+                demand.skipped,
             )
         )
         return self.step.command([self._key], [request, *batch.records, *batch.follow_ups])
@@ -224,7 +233,7 @@ class RedisLeaseOwner:
         name: A random, unique name.
     """
 
-    __slots__ = ("base", "held", "is_registered", "janitor_id", "lease_s", "name")
+    __slots__ = ("base", "held", "is_registered", "janitor_id", "lease_s", "name", "skipped")
 
     def __init__(self, name: str, base: int, lease_s: float, janitor_id: str) -> None:
         self.name = name
@@ -238,6 +247,8 @@ class RedisLeaseOwner:
         self.is_registered = False
         """Whether the server has registered this owner. From then on, being unknown there means the lease is lost."""
         self.held: dict[int | str, HeldClaim] = {}
+        self.skipped: tuple[int, frozenset[str]] = NONE_SKIPPED
+        """The version and the members of the set of skipped lanes that the server has for this owner."""
 
     @property
     def join_state(self) -> int:

@@ -178,6 +178,8 @@ _TAKEOVER_PAUSE_MAX_S = 30.0
 # Interval between checks for expired dead letters, whose lifetime is measured in days.
 _DEAD_LETTERS_EACH_S = 60.0
 _REPLIES_MAX = 200
+# Lanes of one queue that are checked per sweep.
+_LANES_MAX = 100
 _SWEEP_IN_TAKE_EACH_S = 0.5
 # Half a lease without any sweep counts as an outage, but never less than this. Workers sweep twice a second.
 _OUTAGE_MIN_S = 1.0
@@ -191,6 +193,7 @@ class _Work(NamedTuple):
     replies: int
     dead: list[str]
     gone: list[str]
+    laned: list[str]
 
 
 class RedisJanitor:
@@ -228,6 +231,7 @@ class RedisJanitor:
         self._restorer = Restorer(shared, keys, visibility_s)
         self._busy = threading.Lock()
         self._takeover_at = self._swept_at = self._dead_letters_at = 0.0
+        self._lane_cursors: dict[str, bytes] = {}
         self._batches = _BATCHES_MAX
         self._ends_at = 0.0
         self.is_janitor = False
@@ -279,10 +283,10 @@ class RedisJanitor:
             pause_s = min(max(_TAKEOVER_PAUSE_MIN_S, response[1] / _TAKEOVERS_PER_S), _TAKEOVER_PAUSE_MAX_S)
             self._takeover_at = time.monotonic() + pause_s
             return None
-        overdue, cancelled, replies, dead, gone, bad_keys = response[3:]
+        overdue, cancelled, replies, dead, gone, laned, bad_keys = response[3:]
         if bad_keys:
             log_bad_keys(bad_keys)
-        return _Work(overdue, cancelled, replies, _names(dead), _names(gone))
+        return _Work(overdue, cancelled, replies, _names(dead), _names(gone), _names(laned))
 
     def _run_work(self, work: _Work) -> int:
         """Do the pending work and return the number of messages requeued.
@@ -295,6 +299,8 @@ class RedisJanitor:
             requeued += self._run_part("requeue the messages of a dead worker", partial(self._requeue_owner, owner))
         requeued += self._run_part("empty the inboxes of dead workers", partial(self._drain_inboxes, work))
         requeued += self._run_part("restore messages past the visibility timeout", partial(self._restore, work))
+        for queue in work.laned:
+            self._run_part("check the lanes of a queue", partial(self._repair_lanes, queue))
         self._run_part("remove expired cancellations", partial(self._expire_cancellations, work))
         self._run_part("remove abandoned reply lists", partial(self._expire_replies, work))
         self._run_part("remove old dead letters", self._expire_dead_letters)
@@ -328,6 +334,14 @@ class RedisJanitor:
             requeued += restored
             self._batches -= 1
         return requeued
+
+    def _repair_lanes(self, queue: str) -> int:
+        if time.monotonic() < self._ends_at:
+            keys, start = self._keys, self._lane_cursors.pop(queue, b"-")
+            names = [keys.own_prefix, keys.unacked, *keys.turns(queue)]
+            if (start := self._shared.eval(script("repair_lanes"), names, [queue, start, _LANES_MAX])) != b"-":
+                self._lane_cursors[queue] = start
+        return 0
 
     def _expire_cancellations(self, work: _Work) -> int:
         self._cancellations.remove_expired(any_expired=bool(work.cancelled), ends_at=self._ends_at)

@@ -1,13 +1,15 @@
--- Delete or replace waiting messages of one list or due set. One that is no longer there is left alone.
--- KEYS: the prefix of Celeriac's own keys; the list or due set.
--- ARGV: for a list, the distances from its front between which the messages are, else -1 twice; 1 to make them ready;
--- and for each message: its envelope or member, the new envelope or '', the new queue, its list and its step.
+-- Delete or replace waiting messages of one list or due set, or of the lanes of a queue. One that is no longer there is left alone.
+-- KEYS: the prefix of Celeriac's own keys; the list, the due set or the ready messages of the lanes.
+-- ARGV: for a list, the distances from its front between which the messages are, for a due set -1 twice, and for
+-- lanes -2 twice; 1 to make them ready; the queue; and for each message: its envelope, member or entry,
+-- the new envelope or '', the new queue, its list and its step.
 -- Returns the positions of the messages that were changed.
 --@include envelopes
 --@include maxmemory
 --@include wakeups
 local own, source = KEYS[1], KEYS[2]
 local near, far, makes_ready = tonumber(ARGV[1]), tonumber(ARGV[2]), ARGV[3] == '1'
+local source_queue, is_due_set, is_lanes = ARGV[4], far == -1, far == -2
 local REMOVED = 'celeriac: removed'
 allow_at_maxmemory(own)
 
@@ -20,33 +22,47 @@ if far >= 0 then
 end
 
 -- Messages are added first and removed last. See the note on truncated append-only files in step.lua.
-local changed, removals, lists = {}, {}, {}
+local changed, removals, lists, left = {}, {}, {}, {}
 local shift = 0 -- the messages that were pushed to the front of the same list
-for at = 4, #ARGV, 5 do
+for at = 5, #ARGV, 5 do
   local old, new, queue, list, step = unpack(ARGV, at, at + 4)
-  local score = far < 0 and redis.call('ZSCORE', source, old)
-  if score or indexes[old] then
-    if new ~= '' then
+  local score = is_due_set and redis.call('ZSCORE', source, old)
+  if score or indexes[old] or (is_lanes and redis.call('HEXISTS', source, old) == 1) then
+    local old_entry, entry = is_lanes and old or entry_of(score and string.sub(old, 20) or old), entry_of(new)
+    local stays = entry and old_entry and queue == source_queue and string.sub(entry, 1, -17) == string.sub(old_entry, 1, -17)
+    if stays then
+      new = at_position(new, string.sub(old_entry, -16))
+    elseif far < 0 then
+      left[#left + 1] = old_entry
+    end
+    if stays and is_lanes then
+      redis.call('HSET', source, old, new)
+    elseif new ~= '' then
       if makes_ready then
-        shift = shift + (requeue(own, list, queue, step, new) and list == source and 1 or 0)
+        shift = shift + (requeue(own, list, queue, step, new) and list == source and not entry and 1 or 0)
       elseif score then
         put_due(own, queue, step, new, score)
+      elseif entry then
+        send_to_lane(own, queue, new, server_time())
       elseif is_bad_key(redis.pcall('LPUSH', list, new), list) then
         put_due(own, queue, step, new, server_time() + RETRY_DELAY)
       end
       lists[list] = true
     end
-    changed[#changed + 1] = (at - 4) / 5
+    changed[#changed + 1] = (at - 5) / 5
     removals[#removals + 1] = score and old or indexes[old]
     indexes[old] = nil
   end
 end
 for _, one in ipairs(removals) do
-  if far < 0 then
+  if is_due_set then
     redis.call('ZREM', source, one)
   else
     redis.call('LSET', source, one - shift, REMOVED)
   end
+end
+for _, entry in ipairs(left) do
+  leave_lane(own, source_queue, entry)
 end
 if far >= 0 and #removals > 0 then
   -- From the nearer end, because LREM compares every message on its way.

@@ -95,6 +95,14 @@ local function bury(own, now, queue, step, raw, id, task, reason, about, deliver
     end
   end
   call_or_repair('SADD', own .. 'queues', queue)
+  local entry = entry_of(raw)
+  if entry and is_ordered(entry) and call_or_repair('HEXISTS', own .. 'lanes-away:' .. queue, entry) == 1 then
+    if parked then
+      hold_lane(own, queue, entry, 'p ' .. number)
+    else
+      leave_lane(own, queue, entry)
+    end
+  end
 end
 
 -- Return up to `limit` dead letter numbers of a task id.
@@ -116,8 +124,9 @@ local function header_of(dead_letter)
   return nil
 end
 
--- Remove a dead letter from all keys. Return its header (a table) and raw envelope, or nil if it does not exist.
-local function remove_dead_letter(own, number)
+-- Remove a dead letter from all keys. Return its header (a table) and raw envelope, or nil if it does not exist. With
+-- `is_revived`, a parked message keeps its position in its lane.
+local function remove_dead_letter(own, number, is_revived)
   unindex_letter(own, number)
   local dead_letter = redis.call('HGET', own .. 'letters', number)
   local header, cut = header_of(dead_letter)
@@ -138,7 +147,12 @@ local function remove_dead_letter(own, number)
   if redis.call('EXISTS', several) == 0 then
     redis.pcall('HDEL', own .. 'letters:ids', header[3])
   end
-  return header, string.sub(dead_letter, cut + 1)
+  local raw = string.sub(dead_letter, cut + 1)
+  local entry = header[6] == 1 and not is_revived and entry_of(raw)
+  if entry and is_ordered(entry) then
+    leave_lane(own, header[1], entry)
+  end
+  return header, raw
 end
 
 -- Return whether a dead letter is parked, waiting for a worker that knows its task. Return nil if it does not exist.

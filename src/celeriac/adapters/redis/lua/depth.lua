@@ -1,7 +1,7 @@
 -- Count the messages of a queue. Claims are not counted, and the lists are not inspected for delayed messages.
 -- KEYS: the prefix of Celeriac's own keys; the global prefix. ARGV: the queue; the priority separator; the steps.
 -- Returns the counts of due, not yet due, dead and parked messages, 1 if paused, the count of unclaimed messages in
--- inboxes, the count of failures, and then the length of each step's list.
+-- inboxes and of ready ones in lanes, the count of failures, and then the length of each step's list.
 --@include clock
 --@include envelopes
 local own, prefix = KEYS[1], KEYS[2]
@@ -13,7 +13,7 @@ local result = {
   redis.call('ZCARD', own .. 'dead:' .. queue),
   redis.call('ZCARD', own .. 'parked:' .. queue),
   redis.call('SISMEMBER', own .. 'paused', queue),
-  0,
+  redis.call('HLEN', own .. 'lanes-ready:' .. queue),
   tonumber(redis.call('HGET', own .. 'index:totals', 'queue:' .. queue) or 0),
 }
 for _, owner in ipairs(redis.call('ZRANGE', own .. 'nodes', 0, -1)) do

@@ -1,6 +1,8 @@
 -- Envelope helpers. Celeriac's envelopes begin with a marker (see celeriac.wire.envelope). Other envelopes are parsed
 -- only if they may contain an ETA.
+--@include bad_keys
 --@include clock
+--@include lanes
 
 local FRESH_MARKER = '{"celeriac": [1, null, 0, 0, 0], '
 
@@ -39,40 +41,6 @@ end
 
 -- Seconds before retrying a message that could not be pushed to its list.
 local RETRY_DELAY = 10
-
--- Keys of the wrong type, or a key, a newline and another problem. The caller logs them.
-local bad_keys = {}
-
--- Return whether an error means that the key holds the wrong kind of value.
-local function is_wrong_type(reply)
-  local text = reply['err']
-  return string.find(text, 'WRONGTYPE', 1, true)
-    or string.find(text, 'not an integer', 1, true)
-    or string.find(text, 'would overflow', 1, true)
-end
-
--- Return whether a reply is an error, and if so, add the key to `bad_keys`.
-local function is_bad_key(reply, key)
-  if type(reply) == 'table' and reply['err'] then
-    bad_keys[#bad_keys + 1] = is_wrong_type(reply) and key or key .. '\n' .. reply['err']
-    return true
-  end
-  return false
-end
-
--- Run a command on one of Celeriac's own keys when it must not fail, because the message has nowhere else to go. A
--- value of the wrong type is first renamed to <key>:put-aside.
-local function call_or_repair(command, key, ...)
-  local reply = redis.pcall(command, key, ...)
-  if not is_bad_key(reply, key) then
-    return reply
-  end
-  if is_wrong_type(reply) then
-    redis.call('RENAME', key, key .. ':put-aside')
-    bad_keys[#bad_keys] = key .. '\nput aside'
-  end
-  return redis.call(command, key, ...)
-end
 
 -- Return the days from 1970-01-01 to a Gregorian date. Years are counted from March, so that leap days come last.
 local function days_of(year, month, day)
@@ -157,11 +125,29 @@ end
 -- Add an envelope to the queue's due set. Messages with the same due time keep their arrival order.
 local function put_due(own, queue, step, raw, at)
   local number = call_or_repair('INCR', own .. 'count')
-  local member = string.format('%016x %d ', number, step) .. raw
-  local score = string.format('%.6f', at)
-  call_or_repair('ZADD', own .. 'due:' .. queue, score, member)
-  call_or_repair('ZADD', own .. 'soonest', 'LT', score, queue)
+  local score, entry = string.format('%.6f', at), entry_of(raw)
+  if entry then
+    raw, entry = with_position(own, queue, raw, entry)
+  end
+  call_or_repair('ZADD', own .. 'due:' .. queue, score, string.format('%016x %d ', number, step) .. raw)
+  if entry and is_ordered(entry) then
+    hold_lane(own, queue, entry, string.format('d %s %x', score, number))
+  end
+  if call_or_repair('ZADD', own .. 'soonest', 'LT', 'CH', score, queue) == 1 and entry then
+    wake_for_lanes(own, queue) -- so that its consumers learn the due time
+  end
   call_or_repair('SADD', own .. 'queues', queue)
+end
+
+-- Publish a message of a lane.
+local function send_to_lane(own, queue, raw, now, is_batch)
+  local entry, _, step = entry_of(raw)
+  local at = read_marker(raw)
+  if at and at > now then
+    put_due(own, queue, step, raw, at)
+  else
+    to_lane(own, queue, raw, entry, is_batch)
+  end
 end
 
 -- Return the place of an envelope, or nil, and the index of the last byte before it. A message that was put into its
@@ -181,9 +167,14 @@ end
 
 local first_place = nil
 
--- Push a message to the front of its list, with a place before all others: the negative time in microseconds. Return
--- false if that fails, for example because the key is not a list.
-local function to_front(list, raw)
+-- Return a message to its lane, or push it to the front of its list, with a place before all others: the negative time
+-- in microseconds. Return false if that fails, for example because the key is not a list.
+local function to_front(own, list, queue, raw)
+  local entry = entry_of(raw)
+  if entry then
+    to_lane(own, queue, raw, entry)
+    return true
+  end
   if not first_place then
     local clock = redis.call('TIME')
     first_place = -(clock[1] * 1000000 + clock[2])
@@ -195,7 +186,7 @@ end
 -- Push a message to the front of `list`, its queue's list for `step`, and return true. If that fails, keep it in the due
 -- set for another attempt and return false.
 local function requeue(own, list, queue, step, raw)
-  if to_front(list, raw) then
+  if to_front(own, list, queue, raw) then
     return true
   end
   put_due(own, queue, step, raw, server_time() + RETRY_DELAY)
@@ -212,7 +203,8 @@ local function known_step(steps, step)
   return 0
 end
 
--- Move due messages to the front of their lists, earliest first. Return their number and the next due time or false.
+-- Move due messages to their lanes or the front of their lists, earliest first. Return their number, the next due time
+-- or false, and the member that has it.
 -- A message that cannot be pushed is retried later. A malformed member is pushed as it is, and fails to decode there.
 local function promote(prefix, own, sep, steps, queue, now, limit)
   local due = own .. 'due:' .. queue
@@ -220,14 +212,14 @@ local function promote(prefix, own, sep, steps, queue, now, limit)
   if is_bad_key(first, due) or not first[2] then
     return 0, false
   elseif tonumber(first[2]) > now then
-    return 0, tonumber(first[2])
+    return 0, tonumber(first[2]), first[1]
   end
   local at_most = string.format('%.6f', now)
   local members = redis.call('ZRANGEBYSCORE', due, '-inf', at_most, 'LIMIT', 0, limit)
   local moved = {}
   for at = #members, 1, -1 do
     local step, raw = string.match(members[at], '^%x+ (%d) (.*)$')
-    if to_front(list_key(prefix, sep, queue, known_step(steps, step or 0)), raw or members[at]) then
+    if to_front(own, list_key(prefix, sep, queue, known_step(steps, step or 0)), queue, raw or members[at]) then
       moved[#moved + 1] = members[at]
     else
       redis.call('ZADD', due, string.format('%.6f', now + RETRY_DELAY), members[at])
@@ -247,5 +239,5 @@ local function promote(prefix, own, sep, steps, queue, now, limit)
   else
     call_or_repair('ZREM', own .. 'soonest', queue)
   end
-  return #members, first[2] and tonumber(first[2]) or false
+  return #members, first[2] and tonumber(first[2]) or false, first[1]
 end

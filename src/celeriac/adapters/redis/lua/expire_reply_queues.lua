@@ -15,7 +15,9 @@ for _, member in ipairs(expired) do
     redis.pcall('SREM', decoded[2], decoded[3])
     local own, queue = KEYS[2], decoded[4]
     if type(queue) == 'string' then
-      redis.call('DEL', own .. 'due:' .. queue)
+      for _, kind in ipairs({'due:', 'lanes:', 'lanes-ready:'}) do -- repair_lanes.lua removes the rest of the lanes
+        redis.call('DEL', own .. kind .. queue)
+      end
       redis.pcall('ZREM', own .. 'soonest', queue)
       if redis.call('EXISTS', own .. 'dead:' .. queue, own .. 'parked:' .. queue) == 0 then
         redis.pcall('SREM', own .. 'queues', queue)

@@ -4,8 +4,9 @@
 -- number of messages to promote; the milliseconds without a sweep that mean an outage; the milliseconds that owners then
 -- have to renew their leases, or 0 if the caller is too new to know of an outage; the steps.
 -- If another process is the janitor, returns 0, the number of lease owners, and 1 if tasks are parked. Otherwise returns 1;
--- the same two values; the numbers of overdue Celery claims, expired cancellations and expired reply lists; and three
--- lists: owners with an expired lease, dead owners whose inboxes are still checked, and unusable keys.
+-- the same two values; the numbers of overdue Celery claims, expired cancellations and expired reply lists; and four
+-- lists: owners with an expired lease, dead owners whose inboxes are still checked, some queues with lanes, and unusable
+-- keys.
 --@include clock
 --@include envelopes
 --@include maxmemory
@@ -70,6 +71,7 @@ local result = {
   seen(0, 'ZCOUNT', own .. 'replies', '-inf', at),
   gone,
   before,
+  seen({}, 'SRANDMEMBER', own .. 'laned', 8),
 }
 result[#result + 1] = bad_keys
 return result

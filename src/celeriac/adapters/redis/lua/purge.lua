@@ -1,7 +1,16 @@
--- Delete the waiting messages of a queue. KEYS: its due set, then its lists. Returns the number of messages.
-local count = redis.call('ZCARD', KEYS[1])
-for place = 2, #KEYS do
+-- Delete the waiting messages of a queue. Returns their number.
+-- KEYS: its due set; the entries, ready messages and other messages of its lanes; then its lists and turns.
+-- ARGV: the number of lists.
+local count = redis.call('ZCARD', KEYS[1]) + redis.call('HLEN', KEYS[3])
+for place = 5, 4 + ARGV[1] do
   count = count + redis.call('LLEN', KEYS[place])
 end
+local away = redis.call('HGETALL', KEYS[4])
 redis.call('UNLINK', unpack(KEYS))
+for at = 1, #away, 2 do
+  if string.sub(away[at + 1], 1, 1) ~= 'd' then -- a claimed or parked message stays first in its lane
+    redis.call('HSET', KEYS[4], away[at], away[at + 1])
+    redis.call('ZADD', KEYS[2], 0, away[at])
+  end
+end
 return count

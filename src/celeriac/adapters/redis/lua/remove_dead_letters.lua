@@ -1,4 +1,5 @@
--- Delete dead letters, or requeue them at the front with their crash counts and failure records cleared.
+-- Delete dead letters, or requeue them with their crash counts and failure records cleared: at the front of their list,
+-- or last in their lane.
 -- KEYS: the prefix of Celeriac's own keys; the global prefix.
 -- ARGV: "drop", "revive" or "cancelled" (parked messages only); the priority separator; the result key prefix or ''; the
 -- result database; the broker database; the last position to handle, or ''; the number of task ids; the ids; the task
@@ -38,10 +39,10 @@ end
 -- Push the oldest last, so that it ends up at the front.
 table.sort(numbers, function(one, other) return one > other end)
 allow_at_maxmemory(own)
-local moved, requeued, seen, unsure = 0, {}, {}, {}
+local moved, requeued, seen, unsure, for_lanes = 0, {}, {}, {}, {}
 for _, number in ipairs(numbers) do
   if what ~= 'cancelled' or is_parked(own, number) then
-    local header, raw = remove_dead_letter(own, number)
+    local header, raw = remove_dead_letter(own, number, what ~= 'drop')
     if header then
       moved = moved + 1
       if what ~= 'drop' then
@@ -49,8 +50,12 @@ for _, number in ipairs(numbers) do
         local list = list_key(prefix, sep, queue, step)
         -- A parked message keeps its run history.
         raw = with_marker(raw, false, deliveries, 0, header[6] == 1 and select(4, read_marker(raw)) or 0)
-        requeue(own, list, queue, step, raw)
-        notify_pollers(own, list)
+        if header[6] ~= 1 and entry_of(raw) then
+          for_lanes[#for_lanes + 1] = {queue, raw}
+        else
+          requeue(own, list, queue, step, raw)
+          notify_pollers(own, list)
+        end
         if not seen[header[3]] then
           seen[header[3]] = true
           requeued[#requeued + 1] = header[3]
@@ -58,6 +63,9 @@ for _, number in ipairs(numbers) do
       end
     end
   end
+end
+for at = #for_lanes, 1, -1 do
+  to_lane(own, for_lanes[at][1], as_last(own, for_lanes[at][2]))
 end
 if what == 'revive' and results ~= '' and #requeued > 0 then
   if results_db ~= our_db then

@@ -1,6 +1,6 @@
 -- Scan one chunk of a key that holds messages, and renew the expired cancellations of the messages found.
 -- KEYS: the cancellations; the key to scan.
--- ARGV: "registry", "due" or "list"; the cursor; the chunk size; the expiry cutoff time; the renewal in seconds.
+-- ARGV: "hash", "due" or "list"; the cursor; the chunk size; the expiry cutoff time; the renewal in seconds.
 -- Returns the next cursor ("0" at the end) and the number of messages seen.
 --@include clock
 local kind, from, count = ARGV[1], ARGV[2], tonumber(ARGV[3])

@@ -1,21 +1,25 @@
 -- One step of a lease owner: settle messages, store result records, publish follow-ups and claim the next messages.
 --
 -- celeriac.adapters.redis.step prepends PREFIX, SEP, STEPS, UNACKED, INDEX, RESULT_DB and BROKER_DB.
--- ARGV[1] is msgpack: {owner, join_state, lease, slot, number, tags, others, records, seen, queues, limit, inbox, base, janitor}
+-- ARGV[1] is msgpack:
+--   {owner, join_state, lease, slot, number, tags, others, records, seen, queues, limit, inbox, base, janitor, skipped}
 --   owner       the id of the lease owner
 --   join_state  0: the owner holds claims, 1: it holds none, 2: it is not registered yet
 --   tags        the tags of all receipts to settle
 --   others      for each verdict other than an ack: {position in tags, verdict, step, queue, ...}, with
 --               'R', after, deliveries, crashes, history, place; 'P', due time;
 --               'B', id, task, reason, the `about` of dead_letters.lua or false, deliveries, crashes, and at position 0
---               the envelope of a message that was acknowledged before it ran
+--               the envelope of a message that was acknowledged before it ran;
+--               'A' for the ack of a message of an ordered lane, with the envelope of its retry or nothing;
+--               'F' and the envelope for a follow-up that has a lane
 --   records     how many of the other arguments are records, each as: position in tags or 0, key, value, milliseconds;
 --               the follow-ups come after them, each as: position in tags or 0, list, envelope
 --   seen        SHA-1 -> 1, for stored records that are known not to be a SUCCESS; or 0
 --   inbox       {step, queue} of the waiting connection that makes the request, or nil
 --   base        the last key known to this owner, because a server may have lost its latest writes
 --   janitor     the name of this process as janitor
--- Returns 'lost', or
+--   skipped     the `change` of skipped_lanes.lua, or nil if the owner skips no lane
+-- Returns 'lost', 'skipped' if the owner must send all the lanes that it skips, or
 --   {first key, stale positions, runs, envelopes, cancelled positions, unsure records, due, now, bad keys}
 --   runs        {step, position in queues, count, ...} flat: the lists that the envelopes came from
 --   unsure      {position of a record, stored value, ...} flat: if there are any, nothing was settled or claimed
@@ -29,6 +33,7 @@
 
 local OWN = PREFIX .. 'celeriac:1:'
 local CHUNK = 500
+local FRESH_PLAIN = '{"celeriac": [1, null, 0, 0, 0], "b' -- the beginning of a new message without a lane
 local KEEP_CANCELLED = 86400
 -- The maximum number of messages examined per step, even if none is due, because a script blocks the server. A
 -- connection that blocks on a list with messages left wakes immediately.
@@ -105,6 +110,15 @@ if known[2] and number <= tonumber(known[2]) then
     empty_inbox()
   end
   return {0, {}, {}, {}, {}, {}, {}, clock, {}}
+end
+local SKIP, floors = nil, nil
+if request[15] then
+--@include skipped_lanes
+  SKIP = OWN .. 'skip:' .. owner
+  floors = update_skipped(OWN, SKIP, request[15])
+  if not floors then
+    return 'skipped'
+  end
 end
 if join_state > 0 then
   -- An owner without claims may have let its lease expire, so it starts a new one here.
@@ -197,17 +211,28 @@ local function merge_by_place(list, released)
   return is_open
 end
 
+-- A lane that is freed and claimed again in one step wakes nobody.
+defers_wakeups = limit > 0 and not inbox
 local requeued = {}
 for _, one in ipairs(others) do
   local at, verdict, step, queue = one[1], one[2], one[3], one[4]
-  local value = at > 0 and not gone[at] and redis.call('HGET', UNACKED, tags[at])
+  local value = at > 0 and not gone[at] and verdict ~= 'F' and redis.call('HGET', UNACKED, tags[at])
   local raw = value and envelope_of(value, queue) or one[11]
-  if raw then
-    if verdict == 'R' then
+  if verdict == 'F' and not gone[at] then
+    send_to_lane(OWN, queue, one[5], now)
+  elseif raw then
+    local entry = entry_of(raw)
+    if verdict == 'A' and one[5] then
+      send_to_lane(OWN, queue, entry and at_position(one[5], string.sub(entry, -16)) or one[5], now)
+    elseif verdict == 'A' then
+      leave_lane(OWN, queue, entry or '')
+    elseif verdict == 'R' then
       local after, deliveries, crashes = one[5], one[6], one[7]
       raw = with_marker(raw, (read_marker(raw)), deliveries, crashes, one[8])
       if after > 0 then
         put_due(OWN, queue, step, raw, now + after)
+      elseif entry then
+        to_lane(OWN, queue, raw, entry)
       else
         local list = list_key(PREFIX, SEP, queue, step)
         requeued[list] = requeued[list] or {}
@@ -256,13 +281,13 @@ if limit <= 0 then
   return {0, stale, runs, envelopes, cancelled, unsure, due, clock, bad_keys}
 end
 
--- Usually nothing is paused, cancelled or delayed, and one command confirms that.
+-- Usually nothing is paused, cancelled, delayed or in a lane, and one command confirms that.
 local rare_keys = {OWN .. 'paused', OWN .. 'cancelled'}
 for at = 1, math.min(#queues, CHUNK) do
-  rare_keys[#rare_keys + 1] = OWN .. 'due:' .. queues[at]
+  rare_keys[2 * at + 1], rare_keys[2 * at + 2] = OWN .. 'due:' .. queues[at], OWN .. 'lanes:' .. queues[at]
 end
 local is_plain = #queues <= CHUNK and redis.pcall('EXISTS', unpack(rare_keys)) == 0
-local paused, any_cancelled = false, false
+local paused, any_cancelled, laned = false, false, nil -- `laned` has the positions of the queues with lanes
 if not is_plain then
   -- Return whether the key exists with this type.
   local function exists(key, kind)
@@ -276,7 +301,7 @@ if not is_plain then
   paused = exists(OWN .. 'paused', 'set')
   any_cancelled = exists(OWN .. 'cancelled', 'zset')
 end
-local open, parked, examined, bytes = {}, false, 0, 0
+local open, parked, examined, bytes, is_cut_short = {}, false, 0, 0, false
 
 -- A server that dies while writing its append-only file may keep the first part of a step and replay it at a later
 -- start (see docs/adr/0004). A removal by position would then hit other messages. So messages are removed from their
@@ -309,19 +334,35 @@ local function next_of(list, wanted)
   return raws
 end
 
--- Claim these envelopes from one list, and move those that are not due yet to the due set.
-local function claim(position, step, raws)
+-- Return how many messages to read next. A few are read first, and their size shows how many more are likely to fit.
+local function room()
+  if examined >= EXAMINED_MAX or bytes >= BYTES_MAX then
+    return 0
+  end
+  local fit = bytes > 0 and math.ceil((BYTES_MAX - bytes) * #envelopes / bytes) or CHUNK
+  return math.min(CHUNK, limit - #envelopes, 1 + 15 * examined, fit)
+end
+
+-- Claim these envelopes of one queue and step, and move those that are not due yet to the due set. `entries` has the
+-- entry of each that comes from a lane. Return the fields and values for `lanes-away`.
+local function claim(position, step, raws, entries)
   local queue = queues[position]
   local base = 'celeriac:' .. owner .. ':'
   local tail = ':' .. string.format('%d', step) .. ':' .. queue
   local ending = value_end(queue)
-  local values, scores, claimed = {}, {}, 0
+  local values, scores, claimed, away = {}, {}, 0, entries and {}
   for index = 1, #raws do
     local raw = raws[index]
-    local at = string.sub(raw, 1, 33) ~= FRESH_MARKER and due_of(raw)
+    local entry = entries and entries[index]
+    local is_rare = not entry and string.sub(raw, 1, 35) ~= FRESH_PLAIN
+    local at = is_rare and due_of(raw)
     if at and at > now then
       put_due(OWN, queue, step, raw, at)
       parked = true
+    elseif is_rare and entry_of(raw) then
+      -- An earlier release or Celery has returned it to the list.
+      to_lane(OWN, queue, raw, (entry_of(raw)))
+      is_cut_short = true
     else
       local count = #envelopes + 1
       envelopes[count] = raw
@@ -330,6 +371,10 @@ local function claim(position, step, raws)
       claimed = claimed + 1
       values[2 * claimed - 1] = tag
       values[2 * claimed] = '[' .. raw .. ending
+      if entry and is_ordered(entry) then
+        away[#away + 1] = entry
+        away[#away + 1] = 'c ' .. tag
+      end
       if any_cancelled then
         local id = id_of(raw)
         local until_at = redis.call('ZSCORE', OWN .. 'cancelled', id)
@@ -354,6 +399,7 @@ local function claim(position, step, raws)
     runs[#runs + 1] = position
     runs[#runs + 1] = claimed
   end
+  return away
 end
 
 local inbox_items = nil
@@ -371,15 +417,30 @@ if inbox then
 end
 
 -- Everything that can fail runs before anything is claimed.
+local paused_lanes, is_due_in_lane = nil, false
 for position, queue in ipairs(queues) do
-  if not (paused and redis.call('SISMEMBER', OWN .. 'paused', queue) == 1) then
+  local is_open = not (paused and redis.call('SISMEMBER', OWN .. 'paused', queue) == 1)
+  if is_open then
     open[#open + 1] = position
-    local next_at = not is_plain and select(2, promote(PREFIX, OWN, SEP, STEPS, queue, now, limit))
+    local next_at, member = nil, nil
+    if not is_plain then
+      next_at, member = select(2, promote(PREFIX, OWN, SEP, STEPS, queue, now, limit))
+    end
     if next_at then
+      is_due_in_lane = is_due_in_lane or entry_of(string.sub(member, 20, 400))
       due[#due + 1] = position
       due[#due + 1] = string.format('%.6f', next_at)
     end
   end
+  if not is_plain and redis.call('EXISTS', OWN .. 'lanes:' .. queue) == 1 then
+    laned = laned or {}
+    laned[position] = true
+    paused_lanes = not is_open and position or paused_lanes
+  end
+end
+local claim_lanes = nil
+if laned and not inbox then
+--@include claim_lanes
 end
 
 if inbox_items then
@@ -391,7 +452,9 @@ if inbox_items then
   end
   claim(position, inbox[1], inbox_items)
 end
-if limit > 0 then
+if inbox and laned then
+  is_cut_short = true -- the request is too old to know which lanes are skipped
+else
   -- Usually the lists are empty, and one EXISTS for all is cheaper than one read per list.
   local lists, filled = {}, 0
   for _, step in ipairs(STEPS) do
@@ -405,24 +468,20 @@ if limit > 0 then
     filled = filled + (type(reply) == 'number' and reply or last - at + 1)
   end
   for at, list in ipairs(lists) do
-    if filled == 0 then
+    if (filled == 0 and not laned) or #envelopes >= limit then
       break
     end
-    local exists = false
-    while #envelopes < limit and examined < EXAMINED_MAX and bytes < BYTES_MAX do
-      -- Read a few messages first. Their size shows how many more are likely to fit.
-      local fit = bytes > 0 and math.ceil((BYTES_MAX - bytes) * #envelopes / bytes) or CHUNK
-      local wanted = math.min(CHUNK, limit - #envelopes, 1 + 15 * examined, fit)
+    local position, step, exists = open[(at - 1) % #open + 1], STEPS[math.ceil(at / #open)], false
+    local wanted = not (laned and laned[position] and claim_lanes(position, step, list)) and filled > 0 and room() or 0
+    while wanted > 0 do
       local raws = next_of(list, wanted)
       exists = exists or not raws or #raws > 0
       if not raws then
         break -- the key is not a list
       end
       examined = examined + #raws
-      claim(open[(at - 1) % #open + 1], STEPS[math.ceil(at / #open)], raws)
-      if #raws < wanted then
-        break
-      end
+      claim(position, step, raws)
+      wanted = #raws == wanted and room() or 0
     end
     if exists then
       filled = filled - 1
@@ -437,14 +496,29 @@ if limit > 0 then
         due[#due + 1] = next_one[2]
       end
     end
-  elseif #due > 0 and redis.pcall('GET', OWN .. 'janitor') ~= request[14] then
-    -- Only the process that parked a message and the janitor wake up at its due time. Otherwise all workers would.
+  elseif #due > 0 and not is_due_in_lane and redis.pcall('GET', OWN .. 'janitor') ~= request[14] then
+    -- Only the process that parked a message and the janitor wake up at its due time. Otherwise all workers would. No
+    -- process parks the message of a lane.
     due = {}
   end
-  if bytes >= BYTES_MAX and open[1] then
-    -- More may be waiting, and a list that is only polled would not say so.
-    due[#due + 1] = open[1]
-    due[#due + 1] = string.format('%.6f', now)
+end
+if open[1] and (is_cut_short or bytes >= BYTES_MAX or (laned and examined >= EXAMINED_MAX)) then
+  -- More may be waiting, and a lane or a list that is only polled would not say so.
+  due[#due + 1] = open[1]
+  due[#due + 1] = string.format('%.6f', now)
+elseif paused_lanes then
+  due[#due + 1] = paused_lanes
+  due[#due + 1] = string.format('%.6f', now + 1)
+end
+if defers_wakeups then
+  for queue in pairs(woken) do
+    local keys = {}
+    for at, step in ipairs(STEPS) do
+      keys[at] = OWN .. 'turns:' .. step .. ':' .. queue
+    end
+    if redis.call('EXISTS', unpack(keys)) > 0 then
+      wake_for_lanes(OWN, queue)
+    end
   end
 end
 if #envelopes > 0 then

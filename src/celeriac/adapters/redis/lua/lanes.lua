@@ -1,0 +1,121 @@
+-- Storage of lanes (see docs/adr/0051). The envelope of a lane's message has an entry after its marker:
+--   <lane> <f for fair or o for ordered><step> <position: 16 hex digits, all 0 until it is stored>
+-- Every key begins with `own`: the global prefix and "celeriac:1:".
+--   lanes:<queue>         zset    the entries, all with the score 0, so that each lane is a range in delivery order. An
+--                                 entry of a fair lane is here while it is ready, one of an ordered lane until it ends.
+--   lanes-ready:<queue>   hash    entry -> envelope, for the ready messages
+--   lanes-away:<queue>    hash    entry -> where any other message of an ordered lane is: "c <tag of the claim>",
+--                                 "p <number of the parked letter>" or "d <due time> <its digits in the due set>"
+--   turns:<step>:<queue>  zset    "<lane> <f or o>" -> a number that grows, for the lanes whose first message is ready;
+--                                 '' stands for the list
+--   laned                 set     the queues that may have lanes, for the janitor
+--   laned:last            string  the last number issued as a position or turn
+--@include bad_keys
+--@include clock
+
+local lane_number, lane_numbers_end = 0, 0
+-- The queues whose consumers this script has woken. While `defers_wakeups` is set, it has yet to do so.
+local woken, defers_wakeups = {}, false
+
+-- Return the entry of an envelope, its lane's member in the turns, its step, and the index of its position; or nil.
+local function entry_of(raw)
+  return string.match(
+    raw, '^{"celeriac": %[[^%]"]*%], "celeriac_lane": "(([!-~]+ [fo])(%d) ()%x%x%x%x%x%x%x%x%x%x%x%x%x%x%x%x)"'
+  )
+end
+
+local function is_ordered(entry)
+  return string.sub(entry, -19, -19) == 'o'
+end
+
+local function next_lane_number(own)
+  if lane_number == lane_numbers_end then
+    lane_numbers_end = call_or_repair('INCRBY', own .. 'laned:last', 1024)
+    if lane_numbers_end == 1024 then
+      -- The counter may have been lost, so restart it from a number that has not been issued.
+      lane_numbers_end = math.floor(server_time() * 1e6)
+      redis.call('SET', own .. 'laned:last', string.format('%d', lane_numbers_end))
+    end
+    lane_number = lane_numbers_end - 1024
+  end
+  lane_number = lane_number + 1
+  return lane_number
+end
+
+local function wake_for_lanes(own, queue)
+  redis.pcall('PUBLISH', own .. 'bell:' .. queue, '') -- ACL rules may forbid the channel
+end
+
+-- Return the first `count` entries of a lane in one step.
+local function first_entries(own, queue, turn, step, count)
+  local lane = turn .. step
+  return call_or_repair('ZRANGEBYLEX', own .. 'lanes:' .. queue, '[' .. lane, '(' .. lane .. '!', 'LIMIT', '0', count)
+end
+
+-- Give the lane of this entry a turn if its first message is ready. Otherwise take its turn away.
+local function update_turn(own, queue, entry)
+  local turn, step = string.sub(entry, 1, -19), string.sub(entry, -18, -18)
+  local turns, first = own .. 'turns:' .. step .. ':' .. queue, first_entries(own, queue, turn, step, '1')[1]
+  if not first or (is_ordered(entry) and call_or_repair('HEXISTS', own .. 'lanes-ready:' .. queue, first) == 0) then
+    call_or_repair('ZREM', turns, turn)
+  elseif call_or_repair('ZADD', turns, 'NX', string.format('%d', next_lane_number(own)), turn) == 1 then
+    if not (woken[queue] or defers_wakeups) then
+      wake_for_lanes(own, queue)
+    end
+    woken[queue] = true
+  end
+end
+
+-- Return the envelope and its entry with this position.
+local function at_position(raw, position)
+  local entry, _, _, at = entry_of(raw)
+  return string.sub(raw, 1, at - 1) .. position .. string.sub(raw, at + 16), string.sub(entry, 1, -17) .. position
+end
+
+-- Return the envelope and its entry with the last position in its lane.
+local function as_last(own, raw)
+  return at_position(raw, string.format('%016x', next_lane_number(own)))
+end
+
+-- Return the envelope and its entry with a valid position. A message that has left an ordered lane goes last, because
+-- its successor may be running.
+local function with_position(own, queue, raw, entry)
+  local is_new = string.sub(entry, -16) == '0000000000000000'
+  if is_new or (is_ordered(entry) and not call_or_repair('ZSCORE', own .. 'lanes:' .. queue, entry)) then
+    return as_last(own, raw)
+  end
+  return raw, entry
+end
+
+-- Make a message ready in its lane. With `is_batch`, the caller adds the queue to `laned` and updates the turn.
+local function to_lane(own, queue, raw, entry, is_batch)
+  raw, entry = with_position(own, queue, raw, entry)
+  while call_or_repair('HSETNX', own .. 'lanes-ready:' .. queue, entry, raw) == 0 do
+    raw, entry = as_last(own, raw) -- another program has copied an envelope
+  end
+  if call_or_repair('ZADD', own .. 'lanes:' .. queue, '0', entry) == 0 then
+    call_or_repair('HDEL', own .. 'lanes-away:' .. queue, entry)
+  end
+  if not is_batch then
+    call_or_repair('SADD', own .. 'laned', queue)
+    update_turn(own, queue, entry)
+  end
+end
+
+-- Record where a message of an ordered lane is. It holds up the messages behind it.
+local function hold_lane(own, queue, entry, where)
+  call_or_repair('HSET', own .. 'lanes-away:' .. queue, entry, where)
+  if call_or_repair('ZADD', own .. 'lanes:' .. queue, '0', entry) == 1 then
+    call_or_repair('SADD', own .. 'laned', queue)
+  end
+end
+
+-- Remove a message from its lane, which lets the next one of an ordered lane start.
+local function leave_lane(own, queue, entry)
+  if call_or_repair('ZREM', own .. 'lanes:' .. queue, entry) == 1 then
+    if call_or_repair('HDEL', own .. 'lanes-away:' .. queue, entry) == 0 then
+      call_or_repair('HDEL', own .. 'lanes-ready:' .. queue, entry)
+    end
+    update_turn(own, queue, entry)
+  end
+end

@@ -1,0 +1,40 @@
+-- The lanes that a lease owner skips, in the hash skip:<owner>, which expires. Each lane is a field, and so are:
+--   " version"   the number of the request that last changed the set
+--   " floors"    msgpack: the key of some turns -> the score up to which all their lanes are skipped
+-- A lane that has had its turn gets a higher score, and so does a new one. Skipped lanes therefore gather below the
+-- floor, and a claim passes each of them once.
+--@include lanes
+
+-- Apply `change`: {the version that the server should have or 0, the new version, added lanes, removed lanes}.
+-- Return the floors, or false if the server has another version.
+local function update_skipped(own, key, change)
+  local base, version, added, removed = unpack(change)
+  local stored = call_or_repair('HMGET', key, ' version', ' floors')
+  if base == 0 then
+    redis.call('UNLINK', key)
+    stored = {}
+  elseif tonumber(stored[1]) ~= base then
+    return false
+  end
+  local floors = stored[2] and cmsgpack.unpack(stored[2]) or {}
+  if version == base then
+    return floors
+  end
+  for _, lane in ipairs(removed) do
+    redis.call('HDEL', key, lane)
+    for turns, floor in pairs(floors) do
+      local members = {lane .. ' f', lane .. ' o'}
+      for at, score in ipairs(call_or_repair('ZMSCORE', turns, unpack(members))) do
+        if score and tonumber(score) <= tonumber(floor) then
+          redis.call('ZADD', turns, string.format('%d', next_lane_number(own)), members[at])
+        end
+      end
+    end
+  end
+  for _, lane in ipairs(added) do
+    redis.call('HSET', key, lane, '')
+  end
+  redis.call('HSET', key, ' version', string.format('%d', version))
+  redis.call('EXPIRE', key, 600)
+  return floors
+end
