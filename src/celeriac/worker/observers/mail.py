@@ -52,6 +52,9 @@ _URL_PASSWORD = re.compile(r"(://[^\s:/@]*:)\S{1,512}@")
 _RETRY_ARGUMENTS = re.compile(r" args:.*(?=: all \d+ retries are used up)")
 """`MaxRetriesExceededError` quotes the arguments of the call."""
 
+_TIMEOUT_S = 10
+"""The default wait for each answer of the mail server."""
+
 
 class MailOptions(Struct, frozen=True):
     """The mail server and the addresses. `tls` is ``starttls``, ``implicit`` or ``off``."""
@@ -84,7 +87,7 @@ def mail_options(settings: Mapping[str, Any]) -> MailOptions | None:
             if "@" not in address or not address.isprintable():
                 raise ImproperlyConfigured(f"setting {name}: {address!r} is not a mail address")
     text = settings["error_mail_server"]
-    advice = "use smtp://user:password@host:587 or smtps://host; the parameters are tls=starttls, tls=off and ca_file"
+    advice = "use smtp://user:password@host:587 or smtps://host; the parameters are tls=starttls, tls=off, ca_file and timeout"
     invalid = ImproperlyConfigured(f"setting error_mail_server: {mask_url(text)} is not valid; {advice}")
     try:
         url = parse_url(text)
@@ -93,13 +96,17 @@ def mail_options(settings: Mapping[str, Any]) -> MailOptions | None:
     usual = "implicit" if url.scheme == "smtps" else "off" if url.host == "localhost" else "starttls"
     tls = url.query.get("tls", usual)
     is_known = url.scheme in {"smtp", "smtps"} and tls in {"starttls", "off", usual}
-    if not is_known or not url.host or url.query.keys() - {"tls", "ca_file"}:
+    timeout = url.query.get("timeout", str(_TIMEOUT_S))
+    is_known = is_known and timeout.isdecimal() and int(timeout) > 0
+    if not is_known or not url.host or url.query.keys() - {"tls", "ca_file", "timeout"}:
         raise invalid
     ca_file = url.query.get("ca_file")
     if ca_file and not os.access(ca_file, os.R_OK):
         raise ImproperlyConfigured(f"setting error_mail_server: ca_file {ca_file!r} cannot be read")
     port = url.port or {"implicit": 465, "starttls": 587, "off": 25}[tls]
-    return MailOptions(to, sender, url.host, port, tls, url.user, url.password, ca_file, *_limits(settings))
+    return MailOptions(
+        to, sender, url.host, port, tls, url.user, url.password, ca_file, int(timeout), settings["error_mail_per_hour"]
+    )
 
 
 def _options_of_celery_3(settings: Mapping[str, Any]) -> MailOptions | None:
@@ -116,12 +123,9 @@ def _options_of_celery_3(settings: Mapping[str, Any]) -> MailOptions | None:
         get("EMAIL_HOST_USER"),
         get("EMAIL_HOST_PASSWORD"),
         None,
-        *_limits(settings),
+        _TIMEOUT_S,
+        settings["error_mail_per_hour"],
     )
-
-
-def _limits(settings: Mapping[str, Any]) -> tuple[float, int]:
-    return float(settings["error_mail_timeout_s"]), settings["error_mail_per_hour"]
 
 
 def find_secrets(values: Mapping[Any, Any]) -> set[str]:
