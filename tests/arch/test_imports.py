@@ -92,6 +92,7 @@ OPTIONAL = {
     ("backports", "celeriac.wire.serialization.compression"),
     ("brotli", "celeriac.wire.serialization.compression"),
     ("cryptography", "celeriac.wire.serialization.signing"),
+    ("cryptography", "celeriac.wire.serialization.encryption"),
     ("pydantic", "celeriac.wire.converters"),
     ("pydantic_core", "celeriac.wire.serialization.models"),
     ("annotationlib", "celeriac.model.introspection"),  # in the standard library from Python 3.14 on

@@ -23,6 +23,7 @@ from celeriac.model.entities import DIRECT
 from celeriac.model.errors import CeleriacError, DecodeError
 from celeriac.model.message import Ack, Message, Receipt, Release, Settlement, Verdict
 from celeriac.model.ports import Broker, BrokerAdmin
+from celeriac.settings.serializers import accepted_content, key_ring_names
 from celeriac.wire.headers import decode_mapping
 from celeriac.wire.protocol2 import decode_request
 
@@ -139,7 +140,10 @@ def start_filter(
     """
     state = MigrationState() if state is None else state
     broker, names = conn.broker, _source_queues(app, consume_from or queues)
-    wanted, accepted = _names(tasks), frozenset(app.conf["accept_content"] if accept is None else accept)
+    wanted, accepted = (
+        _names(tasks),
+        key_ring_names(app.conf).union(app.conf["accept_content"] if accept is None else accept),
+    )
     if isinstance(broker, BrokerAdmin):
         state.total_apx = sum(depth.ready + depth.delayed for depth in broker.depth(names))
     with _Claims(broker) as claims, suppress(StopFiltering):
@@ -284,7 +288,7 @@ def migrate_tasks(
             copy(body, message)
 
         state = start_filter(app, reader, copy_once, queues=names, **kwargs)
-        wanted, accept = _names(kwargs.get("tasks")), kwargs.get("accept") or app.conf["accept_content"]
+        wanted, accept = _names(kwargs.get("tasks")), kwargs.get("accept") or accepted_content(app.conf)
         limit, callback = kwargs.get("limit"), kwargs.get("callback")
         for message in delayed.values():
             body, queued = _body_of(message, accept), QueuedMessage(message, broker.facts.name)

@@ -13,6 +13,7 @@ from celeriac.core.prepare import prepare_retry
 from celeriac.model.call import RequestFields
 from celeriac.model.context import amend_fields, get_current_run
 from celeriac.model.errors import EncodeError, Reject, Retry
+from celeriac.model.hidden import ALL_HIDDEN, hides_all
 from celeriac.wire.saferepr import saferepr
 from celeriac.wire.serialization.serializers import by_content_type
 
@@ -49,8 +50,8 @@ def collect_retry(
         )
         if (models := task.models()) is not None:
             models.check(call.args, call.kwargs, call.serializer)
-        if task.policy.hidden is not None:
-            call = with_hidden(task.policy.hidden, call)
+        if (hidden := ALL_HIDDEN if hides_all(fields) else task.policy.hidden) is not None:
+            call = with_hidden(hidden, call)
         if has_publish_receivers() and not request.is_eager:
             call, on_published = before_publish(task.app, call, fields.protocol, options.get("retry_policy"))
             on_published()  # now, while the run is current; the message is committed with its outcome

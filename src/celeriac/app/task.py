@@ -715,7 +715,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
 
     def plan_builder(self, new_id: Callable[[], str]) -> PlanBuilder | None:
         """Return the builder of stored workflow plans, or None if workflows are embedded in messages."""
-        return make_plan_builder(self.app, new_id)
+        return make_plan_builder(self.app, new_id, get_current_run())
 
     def follow_ups(
         self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any]

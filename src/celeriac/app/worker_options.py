@@ -13,13 +13,13 @@ from celeriac.control.messages import CONTROL_NAME
 from celeriac.core.route import Router
 from celeriac.model.entities import DIRECT
 from celeriac.model.errors import EncodeError, ImproperlyConfigured
-from celeriac.model.hidden import HiddenArguments
 from celeriac.model.policy import EnginePolicy
 from celeriac.model.run import ResultPolicy
 from celeriac.settings import Settings
 from celeriac.settings.adapters import backend_url, failure_limits, worker_lease_s
 from celeriac.settings.logs import log_options
 from celeriac.settings.pools import PoolSelection, import_subclass
+from celeriac.settings.serializers import accepted_content, app_serializer, hidden_by_settings
 from celeriac.wire.serialization.compression import get_compression
 from celeriac.worker.autoscale import Autoscaler
 from celeriac.worker.config import EventOptions, HistoryOptions, ProbeOptions, WorkerConfig
@@ -182,7 +182,7 @@ def _retries_last_s(retries: float | None) -> float | None:
 def _log_fields(conf: Settings, as_json: bool | None) -> dict[str, Any]:
     options = log_options(conf)
     return {
-        "hidden": HiddenArguments.of(conf["task_hidden_arguments"]),
+        "hidden": hidden_by_settings(conf),
         "log_format": options.format,
         "task_log_format": options.task_format,
         "log_date_format": options.date_format,
@@ -198,9 +198,11 @@ def _log_fields(conf: Settings, as_json: bool | None) -> dict[str, Any]:
 
 def result_policy(conf: Settings) -> ResultPolicy:
     """Return the policy for writing results. Raises ImproperlyConfigured for an unusable compression method."""
+    if "encrypted" in {conf["task_serializer"], conf["result_serializer"], *conf["accept_content"]}:
+        app_serializer(conf, "encrypted")  # without a key, every message would become a dead letter
     return ResultPolicy(
         serializer=conf["result_serializer"],
-        accept=tuple(conf["accept_content"]),
+        accept=tuple(sorted(accepted_content(conf))),
         expires_s=conf.seconds("result_expires"),
         extended=bool(conf["result_extended"]),
         track_started=bool(conf["task_track_started"]),

@@ -18,6 +18,7 @@ from celeriac.control.messages import (
 )
 from celeriac.model.ports import Bus
 from celeriac.runtime.throttle import LogOnce
+from celeriac.settings.serializers import accepted_content
 
 _RECEIVE_S = 1.0
 _TICK_AGE_MIN_S = 60.0
@@ -31,7 +32,7 @@ class PingResponder(threading.Thread):
         self._service = service
         self._node = node
         conf = service.app.conf
-        self._accept = frozenset(conf["accept_content"])
+        self._accept = accepted_content(conf)
         self._topic = control_topic(conf["control_exchange"] or CONTROL_NAME)
         usual_s = max(2 * service.scheduler.max_interval, _TICK_AGE_MIN_S)
         self._tick_age_max_s = conf["beat_remote_control_max_tick_age"] or usual_s

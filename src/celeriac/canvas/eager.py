@@ -28,14 +28,16 @@ from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.clock import SystemClock
 from celeriac.model.context import LINKS, Run, RunEnvironment, amend_fields, context_of
 from celeriac.model.errors import EncodeError, Replaced
+from celeriac.model.hidden import hides_all
 from celeriac.model.message import Message
 from celeriac.model.result_handle import tuple_if_handle
 from celeriac.model.run import Outcome, ResultPolicy
 from celeriac.result import EagerResult
+from celeriac.settings.serializers import accepted_content, app_serializer, key_ring_names, result_serializer
 from celeriac.wire.local import LocalMessage, local_message
 from celeriac.wire.protocol2 import decode_request, encode_call
 from celeriac.wire.records import RecordHead, ResultMeta, decode_record, encode_failure, encode_success
-from celeriac.wire.serialization.serializers import serializer_named
+from celeriac.wire.serialization.serializers import accepted_serializer
 
 _CLOCK = SystemClock()
 _ENDS_CALLER = (MemoryError, SystemExit, KeyboardInterrupt)
@@ -74,7 +76,9 @@ def arguments_as_sent(
     if task.app.conf["task_eager_serializes"]:
         return args, kwargs
     call = prepare_eager_call(task.app, task.resolved(), args, kwargs, options, task)
-    fields = decode_request(encode_call(call), {call.serializer})
+    conf = task.app.conf
+    message = encode_call(call, app_serializer(conf, call.serializer))
+    fields = decode_request(message, key_ring_names(conf) | {call.serializer})
     return fields.args, fields.kwargs
 
 
@@ -149,18 +153,20 @@ class _EagerSession:
         self.clock = _CLOCK
         self.counter = _counter.get() or _ChordCounter()
         self.environment = RunEnvironment(hostname=app.producer.origin)
-        self.accept = frozenset(conf["accept_content"])
+        self.accept = accepted_content(conf)
         self.serializes = bool(conf["task_eager_serializes"])
         self.deferred = None
         self.header_values = None if self.serializes else self.counter.values
-        self.serializer = serializer_named(conf["result_serializer"])
+        self.serializer = result_serializer(conf)
         self.results = ResultPolicy(
             expires_s=conf.seconds("result_expires"), body_bytes_max=conf["task_body_bytes_max"]
         )
 
     def fields_of(self, call: Call) -> RequestFields:
         """Return a call as a task receives it. Without `task_eager_serializes`, it keeps its argument objects."""
-        return self._read(encode_call(call) if self.serializes else local_message(call))
+        if not self.serializes:
+            return self._read(local_message(call, self.accept))
+        return self._read(encode_call(call, accepted_serializer(call.serializer, self.accept)))
 
     def _read(self, message: Message) -> RequestFields:
         if isinstance(message, LocalMessage) and message.request is not None:
@@ -203,7 +209,9 @@ class _EagerSession:
         if workflow is None:
             return ()
         for record in workflow.records:
-            self.metas[record.id] = decode_record(record, {self.serializer.name})  # written by this process, so trusted
+            self.metas[record.id] = decode_record(
+                record, self.accept | {record.content_type}
+            )  # written by this process
         return workflow.messages
 
     def _run_once(
@@ -275,7 +283,7 @@ def _store(task: TaskLike, resolved: ResolvedOptions, fields: RequestFields, out
         fields.id,
         parent_id=fields.parent_id,
         expires_s=conf.seconds("result_expires"),
-        serializer=serializer_named(conf["result_serializer"]),
+        serializer=result_serializer(conf, hides_all(fields)),
         compression=conf["result_compression"],
     )
     if outcome.state == states.SUCCESS:

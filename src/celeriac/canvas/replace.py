@@ -11,15 +11,17 @@ from celeriac.canvas.sending import split_start_actions
 from celeriac.canvas.signature import Signature
 from celeriac.canvas.workflow_form import make_plan_builder
 from celeriac.client.embedded_calls import check_workflow
+from celeriac.client.encrypted_calls import as_encrypted, has_encrypted_task
 from celeriac.client.protocols import TaskLike
 from celeriac.core.workflow.replace import ReplacedTask, replacement
 from celeriac.core.workflow.start import as_part, freeze, options_of, part_ids
 from celeriac.execution.chords import chord_life_s, retry_backend_call
 from celeriac.model.call import RequestFields
-from celeriac.model.context import amend_fields
+from celeriac.model.context import amend_fields, get_current_run
 from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.errors import ImproperlyConfigured, Replaced
 from celeriac.result import AsyncResult
+from celeriac.wire.serialization.encryption import ENCRYPTED
 from celeriac.wire.signatures import node_of
 
 
@@ -35,8 +37,12 @@ def replace_task(task: TaskLike, sig: Mapping[str, Any]) -> Any:
     if request.called_directly or fields is None:
         return Signature.of(node, task.app).apply(throw=True).get()
     check_workflow(task.app, node)
+    if has_encrypted_task(task.app, (node,)):
+        node = as_encrypted(node)
     ids = DerivedIds(fields.id, f"REPLACED {fields.replaced_task_nesting}")
-    plan_builder = make_plan_builder(task.app, DerivedIds(fields.id, f"REPLACED {fields.replaced_task_nesting} PLAN"))
+    plan_builder = make_plan_builder(
+        task.app, DerivedIds(fields.id, f"REPLACED {fields.replaced_task_nesting} PLAN"), get_current_run()
+    )
     sends, headers = split_start_actions(
         task.app, replacement(node, _describe_replaced_task(amend_fields(fields, request)), ids, plan_builder)
     )
@@ -75,6 +81,8 @@ def add_to_chord(task: TaskLike, sig: Mapping[str, Any], lazy: bool) -> Signatur
     own["_added"] = added = own.get("_added", 0) + 1
     frozen = freeze(as_node(sig), DerivedIds(fields.id, f"ADDED {added}"), None, fields.reply_to)
     position = {"group_id": fields.group, "chord": fields.chord, "group_index": fields.group_index}
+    if fields.content_type == ENCRYPTED:  # its messages carry the chord's body
+        frozen = as_encrypted(frozen)
     node = as_part(frozen, position)
     made = Signature.of(node, task.app)
     if task.request.is_eager:

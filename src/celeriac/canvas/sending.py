@@ -15,6 +15,7 @@ from celeriac.canvas.workflow_form import make_plan_builder, require_store, work
 from celeriac.client.blocking import blocking_detector, count_internal_frames, run_in_thread, warn_if_send_blocks
 from celeriac.client.calls import make_message
 from celeriac.client.embedded_calls import check_workflow
+from celeriac.client.encrypted_calls import as_encrypted, has_encrypted_task
 from celeriac.client.options import resolve_options_by_name
 from celeriac.client.producer import BatchBlock
 from celeriac.client.protocols import AppLike
@@ -41,6 +42,7 @@ from celeriac.model.errors import CeleriacWarning, EncodeError
 from celeriac.model.ids import new_id
 from celeriac.model.plans import PlanPage
 from celeriac.result import AsyncResult, ResultBase
+from celeriac.settings.serializers import result_serializer
 from celeriac.wire.serialization.compression import get_compression
 from celeriac.wire.serialization.serializers import serializer_named
 from celeriac.wire.signatures import with_links
@@ -178,7 +180,7 @@ def split_start_actions(app: AppLike, actions: Iterable[StartAction]) -> tuple[l
             chord_store.append(start)
     if not chord_store:
         return sends, []
-    serializer, expires_s = serializer_named(app.conf["result_serializer"]), app.conf.seconds("result_expires")
+    serializer, expires_s = result_serializer(app.conf), app.conf.seconds("result_expires")
     return sends, [header_of(join, serializer, expires_s) for join in chord_store]
 
 
@@ -250,6 +252,8 @@ def validate_and_freeze(
         linked = with_links(node, options) if options else node
         has_chords = check_node_options(linked, app, warn_long_chains=warn_long_chains)
         check_workflow(app, linked)
+        if has_encrypted_task(app, (linked,)):
+            linked = as_encrypted(linked)
         return freeze(linked, DerivedIds(new_id()), options.get("task_id"), app.result_consumer.address()), has_chords
     except RecursionError:
         raise EncodeError(E_NESTED) from None

@@ -23,6 +23,7 @@ from celeriac.canvas.sending import (
 from celeriac.canvas.workflow_form import make_plan_builder, require_store
 from celeriac.client.blocking import blocking_detector, warn_if_send_blocks
 from celeriac.client.embedded_calls import check_workflow
+from celeriac.client.encrypted_calls import as_encrypted, has_encrypted_task
 from celeriac.client.producer import Batch, current_batch
 from celeriac.client.protocols import AppLike
 from celeriac.core.workflow.build import flatten, split_chord
@@ -30,6 +31,7 @@ from celeriac.core.workflow.start import StartAction, freeze_members, streamed_s
 from celeriac.model.canvas import Chord, Leaf, Node, apply_partial
 from celeriac.model.chords import ChordHeader
 from celeriac.model.derived_ids import DerivedIds
+from celeriac.model.errors import EncodeError
 from celeriac.model.ids import new_id
 from celeriac.model.plans import PlanBuilder, PlanPage
 from celeriac.result import ResultBase
@@ -162,13 +164,16 @@ def stream_chord(
     app.result_consumer.require_chords()
     header, _ = split_chord(chord)
     members: list[Node] = []
+    is_encrypted = options.get("serializer") == "encrypted" or has_encrypted_task(app, (chord,))
 
     def checked() -> Iterator[Node]:
         for part in source:
             if not isinstance(part, Leaf) or part.options or part.links or part.errlinks:
                 check_node_options(part, app, warn_long_chains=plan_builder is None)
                 check_workflow(app, part)
-            yield part
+            if not is_encrypted and has_encrypted_task(app, (part,)):  # earlier members may have been sent
+                raise EncodeError("a streamed chord has an encrypted member; give its body serializer='encrypted', too")
+            yield as_encrypted(part) if is_encrypted else part
 
     def ready() -> Iterator[Node]:
         flat = flatten(checked(), header.options)

@@ -6,16 +6,18 @@ import time
 
 from msgspec import Struct
 
+from celeriac.client.encrypted_calls import is_encrypted_run
 from celeriac.client.options import resolve_options_by_name
 from celeriac.client.protocols import AppLike
 from celeriac.core.workflow.start import NewId
 from celeriac.model.canvas import Leaf, Node, parts_of
+from celeriac.model.context import Run
 from celeriac.model.plans import PlanBuilder
 from celeriac.model.ports import Serializer
 from celeriac.settings import Settings
 from celeriac.settings.adapters import broker_url
+from celeriac.settings.serializers import app_serializer
 from celeriac.wire.plans import PlanEncoder
-from celeriac.wire.serialization.serializers import serializer_named
 
 _CELERIAC_ONLY_SCHEMES = frozenset({"memory", "sqlite"})
 """URL schemes of the brokers that no Celery worker can consume from."""
@@ -50,7 +52,7 @@ def workflow_settings(conf: Settings) -> WorkflowSettings:
     )
 
 
-def make_plan_builder(app: AppLike, new_id: NewId) -> PlanBuilder | None:
+def make_plan_builder(app: AppLike, new_id: NewId, after: Run | None = None) -> PlanBuilder | None:
     """Return the builder of stored workflow plans, or None if workflows are embedded in messages."""
     settings = app.conf.derived(workflow_settings)
     if not settings.is_stored or not app.result_consumer.keeps_keys():
@@ -60,8 +62,8 @@ def make_plan_builder(app: AppLike, new_id: NewId) -> PlanBuilder | None:
         waiting = [first]
         while not isinstance(first := waiting.pop(), Leaf):
             waiting.extend(reversed(parts_of(first)))  # the header of a chord may be empty
-        name = first.options.get("serializer")
-        return resolve_options_by_name(app, first.task).serializer if name is None else serializer_named(name)
+        name = "encrypted" if is_encrypted_run(after) else first.options.get("serializer")
+        return resolve_options_by_name(app, first.task).serializer if name is None else app_serializer(app.conf, name)
 
     return PlanEncoder(new_id, serializer_of, time.time(), settings.steps_min)
 

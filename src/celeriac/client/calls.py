@@ -7,8 +7,11 @@ from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
+from msgspec.structs import replace
+
 from celeriac.client.debounce import send_last
 from celeriac.client.embedded_calls import with_models
+from celeriac.client.encrypted_calls import embeds_encrypted, is_encrypted_run
 from celeriac.client.hidden import with_hidden
 from celeriac.client.lanes import with_lane
 from celeriac.client.options import MAP_TASKS, publish_retries_for_call, resolve_options_by_name
@@ -21,12 +24,15 @@ from celeriac.core.prepare import prepare
 from celeriac.model.call import Call
 from celeriac.model.context import get_current_run, get_worker_run, peek_run
 from celeriac.model.errors import BrokerRejected, EncodeError
+from celeriac.model.hidden import ALL_HIDDEN
 from celeriac.model.ids import new_id
 from celeriac.model.message import Message
 from celeriac.model.ports import ImplicitTransactions
 from celeriac.model.shield import shield
 from celeriac.runtime.signals import after_task_publish, before_task_publish, task_sent
+from celeriac.settings.serializers import accepted_content, app_serializer
 from celeriac.wire.protocol2 import encode_call
+from celeriac.wire.serialization.encryption import ENCRYPTED
 
 
 def make_call(
@@ -61,14 +67,20 @@ def make_call(
         call = prepare(defaults, args, kwargs, chosen and times.placed(chosen), parent, now, new_id)
         if resolved.models is not None or call.callbacks or call.task in MAP_TASKS:
             call = with_models(app, resolved, call)
-        if resolved.policy.hidden is not None:
+        if (call.callbacks or call.errbacks or call.task in MAP_TASKS) and embeds_encrypted(app, call):
+            call = replace(call, serializer="encrypted")
+        if call.serializer != serializer.name:
+            serializer = app_serializer(app.conf, call.serializer)
+        if serializer.content_type == ENCRYPTED:
+            call = with_hidden(ALL_HIDDEN, call)
+        elif resolved.policy.hidden is not None:
             call = with_hidden(resolved.policy.hidden, call)
         # `has_publish_receivers` is inlined here because every message takes this path.
         if is_sent and (before_task_publish.receivers or after_task_publish.receivers or task_sent.receivers):
             call, on_published = before_publish(app, call, resolved.protocol, chosen.get("retry_policy"))
         if resolved.policy.lane or resolved.policy.limits or "order_key" in options or "fair_key" in options:
             call = with_lane(app.conf if is_sent else None, resolved.policy, call, options)
-        message = encode_call(call, serializer if call.serializer == serializer.name else None, resolved.protocol)
+        message = encode_call(call, serializer, resolved.protocol)
     finally:
         if in_task:
             shield.mine.leave()
@@ -160,6 +172,8 @@ def make_follow_ups(
     """
     task, run = app.tasks.get(name), get_current_run()
     resolved = resolve_options_by_name(app, name) if task is None else task.resolved()
+    if run is not None and is_encrypted_run(run):
+        options["serializer"] = "encrypted"  # it carries this run's result and the rest of its workflow
     is_own = resolved.own_apply_async or resolved.own_send_task
     is_eager = run is not None and run.context.is_eager
     if not (is_own or is_eager or resolved.names_shadow) and resolved.models is None:
@@ -187,7 +201,7 @@ def make_message(
     if not is_sent and not app.conf["task_eager_serializes"]:
         from celeriac.wire.local import local_message  # imported lazily: rarely needed
 
-        return local_message(prepare_eager_call(app, resolved, args, kwargs, options, task))
+        return local_message(prepare_eager_call(app, resolved, args, kwargs, options, task), accepted_content(app.conf))
     message, _, _, on_published = make_call(app, resolved, args, kwargs, options, task, is_sent)
     if on_published is not None:
         on_published()

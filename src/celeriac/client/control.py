@@ -6,9 +6,10 @@ from celeriac.client.protocols import AppLike
 from celeriac.control.client import ControlChannel
 from celeriac.control.messages import CONTROL_NAME
 from celeriac.model.ports import Bus
+from celeriac.settings.serializers import accepted_content
 
 
 def make_control_channel(app: AppLike, bus: Bus) -> ControlChannel:
     """Return the channel through which the app sends control commands over `bus`."""
     name = app.conf["control_exchange"] or CONTROL_NAME
-    return ControlChannel(bus, app.clock, str(name), frozenset(app.conf["accept_content"]))
+    return ControlChannel(bus, app.clock, str(name), accepted_content(app.conf))

@@ -1,4 +1,4 @@
-"""What senders and displays hide of a call's arguments: `task_hidden_arguments`."""
+"""What senders and displays hide of a call's arguments: `task_hidden_arguments`, or all if it is encrypted."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from celeriac.client.protocols import AppLike
 from celeriac.model.call import Call
 from celeriac.model.hidden import HiddenArguments
+from celeriac.settings.serializers import hidden_by_settings
 from celeriac.wire.saferepr import DEPTH_MAX, saferepr
 
 _TASK_LISTS = frozenset(
@@ -18,12 +19,17 @@ _TASK_LISTS = frozenset(
 """The remote commands whose answers describe calls."""
 
 
+def hides_any(app: AppLike) -> bool:
+    """Return whether the settings may hide something of some task."""
+    return bool(app.conf["task_hidden_arguments"] or app.conf["encryption_keys"])
+
+
 def hidden_of(app: AppLike, name: str) -> HiddenArguments | None:
-    """Return what to hide of a task, or None if the setting is empty. Otherwise this imports the task modules."""
-    if not app.conf["task_hidden_arguments"]:
+    """Return what to hide of a task, or None. If the app `hides_any`, this imports the task modules."""
+    if not hides_any(app):
         return None
     task = app.load_tasks().get(name)
-    return HiddenArguments.of(app.conf["task_hidden_arguments"]) if task is None else task.policy.hidden
+    return hidden_by_settings(app.conf) if task is None else task.policy.hidden
 
 
 def shown_reprs(hidden: HiddenArguments, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[str, str]:
@@ -34,6 +40,8 @@ def shown_reprs(hidden: HiddenArguments, args: Sequence[Any], kwargs: Mapping[st
 
 def with_hidden(hidden: HiddenArguments, call: Call) -> Call:
     """Return a call with the `argsrepr` and `kwargsrepr` that hide its arguments, unless it has its own."""
+    if hidden.is_all:
+        return hidden.in_fields(call)
     args, kwargs = shown_reprs(hidden, call.args, call.kwargs)
     return replace(
         call,
@@ -44,7 +52,7 @@ def with_hidden(hidden: HiddenArguments, call: Call) -> Call:
 
 def hide_in_answer(app: AppLike, command: str, answer: Any) -> None:
     """Mask the calls in a worker's answer to a remote command, in place. Celery's workers hide nothing themselves."""
-    pending = [answer] if command in _TASK_LISTS and app.conf["task_hidden_arguments"] else []
+    pending = [answer] if command in _TASK_LISTS and hides_any(app) else []
     while pending:
         item = pending.pop()
         if not isinstance(item, dict):

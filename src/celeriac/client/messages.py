@@ -14,8 +14,8 @@ from celeriac.model.message import Message
 from celeriac.model.ports import Broker, SupportsTopology
 from celeriac.settings import Settings
 from celeriac.settings.adapters import make_entities
+from celeriac.settings.serializers import app_serializer
 from celeriac.wire.headers import encode_mapping
-from celeriac.wire.serialization.serializers import serializer_named
 
 
 def declare_queue(conf: Settings, broker: Broker, given: Any) -> Queue:
@@ -89,7 +89,7 @@ class Producer:
                 f"no queue is known for exchange={target.name!r} and routing_key={routing_key!r}; pass the queue in "
                 "declare=, or give its name as routing_key"
             )
-        codec = serializer_named(serializer)
+        codec = app_serializer(self._conf, serializer)
         message = Message(
             correlation_id or new_id(),
             "",

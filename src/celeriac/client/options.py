@@ -20,11 +20,10 @@ from celeriac.client.retry_policy import NO_RETRIES, PublishRetries, publish_ret
 from celeriac.core.options import check_options, drop_conflicting
 from celeriac.core.prepare import SendDefaults
 from celeriac.model.errors import MaxRetriesExceededError, NoEffectWarning, OperationalError
-from celeriac.model.hidden import HiddenArguments
 from celeriac.model.policy import GREEN_POOLS, TaskPolicy
 from celeriac.runtime.patching import is_patched
 from celeriac.settings.pools import check_task_pool
-from celeriac.wire.serialization.serializers import serializer_named
+from celeriac.settings.serializers import app_serializer, hidden_by_settings
 
 HOOKS = ("before_start", "on_success", "on_failure", "on_retry", "after_return")
 """The methods that the worker calls before and after a task's body."""
@@ -319,15 +318,13 @@ def _resolve_options(app: AppLike, name: str, task: TaskLike | None) -> Resolved
     models = None if task is None else task.models()
     if models is not None and not models.has_parameters:
         models = None
-    policy = (
-        TaskPolicy(name, hidden=HiddenArguments.of(app.conf["task_hidden_arguments"])) if task is None else task.policy
-    )
+    policy = TaskPolicy(name, hidden=hidden_by_settings(app.conf)) if task is None else task.policy
     return ResolvedOptions(
         version=app.version(),
         send=send,
         policy=policy,
         retries=_resolve_publish_retries(app),
-        serializer=serializer_named(send.options["serializer"]),
+        serializer=app_serializer(app.conf, send.options["serializer"]),
         models=models,
         always_eager=task is not None and bool(app.conf["task_always_eager"]),
         names_shadow=task is not None and type(task).shadow_name is not vars(TaskOptions)["shadow_name"],
@@ -432,5 +429,5 @@ def make_task_policy(task: TaskLike, app: AppLike) -> TaskPolicy:
         limits=make_limits(partial(explicit_option, task), task.run, conf),
         unique=make_uniqueness(partial(explicit_option, task), task.run),
         debounce=make_debounce(partial(explicit_option, task), task.run),
-        hidden=HiddenArguments.of(conf["task_hidden_arguments"], task.run),
+        hidden=hidden_by_settings(conf, task.run, explicit_option(task, "serializer")),
     )

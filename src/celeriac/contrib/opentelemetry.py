@@ -9,6 +9,7 @@ from opentelemetry import context, propagate, trace  # pyright: ignore[reportMis
 
 from celeriac import __version__, signals, states
 from celeriac.app.task import Task
+from celeriac.wire.exceptions import shown_error
 
 __all__ = ["instrument"]
 
@@ -75,5 +76,5 @@ def _end_run(task: Task[Any, Any], state: str | None, retval: Any, **_: Any) -> 
     elif state == states.FAILURE and not isinstance(retval, task.throws):
         span.set_status(trace.StatusCode.ERROR, type(retval).__name__)
         if isinstance(retval, BaseException):
-            span.record_exception(retval)
+            span.record_exception(shown_error(task.request, retval))
     span.end()

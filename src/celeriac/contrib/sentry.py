@@ -11,6 +11,7 @@ import sentry_sdk  # pyright: ignore[reportMissingImports]
 
 from celeriac import signals
 from celeriac.app.task import Task
+from celeriac.model.hidden import ENCRYPTED_TEXT, hides_all
 
 __all__ = ["instrument"]
 
@@ -59,12 +60,20 @@ class _RunScope(ExitStack):
         scope.set_tag("celery_task_id", request.id)
         scope.add_event_processor(self._process)
         self._name = task.name
+        self._is_encrypted = hides_all(request)
 
     def _process(self, event: Any, hint: Any) -> Any:
         if getattr(hint.get("log_record"), "action", "") == "task.raised":
             return None  # the log line would be a second event for the same failure
         self.reported = hint["exc_info"][1] if hint.get("exc_info") else self.reported
         event.setdefault("transaction", self._name)
+        if self._is_encrypted:
+            for kind in ("exception", "threads"):
+                for each in event.get(kind, {}).get("values", ()):
+                    if "value" in each:
+                        each["value"] = ENCRYPTED_TEXT
+                    for frame in (each.get("stacktrace") or {}).get("frames", ()):
+                        frame.pop("vars", None)
         return event
 
 

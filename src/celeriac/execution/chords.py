@@ -40,6 +40,7 @@ from celeriac.wire.chords import (
 )
 from celeriac.wire.plans import cursor_of
 from celeriac.wire.result_formats import ResultFormats
+from celeriac.wire.serialization.encryption import WITHOUT_KEYS
 from celeriac.wire.signatures import iter_task_ids, node_of
 
 R = TypeVar("R")
@@ -329,6 +330,8 @@ def _decode_results(workflow: ChordWorkflow, group_id: str, completed: Completed
     if not completed.entries:
         raise ChordError("the header results have expired (result_expires) or were evicted from the result store")
     written = workflow.env.serializer.name
+    if written == WITHOUT_KEYS.name:  # encrypted values are within JSON
+        written = "json"
     formats = ResultFormats(written, workflow.env.accept | {written})
     kept = workflow.env.header_values or {}
     parts = (decode_part(verify_part(group_id, entry), formats) for entry in completed.entries)

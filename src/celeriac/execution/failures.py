@@ -12,13 +12,15 @@ from traceback import walk_tb
 from msgspec.structs import replace
 
 from celeriac.core.engine.effects import FinalState
+from celeriac.core.execute import traceback_text
 from celeriac.model import errors
 from celeriac.model.errors import EncodeError, TaskError, UnpickleableExceptionWrapper
+from celeriac.model.hidden import hides_all
 from celeriac.model.message import ErrorSummary, Head, Record
-from celeriac.model.run import ResultPolicy
-from celeriac.wire.exceptions import format_exception, name_of
+from celeriac.model.run import ExceptionInfo, Outcome, ResultPolicy
+from celeriac.wire.exceptions import format_exception, name_of, shown_error
 from celeriac.wire.records import RecordHead, encode_failure
-from celeriac.wire.serialization.serializers import serializer_named
+from celeriac.wire.serialization.serializers import accepted_serializer
 
 _TEXT_CHARS_MAX = 1000
 _SUMMARY_CHARS_MAX = 200
@@ -63,6 +65,15 @@ def summarize_error(error: BaseException, task_module: str = "", errbacks_ran: b
         writable(each[:_SUMMARY_CHARS_MAX]) for each in (type(error).__name__, text, _raising_line(error, task_module))
     )
     return ErrorSummary(name, text, line, errbacks_ran)
+
+
+def shown_outcome(call: object, outcome: Outcome) -> Outcome:
+    """Return an outcome for logs and events. Of an encrypted task, it has no value and no texts of exceptions."""
+    if not hides_all(call):
+        return outcome
+    error, raised = (None if each is None else shown_error(call, each) for each in (outcome.error, outcome.raised))
+    einfo = None if outcome.einfo is None or error is None else ExceptionInfo(error, traceback_text(error))
+    return Outcome(outcome.state, None, error, raised, einfo, outcome.runtime_s)
 
 
 def _raising_line(error: BaseException, task_module: str) -> str:
@@ -120,6 +131,6 @@ def final_record(final: FinalState, head: Head, reply_to: str, results: ResultPo
         children=() if head.task else None,
         expires_s=results.expires_s,
         reply_to=reply_to,
-        serializer=serializer_named(results.serializer),
+        serializer=accepted_serializer(results.serializer, results.accept),
     )
     return encode_failure(record_head, exception_of(final), None, wall, final.state)

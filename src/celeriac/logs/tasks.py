@@ -17,7 +17,7 @@ from celeriac.model.call import RequestFields
 from celeriac.model.history import Cause
 from celeriac.model.message import Head, Message
 from celeriac.model.run import Outcome, Runnable
-from celeriac.wire.exceptions import format_exception
+from celeriac.wire.exceptions import format_exception, shown_error
 from celeriac.wire.saferepr import saferepr
 
 logger = logging.getLogger("celeriac.worker.task")
@@ -83,7 +83,12 @@ def outcome_dropped(head: Head, reason: str) -> None:
 
 
 def task_ended(
-    task: Runnable, fields: RequestFields, outcome: Outcome, resent: bool = True, shown: str | None = None
+    task: Runnable,
+    fields: RequestFields,
+    outcome: Outcome,
+    resent: bool = True,
+    shown: str | None = None,
+    is_expected: bool = False,
 ) -> None:
     """Log the outcome of a run.
 
@@ -96,7 +101,7 @@ def task_ended(
             data = _data(fields, runtime=outcome.runtime_s, return_value=value)
             _write(logging.INFO, "task.succeeded", LOG_SUCCESS, data)
     elif state == states.FAILURE:
-        _failed(task, fields, outcome)
+        _failed(fields, outcome, is_expected)
     elif state == states.RETRY:
         if logger.isEnabledFor(logging.INFO):
             data = _data(fields, runtime=outcome.runtime_s, exc=_text(outcome.raised), traceback=outcome.traceback)
@@ -110,8 +115,7 @@ def task_ended(
         _write(logging.WARNING, "task.rejected", LOG_REJECTED, _data(fields, exc=_text(outcome.raised)))
 
 
-def _failed(task: Runnable, fields: RequestFields, outcome: Outcome) -> None:
-    expected = isinstance(outcome.error, task.throws)
+def _failed(fields: RequestFields, outcome: Outcome, expected: bool) -> None:
     level = logging.INFO if expected else logging.ERROR
     if not logger.isEnabledFor(level):
         return
@@ -130,6 +134,7 @@ def _failed(task: Runnable, fields: RequestFields, outcome: Outcome) -> None:
 def hook_failed(fields: RequestFields, hook: str, error: BaseException) -> None:
     """Log that a hook raised. The task's state is unaffected."""
     if logger.isEnabledFor(logging.ERROR):
+        error = shown_error(fields, error)
         data = _data(fields, hook=hook, exc=format_exception(error))
         _write(logging.ERROR, "task.hook_failed", LOG_HOOK, data, error)
 
@@ -137,12 +142,14 @@ def hook_failed(fields: RequestFields, hook: str, error: BaseException) -> None:
 def errback_failed(fields: RequestFields, errback: str, error: BaseException) -> None:
     """Log that an error callback raised or could not be sent. The task remains failed."""
     if logger.isEnabledFor(logging.ERROR):
+        error = shown_error(fields, error)
         data = _data(fields, errback=errback, exc=format_exception(error))
         _write(logging.ERROR, "task.errback_failed", LOG_ERRBACK, data, error)
 
 
 def outcome_failed(fields: RequestFields, error: BaseException) -> None:
     """Log an error that was raised while the outcome of a task was encoded, logged or passed on."""
+    error = shown_error(fields, error)
     _write(logging.ERROR, "task.outcome_failed", LOG_OUTCOME_FAILED, _data(fields, exc=format_exception(error)), error)
 
 

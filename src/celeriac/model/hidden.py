@@ -1,4 +1,4 @@
-"""Hiding of the arguments that `task_hidden_arguments` names, in values and in their `repr`."""
+"""Hiding of the arguments that `task_hidden_arguments` names, and of all the data of an encrypted task."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ from msgspec.structs import replace
 from celeriac.model.introspection import signature_of
 
 MASK = "********"
+ENCRYPTED_TEXT = "<encrypted>"
+"""Shown instead of an encrypted task's data. As the `argsrepr` of a call, it says that all of its data is hidden."""
 _DEPTH_MAX = 32
 _TOKEN = re.compile(r"""('(?:[^'\\]|\\.)*'?|"(?:[^"\\]|\\.)*"?)(: )?|(\w+)(=)?|[][(){},]""")
 
@@ -28,6 +30,8 @@ class HiddenArguments(Struct, frozen=True):
     positions: tuple[int, ...] = ()
     rest_from: int | None = None
     """The position of ``*args``, if its name is hidden."""
+    is_all: bool = False
+    """Whether the task is encrypted. Its results and the texts of its exceptions are then hidden too."""
 
     @classmethod
     def of(cls, names: Iterable[str], function: Callable[..., Any] | None = None) -> HiddenArguments | None:
@@ -52,11 +56,15 @@ class HiddenArguments(Struct, frozen=True):
         self, args: Sequence[Any], kwargs: Mapping[str, Any], depth: int = _DEPTH_MAX
     ) -> tuple[Sequence[Any], Mapping[str, Any]]:
         """Return copies of a call's arguments with `MASK` for what is hidden, and for containers beyond `depth`."""
+        if self.is_all:
+            return (ENCRYPTED_TEXT,), {}
         shown = [MASK if self._has_position(index) else self._in_value(arg, depth) for index, arg in enumerate(args)]
         return shown if isinstance(args, list) else tuple(shown), self._in_value(kwargs, depth + 1)
 
     def in_reprs(self, args: str, kwargs: str) -> tuple[str, str]:
         """Return the `repr` of a call's arguments with `MASK` for what is hidden. They may be cut off, or already masked."""
+        if self.is_all:
+            return ENCRYPTED_TEXT, ""
         return self._in_text(args, has_positions=args.startswith(("(", "["))), self._in_text(kwargs, False)
 
     def in_fields(self, described: _Described) -> _Described:
@@ -97,6 +105,14 @@ class HiddenArguments(Struct, frozen=True):
                 parts += text[copied : token.end()], " " * (mark == ","), repr(MASK)
                 hidden_depth = depth
         return "".join(parts) + (text[copied:] if hidden_depth is None else "")
+
+
+ALL_HIDDEN = HiddenArguments(".*", is_all=True)
+
+
+def hides_all(call: object) -> bool:
+    """Return whether a call, a head or a request is of an encrypted task."""
+    return getattr(call, "argsrepr", None) == ENCRYPTED_TEXT
 
 
 @lru_cache(maxsize=4096)

@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from msgspec.structs import replace
+
 from celeriac.client.blobs import make_blobs
-from celeriac.client.hidden import hidden_of
+from celeriac.client.hidden import hidden_of, hides_any
 from celeriac.client.producer import MessageProducer
 from celeriac.client.protocols import AppLike
 from celeriac.client.results import ResultConsumer
@@ -14,15 +16,19 @@ from celeriac.core.search import Search
 from celeriac.history import TaskHistory, TaskRun
 from celeriac.model.blobs import BLOB
 from celeriac.model.errors import CeleriacError, ImproperlyConfigured
+from celeriac.model.hidden import ENCRYPTED_TEXT
 from celeriac.model.message import DeadLetter, Record
 from celeriac.model.ports import Backend, Backlog, Broker, BrokerAdmin, SupportsBacklog
 from celeriac.model.ports.failures import SupportsFailures
 from celeriac.model.progress import Progress, progress_of
 from celeriac.model.states import READY_STATES
 from celeriac.operations.queue_counts import DepthCache
-from celeriac.result.diagnosis import DATA_FORMATS
+from celeriac.result.diagnosis import data_formats
 from celeriac.runtime.batches import batched
 from celeriac.settings.adapters import make_backend, result_formats
+from celeriac.settings.serializers import accepted_content
+from celeriac.wire.encrypted_results import token_of
+from celeriac.wire.exceptions import placeholder_class
 from celeriac.wire.records import ResultMeta, decode_record
 from celeriac.wire.result_formats import ResultFormats
 from celeriac.wire.serialization.serializers import RUNS_CODE
@@ -73,7 +79,7 @@ class Connections:
 
     def message_formats(self) -> frozenset[str]:
         """Return the serializers with which the body of a message may be decoded."""
-        return frozenset(self.app.conf["accept_content"]) if self._allow_pickle else DATA_FORMATS
+        return accepted_content(self.app.conf) if self._allow_pickle else data_formats(self.app)
 
     def results(self) -> ResultConsumer:
         """Return the consumer of results. Some stores unpickle while they read, so it may not be the app's own."""
@@ -104,12 +110,24 @@ class Connections:
             record = self.app.conf.derived(make_blobs).restore_record(record)
         return decode_record(record, result_formats(self.app.conf).accepted - RUNS_CODE)
 
+    def decode_for_display(self, record: Record) -> ResultMeta:
+        """Like `decode`, but an encrypted result is not decrypted: a placeholder takes its place."""
+        if record.content_type == BLOB:
+            record = self.app.conf.derived(make_blobs).restore_record(record)
+        if record.content_type == "application/json":
+            meta = decode_record(record, result_formats(self.app.conf).accepted, decrypts=False)
+            if token_of(meta.result):
+                is_error = isinstance(meta.result, BaseException)
+                shown = placeholder_class("builtins", type(meta.result).__name__)(ENCRYPTED_TEXT)
+                return replace(meta, result=shown if is_error else ENCRYPTED_TEXT)
+        return self.decode(record)
+
     def progress(self, record: Record | None) -> Progress | None:
         """Return the progress that an unfinished task has reported, if there is any and it can be read."""
         if record is None or record.state in READY_STATES:
             return None
         try:
-            return progress_of(self.decode(record).result)
+            return progress_of(self.decode_for_display(record).result)
         except CeleriacError:
             return None
 
@@ -119,7 +137,7 @@ class Connections:
 
     def search(self, text: str | None) -> Search:
         """Return search words that know the parameters of the app's tasks. Raises InvalidArgument."""
-        hides = partial(hidden_of, self.app) if self.app.conf["task_hidden_arguments"] else None
+        hides = partial(hidden_of, self.app) if hides_any(self.app) else None
         return Search(text, self.app.load_tasks, hidden_of=hides)
 
     def has_history(self) -> bool:

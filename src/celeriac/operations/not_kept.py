@@ -51,7 +51,7 @@ def _reason(connections: Connections, task_id: str, record: Record | None, why: 
     error: object = None
     if record is not None:
         with suppress(CeleriacError, ValueError):  # the reason is then less exact
-            meta = connections.decode(record)
+            meta = connections.decode_for_display(record)
             name, error = name or meta.name, meta.result
             ended_at = ended_at or aware(parse_iso(meta.date_done or "")).timestamp()
     expires_s = failure_limits(connections.app.conf).expires_s

@@ -27,9 +27,9 @@ from celeriac.model.states import FAILURE, PENDING
 from celeriac.operations.connections import Connections
 from celeriac.operations.workflows import record_retries
 from celeriac.runtime.batches import batched
+from celeriac.settings.serializers import result_serializer
 from celeriac.wire.protocol2 import decode_head, decode_request
 from celeriac.wire.records import RecordHead, encode_state
-from celeriac.wire.serialization.serializers import serializer_named
 from celeriac.wire.signatures import iter_task_ids, plain
 
 T = TypeVar("T")
@@ -284,7 +284,7 @@ class _Batch:
     def _make_pending(self, ids: Sequence[str]) -> None:
         """Write PENDING records. A write, unlike a deletion, cannot remove a success that is stored meanwhile."""
         conf = self._connections.app.conf
-        serializer, expires_s = serializer_named(conf["result_serializer"]), conf.seconds("result_expires")
+        serializer, expires_s = result_serializer(conf), conf.seconds("result_expires")
         for some in self._batched(ids):
             heads = (RecordHead(task_id, expires_s=expires_s, serializer=serializer) for task_id in some)
             self._results.backend().write([encode_state(head, PENDING) for head in heads])

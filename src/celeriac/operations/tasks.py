@@ -150,7 +150,7 @@ class TaskOperations:
         return Reason("not_found", text)
 
     def hidden_arguments(self, name: str) -> HiddenArguments | None:
-        """Return what `task_hidden_arguments` hides of the task with this name, or None if the setting is empty."""
+        """Return what `task_hidden_arguments` or encryption hides of the task with this name, or None."""
         return hidden_of(self._connections.app, name)
 
     def describe(self, task_id: str) -> TaskDetails:
@@ -328,7 +328,7 @@ class TaskOperations:
 
     def _result_text(self, record: Record) -> ResultText:
         try:
-            meta = self._connections.decode(record)
+            meta = self._connections.decode_for_display(record)
         except CeleriacError:
             return ResultText(record.state, None, None, record.content_type)
         if isinstance(meta.result, BaseException):

@@ -20,7 +20,7 @@ from celeriac.operations.connections import Connections
 from celeriac.operations.messages import head_of
 from celeriac.operations.workers import WorkerOperations
 from celeriac.operations.workflow_graph import FailedStep, WorkflowGraph, build_graph, count_states, letter_step
-from celeriac.result.diagnosis import DATA_FORMATS, Reason, steps_after
+from celeriac.result.diagnosis import Reason, data_formats, steps_after
 from celeriac.runtime.batches import batched
 from celeriac.wire.protocol2 import decode_request
 
@@ -250,7 +250,7 @@ def record_retries(connections: Connections, messages: Iterable[Message], at: fl
         head, request = head_of(message), None
         if head.linked or head.group or head.parent_id:
             with suppress(CeleriacError):  # pickled, stored as a blob, or invalid
-                request = decode_request(message, DATA_FORMATS)
+                request = decode_request(message, data_formats(connections.app))
             if place := place_of(head, request):
                 events.append(StepEvent(at, head.id, head.shadow or head.task, PENDING, place, is_repeated=True))
     with suppress(CeleriacError):  # the history is optional, and the worker that receives the step records that too

@@ -16,6 +16,7 @@ from celeriac.client.protocols import AppLike
 from celeriac.model import states
 from celeriac.model.context import Context, get_current_run
 from celeriac.model.errors import DecodeError, NoEffectWarning, TaskRevokedError
+from celeriac.model.hidden import hides_all
 from celeriac.model.message import Record
 from celeriac.model.ports import Backend
 from celeriac.model.shield import shielded
@@ -24,8 +25,8 @@ from celeriac.model.urls import mask_url
 from celeriac.result.groups import GroupResult
 from celeriac.result.outcomes import as_dict
 from celeriac.settings.adapters import backend_url
+from celeriac.settings.serializers import result_serializer
 from celeriac.wire.records import ExtendedFields, RecordHead, ResultMeta, encode_failure, encode_state
-from celeriac.wire.serialization.serializers import serializer_named
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
@@ -109,7 +110,7 @@ def make_record_head(app: AppLike, task_id: str, request: Any) -> RecordHead:
         extended=extended,
         expires_s=conf.seconds("result_expires"),
         reply_to=(request.reply_to or "") if request is not None else "",
-        serializer=serializer_named(conf["result_serializer"]),
+        serializer=result_serializer(conf, hides_all(request)),
         compression=conf["result_compression"],
     )
 

@@ -24,6 +24,7 @@ from celeriac.model.errors import CeleriacError
 from celeriac.model.message import DeadLetter, Depth, Message, MessageState, PeekedMessage
 from celeriac.model.ports import Broker, BrokerAdmin, Bus, SupportsBacklog, SupportsConsumerCount, SupportsFailures
 from celeriac.model.urls import mask_url
+from celeriac.settings.serializers import key_ring_names
 from celeriac.wire.protocol2 import decode_head, decode_request
 from celeriac.wire.serialization.serializers import RUNS_CODE
 
@@ -117,6 +118,12 @@ def unconsumed(
     return [queue for queue in unsure if queue not in consumed]
 
 
+def data_formats(app: AppLike) -> frozenset[str]:
+    """Return `DATA_FORMATS`, and ``encrypted`` if the app has keys. The arguments that it decodes must not be shown."""
+    keys = key_ring_names(app.conf)
+    return DATA_FORMATS | keys | {"encrypted"} if keys else DATA_FORMATS
+
+
 def steps_after(app: AppLike, message: Message) -> Sequence[WorkflowStep]:
     """Return the tasks that follow a message, or none if the message cannot be read safely."""
     from celeriac.history.steps import following_steps  # few programs need it
@@ -124,7 +131,8 @@ def steps_after(app: AppLike, message: Message) -> Sequence[WorkflowStep]:
     try:
         if not decode_head(message, DATA_FORMATS).linked:
             return ()
-        return following_steps(decode_request(message, DATA_FORMATS), app.result_consumer.plans, DATA_FORMATS)
+        formats = data_formats(app)
+        return following_steps(decode_request(message, formats), app.result_consumer.plans, formats)
     except (CeleriacError, NotImplementedError):
         return ()
 

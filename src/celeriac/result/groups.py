@@ -11,8 +11,8 @@ from celeriac.model.ports import Backend
 from celeriac.result.async_result import R_co
 from celeriac.result.base import ResultBase, rebuild_result
 from celeriac.result.sets import ResultSet
+from celeriac.settings.serializers import result_serializer
 from celeriac.wire.records import SAVED_GROUP, RecordHead, encode_group
-from celeriac.wire.serialization.serializers import serializer_named
 
 if TYPE_CHECKING:
     from celeriac.result.backend import ResultStore
@@ -57,7 +57,7 @@ class GroupResult(ResultSet[R_co]):
         """
         app = self.app
         saved = _get_storing_backend(app, backend)
-        expires_s, serializer = app.conf.seconds("result_expires"), serializer_named(app.conf["result_serializer"])
+        expires_s, serializer = app.conf.seconds("result_expires"), result_serializer(app.conf)
         head = RecordHead(self._saved_id(), children=None, expires_s=expires_s, serializer=serializer)
         saved.write([encode_group(head, self.as_tuple())])
         return self

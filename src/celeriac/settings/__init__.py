@@ -233,7 +233,7 @@ class Settings(MutableMapping[str, Any]):
         """
         own = self.without_defaults()
         shown = {name: self[name] for name in (self if with_defaults else own)}
-        hides = bool(self["task_hidden_arguments"])
+        hides = bool(self["task_hidden_arguments"] or self["encryption_keys"])
         return {name: censor(name, value, hides) for name, value in shown.items()} if censored else shown
 
     def humanize(self, with_defaults: bool = False, censored: bool = True) -> str:

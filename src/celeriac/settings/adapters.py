@@ -19,6 +19,7 @@ from celeriac.model.ports import Backend, Broker, ImplicitTransactions, StateBac
 from celeriac.model.tls import find_tls_options
 from celeriac.model.urls import parse_url
 from celeriac.settings import Settings
+from celeriac.settings.serializers import key_ring_names
 from celeriac.wire.result_formats import ResultFormats
 
 
@@ -272,6 +273,8 @@ def result_formats(conf: Settings) -> ResultFormats:
     """Return the serializers that the app writes results with and accepts them in."""
     written, listed = conf["result_serializer"], conf["result_accept_content"]
     accepted = frozenset(conf["accept_content"] if listed is None else listed)
+    if (keys := key_ring_names(conf)) or written == "encrypted":  # encrypted results are values within JSON records
+        return ResultFormats("json", keys | {"json"} | (accepted - {"encrypted"}))
     if listed is None and written == "json":
         accepted |= {"json"}  # signed messages with plain results
     return ResultFormats(written, accepted)

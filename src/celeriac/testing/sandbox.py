@@ -30,6 +30,7 @@ from celeriac.model.run import Runnable
 from celeriac.model.states import FAILURE
 from celeriac.operations import Operations
 from celeriac.runtime.signals import task_failure
+from celeriac.settings.serializers import accepted_content
 from celeriac.testing.clock import SandboxClock
 from celeriac.testing.crashes import CrashInjector, Point, SandboxKill
 from celeriac.testing.isolation import brokers_blocked
@@ -416,7 +417,7 @@ class Sandbox:
             raise failures[0].error.with_traceback(failures[0].trace)
 
     def _record_sent(self, messages: Sequence[Message]) -> None:
-        accept = frozenset(self.app.conf["accept_content"])
+        accept = accepted_content(self.app.conf)
         self.sent += [SentMessage(message, self.clock.wall(), accept) for message in messages]
 
     def _turn(self) -> bool:

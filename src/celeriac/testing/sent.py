@@ -14,7 +14,8 @@ from celeriac.model.errors import EncodeError
 from celeriac.model.message import Message
 from celeriac.wire.headers import aware
 from celeriac.wire.protocol2 import decode_request
-from celeriac.wire.serialization.serializers import by_content_type
+from celeriac.wire.serialization.encryption import ENCRYPTED
+from celeriac.wire.serialization.serializers import JSON, by_content_type
 
 _SHOWN_MAX = 20
 """Maximum number of messages listed in a failed assertion."""
@@ -216,7 +217,7 @@ def _is_same(wanted: Any, actual: Any, sent: SentMessage) -> bool:
         return named.keys() == actual.keys() and all(_is_same(named[key], actual[key], sent) for key in named)
     if wanted == actual:
         return True
-    serializer = by_content_type(sent.message.content_type)
+    serializer = JSON if sent.message.content_type == ENCRYPTED else by_content_type(sent.message.content_type)
     try:
         return bool(serializer.loads(serializer.dumps(wanted)) == actual)
     except EncodeError:

@@ -69,6 +69,8 @@ class TaskParameters:
         function = getattr(task.run, "__func__", task.run)
         self._is_checked = bool(task.app.strict_typing if task.typing is None else task.typing)
         self._serializer = task.serializer or task.app.conf["task_serializer"]
+        if self._serializer == "encrypted":  # it carries the same types
+            self._serializer = "json"
         hints = resolved_hints(function) if self._is_checked else {}
         own: Mapping[str, Converter] = {}
         if getattr(task, "pydantic", False):

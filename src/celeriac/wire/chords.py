@@ -11,9 +11,11 @@ from typing import Any
 from celeriac.model.errors import ContentDisallowed, DecodeError, SecurityError, SignatureError
 from celeriac.model.ports import Serializer
 from celeriac.model.states import EXCEPTION_STATES
+from celeriac.wire.encrypted_results import decrypt_result, encrypt_result, token_of
 from celeriac.wire.exceptions import ensure_picklable, exception_from, exception_record
 from celeriac.wire.records import COMPRESSED_MARK, decompress_record
 from celeriac.wire.result_formats import ResultFormats
+from celeriac.wire.serialization.encryption import ENCRYPTED
 from celeriac.wire.serialization.json import decode
 from celeriac.wire.serialization.serializers import JSON, by_content_type, load_body
 from celeriac.wire.serialization.signing import current_signer
@@ -31,12 +33,16 @@ def encode_part(task_id: str, state: str, value: Any, serializer: Serializer) ->
     """
     if state in EXCEPTION_STATES:
         value = ensure_picklable(value) if serializer.name == "pickle" else exception_record(value, serializer.dumps)
+    if serializer.content_type == ENCRYPTED:
+        serializer, value = JSON, encrypt_result(serializer, task_id, state, {"result": value})
     return serializer.dumps([_VERSION, task_id, state, value])
 
 
 def decode_part(data: bytes, formats: ResultFormats) -> tuple[str, str, Any]:
     """Return the id, state, and result or exception. Raises DecodeError, ContentDisallowed, SecurityError."""
     _, task_id, state, value = _deserialize(data, formats, _require_part)
+    if type(value) in (str, dict) and (token := token_of(value)):
+        value = decrypt_result(token, task_id, state, formats.accepted).get("result")
     if state in EXCEPTION_STATES and value is not None:
         value = exception_from(value)
     return task_id, state, value
@@ -65,7 +71,7 @@ def verify_part(group_id: str, data: bytes) -> bytes:
 
 def encode_saved_group(form: Any, serializer: Serializer) -> bytes:
     """Encode the saved group of a chord header from its result tuple `form`. May raise `EncodeError`."""
-    return serializer.dumps({"result": form})
+    return (JSON if serializer.content_type == ENCRYPTED else serializer).dumps({"result": form})  # it holds only ids
 
 
 def decode_saved_group(data: bytes, formats: ResultFormats) -> Any:

@@ -15,6 +15,7 @@ from typing import Any
 
 from celeriac.model import errors
 from celeriac.model.errors import DecodeError, SecurityError, UnpickleableExceptionWrapper
+from celeriac.model.hidden import ENCRYPTED_TEXT, hides_all
 from celeriac.wire.saferepr import saferepr
 
 Name = tuple[str, str]
@@ -168,6 +169,13 @@ def ensure_picklable(exc: BaseException) -> BaseException:
 def format_exception(exc: BaseException) -> str:
     """Format an exception's name and arguments. Never raises."""
     return f"{type(exc).__name__}({', '.join(saferepr(arg) for arg in _args_of(exc))})"
+
+
+def shown_error(call: object, exc: BaseException) -> BaseException:
+    """Return an exception of `call` for display. Of an encrypted task, only its class's name and its frames are left."""
+    if not hides_all(call) or type(exc) in (errors.WorkerLostError, errors.TimeLimitExceeded):  # the worker's own texts
+        return exc
+    return placeholder_class(type(exc).__module__, type(exc).__name__)(ENCRYPTED_TEXT).with_traceback(exc.__traceback__)
 
 
 def _args_of(exc: BaseException) -> tuple[Any, ...]:

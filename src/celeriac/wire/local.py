@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from msgspec import structs
 
 from celeriac.model.call import Call, RequestFields
 from celeriac.model.message import Message
 from celeriac.wire.protocol2 import decode_request, encode_call, links_of
+from celeriac.wire.serialization.serializers import accepted_serializer
 
 
 class LocalMessage(Message, frozen=True, gc=True):
@@ -15,9 +18,10 @@ class LocalMessage(Message, frozen=True, gc=True):
     request: RequestFields | None = None
 
 
-def local_message(call: Call) -> LocalMessage:
+def local_message(call: Call, accept: Collection[str]) -> LocalMessage:
     """Return the message of a call. Its arguments, and those of the steps that follow it, remain the same objects."""
-    bare = encode_call(structs.replace(call, args=(), kwargs={}, callbacks=None, errbacks=None, chain=None, chord=None))
-    fields = decode_request(bare, {call.serializer})
+    empty = structs.replace(call, args=(), kwargs={}, callbacks=None, errbacks=None, chain=None, chord=None)
+    bare = encode_call(empty, accepted_serializer(call.serializer, accept))
+    fields = decode_request(bare, {call.serializer, *accept})
     request = structs.replace(fields, args=call.args, kwargs=call.kwargs, **links_of(call))
     return LocalMessage(**structs.asdict(bare), request=request)

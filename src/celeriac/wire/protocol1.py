@@ -26,6 +26,7 @@ from celeriac.wire.headers import (
     parse_headers_lenient,
 )
 from celeriac.wire.serialization.compression import compress
+from celeriac.wire.serialization.encryption import ENCRYPTED
 from celeriac.wire.serialization.serializers import (
     ACCEPT_DEFAULT,
     NODE_DECOMPRESSED_MAX,
@@ -179,6 +180,8 @@ def _read(
     message: Message, accept: Collection[str], decompressed_max: int | None = None
 ) -> tuple[HeaderFields, Mapping[str, Any]]:
     """Decode the body and return its typed fields and its raw mapping."""
+    if message.content_type == ENCRYPTED:
+        raise DecodeError("an encrypted message has no header 'task'")
     compression = compression_of(decode_mapping("headers", message.headers))
     body = load_body(
         message.body, message.content_type, message.content_encoding, compression, accept, decompressed_max

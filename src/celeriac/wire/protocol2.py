@@ -13,6 +13,7 @@ from celeriac.model.blobs import BLOB
 from celeriac.model.call import Call, RequestFields
 from celeriac.model.canvas import NODES
 from celeriac.model.errors import DecodeError, EncodeError
+from celeriac.model.hidden import ALL_HIDDEN
 from celeriac.model.iso import format_iso
 from celeriac.model.message import Head, Message
 from celeriac.model.ports import Serializer
@@ -35,6 +36,7 @@ from celeriac.wire.headers import (
 from celeriac.wire.plans import MARK
 from celeriac.wire.saferepr import saferepr
 from celeriac.wire.serialization.compression import compress, decompress
+from celeriac.wire.serialization.encryption import ENCRYPTED
 from celeriac.wire.serialization.json import LONG_TEXT_CHARS, TYPE_MARK, decode, encode_text
 from celeriac.wire.serialization.serializers import ACCEPT_DEFAULT, JSON, by_content_type, load_body, serializer_named
 from celeriac.wire.serialization.signed_headers import SIGNED_HEADERS_KEY, check_signed_headers, encode_signed_headers
@@ -73,6 +75,10 @@ def encode_call(call: Call, serializer: Serializer | None = None, protocol: int 
     """
     if serializer is None:
         serializer = JSON if call.serializer == JSON.name else serializer_named(call.serializer)
+    if serializer.content_type == ENCRYPTED:
+        if protocol == 1:
+            raise EncodeError("the serializer 'encrypted' needs task_protocol=2")
+        call = ALL_HIDDEN.in_fields(call)
     if protocol == 1:
         return protocol1.encode_call(call, serializer)
     compression = None
@@ -215,7 +221,7 @@ def _encode_body(call: Call, serializer: Serializer) -> bytes:
     args = call.args if isinstance(call.args, (list, tuple)) else tuple(call.args)
     kwargs = call.kwargs if isinstance(call.kwargs, dict) else dict(call.kwargs)
     links = links_of(call)
-    if isinstance(serializer, SignedSerializer):
+    if serializer.content_type == ENCRYPTED or isinstance(serializer, SignedSerializer):
         links[SIGNED_HEADERS_KEY] = encode_signed_headers(call)
     return serializer.dumps((args, kwargs, links))
 
@@ -273,8 +279,9 @@ def decode_head(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -> H
 
 def without_eta(message: Message) -> Message:
     """Return a message whose ``eta`` header is null, unless that header is signed or cannot be read."""
-    if message.content_type == SIGNED or (message.content_type == BLOB and SIGNED.encode() in message.body):
-        return message
+    for sealed in (SIGNED, ENCRYPTED):
+        if message.content_type == sealed or (message.content_type == BLOB and sealed.encode() in message.body):
+            return message
     try:
         headers = split_json_object(message.headers, "headers")
     except DecodeError:
@@ -328,6 +335,8 @@ def decode_request(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -
         body = _body_parts(body)
     args, kwargs, links = body
     request = _request(message, fields, custom, args, kwargs, links)
+    if message.content_type == ENCRYPTED:
+        return ALL_HIDDEN.in_fields(check_signed_headers(request, links, is_required=True))
     if message.content_type == SIGNED:
         signed = by_content_type(SIGNED)
         return check_signed_headers(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from functools import partial
 from json.encoder import encode_basestring_ascii as escape
 from typing import Any
 
@@ -14,9 +15,11 @@ from celeriac.model.message import Record
 from celeriac.model.ports import Serializer
 from celeriac.model.result_handle import ResultHandle
 from celeriac.model.states import EXCEPTION_STATES, FAILURE, READY_STATES, RETRY, SUCCESS
+from celeriac.wire.encrypted_results import decrypt_result, encrypt_result, token_of
 from celeriac.wire.exceptions import ensure_picklable, exception_from, exception_record
 from celeriac.wire.saferepr import saferepr
 from celeriac.wire.serialization.compression import compress, decompress
+from celeriac.wire.serialization.encryption import ENCRYPTED
 from celeriac.wire.serialization.json import decode, encode_text
 from celeriac.wire.serialization.serializers import ACCEPT_DEFAULT, JSON, load_body
 
@@ -164,16 +167,25 @@ def _record(head: RecordHead, state: str, result: Any, traceback: str | None, do
         # Keep this key order, and do not let a stamp overwrite the task's outcome.
         meta = {**meta, **_extended(head.extended), **meta}
     meta["task_id"] = head.task_id
+    serializer, dumps = head.serializer, head.serializer.dumps
+    if serializer.content_type == ENCRYPTED:
+        serializer, dumps = JSON, partial(_dumps_encrypted, serializer)
     try:
-        payload = head.serializer.dumps(meta)
+        payload = dumps(meta)
     except EncodeError:
         if head.extended is None:
             raise
         # The arguments were sent with another serializer, and the result serializer cannot encode them.
         meta.update(args=[saferepr(head.extended.args)], kwargs={"repr": saferepr(head.extended.kwargs)})
-        payload = head.serializer.dumps(meta)
+        payload = dumps(meta)
     payload = _compressed(payload, head.compression)
-    return Record(head.task_id, state, payload, head.expires_s, head.reply_to, head.serializer.content_type)
+    return Record(head.task_id, state, payload, head.expires_s, head.reply_to, serializer.content_type)
+
+
+def _dumps_encrypted(serializer: Serializer, meta: dict[str, Any]) -> bytes:
+    private: dict[str, Any] = {name: meta[name] for name in ("result", "traceback", "args", "kwargs") if name in meta}
+    result = encrypt_result(serializer, meta["task_id"], meta["status"], private)
+    return JSON.dumps({**meta, **dict.fromkeys(private), "result": result})
 
 
 def _extended(extended: ExtendedFields) -> dict[str, Any]:
@@ -199,8 +211,9 @@ _RESULT_TUPLE_LENGTH = 2
 
 def encode_group(head: RecordHead, form: Any) -> Record:
     """Encode the record of a saved group from its result tuple `form`. As in Celery, the payload has no state."""
-    payload = _compressed(head.serializer.dumps({"result": form}), head.compression)
-    return Record(head.task_id, _GROUP, payload, head.expires_s, head.reply_to, head.serializer.content_type)
+    serializer = JSON if head.serializer.content_type == ENCRYPTED else head.serializer  # it holds only ids
+    payload = _compressed(serializer.dumps({"result": form}), head.compression)
+    return Record(head.task_id, _GROUP, payload, head.expires_s, head.reply_to, serializer.content_type)
 
 
 def _result_tuples(value: Any) -> Sequence[Any] | None:
@@ -225,11 +238,11 @@ def _is_result_tuple(value: Any) -> bool:
     return members is None or _result_tuples(members) is not None
 
 
-def decode_record(record: Record, accept: Collection[str] = ACCEPT_DEFAULT) -> ResultMeta:
-    """Decode a result record.
+def decode_record(record: Record, accept: Collection[str] = ACCEPT_DEFAULT, decrypts: bool = True) -> ResultMeta:
+    """Decode a result record. Unless it `decrypts`, an encrypted result stays as `encrypt_result` has made it.
 
     Raises:
-        DecodeError: The record is malformed.
+        DecodeError: The record is malformed, or `accept` names no key for it.
         ContentDisallowed: Its serializer is not in `accept`.
         SecurityError: It names an exception type that is not an exception class.
     """
@@ -248,6 +261,9 @@ def decode_record(record: Record, accept: Collection[str] = ACCEPT_DEFAULT) -> R
             raise DecodeError("a result record has no 'status'")
         status = _GROUP
     result = meta.get("result")
+    if decrypts and type(result) in (str, dict) and (token := token_of(result)):
+        meta |= decrypt_result(token, record.id, status, accept)
+        result = meta.get("result")
     if status in EXCEPTION_STATES and result is not None:
         result = exception_from(result)
     children, names = meta.get("children"), meta.get("stamped_headers")

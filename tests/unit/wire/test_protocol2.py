@@ -64,6 +64,8 @@ def test_a_plain_call_is_written_as_celery_writes_it():
 
 def test_the_same_serializer_by_name_and_by_hand_writes_the_same():
     for name, serializer in SERIALIZERS.items():
+        if name == "encrypted":  # it needs the keys of an app, and never writes the same twice
+            continue
         assert protocol2.encode_call(call(serializer=name)) == protocol2.encode_call(call(), serializer)
 
 

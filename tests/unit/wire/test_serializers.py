@@ -240,7 +240,7 @@ def test_who_wants_to_send_bytes_is_told_how():
 
 
 def test_an_unknown_serializer_is_named_with_the_known_ones():
-    with pytest.raises(EncodeError, match=r"'jsno'; available: json, msgpack, pickle, yaml"):
+    with pytest.raises(EncodeError, match=r"'jsno'; available: encrypted, json, msgpack, pickle, yaml"):
         serializer_named("jsno")
     assert serializer_named("application/json") is by_content_type("application/json") is JSON
 

@@ -14,12 +14,23 @@ from celeriac import states
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.key_value import KeyValueBackend, Stored
 from celeriac.adapters.base.kv_chords import CountedChords
+from celeriac.client.blobs import make_blobs
+from celeriac.model.blobs import BLOB
 from celeriac.model.context import Context, get_current_run
 from celeriac.model.errors import CeleriacError, ImproperlyConfigured
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
 from celeriac.result import result_from_tuple
-from celeriac.wire.records import SAVED_GROUP, ExtendedFields, RecordHead, encode_failure, encode_group, encode_state
+from celeriac.wire.encrypted_results import token_of
+from celeriac.wire.records import (
+    SAVED_GROUP,
+    ExtendedFields,
+    RecordHead,
+    decode_record,
+    encode_failure,
+    encode_group,
+    encode_state,
+)
 from celeriac.wire.saferepr import saferepr
 from celeriac.wire.serialization.serializers import serializer_named
 
@@ -62,14 +73,17 @@ class CeleryBackendAdapter(KeyValueBackend):
         return StoreMisconfigured if is_bug else StoreUnavailable
 
     def _write(self, record: Record) -> None:
-        meta = self._app.decode_result(record)
+        if record.content_type == BLOB:
+            record = self._app.conf.derived(make_blobs).restore_record(record)
+        meta = decode_record(record, self.formats.accepted, decrypts=False)
         with self._calling():
             backend = self.user_backend
             if record.id.startswith(SAVED_GROUP):
                 backend.save_group(record.id.removeprefix(SAVED_GROUP), result_from_tuple(meta.result, self._app))
             elif backend.get_task_meta(record.id, cache=False)["status"] != states.SUCCESS:
                 run = get_current_run()
-                request = run.context if run is not None and run.context.id == record.id else _request_of(meta)
+                is_own = run is not None and run.context.id == record.id and not token_of(meta.result)
+                request = run.context if run is not None and is_own else _request_of(meta)
                 backend.store_result(record.id, meta.result, record.state, meta.traceback, request=request)
 
     def read(self, ids: Sequence[str]) -> Sequence[Record | None]:

@@ -50,7 +50,7 @@ class _ResultStore:
     TimeoutError = exceptions.TimeoutError
     persistent = supports_native_join = True
     url = derived(lambda self: self.as_uri(include_password=True))
-    serializer = derived(lambda self: self.app.conf["result_serializer"])
+    serializer = derived(lambda self: result_formats(self.app.conf).written)
     compression = derived(lambda self: self.app.conf["result_compression"])
     content_type = derived(lambda self: serializer_named(self.serializer).content_type)
     content_encoding = derived(lambda self: serializer_named(self.serializer).content_encoding)

@@ -27,10 +27,8 @@ from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import NOTHING
 from celeriac.adapters.redis.client.url import RedisAddress
 from celeriac.adapters.redis.keys import BINDINGS_TTL_MS, RedisKeys, escape_glob
-from celeriac.model.errors import CeleriacError
 from celeriac.model.ports import Subscription
-from celeriac.wire.broadcast import decode_broadcast_envelope
-from celeriac.wire.serialization.serializers import SERIALIZERS
+from celeriac.wire.envelope_parts import parse_envelope_lenient
 
 _REPLIES = re.compile(r"(reply\.[^/]+\.pidbox)/(.+)", re.DOTALL)
 _REPLY_LIFE_S = 20
@@ -275,11 +273,8 @@ class _Channels(_Subscription):
 
 def _topic_in(data: bytes, exchange: str) -> str:
     """Return the topic of a broadcast message from its routing key."""
-    try:
-        message = decode_broadcast_envelope(data, tuple(SERIALIZERS.keys() - {"pickle"}))
-    except CeleriacError:
-        return exchange
-    return f"{exchange}/{message.routing_key}" if message.routing_key else exchange
+    parts = parse_envelope_lenient(data)
+    return exchange if isinstance(parts, str) or not parts.routing_key else f"{exchange}/{parts.routing_key}"
 
 
 class _Replies(_Subscription):

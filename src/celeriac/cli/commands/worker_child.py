@@ -47,9 +47,10 @@ def worker_child(invocation: Invocation) -> DeferredRun:
         apply_extras(app, extras.settings, extras.include)
 
     def run() -> int:
+        from celeriac.settings.serializers import key_ring_names
         from celeriac.worker.child.main import run_exec_child
 
         with cwd_in_path():
-            return run_exec_child(app)
+            return run_exec_child(app, key_ring_names(app.conf))
 
     return DeferredRun(run)

@@ -17,6 +17,7 @@ from celeriac.model.extras import install_advice
 from celeriac.model.ports import Serializer
 from celeriac.wire.serialization.compression import decompress
 from celeriac.wire.serialization.diagnose import describe_encode_error
+from celeriac.wire.serialization.encryption import KEY_RINGS, WITHOUT_KEYS, key_ring_in
 from celeriac.wire.serialization.json import JsonSerializer, register_type
 from celeriac.wire.serialization.models import is_model, plain_model
 from celeriac.wire.serialization.registry import (
@@ -34,6 +35,7 @@ __all__ = [
     "JSON",
     "RUNS_CODE",
     "SERIALIZERS",
+    "accepted_serializer",
     "by_content_type",
     "is_built_in",
     "is_pickle",
@@ -259,12 +261,12 @@ class YamlSerializer:
 
 
 JSON = JsonSerializer()
-for _one in (JSON, PickleSerializer(), MsgpackSerializer(), YamlSerializer()):
+for _one in (JSON, PickleSerializer(), MsgpackSerializer(), YamlSerializer(), WITHOUT_KEYS):
     add(_one)
 
 
 def is_built_in(serializer: Serializer) -> bool:
-    """Return False for a serializer that the user has registered, and for the one that signs."""
+    """Return False for a serializer that the user has registered, and for those that sign and encrypt."""
     return isinstance(serializer, (JsonSerializer, PickleSerializer, MsgpackSerializer, YamlSerializer))
 
 
@@ -285,9 +287,15 @@ def require_accepted(content_type: str, accept: Collection[str]) -> None:
         return
     shown = found.name if found is not None else content_type[:80]
     raise ContentDisallowed(
-        f"refused to read content type {shown!r}; accepted are: {', '.join(sorted(accept)) or 'none'}. "
+        f"refused to read content type {shown!r}; accepted are: {', '.join(sorted({*accept} - KEY_RINGS.keys())) or 'none'}. "
         "Add it to accept_content if you trust every sender"
     )
+
+
+def accepted_serializer(name: str, accept: Collection[str]) -> Serializer:
+    """Like `serializer_named`, but ``encrypted`` has the keys that the accept list names."""
+    found = serializer_named(name)
+    return key_ring_in(accept) if found is WITHOUT_KEYS else found
 
 
 def preferred_serializer(accept: Collection[str]) -> Serializer:
@@ -298,7 +306,7 @@ def preferred_serializer(accept: Collection[str]) -> Serializer:
     """
     if not accept or "json" in accept or JSON.content_type in accept:
         return JSON
-    return serializer_named(min(accept))
+    return accepted_serializer(min({*accept} - KEY_RINGS.keys(), default="json"), accept)
 
 
 _CHARSETS = frozenset({"utf-8", "ascii", "iso8859-1", "utf-8-sig", "utf-16", "utf-32"})
@@ -324,6 +332,8 @@ def load_body(
     """
     require_accepted(content_type, accept)
     serializer = by_content_type(content_type)
+    if serializer is WITHOUT_KEYS:
+        serializer = key_ring_in(accept)
     if compression:
         data = decompress(data, compression, decompressed_max)
     if content_encoding not in _SAME_AS_UTF8 and serializer.content_encoding == "utf-8":

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
+from copy import copy
 from functools import partial
 
 from celeriac.execution.chords import DeferredParts
@@ -19,7 +20,8 @@ from celeriac.model.ports import Clock
 from celeriac.model.run import ChordCounter, ResultPolicy, Runnable
 from celeriac.model.shield import Guard, shield
 from celeriac.pools.inspection import Inspector
-from celeriac.wire.serialization.serializers import serializer_named
+from celeriac.wire.serialization.encryption import key_ring_in
+from celeriac.wire.serialization.serializers import accepted_serializer
 
 
 class ProcessEnv:
@@ -47,7 +49,7 @@ class ProcessEnv:
         self.on_started = on_started
         self.clock: Clock = SystemClock() if clock is None else clock
         self.accept = frozenset(results.accept)
-        self.serializer = serializer_named(results.serializer)
+        self.serializer = accepted_serializer(results.serializer, results.accept)
         self.counter: ChordCounter | None = None
         """The chord counter, or None to use the result store of the task's app."""
         self.deferred: DeferredParts | None = None
@@ -61,6 +63,15 @@ class ProcessEnv:
         """The number of log lines that are kept of each run."""
         self.inspector: Inspector | None = None
         self._log_areas = itertools.count()
+
+    def encrypting(self) -> ProcessEnv:
+        """Return the state for the run of an encrypted task, whose results are encrypted whatever the settings say."""
+        keys = key_ring_in(self.accept)
+        if not keys.ring or keys is self.serializer:
+            return self
+        env = copy(self)
+        env.serializer = keys
+        return env
 
     def make_log(self) -> LogTail:
         """Return the log of a new slot, which the node can read."""

@@ -57,12 +57,13 @@ from celeriac.model.errors import (
     DecodeError,
     ImproperlyConfigured,
 )
+from celeriac.model.hidden import ENCRYPTED_TEXT
 from celeriac.model.history import Cause, attempt_of, cause_of
 from celeriac.model.message import Bury, Head, Message, Record, Release
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.run import ExceptionInfo, JobResult, Outcome, Runnable
 from celeriac.model.shield import Guard
-from celeriac.wire.exceptions import format_exception
+from celeriac.wire.exceptions import format_exception, shown_error
 from celeriac.wire.ipc import JobFrame
 from celeriac.wire.protocol2 import decode_head, decode_request
 from celeriac.wire.records import RecordHead
@@ -267,7 +268,7 @@ def _begin(
     history: int,
     final_state: FinalState | None,
 ) -> OutcomeBuilder | JobResult:
-    """Prepare the run. Return the final job result instead if there is no body to run."""
+    """Prepare the run, or return the job result if there is no body to run. An encrypted run keeps no log lines."""
     env = slot.env
     if final_state is not None and final_state.unsent:
         return _fail_unsent(tasks, slot, final_state)
@@ -287,6 +288,7 @@ def _begin(
     policy = task.policy
     if policy.hidden is not None:  # its sender may not have hidden them
         fields = policy.hidden.in_fields(fields)
+    env, log = (env.encrypting(), None) if fields.argsrepr == ENCRYPTED_TEXT else (env, slot.log)
     redelivered = history > 0
     if history and policy.acks_late is False and cause_of(history) is Cause.HELD_BY_LOST_WORKER:
         history = 0  # it would have been acknowledged before its start
@@ -294,7 +296,7 @@ def _begin(
     run = Run(
         task, context_of(fields, policy, env.run_environment, redelivered, attempt), collects=True, waiting=slot.waiting
     )
-    run.propagates, run.log = env.propagates, slot.log
+    run.propagates, run.log = env.propagates, log
     ignored = policy.ignore_result if fields.ignore_result is None else fields.ignore_result
     builder = OutcomeBuilder(env, run, policy, fields, ignored or env.results.is_disabled, slot.wants_summary)
     if any(map(get_receivers, RUN_SIGNALS)) and not policy.is_batched:
@@ -338,7 +340,9 @@ def _fail_after_body(
         final = FinalState(
             states.FAILURE,
             "CeleriacError",
-            (f"the task ran, but processing its outcome raised {format_exception(error)}",),
+            (
+                f"the task ran, but processing its outcome raised {format_exception(shown_error(builder.fields, error))}",
+            ),
         )
     try:
         return perform(tasks, message, slot, final_state=final)

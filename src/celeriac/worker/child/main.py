@@ -12,7 +12,7 @@ import pkgutil
 import signal
 import socket
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from types import FrameType
@@ -20,6 +20,7 @@ from typing import NoReturn
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from celeriac.execution.chords import DeferredParts
 from celeriac.logs.capture import capture_logs
@@ -314,15 +315,16 @@ def exec_child(config: WorkerConfig, spec: ChildSpec) -> NoReturn:
         os._exit(os.EX_OSERR)
 
 
-def run_exec_child(worker_app: WorkerApp) -> int:
+def run_exec_child(worker_app: WorkerApp, key_rings: Iterable[str] = ()) -> int:
     """Run the child described by the environment and return its exit code. Implements the hidden ``worker-child``
-    command.
+    command. `key_rings` names the encryption keys that this process has read, which may be newer than the worker's.
     """
     text = os.environ.pop(_ENVIRONMENT, "")
     if not text:
         raise ImproperlyConfigured("worker-child is started by a worker, never by hand; use: celeriac worker")
     payload = msgspec.json.decode(text, type=_ExecPayload)
-    spec, config = payload.spec, payload.config
+    spec, results = payload.spec, payload.config.results
+    config = replace(payload.config, results=replace(results, accept=(*results.accept, *key_rings)))
     tasks = worker_app.load_tasks()  # first, because task modules may connect to the logging signals
     slot_table = map_slot_table(spec.slot_table_fd, spec.slot_table_offset, spec.slot_table_bytes)
     os.close(spec.slot_table_fd)

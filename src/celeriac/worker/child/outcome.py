@@ -16,7 +16,7 @@ from msgspec import Struct
 from celeriac.core.engine.settle import failure_of
 from celeriac.core.execute import call_while_handling, raised_outcome, release
 from celeriac.execution.chords import retry_backend_call
-from celeriac.execution.failures import failure_record, require_fit, summarize_error, writable
+from celeriac.execution.failures import failure_record, require_fit, shown_outcome, summarize_error, writable
 from celeriac.execution.signals import RunSignals
 from celeriac.execution.workflow import Workflow, read_workflow
 from celeriac.logs import tasks as log_tasks
@@ -43,6 +43,7 @@ from celeriac.model.errors import (
     SoftTimeLimitExceeded,
     WorkerTerminate,
 )
+from celeriac.model.hidden import ENCRYPTED_TEXT
 from celeriac.model.history import Cause
 from celeriac.model.message import Ack, Bury, ErrorSummary, Message, Record, Release, Verdict
 from celeriac.model.policy import TaskPolicy
@@ -50,10 +51,11 @@ from celeriac.model.result_handle import ResultHandle, tuple_if_handle
 from celeriac.model.run import JobResult, Outcome, OutcomeSummary
 from celeriac.runtime.fork import after_fork
 from celeriac.runtime.process import exit_forked_task
-from celeriac.wire.exceptions import format_exception
+from celeriac.wire.exceptions import format_exception, shown_error
 from celeriac.wire.protocol2 import encode_call
 from celeriac.wire.records import ExtendedFields, RecordHead, encode_state, encode_success
 from celeriac.wire.saferepr import saferepr
+from celeriac.wire.serialization.serializers import accepted_serializer
 from celeriac.worker.child.env import ProcessEnv
 
 ACK = Ack()
@@ -223,7 +225,8 @@ class OutcomeBuilder(Struct, eq=False):
         calls = self.run.retry_calls
         try:
             for call in calls[len(self.follow_ups) :]:
-                message = encode_call(call, protocol=self.fields.protocol)  # other consumers must be able to read it
+                serializer = accepted_serializer(call.serializer, self.env.accept)
+                message = encode_call(call, serializer, self.fields.protocol)  # other consumers must be able to read it
                 require_fit(len(message.body), self.env.results.body_bytes_max, "the message of the retry")
                 self.follow_ups.append(message)
         except Exception as error:  # noqa: BLE001 - serializers call user code
@@ -297,8 +300,7 @@ class OutcomeBuilder(Struct, eq=False):
             if self.wants_summary and state == states.SUCCESS:
                 summary = self._summarize(outcome)
             if log_tasks.logger.isEnabledFor(logging.INFO) if state == states.SUCCESS else not self._is_shut_down():
-                shown = None if summary is None else summary.text
-                log_tasks.task_ended(self.run.task, self.fields, outcome, bool(self.follow_ups), shown)
+                self._log(outcome, None if summary is None else summary.text)
             if self.wants_summary and summary is None:
                 summary = self._summarize(outcome)
         except self.run.propagates:
@@ -316,6 +318,13 @@ class OutcomeBuilder(Struct, eq=False):
         # A retry starts from the same plan pages, so keep them.
         obsolete_keys = () if self.workflow is None or self.run.retry_calls else self.workflow.obsolete_keys
         return JobResult(state, verdict, outcome.runtime_s, records, messages, summary, obsolete_keys)
+
+    def _log(self, outcome: Outcome, text: str | None) -> None:
+        task, fields = self.run.task, self.fields
+        is_expected = outcome.state == states.FAILURE and isinstance(outcome.error, task.throws)
+        if fields.argsrepr == ENCRYPTED_TEXT:
+            outcome, text = shown_outcome(fields, outcome), ENCRYPTED_TEXT
+        log_tasks.task_ended(task, fields, outcome, bool(self.follow_ups), text, is_expected)
 
     def _is_shut_down(self) -> bool:
         """Return whether a shutdown has interrupted the body. That is no error of the task, and the node logs it."""
@@ -353,10 +362,13 @@ class OutcomeBuilder(Struct, eq=False):
         """Summarize the outcome as text. Call it before the exception's frames are released."""
         log = b"" if self.run.log is None else self.run.log.data
         if outcome.state == states.SUCCESS:
+            if self.fields.argsrepr == ENCRYPTED_TEXT:
+                return OutcomeSummary(ENCRYPTED_TEXT)
             return OutcomeSummary(writable(saferepr(outcome.value, self.run.task.resultrepr_maxsize)), log=log)
         error = outcome.raised if outcome.error is None else outcome.error
-        text = None if error is None else writable(saferepr(error))
-        traceback = None if outcome.traceback is None else writable(outcome.traceback[-_TRACEBACK_CHARS_MAX:])
+        text = None if error is None else writable(saferepr(shown_error(self.fields, error)))
+        traceback = shown_outcome(self.fields, outcome).traceback
+        traceback = None if traceback is None else writable(traceback[-_TRACEBACK_CHARS_MAX:])
         is_expected = self._is_expected(error)
         record = None
         if error is not None and getattr(self.run.task, "Request", None) is not None:
@@ -391,12 +403,17 @@ class OutcomeBuilder(Struct, eq=False):
         if state == states.REJECTED:
             if isinstance(raised, Reject) and raised.requeue:
                 return Release(self.requeue_after_s, cause=Cause.NOT_STORED if self.requeue_after_s else Cause.REQUEUED)
-            return Bury(f"rejected: {reason_of(raised)}", by_task=True, error=self.error_summary(raised))
+            return Bury(f"rejected: {self._reason(raised)}", by_task=True, error=self.error_summary(raised))
         if self.unsendable is not None:
-            return Bury(f"its retry could not be sent: {reason_of(self.unsendable)}", error=self.error_summary(error))
+            return Bury(
+                f"its retry could not be sent: {self._reason(self.unsendable)}", error=self.error_summary(error)
+            )
         if policy.acks_on_failure is False:
-            return Bury(f"failed: {reason_of(error)}", by_task=True, error=self.error_summary(error))
+            return Bury(f"failed: {self._reason(error)}", by_task=True, error=self.error_summary(error))
         return self.failure_verdict(error) if policy.keep_failures else ACK
+
+    def _reason(self, error: BaseException | None) -> str:
+        return "" if error is None else reason_of(shown_error(self.fields, error))
 
     def failure_verdict(self, error: BaseException | None) -> Verdict:
         """Return the verdict that proposes to keep a failure, unless the error is expected or a retry follows.
@@ -410,8 +427,10 @@ class OutcomeBuilder(Struct, eq=False):
 
     def error_summary(self, error: BaseException | None) -> ErrorSummary | None:
         """Summarize the error that has ended the run. Call it after `end_workflow`."""
+        if error is None:
+            return None
         errbacks_ran = self.workflow is not None and self.workflow.errbacks_ran
-        return None if error is None else summarize_error(error, self.run.task.__module__, errbacks_ran)
+        return summarize_error(shown_error(self.fields, error), self.run.task.__module__, errbacks_ran)
 
 
 def interrupted_outcome(outcome: Outcome, error: BaseException) -> Outcome:

@@ -31,6 +31,7 @@ from celeriac.model.states import REVOKED
 from celeriac.pools.inspection import InspectedChild
 from celeriac.runtime.recent import RecentSet
 from celeriac.wire.protocol2 import decode_head, decode_request
+from celeriac.wire.serialization.encryption import ENCRYPTED
 from celeriac.worker.autoreload import Reloader
 from celeriac.worker.autoscale import PoolScaling
 from celeriac.worker.config import WorkerApp, WorkerConfig, hidden_in_worker
@@ -168,6 +169,8 @@ class CommandHandlers:
 
     def _values(self, message: Message) -> dict[str, Any]:
         """Decode a message's arguments. Return {} if that fails or would run the sender's code, as pickle does."""
+        if message.content_type == ENCRYPTED:
+            return {}
         try:
             fields = decode_request(message, safe_formats(self._config))
         except CeleriacError:

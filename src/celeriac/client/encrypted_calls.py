@@ -1,0 +1,52 @@
+"""Which calls are encrypted because of other calls: a message carries the arguments of its callbacks and later steps."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from celeriac.client.options import MAP_TASKS, resolve_options_by_name
+from celeriac.client.protocols import AppLike
+from celeriac.model.call import Call
+from celeriac.model.canvas import NODES, Leaf, Node, apply_partial, parts_of
+from celeriac.model.context import Run
+from celeriac.wire.serialization.encryption import ENCRYPTED
+from celeriac.wire.signatures import node_of
+
+
+def is_encrypted_run(run: Run | None) -> bool:
+    """Return whether the message of a run was encrypted. So must be all that continues its workflow."""
+    fields = None if run is None else run.context.fields
+    return fields is not None and fields.content_type == ENCRYPTED
+
+
+def has_encrypted_task(app: AppLike, nodes: Iterable[Node]) -> bool:
+    """Return whether any task of these workflows is encrypted, including callbacks and the task of a map."""
+    pending = list(nodes) if app.conf["encryption_keys"] else []
+    for node in pending:
+        name = node.options.get("serializer")
+        if isinstance(node, Leaf):
+            name = name or resolve_options_by_name(app, node.task).serializer.name
+            pending += (*node.links, *node.errlinks)
+            if node.task in MAP_TASKS and node.kwargs.get("task"):
+                pending.append(_as_node(node.kwargs["task"]))
+        else:
+            pending += parts_of(node)
+        if name in {"encrypted", ENCRYPTED}:
+            return True
+    return False
+
+
+def embeds_encrypted(app: AppLike, call: Call) -> bool:
+    """Return whether a call carries the arguments of an encrypted task: a callback, or the task of a map."""
+    inner = (call.kwargs["task"],) if call.task in MAP_TASKS and call.kwargs.get("task") else ()
+    return has_encrypted_task(app, map(_as_node, (*inner, *(call.callbacks or ()), *(call.errbacks or ()))))
+
+
+def as_encrypted(node: Node) -> Node:
+    """Return a workflow whose first messages are encrypted. Workers then encrypt the others."""
+    return apply_partial(node, options={"serializer": "encrypted"})
+
+
+def _as_node(signature: object) -> Node:
+    node = getattr(signature, "node", signature)
+    return node if isinstance(node, NODES) else node_of(node)

@@ -1,0 +1,59 @@
+"""An app's serializers and accept list, with the keys of `encryption_keys` bound to them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from celeriac.model.errors import ImproperlyConfigured
+from celeriac.model.hidden import ALL_HIDDEN, HiddenArguments
+from celeriac.model.ports import Serializer
+from celeriac.settings import Settings
+from celeriac.wire.serialization.encryption import KEY_RINGS, NO_KEYS, WITHOUT_KEYS, EncryptedSerializer
+from celeriac.wire.serialization.serializers import serializer_named
+
+
+def _make_key_ring(conf: Settings) -> EncryptedSerializer:
+    keys = conf["encryption_keys"]
+    if not keys:
+        return WITHOUT_KEYS
+    if not isinstance(keys, (list, tuple)):
+        raise ImproperlyConfigured("setting encryption_keys: expected a list of keys, of which the first encrypts")
+    if conf["result_serializer"] not in {"json", WITHOUT_KEYS.name}:
+        raise ImproperlyConfigured("setting result_serializer: with encryption_keys, use 'encrypted' or 'json'")
+    made = EncryptedSerializer(keys)
+    return KEY_RINGS.setdefault(made.ring, made)
+
+
+def key_ring_names(conf: Settings) -> frozenset[str]:
+    """Return what an accept list needs in order to decrypt with the app's keys. Raises ImproperlyConfigured."""
+    return frozenset({conf.derived(_make_key_ring).ring} - {""})
+
+
+def accepted_content(conf: Settings) -> frozenset[str]:
+    """Return the accept list for messages. Raises ImproperlyConfigured."""
+    return key_ring_names(conf).union(conf["accept_content"])
+
+
+def app_serializer(conf: Settings, name: str) -> Serializer:
+    """Return the serializer with this name. Raises EncodeError, or ImproperlyConfigured if it lacks valid keys."""
+    found = serializer_named(name)
+    if found is WITHOUT_KEYS and (found := conf.derived(_make_key_ring)) is WITHOUT_KEYS:
+        raise ImproperlyConfigured(f"the serializer 'encrypted' needs a key, but {NO_KEYS}")
+    return found
+
+
+def result_serializer(conf: Settings, is_encrypted: bool = False) -> Serializer:
+    """Return the serializer for a result. That of an encrypted task is encrypted whatever `result_serializer` says."""
+    return app_serializer(
+        conf, WITHOUT_KEYS.name if is_encrypted and key_ring_names(conf) else conf["result_serializer"]
+    )
+
+
+def hidden_by_settings(
+    conf: Settings, function: Callable[..., Any] | None = None, serializer: str | None = None
+) -> HiddenArguments | None:
+    """Return what to hide of a task with this function and serializer: everything if its calls or results are encrypted."""
+    if WITHOUT_KEYS.name in {serializer or conf["task_serializer"], conf["result_serializer"]}:
+        return ALL_HIDDEN
+    return HiddenArguments.of(conf["task_hidden_arguments"], function)

@@ -1,0 +1,202 @@
+"""The ``encrypted`` serializer within one process: keys, sealed headers, mixed workflows, eager mode and the sandbox."""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import dataclass
+from datetime import datetime, timezone
+from decimal import Decimal
+from uuid import UUID
+
+import pytest
+from cryptography.fernet import Fernet
+from msgspec.structs import replace
+
+from celeriac import Celeriac, chain, chord, group, uuid
+from celeriac.exceptions import DecodeError, EncodeError, ImproperlyConfigured
+from celeriac.model.errors import SignatureError
+from celeriac.settings.serializers import accepted_content
+from celeriac.testing import Sandbox, start_worker
+from celeriac.wire.protocol2 import decode_request
+from celeriac.wire.serialization.encryption import ENCRYPTED
+from support.waiting import SCALE
+
+SECRET = "4242-planted-9797"
+KEY, OTHER = Fernet.generate_key(), Fernet.generate_key().decode()
+ON = {"task_serializer": "encrypted", "result_serializer": "encrypted", "accept_content": ["encrypted"]}
+SOME = {"accept_content": ["json", "encrypted"]}
+WAIT_S = 20 * SCALE
+
+
+@dataclass
+class Card:
+    number: str
+    limit: Decimal
+
+
+def make_app(keys=(KEY,), **settings):
+    settings.setdefault("broker_url", f"memory://{uuid()}")
+    app = Celeriac(uuid(), encryption_keys=keys, set_as_current=False, **settings)
+
+    @app.task(name="echo", shared=False)
+    def echo(value):
+        return value
+
+    @app.task(name="private", serializer="encrypted", shared=False)
+    def private(card: Card) -> Card:
+        assert isinstance(card, Card)
+        return card
+
+    return app
+
+
+def waiting(app):
+    return [each.message for each in app.producer.broker().peek("celery", 9)]
+
+
+@pytest.mark.parametrize(
+    ("keys", "settings", "advice"),
+    [
+        (None, {}, "encryption_keys is empty"),
+        (OTHER, {}, "expected a list"),
+        ([OTHER, OTHER[:-4]], {}, "item 1 is not 32 bytes"),
+        ([None], {}, "item 0"),
+        ([OTHER + "é"], {}, "item 0"),
+        ([OTHER], {"result_serializer": "pickle"}, "use 'encrypted' or 'json'"),
+    ],
+)
+def test_bad_keys_stop_senders_and_workers_and_are_not_shown(keys, settings, advice):
+    with make_app(keys, **{**ON, **settings}) as app:
+        for action in (lambda: app.send_task("echo", (1,)), lambda: start_worker(app).__enter__()):
+            with pytest.raises(ImproperlyConfigured, match=advice) as caught:
+                action()
+            assert OTHER[:20] not in f"{caught.value} {caught.value.__cause__} {app.conf.humanize()} {app.bugreport()}"
+
+
+def test_a_missing_cryptography_names_the_extra(monkeypatch):
+    monkeypatch.setitem(sys.modules, "cryptography.fernet", None)
+    with make_app(**ON) as app, pytest.raises(ImproperlyConfigured, match=r"needs cryptography.*auth"):
+        app.send_task("echo", (1,))
+
+
+def test_two_apps_in_one_process_read_only_what_their_own_keys_encrypt():
+    with make_app([KEY], **ON) as one, make_app([OTHER], **ON) as two:
+        for app in (one, two):
+            app.send_task("echo", (SECRET,))
+        for app, other in ((one, two), (two, one)):
+            assert decode_request(waiting(app)[0], accepted_content(app.conf)).args == [SECRET]
+            with pytest.raises(DecodeError, match="no key"):
+                decode_request(waiting(other)[0], accepted_content(app.conf))
+
+
+@pytest.mark.parametrize(
+    ("field", "old", "new", "error"),
+    [
+        ("headers", b'"echo"', b'"private"', SignatureError),
+        ("headers", b'"retries":0', b'"retries":1', SignatureError),
+        ("headers", b'"task"', b'"other"', DecodeError),
+        ("body", b"gAAAA", b"gAAAB", DecodeError),
+    ],
+)
+def test_a_changed_message_is_refused(field, old, new, error):
+    with make_app(**ON) as app:
+        app.send_task("echo", (SECRET,))
+        (message,) = waiting(app)
+        with pytest.raises(error):
+            decode_request(
+                replace(message, **{field: getattr(message, field).replace(old, new)}), accepted_content(app.conf)
+            )
+        app.conf.task_protocol = 1
+        with pytest.raises(EncodeError, match="task_protocol=2"):
+            app.send_task("echo", (SECRET,))
+
+
+def test_one_encrypted_call_or_task_stays_encrypted_in_an_app_that_otherwise_uses_json():
+    with make_app(**SOME) as app:
+        echo, private, card = app.tasks["echo"], app.tasks["private"], Card(SECRET, Decimal("1.50"))
+        results = [
+            echo.apply_async((SECRET,), serializer="encrypted"),
+            private.delay(card),
+            (private.s(card) | echo.s()).delay(),
+            echo.apply_async((1,), link=private.si(card)),
+        ]
+        assert [SECRET.encode() in each.headers + each.body for each in waiting(app)] == [False] * 4
+        clear = echo.delay("clear")
+        with start_worker(app):
+            values = [result.get(WAIT_S) for result in (*results, clear)]
+        assert values == [SECRET, card, {"number": SECRET, "limit": values[2]["limit"]}, 1, "clear"]
+        *records, plain = app.result_consumer.read_many([result.id for result in (*results, clear)])
+        assert [SECRET.encode() in record.payload for record in records] == [False] * 4
+        assert b'"clear"' in plain.payload
+        with pytest.raises(DecodeError, match="another task"):
+            app.decode_result(replace(records[0], id=results[1].id))
+
+
+@pytest.mark.parametrize(
+    "option", [{"fair_by": "key"}, {"ordered_by": "key"}, {"limit_by": "key", "max_concurrency": 1}]
+)
+def test_the_sender_computes_lanes_from_the_clear_arguments(option):
+    with make_app(**ON) as app:
+
+        @app.task(shared=False, bind=True, **option)
+        def keyed(self, key, number):
+            if not self.request.retries:
+                raise self.retry(countdown=0)
+            return number
+
+        results = [keyed.delay(key, number) for number, key in enumerate((SECRET, SECRET, "other"))]
+        lanes = {message.id: message.lane for message in waiting(app)}
+        first, second, third = (lanes[result.id] for result in results)
+        assert first == second != third
+        assert SECRET not in repr(waiting(app))
+        with start_worker(app):
+            assert [result.get(WAIT_S) for result in results] == [0, 1, 2]
+
+
+WORKFLOWS = {
+    "chain": lambda clear, private: chain(clear(), clear(), clear(), private(), clear()),
+    "chain after a group": lambda clear, private: chain(group(clear(), clear()), clear(), private()),
+    "body": lambda clear, private: chord([clear(), clear() | clear()], private() | clear() | clear()),
+    "header": lambda clear, private: chord([private(), clear()], clear()),
+    "streamed": lambda clear, private: chord((clear() for _ in range(3)), private()),
+    "errback": lambda clear, private: chain(clear(), clear().on_error(private())),
+    "option": lambda clear, private: chain(clear(SECRET), clear(), clear(SECRET)).set(serializer="encrypted"),
+    "map": lambda clear, private: private().type.map(private().args),
+    "chunks": lambda clear, private: private().type.chunks([private().args] * 3, 2),
+}
+
+
+@pytest.mark.parametrize("form", ["embedded", "stored"])
+@pytest.mark.parametrize("name", WORKFLOWS)
+def test_a_workflow_with_one_encrypted_task_is_encrypted_as_a_whole(name, form, tmp_path):
+    url = f"sqlite:///{tmp_path}/q.db"
+    with make_app(**SOME, broker_url=url, workflow_form=form, workflow_stored_steps_min=1) as app:
+        echo, private = app.tasks["echo"], app.tasks["private"]
+        result = WORKFLOWS[name](lambda value=1: echo.si(value), lambda: private.si(Card(SECRET, Decimal(1)))).delay()
+        assert {message.content_type for message in waiting(app)} == {ENCRYPTED}
+        with start_worker(app):
+            result.get(WAIT_S)
+        assert [
+            path.name for path in tmp_path.glob("q.db*") if path.is_file() and SECRET.encode() in path.read_bytes()
+        ] == []
+
+
+@pytest.mark.parametrize("mode", ["sandbox", "eager", "eager without serializing"])
+def test_typed_values_models_and_workflows_work_as_with_json(mode):
+    value = [Decimal("1.5"), UUID(int=1), datetime(2020, 1, 1, tzinfo=timezone.utc), b"\xff"]
+    with make_app(**ON, task_always_eager=mode != "sandbox", task_eager_serializes=mode == "eager") as app:
+        echo, card = app.tasks["echo"], Card(SECRET, Decimal(2))
+
+        def send():
+            return echo.delay(value), app.tasks["private"].delay(card), chord([echo.s(1)], echo.s()).delay()
+
+        if mode == "sandbox":
+            with Sandbox(app) as sandbox:
+                results = send()
+                sandbox.assert_sent(echo, (value,))
+                sandbox.drain()
+                assert [result.get() for result in results] == [value, card, [1]]
+        else:
+            assert [result.get() for result in send()] == [value, card, [1]]
+        with pytest.raises(EncodeError, match=r"args\[0\]"):
+            echo.delay(object())
