@@ -1,3 +1,5 @@
+import sqlite3
+from contextlib import closing
 from pathlib import Path
 
 from celeriac.adapters.sqlite.backend import SqliteBackend
@@ -23,6 +25,11 @@ class _Sqlite:
 class TestSqliteBroker(_Sqlite, BrokerSuite):
     adapter = SqliteBroker
     backend_adapter = SqliteBackend
+
+    def store_contents(self):
+        with closing(sqlite3.connect(self.url.removeprefix("sqlite:///"))) as conn:
+            rows = conn.execute("select data from message union all select 'lane-' || key from ordered")
+            return repr(rows.fetchall())
 
 
 class TestSqliteBackend(_Sqlite, BackendSuite):

@@ -10,12 +10,14 @@ import time
 from collections.abc import Iterable, Sequence
 
 from celeriac.adapters.base.failures import decode_error
+from celeriac.adapters.sqlite import lanes
 from celeriac.adapters.sqlite import messages as messages_sql
 from celeriac.model.message import DeadLetter, Depth, Message, MessageState, PeekedMessage
 
 _DEPTH = """
 select q.name, q.paused,
-  (select count(*) from ready where queue=q.id) + (select count(*) from due where queue=q.id and due_at<=:now),
+  (select count(*) from ready where queue=q.id) + (select count(*) from due where queue=q.id and due_at<=:now)
+    + (select count(*) from ordered where queue=q.id and is_blocked=1),
   (select count(*) from due where queue=q.id and due_at>:now),
   (select count(*) from claimed where queue=q.id),
   (select count(*) from dead where queue=q.id and not failed and not parked),
@@ -26,6 +28,9 @@ from queue q
 _NAMED = "task_id=? and ifnull(position<=round(?*1e6), 1)"
 # Maximum number of rows that one `purge` call deletes from each table.
 _PURGE_MAX = 1000
+
+_DeadRow = tuple[int, int, float, int, int, str]
+"""The key, queue, rank, attempt, parked flag and task id of a dead letter."""
 
 
 def depth(conn: sqlite3.Connection, queues: Sequence[str]) -> list[Depth]:
@@ -64,6 +69,7 @@ def peek(conn: sqlite3.Connection, queue: str, limit: int, wanted: MessageState 
     sources: tuple[tuple[str, MessageState], ...] = (
         (
             """select rank, key, attempt, crashes, null as due_at from ready where queue=:queue union all
+            select rank, key, attempt, crashes, null from ordered where queue=:queue and is_blocked=1 union all
             select rank, key, attempt, crashes, null from due where queue=:queue and due_at<=:now order by rank, key""",
             "ready",
         ),
@@ -92,9 +98,14 @@ def purge(conn: sqlite3.Connection, queue: str) -> int:
     if row is None:
         return 0
     queue_id = row[0]
-    ready = conn.execute("select queue, rank, key from ready where queue=? limit ?", (queue_id, _PURGE_MAX)).fetchall()
-    due = conn.execute("select queue, due_at, key from due where queue=? limit ?", (queue_id, _PURGE_MAX)).fetchall()
-    keys = [(one[2],) for one in ready + due]
+    keys = conn.execute(
+        "select key from ordered where queue=? and is_blocked=1 limit ?", (queue_id, _PURGE_MAX)
+    ).fetchall()
+    # The first message of an ordered lane is deleted last, because that makes the next one ready.
+    batch = (queue_id, 0 if keys else _PURGE_MAX)
+    ready = conn.execute("select queue, rank, key from ready where queue=? limit ?", batch).fetchall()
+    due = conn.execute("select queue, due_at, key from due where queue=? limit ?", batch).fetchall()
+    keys += [(one[2],) for one in ready + due]
     messages_sql.start_cancellation_expiry(conn, [key for (key,) in keys])
     conn.executemany("delete from ready where queue=? and rank=? and key=?", ready)
     conn.executemany("delete from due where queue=? and due_at=? and key=?", due)
@@ -144,11 +155,11 @@ def revive(
     return _requeue_dead(conn, found.values())
 
 
-def _requeue_dead(conn: sqlite3.Connection, rows: Iterable[tuple[int, int, int, int, str]]) -> list[str]:
+def _requeue_dead(conn: sqlite3.Connection, rows: Iterable[_DeadRow]) -> list[str]:
     queues: list[str] = []
-    for key, queue, rank, attempt, _ in rows:
+    for key, queue, rank, attempt, parked, _ in sorted(rows):
         conn.execute("delete from dead where key=?", (key,))
-        messages_sql.release(conn, key, (queue, rank, attempt, 0), 0.0)
+        (messages_sql.enqueue if parked else messages_sql.enqueue_as_new)(conn, key, (queue, rank, attempt, 0), None)
         queues.append(messages_sql.queue_name(conn, queue))
     return queues
 
@@ -158,19 +169,20 @@ def has_parked(conn: sqlite3.Connection) -> bool:
     return conn.execute("select 1 from dead where parked limit 1").fetchone() is not None
 
 
-def _dead_rows(conn: sqlite3.Connection, where: str, *values: object) -> list[tuple[int, int, int, int, str]]:
-    rows: list[tuple[int, int, int, int, str]] = conn.execute(
-        f"select key, queue, rank, attempt, task_id from dead where {where}",  # noqa: S608 - our own text
+def _dead_rows(conn: sqlite3.Connection, where: str, *values: object) -> list[_DeadRow]:
+    rows: list[_DeadRow] = conn.execute(
+        f"select key, queue, rank, attempt, parked, task_id from dead where {where}",  # noqa: S608 - our own text
         values,
     ).fetchall()
     return rows
 
 
-def drop(conn: sqlite3.Connection, ids: Iterable[str], until_at: float | None) -> int:
-    """Delete dead letters permanently and return their number."""
+def drop(conn: sqlite3.Connection, ids: Iterable[str], until_at: float | None) -> tuple[int, set[str]]:
+    """Delete dead letters permanently. Return their number, and the queues in which that has freed a lane."""
     keys = {row[0] for task_id in ids for row in _dead_rows(conn, _NAMED, task_id, until_at)}
+    freed = lanes.queues_of(conn, keys)
     messages_sql.delete_dead(conn, keys)
-    return len(keys)
+    return len(keys), freed
 
 
 def pause(conn: sqlite3.Connection, queue: str, paused: bool) -> None:

@@ -10,12 +10,12 @@ from __future__ import annotations
 import sqlite3
 import time
 
+from celeriac.adapters.sqlite.lanes import LaneTurns, priorities
+
 CHECK_EVERY = 100
 """Number of claimed messages between two checks for a starved one."""
 STARVED_AFTER_S = 60.0
 """Minimum wait before a message counts as starved, so that a short burst of urgent tasks still runs first."""
-
-_NEXT_LOWER_PRIORITY = "select rank, key from ready where queue=? and rank>? order by rank, key limit 1"
 
 
 class StarvationGuard:
@@ -30,22 +30,24 @@ class StarvationGuard:
         self._taken: dict[int, tuple[int, int]] = {}
         """Maps a queue id to the number of claims and the rank of the least urgent one."""
 
-    def record_claim(self, queue: int, count: int, rank: int) -> None:
+    def record_claim(self, queue: int, count: int, rank: float) -> None:
         """Record that `count` messages were claimed, the last of them with this rank."""
         before, worst = self._taken.get(queue, (0, 0))
-        self._taken[queue] = (before + count, max(worst, rank))
+        self._taken[queue] = (before + count, max(worst, int(rank)))
 
-    def find_starved(self, conn: sqlite3.Connection, queue: int) -> tuple[int, int] | None:
+    def find_starved(self, conn: sqlite3.Connection, queue: int, turns: LaneTurns) -> tuple[float, int] | None:
         """Return the (rank, key) of a starved message to claim ahead of more urgent ones, or None."""
         count, worst = self._taken.get(queue, (0, 0))
         if count < CHECK_EVERY:
             return None
         del self._taken[queue]
-        oldest: tuple[int, int] | None = None
-        # One query per rank, of which there are ten.
-        while row := conn.execute(_NEXT_LOWER_PRIORITY, (queue, worst)).fetchone():
-            worst = row[0]
-            if oldest is None or row[1] < oldest[1]:
-                oldest = row
+        oldest: tuple[float, int] | None = None
+        # Of each of the ten priorities, only the lane whose turn it is: a check must not visit all lanes.
+        for priority in priorities(conn, queue, worst + 1):
+            for rank in turns.next_lanes(conn, queue, priority, 1):
+                turns.end_turn(queue, rank)
+                (key,) = conn.execute("select min(key) from ready where queue=? and rank=?", (queue, rank)).fetchone()
+                if oldest is None or key < oldest[1]:
+                    oldest = rank, key
         # A key is the microsecond at which its message was accepted.
         return oldest if oldest is not None and time.time() - oldest[1] / 1e6 > STARVED_AFTER_S else None

@@ -1,6 +1,6 @@
 """`Backlog` for a SQLite store.
 
-A cursor is 0, a due time and a key in the table ``due``, or 1, a rank and a key in the table ``ready``.
+A cursor is 0, a due time and a key in the table ``due``, or 1, a rank and a key among the ready messages.
 """
 
 from __future__ import annotations
@@ -15,14 +15,19 @@ from celeriac.adapters.base.backlog import Position, decode_position, encode_cur
 from celeriac.adapters.base.priorities import LEVELS
 from celeriac.adapters.sqlite import messages as messages_sql
 from celeriac.adapters.sqlite.admin import decode_or_placeholder
+from celeriac.adapters.sqlite.lanes import HAS_LANE, LAST_FRACTION
 from celeriac.adapters.sqlite.store import SqliteStore
 from celeriac.adapters.sqlite.wakeup import queue_fifo_name
 from celeriac.model.ids import created_at
 from celeriac.model.message import WaitingState
 from celeriac.model.ports.backlog import Change, QueueMeasure, ScannedMessage, ScanStep
 
-_TABLES = (("due", "due_at"), ("ready", "rank"))
 _QUEUE = "queue=(select id from queue where name=:queue)"
+_DUE, _READY, _BLOCKED = f"due where {_QUEUE}", f"ready where {_QUEUE}", f"ordered where {_QUEUE} and is_blocked=1"
+# A message keeps its position when its lane is freed, so a scan cannot miss it.
+_PARTS = (("due_at", (_DUE,)), ("rank", (_READY, _BLOCKED)))
+_FRONT_LANES_MAX = 100
+"""How many lanes of a priority are searched for its oldest message."""
 _NEAR_MAX = 2000
 """How many of the messages that were stored after an id was generated are searched for that id."""
 
@@ -47,7 +52,8 @@ class SqliteBacklog:
         if not changes:
             return ScanStep([], step.cursor)
         changed = self._store.main.write(_change, queue, changes, change.makes_ready)
-        for target in {new.queue for _, new in changes if new is not None}:
+        freed = {queue for old in changed if old.message.ordered}
+        for target in freed | {new.queue for _, new in changes if new is not None}:
             self._store.wakeups.notify(queue_fifo_name(target))
         return ScanStep(changed, step.cursor)
 
@@ -69,12 +75,16 @@ class SqliteBacklog:
 
 
 def _read(conn: sqlite3.Connection, queue: str, start: Position, limit: int, **bounds: float) -> list[ScannedMessage]:
-    """Return the messages of one table after `start`. `until` bounds the due time or rank, and `skip` is an offset."""
+    """Return the messages of one part after `start`. `until` bounds the due time or rank, and `skip` is an offset."""
     part, place, key = start
-    (table, column), now = _TABLES[part], time.time()
+    (column, sources), now = _PARTS[part], time.time()
+    # Two ranges, because SQLite does not seek to a pair of values that ends with the rowid.
+    ranges = (f"{column}=:place and key>:key", f"{column}>:place and {column}<=:until")
+    columns = f"select {column}, key, attempt, crashes from"
+    selects = [f"{columns} {source} and {each}" for source in sources for each in ranges]
     rows = conn.execute(
-        f"select {column}, w.key, attempt, crashes, data from (select * from {table} where {_QUEUE} "  # noqa: S608
-        f"and ({column}, key) > (:place, :key) and {column} <= :until order by {column}, key limit :limit offset :skip"
+        f"select {column}, w.key, attempt, crashes, data from ({' union all '.join(selects)} "  # noqa: S608
+        f"order by {column}, key limit :limit offset :skip"
         f") w cross join message m on m.key=w.key order by {column}, w.key",
         {"queue": queue, "place": place, "key": key, "limit": limit, "until": math.inf, "skip": 0, **bounds},
     )
@@ -115,13 +125,19 @@ def _change(
     targets: dict[str, int] = {}
     for old, new in changes:
         part, place, key = decode_position(old.cursor)
-        table, column = _TABLES[part]
-        where = f"from {table} where {_QUEUE} and {column}=:place and key=:key"
+        column, sources = _PARTS[part]
         values = {"queue": queue, "place": place, "key": key}
-        row = conn.execute(f"select rank, attempt, crashes {where}", values).fetchone()
-        if row is None:
+        for source in sources:
+            where = f"from {source} and {column}=:place and key=:key"
+            due_at = "null" if source == _READY else "due_at"
+            if row := conn.execute(f"select rank, attempt, crashes, {due_at} {where}", values).fetchone():
+                break
+        else:
             continue
-        conn.execute(f"delete {where}", values)
+        if source == _BLOCKED and new is not None and new.queue == queue:
+            conn.execute("update ordered set due_at=null where key=?", (key,))
+        else:
+            conn.execute(f"delete {where}", values)
         changed.append(old)
         if new is None:
             deleted.append(key)
@@ -130,14 +146,11 @@ def _change(
         if new.queue not in targets:
             conn.execute("insert or ignore into queue(name) values(?)", (new.queue,))
             (targets[new.queue],) = conn.execute("select id from queue where name=?", (new.queue,)).fetchone()
-        target = targets[new.queue]
-        if part or makes_ready:
-            messages_sql.release(conn, key, (target, row[0], row[1], row[2]), 0.0)
-        else:
-            conn.execute(
-                "insert into due(queue, due_at, key, rank, attempt, crashes) values(?,?,?,?,?,?)",
-                (target, place, key, *row),
-            )
+        state_row = targets[new.queue], row[0], row[1], row[2]
+        if new.queue != queue:
+            messages_sql.enqueue_as_new(conn, key, state_row, None if makes_ready else row[3])
+        elif source != _BLOCKED:
+            messages_sql.enqueue(conn, key, state_row, None if makes_ready else row[3])
     messages_sql.start_cancellation_expiry(conn, deleted)
     conn.executemany("delete from message where key=?", [(key,) for key in deleted])
     return changed
@@ -179,18 +192,26 @@ def _sample(conn: sqlite3.Connection, queue: str, state: WaitingState, size: int
 
 
 def _fronts(conn: sqlite3.Connection, queue: str) -> list[ScannedMessage]:
-    """Return the first message that is due, and the first ready one of each rank."""
-    found, rank = _read(conn, queue, (0, 0.0, 0), 1, until=time.time()), 0.0
-    while first := _read(conn, queue, (1, rank, 0), 1):
-        found += first
-        rank = decode_position(first[0].cursor)[1] + 1
+    """Return the first message that is due, and the oldest ready one of each priority."""
+    found = _read(conn, queue, (0, 0.0, 0), 1, until=time.time())
+    for priority in range(LEVELS):
+        firsts: list[ScannedMessage] = []
+        start: Position = (1, priority, 0)
+        while len(firsts) < _FRONT_LANES_MAX and (
+            first := _read(conn, queue, start, 1, until=priority + LAST_FRACTION)
+        ):
+            firsts += first
+            start = (1, decode_position(first[0].cursor)[1], 2**62)
+        found += sorted(firsts, key=lambda each: each.stored_at or 0.0)[:1]
     return found
 
 
 _RANKS = f"rank in ({','.join(map(str, range(LEVELS)))})"
 _MEASURE = f"""
-select (select count(*) from ready where {_QUEUE}), (select count(*) from ready where {_QUEUE} and {_RANKS} and key>:mark),
-  count(*), ifnull(sum(key>:mark), 0), (select ifnull(max(key), 0) from message) from due where {_QUEUE}
+select (select count(*) from {_READY}) + (select count(*) from {_BLOCKED}),
+  (select count(*) from {_READY} and {_RANKS} and key>:mark) + (select count(*) from {_BLOCKED} and key>:mark)
+    + (select count(*) from ready indexed by ready_in_lane where {_QUEUE} and {HAS_LANE} and key>:mark),
+  count(*), ifnull(sum(key>:mark), 0), (select ifnull(max(key), 0) from message) from {_DUE}
 """  # noqa: S608 - our own constants
 
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.base.options import DEFAULT_DEAD_EXPIRES_S, DEFAULT_LEASE_S
-from celeriac.adapters.sqlite import admin
+from celeriac.adapters.sqlite import admin, lane_views
 from celeriac.adapters.sqlite.backlog import SqliteBacklog
 from celeriac.adapters.sqlite.bus import SqliteSubscription, publish_topic
 from celeriac.adapters.sqlite.connection import SqliteConnection
@@ -35,6 +35,7 @@ from celeriac.model.message import (
     SettleResult,
 )
 from celeriac.model.ports import FailureStore, Subscription
+from celeriac.model.ports.lanes import Lane
 
 _DAY_S = 86400.0
 
@@ -71,6 +72,7 @@ class SqliteBroker:
             claims_in_settle=True,
             counts_crashes=True,
             cancels=True,
+            lanes="ordered",
             store_id=f"sqlite://{self._store.path}",
         )
 
@@ -188,7 +190,10 @@ class SqliteBroker:
     def drop(self, ids: Sequence[str], *, until_at: float | None = None) -> int:
         """Delete dead letters permanently and return their number."""
         self._check_open()
-        return self._store.main.write(admin.drop, ids, until_at)
+        count, freed = self._store.main.write(admin.drop, ids, until_at)
+        for queue in freed:
+            self.wake_listener(queue)
+        return count
 
     def pause(self, queue: str, paused: bool) -> None:
         """Pause or resume deliveries from a queue."""
@@ -202,6 +207,20 @@ class SqliteBroker:
         queues = self._store.main.write(admin.cancel, ids, keep_s)
         for queue in set(queues):
             self.wake_listener(queue)
+
+    # ---------------------------------------------------------------- SupportsLanes
+
+    def skip_lanes(self, names: frozenset[str]) -> None:
+        """Leave these lanes out of this broker's later claims."""
+        self._owner.turns.skip(names)
+
+    def largest_lanes(self, queue: str, limit: int) -> Sequence[Lane]:
+        """Return up to `limit` named lanes, the longest first."""
+        return self._connection().read(lane_views.largest_lanes, queue, limit)
+
+    def lane(self, queue: str, name: str) -> Lane | None:
+        """Return one lane, or None if it is empty."""
+        return self._connection().read(lane_views.lane, queue, name)
 
     # ---------------------------------------------------------------- Bus
 

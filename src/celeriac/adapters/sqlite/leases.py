@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.sqlite.aging import StarvationGuard
+from celeriac.adapters.sqlite.lanes import LaneTurns
 from celeriac.runtime.system import is_range_locked, lock_range, read_proc
 
 # Regions are aligned to this size, a multiple of every page size in use, so that they can be memory-mapped.
@@ -68,6 +69,7 @@ class SqliteLeaseOwner:
         self.oid = oid
         self.is_open = False
         self.starvation_guard = StarvationGuard()
+        self.turns = LaneTurns()
         self.node = 0
         """Id of this owner's row in the `node` table, or 0 before it has one."""
         self.region = -1

@@ -4,7 +4,8 @@ A message's key is the microsecond at which it was accepted, or the largest exis
 Keys therefore grow in publishing order and serve as timestamps, without a counter.
 
 A message's bytes are written once. Its mutable state is a small row in exactly one of ``ready``, ``due``, ``claimed``
-and ``dead``. Only its run history, which rarely changes, is stored with the bytes.
+and ``dead``, or in ``ordered`` while it waits for an earlier message of its lane. Only its run history, which rarely
+changes, is stored with the bytes.
 """
 
 from __future__ import annotations
@@ -92,9 +93,28 @@ create trigger dead_removed after delete on dead when old.group_id is not null b
   update failed_queue set count=count-1, size=size-old.size where queue=old.queue and old.failed;
 end;
 """
+_LANES = """
+create index ready_in_lane on ready(queue) where typeof(rank)='real';
+create index due_in_lane on due(queue, rank) where typeof(rank)='real';
+create table ordered(key integer primary key, queue int not null, rank real not null, is_blocked int not null,
+                     attempt int not null, crashes int not null, due_at real, retried_attempt int);
+create index ordered_by_lane on ordered(queue, is_blocked, rank);
+create trigger ordered_buried after insert on dead when not new.parked begin delete from ordered where key=new.key; end;
+create trigger ordered_freed after delete on ordered when not old.is_blocked begin
+  update ordered set is_blocked=0
+    where key=(select min(key) from ordered where queue=old.queue and is_blocked=1 and rank=old.rank);
+end;
+create trigger ordered_unblocked after update of is_blocked on ordered begin
+  insert into ready(queue, rank, key, attempt, crashes)
+    select new.queue, new.rank, new.key, new.attempt, new.crashes where new.due_at is null;
+  insert into due(queue, due_at, key, rank, attempt, crashes)
+    select new.queue, new.due_at, new.key, new.rank, new.attempt, new.crashes where new.due_at is not null;
+end;
+"""
+# `celeriac.adapters.sqlite.lanes` explains these, and adds one more trigger.
 # cancel.upto is the largest key at the time of cancelling. A cancellation covers all keys up to it, and all messages
 # published before `until_at`.
-# rank is 9 minus the priority level, so that ascending order is delivery order.
+# rank is 9 minus the priority level, so that ascending order is delivery order. A lane adds a fraction to it.
 
 # "CelQ": distinguishes this file from another program's database.
 APPLICATION_ID = 0x43656C51
@@ -131,6 +151,7 @@ MIGRATIONS: tuple[MigrationStep, ...] = (
     MigrationStep(partial(_run, statements=_RUN_HISTORY), is_compatible=False),
     MigrationStep(partial(_run, statements=_TASK_HISTORY), is_compatible=True),
     MigrationStep(partial(_run, statements=_FAILURES), is_compatible=True),
+    MigrationStep(partial(_run, statements=_LANES), is_compatible=True),
 )
 """Entry n migrates version n to n + 1. Never change a released migration; add a new one."""
 

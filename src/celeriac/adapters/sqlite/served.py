@@ -28,6 +28,7 @@ class ServedBroker(SqliteBroker):
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         super().__init__(url, {name: value for name, value in options.items() if value is not None})
         self._owner.oid = _PREFIX + options["session"]
+        self._owner.turns.is_used = True  # by the session, before the server was restarted
 
     def open(self) -> None:
         """Open the file, and take over the claims that the session has there."""

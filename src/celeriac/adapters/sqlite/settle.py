@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
+from celeriac.adapters.sqlite import lanes
 from celeriac.adapters.sqlite.leases import SqliteLeaseOwner
 from celeriac.adapters.sqlite.messages import (
     NOTHING_CLAIMED,
@@ -17,6 +18,7 @@ from celeriac.adapters.sqlite.messages import (
     pack,
     queue_name,
     queue_status,
+    retry_in_lane,
     settle_acks,
     settle_one,
 )
@@ -47,7 +49,7 @@ class SettleTransaction:
         self._packed: list[PackedMessage] = []
         self._packed_by_index: dict[int, list[PackedMessage]] = {}
         self.only_acks = True
-        """True if every settlement is an acknowledgement."""
+        """True if every settlement is an acknowledgement, and none may be a retry in an ordered lane."""
         self.records: list[Record] = []
         self.all_stored = True
         self.stale: list[Receipt] = []
@@ -62,12 +64,15 @@ class SettleTransaction:
             if one.follow_ups:
                 self._packed_by_index[index] = packed_messages = pack(one.follow_ups)
                 self._packed += packed_messages
+                if any(packed.ordered for packed in packed_messages):
+                    self.only_acks = False
         self.touched = {packed.queue for packed in self._packed} if self._packed else set[str]()
         """Queues whose consumers must be notified."""
 
     def settle_all_acks(self, conn: sqlite3.Connection) -> None:
         """Settle a batch of acknowledgements (the fast path). Raises StaleReceipt if one is no longer held."""
         request = self._request
+        freed = lanes.queues_of(conn, (key for key, _ in self._receipts)) if self._owner.turns.is_used else None
         seen = queue_status(conn, self._owner.node, request.queues) if request is not None and request.queues else {}
         if self._receipts:
             some = next(iter(seen.values()), None)
@@ -77,17 +82,32 @@ class SettleTransaction:
         if self._packed:
             insert(conn, self._queues, self._packed)
         if request is not None:
-            self.claimed_rows = claim(conn, self._owner, request, self._rotation, None if self._packed else seen)
+            self.claimed_rows = claim(
+                conn, self._owner, request, self._rotation, None if self._packed or freed else seen
+            )
+        if freed:
+            self._touch_freed(conn, freed)
+
+    def _touch_freed(self, conn: sqlite3.Connection, queues: Iterable[str]) -> None:
+        """Notify the queues in which lanes were freed, unless this call has claimed all that they had."""
+        self.touched.update(queue for queue in queues if lanes.has_ready(conn, queue))
 
     def settle_each(self, conn: sqlite3.Connection) -> None:
         """Settle messages one at a time, allowing any verdict and stale receipts."""
         self.stale = []
         released: set[str] = set()
+        freed = lanes.queues_of(conn, (key for key, _ in self._receipts)) if self._owner.turns.is_used else ()
         effective: list[int] = []
+        retries: dict[int, int] = {}
         for index, settlement in enumerate(self._settlements):
             if settlement.receipt is None:
                 if isinstance(verdict := settlement.verdict, Bury) and verdict.message is not None:
                     bury_acknowledged(conn, self._queues, verdict.message, verdict)
+                effective.append(index)
+                continue
+            if (place := self._retry_in_lane(conn, settlement.receipt, settlement)) is not None:
+                retries[index] = place
+                released.add(settlement.follow_ups[place].queue)
                 effective.append(index)
                 continue
             queue = settle_one(conn, self._owner.node, settlement.receipt, settlement.verdict)
@@ -97,17 +117,27 @@ class SettleTransaction:
             effective.append(index)
             if isinstance(settlement.verdict, Release):
                 released.add(queue_name(conn, queue))
-        self._store_effects(conn, effective)
+        self._store_effects(conn, effective, retries)
         self.touched |= released
         if self._request is not None:
             self.claimed_rows = claim(conn, self._owner, self._request, self._rotation)
+        if freed:
+            self._touch_freed(conn, freed)
 
-    def _store_effects(self, conn: sqlite3.Connection, effective: Iterable[int]) -> None:
-        """Store the records and follow-ups of the settlements that were not stale."""
+    def _retry_in_lane(self, conn: sqlite3.Connection, receipt: Receipt, settlement: Settlement) -> int | None:
+        """Let a follow-up replace an acknowledged message in its ordered lane, and return its index if one did."""
+        for place, follow_up in enumerate(settlement.follow_ups if type(settlement.verdict) is Ack else ()):
+            if follow_up.ordered and retry_in_lane(conn, self._owner.node, receipt, follow_up):
+                return place
+        return None
+
+    def _store_effects(self, conn: sqlite3.Connection, effective: Iterable[int], retries: Mapping[int, int]) -> None:
+        """Store the records and follow-ups of the settlements that were not stale, except the `retries` by index."""
         self.records, packed_messages = [], list[PackedMessage]()
         for index in effective:
             self.records += self._settlements[index].records
-            packed_messages += self._packed_by_index.get(index, ())
+            follow_ups = enumerate(self._packed_by_index.get(index, ()))
+            packed_messages += [packed for place, packed in follow_ups if place != retries.get(index)]
         if self.records:
             self.all_stored = write_records(conn, self.records)
         if packed_messages:

@@ -216,7 +216,7 @@ class SqliteStore:
         if (
             not request.queues
             or request.limit <= 0
-            or (check_first and not self.main.read(has_claimable, request.queues))
+            or (check_first and not self.main.read(has_claimable, request.queues, owner.turns))
         ):
             return ()
         self._rotation += 1
@@ -246,8 +246,12 @@ class SqliteStore:
             return deliveries
         listener = self.wakeups.listen([queue_fifo_name(name) for name in request.queues])
         try:
+            seen = None
             while True:
-                deliveries = self.take(owner, request, check_first=True)
+                # Passing over many skipped lanes is slow, so do it only after a change.
+                state = (self.data_version(), owner.turns.skipped) if owner.turns.skipped else None
+                if state is None or state != seen or self._until_due_s(request.queues) < POLL_INTERVAL_S:
+                    deliveries, seen = self.take(owner, request, check_first=True), state
                 left_s = deadline - time.monotonic()
                 if deliveries or left_s <= 0 or not owner.is_open:
                     return deliveries

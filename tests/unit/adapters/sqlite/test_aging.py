@@ -33,6 +33,21 @@ def taken(broker: SqliteBroker, limit: int) -> list[str]:
     return [each.message.id for each in got]
 
 
+@pytest.mark.parametrize("urgent_lane", ["", "urgent"])
+def test_lanes_of_a_low_priority_are_not_starved_unless_they_are_skipped(
+    broker: SqliteBroker, monkeypatch: pytest.MonkeyPatch, urgent_lane: str
+) -> None:
+    monkeypatch.setattr(aging, "STARVED_AFTER_S", 0.0)
+    waiting = [f"{lane}{n}" for lane in "abc" for n in range(5)]
+    broker.publish([Message(name, "t", "q", b"{}", b"[]", priority="low", lane=name[0]) for name in waiting])
+    broker.skip_lanes(frozenset("c"))
+    got: list[str] = []
+    for _ in range(8):
+        broker.publish([Message("high", "t", "q", b"{}", b"[]", priority="high", lane=urgent_lane)] * aging.CHECK_EVERY)
+        got += taken(broker, aging.CHECK_EVERY // 2) + taken(broker, aging.CHECK_EVERY // 2)
+    assert sorted([name for name in got if name != "high"][:4]) == ["a0", "a1", "b0", "b1"]
+
+
 @pytest.mark.parametrize("limit", [1, 7, 64])
 def test_while_urgent_tasks_keep_coming_who_has_waited_longest_has_his_turn(
     broker: SqliteBroker, monkeypatch: pytest.MonkeyPatch, limit: int

@@ -1,0 +1,76 @@
+"""Describes the lanes of a SQLite store for tools. Each function runs inside the caller's read transaction."""
+
+from __future__ import annotations
+
+import sqlite3
+import time
+from collections import Counter
+
+from celeriac.adapters.base.priorities import LEVELS
+from celeriac.adapters.sqlite.admin import decode_or_placeholder
+from celeriac.adapters.sqlite.lanes import HAS_LANE, fraction_of
+from celeriac.model.message import MessageState, PeekedMessage
+from celeriac.model.ports.lanes import Lane
+
+COUNT_MAX = 10_000
+"""The most rows that one statement counts."""
+_COUNTS_MAX = 30
+"""The most statements that search one table for long lanes."""
+
+_READY = "ready where queue=:queue"
+_DUE = f"due indexed by due_in_lane where queue=:queue and {HAS_LANE}"
+_WAITING = (_READY, _DUE, "ordered where queue=:queue and is_blocked=1")
+_HEAD = "key=(select key from ordered where queue=:queue and is_blocked=0 and rank=:rank)"
+_FIRST: tuple[tuple[str, MessageState], ...] = (
+    (f"null, 0 from claimed where {_HEAD}", "claimed"),
+    (f"null, 1 from dead where {_HEAD}", "delayed"),
+    (f"null, 0 from {_READY} and rank=:rank order by key", "ready"),
+    (f"due_at, 0 from {_DUE} and rank=:rank order by due_at", "delayed"),
+)
+
+
+def largest_lanes(conn: sqlite3.Connection, queue: str, limit: int) -> list[Lane]:
+    """Return up to `limit` lanes, the longest first. Among very many lanes, only the first ones are compared."""
+    number, counts = _queue_id(conn, queue), Counter[float]()
+    for source in (*_WAITING, "ordered where queue=:queue and is_blocked=0"):
+        query = f"select rank, count(*) from (select rank from {source} and rank>:rank order by rank limit :most) group by 1"  # noqa: S608
+        rank = 0.0
+        for _ in range(_COUNTS_MAX):
+            rows = conn.execute(query, {"queue": number, "rank": rank, "most": COUNT_MAX}).fetchall()
+            if not rows:
+                break
+            # The last lane may have been cut short, so the next statement counts it again.
+            for rank, count in rows[:-1] or rows:
+                counts[rank % 1] += count if source in _WAITING else 0
+    del counts[0]
+    found = (_describe(conn, number, fraction) for fraction, _ in counts.most_common(max(limit, 0)))
+    return sorted((each for each in found if each is not None and each.name), key=lambda each: -each.waiting)
+
+
+def lane(conn: sqlite3.Connection, queue: str, name: str) -> Lane | None:
+    """Return one lane, or None if it is empty."""
+    return _describe(conn, _queue_id(conn, queue), fraction_of(name))
+
+
+def _queue_id(conn: sqlite3.Connection, queue: str) -> int:
+    return int(conn.execute("select ifnull(max(id), 0) from queue where name=?", (queue,)).fetchone()[0])
+
+
+def _describe(conn: sqlite3.Connection, queue: int, fraction: float) -> Lane | None:
+    places = [{"queue": queue, "rank": rank + fraction, "most": COUNT_MAX} for rank in range(LEVELS)]
+    counts = [
+        conn.execute(f"select count(*) from (select 1 from {source} and rank=:rank limit :most)", place).fetchone()[0]  # noqa: S608
+        for source in _WAITING
+        for place in places
+    ]
+    for source, state in _FIRST:
+        for place in places:
+            if row := conn.execute(f"select key, attempt, crashes, {source} limit 1", place).fetchone():
+                key, attempt, crashes, due_at, is_parked = row
+                (data,) = conn.execute("select data from message where key=?", (key,)).fetchone()
+                message, is_due = decode_or_placeholder(key, data), due_at is not None and due_at <= time.time()
+                first = PeekedMessage(
+                    message, "ready" if is_due else state, None if is_due else due_at, attempt, crashes
+                )
+                return Lane(message.lane, sum(counts), first, COUNT_MAX in counts, bool(is_parked))
+    return None

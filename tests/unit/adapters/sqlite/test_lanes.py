@@ -1,0 +1,92 @@
+"""What lanes cost on the SQLite broker, counted in steps of SQLite's virtual machine, and older releases beside them."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from celeriac.adapters.sqlite import lane_views
+from celeriac.adapters.sqlite.broker import SqliteBroker
+from celeriac.model.message import Ack, Claim, Message, Settlement
+
+
+@pytest.fixture
+def broker(tmp_path: Path) -> Iterator[SqliteBroker]:
+    with closing(SqliteBroker(f"sqlite:///{tmp_path}/queue.db", {})) as made:
+        made.open()
+        yield made
+
+
+def in_lane(lane: str, ordered: bool = False, name: str = "m") -> Message:
+    return Message(name, "t", "q", b"{}", b"[]", lane=lane, ordered=ordered)
+
+
+def steps(broker: SqliteBroker, call: Callable[[], object]) -> int:
+    counted: list[None] = []
+    broker._store.main.read(lambda conn: conn.set_progress_handler(lambda: counted.append(None), 1))
+    call()
+    broker._store.main.read(lambda conn: conn.set_progress_handler(None, 1))
+    return len(counted)
+
+
+@pytest.mark.parametrize("ordered", [False, True])
+@pytest.mark.parametrize("backlog", [30_000, pytest.param(1_000_000, marks=pytest.mark.proof)])
+def test_a_long_lane_costs_no_more_than_a_short_one(broker: SqliteBroker, backlog: int, ordered: bool) -> None:
+    def work() -> None:
+        broker.publish([in_lane("small", ordered), in_lane("long", ordered)])
+        got = broker.take(["q"], 8, 0.0)
+        assert "small" in [each.message.lane for each in got]
+        more = broker.settle([Settlement(each.receipt, Ack()) for each in got], Claim(("q",), 8)).deliveries
+        broker.settle([Settlement(each.receipt, Ack()) for each in more])
+        cursor = broker.backlog.seek("q", "ready", "none") or broker.backlog.scan("q", None, None, 5).cursor
+        assert broker.backlog.scan("q", None, cursor, 5).messages
+        assert broker.backlog.fronts("q")
+        assert broker.peek("q", 5)
+
+    broker.publish([in_lane("long", ordered)] * 1000)
+    work()
+    short = steps(broker, work)
+    for _ in range(backlog // 10_000):
+        broker.publish([in_lane("long", ordered)] * 10_000)
+    assert steps(broker, work) < 1.1 * short
+    broker.publish([in_lane(f"other{number}") for number in range(50)])
+    assert steps(broker, lambda: broker.largest_lanes("q", 3)) < 100 * lane_views.COUNT_MAX
+    largest = broker.largest_lanes("q", 3)[0]
+    assert (largest.name, largest.is_estimate) == ("long", True)
+
+
+def test_blocked_lanes_cost_a_claim_nothing(broker: SqliteBroker) -> None:
+    def take() -> None:
+        broker.publish([in_lane("free")])
+        assert len(broker.take(["q"], 8, 0.0)) == 1
+
+    take()
+    alone = steps(broker, take)
+    broker.publish([in_lane(f"l{number}", ordered=True) for number in range(10_000)] * 2)
+    assert len(broker.take(["q"], 20_000, 0.0)) == 10_000
+    take()
+    assert steps(broker, take) < 1.1 * alone
+
+
+def test_a_waiting_consumer_does_not_pass_over_the_skipped_lanes_again_and_again(broker: SqliteBroker) -> None:
+    names = [f"l{number}" for number in range(10_000)]
+    broker.publish([in_lane(name) for name in names])
+    broker.skip_lanes(frozenset(names))
+    once = steps(broker, lambda: broker.take(["q"], 8, 0.0))
+    assert steps(broker, lambda: broker.take(["q"], 8, 0.5)) < 2.5 * once
+    broker.publish([in_lane("free")])
+    assert len(broker.take(["q"], 8, 0.0)) == 1
+
+
+def test_the_statements_of_a_release_without_lanes_keep_a_lane_in_order(broker: SqliteBroker, tmp_path: Path) -> None:
+    broker.publish([in_lane("a", ordered=True, name=str(number)) for number in range(3)])
+    with closing(sqlite3.connect(tmp_path / "queue.db", isolation_level=None)) as older:
+        ((key,),) = older.execute("select key from ready order by rank, key").fetchall()
+        older.execute("delete from ready where key=?", (key,))
+        assert not broker.take(["q"], 8, 0.0)
+        older.execute("delete from message where key=?", (key,))
+    assert [each.message.id for each in broker.take(["q"], 8, 0.0)] == ["1"]
