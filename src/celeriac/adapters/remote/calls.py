@@ -24,6 +24,7 @@ from celeriac.model.ports import (
     BrokerAdmin,
     ChordStore,
     ResumableChordStore,
+    SupportsLanes,
     SupportsRunTracking,
     SupportsSweep,
 )
@@ -118,6 +119,8 @@ class RemoteRequest(msgspec.Struct, frozen=True, array_like=True):
     session: Session
     method: str
     arguments: msgspec.Raw
+    skipped_lanes: frozenset[str] | None = None
+    """With each call that claims, so that a restarted server knows them."""
 
 
 Failure = Literal["unavailable", "rejected", "misconfigured"]
@@ -170,6 +173,7 @@ Target = Literal["broker", "backend", "session"]
 _PORTS: tuple[tuple[Target, type, str], ...] = (
     ("broker", Broker, "publish take settle"),
     ("broker", BrokerAdmin, "depth peek purge dead revive drop pause cancel"),
+    ("broker", SupportsLanes, "largest_lanes lane"),
     ("broker", Leases, "renew"),
     ("broker", SupportsRunTracking, "report_running"),
     ("broker", SupportsSweep, "sweep"),

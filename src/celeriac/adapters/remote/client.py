@@ -35,6 +35,7 @@ from celeriac.model.message import (
     Settlement,
     SettleResult,
 )
+from celeriac.model.ports.lanes import Lane
 from celeriac.model.urls import mask_url
 
 T = TypeVar("T")
@@ -67,6 +68,7 @@ class RemoteStore(BaseAdapter):
         )
         self._session = calls.Session(uuid.uuid4().hex, self._address.store, lease_s, self._durability, keep_s)
         self._idle: list[calls.RemoteConnection] = []
+        self._skipped_lanes: frozenset[str] | None = None
 
     def _after_fork(self) -> None:
         super()._after_fork()
@@ -94,7 +96,8 @@ class RemoteStore(BaseAdapter):
     def _request(self, method: str, arguments: tuple[Any, ...]) -> Any:
         try:
             wire_name = calls.WIRE_NAMES.get(method, method)
-            request = calls.RemoteRequest(calls.VERSION, self._session, wire_name, calls.to_raw(arguments))
+            skipped = self._skipped_lanes if method in {"take", "settle"} else None
+            request = calls.RemoteRequest(calls.VERSION, self._session, wire_name, calls.to_raw(arguments), skipped)
         except (TypeError, ValueError, OverflowError) as exc:
             raise StoreRejected(f"the arguments of {method} cannot be sent: {exc}") from exc
         connection = self._connection()
@@ -125,7 +128,10 @@ class RemoteStore(BaseAdapter):
 
 
 class RemoteBroker(RemoteStore):
-    """Implements `Broker`, `BrokerAdmin`, `Bus`, `SupportsRunTracking` and `SupportsSweep` with the guarantees of the SQLite broker."""
+    """Implements `Broker`, `BrokerAdmin`, `Bus`, `SupportsLanes`, `SupportsRunTracking` and `SupportsSweep`.
+
+    It has the guarantees of the SQLite broker.
+    """
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         super().__init__(url, options)
@@ -142,6 +148,7 @@ class RemoteBroker(RemoteStore):
             claims_in_settle=True,
             counts_crashes=True,
             cancels=True,
+            lanes="ordered",
             store_id=self._store_id,
         )
 
@@ -250,6 +257,18 @@ class RemoteBroker(RemoteStore):
     def cancel(self, ids: Sequence[str], keep_s: float = 86400.0) -> None:
         """Flag tasks as cancelled and requeue their parked messages."""
         self._call("cancel", list(ids), keep_s)
+
+    def skip_lanes(self, names: frozenset[str]) -> None:
+        """Leave these lanes out of this broker's later claims."""
+        self._skipped_lanes = names
+
+    def largest_lanes(self, queue: str, limit: int) -> Sequence[Lane]:
+        """Return up to `limit` named lanes, the longest first."""
+        return list(self._call("largest_lanes", queue, limit))
+
+    def lane(self, queue: str, name: str) -> Lane | None:
+        """Return one lane, or None if it is empty."""
+        return cast("Lane | None", self._call("lane", queue, name))
 
     def publish_topic(self, topic: str, data: bytes) -> None:
         """Send `data` to the subscribers. They are not counted, because the server notices a dead one only later."""

@@ -149,6 +149,8 @@ class StoreServer:
         if "wait_s" in arguments:
             arguments["wait_s"] = min(calls.WAIT_S_MAX, arguments["wait_s"])
         with self._using(request.session) as session:
+            if request.skipped_lanes is not None:
+                session.broker.skip_lanes(request.skipped_lanes)
             targets = {"broker": session.broker, "backend": session.backend, "session": session}
             return getattr(targets[calls.METHODS[method][0]], method)(**arguments)
 
