@@ -20,7 +20,7 @@ Position = tuple[int, float, int]
 
 
 class _CheckedPosition(NamedTuple):
-    part: Annotated[int, msgspec.Meta(ge=0, le=1)]
+    part: Annotated[int, msgspec.Meta(ge=-1, le=1)]
     place: float
     key: Index
 

@@ -11,14 +11,17 @@ import sqlalchemy as sa
 from celeriac.adapters.sql import failures
 from celeriac.adapters.sql.database import BATCH_ROWS, put
 from celeriac.adapters.sql.dialects import NOW
-from celeriac.adapters.sql.messages import decode_message, in_state, m, notify_queues
+from celeriac.adapters.sql.messages import HOLDS_LANE, READY_AGAIN, decode_message, in_state, m, notify_queues
 from celeriac.adapters.sql.schema import (
     CLAIMED,
     DEAD,
     DELAYED,
+    IN_LANE,
+    ORDERED,
     PARKED,
     POSITION,
     READY,
+    UNORDERED,
     cancellation,
     message,
     paused_queue,
@@ -34,8 +37,10 @@ _IS_BURIED = m.state.in_((DEAD, PARKED)) & m.due_at.is_not(None)
 """Such messages always have a ``due_at``. Saying so lets PostgreSQL use the index on it."""
 _LISTED = sa.select(m.data, m.due_at, m.attempt, m.crashes, m.precedence, m.id)
 _VIEWS: dict[MessageState, list[Any]] = {
-    # Two statements, because one for both states would sort the whole queue.
-    "ready": [_LISTED.where(each).order_by(m.precedence, POSITION) for each in (in_state(READY), _IS_DUE)],
+    # A statement for each state, because one for all would sort the whole queue.
+    "ready": [
+        _LISTED.where(each).order_by(m.precedence, POSITION) for each in (in_state(READY), in_state(IN_LANE), _IS_DUE)
+    ],
     "delayed": [_LISTED.where(in_state(DELAYED), ~_IS_DUE).order_by(m.due_at, m.id)],
     "claimed": [_LISTED.where(in_state(CLAIMED)).order_by(m.id)],
 }
@@ -44,7 +49,9 @@ _VIEWS: dict[MessageState, list[Any]] = {
 def _count(conn: sa.Connection, queues: Sequence[str]) -> Sequence[Any]:
     """Return (queue, state, number of messages, number that are due) for each state that a queue has messages in."""
     messages = sa.select(m.queue, m.state, sa.case((_IS_DUE, 1)).label("due"))
-    messages = messages.where(m.state.in_(range(PARKED + 1)), m.queue.in_(queues) if queues else m.queue.is_not(None))
+    messages = messages.where(
+        m.state.in_(range(IN_LANE, PARKED + 1)), m.queue.in_(queues) if queues else m.queue.is_not(None)
+    )
 
     def grouped(rows: Any) -> Sequence[Any]:
         each = rows.subquery().c
@@ -65,7 +72,7 @@ def depth(conn: sa.Connection, queues: Sequence[str]) -> list[Depth]:
     failed = failures.failed_by_queue(conn)
     counts = Counter[tuple[str, int]]()
     for queue, state, total, due in _count(conn, queues):
-        counts[queue, state] += total - due
+        counts[queue, READY if state == IN_LANE else state] += total - due
         counts[queue, READY] += due
     paused = set(conn.scalars(sa.select(paused_queue.c.queue)))
     return [
@@ -101,7 +108,7 @@ def peek(conn: sa.Connection, queue: str, limit: int, state: MessageState | None
 
 def purge(conn: sa.Connection, queue: str) -> int:
     """Delete the ready and delayed messages of a queue and return their number."""
-    return conn.execute(message.delete().where(m.state.in_((READY, DELAYED)), m.queue == queue)).rowcount
+    return conn.execute(message.delete().where(m.state.in_((IN_LANE, READY, DELAYED)), m.queue == queue)).rowcount
 
 
 def dead(conn: sa.Connection, queue: str | None, limit: int) -> list[DeadLetter]:
@@ -129,7 +136,12 @@ def revive(conn: sa.Connection, ids: Sequence[str], tasks: Sequence[str], until_
 
 def drop(conn: sa.Connection, ids: Sequence[str], until_at: float | None) -> int:
     """Delete dead letters and return their number."""
-    return sum(failures.delete_where(conn, failures.is_named(some, until_at)) for some in batched(ids, BATCH_ROWS))
+    count = 0
+    for some in batched(ids, BATCH_ROWS):
+        is_named = failures.is_named(some, until_at)
+        notify_queues(conn, conn.scalars(sa.select(m.queue).where(is_named, HOLDS_LANE)))
+        count += failures.delete_where(conn, is_named)
+    return count
 
 
 def pause(conn: sa.Connection, queue: str, paused: bool) -> None:
@@ -150,8 +162,17 @@ def cancel(conn: sa.Connection, ids: Sequence[str], keep_s: float) -> None:
 
 
 def _requeue(conn: sa.Connection, condition: sa.ColumnElement[bool]) -> Sequence[Any]:
-    rows = conn.execute(sa.select(m.id, m.state, m.queue, m.task_id).where(condition).with_for_update()).all()
-    for keys in batched([row.id for row in rows], BATCH_ROWS):
-        conn.execute(message.update().where(m.id.in_(keys)).values(state=READY, due_at=NOW, crashes=0, reason=None))
+    found = sa.select(m.id, m.state, m.queue, m.task_id, m.lane_rank, m.due_at).where(condition)
+    rows = conn.execute(found.with_for_update()).all()
+    last = {row.id: row for row in rows if row.state != PARKED and row.lane_rank not in {None, UNORDERED}}
+    again = message.update().values(state=READY_AGAIN, due_at=NOW, crashes=0, reason=None)
+    for keys in batched([row.id for row in rows if row.id not in last], BATCH_ROWS):
+        conn.execute(again.where(m.id.in_(keys)))
+    # A dead letter goes last in an ordered lane, so it needs a new id.
+    kept = [m.queue, m.precedence, m.attempt, m.history, m.task_id, m.task, m.data, m.lane]
+    copies = sa.select(*kept, sa.literal(IN_LANE), sa.literal(ORDERED)).order_by(m.due_at, m.id)
+    for keys in batched(sorted(last, key=lambda key: (last[key].due_at, key)), BATCH_ROWS):
+        conn.execute(message.insert().from_select([*kept, m.state, m.lane_rank], copies.where(m.id.in_(keys))))
+        conn.execute(message.delete().where(m.id.in_(keys)))
     notify_queues(conn, (row.queue for row in rows))
     return rows

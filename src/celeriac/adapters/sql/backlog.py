@@ -15,16 +15,28 @@ from celeriac.adapters.base.priorities import LEVELS
 from celeriac.adapters.sql.database import BATCH_ROWS, Database, Row, notify
 from celeriac.adapters.sql.deadlines import BULK
 from celeriac.adapters.sql.dialects import NOW
-from celeriac.adapters.sql.messages import decode_message, in_state, m, notifications_of, rows_of
-from celeriac.adapters.sql.schema import DELAYED, POSITION, READY, message
+from celeriac.adapters.sql.messages import (
+    HOLDS_LANE,
+    READY_AGAIN,
+    decode_message,
+    in_state,
+    m,
+    notifications_of,
+    notify_queues,
+    rows_of,
+)
+from celeriac.adapters.sql.schema import DELAYED, IN_LANE, POSITION, READY, message
 from celeriac.model.message import WaitingState
 from celeriac.model.ports.backlog import Change, QueueMeasure, ScannedMessage, ScanStep
 from celeriac.runtime.batches import batched
 
 _PROBES_PER_ROW_MAX = 10
 """A sample guesses ids only if at least one in this many belongs to the queue. Otherwise it counts through the index."""
+_WAITING = (DELAYED, READY, IN_LANE)
+"""In the order of a scan."""
 _LATER = sa.case((in_state(DELAYED) & (m.due_at > NOW), m.due_at))
 _ROWS = sa.select(m.state, m.precedence, m.id, m.queue, m.attempt, m.crashes, m.data, _LATER.label("later_at"))
+_IS_READY = m.state.in_((IN_LANE, READY))
 _IS_DUE = in_state(DELAYED) & (m.due_at <= NOW)
 
 
@@ -74,13 +86,13 @@ def _view(row: Any) -> ScannedMessage:
 
 
 def _scan(conn: sa.Connection, queue: str, state: WaitingState | None, start: Position, limit: int) -> ScanStep:
-    """Return the next messages after `start`: the delayed rows, then the ready ones."""
+    """Return the next messages after `start`: the delayed rows, the ready ones, and then those in lanes."""
     stored, precedence, key = start
-    first = in_state(READY) if stored == READY else _IS_DUE if state == "ready" else in_state(DELAYED)
+    first = in_state(stored) if stored != DELAYED else _IS_DUE if state == "ready" else in_state(DELAYED)
     precedence = int(min(max(precedence, 0), LEVELS))
     ranges: list[Any] = [first & (m.precedence == precedence) & (key < POSITION), first & (m.precedence > precedence)]
-    if stored != READY and state != "delayed":
-        ranges.append(in_state(READY))
+    if state != "delayed":
+        ranges += map(in_state, _WAITING[_WAITING.index(stored) + 1 :])
     found: list[ScannedMessage] = []
     for where in ranges:
         if len(found) < limit:
@@ -96,29 +108,34 @@ def _change(
     """Replace each message that still waits, or delete it if it has no replacement. Return those messages."""
     by_key = {decode_position(old.cursor)[2]: (old, new) for old, new in changes}
     # Only the primary key is named, so that no other index is read or locked.
-    locked = conn.execute(sa.select(m.id, m.state, m.queue).where(m.id.in_(by_key)).order_by(m.id).with_for_update())
-    allowed = {DELAYED} if makes_ready else {READY, DELAYED}
-    states = {row.id: row.state for row in locked if row.queue == queue and row.state in allowed}
+    query = sa.select(m.id, m.state, m.queue, m.lane).where(m.id.in_(by_key)).order_by(m.id)
+    locked = conn.execute(query.with_for_update()).all()
+    allowed = (DELAYED,) if makes_ready else _WAITING
+    states = {row.id: max(row.state, READY) for row in locked if row.queue == queue and row.state in allowed}
+    if any(row.lane for row in locked):
+        notify_queues(conn, [queue])  # an ordered lane may have a new first message
     if deleted := [key for key in states if by_key[key][1] is None]:
         conn.execute(message.delete().where(m.id.in_(deleted)))
     for state in (READY, DELAYED):
         rows = [
-            {"key": key, "queue": new["queue"], "data": new["data"], "state": state}
+            {"key": key, "queue": new["queue"], "data": new["data"]}
             for key, before in states.items()
             if (new := by_key[key][1]) is not None and state == (READY if makes_ready else before)
         ]
         if rows:
             # `ScanBounds` finds a row that has become ready in a queue by its `due_at`.
             update = message.update().where(m.id == sa.bindparam("key"))
-            conn.execute(update.values(due_at=NOW) if state == READY else update, rows)
-            notify(conn, notifications_of(rows))
+            if moved := [row["key"] for row in rows if row["queue"] != queue]:
+                conn.execute(message.update().where(m.id.in_(moved), HOLDS_LANE).values(held_lane=None))
+            conn.execute(update.values(state=READY_AGAIN, due_at=NOW) if state == READY else update, rows)
+            notify(conn, notifications_of(row | {"state": state} for row in rows))
     return [by_key[key][0] for key in states]
 
 
 def _seek(conn: sa.Connection, queue: str, state: WaitingState, task_id: str) -> str | None:
     """Return the cursor before a task's row."""
     for row in conn.execute(_ROWS.where(m.task_id == task_id.replace("\0", ""))):
-        if row.queue == queue and row.state in {READY, DELAYED} and _view(row).state == state:
+        if row.queue == queue and row.state in _WAITING and _view(row).state == state:
             return encode_cursor(row.state, row.precedence, row.id - 1)
     return None
 
@@ -132,13 +149,13 @@ def _sample(conn: sa.Connection, queue: str, state: WaitingState, size: int, tot
     if span <= total * _PROBES_PER_ROW_MAX:
         keys = [low + index for index in spread(span, size * span // total)]
     else:
-        where = in_state(DELAYED) & (m.due_at > NOW) if state == "delayed" else in_state(READY) | _IS_DUE
+        where = in_state(DELAYED) & (m.due_at > NOW) if state == "delayed" else _IS_READY | _IS_DUE
         number = sa.func.row_number().over(order_by=m.id).label("number")
         numbered = sa.select(m.id, number).where(where, m.queue == queue).subquery()
         wanted = [index + 1 for index in spread(total, size)]
         keys = list(conn.scalars(sa.select(numbered.c.id).where(numbered.c.number.in_(wanted))))
     rows = (row for some in batched(keys, BATCH_ROWS) for row in conn.execute(_ROWS.where(m.id.in_(some))))
-    views = (_view(row) for row in rows if row.queue == queue and row.state in {READY, DELAYED})
+    views = (_view(row) for row in rows if row.queue == queue and row.state in _WAITING)
     return [view for view in views if view.state == state]
 
 
@@ -146,14 +163,15 @@ _IN_QUEUE = sa.select(m.id).where(m.queue == sa.bindparam("source")).limit(1)
 _FIRST_IDS = sa.select(
     _IN_QUEUE.where(_IS_DUE).order_by(m.due_at).scalar_subquery(),
     *(
-        _IN_QUEUE.where(in_state(READY), m.precedence == level).order_by(POSITION).scalar_subquery()
+        _IN_QUEUE.where(in_state(state), m.precedence == level).order_by(POSITION).scalar_subquery()
+        for state in (READY, IN_LANE)
         for level in range(LEVELS)
     ),
 )
 
 
 def _fronts(conn: sa.Connection, queue: str) -> list[ScannedMessage]:
-    """Return the first message that is due, and the first ready one of each precedence."""
+    """Return the first message that is due, and the first ready ones of each precedence, with and without a lane."""
     keys = [key for key in conn.execute(_FIRST_IDS, {"source": queue}).one() if key is not None]
     return [_view(row) for row in conn.execute(_ROWS.where(m.id.in_(keys)))] if keys else []
 
@@ -161,8 +179,8 @@ def _fronts(conn: sa.Connection, queue: str) -> list[ScannedMessage]:
 def _measure(conn: sa.Connection, queue: str, mark: object) -> QueueMeasure:
     """Count the waiting messages, and those whose ids are larger than `mark`."""
     is_new = m.id > (mark or 0)
-    counts = (sa.func.count(sa.case((where, 1))) for where in (is_new, in_state(READY) & ~is_new))
+    counts = (sa.func.count(sa.case((where, 1))) for where in (is_new, _IS_READY & ~is_new))
     query = sa.select(sa.func.count(), *counts, sa.func.max(m.id))
-    row: Any = conn.execute(query.where(m.state.in_((READY, DELAYED)), m.queue == queue)).one()
+    row: Any = conn.execute(query.where(m.state.in_(_WAITING), m.queue == queue)).one()
     waiting, new, old, last = row
     return QueueMeasure(waiting, new if old else None, last)

@@ -13,6 +13,7 @@ from typing import Any
 import sqlalchemy as sa
 
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.lanes import is_retry_in_lane
 from celeriac.adapters.base.options import (
     DEFAULT_DEAD_EXPIRES_S,
     DEFAULT_LEASE_S,
@@ -21,7 +22,7 @@ from celeriac.adapters.base.options import (
 )
 from celeriac.adapters.base.outages import OutageWatch
 from celeriac.adapters.base.priorities import rotated
-from celeriac.adapters.sql import admin, bus, leases, schema
+from celeriac.adapters.sql import admin, bus, lane_views, leases, schema
 from celeriac.adapters.sql.backend import backend_database
 from celeriac.adapters.sql.backlog import SqlBacklog
 from celeriac.adapters.sql.database import BATCH_ROWS, ENGINE_OPTIONS, Database, Row
@@ -33,9 +34,11 @@ from celeriac.adapters.sql.messages import (
     CHANNEL,
     NEW_DELAY,
     Messages,
+    as_retries,
     bury_acknowledged,
     next_due_at,
     next_due_s,
+    notify_queues,
     promote,
     queue_payload,
     rows_of,
@@ -60,6 +63,7 @@ from celeriac.model.message import (
     SettleResult,
 )
 from celeriac.model.ports import FailureStore, Subscription
+from celeriac.model.ports.lanes import Lane
 from celeriac.runtime.fork import after_fork_each
 from celeriac.runtime.wakeup import Wakeup
 
@@ -78,7 +82,7 @@ class _StaleReceiptError(Exception):
 
 
 class SqlBroker:
-    """The SQL broker. Implements `Broker`, `BrokerAdmin`, `Bus`, `SupportsWakeup`, `SupportsSweep`, `SupportsRunTracking` and `SupportsTransactions`.
+    """The SQL broker. Implements `Broker`, `BrokerAdmin`, `Bus`, `SupportsWakeup`, `SupportsSweep`, `SupportsRunTracking`, `SupportsLanes` and `SupportsTransactions`.
 
     Args:
         url: A SQLAlchemy URL, optionally after ``sqla+`` or ``sqlalchemy+``.
@@ -113,7 +117,7 @@ class SqlBroker:
         self._outages = OutageWatch(self._lease_s, renewal_s)
         self._dead_expires_s = options.get("dead_expires_s", DEFAULT_DEAD_EXPIRES_S)
         self._messages = Messages(db)
-        self._bounds = self._messages.bounds
+        self._bounds, self._lanes = self._messages.bounds, self._messages.lanes
         self._listener = Listener(db, lambda: CHANNEL, options)
         self._callers = CallerTransactions(db)
         self._write_once = db.execute if db.family == POSTGRESQL else db.write
@@ -138,6 +142,7 @@ class SqlBroker:
             claims_in_settle=True,
             counts_crashes=True,
             cancels=True,
+            lanes="ordered",
             store_id=db.store_id,
         )
 
@@ -145,6 +150,8 @@ class SqlBroker:
         """Take a new identity that holds no claims."""
         self._owner = random_id()
         self._held: set[Receipt] = set()
+        self._ordered: dict[Receipt, Message] = {}
+        """The claimed messages of ordered lanes."""
         self._wakeup: Wakeup | None = None
         self._listening: Callback | None = None
 
@@ -206,11 +213,15 @@ class SqlBroker:
         self._listener.add(on_notification)
         try:
             while not (deliveries := self._take_once(claim)) and (now := time.monotonic()) < deadline:
-                notified.wait(min(deadline - now, self._check_due_at - now, self._listener.interval_s))
+                notified.wait(min(deadline - now, self._check_due_at - now, self._poll_s))
                 notified.clear()
             return deliveries
         finally:
             self._listener.remove(on_notification)
+
+    @property
+    def _poll_s(self) -> float:
+        return max(self._listener.interval_s, self._lanes.pause_s)
 
     def _callback(self, queues: Sequence[str], wake: Callable[[], None]) -> Callback:
         """Return a callback for the listener that calls `wake` when a consumer of `queues` should look."""
@@ -233,11 +244,29 @@ class SqlBroker:
             claim = Claim(self.database.read(self._messages.ready_queues, claim.queues), claim.limit)
         if not claim.queues:
             return ()
-        run = self._write_once if len(claim.queues) == 1 else self.database.write
-        deliveries = run(self._messages.claim, self._owner, self._lease_s, claim)
-        self._held.update(each.receipt for each in deliveries)
-        self._bounds.claims += len(deliveries)
+        deliveries = None
+        if len(claim.queues) == 1 and self._messages.claims_in_one_statement and self._has_no_lanes(claim):
+            values = {"source": claim.queues[0], "limit": claim.limit, "me": self._owner, "lease_s": self._lease_s}
+            deliveries = self.database.execute(self._messages.claim_plain, values)
+        if deliveries is None:
+            deliveries = self.database.write(self._messages.claim, self._owner, self._lease_s, claim)
+        self._hold(deliveries)
         return deliveries
+
+    def _has_no_lanes(self, claim: Claim | None) -> bool:
+        return claim is None or self._lanes.queues.isdisjoint(claim.queues)
+
+    def _hold(self, deliveries: Sequence[Delivery]) -> None:
+        self._bounds.claims += len(deliveries)
+        for each in deliveries:
+            self._held.add(each.receipt)
+            if each.message.ordered:
+                self._ordered[each.receipt] = each.message
+
+    def _forget(self, receipts: Sequence[Any]) -> None:
+        self._held.difference_update(receipts)
+        for receipt in receipts if self._ordered else ():
+            self._ordered.pop(receipt, None)
 
     def _rotated(self, claim: Claim) -> Claim:
         return Claim(rotated(claim.queues, next(self._turn)), claim.limit)
@@ -266,8 +295,9 @@ class SqlBroker:
         if claim is not None:
             self._promote_if_due()
         only_acks = all(type(each.verdict) is Ack for each in settlements)
+        is_plain = self._has_no_lanes(claim) and not (settlements and settlements[0].receipt in self._ordered)
         try:
-            if self._single_ack is not None and is_single_ack(settlements, claim):
+            if self._single_ack is not None and is_plain and is_single_ack(settlements, claim):
                 settled = self._settle_one(self._single_ack, settlements[0], claim)
             else:
                 settled = self.database.write(self._settle, settlements, follow_ups, claim, only_acks)
@@ -277,9 +307,11 @@ class SqlBroker:
             if self._results is not None and len(settlements) == 1 and claim is None:
                 self._results.record_rejection(settlements[0].records, exc)
             raise
-        self._held.difference_update([each.receipt for each in settlements])
-        self._held.update(each.receipt for each in settled.deliveries)
-        self._bounds.claims += len(settled.deliveries)
+        self._forget([each.receipt for each in settlements])
+        self._hold(settled.deliveries)
+        if is_plain and claim is not None and not settled.deliveries and not self._has_no_lanes(claim):
+            with suppress(StoreUnavailable):  # the settlement is committed, and the next claim reports the outage
+                settled = SettleResult(settled.stale, tuple(self._take_once(claim)))
         if any(row["due_at"] for rows in follow_ups for row in rows) or (
             not only_acks and any(isinstance(each.verdict, Release) and each.verdict.after_s for each in settlements)
         ):
@@ -320,13 +352,33 @@ class SqlBroker:
         effective = [index for index, each in enumerate(settlements) if each.receipt is None or next(in_turn)]
         if self._results is not None:
             self._results.write(conn, [record for index in effective for record in settlements[index].records])
-        if rows := [row for index in effective for row in follow_ups[index]]:
+        rows, freed = [row for index in effective for row in follow_ups[index]], set[tuple[str, str]]()
+        if self._ordered:
+            rows, freed = self._end_turns(conn, [(settlements[index], follow_ups[index]) for index in effective])
+        if rows:
             self._messages.insert(conn, rows)
         if claim is not None and len(claim.queues) > 1:
             claim = Claim(self._messages.ready_queues(conn, claim.queues), claim.limit)
         deliveries = () if claim is None else self._messages.claim(conn, self._owner, self._lease_s, claim)
+        if freed:
+            freed -= {(each.message.queue, each.message.lane) for each in deliveries}
+            notify_queues(conn, (queue for queue, _ in freed))
         stale = [receipt for (receipt, _), was_held in zip(verdicts, were_held, strict=True) if not was_held]
         return SettleResult(tuple(stale), tuple(deliveries))
+
+    def _end_turns(
+        self, conn: sa.Connection, applied: Sequence[tuple[Settlement, list[Row]]]
+    ) -> tuple[list[Row], set[tuple[str, str]]]:
+        """Return the rows of the follow-ups with each retry in its place, and the queues and lanes that may be free."""
+        rows, retries, freed = list[Row](), list[Row](), set[tuple[str, str]]()
+        for settlement, its_rows in applied:
+            ended = settlement.receipt and self._ordered.get(settlement.receipt)
+            if ended:
+                freed.add((ended.queue, ended.lane))
+            for follow_up, row in zip(settlement.follow_ups, its_rows, strict=True):
+                is_retry = ended and type(settlement.verdict) is Ack and is_retry_in_lane(ended, follow_up)
+                (retries if is_retry else rows).append(row)
+        return as_retries(conn, retries) + rows, freed
 
     def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
         """Renew the lease on all of this broker's claims and return the receipts that it no longer holds."""
@@ -335,7 +387,7 @@ class SqlBroker:
         with self._outages.request():
             held = self.database.write(leases.renew, *arguments, timeout=self._lease_timeout)
         lost = [receipt for receipt in receipts if receipt not in held]
-        self._held.difference_update(lost)
+        self._forget(lost)
         return lost
 
     def report_running(self, keys: Sequence[int]) -> None:
@@ -388,7 +440,7 @@ class SqlBroker:
         now = time.monotonic()
         if now < self._poll_at:
             return False
-        self._poll_at = now + self._listener.interval_s
+        self._poll_at = now + self._poll_s
         return True
 
     def next_due_at(self, queues: Sequence[str]) -> float | None:
@@ -405,6 +457,22 @@ class SqlBroker:
         """Wake this broker's own listener. All others have received the same notification."""
         if self._listening is not None:
             self._listening(queue_payload(queue))
+
+    # ---------------------------------------------------------------- SupportsLanes
+
+    def skip_lanes(self, names: frozenset[str]) -> None:
+        """Leave these lanes out of later claims."""
+        previous, self._lanes.skipped = self._lanes.skipped, names
+        if not previous <= names:
+            self._poll_at = -math.inf
+
+    def largest_lanes(self, queue: str, limit: int) -> Sequence[Lane]:
+        """Return up to `limit` lanes, the longest first."""
+        return self.database.read(lane_views.largest_lanes, queue, limit, timeout=BULK)
+
+    def lane(self, queue: str, name: str) -> Lane | None:
+        """Return one lane, or None if it is empty."""
+        return self.database.read(lane_views.lane, queue, name, timeout=BULK)
 
     # ---------------------------------------------------------------- BrokerAdmin
 

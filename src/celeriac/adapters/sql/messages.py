@@ -6,6 +6,7 @@ moment in which it marks them; after that, the lease protects them.
 
 from __future__ import annotations
 
+import re
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
@@ -20,21 +21,26 @@ from celeriac.adapters.sql import failures
 from celeriac.adapters.sql.bounds import ScanBounds
 from celeriac.adapters.sql.database import BATCH_ROWS, BulkInsert, Database, Row, notify
 from celeriac.adapters.sql.dialects import NOW, POSTGRESQL, SECONDS
+from celeriac.adapters.sql.lanes import LaneClaims
 from celeriac.adapters.sql.schema import (
     CLAIMED,
     DEAD,
     DELAYED,
     FAILED,
+    IN_LANE,
+    ORDERED,
     PARKED,
     POSITION,
     READY,
+    RETRY,
+    UNORDERED,
     cancellation,
     message,
     paused_queue,
 )
 from celeriac.model.errors import BrokerRejected
 from celeriac.model.history import after
-from celeriac.model.message import Ack, Bury, Claim, Delivery, Message, Receipt, Release, Verdict
+from celeriac.model.message import LANE_CHARS_MAX, Ack, Bury, Claim, Delivery, Message, Receipt, Release, Verdict
 from celeriac.runtime.batches import batched
 
 CHANNEL = "celeriac"
@@ -42,7 +48,10 @@ CHANNEL = "celeriac"
 NEW_DELAY = "delay"
 """The payload that announces a delayed message, so that consumers look up when the next one is due."""
 ROW_COLUMNS = ("state", "queue", "precedence", "due_at", "task_id", "task", "data")
+NO_LANE: Row = dict.fromkeys(("lane", "lane_rank", "held_lane"))
+"""The further columns that only the row of a message with a lane has."""
 _NAME_CHARS_MAX = 255
+_is_lane_name = re.compile(f"[!-~]{{1,{LANE_CHARS_MAX}}}").fullmatch
 
 _encode = msgspec.msgpack.Encoder().encode
 decode_message = msgspec.msgpack.Decoder(Message).decode
@@ -84,12 +93,33 @@ def rows_of(messages: Iterable[Message]) -> list[Row]:
             data,
         )
         rows.append(dict(zip(ROW_COLUMNS, values, strict=True)))
+        if each.lane:
+            if not _is_lane_name(each.lane):
+                raise BrokerRejected(
+                    f"message {each.id!r}: lane must be at most {LANE_CHARS_MAX} printable ASCII characters without spaces"
+                )
+            rows[-1] |= NO_LANE | {"lane": each.lane, "lane_rank": ORDERED if each.ordered else UNORDERED}
+            rows[-1]["state"] = IN_LANE if due_at is None else DELAYED
     return rows
+
+
+def as_retries(conn: sa.Connection, rows: Sequence[Row]) -> list[Row]:
+    """Return the rows of retries in ordered lanes so that they hold the lanes that this transaction has freed."""
+    taken: set[tuple[Any, ...]] = set()
+    for some in batched(rows, BATCH_ROWS):  # an older release may have delivered a message that did not hold its lane
+        holders = sa.select(m.queue, m.held_lane).where(m.held_lane.in_([row["lane"] for row in some]))
+        taken.update(map(tuple, conn.execute(holders)))
+    retries = []
+    for row in rows:
+        is_free = (key := (row["queue"], row["lane"])) not in taken
+        retries.append(row | {"lane_rank": RETRY, "held_lane": row["lane"] if is_free else None})
+        taken.add(key)
+    return retries
 
 
 def notifications_of(rows: Iterable[Row]) -> list[tuple[str, str]]:
     """Return the notifications that announce new rows."""
-    payloads = {queue_payload(row["queue"]) if row["state"] == READY else NEW_DELAY for row in rows}
+    payloads = {queue_payload(row["queue"]) if row["state"] != DELAYED else NEW_DELAY for row in rows}
     return [(CHANNEL, payload) for payload in payloads]
 
 
@@ -98,14 +128,28 @@ def in_state(state: int) -> sa.ColumnElement[bool]:
     return m.state == sa.literal_column(str(state))
 
 
-def _next_ready(queue: Any) -> sa.Select[Any]:
+READY_AGAIN = sa.case((m.lane.is_(None), READY), else_=IN_LANE)
+"""The state in which a stored message is ready."""
+HOLDS_LANE = sa.func.length(m.held_lane) > 0
+"""Written so that PostgreSQL cannot read the index of all holders, where a few rows are wanted by id."""
+
+
+def _next_ready(queue: Any, *states: int) -> sa.Select[Any]:
+    is_ready = m.state.in_([sa.literal_column(str(state)) for state in states])
     is_paused = sa.exists().where(paused_queue.c.queue == queue)
-    return sa.select(m.id).where(in_state(READY), m.queue == queue, ~is_paused).order_by(m.precedence, POSITION)
+    return sa.select(m.id).where(is_ready, m.queue == queue, ~is_paused).order_by(m.state, m.precedence, POSITION)
 
 
 @lru_cache(maxsize=16)
-def _first_ready(queues: tuple[str, ...]) -> sa.Select[Any]:
-    return sa.select(*(_next_ready(sa.literal(queue)).limit(1).scalar_subquery() for queue in queues))
+def _first_ready(queues: tuple[str, ...], *states: int) -> sa.Select[Any]:
+    return sa.select(*(_next_ready(sa.literal(queue), *states).limit(1).scalar_subquery() for queue in queues))
+
+
+_FIRST_IN_LANE = sa.select(m.id).where(in_state(IN_LANE), m.queue == sa.bindparam("source"), m.lane.is_not(None))
+_LANES = sa.select(
+    _FIRST_IN_LANE.order_by(m.precedence, m.lane).limit(sa.literal_column("1")).scalar_subquery().label("in_lane")
+).cte("lanes")
+"""One row. ``in_lane`` is NULL unless the queue has a ready message in a lane."""
 
 
 _IS_DELAYED = in_state(DELAYED) & (m.due_at >= sa.bindparam("due_from", type_=SECONDS))
@@ -135,16 +179,16 @@ def promote(conn: sa.Connection, due_from: float) -> int:
     due = sa.select(m.id, m.queue).where(_IS_DELAYED, m.due_at <= NOW).order_by(m.due_at)
     rows = conn.execute(due.limit(BATCH_ROWS).with_for_update(skip_locked=True), {"due_from": due_from}).all()
     if rows:
-        conn.execute(message.update().where(m.id.in_([row.id for row in rows])).values(state=READY, due_at=NOW))
+        conn.execute(message.update().where(m.id.in_([row.id for row in rows])).values(state=READY_AGAIN, due_at=NOW))
         notify_queues(conn, (row.queue for row in rows))
     return len(rows)
 
 
 def deliveries_of(rows: Iterable[Sequence[Any]]) -> list[Delivery]:
-    """Return the deliveries for the rows of a claim, in delivery order."""
+    """Return the deliveries for rows that end with the columns of a claim."""
     return [
         Delivery(decode_message(data), Receipt(key, attempt), crashes, attempt > 1, bool(flag), False, history)
-        for _, key, attempt, crashes, history, flag, data in sorted(map(tuple, rows))
+        for *_, key, attempt, crashes, history, flag, data in rows
     ]
 
 
@@ -155,10 +199,15 @@ class Messages:
         self.claims_in_one_statement = db.family == POSTGRESQL
         self.bounds = ScanBounds(db)
         self._insert = BulkInsert(db.family, message, ROW_COLUMNS)
+        self._insert_in_lanes = BulkInsert(db.family, message, (*ROW_COLUMNS, *NO_LANE))
         is_cancelled = sa.exists().where(cancellation.c.task_id == m.task_id).correlate(message)
         delivered = (m.precedence, m.id, m.attempt, m.crashes, m.history, is_cancelled.label("is_cancelled"), m.data)
         limit = sa.bindparam("limit", type_=sa.Integer)
-        self._next = _next_ready(sa.bindparam("source")).limit(limit).with_for_update(skip_locked=True)
+        plain, either = (
+            _next_ready(sa.bindparam("source"), *states).limit(limit).with_for_update(skip_locked=True)
+            for states in ((READY,), (IN_LANE, READY))
+        )
+        self._next = either.add_columns(m.state)
         mark = message.update().values(
             state=CLAIMED,
             owner=sa.bindparam("me"),
@@ -166,11 +215,17 @@ class Messages:
             due_at=NOW + sa.bindparam("lease_s", type_=SECONDS),
         )
         # ARRAY makes the server run the subquery once; with IN, a plan may repeat it and exceed the limit.
+        has_no_lanes = sa.select(_LANES.c.in_lane).scalar_subquery().is_(None)
+        claims = (
+            mark.where(m.id == sa.any_(sa.func.array(chosen.scalar_subquery())), has_no_lanes).returning(*delivered)
+            for chosen in (plain.correlate(None), self.bounds.next_ready)
+        )
         self.claim_statements = [
-            mark.where(m.id == sa.any_(sa.func.array(chosen.scalar_subquery()))).returning(*delivered)
-            for chosen in (self._next.correlate(None), self.bounds.next_ready)
+            sa.select(_LANES, claimed).select_from(_LANES.outerjoin(claimed, sa.true()))
+            for claimed in (each.cte("claimed") for each in claims)
         ]
-        """PostgreSQL's claim, without and with the parameters of `ScanBounds.spans_of`."""
+        """PostgreSQL's claim, without and with the parameters of `ScanBounds.spans_of`. See `claimed`."""
+        self.lanes = LaneClaims(db, mark, delivered)
         self._mark = mark.where(db.among(m.id, "ids"))
         self._delivered = sa.select(*delivered).where(db.among(m.id, "ids"))
         mine = (db.among(m.id, "ids"), m.owner == sa.bindparam("me"))
@@ -179,32 +234,55 @@ class Messages:
 
     def insert(self, conn: sa.Connection, rows: Sequence[Row]) -> None:
         """Add the rows of new messages and wake their consumers."""
-        self._insert(conn, rows, notifications_of(rows))
+        if any("lane" in row for row in rows):
+            self._insert_in_lanes(conn, [NO_LANE | row for row in rows], notifications_of(rows))
+        else:
+            self._insert(conn, rows, notifications_of(rows))
 
     def ready_queues(self, conn: sa.Connection, queues: tuple[str, ...]) -> tuple[str, ...]:
         """Return those of `queues` from which a message can be claimed, with one statement for a thousand queues."""
-        if spans := self.bounds.spans_of(queues):
-            return tuple(filter(self.bounds.ready_queues(conn, spans).__contains__, queues))
-        found = [key for some in batched(queues, BATCH_ROWS) for key in conn.execute(_first_ready(tuple(some))).one()]
-        return tuple(queue for queue, key in zip(queues, found, strict=True) if key is not None)
+        spans = self.bounds.spans_of(queues)
+        ready, states = (self.bounds.ready_queues(conn, spans), (IN_LANE,)) if spans else (set(), (IN_LANE, READY))
+        statements = (_first_ready(tuple(some), *states) for some in batched(queues, BATCH_ROWS))
+        found = [key for statement in statements for key in conn.execute(statement).one()]
+        return tuple(queue for queue, key in zip(queues, found, strict=True) if key is not None or queue in ready)
 
     def claim(self, conn: sa.Connection, owner: str, lease_s: float, claim: Claim) -> list[Delivery]:
-        """Claim messages from the queues in their given order."""
+        """Claim messages from the queues in their given order, in the caller's transaction."""
         deliveries: list[Delivery] = []
         for queue in claim.queues:
             values = {"source": queue, "limit": claim.limit - len(deliveries), "me": owner, "lease_s": lease_s}
-            if self.claims_in_one_statement:
-                spans = self.bounds.spans_of((queue,)) or {}
-                rows: Sequence[Any] = conn.execute(self.claim_statements[bool(spans)], values | spans).all()
-            elif ids := conn.scalars(self._next, values).all():
-                conn.execute(self._mark, {"ids": ids, "me": owner, "lease_s": lease_s})
-                rows = conn.execute(self._delivered, {"ids": ids}).all()
+            rows = self.lanes.claim(conn, values) if queue in self.lanes.queues else None
+            if rows is None and (plain := self.claim_plain(conn, values)) is not None:
+                deliveries += plain
             else:
-                continue
-            deliveries += deliveries_of(rows)
+                deliveries += deliveries_of((self.lanes.claim(conn, values) or ()) if rows is None else rows)
             if len(deliveries) >= claim.limit:
                 break
         return deliveries
+
+    def claim_plain(self, conn: sa.Connection, values: Row) -> list[Delivery] | None:
+        """Claim from one queue, or return None if it has lanes. `values` are as for `LaneClaims.claim`."""
+        queue = values["source"]
+        if self.claims_in_one_statement:
+            spans = self.bounds.spans_of((queue,)) or {}
+            return self.claimed(queue, conn.execute(self.claim_statements[bool(spans)], values | spans).all())
+        found = conn.execute(self._next, values).all()
+        if not found:
+            return []
+        if found[0].state == IN_LANE:
+            self.lanes.queues.add(queue)
+            return None
+        ids = [key for key, _ in found]
+        conn.execute(self._mark, {"ids": ids, "me": values["me"], "lease_s": values["lease_s"]})
+        return deliveries_of(sorted(map(tuple, conn.execute(self._delivered, {"ids": ids}))))
+
+    def claimed(self, queue: str, rows: Sequence[Any]) -> list[Delivery] | None:
+        """Return the deliveries of one of `claim_statements`, or None if it made no claim because the queue has lanes."""
+        if rows[0][0] is not None:
+            self.lanes.queues.add(queue)
+            return None
+        return [] if rows[0][2] is None else deliveries_of(sorted(map(tuple, rows)))
 
     def acknowledge(self, conn: sa.Connection, owner: str, receipts: Sequence[Receipt]) -> bool:
         """Delete claimed messages. Return False if a receipt is stale; the caller must then roll back."""
@@ -237,10 +315,12 @@ class Messages:
         return [row is not None for row in rows]
 
 
+_NEW_STATE = sa.bindparam("new_state", type_=sa.Integer)
 _RELEASE_OR_BURY = (
     message.update()
     .where(m.id == sa.bindparam("key"))
     .values(owner=None, due_at=NOW + sa.bindparam("after_s", type_=SECONDS))
+    .values(state=sa.case((_NEW_STATE == READY, READY_AGAIN), else_=_NEW_STATE))
 )
 
 
@@ -256,7 +336,7 @@ def release_or_bury(conn: sa.Connection, verdicts: Sequence[tuple[Any, Release |
             state, after_s = (DELAYED, verdict.after_s) if verdict.after_s > 0 else (READY, 0.0)
             history, reason = after(row.history, verdict.interruption), None
             woken.append({"queue": row.queue, "state": state})
-        values = {"state": state, "crashes": row.crashes + verdict.crashed, "history": history, "reason": reason}
+        values = {"new_state": state, "crashes": row.crashes + verdict.crashed, "history": history, "reason": reason}
         changes.append({"key": row.id, "after_s": after_s, **values})
     if changes:
         conn.execute(_RELEASE_OR_BURY, changes)

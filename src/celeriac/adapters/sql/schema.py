@@ -17,13 +17,15 @@ from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.base.versions import check_usable, oldest_version
 from celeriac.adapters.sql.database import Database
 from celeriac.adapters.sql.deadlines import BULK, Timeout
-from celeriac.adapters.sql.dialects import BYTES, KEY, MYSQL, POSTGRESQL, SECONDS, SERIAL, SQLITE, STALL_S, name_type
+from celeriac.adapters.sql.dialects import BYTES, KEY, MYSQL, POSTGRESQL, SECONDS, SERIAL, STALL_S, name_type
+from celeriac.model.message import LANE_CHARS_MAX
 
 T = TypeVar("T")
 
 RECHECK_S = 5.0
 """Seconds for which a process relies on the versions that it has read."""
 _CREATION_LOCK = 0x63656C6572696163
+_ALTER_WAIT_S = 2
 _VACUUM = "autovacuum_vacuum_scale_factor = 0.01, autovacuum_vacuum_threshold = 1000, autovacuum_vacuum_cost_delay = 0"
 """Rows in these tables are short-lived, so PostgreSQL should reclaim their space early and at full speed."""
 
@@ -73,7 +75,11 @@ task_history = sa.Table(
 )
 
 READY, DELAYED, CLAIMED, DEAD, PARKED, FAILED = range(6)
-"""The values of ``celeriac_message.state``."""
+"""The values of ``celeriac_message.state``, with `IN_LANE`."""
+IN_LANE = -1
+"""The state of a ready message that has a lane. Releases without lanes neither claim it nor take it for buried."""
+RETRY, ORDERED, UNORDERED = range(3)
+"""The values of ``celeriac_message.lane_rank``. A retry in an ordered lane precedes the older messages by its rank."""
 
 
 class _Position(sa.sql.ColumnElement):  # type: ignore[type-arg] # not generic in SQLAlchemy 1.4
@@ -87,6 +93,9 @@ compiles(_Position)(lambda _element, compiler, **_: "(id + 0)" if compiler.diale
 
 POSITION = _Position()
 """A message's id as it appears in the index of the delivery order. The primary key cannot serve this expression."""
+
+_LANE = name_type(LANE_CHARS_MAX).with_variant(sa.String(LANE_CHARS_MAX, collation="C"), POSTGRESQL)
+"""Lanes sort as in Python."""
 
 message = sa.Table(
     "celeriac_message",
@@ -104,6 +113,9 @@ message = sa.Table(
     sa.Column("task", name_type(), nullable=False),
     sa.Column("reason", BYTES),
     sa.Column("data", BYTES, nullable=False),
+    sa.Column("lane", _LANE),
+    sa.Column("lane_rank", sa.SmallInteger),
+    sa.Column("held_lane", _LANE),  # the lane of an ordered message, from its first claim on; see `lanes`
     # The conditions on the queue and the state always hold. They reserve each index for the statements that name these
     # columns. Once the table has been analyzed while empty, PostgreSQL considers all indexes equally cheap, and would
     # read the whole of one to find a few rows.
@@ -117,6 +129,15 @@ message = sa.Table(
     ),
     sa.Index("celeriac_message_due", "state", "due_at", postgresql_where=sa.text("state >= 0 AND due_at IS NOT NULL")),
     sa.Index("celeriac_message_task", "task_id"),
+    sa.Index(
+        "celeriac_message_lane",
+        *("state", "queue", "precedence", "lane", "lane_rank", "id"),
+        postgresql_where=sa.text(f"lane IS NOT NULL AND state <= {DELAYED}"),
+    ),
+    # MySQL's check for duplicates locks the next entry too. With the lane first, that is never an uncommitted sender's.
+    sa.Index(
+        "celeriac_message_holder", "held_lane", "queue", unique=True, postgresql_where=sa.text("held_lane IS NOT NULL")
+    ),
     sqlite_autoincrement=True,
 )
 
@@ -191,7 +212,7 @@ class Upgrade(NamedTuple):
     """The step from one version of a component to the next."""
 
     statements: Callable[[sa.Connection], Iterable[Any]]
-    """Returns the statements for this database without running them. New tables need none."""
+    """Returns the statements for this database without running them. New tables and indexes need none."""
     is_compatible: bool
     """Whether the releases that use the previous version work correctly with this one."""
 
@@ -210,12 +231,24 @@ class Component(NamedTuple):
         return len(self.upgrades) + 1
 
 
+def _add_lanes(conn: sa.Connection) -> Iterator[Any]:
+    """Yield the statements for those columns of lanes that are missing. No row is rewritten."""
+    schema, inspector = conn.schema_for_object(message), sa.inspect(conn)
+    present = {each["name"] for each in inspector.get_columns(message.name, schema)}
+    if conn.dialect.name == POSTGRESQL:  # while it waits for an open transaction, all other statements wait for it
+        yield sa.text(f"SET LOCAL lock_timeout = '{_ALTER_WAIT_S}s'")
+    for name in ("lane", "lane_rank", "held_lane"):
+        if name not in present:
+            column = sa.schema.CreateColumn(message.c[name]).compile(dialect=conn.dialect)
+            yield sa.DDL(f"ALTER TABLE %(fullname)s ADD {column}").against(message)  # type: ignore[no-untyped-call]
+
+
 RESULTS = Component("results", (kv, chord, chord_part))
 HISTORY = Component("history", (task_history,))
 BROKER = Component(
     "broker",
     (message, lease, paused_queue, cancellation, subscription, broadcast, letter, letter_count),
-    (Upgrade(lambda _: (), is_compatible=True),),
+    (Upgrade(lambda _: (), is_compatible=True), Upgrade(_add_lanes, is_compatible=True)),
 )
 
 
@@ -330,8 +363,8 @@ def _creation(conn: sa.Connection, tables: Sequence[sa.Table], storage: str = ""
             yield from map(sa.schema.CreateIndex, indexes)
             if storage and dialect.name == POSTGRESQL:
                 yield sa.DDL(f"ALTER TABLE %(fullname)s SET ({storage})").against(table)  # type: ignore[no-untyped-call]
-        elif table.metadata is METADATA and dialect.name not in {POSTGRESQL, SQLITE}:
-            # Here each statement commits, so an interrupted creation may have left a table without its indexes.
+        elif table.metadata is METADATA:
+            # On MySQL each statement commits, so an interrupted creation may also have left a table without indexes.
             missing = (each for each in indexes if not dialect.has_index(conn, table.name, str(each.name), schema))
             yield from map(sa.schema.CreateIndex, missing)
 

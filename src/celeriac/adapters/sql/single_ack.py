@@ -11,7 +11,7 @@ from typing import Any
 import sqlalchemy as sa
 
 from celeriac.adapters.sql.dialects import STALL_S
-from celeriac.adapters.sql.messages import Messages, deliveries_of, m
+from celeriac.adapters.sql.messages import Messages, m
 from celeriac.adapters.sql.results import Results
 from celeriac.adapters.sql.schema import message
 from celeriac.model.message import Ack, Claim, Settlement, SettleResult
@@ -34,29 +34,30 @@ class SingleAck:
     """The statement for one database. The tables of `results` must have been prepared."""
 
     def __init__(self, messages: Messages, results: Results | None) -> None:
-        self._bounds = messages.bounds
+        self._messages = messages
         self._results = results
         is_held = (m.id == sa.bindparam("key"), m.owner == sa.bindparam("me"), m.attempt == sa.bindparam("number"))
         acked = message.delete().where(*is_held, _BOUND_LOCK_WAITS).returning(m.id).cte("acked")
-        self._without_result = self._with_result = [
-            sa.select(acked.c.id.label("acked"), claimed).select_from(acked.join(claimed, sa.true(), full=True))
-            for claimed in (each.cte("claimed") for each in messages.claim_statements)
-        ]
+        was_acked = sa.select(acked.c.id).scalar_subquery().label("acked")
+        self._without_result = self._with_result = [each.add_columns(was_acked) for each in messages.claim_statements]
         if results is not None:
             self._with_result = [each.add_cte(results.tasks.write_after(acked)) for each in self._without_result]
 
     def __call__(
         self, conn: sa.Connection, owner: str, lease_s: float, settlement: Settlement, claim: Claim | None
     ) -> SettleResult:
-        """Run the statement. If the receipt is stale, the result is not stored, but the claim is made."""
+        """Run the statement. If the receipt is stale, the result is not stored, but the claim is made.
+
+        It claims nothing from a queue that turns out to have lanes.
+        """
         receipt = settlement.receipt
         assert receipt is not None, "is_single_ack has checked it"
         values: dict[str, Any] = {"key": receipt.key, "number": receipt.attempt, "me": owner, "lease_s": lease_s}
         values |= {"source": "", "limit": 0} if claim is None else {"source": claim.queues[0], "limit": claim.limit}
-        spans = (claim and self._bounds.spans_of(claim.queues)) or {}
+        spans = (claim and self._messages.bounds.spans_of(claim.queues)) or {}
         statements = self._without_result
         if self._results is not None and settlement.records:
             statements, values = self._with_result, values | self._results.parameters_of(settlement.records[0])
         rows = conn.execute(statements[bool(spans)], values | spans).all()
-        stale = () if rows and rows[0].acked is not None else (receipt,)
-        return SettleResult(stale, tuple(deliveries_of(row[1:] for row in rows if row.id is not None)))
+        stale = () if rows[0][-1] is not None else (receipt,)
+        return SettleResult(stale, tuple(self._messages.claimed(values["source"], [row[:-1] for row in rows]) or ()))

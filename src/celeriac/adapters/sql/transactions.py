@@ -18,7 +18,7 @@ from sqlalchemy import exc as sa_exc
 from celeriac.adapters.base.errors import StoreRejected
 from celeriac.adapters.sql.database import Database, Row, fit_mysql_row
 from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL, SQLITE, family_of
-from celeriac.adapters.sql.messages import ROW_COLUMNS
+from celeriac.adapters.sql.messages import NO_LANE, ROW_COLUMNS
 from celeriac.adapters.sql.schema import message
 
 _IDENTITY = {
@@ -37,6 +37,7 @@ _PLAIN_CURSORS: dict[str, Callable[[Any, Any], Any]] = {
 _SCHEMA_IN_SEARCH_PATH = sa.text(
     "SELECT nspname FROM pg_namespace JOIN pg_class c ON relnamespace = pg_namespace.oid WHERE c.oid = to_regclass(:name)"
 )
+_COLUMNS = (*ROW_COLUMNS, *NO_LANE)
 _ACCEPTED = "pass a SQLAlchemy Session or Connection, or a DB-API connection such as psycopg's"
 
 
@@ -57,7 +58,7 @@ class CallerTransactions:
             StoreRejected: `transaction` is not a connection to the broker's database, or the database refuses a row.
             StoreUnavailable: The connection failed, or its transaction is aborted.
         """
-        db = self._db
+        db, rows = self._db, [NO_LANE | row for row in rows]
         try:
             connection = _connection_of(transaction, db.family)
             if isinstance(connection, sa.engine.Connection):
@@ -68,7 +69,7 @@ class CallerTransactions:
                 cursor.execute(_IDENTITY[db.family])
                 found = cursor.fetchone()
                 self._check_identity(next(iter(found.values() if isinstance(found, Mapping) else found)))
-                cursor.executemany(self._insert, [tuple(map(row.get, ROW_COLUMNS)) for row in self._fitted(rows)])
+                cursor.executemany(self._insert, [tuple(map(row.get, _COLUMNS)) for row in self._fitted(rows)])
         except Exception as exc:
             if isinstance(exc, sa_exc.SQLAlchemyError) or _driver_of(exc):
                 raise db.error(exc) from exc
@@ -92,10 +93,10 @@ class CallerTransactions:
         schema = self._db.schema
         if not schema and self._db.family == POSTGRESQL:
             schema = conn.scalar(_SCHEMA_IN_SEARCH_PATH, {"name": message.name})
-        self._table = table = sa.table(message.name, *map(sa.column, ROW_COLUMNS), schema=schema)
-        marks = ", ".join(["?" if self._db.family == SQLITE else "%s"] * len(ROW_COLUMNS))
+        self._table = table = sa.table(message.name, *map(sa.column, _COLUMNS), schema=schema)
+        marks = ", ".join(["?" if self._db.family == SQLITE else "%s"] * len(_COLUMNS))
         name = conn.dialect.identifier_preparer.format_table(table)
-        self._insert = f"INSERT INTO {name} ({', '.join(ROW_COLUMNS)}) VALUES ({marks})"  # noqa: S608 - our own names
+        self._insert = f"INSERT INTO {name} ({', '.join(_COLUMNS)}) VALUES ({marks})"  # noqa: S608 - our own names
         self._packet_bytes = conn.info.get("packet_bytes")
         self._identity = conn.exec_driver_sql(_IDENTITY[self._db.family]).scalar()
 
