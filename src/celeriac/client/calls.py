@@ -79,7 +79,7 @@ def make_call(
         if is_sent and (before_task_publish.receivers or after_task_publish.receivers or task_sent.receivers):
             call, on_published = before_publish(app, call, resolved.protocol, chosen.get("retry_policy"))
         if resolved.policy.lane or resolved.policy.limits or "order_key" in options or "fair_key" in options:
-            call = with_lane(app.conf if is_sent else None, resolved.policy, call, options)
+            call = with_lane(app.producer if is_sent else None, resolved.policy, call, options)
         message = encode_call(call, serializer, resolved.protocol)
     finally:
         if in_task:

@@ -8,20 +8,19 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from celeriac.client.producer import MessageProducer
 from celeriac.core.lanes import FAIR, LANE_HEADER, ORDER, keyed_lane, lane_of, limit_lane
 from celeriac.core.limits import LIMIT_KEY_HEADER, argument_key
 from celeriac.core.options import check_lane_options, require_lanes
 from celeriac.model.call import Call
 from celeriac.model.policy import TaskPolicy
-from celeriac.settings import Settings
-from celeriac.settings.adapters import broker_facts
 
 
-def with_lane(conf: Settings | None, policy: TaskPolicy, call: Call, options: Mapping[str, Any]) -> Call:
+def with_lane(producer: MessageProducer | None, policy: TaskPolicy, call: Call, options: Mapping[str, Any]) -> Call:
     """Return a call with its lane.
 
     Args:
-        conf: The settings that name the broker, or None if the call runs in this process.
+        producer: The producer that will publish the call, or None if the call runs in this process.
         policy: The task's policy.
         call: The prepared call.
         options: The caller's own options. An ordered call silently loses a priority that comes from anywhere else.
@@ -41,8 +40,8 @@ def with_lane(conf: Settings | None, policy: TaskPolicy, call: Call, options: Ma
         raise TypeError(f"task {call.task}: {exc}") from None
     if own and lane != own:
         raise ValueError(f"task {call.task}: {option} is not the key that its arguments give; leave it out")
-    if conf is not None:
-        require_lanes(conf.derived(broker_facts), call.task, is_ordered=lane.startswith(ORDER))
+    if producer is not None:
+        require_lanes(producer.facts(), call.task, is_ordered=lane.startswith(ORDER))
     return _in_lane(call, lane)
 
 

@@ -20,6 +20,7 @@ from celeriac.client.retry_policy import NO_RETRIES, RETRY_CUTOFF_FRACTION, Publ
 from celeriac.model.blobs import PublishTarget
 from celeriac.model.context import TASK_SCOPED
 from celeriac.model.errors import BrokerRejected
+from celeriac.model.facts import BrokerFacts
 from celeriac.model.message import Message
 from celeriac.model.ports import Broker, ImplicitTransactions, SupportsTransactions
 from celeriac.model.shield import shield
@@ -196,6 +197,7 @@ class MessageProducer:
         self._lock = threading.Lock()
         self._attempts = OpenAttempts()
         self._broker: Broker | None = None
+        self._facts: BrokerFacts | None = None
         self.origin = f"gen{os.getpid()}@{platform.node()}"
         self.generation = next(_generations)
         self._async_producer: AsyncProducer | None = None
@@ -217,6 +219,11 @@ class MessageProducer:
                     self._attempts.run(broker.open, called_at)
                     self._broker = broker
         return broker
+
+    def facts(self) -> BrokerFacts:
+        """Return the facts of the broker without connecting to it. Raises BrokerMisconfigured."""
+        facts = self._facts = self._facts or (self._broker or self._make_broker()).facts
+        return facts
 
     def send(self, message: Message, retries: PublishRetries, on_published: Callable[[], None] | None = None) -> None:
         """Publish a message, or add it to the caller's open batch. Call `on_published` once the broker has it.
@@ -387,7 +394,7 @@ class MessageProducer:
         if self._async_producer is not None:
             self._async_producer.close()
         with self._lock:
-            broker, self._broker = self._broker, None
+            broker, self._broker, self._facts = self._broker, None, None
             self.generation = next(_generations)
         if broker is not None:
             broker.close()

@@ -13,7 +13,6 @@ from decimal import Decimal
 from enum import Enum
 from functools import lru_cache
 from typing import Any
-from uuid import UUID
 
 from celeriac.core.limits import argument_key, argument_values, digest_of
 from celeriac.model.policy import LaneRule, TaskPolicy
@@ -36,12 +35,17 @@ def lane_of(policy: TaskPolicy, args: Sequence[Any], kwargs: Mapping[str, Any]) 
         TypeError: The argument of `fair_by` or `ordered_by` cannot be a key.
         Exception: The argument of `limit_by` cannot be compared.
     """
-    if (rule := policy.lane) is not None:
-        values = argument_values(rule.by, args, kwargs)
-        return keyed_lane(ORDER if rule.is_ordered else FAIR, dict(zip(rule.names, values, strict=True)))
+    if policy.lane is not None:
+        return rule_lane(policy.lane, args, kwargs)
     if policy.limits is not None and policy.limits.by:
         return limit_lane(policy.name, argument_key(policy.limits.by, args, kwargs))
     return ""
+
+
+def rule_lane(rule: LaneRule, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+    """Return the lane of a call under `fair_by` or `ordered_by`. Raises as `keyed_lane` does."""
+    values = argument_values(rule.by, args, kwargs)
+    return keyed_lane(ORDER if rule.is_ordered else FAIR, dict(zip(rule.names, values, strict=True)))
 
 
 def keyed_lane(kind: str, key: Mapping[str, Any]) -> str:
@@ -85,7 +89,7 @@ def _as_text(name: str, value: Any) -> object:
         return value.astimezone(timezone.utc).isoformat()
     if isinstance(value, date):
         return value.isoformat()
-    if isinstance(value, UUID):
+    if any(kind.__module__ == "uuid" for kind in type(value).__mro__):  # without the cost of importing that
         return str(value)
     if isinstance(value, bytes):
         return value.decode("utf-8", "surrogateescape")

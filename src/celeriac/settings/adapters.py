@@ -13,7 +13,6 @@ from celeriac.adapters.registry import can_keep_results, open_backend_class, ope
 from celeriac.adapters.table import Adapter, backend_row, broker_row
 from celeriac.model.entities import Entities, Exchange, Queue, queue_of
 from celeriac.model.errors import BackendMisconfigured, BrokerMisconfigured, ImproperlyConfigured
-from celeriac.model.facts import BrokerFacts
 from celeriac.model.failures import FailureLimits
 from celeriac.model.ports import Backend, Broker, ImplicitTransactions, StateBackend
 from celeriac.model.tls import find_tls_options
@@ -130,11 +129,6 @@ def make_broker(conf: Settings, for_writing: bool = False, url: str | None = Non
     if row.needs_state:
         options["state"] = make_state(conf)
     return open_broker_class(url, options)
-
-
-def broker_facts(conf: Settings) -> BrokerFacts:
-    """Return the facts of the broker that tasks are sent to. Does not connect."""
-    return make_broker(conf, for_writing=True).facts
 
 
 def implicit_transactions(conf: Settings) -> ImplicitTransactions | None:

@@ -35,7 +35,8 @@ from celeriac.worker.config import WorkerConfig
 from celeriac.worker.control.revoked import RevokedTasks, StampsRevoked
 from celeriac.worker.embedded import LivePolicies
 from celeriac.worker.node.committer import Committer
-from celeriac.worker.node.permits import LimitKeys, PermitStore
+from celeriac.worker.node.keys import configure_limits
+from celeriac.worker.node.permits import PermitStore
 
 CRASHED = "CRASHED"
 """The state of a run during which the process died."""
@@ -106,7 +107,7 @@ class SandboxNode:
         self._on_ran = on_ran
         self._committer = Committer(self._broker, self._backend, log_server_error)
         self._state = new_state(config.policy, LivePolicies(tasks))
-        self._state.limits.key_of = LimitKeys(config.results.accept)
+        configure_limits(self._state.limits, self._broker.facts, config.results.accept)
         self._permits = PermitStore(cast("AtomicKvStore", self._backend), config.lease_s, self._clock)
         self._children: dict[int, _Child] = {}
         self._events: list[ev.Event] = []
@@ -259,6 +260,8 @@ class SandboxNode:
                 self._settle(effect)
             elif isinstance(effect, fx.RequestMessages):
                 self._demand = effect.limit
+            elif isinstance(effect, fx.SkipLanes):
+                self._broker.skip_lanes(effect.names)
             elif isinstance(effect, fx.RequestPermits):
                 self._events.append(self._permits.request(effect))
             elif isinstance(effect, fx.ReleasePermits):

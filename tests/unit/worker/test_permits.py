@@ -9,7 +9,8 @@ from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.memory.store import discard_memory_store, get_memory_store
 from celeriac.core.engine.effects import ReleasePermits, RequestPermits
 from celeriac.testing.clock import SandboxClock
-from celeriac.worker.node.permits import LimitKeys, PermitStore
+from celeriac.worker.node.keys import MessageKeys
+from celeriac.worker.node.permits import PermitStore
 
 LEASE_S = 6.0
 
@@ -93,7 +94,7 @@ def test_the_key_depends_only_on_the_named_arguments_however_they_are_passed(ser
     def mail(text, user="ann"): ...
 
     calls = (lambda: mail.delay("a"), lambda: mail.delay("b", "ann"), lambda: mail.delay(user="ann", text="c"))
-    key = LimitKeys(["json", "pickle"])
+    key = MessageKeys(["json", "pickle"]).limit_key
     keys = [
         key(*app.producer.collect_messages(call), mail.policy.limits)
         for call in (*calls, lambda: mail.delay("a", "bo"))

@@ -6,8 +6,8 @@ from math import inf
 
 from celeriac.core.engine.effects import FinalState, LogMessage, SettleItem
 from celeriac.core.engine.events import Arrival, Delivered, Now
-from celeriac.core.engine.limits import hold_or_defer
-from celeriac.core.engine.settle import ACK, BACK, REVOKED_FINAL, schedule_failure_path, settle_arrival
+from celeriac.core.engine.lines import admit, note_claim
+from celeriac.core.engine.settle import ACK, BACK, REVOKED_FINAL, move_to_lane, schedule_failure_path, settle_arrival
 from celeriac.core.engine.state import (
     ALONE_WAIT_S,
     UNKNOWN_NAMES_MAX,
@@ -17,8 +17,9 @@ from celeriac.core.engine.state import (
     PoolState,
     StepOutput,
 )
-from celeriac.model.message import Bury, Head
-from celeriac.model.policy import TaskPolicy
+from celeriac.core.lanes import is_lane_of
+from celeriac.model.message import Bury, Delivery, Head
+from celeriac.model.policy import LaneRule, TaskPolicy
 from celeriac.model.states import FAILURE, REVOKED
 
 _EXPIRED = FinalState(REVOKED, "TaskRevokedError", ("expired",))
@@ -36,6 +37,8 @@ _ONCE_RARE = 0.001
 
 def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput) -> None:
     """Refuse the delivered messages that must not run, and add the others to the backlog."""
+    if state.limits.refilling:
+        note_claim(state, event)
     state.asked = 0
     if state.stopping:
         out.items.extend(SettleItem(arrival.delivery.receipt, BACK) for arrival in event.arrivals)
@@ -58,13 +61,16 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput
             _bury_undecodable(arrival, out)
             continue
         task = tasks.get(head.task)
+        if task is not None and task.lane is not None and _moves_into_order(state, delivery, task.lane, out):
+            continue
         expires_at = head.expires_at
         if task is None or delivery.crashes or delivery.cancelled or (expires_at is not None and expires_at <= wall):
             state.next_seq = seq
             limited += _handle_special(state, arrival, head, task, now, release_at, out)
             seq = state.next_seq
             continue
-        job = InFlightJob(seq, arrival, head, task, task.acks_late is False, release_at=release_at)
+        is_once = task.acks_late is False and not delivery.message.ordered  # an acknowledgement frees the lane
+        job = InFlightJob(seq, arrival, head, task, is_once, release_at=release_at)
         seq += 1
         if job.once or delivery.needs_start_record:
             job.needs_start_record = not job.once
@@ -77,12 +83,20 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput
         backlog.append(job)
     state.next_seq = seq
     if limited:
-        hold_or_defer(state, limited, now, out)
+        admit(state, limited, now, out)
     if mixed:
         for pool in state.pools.values():
             _learn_once_mixed(state, pool, first)
     elif once or state.default_pool.once_share:
         _learn_once(state, state.default_pool, once, len(event.arrivals), first)
+
+
+def _moves_into_order(state: EngineState, delivery: Delivery, rule: LaneRule, out: StepOutput) -> bool:
+    """Move a message of an ordered task to its lane, if its sender did not know of that. Return whether it was moved."""
+    if not rule.is_ordered or delivery.cancelled or is_lane_of(rule, delivery.message.lane):
+        return False
+    move_to_lane(out, delivery, state.limits.lane_of(delivery.message, rule))
+    return True
 
 
 def _learn_once_mixed(state: EngineState, pool: PoolState, first: int) -> None:
@@ -125,7 +139,8 @@ def _handle_special(
     elif task is None:
         _unknown(state, arrival, head, now, out)
     else:
-        job = InFlightJob(state.take_seq(), arrival, head, task, task.acks_late is False, release_at=release_at)
+        is_once = task.acks_late is False and not arrival.delivery.message.ordered
+        job = InFlightJob(state.take_seq(), arrival, head, task, is_once, release_at=release_at)
         job.needs_start_record = arrival.delivery.needs_start_record and not job.once
         if arrival.delivery.crashes >= state.policy.crash_limit:
             _poison(state, job, now, out)

@@ -53,7 +53,7 @@ def request_messages(state: EngineState, now: Now, out: StepOutput) -> None:
         total = limit_request(state, now, total, least, surplus, has_demand=has_demand)
         # The budget refills continuously, so the request would otherwise be enlarged at every step.
         idle_slots //= 2
-    limit = min(total, state.policy.batch_max)
+    limit = min(total, state.limits.claim_max)
     asked = state.asked
     if asked:
         if limit < asked or asked < min(idle_slots, limit):

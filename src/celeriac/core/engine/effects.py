@@ -53,6 +53,8 @@ class SettleItem(Struct, frozen=True, gc=False):
     """The final state that the engine decided, for task events. Unlike `final`, it is set even if it is not stored."""
     obsolete_keys: tuple[str, ...] = ()
     """See `Settlement.obsolete_keys`."""
+    is_move: bool = False
+    """Whether the follow-up is the same message in another lane, so that the task has neither run nor ended."""
 
 
 class RecordStart(Struct, frozen=True, gc=False):
@@ -68,6 +70,12 @@ class RequestMessages(Struct, frozen=True, gc=False):
     """
 
     limit: int
+
+
+class SkipLanes(Struct, frozen=True, gc=False):
+    """Leave these lanes out of later claims. This replaces the previous set."""
+
+    names: frozenset[str]
 
 
 class RequestPermits(Struct, frozen=True, gc=False):
@@ -173,6 +181,7 @@ class ExitNode(Struct, frozen=True, gc=False):
 
 Effect = Union[
     RequestMessages,
+    SkipLanes,
     RequestPermits,
     ReleasePermits,
     SpawnChild,

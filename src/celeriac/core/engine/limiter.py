@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from math import inf
 
+from celeriac.core.lanes import limit_lane
 from celeriac.model.message import Message
-from celeriac.model.policy import TaskLimits
+from celeriac.model.policy import LaneRule, TaskLimits
 
 
 class Limiter:
@@ -18,18 +19,22 @@ class Limiter:
         "deferred",
         "front",
         "is_contended",
+        "is_skipped",
         "keeps_slots_until",
+        "lane",
+        "lanes",
         "limits",
         "name",
         "observed_s",
         "refused_since",
+        "reopen_at",
         "started_at",
         "task",
         "tickets",
     )
 
-    def __init__(self, name: str, task: str, limits: TaskLimits) -> None:
-        self.name = name
+    def __init__(self, task: str, key: str, limits: TaskLimits) -> None:
+        self.name = f"{task}:{key}"
         """The task name and the key. It is the same on every node."""
         self.task = task
         self.limits = limits
@@ -53,6 +58,23 @@ class Limiter:
         """Whether the last request had to wait. The node then asks without keeping a slot free for the answer."""
         self.keeps_slots_until = -inf
         """Until when slots are kept free for the outstanding request."""
+        self.lane = limit_lane(task, key)
+        self.lanes: set[str] = set()
+        """The lanes in which this node has left messages that did not fit in the line, until they prove to be empty."""
+        self.is_skipped = False
+        """Whether `lanes` are left out of this node's claims."""
+        self.reopen_at = inf
+        """The time of this limiter's next entry in `LimitState.reopenings`."""
+
+    def take_ticket(self) -> int:
+        """Return the next ticket."""
+        self.tickets += 1
+        return self.tickets - 1
+
+    @property
+    def closed_until(self) -> float:
+        """The earliest time at which a job can start or its permit can be requested."""
+        return max(self.next_at, self.ask_at)
 
     @property
     def next_at(self) -> float:
@@ -68,20 +90,54 @@ class Limiter:
 
 
 class LimitState:
-    """The limiters and permits of one node."""
+    """The limiters, permits and skipped lanes of one node."""
 
-    __slots__ = ("defers_cheaply", "is_active", "key_of", "limiters", "permits", "sweep_at", "wake_at")
+    __slots__ = (
+        "changed",
+        "claim_max",
+        "defers_cheaply",
+        "has_lanes",
+        "has_new_skips",
+        "is_active",
+        "key_of",
+        "lane_of",
+        "limiters",
+        "passed",
+        "permits",
+        "refilling",
+        "reopenings",
+        "skipped",
+        "sweep_at",
+        "wake_at",
+    )
 
-    def __init__(self) -> None:
+    def __init__(self, claim_max: int) -> None:
         self.limiters: dict[str, Limiter] = {}
         self.key_of: Callable[[Message, TaskLimits], str] = lambda _message, _limits: ""
         """Returns the key of a message under `limit_by`. The node sets it, because the engine decodes nothing."""
+        self.lane_of: Callable[[Message, LaneRule], str] = lambda message, _rule: message.lane
+        """Returns the lane of a message under `ordered_by`. The node sets it, too."""
         self.permits: dict[int, Limiter] = {}
         """The jobs that hold a permit of a concurrency limit, by sequence number."""
         self.defers_cheaply = True
         """False if the broker must publish a copy to delay a message. Deferred messages then return less often."""
         self.is_active = False
-        """Whether the last step left limited jobs or permits."""
+        """Whether the last step left limited jobs, permits or skipped lanes."""
         self.wake_at = inf
         """When the next limited job is due."""
         self.sweep_at = -inf
+        self.has_lanes = False
+        """Whether the broker is a `SupportsLanes`. The following attributes are used only if it is."""
+        self.skipped: set[str] = set()
+        self.has_new_skips = False
+        """Whether `skipped` has changed in this step."""
+        self.refilling: set[Limiter] = set()
+        """The limiters that have `Limiter.lanes` and room in their line."""
+        self.passed = 0
+        """The number of messages from other lanes since a limiter last began to refill."""
+        self.claim_max = claim_max
+        """The largest claim that is unlikely to overfill a line."""
+        self.changed: set[Limiter] = set()
+        """The limiters whose line may have changed since their lanes were last skipped or reopened."""
+        self.reopenings: list[tuple[float, str]] = []
+        """A heap of the times at which skipped limiters without held jobs may have room, with their names."""

@@ -1,52 +1,31 @@
 """Rate limits and concurrency limits.
 
 A limited job waits in `EngineState.limited` and takes no part of the prefetch, so other tasks pass it. It is dispatched
-only to an idle slot, which makes the limit hold at the start of the task. A message that cannot start within `_HOLD_S`
-is deferred: it returns to the broker with a delay, and keeps its ticket in case it comes back to this node.
+only to an idle slot, which makes the limit hold at the start of the task. `celeriac.core.engine.lines` decides which
+jobs are held.
 
 A job under a cluster-wide limit also needs a permit from the state store (`RequestPermits`).
 """
 
 from __future__ import annotations
 
-from bisect import insort
 from collections import Counter
-from collections.abc import Sequence
 from math import inf
-from operator import attrgetter
 
 from msgspec.structs import replace
 
 from celeriac.core.engine.dispatch import dispatch_to_idle
-from celeriac.core.engine.effects import ReleasePermits, RequestPermits, SettleItem
+from celeriac.core.engine.effects import ReleasePermits, RequestPermits
 from celeriac.core.engine.events import Now, PermitsAnswered, RateLimitChanged
 from celeriac.core.engine.limiter import Limiter
+from celeriac.core.engine.lines import HOLD_MAX_S, admit, keep_ticket, update_lanes
 from celeriac.core.engine.pool_size import start_dormant_pool
 from celeriac.core.engine.settle import hand_back
 from celeriac.core.engine.state import ALONE_WAIT_S, EPSILON_S, EngineState, InFlightJob, PoolState, StepOutput
-from celeriac.model.message import Release
 from celeriac.model.policy import TaskLimits
 
-_HOLD_S = 2.0
-"""A message is held if its turn is expected within this time."""
-_REFILL_S = 0.5
-"""With less work than this in line, a message is held out of turn, because the ones before it may have run elsewhere."""
-_HOLD_MAX_S = 5.0
-"""A job that has not started after this time is handed back, so that another node can take it."""
-_HELD_PER_LIMIT_MAX = 256
-_HELD_MAX = 1024
-"""Bounds on the held jobs, which every step scans."""
-_DEFER_MIN_S = 0.05
-_LONG_WAIT_S = 30.0
-"""Messages with a longer wait return less often, because each return costs a round trip through the broker."""
-_RECHECK_S = 10.0
-"""A deferred message returns within this time, so that it notices new workers and changed limits."""
-_RECHECKS_PER_S = 50.0
-"""In a long line, a message is deferred for its position divided by this, which bounds the load on the broker."""
-_DEFERRED_MAX = 100_000
-"""The number of tickets that are remembered per limit."""
-_SWEEP_S = 2.0
-"""The interval at which unused limiters, and the tickets of messages that did not come back, are removed."""
+_REFUSED_HOLD_MAX_S = 30.0
+"""How long a job is held while the state store refuses its permit. No other node could start it either."""
 _CATCH_UP_S = 0.05
 """A start that is at most this late does not postpone the next one. Otherwise timer latency would lower the rate."""
 _PERMIT_VALID_S = 0.25
@@ -59,74 +38,6 @@ _POLL_MIN_S = 0.02
 _POLL_MAX_S = 1.0
 """Bounds on the pause between requests for a permit while other nodes hold all of them."""
 _OBSERVED_WEIGHT = 0.2
-
-_TICKET = attrgetter("ticket")
-
-
-def hold_or_defer(state: EngineState, jobs: Sequence[InFlightJob], now: Now, out: StepOutput) -> None:
-    """Put newly delivered jobs of limited tasks in line, and defer those whose turn is far away."""
-    t = now.monotonic
-    if t >= state.limits.sweep_at:
-        _sweep(state, t)
-    counts = Counter(job.limiter for job in state.limited)
-    for job in jobs:
-        limiter = job.limiter = _limiter_of(state, job)
-        held, known = counts[limiter], limiter.deferred.pop(job.head.id, None)
-        position = held + len(limiter.deferred)
-        if known is None:
-            job.ticket = limiter.tickets
-            limiter.tickets += 1
-        else:
-            job.ticket = known[0]
-            position = min(position, max(0, job.ticket - limiter.front))
-        closed_s, pace_s = max(0.0, limiter.next_at - t, limiter.ask_at - t), limiter.pace_s(t)
-        turn_s, line_s = closed_s + position * pace_s, closed_s + held * pace_s
-        is_near = line_s <= _REFILL_S or (turn_s <= _HOLD_S and line_s <= 2 * _HOLD_S)
-        has_capacity = held < _HELD_PER_LIMIT_MAX and (len(state.limited) < _HELD_MAX or not line_s + held)
-        if job.acked or (is_near and has_capacity):
-            job.held_at, job.release_at = t, t + _HOLD_MAX_S
-            insort(state.limited, job, key=_TICKET)
-            counts[limiter] += 1
-        else:
-            delay_s = _deferral_s(max(turn_s, line_s), position, is_cheap=state.limits.defers_cheaply)
-            _keep_ticket(limiter, job, t + delay_s)
-            out.items.append(SettleItem(job.receipt, Release(delay_s)))
-
-
-def _deferral_s(wait_s: float, position: int, *, is_cheap: bool) -> float:
-    """Return the delay of a message whose turn is `wait_s` away. It returns earlier, in case another worker is free."""
-    early_s = wait_s / 2 if wait_s > _LONG_WAIT_S or not is_cheap else min(wait_s / 2, max(1.0, wait_s / 5))
-    return max(_DEFER_MIN_S, min(early_s, max(_RECHECK_S, position / _RECHECKS_PER_S)))
-
-
-def _limiter_of(state: EngineState, job: InFlightJob) -> Limiter:
-    task, limits = job.task.name, job.task.limits
-    assert limits is not None, "only the job of a limited task has a limiter"
-    name = f"{task}:{state.limits.key_of(job.arrival.delivery.message, limits) if limits.by else ''}"
-    limiter = state.limits.limiters.get(name)
-    if limiter is None:
-        limiter = state.limits.limiters[name] = Limiter(name, task, limits)
-    limiter.limits = limits
-    return limiter
-
-
-def _keep_ticket(limiter: Limiter, job: InFlightJob, due_at: float) -> None:
-    if len(limiter.deferred) < _DEFERRED_MAX:
-        limiter.deferred[job.head.id] = (job.ticket, due_at)
-
-
-def _sweep(state: EngineState, t: float) -> None:
-    """Forget the messages that went to other nodes, and the limiters that have no effect any more."""
-    state.limits.sweep_at = t + _SWEEP_S
-    first_held = {job.limiter: job.ticket for job in reversed(state.limited)}
-    running = {job.limiter for child in state.children.values() for job in child.in_flight.values()}
-    for name, limiter in list(state.limits.limiters.items()):
-        limiter.deferred = {key: entry for key, entry in limiter.deferred.items() if entry[1] > t - _SWEEP_S}
-        first_deferred = min(limiter.deferred.values(), default=(limiter.tickets, t))[0]
-        limiter.front = min(first_deferred, first_held.get(limiter, first_deferred))
-        is_used = limiter.deferred or limiter.asked or limiter in first_held or limiter in running
-        if not is_used and max(limiter.next_at, limiter.ask_at) <= t:
-            del state.limits.limiters[name]
 
 
 def apply_limits(state: EngineState, now: Now, out: StepOutput) -> None:
@@ -142,8 +53,10 @@ def apply_limits(state: EngineState, now: Now, out: StepOutput) -> None:
         limiter, expires_at = job.limiter, job.head.expires_at
         assert limiter is not None, "a limited job must have a limiter"
         # An expired message is recorded as such on its next delivery, and so does not use a turn.
-        if state.stopping or job.release_at <= t or (expires_at is not None and expires_at <= now.wall):
-            _keep_ticket(limiter, job, t)
+        is_expired = expires_at is not None and expires_at <= now.wall
+        if state.stopping or is_expired or (job.release_at <= t and not _holds_longer(state, job, limiter, t)):
+            if not state.limits.has_lanes:
+                keep_ticket(limiter, job, t)
             hand_back(out, job)
             continue
         if job.permit_at is not None and t >= job.permit_at + _PERMIT_VALID_S:
@@ -170,7 +83,17 @@ def apply_limits(state: EngineState, now: Now, out: StepOutput) -> None:
     for pool, count in kept_slots.items():
         pool.limited_ready += count
         pool.is_reserved = count > 0 and len(pool.backlog) > _idle_slots(pool) - count
-    state.limits.is_active = bool(state.limited or state.limits.permits)
+    if state.limits.has_lanes:
+        update_lanes(state, now, out)
+    state.limits.is_active = bool(state.limited or state.limits.permits or state.limits.skipped)
+
+
+def _holds_longer(state: EngineState, job: InFlightJob, limiter: Limiter, t: float) -> bool:
+    """Extend the hold of an overdue job that waits for a permit, because it would come straight back from its lane."""
+    if not (state.limits.has_lanes and limiter.is_contended and t < job.held_at + _REFUSED_HOLD_MAX_S):
+        return False
+    job.release_at = t + HOLD_MAX_S
+    return True
 
 
 def _try_start(state: EngineState, job: InFlightJob, limiter: Limiter, now: Now, out: StepOutput) -> bool:
@@ -221,7 +144,7 @@ def _request_permits(
 ) -> int:
     """Request permits if that is due. Return how many idle slots to keep for the answer; `taken` are already kept."""
     t, limits = now.monotonic, limiter.limits
-    at = max(limiter.ask_at, limiter.next_at)
+    at = limiter.closed_until
     if limiter.asked or wanted <= 0:
         pass
     elif at > t + EPSILON_S:
@@ -292,10 +215,12 @@ def on_rate_limit(state: EngineState, event: RateLimitChanged, now: Now, out: St
     for limiter in state.limits.limiters.values():
         if limiter.task == event.task:
             limiter.limits, limiter.ask_at, limiter.observed_s, limiter.refused_since = limits, -inf, 0.0, inf
+            if limiter.lanes:
+                state.limits.changed.add(limiter)
     backlog = state.pool_of(policy).backlog
     waiting = [job for job in backlog if job.task.name == event.task and not job.is_failure_path]
     if policy.limits is not None and waiting:
         for job in waiting:
             backlog.remove(job)
             job.task = policy
-        hold_or_defer(state, waiting, now, out)
+        admit(state, waiting, now, out)

@@ -10,8 +10,9 @@ from msgspec.structs import replace
 from celeriac.core.engine.effects import FinalState, LogMessage, SettleItem
 from celeriac.core.engine.events import Arrival, Now
 from celeriac.core.engine.state import FAILURE_PATH_WAIT_S, MAIN_START_WAIT_S, EngineState, InFlightJob, StepOutput
+from celeriac.core.lanes import ORDER
 from celeriac.model.history import Cause
-from celeriac.model.message import Ack, Bury, ErrorSummary, Head, Receipt, Release, Verdict
+from celeriac.model.message import Ack, Bury, Delivery, ErrorSummary, Head, Receipt, Release, Verdict
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.states import FAILURE, REVOKED
 
@@ -99,6 +100,15 @@ def hand_back(out: StepOutput, job: InFlightJob) -> None:
         out.items.append(SettleItem(None, ACK, follow_ups=(job.arrival.delivery.message,)))
     else:
         out.items.append(SettleItem(job.arrival.delivery.receipt, BACK))
+
+
+def move_to_lane(out: StepOutput, delivery: Delivery, lane: str) -> None:
+    """Move an unstarted message to the end of a lane of its queue. A broker with lanes does that in one transaction."""
+    ordered, message = lane.startswith(ORDER), delivery.message
+    priority = None if ordered else message.priority
+    # Without the exchange, which could route it to other queues again.
+    moved = replace(message, lane=lane, ordered=ordered, priority=priority, eta_at=None, exchange="", routing_key="")
+    out.items.append(SettleItem(delivery.receipt, ACK, follow_ups=(moved,), is_move=True))
 
 
 def revoke(state: EngineState, out: StepOutput, now: Now, job: InFlightJob) -> None:

@@ -341,7 +341,7 @@ class EngineState:
         queues = (queue for pool in self.pools.values() for queue in (pool.backlog, pool.suspects))
         self.backlogs = (*queues, self.limited)
         """The backlog and the suspect queue of every pool, and the limited jobs."""
-        self.limits = LimitState()
+        self.limits = LimitState(policy.batch_max)
         self.children: dict[int, ChildState] = {}
         self.spawns: list[PendingSpawn] = []
         """Children to start."""

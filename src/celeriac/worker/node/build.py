@@ -35,9 +35,10 @@ from celeriac.worker.node.committer import Committer
 from celeriac.worker.node.consumer import BrokerConsumer
 from celeriac.worker.node.context import NodeContext
 from celeriac.worker.node.failures import FailureTrimmer
+from celeriac.worker.node.keys import configure_limits
 from celeriac.worker.node.loop import Node, NodeServices
 from celeriac.worker.node.overlaps import OverlapRenewer
-from celeriac.worker.node.permits import LimitKeys, PermitService, require_state_store
+from celeriac.worker.node.permits import PermitService, require_state_store
 from celeriac.worker.node.refusals import RefusedOutcomes
 from celeriac.worker.node.startup import log_broker_notices, open_stores, retry_until_available, revive_known
 from celeriac.worker.node.threads import LeaseOwner, LeaseRenewer
@@ -131,8 +132,7 @@ def _make_context(
     scale = facts.prefetch_scale
     scaled = replace(policy, reserve_s=policy.reserve_s * scale, hand_back_s=policy.hand_back_s * scale)
     state = new_state(scaled, host.policies)
-    state.limits.defers_cheaply = facts.atomic_commit or facts.atomic_follow_ups
-    state.limits.key_of = LimitKeys(config.results.accept)
+    configure_limits(state.limits, facts, config.results.accept)
     return NodeContext(config, tasks, broker, backend, pool, state, SystemClock())
 
 

@@ -162,6 +162,10 @@ class BrokerConsumer:
         if self._listening:
             self._listen(False)
         self._queues = queues
+        self.take_again()
+
+    def take_again(self) -> None:
+        """Do not wait for a wakeup before the next take, because it may take from more places than the last."""
         self._drained = False
         self.due_at = self._retry_at
 

@@ -15,6 +15,7 @@ import time
 from collections.abc import Sequence
 from concurrent.futures import Future
 from math import inf
+from typing import cast
 
 from msgspec import Struct
 from msgspec.structs import astuple, replace
@@ -28,7 +29,7 @@ from celeriac.logs import tasks as log_tasks
 from celeriac.logs.errors import log_server_error
 from celeriac.model.errors import SchemaTooNew
 from celeriac.model.message import Ack, Bury, Delivery, Receipt, Record, Settlement, history_of
-from celeriac.model.ports import SupportsFailures
+from celeriac.model.ports import SupportsFailures, SupportsLanes
 from celeriac.pools.spawner import Exited, Spawned
 from celeriac.wire.ipc import (
     DoneFrame,
@@ -401,6 +402,9 @@ class Node:
             self._consumer.record_start(effect.receipt)
         elif isinstance(effect, (fx.RequestPermits, fx.ReleasePermits)):
             self._services.permits.submit(effect)
+        elif isinstance(effect, fx.SkipLanes):
+            cast("SupportsLanes", self._context.broker).skip_lanes(effect.names)
+            self._consumer.take_again()
         elif isinstance(effect, fx.SpawnChild):
             self._pool.start(effect.child, effect.pool, alone=effect.alone)
         elif isinstance(effect, fx.KillChild):

@@ -1,4 +1,4 @@
-"""Cluster-wide limits, kept in the state store, and the keys of limits that depend on a task's arguments.
+"""Cluster-wide limits, kept in the state store.
 
 A global rate limit is one key that holds the latest reserved start time. A concurrency limit is one key that holds the
 number of permits of each node. Both are changed with compare-and-set. Each node also renews a key of its own, and its
@@ -8,30 +8,23 @@ permits count only while that key exists, so those of a killed node come back wh
 from __future__ import annotations
 
 import json
-import logging
 import queue
 import threading
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from math import inf
 from typing import Any
 
 from celeriac.core.engine.effects import ReleasePermits, RequestPermits
 from celeriac.core.engine.events import PermitsAnswered
-from celeriac.core.limits import LIMIT_KEY_HEADER, RESERVE_AHEAD_S, argument_key, reserve_starts
+from celeriac.core.limits import RESERVE_AHEAD_S, reserve_starts
 from celeriac.logs.errors import log_server_error
-from celeriac.model.blobs import BLOB
 from celeriac.model.ids import new_id
-from celeriac.model.message import Message
 from celeriac.model.policy import TaskLimits
 from celeriac.model.ports import AtomicKvStore, Clock, StateBackend
 from celeriac.model.run import Runnable
 from celeriac.runtime.throttle import LogOnce
-from celeriac.wire.protocol2 import decode_request
-from celeriac.wire.serialization.serializers import RUNS_CODE
 from celeriac.worker.config import WorkerApp
-
-log = logging.getLogger("celeriac.worker")
 
 _SWAPS_MAX = 16
 """Attempts at a compare-and-set. If all lose to other nodes, the request is refused and the engine asks again."""
@@ -40,33 +33,6 @@ _COUNTS_KEEP_S = 30 * 86400.0
 _RENEWALS_PER_LEASE = 3
 _RETRY_S = 0.5
 _JOIN_S = 5.0
-_KEY_CHARS_MAX = 64
-
-
-class LimitKeys:
-    """A function that returns the key of a message under `limit_by`. `accept` lists the accepted content types."""
-
-    def __init__(self, accept: Collection[str]) -> None:
-        self._accept = frozenset(accept) - RUNS_CODE
-        self._warned: set[str] = set()
-
-    def __call__(self, message: Message, limits: TaskLimits) -> str:
-        """Return the key from the arguments or, if the node cannot decode those, from the sender's header."""
-        # No malformed message may end the node. The child reports what is wrong with it.
-        if message.content_type != BLOB:
-            with suppress(Exception):
-                fields = decode_request(message, self._accept)
-                return argument_key(limits.by, fields.args, fields.kwargs)
-        with suppress(Exception):
-            return str(json.loads(message.headers)[LIMIT_KEY_HEADER])[:_KEY_CHARS_MAX].encode("ascii").decode()
-        if message.task not in self._warned:
-            self._warned.add(message.task)
-            text = (
-                "Task %s[%s]: limit_by cannot read its arguments, so all such messages share one limit; "
-                "send it through the task object, or use JSON"
-            )
-            log.warning(text, message.task, message.id, extra={"action": "limit_key_unknown"})
-        return ""
 
 
 class PermitStore:

@@ -171,7 +171,7 @@ class Observers:
 
     def settled(self, item: SettleItem, delivery: Delivery | None) -> None:
         """Report a settlement that is about to be committed."""
-        if delivery is not None and type(item.verdict) is Release and not item.verdict.crashed:
+        if delivery is not None and (item.is_move or (type(item.verdict) is Release and not item.verdict.crashed)):
             if len(self._set_aside) >= _SET_ASIDE_MAX:
                 self._set_aside.clear()
             self._set_aside.add(delivery.message.id)

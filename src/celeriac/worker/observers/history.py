@@ -131,7 +131,7 @@ class HistoryRecorder(NodeObserver):
 
     def on_settled(self, item: SettleItem, delivery: Delivery | None) -> None:
         """Record a run that was interrupted and will start again."""
-        verdict = item.verdict
+        verdict = Release() if item.is_move else item.verdict
         if type(verdict) is not Release or delivery is None:
             return
         if not verdict.after_s:  # another worker may finish the whole workflow before the next write of this one

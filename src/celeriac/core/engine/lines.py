@@ -1,0 +1,227 @@
+"""Admission to the line of limited jobs. A node holds only those that it expects to start within `_HOLD_S`.
+
+On a broker with lanes, the others wait in a lane, which the node leaves out of its claims while the line is full. On
+any other broker they are deferred: they return with a delay, and keep their ticket in case they come back to this node.
+"""
+
+from __future__ import annotations
+
+import heapq
+from bisect import insort
+from collections import Counter
+from collections.abc import Sequence
+from math import inf
+from operator import attrgetter
+
+from celeriac.core.engine.effects import SettleItem, SkipLanes
+from celeriac.core.engine.events import Delivered, Now
+from celeriac.core.engine.limiter import Limiter
+from celeriac.core.engine.settle import hand_back, move_to_lane
+from celeriac.core.engine.state import EPSILON_S, EngineState, InFlightJob, StepOutput
+from celeriac.core.lanes import lane_within
+from celeriac.model.message import Release
+
+_HOLD_S = 2.0
+"""A message is held if its turn is expected within this time."""
+HOLD_MAX_S = 5.0
+"""A job that has not started after this time is handed back, so that another node can take it."""
+_HELD_PER_LIMIT_MAX = 256
+_HELD_MAX = 1024
+"""Bounds on the held jobs, which every step scans."""
+_SWEEP_S = 2.0
+"""The interval at which unused limiters, and the tickets of messages that did not come back, are removed."""
+
+_REFILL_S = 0.5
+"""With less work than this in line, a message is held out of turn, because the ones before it may have run elsewhere."""
+_DEFER_MIN_S = 0.05
+_LONG_WAIT_S = 30.0
+"""Messages with a longer wait return less often, because each return costs a round trip through the broker."""
+_RECHECK_S = 10.0
+"""A deferred message returns within this time, so that it notices new workers and changed limits."""
+_RECHECKS_PER_S = 50.0
+"""In a long line, a message is deferred for its position divided by this, which bounds the load on the broker."""
+_DEFERRED_MAX = 100_000
+"""The number of tickets that are remembered per limit."""
+
+_TICKET = attrgetter("ticket")
+
+
+def admit(state: EngineState, jobs: Sequence[InFlightJob], now: Now, out: StepOutput) -> None:
+    """Put newly delivered jobs of limited tasks in line, and return those whose turn is far away to the broker."""
+    t, limits = now.monotonic, state.limits
+    if t >= limits.sweep_at:
+        _sweep(state, t)
+    limits.is_active = True
+    counts = Counter(job.limiter for job in state.limited)
+    for job in jobs:
+        limiter = job.limiter = _limiter_of(state, job)
+        admits = _admit_with_lanes if limits.has_lanes else _admit_or_defer
+        if admits(state, job, limiter, counts[limiter], t, out):
+            job.held_at, job.release_at = t, t + HOLD_MAX_S
+            insort(state.limited, job, key=_TICKET)
+            counts[limiter] += 1
+
+
+def _limiter_of(state: EngineState, job: InFlightJob) -> Limiter:
+    task, limits = job.task.name, job.task.limits
+    assert limits is not None, "only the job of a limited task has a limiter"
+    key = state.limits.key_of(job.arrival.delivery.message, limits) if limits.by else ""
+    limiter = state.limits.limiters.get(f"{task}:{key}")
+    if limiter is None:
+        limiter = Limiter(task, key, limits)
+        state.limits.limiters[limiter.name] = limiter
+    limiter.limits = limits
+    return limiter
+
+
+def _sweep(state: EngineState, t: float) -> None:
+    """Forget the messages that went to other nodes, and the limiters that have no effect any more."""
+    state.limits.sweep_at = t + _SWEEP_S
+    first_held = {job.limiter: job.ticket for job in reversed(state.limited)}
+    running = {job.limiter for child in state.children.values() for job in child.in_flight.values()}
+    for name, limiter in list(state.limits.limiters.items()):
+        limiter.deferred = {key: entry for key, entry in limiter.deferred.items() if entry[1] > t - _SWEEP_S}
+        first_deferred = min(limiter.deferred.values(), default=(limiter.tickets, t))[0]
+        limiter.front = min(first_deferred, first_held.get(limiter, first_deferred))
+        is_used = limiter.deferred or limiter.asked or limiter.is_skipped or limiter in first_held or limiter in running
+        if not is_used and limiter.closed_until <= t:
+            del state.limits.limiters[name]
+            state.limits.refilling.discard(limiter)
+
+
+# With lanes.
+
+
+def _admit_with_lanes(
+    state: EngineState, job: InFlightJob, limiter: Limiter, held: int, t: float, out: StepOutput
+) -> bool:
+    """Return whether a job is held. If not, it goes to a lane of its limiter, or stays first in its ordered lane."""
+    limits, delivery = state.limits, job.arrival.delivery
+    message = delivery.message
+    is_in_lane = message.ordered or message.lane.startswith(limiter.lane)
+    if not is_in_lane and (delivery.crashes or delivery.history):  # a move would erase these
+        return _admit_or_defer(state, job, limiter, held, t, out)
+    lane = message.lane if is_in_lane else lane_within(limiter.lane, message.lane)
+    if is_in_lane and lane in limiter.lanes:
+        limits.passed -= 1
+    limits.changed.add(limiter)
+    if job.acked or (held < _line_max(state, limiter, held, t) and (is_in_lane or lane not in limiter.lanes)):
+        job.ticket = limiter.take_ticket()
+        if message.ordered and not limiter.is_skipped:  # its next message may be of another task
+            limiter.lanes.discard(lane)
+        return True
+    if is_in_lane:
+        hand_back(out, job)
+    else:
+        move_to_lane(out, delivery, lane)
+    limiter.lanes.add(lane)
+    if limiter.is_skipped and lane not in limits.skipped:
+        limits.skipped.add(lane)
+        limits.has_new_skips = True
+    return False
+
+
+def _line_max(state: EngineState, limiter: Limiter, held: int, t: float) -> int:
+    """Return how many jobs of a limiter may be held now, when `held` already are."""
+    closed_s, pace_s = max(0.0, limiter.closed_until - t - EPSILON_S), limiter.pace_s(t)
+    if closed_s > _HOLD_S or (len(state.limited) >= _HELD_MAX and closed_s + held):
+        return 0
+    starts = 1 + (_HOLD_S - closed_s) / pace_s if pace_s else inf
+    return int(min(starts, limiter.limits.concurrency_max or inf, _HELD_PER_LIMIT_MAX))
+
+
+def note_claim(state: EngineState, event: Delivered) -> None:
+    """Learn from a claim that is about to be admitted. If it is short, the lanes that it could take from are empty."""
+    limits = state.limits
+    limits.passed += len(event.arrivals)
+    limits.is_active = True
+    if len(event.arrivals) < state.asked:
+        # Messages without a lane may be younger than those that came from it.
+        taken = {arrival.delivery.message.lane for arrival in event.arrivals}
+        for limiter in limits.refilling:
+            limiter.lanes &= taken if "" in taken else set()
+        limits.refilling = {limiter for limiter in limits.refilling if limiter.lanes}
+
+
+def update_lanes(state: EngineState, now: Now, out: StepOutput) -> None:
+    """Skip the lanes of full lines, reopen those of half-empty ones, and size the next claim so that it fits."""
+    t, limits = now.monotonic, state.limits
+    counts = Counter(job.limiter for job in state.limited if job.limiter is not None)
+    # Only these can have changed, of perhaps many thousands.
+    changed, limits.changed = limits.changed.union(counts), set(counts)
+    while limits.reopenings and limits.reopenings[0][0] <= t + EPSILON_S:
+        limiter = limits.limiters.get(heapq.heappop(limits.reopenings)[1])
+        if limiter is not None:
+            limiter.reopen_at = inf
+            changed.add(limiter)
+    for limiter in changed:
+        if limiter.lanes or limiter.is_skipped:
+            _skip_or_reopen(state, limiter, counts[limiter], t)
+        else:
+            limits.refilling.discard(limiter)
+    if limits.has_new_skips:
+        limits.has_new_skips = False
+        out.effects.append(SkipLanes(frozenset(limits.skipped)))
+    if limits.reopenings:
+        limits.wake_at = min(limits.wake_at, limits.reopenings[0][0])
+    # Each lane may get an equal share of a claim, or all of it. Other messages enlarge the claim as they come, so
+    # that a lane that has turned out to be empty does not slow them down.
+    limits.claim_max = state.policy.batch_max
+    if limits.refilling and max(len(limits.refilling), limits.passed) < limits.claim_max:
+        room = min(_line_max(state, each, counts[each], t) - counts[each] for each in limits.refilling)
+        limits.claim_max = min(limits.claim_max, max(1, room) * len(limits.refilling) + max(0, limits.passed))
+
+
+def _skip_or_reopen(state: EngineState, limiter: Limiter, held: int, t: float) -> None:
+    limits, line_max = state.limits, _line_max(state, limiter, held, t)
+    if held < line_max and (not limiter.is_skipped or held <= line_max // 2):
+        if limiter.is_skipped:
+            limits.skipped -= limiter.lanes
+            limiter.is_skipped, limits.has_new_skips, limits.passed = False, True, 0
+        limits.refilling.add(limiter)
+        return
+    if not limiter.is_skipped:
+        limits.refilling.discard(limiter)
+        limits.skipped |= limiter.lanes
+        limiter.is_skipped = limits.has_new_skips = True
+    until = limiter.closed_until
+    at = until - _HOLD_S if until - _HOLD_S > t + EPSILON_S else until
+    if not held and at < limiter.reopen_at:
+        limiter.reopen_at = at
+        heapq.heappush(limits.reopenings, (at, limiter.name))
+
+
+# Without lanes.
+
+
+def _admit_or_defer(
+    state: EngineState, job: InFlightJob, limiter: Limiter, held: int, t: float, out: StepOutput
+) -> bool:
+    """Return whether a job is held. If not, it returns to the broker until shortly before its turn."""
+    known = limiter.deferred.pop(job.head.id, None)
+    position = held + len(limiter.deferred)
+    if known is None:
+        job.ticket = limiter.take_ticket()
+    else:
+        job.ticket = known[0]
+        position = min(position, max(0, job.ticket - limiter.front))
+    closed_s, pace_s = max(0.0, limiter.closed_until - t), limiter.pace_s(t)
+    turn_s, line_s = closed_s + position * pace_s, closed_s + held * pace_s
+    is_near = line_s <= _REFILL_S or (turn_s <= _HOLD_S and line_s <= 2 * _HOLD_S)
+    has_capacity = held < _HELD_PER_LIMIT_MAX and (len(state.limited) < _HELD_MAX or not line_s + held)
+    if job.acked or (is_near and has_capacity):
+        return True
+    # It returns early, in case another worker is free.
+    wait_s = max(turn_s, line_s)
+    is_rare = wait_s > _LONG_WAIT_S or not state.limits.defers_cheaply
+    early_s = wait_s / 2 if is_rare else min(wait_s / 2, max(1.0, wait_s / 5))
+    delay_s = max(_DEFER_MIN_S, min(early_s, max(_RECHECK_S, position / _RECHECKS_PER_S)))
+    keep_ticket(limiter, job, t + delay_s)
+    out.items.append(SettleItem(job.receipt, Release(delay_s)))
+    return False
+
+
+def keep_ticket(limiter: Limiter, job: InFlightJob, due_at: float) -> None:
+    """Remember the place in line of a job that returns to the broker."""
+    if len(limiter.deferred) < _DEFERRED_MAX:
+        limiter.deferred[job.head.id] = (job.ticket, due_at)

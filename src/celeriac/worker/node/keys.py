@@ -1,0 +1,82 @@
+"""The keys that a node reads from the arguments of a message: those of `limit_by` and `ordered_by`."""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Collection
+from contextlib import suppress
+
+from celeriac.core.engine.limiter import LimitState
+from celeriac.core.lanes import LANE_HEADER, ORDER, is_lane_of, rule_lane
+from celeriac.core.limits import LIMIT_KEY_HEADER, argument_key
+from celeriac.model.blobs import BLOB
+from celeriac.model.facts import BrokerFacts
+from celeriac.model.message import LANE_CHARS_MAX, Message
+from celeriac.model.policy import LaneRule, TaskLimits
+from celeriac.wire.protocol2 import decode_request
+from celeriac.wire.serialization.serializers import RUNS_CODE
+
+log = logging.getLogger("celeriac.worker")
+
+_KEY_CHARS_MAX = 64
+
+
+def configure_limits(limits: LimitState, facts: BrokerFacts, accept: Collection[str]) -> None:
+    """Tell the engine what the broker can do for limits, and how to read the keys of a message."""
+    keys = MessageKeys(accept)
+    limits.key_of, limits.lane_of = keys.limit_key, keys.ordered_lane
+    limits.defers_cheaply = facts.atomic_commit or facts.atomic_follow_ups
+    limits.has_lanes = facts.lanes == "ordered"
+
+
+class MessageKeys:
+    """Reads keys from the arguments or, if the node cannot decode those, from the sender's header.
+
+    No malformed message may end the node, so errors are suppressed. The child reports what is wrong with it.
+
+    Args:
+        accept: The accepted content types.
+    """
+
+    def __init__(self, accept: Collection[str]) -> None:
+        self._accept = frozenset(accept) - RUNS_CODE
+        self._warned: set[tuple[str, str]] = set()
+
+    def limit_key(self, message: Message, limits: TaskLimits) -> str:
+        """Return the key of a message under `limit_by`."""
+        if message.content_type != BLOB:
+            with suppress(Exception):
+                fields = decode_request(message, self._accept)
+                return argument_key(limits.by, fields.args, fields.kwargs)
+        with suppress(Exception):
+            return str(json.loads(message.headers)[LIMIT_KEY_HEADER])[:_KEY_CHARS_MAX].encode("ascii").decode()
+        text = (
+            "limit_by cannot read its arguments, so all such messages share one limit; "
+            "send it through the task object, or use JSON"
+        )
+        self._warn(message, "limit_key_unknown", text)
+        return ""
+
+    def ordered_lane(self, message: Message, rule: LaneRule) -> str:
+        """Return the lane of a message under `ordered_by`, which it was not sent to."""
+        example = f"order_key={{{', '.join(f'{name!r}: ...' for name in rule.names)}}}"
+        if message.lane.startswith(ORDER):
+            text = f"its order_key is not that of ordered_by, so it takes its place only now; send it with {example}"
+            self._warn(message, "order_key_differs", text)
+        if message.content_type != BLOB:
+            with suppress(Exception):
+                fields = decode_request(message, self._accept)
+                return rule_lane(rule, fields.args, fields.kwargs)
+        with suppress(Exception):
+            lane: str = json.loads(message.headers)[LANE_HEADER]
+            if is_lane_of(rule, lane) and len(lane) <= LANE_CHARS_MAX and all("!" <= each <= "~" for each in lane):
+                return lane
+        text = f"ordered_by cannot read its key, so all such messages share one lane; send it with {example}"
+        self._warn(message, "order_key_unknown", text)
+        return rule_lane(rule, (), dict.fromkeys(rule.names))
+
+    def _warn(self, message: Message, action: str, text: str) -> None:
+        if (message.task, action) not in self._warned:
+            self._warned.add((message.task, action))
+            log.warning("Task %s[%s]: %s", message.task, message.id, text, extra={"action": action})
