@@ -22,6 +22,7 @@ from conformance import (  # noqa: F401 - they plant more
     mutants_bus_and_kv,
     mutants_costs,
     mutants_failures,
+    mutants_lanes,
 )
 from conformance.mutants import MUTANTS, Bus, SqliteBus
 from conformance.mutants_chords import MemoryChords, SqliteChords
