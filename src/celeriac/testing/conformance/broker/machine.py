@@ -9,14 +9,16 @@ from typing import ClassVar
 
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
+from msgspec.structs import replace
 
 from celeriac.model.message import Ack, Bury, Claim, Message, Priority, Release, Settlement, Verdict
-from celeriac.model.ports import Broker, BrokerAdmin
+from celeriac.model.ports import Broker, BrokerAdmin, SupportsLanes
 from celeriac.testing.conformance.base import prompt_s
 from celeriac.testing.conformance.broker.base import NEVER_S, BrokerTestBase
 from celeriac.testing.conformance.broker.model import ReferenceBroker
 
 _QUEUES = ("alpha", "beta")
+_LANES = ("fair-1", "fair-2", "ordered-1", "ordered-2")
 _VERDICTS: tuple[Verdict, ...] = (
     Ack(),
     Release(),
@@ -68,9 +70,13 @@ class BrokerMachine(RuleBasedStateMachine):
         for queue in self.model.paused & set(_QUEUES):
             self._admin.pause(queue, False)
         self.model.paused.clear()
+        if self._has_lanes():
+            self.skip_lanes(frozenset())
         while self.model.deliverable(_QUEUES):
             deliveries = self.broker.take(_QUEUES, 50, prompt_s())
             self.model.delivered(_QUEUES, 50, deliveries)
+            if ordered := [Settlement(each.receipt, Ack()) for each in deliveries if each.message.ordered]:
+                assert list(self.broker.settle(ordered).stale) == self.model.settle(ordered)
         assert not self.broker.take(_QUEUES, 50, 0.0), "more messages were delivered than published"
 
     @property
@@ -80,6 +86,9 @@ class BrokerMachine(RuleBasedStateMachine):
 
     def _has_admin(self) -> bool:
         return isinstance(self.broker, BrokerAdmin)
+
+    def _has_lanes(self) -> bool:
+        return self.broker.facts.lanes == "ordered"
 
     def _message(self, queue: str, priority: Priority, far: bool) -> Message:
         self._count += 1
@@ -108,6 +117,40 @@ class BrokerMachine(RuleBasedStateMachine):
             message = self._message(queue, None, far=False)
             self.broker.publish([message])
             self.model.publish([message])
+
+    @precondition(_has_lanes)
+    @rule(queue=_a_queue, lanes=st.lists(st.sampled_from(_LANES), min_size=1, max_size=8), number=st.integers(0, 29))
+    def publish_to_lanes(self, queue: str, lanes: Sequence[str], number: int) -> None:
+        """Publish a batch to lanes. Some batches have a priority where the lane is not ordered."""
+        batch: list[Message] = []
+        for lane in lanes:
+            ordered = lane.startswith("ordered")
+            priority = None if ordered or number > 9 else self._priority(number)
+            batch.append(replace(self._message(queue, priority, far=False), lane=lane, ordered=ordered))
+        self.broker.publish(batch)
+        self.model.publish(batch)
+
+    @precondition(_has_lanes)
+    @rule(names=st.frozensets(st.sampled_from(_LANES), max_size=2))
+    def skip_lanes(self, names: frozenset[str]) -> None:
+        """Replace the lanes that takes leave out."""
+        assert isinstance(self.broker, SupportsLanes)
+        self.broker.skip_lanes(names)
+        self.model.skipped_lanes = names
+
+    @precondition(_has_lanes)
+    @rule(queues=_some_queues, index=_an_index, far=st.booleans())
+    def take_and_retry(self, queues: list[str], index: int, far: bool) -> None:
+        """Take, then acknowledge a message of a lane with a follow-up that has its id."""
+        self.take(queues, 2)
+        held = [each for each in self.model.entries.values() if each.state == "claimed" and each.message.lane]
+        if held:
+            entry = held[index % len(held)]
+            retry = replace(
+                entry.message, body=entry.message.body + b"+", eta_at=time.time() + NEVER_S if far else None
+            )
+            settlements = [Settlement(entry.receipt, Ack(), (), (retry,))]
+            assert list(self.broker.settle(settlements).stale) == self.model.settle(settlements)
 
     @rule(queues=_some_queues, limit=_a_limit)
     def take(self, queues: list[str], limit: int) -> None:
@@ -168,7 +211,10 @@ class BrokerMachine(RuleBasedStateMachine):
         """Revive one dead letter, or all of them."""
         dead = self.model.dead()
         names = dead if every or not dead else [dead[index % len(dead)]]
-        assert self._admin.revive(names) == self.model.revive(names)
+        # The contract does not say in which order the letters of one call join an ordered lane.
+        is_ordered = any(self.model.entries[name].message.ordered for name in names)
+        for batch in [[name] for name in names] if is_ordered else [names]:
+            assert self._admin.revive(batch) == self.model.revive(batch)
 
     @rule(reopen=st.booleans())
     def extend(self, reopen: bool) -> None:

@@ -19,6 +19,8 @@ from celeriac.model.message import Ack, Bury, Delivery, Depth, Message, Receipt,
 _NAMES = {"low": 2, "normal": 5, "high": 8}
 """Levels of the named priorities. Only their order matters."""
 _UNSET = {"normal": 5, "first": 8, "last": 0}
+_TURNS_AHEAD_MAX = 5
+"""How often a lane may be served while another one waits. One claim may take this many as its share."""
 
 
 @dataclass
@@ -36,6 +38,8 @@ class ReferenceMessage:
     """Whether its last verdict counted a crash."""
     unordered: bool = False
     """True if the contract no longer fixes the message's position, because it was revived."""
+    passed_over_by: list[str] = field(default_factory=list)
+    """The lanes of its queue and priority that were served while it could have been, since its lane's last turn."""
 
 
 @dataclass
@@ -51,6 +55,7 @@ class ReferenceBroker:
     entries: dict[str, ReferenceMessage] = field(default_factory=dict)
     paused: set[str] = field(default_factory=set)
     cancelled: set[str] = field(default_factory=set)
+    skipped_lanes: frozenset[str] = frozenset()
     receipts: list[Receipt] = field(default_factory=list)
     """Every receipt issued so far."""
     _last_position: int = 0
@@ -69,13 +74,31 @@ class ReferenceBroker:
     def deliverable(self, queues: Sequence[str]) -> list[ReferenceMessage]:
         """Return the messages that a take from `queues` may deliver."""
         open_queues = set(queues) - self.paused
-        return [each for each in self.entries.values() if each.state == "ready" and each.message.queue in open_queues]
+        return [
+            each
+            for each in self.entries.values()
+            if each.state == "ready"
+            and each.message.queue in open_queues
+            and each.message.lane not in self.skipped_lanes
+            and not self._is_blocked(each)
+        ]
+
+    def _is_blocked(self, entry: ReferenceMessage) -> bool:
+        """Return whether an earlier message of its ordered lane has not ended."""
+        lane = entry.message.queue, entry.message.lane
+        return entry.message.ordered and any(
+            (each.message.queue, each.message.lane) == lane and each.state != "dead" and each.position < entry.position
+            for each in self.entries.values()
+        )
 
     def delivered(self, queues: Sequence[str], limit: int, deliveries: Sequence[Delivery], must: bool = True) -> None:
         """Check and record the deliveries that the broker returned for a take."""
         assert len(deliveries) <= limit, f"{len(deliveries)} deliveries for a limit of {limit}"
         if must and self.deliverable(queues):
             assert deliveries, "nothing was delivered although messages are ready"
+        for entry in self.entries.values():
+            if entry.message.lane in self.skipped_lanes:
+                entry.passed_over_by.clear()
         for delivery in deliveries:
             self._deliver(delivery, queues)
 
@@ -84,13 +107,26 @@ class ReferenceBroker:
         entry = self.entries.get(name)
         assert entry is not None, f"{name} was delivered, but it is not in the store"
         ready = self.deliverable(queues)
-        assert entry in ready, f"{name} was delivered, but it is {entry.state} or its queue is paused or not requested"
+        assert entry in ready, (
+            f"{name} was delivered, but it is {entry.state} or its queue or lane is not open to the take"
+        )
         rivals = [each for each in ready if each.message.queue == entry.message.queue and each is not entry]
         for rival in rivals:
             assert self.level(rival) <= self.level(entry), f"{rival.message.id} goes before {name} by priority"
             same_level = self.level(rival) == self.level(entry)
-            if self.facts.ordered and same_level and not (rival.unordered or entry.unordered):
+            same_lane = rival.message.lane == entry.message.lane
+            if same_level and not same_lane:
+                rival.passed_over_by.append(entry.message.lane)
+                turns = rival.passed_over_by.count(entry.message.lane)
+                assert turns <= _TURNS_AHEAD_MAX, (
+                    f"the lane of {name} had {turns} turns while {rival.message.id} waited"
+                )
+            elif same_level:
+                rival.passed_over_by.clear()
+            if self.facts.ordered and same_level and same_lane and not (rival.unordered or entry.unordered):
                 assert rival.position > entry.position, f"{rival.message.id} was published before {name}"
+        entry.passed_over_by.clear()
+        assert delivery.message.lane == entry.message.lane, f"the lane of {name} changed"
         assert delivery.message.body == entry.message.body, f"the body of {name} changed"
         old = entry.receipt
         assert delivery.receipt not in self.receipts, f"the receipt of {name} was issued before"
@@ -127,15 +163,19 @@ class ReferenceBroker:
         stale: list[Receipt] = []
         back: list[ReferenceMessage] = []
         for settlement in settlements:
+            entry = None
             if settlement.receipt is not None:
                 entry = self.claimed_entry(settlement.receipt)
                 if entry is None:
                     stale.append(settlement.receipt)
                     continue
                 self._settle_entry(entry, settlement)
-                if entry.state == "ready":
+                if entry.state == "ready" and not entry.message.ordered:
                     back.append(entry)
             self.publish(settlement.follow_ups)
+            for message in settlement.follow_ups:
+                if entry is not None and message.ordered and message.id == entry.message.id:
+                    self.entries[message.id].position = entry.position
         self._requeue(back)
         return stale
 
@@ -198,6 +238,9 @@ class ReferenceBroker:
         chosen = set(ids) & set(self.dead())
         for name in chosen:
             entry = self.entries[name]
+            if entry.message.ordered and entry.state == "dead":
+                self._last_position += 1
+                entry.position = self._last_position
             entry.state, entry.crashes, entry.unordered = "ready", 0, True
         return len(chosen)
 
