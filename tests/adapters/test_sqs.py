@@ -4,7 +4,7 @@ from contextlib import closing
 
 import pytest
 
-from adapters import harness
+from adapters import harness, test_s3
 from celeriac import Celeriac
 from celeriac.model.errors import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
 from celeriac.model.history import Cause
@@ -46,6 +46,29 @@ def message(name, queue, **fields):
 @pytest.mark.parametrize(("url", "given", "lease_s"), [("sqs://", None, 30), ("sqs://", 4, 4), ("memory://", None, 6)])
 def test_the_default_lease_is_longer_than_on_other_brokers(url, given, lease_s):
     assert worker_lease_s(Celeriac(broker=url, worker_lease_s=given, set_as_current=False).conf) == lease_s
+
+
+@pytest.mark.parametrize(
+    ("queue", "properties", "group"),
+    [("q", b"", "fair:a"), ("q", b'{"MessageGroupId": "own"}', "own"), ("q.fifo", b"", "default")],
+)
+def test_the_lane_is_the_group_on_a_standard_queue_also_after_a_release(tmp_path, queue, properties, group):
+    with opened(SYSTEM.fresh(tmp_path)) as broker:
+        assert broker.facts.lanes == "fair"
+        broker.publish([message("a", queue, lane="fair:a", properties=properties)])
+        for verdict in (Release(), Ack()):
+            (got,) = eventually(lambda: broker.take([queue], 1, 0.1))
+            assert (broker._claims[got.receipt.key].received.handle.group, got.message.lane) == (group, "")
+            broker.settle([Settlement(got.receipt, verdict)])
+
+
+def test_arguments_beyond_the_size_limit_travel_through_s3(tmp_path):
+    blobs = {**test_s3.SYSTEM.fresh(tmp_path), "task_blob_store": "s3://", "task_blob_bytes_min": 100_000}
+    del blobs["result_backend"]
+    with harness.staged(tmp_path, **SYSTEM.fresh(tmp_path), **blobs) as stage:
+        result = stage.task("add", "x" * 2_000_000, "y").delay()
+        stage.worker()
+        assert result.get(harness.WAIT_S) == "x" * 2_000_000 + "y"
 
 
 def test_a_fifo_queue_keeps_its_order_and_a_delayed_message_does_not_block_it(tmp_path):

@@ -23,6 +23,7 @@ from typing import Any, NamedTuple, cast
 
 from botocore import exceptions  # pyright: ignore[reportMissingImports]
 from botocore.config import Config  # pyright: ignore[reportMissingImports]
+from msgspec import structs
 
 from celeriac.adapters.base.aws import classify, error_code, make_session
 from celeriac.adapters.base.dead_letters import DEAD_QUEUE, PARKED_QUEUE
@@ -46,7 +47,9 @@ _POLICY_CACHE_S = 60.0
 _UNWANTED_S = 1.0
 """A long poll cannot be cancelled. A message that it brings is handed back if nobody takes it within this time."""
 _CONNECTIONS_MAX = 100
-_TRAITS = Traits("sqs", "replicas", delay_max_s=900.0, message_bytes_max=_BYTES_MAX, poll_s=1.0, prefetch_scale=10.0)
+_TRAITS = Traits(
+    "sqs", "replicas", delay_max_s=900.0, message_bytes_max=_BYTES_MAX, poll_s=1.0, prefetch_scale=10.0, fair_lanes=True
+)
 _TASK_QUEUES_ONLY = re.compile(r"Redrive|Fifo|Deduplication")
 """The attributes that are not for dead letters: listing them is a receive, and their queues are standard ones."""
 _NO_QUEUE = re.compile(r"NonExistentQueue|QueueDoesNotExist")
@@ -60,6 +63,13 @@ class _Policy(NamedTuple):
     redrives: bool
     visibility_s: int
     read_at: float
+
+
+class _Handle(str):
+    """A receipt handle, and the group of its message."""
+
+    __slots__ = ("group",)
+    group: str
 
 
 class SqsBroker(SimpleBroker):
@@ -326,6 +336,11 @@ class SqsBroker(SimpleBroker):
                 error = StoreRejected if failed["SenderFault"] else StoreUnavailable
                 raise error(f"SQS refused a message for {queue!r}: {failed['Code']}: {failed.get('Message', '')}")
 
+    def _move(self, queue: str, handle: Any, target: str, message: QueueItem) -> bool:
+        if message.message is not None:  # the envelope has no lane, and the copy must stay in it
+            message = message._replace(message=structs.replace(message.message, lane=handle.group))
+        return super()._move(queue, handle, target, message)
+
     def _receive(self, queue: str, limit: int, lease_s: float, wait_s: float) -> Sequence[Received]:
         if queue in self._long_polls and queue not in self._unblocked:
             return ()
@@ -350,14 +365,16 @@ class SqsBroker(SimpleBroker):
             MaxNumberOfMessages=limit,
             VisibilityTimeout=math.ceil(lease_s),
             WaitTimeSeconds=wait_s,
-            AttributeNames=["ApproximateReceiveCount"],
+            AttributeNames=["ApproximateReceiveCount", "MessageGroupId"],
         )
         got: list[Received] = []
         for each in reply.get("Messages", ()):
             count = int(each["Attributes"]["ApproximateReceiveCount"])
             if count > 2 and self._policy(queue).redrives:
                 count = 2  # the earlier receives may have been failures, and the policy limits them
-            got.append(Received(each["ReceiptHandle"], _data_of(each["Body"]), count))
+            handle = _Handle(each["ReceiptHandle"])
+            handle.group = each["Attributes"].get("MessageGroupId", "")
+            got.append(Received(handle, _data_of(each["Body"]), count))
         return got
 
     def _ack(self, queue: str, handles: Sequence[Any]) -> Collection[Any]:
@@ -406,6 +423,8 @@ def _entry_of(outgoing: QueueItem, is_fifo: bool) -> dict[str, Any]:
     entry = {"MessageBody": text}
     if "MessageGroupId" in properties:
         entry["MessageGroupId"] = str(properties["MessageGroupId"])
+    elif message is not None and message.lane and not is_fifo:  # on a FIFO queue, it would change the order
+        entry["MessageGroupId"] = message.lane
     if not is_fifo:
         return {**entry, "DelaySeconds": math.ceil(outgoing.delay_s)} if outgoing.delay_s else entry
     if message is not None and (message.eta_at or 0.0) > time.time():

@@ -37,6 +37,8 @@ class Traits(NamedTuple):
     """Whether `_count` also counts delayed and claimed messages."""
     prefetch_scale: float = 1.0
     """As in `BrokerFacts`."""
+    fair_lanes: bool = False
+    """Whether `_send` tells the server the lane of each message."""
 
 
 class QueueItem(NamedTuple):

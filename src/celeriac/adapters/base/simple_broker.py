@@ -135,6 +135,7 @@ class SimpleBroker(QueueHooks):
             pauses=self.state.has_store,
             depth_counts_all=traits.depth_counts_all,
             prefetch_scale=traits.prefetch_scale,
+            lanes="fair" if traits.fair_lanes else "none",
             # Without native delays, a delayed message is an ordinary one until a worker receives it.
             purges_delayed=kind._purge is not QueueHooks._purge or not traits.delay_max_s,  # noqa: SLF001 - our own class
             peeks=kind._peek is not QueueHooks._peek,  # noqa: SLF001 - our own class
