@@ -360,7 +360,7 @@ def documented_row(system: System) -> str:
     cells.append(survives[facts.durability])
     if system.role == "broker":
         limit = facts.body_bytes_max
-        cells += [facts.lease, "yes" if facts.ordered else "no", str(facts.priorities)]
+        cells += [facts.lease, "yes" if facts.ordered else "no", str(facts.priorities), facts.lanes]
     else:
         limit, is_atomic = facts.value_bytes_max, isinstance(adapter, AtomicKvStore)
         cells += ["automatic" if facts.expires else "by cleanup", "yes" if is_atomic else "no"]
