@@ -15,7 +15,7 @@ from celeriac.adapters.base.versions import StoreTooNew
 from celeriac.adapters.sql import chords, kv, schema, sorted_keys
 from celeriac.adapters.sql.database import BATCH_ROWS, BulkInsert, Database
 from celeriac.adapters.sql.deadlines import Timeout
-from celeriac.adapters.sql.dialects import POSTGRESQL, STALL_S
+from celeriac.adapters.sql.dialects import ORACLE, POSTGRESQL, STALL_S
 from celeriac.adapters.sql.listener import Listener
 from celeriac.adapters.sql.results import Results, result_channel
 from celeriac.adapters.sql.watch import SqlWatch
@@ -175,9 +175,10 @@ class SqlBackend:
         self.sql_tables.require(component, self.database.fixed_timeout)
         return self.database
 
-    def _write(self, body: Callable[..., T], *args: Any) -> T:
+    def _write(self, body: Callable[..., T], *args: Any, is_one_statement: bool = False) -> T:
         """Run a transaction on keys or chords. Once a minute, also delete a batch of those that have expired."""
-        result = self._own().write(body, *args, timeout=self.database.fixed_timeout)
+        run = self._own().execute if is_one_statement else self._own().write
+        result = run(body, *args, timeout=self.database.fixed_timeout)
         now = time.monotonic()
         if now >= self._clean_at:
             self._clean_at = now + _CLEAN_EACH_S
@@ -258,7 +259,7 @@ class SqlBackend:
     def add_if_absent(self, key: str, value: bytes, ttl_s: float | None) -> bool:
         """Set `key` unless it exists, and return whether it was set."""
         check_entry(key, value, ttl_s)
-        return self._write(kv.compare_and_set, key, None, value, ttl_s)
+        return self.compare_and_set(key, None, value, ttl_s)
 
     def incr(self, key: str, by: int, ttl_s: float | None) -> int:
         """Add `by` to the counter at `key` and return the new value. Only the first increment sets the lifetime."""
@@ -269,6 +270,11 @@ class SqlBackend:
     def compare_and_set(self, key: str, old: bytes | None, new: bytes | None, ttl_s: float | None) -> bool:
         """Set `key` to `new` if its value is `old`, and return whether it was. None means a missing key."""
         check_swap(key, new, ttl_s)
+        family = self.database.family
+        if old is not None and new is not None and family != ORACLE:  # Oracle cannot compare large values
+            return self._write(kv.replace_value, key, old, new, ttl_s, is_one_statement=True)
+        if old is None and new is not None and ttl_s is not None and family == POSTGRESQL:
+            return self._write(kv.add_on_postgresql, key, new, ttl_s, is_one_statement=True)
         return self._write(kv.compare_and_set, key, old, new, ttl_s)
 
 

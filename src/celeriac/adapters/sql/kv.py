@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import cache
+from typing import Any
 
 import sqlalchemy as sa
 
@@ -13,6 +15,10 @@ from celeriac.adapters.sql.schema import kv
 from celeriac.runtime.batches import batched
 
 _IS_ALIVE = kv.c.expires_at > NOW
+_EXPIRY = NOW + sa.bindparam("ttl_s", type_=kv.c.expires_at.type)
+_MATCHES = (kv.c.name == sa.bindparam("key"), kv.c.data == sa.bindparam("old"), _IS_ALIVE)
+_REPLACE = kv.update().where(*_MATCHES).values(data=sa.bindparam("new"), expires_at=_EXPIRY)
+_REPLACE_FOR_EVER = _REPLACE.values(expires_at=expiry(None))
 
 
 def get_many(conn: sa.Connection, keys: Sequence[str]) -> list[bytes | None]:
@@ -55,6 +61,30 @@ def compare_and_set(conn: sa.Connection, key: str, old: bytes | None, new: bytes
     elif old is not None:
         delete_many(conn, [key])
     return True
+
+
+def replace_value(conn: sa.Connection, key: str, old: bytes, new: bytes, ttl_s: float | None) -> bool:
+    """Do what `compare_and_set` does for two values, in one statement."""
+    values = {"key": key.encode(), "old": old, "new": new}
+    if ttl_s is None:
+        return bool(conn.execute(_REPLACE_FOR_EVER, values).rowcount)
+    return bool(conn.execute(_REPLACE, {**values, "ttl_s": float(ttl_s)}).rowcount)
+
+
+def add_on_postgresql(conn: sa.Connection, key: str, new: bytes, ttl_s: float) -> bool:
+    """Do what `compare_and_set` does for a missing key, in one statement."""
+    return conn.execute(_add_statement(), {"key": key.encode(), "new": new, "ttl_s": float(ttl_s)}).first() is not None
+
+
+@cache
+def _add_statement() -> Any:
+    from sqlalchemy.dialects.postgresql import insert  # slow to import
+
+    statement = insert(kv).values(name=sa.bindparam("key"), data=sa.bindparam("new"), expires_at=_EXPIRY)
+    changes = {"data": statement.excluded.data, "expires_at": statement.excluded.expires_at}
+    return statement.on_conflict_do_update(index_elements=[kv.c.name], set_=changes, where=~_IS_ALIVE).returning(
+        kv.c.expires_at
+    )
 
 
 def incr(conn: sa.Connection, key: str, by: int, ttl_s: float | None) -> int:
