@@ -14,7 +14,17 @@ from support.paths import ROOT
 PACKAGE = ROOT / "src" / "celeriac"
 
 PUBLIC_MODULES = frozenset(
-    {"backends", "compression", "concurrency", "exceptions", "serialization", "signals", "bootsteps", "states"}
+    {
+        "backends",
+        "compression",
+        "concurrency",
+        "durable",
+        "exceptions",
+        "serialization",
+        "signals",
+        "bootsteps",
+        "states",
+    }
 )
 """Modules with Celery's names, for users to import. With ``celeriac`` itself they form the layer ``public``."""
 

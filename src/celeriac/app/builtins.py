@@ -13,9 +13,12 @@ from celeriac.canvas.maps import chunks
 from celeriac.canvas.signature import Signature
 from celeriac.client.protocols import AppLike
 from celeriac.execution.chords import retry_backend_call
-from celeriac.model.errors import BackendUnavailable, ChordError
+from celeriac.model.durable import CALLER_HEADER, NOTIFY_TASK
+from celeriac.model.errors import BackendUnavailable, BrokerUnavailable, ChordError, EncodeError, TaskError
 from celeriac.model.states import PROPAGATE_STATES, SUCCESS
 from celeriac.result import AsyncResult, ResultBase, ResultSet, result_from_tuple
+from celeriac.wire.exceptions import caught_error_record
+from celeriac.wire.serialization.serializers import JSON
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
@@ -27,6 +30,9 @@ def add_built_in_tasks(app: Celeriac) -> None:
         app.task(name=f"celery.{name}", bind=True, typing=False)(body)
     options = {"max_retries": None, "ignore_result": True, "store_errors_even_if_ignored": True}
     app.task(name="celery.chord_unlock", bind=True, typing=False, **options)(_chord_unlock)
+    options = {"max_retries": None, "ignore_result": True, "acks_late": True, "reject_on_worker_lost": True}
+    retries = {"autoretry_for": (BackendUnavailable, BrokerUnavailable), "retry_backoff": True, "retry_backoff_max": 30}
+    app.task(name=NOTIFY_TASK, bind=True, typing=False, keep_failures=True, **options, **retries)(_notify)
 
 
 def _accumulate(_self: Task[Any, Any], *args: Any, index: int | None = None) -> Any:
@@ -116,6 +122,21 @@ def _header_values(result: ResultBase) -> Any:
         cause = f"raised {result.result!r}" if state in PROPAGATE_STATES else f"is still {state} after max_retries"
         raise ChordError(f"Dependency {result.id} {cause}")
     return result.result
+
+
+def _notify(self: Task[Any, Any], value: Any = None, has_failed: bool = False) -> None:
+    """Pass the outcome of `durable.call` to its caller. A Celery worker reports a failure by the id of its task."""
+    from celeriac.client.journals import notify  # imported lazily: rarely needed
+
+    task_id, name, attempt = self.request.get(CALLER_HEADER)
+    if has_failed and isinstance(value, str):
+        error = self.app.AsyncResult(value).result if self.app.result_consumer.keeps_results() else None
+        error = error if isinstance(error, BaseException) else TaskError(f"task {value} has failed")
+        value = caught_error_record(error, JSON.dumps)
+    try:
+        notify(self.app, task_id, name, value, attempt if has_failed else None)
+    except EncodeError as error:  # the caller must not wait for ever
+        notify(self.app, task_id, name, caught_error_record(error, JSON.dumps), attempt)
 
 
 def _chain(self: Task[Any, Any], *_args: Any, **_kwargs: Any) -> Any:

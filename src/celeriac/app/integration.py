@@ -7,7 +7,7 @@ from types import CoroutineType
 from typing import Any
 
 from celeriac.client.protocols import TaskLike
-from celeriac.model.context import Context
+from celeriac.model.context import Context, get_current_run
 from celeriac.model.errors import ImproperlyConfigured
 
 
@@ -17,6 +17,7 @@ class Integration:
     Assign an instance of a subclass to ``app.integration``. It applies to every task of the app, whatever its base
     class and whenever it was declared. It surrounds only the body: hooks and signal receivers run outside it.
     It also surrounds eager runs and plain calls, which should use the caller's context if there is one.
+    In a durable task it surrounds each step instead of the body, so that a suspension cannot roll back recorded work.
     """
 
     def run(self, request: Context, body: Callable[[], Any]) -> Any:
@@ -47,6 +48,8 @@ class Integration:
 
     def perform(self, task: TaskLike, body: Callable[[], Any]) -> Any:
         """Run a task's body through `run`, or return the coroutine that runs it through `arun`."""
+        if task.durable and (run := get_current_run()) is not None and run.durable is not None:
+            return body()
         if task.runs_on_loop:
             return self.arun(task.request, body)
         value = self.run(task.request, body)

@@ -13,7 +13,7 @@ from contextvars import Token
 from datetime import datetime
 from functools import partial
 from types import CoroutineType
-from typing import TYPE_CHECKING, Any, Generic, Literal, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, ParamSpec, TypeVar, cast, overload
 from uuid import UUID
 
 from celeriac._state import task_named
@@ -43,17 +43,20 @@ from celeriac.core.options import TASK_OPTIONS
 from celeriac.core.prepare import ArgumentCheck
 from celeriac.core.retry import Attempt, BackoffPolicy, GiveUp, automatic_delay_s, decide_retry, retries_automatically
 from celeriac.model.blobs import BodyOffloader
+from celeriac.model.call import RequestFields
 from celeriac.model.canvas import Leaf
 from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.context import (
     Context,
     Run,
+    awaited_in,
     context_for,
     context_of_call,
     enter_run,
     get_current_run,
     leave_run,
 )
+from celeriac.model.durable import DurableControl, OnRecord
 from celeriac.model.errors import BackendUnavailable, Retry
 from celeriac.model.ids import as_text
 from celeriac.model.message import Message, Record
@@ -61,6 +64,7 @@ from celeriac.model.plans import PlanBuilder, PlanStore
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.ports import AtomicKvStore
 from celeriac.model.progress import Progress, is_amount
+from celeriac.model.run import JobResult
 from celeriac.model.states import READY_STATES
 from celeriac.result import AsyncResult as Result
 from celeriac.result import EagerResult
@@ -127,8 +131,11 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         try:
             app: Celeriac | None = getattr(self, "app", None)  # a task need not be registered to be called
             if app is None or app.integration is None:
-                return self.run(*args, **kwargs)
-            value: C = app.integration.perform(self, partial(self.run, *args, **kwargs))
+                value = self.run(*args, **kwargs)
+            else:
+                value = app.integration.perform(self, partial(self.run, *args, **kwargs))
+            if self.durable and type(value) is CoroutineType:  # its steps have to find this task
+                return cast("C", awaited_in(Run(self, run.context), value))
             return value
         except vars(self).get("_autoretry_for", ()) as exc:
             again = self._retry_automatically(exc)  # raises `exc`, unless a test has replaced `retry`
@@ -629,6 +636,14 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
     def open_state_store(self, needed_by: str) -> AtomicKvStore:
         """Return the app's state store. Raises ImproperlyConfigured, naming `needed_by`, if there is none."""
         return self.app.state_store.open(needed_by)
+
+    def open_journal(
+        self, fields: RequestFields, final_state: str | None, on_record: OnRecord | None
+    ) -> DurableControl | JobResult | None:
+        """Claim the journal of a durable task for the current run, or return how to settle its message instead."""
+        from celeriac.app.durable import begin_run  # imported lazily: rarely needed
+
+        return begin_run(self, fields, final_state, on_record)
 
     def large_bodies(self) -> BodyOffloader:
         """Return the app's blob storage, with which the worker offloads and restores large bodies."""

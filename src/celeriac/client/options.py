@@ -100,6 +100,8 @@ class TaskOptions:
     """The parameters that `debounce` compares. None compares all arguments, and ``()`` none."""
     debounce_max: float | timedelta | None = None
     """The most seconds that a stream of calls can put off a run. Defaults to ten times `debounce`."""
+    durable: bool = False
+    """Whether the body may record steps and wait with `celeriac.durable`. Its failures are kept by default."""
     Request: Any = None
     """A subclass of `celeriac.worker.request.Request`, or its dotted name, whose hooks the worker calls."""
 
@@ -250,6 +252,14 @@ _WITHOUT_EFFECT: Mapping[str, str] = {
 """Celery task options that are accepted but have no effect, with the reason."""
 
 
+_NOT_DURABLE: Mapping[str, str] = {
+    "ordered_by": "a suspension would let the next task of the key start; use fair_by, or one task for each key",
+    "atomic": "the steps commit one by one; call an atomic task with durable.call",
+}
+_DURABLE_DEFAULTS: Mapping[str, Any] = {"acks_late": None, "keep_failures": True}
+"""What a durable task has instead of the settings, with which it could not be resumed."""
+
+
 def check_task(task: TaskLike) -> None:
     """Validate the call options set as attributes of a task. Raises TypeError or ValueError naming the task."""
     try:
@@ -260,11 +270,22 @@ def check_task(task: TaskLike) -> None:
         make_uniqueness(partial(explicit_option, task), task.run)
         make_lane_rule(partial(explicit_option, task), task.run)
         make_debounce(partial(explicit_option, task), task.run)
+        _check_durable(task)
     except (TypeError, ValueError) as exc:
         raise type(exc)(f"task {task.name}: {exc}") from None
     for name, why in _WITHOUT_EFFECT.items():
         if explicit_option(task, name):
             warnings.warn(f"task {task.name}: option {name} has no effect {why}", NoEffectWarning, stacklevel=5)
+
+
+def _check_durable(task: TaskLike) -> None:
+    if not isinstance(task.durable, bool):
+        raise TypeError(f"durable={task.durable!r} is neither True nor False")
+    if task.durable and explicit_option(task, "acks_late") is False:
+        raise ValueError("durable=True cannot go with acks_late=False, which would lose a task that is interrupted")
+    for name, why in _NOT_DURABLE.items():
+        if task.durable and explicit_option(task, name):
+            raise ValueError(f"durable=True cannot go with {name}: {why}")
 
 
 def error_classes(task: TaskLike, name: str) -> tuple[type[BaseException], ...]:
@@ -402,6 +423,8 @@ def make_task_policy(task: TaskLike, app: AppLike) -> TaskPolicy:
 
     def choose(name: str, setting: str) -> Any:
         value = explicit_option(task, name)
+        if value is None and task.durable and name in _DURABLE_DEFAULTS:
+            return _DURABLE_DEFAULTS[name]
         return conf[setting] if value is None else value
 
     both = explicit_option(task, "acks_on_failure_or_timeout")
@@ -430,4 +453,5 @@ def make_task_policy(task: TaskLike, app: AppLike) -> TaskPolicy:
         unique=make_uniqueness(partial(explicit_option, task), task.run),
         debounce=make_debounce(partial(explicit_option, task), task.run),
         hidden=hidden_by_settings(conf, task.run, explicit_option(task, "serializer")),
+        is_durable=task.durable,
     )

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
+from celeriac.model.durable import COPY_BYTES
 from celeriac.model.errors import CeleriacError, DecodeError
 from celeriac.model.ids import created_at
 from celeriac.model.message import Head, Message, PeekedMessage
@@ -29,7 +30,9 @@ def _sent_at(head: Head) -> float | None:
 
 def ready_at(message: Message, head: Head, known_sent_at: float | None = None) -> float | None:
     """Return the POSIX time from which a message could run, or None if that is not known."""
-    return max(filter(None, (known_sent_at or _sent_at(head), message.eta_at)), default=None)
+    # The id of a durable task tells when it began, not when it was woken.
+    at = known_sent_at or (None if COPY_BYTES in message.properties else _sent_at(head))
+    return max(filter(None, (at, message.eta_at)), default=None)
 
 
 def limited_since(view: PeekedMessage, head: Head) -> float | None:

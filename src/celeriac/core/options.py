@@ -93,6 +93,7 @@ TASK_OPTIONS: frozenset[str] = frozenset(
         "default_retry_delay",
         "delivery_mode",
         "dont_autoretry_for",
+        "durable",
         "exchange",
         "expires",
         "fair_by",

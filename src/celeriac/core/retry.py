@@ -7,7 +7,7 @@ from typing import Union
 
 from msgspec import Struct
 
-from celeriac.model.errors import Ignore, MaxRetriesExceededError, Retry
+from celeriac.model.errors import Ignore, MaxRetriesExceededError, Retry, Suspended
 
 _DOUBLINGS_MAX = 64
 """More doublings would exceed any sensible delay and create huge integers."""
@@ -78,7 +78,7 @@ def retries_automatically(
 
     `Retry` and `Ignore` never trigger one, but `Reject` can.
     """
-    if isinstance(error, (Ignore, Retry, *never_on)):
+    if isinstance(error, (Ignore, Retry, Suspended, *never_on)):
         return False
     return isinstance(error, on)
 

@@ -41,14 +41,16 @@ from celeriac.model.canvas import Leaf, Node
 from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.context import Context, Run, enter_run, leave_run
 from celeriac.model.derived_ids import DerivedIds
+from celeriac.model.durable import CALLER_HEADER, NOTIFY_TASK
 from celeriac.model.errors import CeleriacError, DecodeError, EncodeError, Interruption
 from celeriac.model.message import Message, Record
 from celeriac.model.plans import FollowingSteps, NextStep, PlanBuilder, PlanPage
 from celeriac.model.result_handle import tuple_if_handle
 from celeriac.model.run import ChordCounter, Outcome, Runnable
-from celeriac.wire.exceptions import format_exception
+from celeriac.wire.exceptions import caught_error_record, format_exception
 from celeriac.wire.plans import MARK
 from celeriac.wire.records import RecordHead
+from celeriac.wire.serialization.serializers import JSON
 from celeriac.wire.signatures import iter_task_ids, node_of, plain
 
 E_CANNOT_JOIN = (
@@ -150,17 +152,17 @@ class Workflow(Struct, eq=False):
             return
         if run.ended_by is not None:  # the node determines the final state and concludes it in another run
             return
-        self.records = tuple(
-            self._ended(self.remaining_steps(self.fields.chain or ()), state, error, outcome.traceback)
-        )
-        if state == states.FAILURE:
-            token = enter_run(run)
-            try:
-                self.messages = tuple(
+        remaining = self.remaining_steps(self.fields.chain or ())
+        self.records = tuple(self._ended(remaining, state, error, outcome.traceback))
+        token = enter_run(run)
+        try:
+            self.messages = tuple(self._tell_callers(remaining, error))
+            if state == states.FAILURE:
+                self.messages += tuple(
                     self._failed(self.links.errbacks, self.fields.id, run.context, error, outcome.traceback)
                 )
-            finally:
-                leave_run(token)
+        finally:
+            leave_run(token)
 
     def count_in_chord(self, outcome: Outcome) -> None:
         """Count this task and its skipped successors in their chords, then store new plans and register new chords.
@@ -266,6 +268,7 @@ class Workflow(Struct, eq=False):
         """Yield the failure records and error callback messages of a chord body that will not run."""
         reported = f"{type(error).__name__}: {error}\n"
         yield from self._ended(self.remaining_steps(position.following), states.FAILURE, error, reported)
+        yield from self._tell_callers(self.remaining_steps(position.following), error)
         try:
             body = self.open(position.following).node
         except DecodeError:  # the body is unreadable, so its error callbacks are unknown
@@ -320,6 +323,19 @@ class Workflow(Struct, eq=False):
                     )
                     yield failure_record(head, error, traceback, now, state, results.body_bytes_max)
 
+    def _tell_callers(self, signatures: Sequence[Any], error: BaseException) -> Iterator[Message]:
+        """Yield the messages that pass an error to the durable tasks that wait for these steps, which will not run."""
+        for _, options in (found for signature in signatures for found in iter_task_ids(signature)):
+            if isinstance(headers := options.get("headers"), Mapping) and CALLER_HEADER in headers:
+                kept = {
+                    name: options[name] for name in ("task_id", "queue", "serializer", "headers") if name in options
+                }
+                try:
+                    args = (caught_error_record(error, JSON.dumps), True)
+                    yield from self.run.task.follow_ups(NOTIFY_TASK, args, {}, kept)
+                except Exception as exc:  # noqa: BLE001 - logged; the task has already failed
+                    log_tasks.errback_failed(self.fields, NOTIFY_TASK, exc)
+
     def _failed(
         self,
         errbacks: Sequence[Node],
@@ -330,6 +346,7 @@ class Workflow(Struct, eq=False):
     ) -> Iterator[Message]:
         """Call the error callbacks that run inline, and yield the messages of the others."""
         sent: list[Node] = []
+        errbacks = [each for each in errbacks if not (type(each) is Leaf and each.task == NOTIFY_TASK)]  # for Celery
         self.errbacks_ran |= bool(errbacks)
         for errback in errbacks:
             task = self._called(errback)

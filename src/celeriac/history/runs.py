@@ -43,7 +43,7 @@ class TaskRun(Struct, frozen=True, gc=False, array_like=True):
     id: str
     name: str
     state: str
-    """SUCCESS, FAILURE, RETRY, REVOKED, IGNORED or INTERRUPTED."""
+    """SUCCESS, FAILURE, RETRY, REVOKED, IGNORED, INTERRUPTED or SUSPENDED."""
     queue: str
     worker: str = ""
     runtime_s: float | None = None
@@ -68,6 +68,8 @@ class TaskRun(Struct, frozen=True, gc=False, array_like=True):
     """The process that ran it."""
     log: tuple[LogLine, ...] = ()
     """The last lines that it logged or printed, oldest first."""
+    durable_steps: tuple[tuple[str, float], ...] = ()
+    """The names of the steps that a durable task has recorded in this run, with their durations in seconds."""
 
 
 class RunFilter(Struct, frozen=True, kw_only=True):

@@ -28,6 +28,8 @@ LOG_FAILURE = "Task %(name)s[%(id)s] raised unexpected: %(exc)s\n%(traceback)s"
 LOG_EXPECTED = "Task %(name)s[%(id)s] raised expected: %(exc)s"
 LOG_RETRY = "Task %(name)s[%(id)s] retry: %(exc)s"
 LOG_IGNORED = "Task %(name)s[%(id)s] ignored"
+LOG_SUSPENDED = "Task %(name)s[%(id)s] suspended %(reason)s"
+LOG_DURABLE = "Task %(name)s[%(id)s] %(reason)s"
 LOG_REJECTED = "Task %(name)s[%(id)s] rejected: %(exc)s"
 LOG_NOT_RESENT = "Task %(name)s[%(id)s] raised Retry without calling retry(): nothing was sent again"
 LOG_HOOK = "Task %(name)s[%(id)s]: its hook %(hook)s raised %(exc)s; the state of the task stands"
@@ -111,6 +113,10 @@ def task_ended(
     elif state == states.IGNORED:
         if logger.isEnabledFor(logging.INFO):
             _write(logging.INFO, "task.ignored", LOG_IGNORED, _data(fields, runtime=outcome.runtime_s))
+    elif state == states.SUSPENDED:
+        if logger.isEnabledFor(logging.INFO):
+            data = _data(fields, runtime=outcome.runtime_s, reason=str(outcome.raised))
+            _write(logging.INFO, "task.suspended", LOG_SUSPENDED, data)
     elif logger.isEnabledFor(logging.WARNING):
         _write(logging.WARNING, "task.rejected", LOG_REJECTED, _data(fields, exc=_text(outcome.raised)))
 
@@ -169,6 +175,11 @@ def message_postponed(message_id: str, task: str, error: BaseException) -> None:
     """Log that a message is requeued because its blob or stored plan is unavailable."""
     data = {"id": message_id, "name": task, "exc": format_exception(error)}
     _write(logging.WARNING, "task.put_off", LOG_PUT_OFF, data)
+
+
+def durable_note(fields: RequestFields, reason: str) -> None:
+    """Warn of a difference between a durable task and its journal."""
+    _write(logging.WARNING, "task.journal", LOG_DURABLE, _data(fields, reason=reason))
 
 
 def tick_left_out(message: Message, reason: str) -> None:

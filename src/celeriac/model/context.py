@@ -16,6 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.model.call import Call, RequestFields, Signature
+from celeriac.model.durable import DurableControl
 from celeriac.model.inspection import LogTail
 from celeriac.model.message import Record
 from celeriac.model.policy import TaskPolicy
@@ -371,6 +372,8 @@ class Run(Struct, eq=False):
     """The encoded outcome. Hooks and signal receivers read it from here, because it is committed after them."""
     is_over: bool = False
     """True once the run has ended. A thread or coroutine that it started may still have it in a copy of its context."""
+    durable: DurableControl | None = None
+    """The journal of a durable task. None outside a worker."""
 
 
 _current: ContextVar[Run | None] = ContextVar("celeriac_run", default=None)
@@ -407,6 +410,16 @@ def enter_run(run: Run) -> Token[Run | None]:
 
 leave_run: Callable[[Token[Run | None]], None] = _current.reset
 """Restore the previous run."""
+
+
+async def awaited_in(run: Run, coroutine: Coroutine[Any, Any, Any]) -> Any:
+    """Await a coroutine with `run` as the current run."""
+    token = enter_run(run)
+    try:
+        return await coroutine
+    finally:
+        run.is_over = True
+        leave_run(token)
 
 
 def get_worker_run() -> Run | None:

@@ -113,6 +113,8 @@ class TaskPolicy(Struct, frozen=True, gc=False):
     """Whether the message of a run that has finally failed is kept, if the broker can do that."""
     hidden: HiddenArguments | None = None
     """The arguments that logs, events and the history do not show."""
+    is_durable: bool = False
+    """Whether the task has a journal, which decides whether a message may run and has to learn of every end."""
     lane: LaneRule | None = None
     debounce: Debounce | None = None
 

@@ -9,8 +9,10 @@ from typing import Any, Protocol, TypeVar
 from msgspec import Struct
 
 from celeriac.model.blobs import BodyOffloader
+from celeriac.model.call import RequestFields
 from celeriac.model.canvas import Leaf
 from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
+from celeriac.model.durable import DurableControl, OnRecord
 from celeriac.model.message import Message, Record, Verdict
 from celeriac.model.plans import PlanBuilder, PlanStore
 from celeriac.model.policy import TaskPolicy
@@ -85,7 +87,7 @@ class Outcome(Struct, frozen=True):
     """The outcome of one run.
 
     Attributes:
-        state: SUCCESS, FAILURE, RETRY, IGNORED or REJECTED.
+        state: SUCCESS, FAILURE, RETRY, IGNORED, REJECTED or SUSPENDED.
         value: The return value of the body.
         error: The exception that readers of the result see. For RETRY it is the cause of the retry.
         raised: The exception that the body raised.
@@ -118,6 +120,8 @@ class OutcomeSummary(Struct, frozen=True, gc=False, array_like=True):
     """The exception as a JSON record, for the hooks of `Task.Request`."""
     log: bytes = b""
     """The last lines that the run has logged, as `LogTail.data`."""
+    durable_steps: tuple[tuple[str, float], ...] = ()
+    """The first steps that the run has recorded, with their durations in seconds."""
 
 
 class JobResult(Struct, frozen=True, gc=False):
@@ -210,6 +214,7 @@ class Runnable(WorkflowTask, Protocol):
     name: str
     throws: tuple[type[BaseException], ...]
     resultrepr_maxsize: int
+    durable: bool
     rate_limit: str | float | None
 
     @property
@@ -233,6 +238,15 @@ class Runnable(WorkflowTask, Protocol):
 
     def open_state_store(self, needed_by: str) -> AtomicKvStore:
         """Return the app's state store. Raises ImproperlyConfigured, naming `needed_by`, if there is none."""
+        ...
+
+    def open_journal(
+        self, fields: RequestFields, final_state: str | None, on_record: OnRecord | None
+    ) -> DurableControl | JobResult | None:
+        """Claim the journal of the current run, or return how to settle a message that must not run.
+
+        With `final_state`, record that end and return None. Raises BackendUnavailable.
+        """
         ...
 
     def perform(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:

@@ -438,6 +438,34 @@ class AsyncResult(ResultBase, Generic[R_co]):
         """The queue that the task was delivered from. Requires `result_extended`."""
         return self._meta().queue
 
+    # Events for durable tasks
+
+    def notify(self, name: str, value: Any = None) -> bool:
+        """Send an event to a durable task, which receives it from `durable.wait_for`.
+
+        The event is kept even if the task has not started. After an error, call this method again.
+
+        Args:
+            name: The name that the task waits for.
+            value: Anything that the result serializer can encode.
+
+        Returns:
+            False if an event of this name was first, if the wait has timed out, or if the task is over.
+
+        Raises:
+            ValueError: The name is invalid, or the task has too many unread events.
+            EncodeError: The value cannot be serialized.
+            BackendUnavailable: The state store cannot be reached.
+            BrokerUnavailable: The event is kept, but the task could not be woken.
+        """
+        from celeriac.client.journals import notify  # imported lazily: rarely needed
+
+        return notify(self.app, self.id, name, value)
+
+    async def anotify(self, name: str, value: Any = None) -> bool:
+        """Send an event like `notify`, without blocking the event loop."""
+        return await self.app.producer.run_sync(lambda: self.notify(name, value))
+
     # Forgetting and revoking
 
     def forget(self) -> None:

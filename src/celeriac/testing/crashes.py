@@ -9,9 +9,12 @@ from typing import Any, Literal, get_args
 
 from msgspec import Struct
 
+from celeriac.model.durable import RecordPoint
 from celeriac.model.message import Message
 
-Point = Literal["before_body", "in_body", "after_body", "before_commit", "after_commit"]
+Point = Literal[
+    "before_body", "in_body", "after_body", "before_commit", "after_commit", "before_record", "after_record"
+]
 """A point at which a process can be killed.
 
 - ``before_body``: the task has started, but none of its body has run.
@@ -19,6 +22,8 @@ Point = Literal["before_body", "in_body", "after_body", "before_commit", "after_
 - ``after_body``: the body and its hooks have finished, but the outcome has not been reported.
 - ``before_commit``: the worker knows the outcome but has not committed it.
 - ``after_commit``: the outcome is committed, so nothing should be repeated.
+- ``before_record``: a step of a durable task has done its work, but is not recorded.
+- ``after_record``: such a step is recorded.
 """
 
 _ABSENT = object()
@@ -38,6 +43,7 @@ class _CrashRule(Struct, eq=False):
     times: int
     after: int = 0
     """The number of runs that pass the point before the first crash."""
+    step: str | None = None
     reached: bool = False
     undo: Callable[[], None] | None = None
 
@@ -50,7 +56,9 @@ class CrashInjector:
         self._inside: list[Message | None] = []
         self._killed = False
 
-    def add_rule(self, point: Point, task: str | None, times: int, calling: str | None, after: int = 0) -> None:
+    def add_rule(
+        self, point: Point, task: str | None, times: int, calling: str | None, after: int = 0, step: str | None = None
+    ) -> None:
         """Request `times` crashes at `point`, after `after` runs have passed it.
 
         Raises:
@@ -60,7 +68,9 @@ class CrashInjector:
             raise ValueError(f"{point!r} is not a crash point; valid points are {', '.join(map(repr, POINTS))}")
         if (point == "in_body") != (calling is not None):
             raise ValueError("calling='module.function' is required for crash_at('in_body') and invalid elsewhere")
-        rule = _CrashRule(point, task, times, after)
+        if step is not None and point not in get_args(RecordPoint):
+            raise ValueError("step= is only for crash_at('before_record') and crash_at('after_record')")
+        rule = _CrashRule(point, task, times, after, step)
         if calling is not None:
             self._watch(rule, calling)
         self._rules.append(rule)
@@ -68,6 +78,13 @@ class CrashInjector:
     def should_crash(self, point: Point, message: Message) -> bool:
         """Return whether the process crashes at this point, and if so count the crash against its rule."""
         return any(rule.point == point and _consume(rule, message) for rule in self._rules)
+
+    def on_record(self, point: RecordPoint, step: str) -> None:
+        """Kill the running task if a crash is requested at this point of this step."""
+        message = self._inside[-1] if self._inside else None
+        rules = (rule for rule in self._rules if rule.point == point and rule.step in (None, step))
+        if message is not None and any(_consume(rule, message) for rule in rules):
+            self.kill()
 
     @contextmanager
     def inside(self, message: Message | None) -> Iterator[None]:

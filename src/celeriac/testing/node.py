@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import Context
+from math import inf
 from typing import NamedTuple, cast
 
 from msgspec import Struct, field
@@ -26,6 +27,7 @@ from celeriac.model.errors import SoftTimeLimitExceeded
 from celeriac.model.message import Delivery, Message, Receipt, Settlement
 from celeriac.model.ports import AtomicKvStore, Backend, Clock
 from celeriac.model.run import Runnable
+from celeriac.model.states import SKIPPED
 from celeriac.testing.crashes import CrashInjector, Point, SandboxKill
 from celeriac.wire.ipc import JobFrame
 from celeriac.wire.protocol2 import decode_head
@@ -48,7 +50,7 @@ class SandboxRun(Struct, frozen=True):
     task: str
     id: str
     state: str
-    """SUCCESS, FAILURE, RETRY, IGNORED, REJECTED, or CRASHED if the process died during the run."""
+    """SUCCESS, FAILURE, RETRY, IGNORED, REJECTED, SUSPENDED, or CRASHED if the process died during the run."""
     at: float
     """When it ended, on the sandbox's clock."""
 
@@ -114,6 +116,8 @@ class SandboxNode:
         self._held: dict[Receipt, Message] = {}
         self._demand = 0
         self._revoked = RevokedTasks(keeps_ids=False)
+        self.only_timers_since = inf
+        """The monotonic time since which only the timers of waiting durable tasks have been delivered."""
         self.is_dead = False
         """True after the node itself has crashed. The sandbox must then replace it."""
         self._apply_effects(start(self._state, self._now()))
@@ -230,7 +234,8 @@ class SandboxNode:
                     obsolete_keys=performed.obsolete_keys,
                 )
             )
-        if final is None:
+        self.only_timers_since = min(self.only_timers_since, self._clock.monotonic()) if state == SKIPPED else inf
+        if final is None and state != SKIPPED:
             self._on_ran(SandboxRun(message.task, message.id, state, self._clock.wall()))
 
     def _died(self, child: _Child, running: tuple[int, ...], reason: str) -> None:
@@ -287,6 +292,7 @@ class SandboxNode:
 
         env = make_env(self._config, self._tasks, lambda: False, self._clock)
         env.on_started = lambda record: self._backend.write((record,))
+        env.on_record = self._crashes.on_record
         env.propagates = (SandboxKill, KeyboardInterrupt)  # Ctrl-C must stop the test
         child = self._children[number] = _Child(number, JobSlot(self._tasks, env, waiting=waiting))
         self._events.append(ev.ChildReady(number, 1))

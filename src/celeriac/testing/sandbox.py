@@ -21,6 +21,7 @@ from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.adapters.memory.store import discard_memory_store, get_memory_store
 from celeriac.beat.store_scheduler import StoreScheduler
 from celeriac.client.control import make_control_channel
+from celeriac.client.journals import read_journal
 from celeriac.client.producer import MessageProducer
 from celeriac.client.state import StateConnection
 from celeriac.control.messages import control_topic, decode_request
@@ -29,6 +30,7 @@ from celeriac.model.message import DeadLetter, Message
 from celeriac.model.run import Runnable
 from celeriac.model.states import FAILURE
 from celeriac.operations import Operations
+from celeriac.result import AsyncResult
 from celeriac.runtime.signals import task_failure
 from celeriac.settings.serializers import accepted_content
 from celeriac.testing.clock import SandboxClock
@@ -51,6 +53,8 @@ _RUNS_MAX = 10_000
 """Maximum runs in one `drain`. More indicate a task that keeps sending itself."""
 _SOON_S = 0.001
 """Events due this soon after a time count as due at that time. This absorbs rounding errors."""
+_ENDLESS_S = 400 * 86400.0
+"""Durable tasks that have done nothing but wait for this long are taken to wait for an event that nobody sends."""
 _OTHERS_S = 0.005
 """Real time that other coroutines get to send a task before the sandbox polls again."""
 _LEASE_S = 1e12
@@ -249,6 +253,7 @@ class Sandbox:
         task: TaskOrName | None = None,
         *,
         calling: str | None = None,
+        step: str | None = None,
         times: int = 1,
         after: int = 0,
     ) -> None:
@@ -257,16 +262,18 @@ class Sandbox:
         The worker handles the crash as in production: the task runs again, or is dead-lettered after too many crashes.
 
         Args:
-            point: ``before_body``, ``in_body``, ``after_body``, ``before_commit`` or ``after_commit``.
+            point: ``before_body``, ``in_body``, ``after_body``, ``before_commit`` or ``after_commit``; for the steps
+                of a durable task, ``before_record`` or ``after_record``.
             task: The task, or its name. None matches any task.
             calling: For ``in_body``, the dotted name of the function whose call triggers the crash.
+            step: For those two points, the name of the step. None matches any step.
             times: The number of runs to crash.
             after: The number of runs that pass the point before the first crash.
 
         Raises:
             ValueError: `point` is unknown, or `calling` is missing, not applicable or cannot be resolved.
         """
-        self._crashes.add_rule(point, _name_of(task), times, calling, after)
+        self._crashes.add_rule(point, _name_of(task), times, calling, after, step)
 
     def kill(self, *_args: Any, **_kwargs: Any) -> None:
         """Simulate `kill -9` of the calling task. Accepts any arguments, so that it can replace any function."""
@@ -277,6 +284,14 @@ class Sandbox:
     def dead(self, queue: str | None = None) -> Sequence[DeadLetter]:
         """Return the dead letters, including messages parked because their task is unknown, newest first."""
         return self._worker_broker().dead(queue, _RUNS_MAX)
+
+    def steps(self, result: AsyncResult[Any] | str) -> list[str]:
+        """Return the names of the recorded steps of a durable task, given by its result or its id, in order.
+
+        A task that has succeeded keeps only its last steps.
+        """
+        journal = read_journal(self.app, result if isinstance(result, str) else result.id)
+        return [] if journal is None else [each.name for each in journal.steps if each.ended_at is not None]
 
     def sent_of(self, task: TaskOrName) -> list[SentMessage]:
         """Return the sent messages of one task, given as a task or a name."""
@@ -350,8 +365,9 @@ class Sandbox:
                     return found
                 if self._turn():
                     continue
-                at = self._next_at()
-                if at is not None and (at <= ends_at or mode is WaitMode.SHARED):
+                idle_s = self.clock.monotonic() - self._worker_node().only_timers_since
+                at = None if mode is WaitMode.NO_TIMEOUT and idle_s > _ENDLESS_S else self._next_at()
+                if at is not None and (at <= ends_at or mode is not WaitMode.TIMEOUT):
                     self.clock.move_to(at)
                     continue
                 if at is None and mode is WaitMode.NO_TIMEOUT:

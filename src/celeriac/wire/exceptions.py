@@ -220,6 +220,26 @@ def exception_from(record: Any) -> BaseException:
     return Exception(f"{cls.__name__}({', '.join(saferepr(arg) for arg in args)})")
 
 
+def caught_error_record(exc: BaseException, encodable: Callable[[Any], object]) -> dict[str, Any]:
+    """Like `exception_record`, with what an ``except`` clause may depend on: the base classes and the attributes."""
+    attributes = {name: value for name, value in vars(exc).items() if _encodable_or_text(value, encodable) is value}
+    bases = [[*name_of(cls)] for cls in type(exc).__mro__[1:] if issubclass(cls, Exception)]
+    return {**exception_record(exc, encodable), "bases": bases, "attributes": attributes}
+
+
+def caught_error_from(record: Mapping[str, Any]) -> Exception:
+    """Rebuild the exception of `caught_error_record`. A class that is not loaded is replaced by its nearest loaded base."""
+    error = exception_from(record)
+    for module, name in record.get("bases") or ():
+        is_unknown = type(error) is placeholder_class(type(error).__module__, record["exc_type"][:_NAME_CHARS_MAX])
+        if not is_unknown or name == "Exception":
+            break
+        record = {**record, "exc_module": module, "exc_type": name}
+        error = exception_from(record)
+    vars(error).update(record.get("attributes") or {})
+    return error if isinstance(error, Exception) else errors.TaskError(format_exception(error))
+
+
 def _class_of(module: str, name: str) -> type[BaseException]:
     ours = READ_AS.get((module, name))
     if ours is not None:

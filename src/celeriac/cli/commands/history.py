@@ -20,7 +20,7 @@ from celeriac.cli.output import as_data
 from celeriac.cli.output.text import one_line
 from celeriac.history import RunPage, TaskRun
 
-_STATES = ("SUCCESS", "FAILURE", "RETRY", "REVOKED", "IGNORED", "INTERRUPTED")
+_STATES = ("SUCCESS", "FAILURE", "RETRY", "REVOKED", "IGNORED", "INTERRUPTED", "SUSPENDED")
 _EPILOG = """
 \b
 Examples:

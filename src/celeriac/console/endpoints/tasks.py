@@ -22,7 +22,7 @@ _ATTEMPTS_MAX = 100
 def runs(
     cluster: Cluster,
     name: Name | None = None,
-    state: Literal["SUCCESS", "FAILURE", "RETRY", "REVOKED", "IGNORED", "INTERRUPTED"] | None = None,
+    state: Literal["SUCCESS", "FAILURE", "RETRY", "REVOKED", "IGNORED", "INTERRUPTED", "SUSPENDED"] | None = None,
     queue: Name | None = None,
     since_at: Time | None = None,
     before_at: Time | None = None,

@@ -10,6 +10,7 @@ const STATES = {
   RETRY: ["Retried", "warn"],
   INTERRUPTED: ["Interrupted", "warn"],
   REVOKED: ["Revoked", "muted"],
+  SUSPENDED: ["Suspended", "muted"],
   IGNORED: ["Ignored", "muted"],
   RUNNING: ["Running", "busy"],
   RESERVED: ["Claimed", "busy"],

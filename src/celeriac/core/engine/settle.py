@@ -113,7 +113,7 @@ def move_to_lane(out: StepOutput, delivery: Delivery, lane: str) -> None:
 
 def revoke(state: EngineState, out: StepOutput, now: Now, job: InFlightJob) -> None:
     """Mark a job as revoked that was cancelled before it started."""
-    if job.head.linked:
+    if job.head.linked or job.task.is_durable:
         schedule_failure_path(state, out, now, job, ACK, REVOKED_FINAL, again=True)
     else:
         settle_final(out, job, ACK, REVOKED_FINAL)

@@ -13,6 +13,7 @@ from celeriac.execution.coroutine_interrupts import InterruptibleCoroutine
 from celeriac.execution.coroutines import CoroutineRunner
 from celeriac.model.clock import SystemClock
 from celeriac.model.context import Run, RunEnvironment
+from celeriac.model.durable import OnRecord
 from celeriac.model.errors import SoftTimeLimitExceeded, TimeLimitExceeded
 from celeriac.model.inspection import LogTail
 from celeriac.model.message import Record
@@ -56,6 +57,7 @@ class ProcessEnv:
         self.header_values: dict[str, object] | None = None
         self.propagates: tuple[type[BaseException], ...] = ()
         """`Run.propagates` of every run."""
+        self.on_record: OnRecord | None = None
         self.has_blocked_thread = False
         """Whether an interrupted task has left a blocked thread, so that the process must be replaced."""
         self.slots: list[ExecutionSlot] = []

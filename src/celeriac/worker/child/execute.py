@@ -4,7 +4,7 @@ The message is settled as follows (the options are Celery's):
 
 | outcome | `acks_late` unset or True | `acks_late=False` (acknowledged at start) |
 |---|---|---|
-| SUCCESS, RETRY, IGNORED | ack | - |
+| SUCCESS, RETRY, IGNORED, SUSPENDED | ack | - |
 | FAILURE (also a soft time limit) | ack; `acks_on_failure=False`: dead letter | FAILURE |
 | ``Reject(requeue=True)`` | requeued at once, not counted | FAILURE |
 | ``Reject(requeue=False)`` | FAILURE, dead letter | FAILURE |
@@ -30,7 +30,7 @@ Clients see a dead letter as FAILURE. Reviving it makes the task PENDING again.
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from contextvars import copy_context
 from functools import partial
 from typing import Any
@@ -74,6 +74,9 @@ from celeriac.worker.child.ticks import TICK_BYTES, TickGuard
 _UNAVAILABLE_DELAY_S = 5.0
 """The delay before a message is redelivered when the blob store or result store is unavailable."""
 
+_HANDED_OVER = frozenset({states.IGNORED, states.SUSPENDED})
+"""The states in which other messages may carry the task on."""
+
 RUN_WRAPPERS: list[Callable[[Run, Callable[[], JobResult]], JobResult]] = []
 """The function that encloses each synchronous run, if ``celery.app.trace`` is imported. It calls its second argument once."""
 
@@ -114,7 +117,7 @@ def perform(
             run_coroutine=slot.run_coroutine,
             hook_failed=builder.hook_failed,
         )
-        if builder.workflow is not None or run.retry_calls or outcome.state == states.IGNORED:
+        if builder.workflow is not None or run.retry_calls or outcome.state in _HANDED_OVER:
             outcome = builder.end_workflow(outcome)
         result = builder.performed(outcome)
     except run.propagates:
@@ -140,8 +143,9 @@ async def perform_async(
     def begin(message: Message) -> OutcomeBuilder | JobResult:
         return _begin(tasks, message, slot, history, None)
 
-    # Read and write blobs on a thread, so that other tasks on the loop are not blocked.
-    builder = await run_in_thread(begin, message) if message.content_type == BLOB else begin(message)
+    # Read and write blobs and journals on a thread, so that other tasks on the loop are not blocked.
+    may_block = message.content_type == BLOB or getattr(tasks.get(message.task), "durable", False)
+    builder = await run_in_thread(begin, message) if may_block else begin(message)
     if isinstance(builder, JobResult):
         return builder
     slot.run = builder.run
@@ -159,7 +163,7 @@ async def perform_async(
         )
         if builder.calls_in_place(outcome):  # may block, so keep it off the loop
             outcome = await run_in_thread(builder.end_workflow, outcome)
-        elif builder.workflow is not None or builder.run.retry_calls or outcome.state == states.IGNORED:
+        elif builder.workflow is not None or builder.run.retry_calls or outcome.state in _HANDED_OVER:
             outcome = builder.end_workflow(outcome)
         result = (
             await run_in_thread(builder.performed, outcome)
@@ -236,26 +240,27 @@ class JobSlot(ExecutionSlot):
 
     def _perform_tick(self, job: JobFrame, final_state: FinalState | None) -> JobResult:
         """Run a job of a periodic task, unless it is a copy or would overlap with the previous run."""
-        guard = TickGuard(self._tasks, job)
+        guard, result = TickGuard(self._tasks, job), None
         try:
             instead = guard.admit(final_state)
-            return instead if isinstance(instead, JobResult) else self._perform_as(job, instead)
+            result = instead if isinstance(instead, JobResult) else self._perform_as(job, instead)
+            return result
         finally:
-            guard.release()
+            guard.release(result)
 
     async def _perform_tick_async(self, job: JobFrame) -> JobResult:
-        guard = TickGuard(self._tasks, job)
+        guard, result = TickGuard(self._tasks, job), None
         try:
             instead = await run_in_thread(guard.admit, None)
             if instead is None:
-                return await perform_async(self._tasks, job.message, self, history=job.history)
-            return (
-                instead
-                if isinstance(instead, JobResult)
-                else await run_in_thread(partial(self._perform_as, job), instead)
-            )
+                result = await perform_async(self._tasks, job.message, self, history=job.history)
+            elif isinstance(instead, JobResult):
+                result = instead
+            else:
+                result = await run_in_thread(partial(self._perform_as, job), instead)
+            return result
         finally:
-            await run_in_thread(TickGuard.release, guard)
+            await run_in_thread(guard.release, result)
 
     def _perform_as(self, job: JobFrame, final_state: FinalState | None) -> JobResult:
         return perform(self._tasks, job.message, self, history=job.history, final_state=final_state)
@@ -299,19 +304,17 @@ def _begin(
     run.propagates, run.log = env.propagates, log
     ignored = policy.ignore_result if fields.ignore_result is None else fields.ignore_result
     builder = OutcomeBuilder(env, run, policy, fields, ignored or env.results.is_disabled, slot.wants_summary)
+    if policy.is_durable and (instead := _open_journal(tasks, builder, final_state)) is not None:
+        return instead
     if any(map(get_receivers, RUN_SIGNALS)) and not policy.is_batched:
         builder.signals = RunSignals(run, fields)
     if fields.is_linked:
+        retries_backend = final_state is not None or policy.acks_late is False
         try:
-            retries_backend = final_state is not None or policy.acks_late is False
             builder.workflow = read_workflow(env, tasks, run, fields, retries_backend=retries_backend)
-        except BackendUnavailable as error:
-            if final_state is None and policy.acks_late is not False:
-                return _postpone(tasks, message, env, error, final_state)
-            builder.workflow = fallback_workflow(env, tasks, run, fields)
-            if final_state is None:
-                return _refuse(builder, error)
         except (DecodeError, BackendError, NotImplementedError) as error:
+            if isinstance(error, BackendUnavailable) and not retries_backend:
+                return _postpone(tasks, message, env, error, final_state)
             builder.workflow = fallback_workflow(env, tasks, run, fields)
             if final_state is None:
                 return _refuse(builder, error)
@@ -322,6 +325,26 @@ def _begin(
     if env.results.track_started if policy.track_started is None else policy.track_started:
         builder.report_start()
     return builder
+
+
+def _open_journal(tasks: Mapping[str, Runnable], builder: OutcomeBuilder, final: FinalState | None) -> JobResult | None:
+    """Give the run of a durable task its journal. Return the job's result instead if the message must not run."""
+    run, fields, env = builder.run, builder.fields, builder.env
+    token = enter_run(run)
+    try:
+        opened = run.task.open_journal(fields, None if final is None else final.state, env.on_record)
+    except (BackendUnavailable, ImproperlyConfigured) as error:
+        log_tasks.message_postponed(fields.id, fields.task, error)
+        return JobResult(states.SKIPPED, Release(_UNAVAILABLE_DELAY_S))
+    finally:
+        leave_run(token)
+    if not isinstance(opened, JobResult):
+        run.durable = opened
+        return None
+    if isinstance(opened.verdict, Release) and fields.is_linked:
+        with suppress(CeleriacError, NotImplementedError):  # the run that continues reports it
+            read_workflow(env, tasks, run, fields)  # renews the stored plans of a task that keeps waiting
+    return opened
 
 
 def _fail_after_body(

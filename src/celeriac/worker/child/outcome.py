@@ -41,6 +41,7 @@ from celeriac.model.errors import (
     Reject,
     Replaced,
     SoftTimeLimitExceeded,
+    Suspended,
     WorkerTerminate,
 )
 from celeriac.model.hidden import ENCRYPTED_TEXT
@@ -62,6 +63,7 @@ ACK = Ack()
 _REASON_CHARS_MAX = 1000
 _UNCOUNTED_S = 5.0
 """The delay before a task is run again because its chord could not be updated."""
+_STEPS_SHOWN_MAX = 100
 _ERROR_BYTES_MAX = 65_536
 _TRACEBACK_CHARS_MAX = 20_000
 """Task events carry at most this many characters from the end of a traceback."""
@@ -153,6 +155,9 @@ class OutcomeBuilder(Struct, eq=False):
         """
         if isinstance(outcome.raised, Replaced):
             return self._replace(outcome, outcome.raised)
+        if outcome.state == states.SUSPENDED and isinstance(outcome.raised, Suspended):
+            self.follow_ups[:] = outcome.raised.messages  # the continuation takes the workflow over
+            return outcome
         if len(self.run.retry_calls) > len(self.follow_ups):
             refused = self._encode_retries(outcome)
             if refused is not outcome:
@@ -361,10 +366,14 @@ class OutcomeBuilder(Struct, eq=False):
     def _summarize(self, outcome: Outcome) -> OutcomeSummary:
         """Summarize the outcome as text. Call it before the exception's frames are released."""
         log = b"" if self.run.log is None else self.run.log.data
+        steps = () if self.run.durable is None else tuple(self.run.durable.new_steps[:_STEPS_SHOWN_MAX])
         if outcome.state == states.SUCCESS:
             if self.fields.argsrepr == ENCRYPTED_TEXT:
-                return OutcomeSummary(ENCRYPTED_TEXT)
-            return OutcomeSummary(writable(saferepr(outcome.value, self.run.task.resultrepr_maxsize)), log=log)
+                return OutcomeSummary(ENCRYPTED_TEXT, durable_steps=steps)
+            shown = writable(saferepr(outcome.value, self.run.task.resultrepr_maxsize))
+            return OutcomeSummary(shown, log=log, durable_steps=steps)
+        if outcome.state == states.SUSPENDED:
+            return OutcomeSummary(str(outcome.raised), log=log, durable_steps=steps)
         error = outcome.raised if outcome.error is None else outcome.error
         text = None if error is None else writable(saferepr(shown_error(self.fields, error)))
         traceback = shown_outcome(self.fields, outcome).traceback
@@ -373,7 +382,7 @@ class OutcomeBuilder(Struct, eq=False):
         record = None
         if error is not None and getattr(self.run.task, "Request", None) is not None:
             record = failure_record(RecordHead(self.fields.id), error, None, 0.0, states.FAILURE, _ERROR_BYTES_MAX)
-        return OutcomeSummary(text, traceback, outcome.state == states.REJECTED, is_expected, record, log)
+        return OutcomeSummary(text, traceback, outcome.state == states.REJECTED, is_expected, record, log, steps)
 
     def _is_expected(self, error: BaseException | None) -> bool:
         try:
@@ -395,14 +404,15 @@ class OutcomeBuilder(Struct, eq=False):
     def _verdict(self, outcome: Outcome) -> Verdict:
         """Return the verdict according to the table in `celeriac.worker.child.execute`."""
         state, policy = outcome.state, self.policy
-        if state in (states.SUCCESS, states.RETRY, states.IGNORED):
+        if state in (states.SUCCESS, states.RETRY, states.IGNORED, states.SUSPENDED):
             return ACK
         raised, error = outcome.raised, outcome.error
         if policy.acks_late is False:
             return self.failure_verdict(error or raised) if policy.keep_failures else ACK
         if state == states.REJECTED:
             if isinstance(raised, Reject) and raised.requeue:
-                return Release(self.requeue_after_s, cause=Cause.NOT_STORED if self.requeue_after_s else Cause.REQUEUED)
+                after_s = max(self.requeue_after_s, self.run.durable.release_after_s if self.run.durable else 0.0)
+                return Release(after_s, cause=Cause.NOT_STORED if after_s else Cause.REQUEUED)
             return Bury(f"rejected: {self._reason(raised)}", by_task=True, error=self.error_summary(raised))
         if self.unsendable is not None:
             return Bury(

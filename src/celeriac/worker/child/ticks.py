@@ -8,6 +8,7 @@ from contextlib import suppress
 from celeriac.core.engine.effects import FinalState
 from celeriac.logs import tasks as log_tasks
 from celeriac.model import states
+from celeriac.model.durable import COPY_BYTES, TIMER_S_MAX
 from celeriac.model.errors import BackendError, BackendUnavailable, ImproperlyConfigured
 from celeriac.model.message import Ack, Release
 from celeriac.model.ports import AtomicKvStore
@@ -21,6 +22,8 @@ TICK_BYTES = TICK_HEADER.encode("ascii")
 OVERLAP_LEASE_S = 10.0
 """For how long an overlap key outlives its worker. The node renews it; see `celeriac.worker.node.overlaps`."""
 _WAIT_S = 5.0
+_SUSPENDED = ":suspended"
+"""The suffix of the key that a durable task holds from its first suspension to its end."""
 _OVERLAPPED = FinalState(states.REVOKED, "TaskRevokedError", ("skipped: the previous run has not finished",))
 
 
@@ -50,8 +53,10 @@ class TickGuard:
         Args:
             final_state: The final state of a run whose process has died, which only needs to be recorded.
         """
-        mark, message = self._headers.mark, self._message
+        mark, message, own = self._headers.mark, self._message, self._message.id.encode()
         if self._task is None or mark is None or mark.id != message.id:
+            return final_state
+        if COPY_BYTES in message.properties:  # a continuation; the journal decides, and `release` renews its mark
             return final_state
         can_wait = self._task.policy.acks_late is not False
         try:
@@ -64,7 +69,8 @@ class TickGuard:
                 return final_state
             if _claim(kv, *self._lock, OVERLAP_LEASE_S):
                 self._held_in = kv
-                return final_state
+                if not self._task.policy.is_durable or kv.get_many([self._lock[0] + _SUSPENDED])[0] in (None, own):
+                    return final_state
         except (BackendError, ImproperlyConfigured) as error:
             if isinstance(error, ImproperlyConfigured) and not isinstance(error, BackendUnavailable):
                 return final_state  # no state store; the scheduler has warned of that
@@ -81,8 +87,17 @@ class TickGuard:
         log_tasks.tick_left_out(message, "its previous run has not finished")
         return _OVERLAPPED
 
-    def release(self) -> None:
-        """Let the next run start."""
+    def release(self, result: JobResult | None) -> None:
+        """Let the next run start, unless this one is a durable task that has not ended."""
+        if self._lock is not None and self._task is not None and self._task.policy.is_durable and result is not None:
+            key, own = self._lock[0] + _SUSPENDED, self._message.id.encode()
+            is_waiting = result.state == states.SKIPPED and COPY_BYTES in self._message.properties
+            with suppress(BackendError, ImproperlyConfigured):  # runs may then overlap, or the mark expires
+                kv = self._task.open_state_store("periodic tasks")
+                if result.state == states.SUSPENDED or (is_waiting and isinstance(result.verdict, Release)):
+                    _claim(kv, key, own, 2 * TIMER_S_MAX)
+                elif result.state in states.READY_STATES or result.state == states.IGNORED:
+                    kv.compare_and_set(key, own, None, None)
         if self._held_in is not None and self._lock is not None:
             with suppress(BackendError):  # the node tries again
                 self._held_in.compare_and_set(*self._lock, None, None)

@@ -247,7 +247,7 @@ def require_state_store(app: WorkerApp, tasks: Mapping[str, Runnable]) -> None:
         policy = task.policy
         limits = policy.limits or TaskLimits()
         used = {"rate_scope": limits.is_global, "max_concurrency": limits.concurrency_max, "unique_for": policy.unique}
-        for option, value in {**used, "debounce": policy.debounce}.items():
+        for option, value in {**used, "debounce": policy.debounce, "durable": policy.is_durable}.items():
             if value:
                 app.make_state_store(f"option {option} of task {name}")
                 return

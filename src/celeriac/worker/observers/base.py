@@ -9,7 +9,7 @@ from celeriac.core.engine.effects import FinalState, InterruptJob, SettleItem
 from celeriac.core.engine.events import StopRequested
 from celeriac.core.engine.state import InFlightJob
 from celeriac.model.message import Delivery, Head, Release
-from celeriac.model.states import FAILURE, RETRY
+from celeriac.model.states import FAILURE, RETRY, SKIPPED
 from celeriac.pools.pool import ChildExit
 from celeriac.runtime.throttle import LogThrottle
 from celeriac.wire.ipc import DoneFrame
@@ -152,7 +152,7 @@ class Observers:
         """Report what a child has sent for a job."""
         was_reported = job.seq in self._started
         self._started.discard(job.seq)
-        if job.lost or job.confirming:
+        if job.lost or job.confirming or done.state == SKIPPED:
             return
         if job.is_failure_path:
             # The child ran only the failure path. If it could not, the message is delivered again.

@@ -27,6 +27,7 @@ from celeriac.history.writer import HistoryWriter
 from celeriac.logs.errors import log_server_error
 from celeriac.model.call import RequestFields
 from celeriac.model.derived_ids import is_derived
+from celeriac.model.durable import COPY_BYTES
 from celeriac.model.errors import CeleriacError, ImproperlyConfigured
 from celeriac.model.inspection import decode_log
 from celeriac.model.message import Bury, Delivery, Head, Message, Release
@@ -97,7 +98,8 @@ class HistoryRecorder(NodeObserver):
 
     def on_received(self, delivery: Delivery, head: Head | None) -> None:
         """Remember a task of a workflow until it ends or the next write."""
-        if head is not None and (head.linked or head.group):
+        # The timer of a durable task may arrive after the end of its workflow.
+        if head is not None and (head.linked or head.group) and COPY_BYTES not in delivery.message.properties:
             self._held[head.id] = (time.time(), head, delivery.message)
 
     def on_started(self, job: InFlightJob, pid: int | None, at: float) -> None:
@@ -175,6 +177,7 @@ class HistoryRecorder(NodeObserver):
             started_at=None if at is None else now - (time.monotonic() - at),
             pid=pid,
             log=decode_log(log) if log else (),
+            durable_steps=summary.durable_steps,
         )
         if head.linked or head.group:
             self._held.pop(head.id, None)

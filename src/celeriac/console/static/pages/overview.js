@@ -12,7 +12,7 @@ const runsIn = (...states) => (point) => sum(states.map((state) => point.runs[st
 const SUCCEEDED = { label: "Succeeded", tone: "good", value: runsIn("SUCCESS") };
 const RETRIED = { label: "Retried", tone: "warn", value: runsIn("RETRY", "INTERRUPTED") };
 const FAILED = { label: "Failed", tone: "bad", value: runsIn("FAILURE") };
-const OTHER = { label: "Other", tone: "muted", value: runsIn("REVOKED", "IGNORED") };
+const OTHER = { label: "Other", tone: "muted", value: runsIn("REVOKED", "IGNORED", "SUSPENDED") };
 const WAITING = { label: "Ready", tone: "wait", value: (point) => point.waiting };
 
 function stat(label, href, value, note, tone) {
