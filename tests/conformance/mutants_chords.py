@@ -228,6 +228,15 @@ class TakesAFailureAsFinal(MemoryChords):
         return super().add_result(replace(part, is_failure=False))
 
 
+@caught_by(
+    "test_a_chord_is_kept_only_if_one_of_its_failures_is",
+    "test_a_failed_chord_displaces_the_oldest_that_are_still_failed",
+)
+class KeepsEveryFailedChord(MemoryChords):
+    def add_result(self, part):
+        return super().add_result(replace(part, keep_s=86400.0, limits=None))
+
+
 @caught_by("test_a_batch_replaces_failures_and_leaves_out_who_completes_the_chord")
 class CompletesAChordInABatch(SqliteChords):
     def add_results(self, parts):

@@ -155,6 +155,12 @@ def can_keep_results(url: str) -> bool:
     return row.keeps_results if row.name else _find(BACKENDS, BACKEND_GROUP, url, BackendMisconfigured) is not None
 
 
+def may_keep_failures(url: str) -> bool:
+    """Return False for a broker of ours that lacks `SupportsFailures`, without loading its driver."""
+    row = broker_row(url)
+    return not row.name or row.path.startswith(("memory.", "redis.", "sql.", "sqlite."))
+
+
 _importing = threading.RLock()
 # A fork during an import would leave the module locked in the child forever, so a fork waits for the import.
 # The hooks look the lock up each time, because eventlet's monkey patching replaces it.

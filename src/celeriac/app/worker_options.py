@@ -7,7 +7,7 @@ import sys
 from collections.abc import Iterable
 from typing import Any
 
-from celeriac.adapters.registry import DISABLED
+from celeriac.adapters.registry import DISABLED, may_keep_failures
 from celeriac.client.blobs import blob_bytes_min
 from celeriac.control.messages import CONTROL_NAME
 from celeriac.core.route import Router
@@ -16,7 +16,7 @@ from celeriac.model.errors import EncodeError, ImproperlyConfigured
 from celeriac.model.policy import EnginePolicy
 from celeriac.model.run import ResultPolicy
 from celeriac.settings import Settings
-from celeriac.settings.adapters import backend_url, failure_limits, worker_lease_s
+from celeriac.settings.adapters import backend_url, broker_url, failure_limits, worker_lease_s
 from celeriac.settings.logs import log_options
 from celeriac.settings.pools import PoolSelection, import_subclass
 from celeriac.settings.serializers import accepted_content, app_serializer, hidden_by_settings
@@ -76,7 +76,7 @@ def worker_config(
         "hostname": name,
         "queues": _queues(router, queues, exclude_queues) + ((name + DIRECT,) if conf["worker_direct"] else ()),
         "policy": policy,
-        **_outcome_fields(conf),
+        "results": result_policy(conf),
         **_pool_fields(conf, chosen),
         "start": start or conf["worker_start"],
         "workdir": conf.resolve_path(),
@@ -99,10 +99,6 @@ def worker_config(
     if unknown:
         raise TypeError(f"worker_config() has no option {min(unknown)!r}")
     return WorkerConfig(**{**fields, **others})
-
-
-def _outcome_fields(conf: Settings) -> dict[str, Any]:
-    return {"results": result_policy(conf), "failure_limits": failure_limits(conf)}
 
 
 def _pool_fields(conf: Settings, chosen: PoolSelection) -> dict[str, Any]:
@@ -210,6 +206,9 @@ def result_policy(conf: Settings) -> ResultPolicy:
         compression=_compression(conf["result_compression"]),
         blob_bytes_min=blob_bytes_min(conf),
         is_disabled=backend_url(conf) in DISABLED,
+        keeps_failures=may_keep_failures(broker_url(conf)),
+        failure_limits=failure_limits(conf),
+        dead_expires_s=conf.seconds("dead_letter_expires_s"),
     )
 
 

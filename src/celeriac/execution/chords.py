@@ -257,6 +257,7 @@ def join_chords(workflow: ChordWorkflow, ends: Iterable[HeaderOutcome]) -> Itera
         if (position.group_id, position.task_id) in seen:
             continue
         seen.add((position.group_id, position.task_id))
+        completed = None
         try:
             completed = _count(workflow, end)
             if completed is None:
@@ -280,18 +281,27 @@ def join_chords(workflow: ChordWorkflow, ends: Iterable[HeaderOutcome]) -> Itera
         yield from workflow.body_failed(position, error)
         # The body may itself be in the header of an outer chord, which would otherwise wait forever.
         outer = skipped_positions(workflow.remaining_steps(position.following), position.reply_to)
-        waiting.extend(header_outcome(workflow.env, position, states.FAILURE, error) for position in outer)
+        keep_s = 0.0 if completed is None else completed.keep_s
+        waiting.extend(header_outcome(workflow.env, each, states.FAILURE, error, keep_s=keep_s) for each in outer)
 
 
 def _count(workflow: ChordWorkflow, end: HeaderOutcome) -> CompletedHeader | None:
     """Count a header outcome, or a failure in its place if the store refuses it. Raises BackendError."""
+    limits = workflow.env.results.failure_limits
     try:
-        return retry_backend_call(partial(workflow.count, end.part))
+        completed = retry_backend_call(partial(workflow.count, replace(end.part, limits=limits)))
     except BackendUnavailable:
         raise
     except BackendError as error:
         failed = header_outcome(workflow.env, end.position, states.FAILURE, error)
-    return retry_backend_call(partial(workflow.count, failed.part))
+        completed = retry_backend_call(partial(workflow.count, replace(failed.part, limits=limits)))
+    if completed is not None and completed.dropped:
+        text = (
+            f"Dropped the {completed.dropped} oldest failed chords, whose bodies will not run after a retry. The limits "
+            "are count_max and bytes_max of task_failure_limits and, on Redis, a share of maxmemory."
+        )
+        log_server_error("failed_chords_dropped", text, count=completed.dropped)
+    return completed
 
 
 def retry_backend_call(do: Callable[[], R]) -> R:
@@ -310,9 +320,12 @@ def retry_backend_call(do: Callable[[], R]) -> R:
 
 
 def header_outcome(
-    env: WorkflowEnv, position: ChordPosition, state: str, value: Any, failed_id: str = ""
+    env: WorkflowEnv, position: ChordPosition, state: str, value: Any, failed_id: str = "", keep_s: float = 0.0
 ) -> HeaderOutcome:
-    """Encode a header task's result or exception. `failed_id` names an earlier task whose failure this is."""
+    """Encode a header task's result or exception.
+
+    `failed_id` names an earlier task whose failure this is, and `keep_s` is how long that can be retried.
+    """
     task_id, kept = failed_id or position.task_id, env.header_values
     if kept is not None and state == states.SUCCESS:
         kept[task_id], value = value, None
@@ -321,8 +334,9 @@ def header_outcome(
     except Exception as exc:  # noqa: BLE001 - serializers call user code; the others' results must not be lost by it
         reported = exc if isinstance(exc, EncodeError) else EncodeError(str(exc))
         state, entry = states.FAILURE, encode_part(task_id, states.FAILURE, reported, env.serializer)
-    entry, is_failure = sign_part(position.group_id, entry), state == states.FAILURE
-    part = HeaderResult(position.group_id, position.task_id, position.index, entry, env.results.expires_s, is_failure)
+    entry, is_failure = sign_part(position.group_id, entry), state != states.SUCCESS
+    expires_s = env.results.expires_s
+    part = HeaderResult(position.group_id, position.task_id, position.index, entry, expires_s, is_failure, keep_s)
     return HeaderOutcome(position, part)
 
 

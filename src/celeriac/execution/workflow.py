@@ -13,7 +13,6 @@ from types import CoroutineType
 from typing import Any
 
 from msgspec import Struct
-from msgspec.structs import replace
 
 from celeriac.core.execute import call_while_handling
 from celeriac.core.workflow.advance import Links, after_success, errback_starts
@@ -42,7 +41,15 @@ from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.context import Context, Run, enter_run, leave_run
 from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.durable import CALLER_HEADER, NOTIFY_TASK
-from celeriac.model.errors import CeleriacError, DecodeError, EncodeError, Interruption
+from celeriac.model.errors import (
+    CeleriacError,
+    DecodeError,
+    EncodeError,
+    Interruption,
+    MaxRetriesExceededError,
+    SoftTimeLimitExceeded,
+    TimeLimitExceeded,
+)
 from celeriac.model.message import Message, Record
 from celeriac.model.plans import FollowingSteps, NextStep, PlanBuilder, PlanPage
 from celeriac.model.result_handle import tuple_if_handle
@@ -58,6 +65,8 @@ E_CANNOT_JOIN = (
     "does, for instance redis://"
 )
 
+_ORDINARY_ERRORS = (MaxRetriesExceededError, SoftTimeLimitExceeded)
+_UNLIMITED_S = 1e9
 _PARENTS_MAX = 200
 """The maximum number of recorded parents of a child result. Serializers fail at about twice this depth."""
 
@@ -210,19 +219,31 @@ class Workflow(Struct, eq=False):
             return ()
         state = states.REVOKED if outcome.state == states.REVOKED else states.FAILURE
         skipped = skipped_positions(self.remaining_steps(self.fields.chain or ()), self.fields.reply_to)
+        keep_s = self._keep_s(outcome.state, error)
         # Only the first entry names this task, because Redis would count equal entries as one.
         ends = [
-            header_outcome(env, position, states.FAILURE, error, "" if at or own else self.fields.id)
+            header_outcome(env, position, states.FAILURE, error, "" if at or own else self.fields.id, keep_s)
             for at, position in enumerate(skipped)
         ]
-        ends = ends if own is None else [header_outcome(env, own, state, error), *ends]
-        policy = self.run.task.policy
-        # Our own errors, such as a lost process or a rejection, may make a dead letter whatever the policy says.
-        is_kept = outcome.state != states.FAILURE or isinstance(error, (CeleriacError, Interruption))
-        if is_kept or policy.keep_failures or policy.acks_on_failure is False:
-            return ends
-        # Nothing can be retried, so the chord need not keep its results.
-        return [replace(end, part=replace(end.part, is_failure=False)) for end in ends]
+        return ends if own is None else [header_outcome(env, own, state, error, keep_s=keep_s), *ends]
+
+    def _keep_s(self, state: str, error: BaseException) -> float:
+        """Return for how long the message of this run may be kept for a retry. The node decides whether it is."""
+        task, results = self.run.task, self.env.results
+        policy = task.policy
+        if state == states.REVOKED:
+            return 0.0
+        # Most of our own errors, such as a lost process, may make a dead letter whatever the policy says.
+        is_ordinary = not isinstance(error, (CeleriacError, Interruption)) or isinstance(error, _ORDINARY_ERRORS)
+        if isinstance(error, TimeLimitExceeded):
+            is_ordinary = policy.acks_on_timeout is not False
+        if state != states.FAILURE or not is_ordinary or policy.acks_on_failure is False:
+            return results.dead_expires_s or _UNLIMITED_S
+        with suppress(TypeError):  # the task has changed `throws` since it was checked
+            if isinstance(error, task.throws):
+                return 0.0
+        is_kept = policy.keep_failures and results.keeps_failures
+        return (results.failure_limits.expires_s or _UNLIMITED_S) if is_kept else 0.0
 
     # The `ChordWorkflow` protocol.
 

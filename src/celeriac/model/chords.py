@@ -4,6 +4,11 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from celeriac.model.failures import FailureLimits
+
+KEEP_S_DEFAULT = 30 * 24 * 3600.0
+"""How long a failure that does not say so is taken to be kept: as long as a dead letter by default."""
+
 
 class ChordHeader(Struct, frozen=True):
     """The description of a chord header, stored before its tasks are sent."""
@@ -32,7 +37,11 @@ class HeaderResult(Struct, frozen=True, gc=False, array_like=True):
     If this task completes the chord, the header results are kept for at most this long.
     """
     is_failure: bool = False
-    """Whether the task has failed and may be retried. Only a `ResumableChordStore` reads this."""
+    """Whether the task has not succeeded. Only a `ResumableChordStore` reads this and the following fields."""
+    keep_s: float = KEEP_S_DEFAULT
+    """For how many seconds the failure can be retried, which may be 0."""
+    limits: FailureLimits | None = None
+    """The most failed chords and their bytes, which apply if this task fails the chord. None for the defaults."""
 
 
 class CompletedHeader(Struct, frozen=True):
@@ -42,6 +51,10 @@ class CompletedHeader(Struct, frozen=True):
     """The `HeaderResult.entry` of each task, in header order. Empty if the store no longer has all of them."""
     saved: bytes = b""
     """The `ChordHeader.saved` of the chord."""
+    keep_s: float = 0.0
+    """The longest `HeaderResult.keep_s` of its failures."""
+    dropped: int = 0
+    """The number of older failed chords that were deleted to make room for this one."""
 
 
 class ChordFailures(Struct, frozen=True):

@@ -13,6 +13,7 @@ from celeriac.model.call import RequestFields
 from celeriac.model.canvas import Leaf
 from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.durable import DurableControl, OnRecord
+from celeriac.model.failures import FailureLimits
 from celeriac.model.message import Message, Record, Verdict
 from celeriac.model.plans import PlanBuilder, PlanStore
 from celeriac.model.policy import TaskPolicy
@@ -40,6 +41,11 @@ class ResultPolicy(Struct, frozen=True):
     """Whether there is no result store. Results are then not encoded, so they may be of any type."""
     written_by_task: bool = False
     """Whether a task's process writes its records. Backends that are written for Celery need the task's request."""
+    keeps_failures: bool = True
+    """False if the broker is known to keep no failures."""
+    failure_limits: FailureLimits = FailureLimits()
+    dead_expires_s: float | None = 30 * 86400.0
+    """How long dead letters are kept. With `failure_limits`, it bounds what a failed chord keeps for a retry."""
 
     def lifetime_s(self, task: TaskPolicy | None) -> float | None:
         """Return how long a task's result is kept. That of a unique task outlasts its period, because equal calls get it."""

@@ -9,7 +9,6 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.logs.setup import LogOptions, file_pattern_in
-from celeriac.model.failures import FailureLimits
 from celeriac.model.hidden import HiddenArguments
 from celeriac.model.logical_clock import LogicalClock
 from celeriac.model.policy import GREEN_POOLS, EnginePolicy, PoolPolicy, TaskPolicy
@@ -67,7 +66,6 @@ class WorkerConfig(Struct, frozen=True):
     events: EventOptions = EventOptions()
     history: HistoryOptions | None = None
     """None if the worker does not record the task history."""
-    failure_limits: FailureLimits = FailureLimits()
     hidden: HiddenArguments | None = None
     """The arguments that are hidden for every task, or None if there are none."""
     adds_pools: bool = False

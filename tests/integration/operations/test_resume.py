@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import shutil
 import threading
+import time
 import uuid
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -12,12 +13,14 @@ from itertools import count
 from typing import Any
 
 import pytest
+import sqlalchemy as sa
 
 from celeriac import Celeriac, chain, chord, group
 from celeriac.client.plans import StoredPlans
-from celeriac.exceptions import ChordError
+from celeriac.exceptions import ChordError, MaxRetriesExceededError, Reject, SoftTimeLimitExceeded
 from celeriac.model.context import RunEnvironment
 from celeriac.model.message import Settlement, history_of
+from celeriac.operations import resume
 from celeriac.operations.connections import Connections
 from celeriac.operations.resume import prepare_resume, preview_resume
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
@@ -219,12 +222,57 @@ def test_a_step_that_fails_before_a_group_in_a_header_fails_and_resumes_each_of_
     assert result.get(timeout=5) == [[[["a", "b"], ["a", "c"]], "d"], "body"]
 
 
-@pytest.mark.parametrize(("acks_on_failure", "is_kept"), [(True, False), (False, True)])
-def test_a_chord_keeps_its_results_only_for_a_failure_that_can_be_retried(shop, acks_on_failure, is_kept):
-    shop.app.conf.update(task_keep_failures=False, task_acks_on_failure=acks_on_failure)
-    result = shop.start(chord(map(shop.s, "ab"), shop.s("body")), "a")
-    assert result.state == "FAILURE"
-    assert (shop.app.result_consumer.backend().withdraw_failures(result.parent.id, {}, True) is not None) is is_kept
+@pytest.mark.parametrize("shop", ["sqlite", "redis", "postgres"], indirect=True)
+def test_a_failed_chord_and_the_chord_around_it_last_as_long_as_the_failure_is_kept(shop, request):
+    def raising(error, **options):
+        def fail():
+            raise error
+
+        return shop.app.task(name=uuid.uuid4().hex, shared=False, **options)(fail).s()
+
+    def days_left(group_id):
+        url, now = shop.app.conf.broker_url, time.time()
+        if shop.app.result_consumer.backend().withdraw_failures(group_id, {}, True) is None:
+            return 0
+        if url.startswith("redis"):
+            with request.getfixturevalue("redis_server").client(int(url.rpartition("/")[2])) as client:
+                (days,) = {round(client.ttl(key) / 86400) for key in client.keys(f"*{group_id}*")}
+                return days
+        table, url = (
+            ("chord", url) if url.startswith("sqlite") else ("celeriac_chord", url.replace(":", "+psycopg:", 1))
+        )
+        with sa.create_engine(url, poolclass=sa.NullPool).connect() as conn:
+            at = conn.scalar(sa.text(f"select expires_at from {table} where id=:id"), {"id": group_id})
+        return round((at - now) / 86400)
+
+    shop.app.conf.update(dead_letter_expires_s=20 * 86400)
+    for member, days in [
+        (raising(KeyError()), 7),
+        (raising(SoftTimeLimitExceeded()), 7),
+        (raising(KeyError(), acks_on_failure=False), 20),
+        (raising(Reject(), keep_failures=False), 20),
+        (raising(KeyError(), throws=(KeyError,)), 0),
+        (raising(KeyError(), keep_failures=False), 0),
+        (raising(MaxRetriesExceededError(), keep_failures=False), 0),
+    ]:
+        inner = chord([member, shop.step.s("b")], shop.step.s("c"))
+        result = shop.start(chord([inner, shop.step.s("d")], shop.step.s("e")))
+        groups = result.parent, result.parent.results[0].parent
+        assert (result.state, [days_left(each.id) for each in groups]) == ("FAILURE", [days, days])
+
+
+def test_failed_chords_stay_within_the_limits_on_failures_and_their_loss_is_logged(shop, caplog):
+    shop.app.conf.task_failure_limits = {"count_max": 2}
+    for name in "abc":
+        shop.start(chord([shop.s(name), shop.s(name * 2)], shop.s(name * 3)), name)
+    assert [shop.preview(name).obstacle for name in "abc"] == [resume._RESULTS_GONE, None, None]
+    assert caplog.text.count("Dropped the 1 oldest failed chords") == 1
+
+
+@pytest.mark.parametrize("url", ["memory://", "redis://", "sqlite:///a", "postgresql://", "amqp://", "filesystem://"])
+def test_a_worker_knows_whether_its_broker_keeps_failures(url):
+    with Celeriac("kept", broker=url, set_as_current=False) as app:
+        assert app.worker_config().results.keeps_failures is hasattr(type(app.make_broker()), "failures")
 
 
 def test_a_chord_on_a_store_that_cannot_count_again_says_so(shop, tmp_path):

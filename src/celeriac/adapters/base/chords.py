@@ -2,16 +2,48 @@
 
 A chord that has failed is *held*: its size is increased by one, as if a task had been added that never ends. Older
 workers and Celery's therefore go on counting in it, and none completes it. The hold ends with its last failure.
+
+To bound the failed chords without adding up their sizes, a store can log each hold with its *offset*: the bytes of all
+holds so far. Those that are `bytes_max` behind the newest are deleted, if their chords still have that hold.
 """
 
 from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+
+from celeriac.model.chords import HeaderResult
+from celeriac.model.failures import FailureLimits
 
 COMPLETED_CHORD_TTL_S = 6 * 3600.0
 """How long a store remembers which task completed a chord: longer than any lease and most outages, after which a header
 task may run again.
 """
-FAILED_CHORD_TTL_S = 30 * 24 * 3600.0
-"""How long a chord that has failed keeps its results: as long as a dead letter, whose retry needs them."""
+REOPENED_CHORD_TTL_S = 30 * 24 * 3600.0
+"""How long a chord waits for its retried tasks once its hold has ended: as long as a new chord."""
+HOLD_LOG_ID = "\nholds"
+"""The id of a row in the table of chords whose parts are the log of holds."""
+DROPS_MAX = 100
+"""The most chords that one hold displaces, so that lowering a limit blocks nobody."""
+_KEEP_S_MAX = 10**9
+
+
+def keep_s_of(part: HeaderResult) -> int:
+    """Return `HeaderResult.keep_s` as a 32-bit number. It is 0 only for a failure that cannot be retried."""
+    return math.ceil(min(part.keep_s, _KEEP_S_MAX))
+
+
+def held_ttl_s(keep_s: float) -> float:
+    """Return the lifetime of a failed chord. The task that completed it may have to run again to fail the body."""
+    return max(keep_s, COMPLETED_CHORD_TTL_S)
+
+
+def next_offsets(part: HeaderResult, entries: Iterable[bytes], last_offset: int) -> tuple[int, int]:
+    """Return the offset of a new hold, and the highest offset that it displaces."""
+    limits = part.limits or FailureLimits()
+    # With this minimum size, the limit on bytes also enforces the one on the count.
+    offset = last_offset + max(sum(map(len, entries)), -(-limits.bytes_max // limits.count_max))
+    return offset, max(0, offset - limits.bytes_max)
 
 
 def results_ttl_s(expires_s: float | None) -> float:

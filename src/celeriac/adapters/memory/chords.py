@@ -4,9 +4,18 @@ from __future__ import annotations
 
 import math
 import threading
+from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 
-from celeriac.adapters.base.chords import COMPLETED_CHORD_TTL_S, FAILED_CHORD_TTL_S, header_sort_key, results_ttl_s
+from celeriac.adapters.base.chords import (
+    COMPLETED_CHORD_TTL_S,
+    REOPENED_CHORD_TTL_S,
+    header_sort_key,
+    held_ttl_s,
+    keep_s_of,
+    next_offsets,
+    results_ttl_s,
+)
 from celeriac.model.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.ports import Clock
 
@@ -16,7 +25,18 @@ _SWEEP_EACH_CHORDS = 100
 class _Chord:
     """The state of one chord."""
 
-    __slots__ = ("expected", "failed", "failed_by", "parts", "parts_until", "saved", "size", "taken_by", "until")
+    __slots__ = (
+        "expected",
+        "failed",
+        "failed_by",
+        "offset",
+        "parts",
+        "parts_until",
+        "saved",
+        "size",
+        "taken_by",
+        "until",
+    )
 
     def __init__(self) -> None:
         self.size: int | None = None
@@ -27,6 +47,7 @@ class _Chord:
         self.failed: set[str] = set()
         self.failed_by: str | None = None
         """The task that completed a chord that has failed, or "" once its own failure is withdrawn."""
+        self.offset = 0
         self.parts_until = math.inf
         self.taken_by = ""
         self.until: float | None = None
@@ -34,6 +55,9 @@ class _Chord:
     def drop_expired_parts(self, now: float) -> None:
         if self.parts_until <= now:
             self.parts.clear()
+
+    def keep_s(self) -> int:
+        return max((keep_s_of(self.parts[task_id]) for task_id in self.failed), default=0)
 
     def withdraw(self, task_ids: Iterable[str]) -> None:
         for task_id in self.failed.intersection(task_ids):
@@ -50,6 +74,7 @@ class MemoryChordStore:
         self._lock = lock
         self._clock = clock
         self._chords: dict[str, _Chord] = {}
+        self._holds: deque[tuple[int, str]] = deque()
         self._new_until_sweep = _SWEEP_EACH_CHORDS
 
     def register_chords(self, headers: Sequence[ChordHeader]) -> None:
@@ -67,22 +92,37 @@ class MemoryChordStore:
     def add_result(self, part: HeaderResult) -> CompletedHeader | None:
         """Count a header result. Return all header results if this task completed the chord, else None."""
         with self._lock:
-            chord = self._chord(part.group_id, part.expires_s)
+            chord, dropped = self._chord(part.group_id, part.expires_s), 0
             if not chord.taken_by:
                 if not part.is_failure:
                     chord.withdraw([part.task_id])
                 if chord.parts.setdefault(part.task_id, part).is_failure:
                     chord.failed.add(part.task_id)
                 is_full = chord.size is not None and len(chord.parts) >= chord.size + len(chord.expected)
-                if is_full and not chord.failed:
+                if chord.failed_by is not None:
+                    self._chord(part.group_id, keep_s_of(part) if part.is_failure else None)
+                elif is_full and chord.keep_s():
+                    dropped = self._hold(chord, part)
+                elif is_full:
+                    chord.failed.clear()
                     chord.taken_by, now = part.task_id, self._clock.monotonic()
                     chord.until, chord.parts_until = now + COMPLETED_CHORD_TTL_S, now + results_ttl_s(part.expires_s)
-                elif is_full and chord.failed_by is None:
-                    self._chord(part.group_id, FAILED_CHORD_TTL_S).failed_by = part.task_id
             if part.task_id not in {chord.taken_by, chord.failed_by}:
                 return None
             parts = sorted(chord.parts.values(), key=lambda one: header_sort_key(one.index, one.task_id))
-            return CompletedHeader(tuple(one.entry for one in parts), chord.saved)
+            return CompletedHeader(tuple(one.entry for one in parts), chord.saved, chord.keep_s(), dropped)
+
+    def _hold(self, chord: _Chord, part: HeaderResult) -> int:
+        """Keep a chord that has failed, and return the number of others that it has displaced."""
+        now, dropped, entries = self._clock.monotonic(), 0, (one.entry for one in chord.parts.values())
+        chord.failed_by, chord.until = part.task_id, now + held_ttl_s(chord.keep_s())
+        chord.offset, displaced = next_offsets(part, entries, self._holds[-1][0] if self._holds else 0)
+        self._holds.append((chord.offset, part.group_id))
+        while self._holds[0][0] <= displaced:
+            offset, group_id = self._holds.popleft()
+            if (old := self._chords.get(group_id)) and old.failed_by is not None and old.offset == offset:
+                dropped += (self._chords.pop(group_id).until or math.inf) > now
+        return dropped
 
     def withdraw_failures(
         self, group_id: str, tasks: Mapping[str, int | None], dry_run: bool = False
@@ -98,8 +138,8 @@ class MemoryChordStore:
             final = frozenset(task_id for task_id in tasks if task_id in chord.parts) - failed
             before = ChordFailures(len(chord.failed), chord.failed_by is not None, failed, final)
             if not dry_run:
-                if before.has_failed:
-                    self._chord(group_id, FAILED_CHORD_TTL_S)
+                if before.has_failed and failed == chord.failed:
+                    self._chord(group_id, REOPENED_CHORD_TTL_S)
                 if chord.failed_by in failed:
                     chord.failed_by = ""
                 chord.withdraw(failed)

@@ -11,12 +11,13 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
-from celeriac.adapters.base.chords import COMPLETED_CHORD_TTL_S, FAILED_CHORD_TTL_S, results_ttl_s
+from celeriac.adapters.base.chords import COMPLETED_CHORD_TTL_S, REOPENED_CHORD_TTL_S, keep_s_of, results_ttl_s
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Argument, Command
 from celeriac.adapters.redis.results import RecordLayout, milliseconds, run_repeatable, set_command
 from celeriac.model.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult
+from celeriac.model.failures import FailureLimits
 from celeriac.runtime.batches import batched
 
 _TTL_S_MAX = 10**9
@@ -67,7 +68,7 @@ class RedisChordStore:
         base = self._layout.group_key(part.group_id)
         score = _score(part.index)
         keys = [*self._keys(base), base + _TAKEN + part.task_id, base + _LAST + part.task_id]
-        ttl_s = _seconds(part.expires_s)
+        ttl_s, limits = _seconds(part.expires_s), part.limits or FailureLimits()
         args: list[Argument] = [
             f"{part.task_id}:{score}",
             part.entry,
@@ -76,14 +77,15 @@ class RedisChordStore:
             ttl_s,
             milliseconds(results_ttl_s(part.expires_s)),
             int(COMPLETED_CHORD_TTL_S),
-            int(FAILED_CHORD_TTL_S),
-            int(part.is_failure),
+            keep_s_of(part) if part.is_failure else "",
+            limits.count_max,
+            limits.bytes_max,
         ]
         status, *rest = self._shared.eval(script("chord_add_result"), keys, args)
         if status != 1:
             return None
-        entries, saved = rest
-        return CompletedHeader(tuple(entries), saved)
+        entries, *others = rest
+        return CompletedHeader(tuple(entries), *others)
 
     def add_results(self, parts: Sequence[HeaderResult]) -> list[str]:
         """Record header results of one chord. Return the ids of those that would complete it, without recording them."""
@@ -103,7 +105,7 @@ class RedisChordStore:
         """Make a chord wait again for these failed tasks, and return its earlier state."""
         keys = self._keys(self._layout.group_key(group_id))
         members = [f"{task_id}:{_score(index)}" for task_id, index in tasks.items()]
-        reply = self._shared.eval(script("chord_withdraw"), keys, [int(dry_run), int(FAILED_CHORD_TTL_S), *members])
+        reply = self._shared.eval(script("chord_withdraw"), keys, [int(dry_run), int(REOPENED_CHORD_TTL_S), *members])
         if not reply:
             return None
         total, has_failed, states = reply

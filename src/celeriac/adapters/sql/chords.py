@@ -9,16 +9,28 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import sqlalchemy as sa
+from msgspec.structs import replace
 
-from celeriac.adapters.base.chords import COMPLETED_CHORD_TTL_S, FAILED_CHORD_TTL_S, header_sort_key, results_ttl_s
+from celeriac.adapters.base.chords import (
+    COMPLETED_CHORD_TTL_S,
+    DROPS_MAX,
+    HOLD_LOG_ID,
+    REOPENED_CHORD_TTL_S,
+    header_sort_key,
+    held_ttl_s,
+    keep_s_of,
+    next_offsets,
+    results_ttl_s,
+)
 from celeriac.adapters.sql.database import BATCH_ROWS
 from celeriac.adapters.sql.dialects import NEVER, NOW, expiry
 from celeriac.adapters.sql.schema import chord, chord_part
-from celeriac.model.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult
+from celeriac.model.chords import KEEP_S_DEFAULT, ChordFailures, ChordHeader, CompletedHeader, HeaderResult
 
 _ADDED, _RESULT, _FAILED, _HELD = range(4)
 """The values of ``is_result``. A row announces an added task, has a result, or marks that result as a failure. The hold
-of a failed chord has the id of the task that completed it.
+of a failed chord has the id of the task that completed it, and its offset as the entry. The place of a failure's mark is
+its `keep_s`. The log of holds has the offsets as task ids, and the chords' ids as entries.
 """
 
 
@@ -41,7 +53,9 @@ _HAS_PART = sa.select(1).where(*(column == sa.bindparam(column.name) for column 
 _OF_CHORD = chord_part.c.chord_id == sa.bindparam("group_id")
 _FAILURES = sa.select(chord_part.c.task_id).where(_OF_CHORD, chord_part.c.is_result == _FAILED)
 _IS_HOLD = _OF_CHORD & (chord_part.c.is_result == _HELD)
-_COMPLETE = _UPDATE.where(~_FAILURES.exists())
+_MARKED_KEEP_S = sa.func.coalesce(chord_part.c.place, sa.literal_column(str(int(KEEP_S_DEFAULT))))
+_KEEP_S = _FAILURES.with_only_columns(sa.func.max(_MARKED_KEEP_S))
+_COMPLETE = _UPDATE.where(~_FAILURES.where(_MARKED_KEEP_S > 0).exists())
 
 
 def register_chords(conn: sa.Connection, headers: Sequence[ChordHeader]) -> None:
@@ -74,18 +88,48 @@ def add_result(conn: sa.Connection, part: HeaderResult) -> bool | CompletedHeade
         state = _withdraw(conn, group_id, state, [task_id])
         is_added = _add_part(conn, **result)
     if is_new and part.is_failure:
-        _add_part(conn, **row, is_result=_FAILED)
+        _add_part(conn, **row, is_result=_FAILED, place=keep_s_of(part))
+        # Only a chord with an added task can have a hold.
+        if state.added and conn.scalar(sa.select(1).where(_IS_HOLD), {"group_id": group_id}):
+            part = replace(part, expires_s=max(part.expires_s or 0, keep_s_of(part)))
     counted = state.counted + is_added
     if state.expected is None or counted < state.expected + state.added:
         _update(conn, group_id, state, part.expires_s, counted=counted)
         is_repeated = not is_new and bool(conn.scalar(_HAS_PART, {**row, "is_result": _HELD}))
-        return is_repeated and read_results(conn, group_id)
+        return is_repeated and _read_failed(conn, group_id)
     values = {"counted": counted, "completed_by": task_id, "expires_at": state.now + results_ttl_s(part.expires_s)}
     if conn.execute(_COMPLETE, {"group_id": group_id, **values}).rowcount:
         return True
-    _add_part(conn, **row, is_result=_HELD)
-    _update(conn, group_id, state, FAILED_CHORD_TTL_S, counted=counted, added=state.added + 1)
-    return read_results(conn, group_id)
+    return _hold(conn, part, state._replace(counted=counted))
+
+
+def _read_failed(conn: sa.Connection, group_id: str) -> CompletedHeader:
+    return replace(read_results(conn, group_id), keep_s=float(conn.scalar(_KEEP_S, {"group_id": group_id}) or 0))
+
+
+def _hold(conn: sa.Connection, part: HeaderResult, state: _Chord) -> CompletedHeader:
+    """Keep a chord that has failed, in place of the oldest others if there is no room."""
+    group_id, columns, log = part.group_id, chord_part.c, {"group_id": HOLD_LOG_ID}
+    completed, dropped = _read_failed(conn, group_id), 0
+    ttl_s = held_ttl_s(completed.keep_s)
+    _update(conn, group_id, state, None, counted=state.counted, added=state.added + 1, expires_at=state.now + ttl_s)
+    _update(conn, HOLD_LOG_ID, _lock(conn, HOLD_LOG_ID), ttl_s)
+    last = conn.scalar(sa.select(sa.func.max(columns.task_id)).where(_OF_CHORD), log)
+    offset, displaced = (f"{each:020}" for each in next_offsets(part, completed.entries, int(last or 0)))
+    _add_part(conn, chord_id=HOLD_LOG_ID, task_id=offset, is_result=_ADDED, entry=group_id.encode())
+    _add_part(conn, chord_id=group_id, task_id=part.task_id, is_result=_HELD, entry=offset.encode())
+    oldest = sa.select(columns.task_id, columns.entry).where(_OF_CHORD, columns.task_id <= displaced)
+    for old, entry in conn.execute(oldest.order_by(columns.task_id).limit(DROPS_MAX), log).all():
+        other = {"group_id": entry.decode()}
+        conn.execute(chord_part.delete().where(_OF_CHORD, columns.task_id == old), log)
+        if (
+            conn.execute(_LOCK, other).first()
+            and conn.scalar(sa.select(columns.entry).where(_IS_HOLD), other) == old.encode()
+        ):
+            conn.execute(_UPDATE, {**other, "expires_at": 0.0})
+            _expire(conn, [other["group_id"]])
+            dropped += 1
+    return replace(completed, dropped=dropped)
 
 
 def withdraw_failures(
@@ -104,8 +148,8 @@ def withdraw_failures(
     total = conn.scalar(sa.select(sa.func.count()).select_from(_FAILURES.subquery()), chord_id) or 0
     held_by = conn.scalar(sa.select(columns.task_id).where(_IS_HOLD), chord_id) if total else None
     if failed and not dry_run:
-        if held_by is not None:
-            _update(conn, group_id, state, FAILED_CHORD_TTL_S)
+        if held_by is not None and len(failed) == total:
+            _update(conn, group_id, state, REOPENED_CHORD_TTL_S)
         if held_by in failed:  # its next run is no repetition
             conn.execute(chord_part.update().where(_IS_HOLD).values(task_id=""), chord_id)
         _withdraw(conn, group_id, state, [*failed])

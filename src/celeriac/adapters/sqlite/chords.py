@@ -5,7 +5,8 @@ hidden immediately and removed a few rows per write and by each sweep.
 
 The row of a completed chord is renamed and expires with its results. A new row remembers which task completed the chord.
 
-Failures and the hold of a failed chord are marked by parts without an entry, whose ids start with a line break.
+Failures and the hold of a failed chord are marked by parts without an entry, whose ids start with a line break. The place
+of a failure's mark is its `keep_s`, and that of a hold is its offset. The log of holds has the chords' keys as places.
 """
 
 from __future__ import annotations
@@ -13,9 +14,20 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Sequence
 
-from celeriac.adapters.base.chords import COMPLETED_CHORD_TTL_S, FAILED_CHORD_TTL_S, results_ttl_s
+from msgspec.structs import replace
+
+from celeriac.adapters.base.chords import (
+    COMPLETED_CHORD_TTL_S,
+    DROPS_MAX,
+    HOLD_LOG_ID,
+    REOPENED_CHORD_TTL_S,
+    held_ttl_s,
+    keep_s_of,
+    next_offsets,
+    results_ttl_s,
+)
 from celeriac.adapters.sqlite.kv import ALIVE, Clocks, clocks
-from celeriac.model.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult
+from celeriac.model.chords import KEEP_S_DEFAULT, ChordFailures, ChordHeader, CompletedHeader, HeaderResult
 
 # More than one write can add, so that expired rows never accumulate.
 _REMOVE_WITH_EACH_WRITE = 4
@@ -46,9 +58,13 @@ _IS_COUNTED = "select 1 from chord_part where chord=:key and task_id=:task and e
 _COMPLETE = f"update chord set id=:id, {_LIFE} where key=:key"  # noqa: S608
 _FAILED, _HELD = "\nfailed ", "\nheld "
 """The prefixes of markers. A task id follows: that of the failed task, or of the task that completed the chord."""
-_MARK = "insert into chord_part(chord, task_id) values(:key, :mark)"
+_MARK = "insert into chord_part(chord, task_id, place) values(:key, :mark, :place)"
 _UNMARK = "delete from chord_part where chord=:key and task_id=:mark"
 _MARKS = "from chord_part where chord=:key and task_id>=:mark and task_id<rtrim(:mark) || '!'"
+_KEEP_S = f"select coalesce(max(coalesce(place, {KEEP_S_DEFAULT})), 0) {_MARKS}"
+_SET_LIFE = f"update chord set {_LIFE} where key=:key"  # noqa: S608
+_DISPLACED = "select task_id, place from chord_part where chord=? and task_id<=? order by task_id limit ?"
+_DROP = f"update chord set id=null, expires_at=0, until=0 where key=:key and {ALIVE} and exists(select 1 {_MARKS} and place=:offset)"  # noqa: S608
 _UNCOUNT = "update chord_part set entry=null where chord=:key and task_id=:task"
 _IS_MARKED = "select 1 from chord_part where chord=:key and task_id=:mark"
 _NO_RESULTS = -1
@@ -115,20 +131,39 @@ def add_result(conn: sqlite3.Connection, part: HeaderResult) -> int | CompletedH
         conn.execute(_COUNT, {"key": row.key, "added": 1})
         row.counted += 1
         if part.is_failure:
-            conn.execute(_MARK, {"key": row.key, "mark": _FAILED + part.task_id})
+            conn.execute(_MARK, {"key": row.key, "mark": _FAILED + part.task_id, "place": keep_s_of(part)})
+            if _first_mark(conn, row, _HELD) is not None:
+                conn.execute(_RENEW, {**now, "key": row.key, "ttl": keep_s_of(part)})
     remove_expired(conn, now)
     if row.size is None or row.counted < row.size:
         is_repeated = not is_new and _first_mark(conn, row, _HELD) == _HELD + part.task_id
-        return read_results(conn, row.key) if is_repeated else None
-    if _first_mark(conn, row, _FAILED) is not None:
-        conn.execute(_MARK, {"key": row.key, "mark": _HELD + part.task_id})
-        conn.execute(_MORE, {"key": row.key, "added": 1})
-        conn.execute(_RENEW, {**now, "key": row.key, "ttl": FAILED_CHORD_TTL_S})
-        return read_results(conn, row.key)
+        return replace(read_results(conn, row.key), keep_s=_keep_s(conn, row)) if is_repeated else None
+    if keep_s := _keep_s(conn, row):
+        return _hold(conn, row, part, keep_s, now)
     conn.execute(_END, {"id": results_id})  # an earlier chord with this id may not have been removed yet
     conn.execute(_COMPLETE, {**now, "key": row.key, "id": results_id, "ttl": results_ttl_s(part.expires_s)})
     conn.execute(_NEW, {**now, "id": part.group_id, "task": part.task_id, "ttl": COMPLETED_CHORD_TTL_S})
     return row.key
+
+
+def _keep_s(conn: sqlite3.Connection, row: _Row) -> float:
+    return float(conn.execute(_KEEP_S, {"key": row.key, "mark": _FAILED}).fetchone()[0])
+
+
+def _hold(conn: sqlite3.Connection, row: _Row, part: HeaderResult, keep_s: float, now: Clocks) -> CompletedHeader:
+    """Keep a chord that has failed, in place of the oldest others if there is no room."""
+    completed, ttl_s, dropped = read_results(conn, row.key), held_ttl_s(keep_s), 0
+    log = _get_or_create(conn, HOLD_LOG_ID, ttl_s, now).key
+    (last,) = conn.execute("select max(task_id) from chord_part where chord=?", (log,)).fetchone()
+    offset, displaced = next_offsets(part, completed.entries, int(last or 0))
+    conn.execute(_MARK, {"key": log, "mark": f"{offset:020}", "place": row.key})
+    conn.execute(_MARK, {"key": row.key, "mark": _HELD + part.task_id, "place": offset})
+    conn.execute(_MORE, {"key": row.key, "added": 1})
+    conn.execute(_SET_LIFE, {**now, "key": row.key, "ttl": ttl_s})
+    for old, key in conn.execute(_DISPLACED, (log, f"{displaced:020}", DROPS_MAX)).fetchall():
+        conn.execute(_UNMARK, {"key": log, "mark": old})
+        dropped += conn.execute(_DROP, {**now, "key": key, "mark": _HELD, "offset": int(old)}).rowcount
+    return replace(completed, keep_s=keep_s, dropped=dropped)
 
 
 def add_results(conn: sqlite3.Connection, parts: Sequence[HeaderResult]) -> list[str]:
@@ -169,10 +204,10 @@ def withdraw_failures(
     (total,) = conn.execute(f"select count(*) {_MARKS}", {**key, "mark": _FAILED}).fetchone()
     if not dry_run:
         if held is not None:
-            conn.execute(_RENEW, {**now, **key, "ttl": FAILED_CHORD_TTL_S})
+            if len(failed) == total:
+                conn.execute(_RENEW, {**now, **key, "ttl": REOPENED_CHORD_TTL_S})
             if held.removeprefix(_HELD) in failed:  # its next run is no repetition
-                conn.execute(_UNMARK, {**key, "mark": held})
-                conn.execute(_MARK, {**key, "mark": _HELD})
+                conn.execute("update chord_part set task_id=? where chord=? and task_id=?", (_HELD, row.key, held))
         for task_id in failed:
             _withdraw(conn, row, task_id)
     return ChordFailures(total, held is not None, failed, counted - failed)

@@ -85,8 +85,11 @@ class ResumableChordStore(Protocol):
     """A `ChordStore` backend in which a failed header task can be counted again. Optional.
 
     A result without `HeaderResult.is_failure` replaces the same task's result with it. A chord that completes with
-    failures *has failed*: it keeps its results for 30 days and goes on counting, but it cannot complete again until
-    each failure has been withdrawn or replaced. From then on it is an open chord like any other.
+    failures *has failed*: it keeps its results and goes on counting, but it cannot complete again until each failure
+    has been withdrawn or replaced. From then on it is an open chord like any other.
+
+    A failed chord expires after the longest `HeaderResult.keep_s` of its failures, but not within six hours. If that
+    is 0, it completes for good instead. The oldest failed chords are deleted to stay within `HeaderResult.limits`.
     """
 
     def withdraw_failures(

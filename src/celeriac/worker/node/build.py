@@ -149,7 +149,7 @@ def _assemble(
     refusals = RefusedOutcomes(context)
     trimmer = None
     if isinstance(broker, SupportsFailures):
-        trimmer = FailureTrimmer(broker.failures, config.failure_limits, context.clock)
+        trimmer = FailureTrimmer(broker.failures, config.results.failure_limits, context.clock)
         stores.callback(trimmer.close)
     consumer = _make_consumer(context, refusals, trimmer)
     size = PoolSize(context.state.default_pool, post, broker, lambda: consumer.status().queues)

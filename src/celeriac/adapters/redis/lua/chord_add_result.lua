@@ -2,8 +2,9 @@
 -- KEYS: as in chord_failures.lua; and Celeriac's own keys of this task: taken (the results), last (a marker that it took them).
 -- ARGV: the task's member in `counted`; its result entry; '1' if results are ordered; its score; the minimum lifetime
 -- of the keys in seconds ('0' leaves it unchanged); that of `taken` in milliseconds; that of `last` in seconds;
--- that of a failed chord in seconds; '1' if the result is a failure.
--- Returns {-1} if another task took the results, {0} if some are missing, or {1, entries, saved group or ''}. The task
+-- the seconds for which a failure can be retried, or '' for a success; the most failed chords; their most bytes.
+-- Returns {-1} if another task took the results, {0} if some are missing, or {1, entries, saved group or ''}, to
+-- which a failed chord adds the seconds for which it can be retried and the number of chords that it displaced. The task
 -- that took the results gets them again until they expire, so that it can be rerun after a crash.
 --@include maxmemory
 --@include chord_failures
@@ -36,7 +37,7 @@ local valid_kinds = {none = true, zset = true, list = true}
 if not valid_kinds[kind] then
   return redis.error_reply('WRONGTYPE the parts of this chord are a ' .. kind)
 end
-local is_failure = ARGV[9] == '1'
+local is_failure = ARGV[8] ~= ''
 if has_own_keys and not is_failure then
   withdraw(ARGV[1])
 end
@@ -51,8 +52,14 @@ if redis.call('SADD', counted, ARGV[1]) == 1 then
     redis.call('RPUSH', results, ARGV[2])
   end
   if is_failure then
+    local own, others = tonumber(ARGV[8]), has_own_keys and redis.call('EXISTS', failures) == 1 and keep_seconds() or 0
+    local life = math.max(own, tonumber(ARGV[5]), tonumber(ARGV[7]), redis.call('TTL', size), redis.call('TTL', failures))
     redis.call('HSET', failures, ARGV[1], ARGV[2])
-    redis.call('EXPIRE', failures, math.max(tonumber(ARGV[8]), tonumber(ARGV[5]), redis.call('TTL', size)))
+    redis.call('EXPIRE', failures, life)
+    redis.call('SET', longest, math.max(own, others), 'EX', life)
+    if redis.call('HEXISTS', failures, 'by') == 1 then
+      keep_chord(life)
+    end
   end
 end
 if ARGV[5] ~= '0' then
@@ -67,7 +74,7 @@ end
 local stored = ordered and redis.call('ZCARD', results) or redis.call('LLEN', results)
 if not wanted or stored < wanted + more then
   if has_own_keys and redis.call('HGET', failures, 'by') == ARGV[1] then
-    return {1, all_of(results), redis.call('GET', saved) or ''}
+    return {1, all_of(results), redis.call('GET', saved) or '', keep_seconds()}
   end
   return {0}
 end
@@ -76,11 +83,16 @@ if claimant then
 end
 local completed = {1, all_of(results), redis.call('GET', saved) or ''} -- read first: a short lifetime can end at once
 if (has_own_keys or is_failure) and redis.call('EXISTS', failures) == 1 then
-  redis.call('HSET', failures, 'by', ARGV[1])
-  redis.call('INCR', extra)
-  keep_failed(ARGV[8])
-  make_room_for_failed(completed[2], ARGV[8])
-  return completed
+  local keep = keep_seconds()
+  if keep > 0 then
+    local life = math.max(keep, tonumber(ARGV[7]))
+    redis.call('HSET', failures, 'by', ARGV[1])
+    redis.call('INCR', extra)
+    keep_chord(life)
+    local dropped = make_room_for_failed(completed[2], life, tonumber(ARGV[9]), tonumber(ARGV[10]))
+    return {1, completed[2], completed[3], keep, dropped}
+  end
+  redis.call('DEL', failures, longest)
 end
 redis.call('SET', last, 1, 'EX', ARGV[7])
 redis.call('RENAME', results, taken)

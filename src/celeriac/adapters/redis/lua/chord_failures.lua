@@ -4,6 +4,12 @@
 -- That hash has the entry of each failed member of `counted`. If the chord has failed, `extra` is increased by one, and
 -- the field 'by' names the member that completed it ('' once that member's own failure is withdrawn).
 local results, extra, size, counted, claim, saved, failures, failed_chords, failed_bytes = unpack(KEYS)
+-- The longest time in seconds for which one of the failures can be retried. Older releases do not write it.
+local longest = failures .. '-keep'
+
+local function keep_seconds()
+  return tonumber(redis.call('GET', longest) or 30 * 86400)
+end
 
 -- Stop counting a chord among the failed ones, and return its size in bytes.
 local function uncount_failed(chord)
@@ -33,12 +39,16 @@ local function withdraw(member)
     redis.call('DECR', extra)
     uncount_failed(saved)
   end
+  if redis.call('EXISTS', failures) == 0 then
+    redis.call('DEL', longest)
+  end
 end
 
--- Keep a chord that has failed for at least this many seconds.
-local function keep_failed(seconds)
-  local life = math.max(tonumber(seconds), redis.call('TTL', size))
-  for _, key in ipairs({results, extra, size, counted, saved, failures}) do
-    redis.call('EXPIRE', key, life)
+local chord_keys = {results, extra, size, counted, saved, failures, longest}
+
+-- Set the lifetime of all keys of the chord.
+local function keep_chord(seconds)
+  for _, key in ipairs(chord_keys) do
+    redis.call('EXPIRE', key, seconds)
   end
 end

@@ -1,5 +1,5 @@
 -- Make a chord wait again for failed members.
--- KEYS: as in chord_failures.lua. ARGV: '1' to change nothing; the lifetime of a failed chord in seconds; the members.
+-- KEYS: as in chord_failures.lua. ARGV: '1' to change nothing; the lifetime of a reopened chord in seconds; the members.
 -- Returns {} if the chord is gone, else its earlier state: {number of failures, 1 if it has failed, {a state for each
 -- member: 0 not counted, 1 counted as a failure, 2 counted otherwise}}.
 --@include maxmemory
@@ -27,7 +27,7 @@ for at = 3, #ARGV do
     withdraw(member)
   end
 end
-if by and ARGV[1] == '0' then
-  keep_failed(ARGV[2])
+if by and redis.call('EXISTS', failures) == 0 then
+  keep_chord(math.max(tonumber(ARGV[2]), redis.call('TTL', size)))
 end
 return {total, by and 1 or 0, states}

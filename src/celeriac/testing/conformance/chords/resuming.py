@@ -6,6 +6,7 @@ from __future__ import annotations
 from typing import cast
 
 from celeriac.model.chords import ChordFailures, CompletedHeader, HeaderResult
+from celeriac.model.failures import FailureLimits
 from celeriac.model.ports import BatchChordStore, ResumableChordStore
 from celeriac.testing.conformance.chords.base import HOUR_S, ChordTestBase, entries_of
 from celeriac.testing.conformance.chords.loops import header_result
@@ -98,3 +99,39 @@ class ChordResumingTests(ChordTestBase):
         sleep_for(_SHORT_S * 1.3)
         self._withdraw("c")
         assert self._succeed("c") == CompletedHeader(entries_of("abc"), b"saved")
+
+    def test_a_chord_is_kept_only_if_one_of_its_failures_is(self) -> None:
+        self._begin()
+        for group, lifetimes_s in {"none": (0, 0), "first": (HOUR_S, 0), "both": (HOUR_S, 2 * HOUR_S)}.items():
+            self.register_chords(group, 3)
+            for task, keep_s in zip("ab", lifetimes_s, strict=True):
+                self.store.add_result(
+                    HeaderResult(group, task, _TASKS.index(task), _failure(task), HOUR_S, True, keep_s)
+                )
+            for _ in range(2):
+                completed = self.add_result(group, "c", 2)
+                assert completed is not None
+                assert (len(completed.entries), completed.keep_s) == (3, max(lifetimes_s))
+            assert self._withdraw("", group=group) == (None if group == "none" else ChordFailures(2, True))
+
+    def test_a_failed_chord_displaces_the_oldest_that_are_still_failed(self) -> None:
+        self._begin()
+
+        def fail(group: str, limits: FailureLimits, entry: bytes = _failure("a")) -> int:
+            self.register_chords(group, 1)
+            completed = self.store.add_result(HeaderResult(group, "a", 0, entry, HOUR_S, True, HOUR_S, limits))
+            assert completed is not None
+            return completed.dropped
+
+        def kept(groups: str) -> str:
+            return "".join(group for group in groups if self._withdraw("a", dry_run=True, group=group))
+
+        few = FailureLimits(count_max=3, bytes_max=300_000)
+        assert [fail(group, few) for group in "pqr"] == [0, 0, 0]
+        self._withdraw("a", group="p")
+        self._withdraw("a", group="q")
+        assert [fail(group, few) for group in "qstu"] == [0, 0, 1, 1]
+        assert kept("pqrstu") == "pstu"
+        large = FailureLimits(bytes_max=300_000), b"x" * 140_000
+        assert sum(fail(group, *large) for group in "vwxy") >= 4
+        assert kept("pstuvxy") == "pxy"
