@@ -23,7 +23,7 @@ from celeriac.operations.bulk import STEP_SIZE, BulkAction
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import TaskMessage, describe_message, head_of, listing_limit
 from celeriac.operations.queue_counts import RateMeter, Rates
-from celeriac.operations.waiting import Delete, Matcher, Move, RunNow, WaitingFilter
+from celeriac.operations.waiting import DELETING_QUEUE, Delete, Matcher, Move, RunNow, WaitingFilter
 from celeriac.runtime.batches import batched
 from celeriac.settings.adapters import make_entities
 
@@ -128,6 +128,8 @@ class QueueOperations:
         found = {depth.queue: depth for depth in count(one_or_many(names))}
         if configured and (missing := [name for name in self._connections.app.router().queues if name not in found]):
             found |= {depth.queue: depth for depth in admin.depth(missing)}
+        if not names and found.get(DELETING_QUEUE) == Depth(DELETING_QUEUE):
+            del found[DELETING_QUEUE]
         return [found[name] for name in sorted(found)]
 
     def get(self, queue: str) -> Depth:

@@ -26,11 +26,14 @@ from celeriac.result.backend import make_record_head
 from celeriac.wire.protocol2 import decode_request, without_eta
 from celeriac.wire.records import encode_failure
 
+DELETING_QUEUE = "celeriac.deleting"
+"""Holds deleted tasks until their states are stored."""
 _SOUGHT_MAX = 20
 """Up to this many ids are looked up one by one before the queue is scanned for them."""
 _PASSES_MAX = 4
 """A worker that delays a task may put it into a part of the queue that was already visited, so an action looks again."""
 _IN_WORKFLOW = "the rest of the workflow is revoked too, and its error callbacks do not run."
+_LEFT_OVER = "left by a deletion that was interrupted, and completed by this one."
 _PICKLED = "not deleted, because the console does not unpickle a task to find its workflow. Use the command line."
 
 
@@ -99,6 +102,10 @@ class _WaitingAction(BulkAction):
         at, warnings = decode_cursor(cursor, _Position), Counter[str]()
         wanted, seen = set(self._ids or () if at.ids is None else at.ids), list[ScannedMessage]()
 
+        resumed = self._resume(dry_run) if at.ids is None else []
+        wanted.difference_update(resumed)
+        warnings.update([_LEFT_OVER] * len(resumed))
+
         def rewrite(view: ScannedMessage) -> Message | Literal["keep", "delete"]:
             message = view.message
             if self._ids is not None:
@@ -125,6 +132,7 @@ class _WaitingAction(BulkAction):
         else:
             changed, after, _ = visit(self._state, at.cursor)
             count, is_over = len(changed), after is None or (self._ids is not None and not wanted)
+        count += len(resumed)
         if at.passes > 1:
             del warnings[_PICKLED]  # they were counted in the first
         may_have_missed = at.may_have_missed or any(view.attempt or view.state == "delayed" for view in seen)
@@ -151,6 +159,10 @@ class _WaitingAction(BulkAction):
     def _rewrite(self, message: Message, warnings: Counter[str]) -> Message | Literal["keep", "delete"]:
         """Return what becomes of a selected message."""
         raise NotImplementedError
+
+    def _resume(self, dry_run: bool) -> Sequence[str]:
+        """Complete what an interrupted action of this kind has left, and return the ids of those tasks."""
+        return []
 
     def _finish(self, messages: Sequence[Message]) -> None:
         """Update the other stores after these messages were changed."""
@@ -188,11 +200,15 @@ class Move(_WaitingAction):
 
 
 class Delete(_WaitingAction):
-    """Deletes tasks, and stores REVOKED for them and for the steps that would have followed."""
+    """Deletes tasks, and stores REVOKED for them and for the steps that would have followed.
+
+    The tasks pass through `DELETING_QUEUE`, so that none is gone before its state is stored, and none runs after that.
+    """
 
     def __init__(self, connections: Connections, queue: str, selection: str | Sequence[str] | WaitingFilter) -> None:
         super().__init__(connections, queue, selection)
         self._following: dict[str, list[str]] = {}
+        self._moved: set[str] = set()
 
     def step(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
         """Carry out one step. Nothing is deleted while the result store is known to be unavailable."""
@@ -200,36 +216,70 @@ class Delete(_WaitingAction):
         self._following = {}
         return super().step(cursor, dry_run=dry_run)
 
-    def _rewrite(self, message: Message, warnings: Counter[str]) -> Literal["keep", "delete"]:
+    def _rewrite(self, message: Message, warnings: Counter[str]) -> Message | Literal["keep"]:
+        if self._queue == DELETING_QUEUE:  # `_resume` empties it
+            return "keep"
+        if not self._read_links(message):
+            warnings[_PICKLED] += 1
+            return "keep"
+        warnings.update([_IN_WORKFLOW] if self._following[message.id] else ())
+        return replace(message, queue=DELETING_QUEUE, exchange="", routing_key="")
+
+    def _read_links(self, message: Message) -> bool:
+        """Note the steps that follow a task. Return False if they may not be read here."""
         app, formats = self._connections.app, self._connections.message_formats()
+        self._following[message.id] = []
         try:
             if head_of(message).linked:
                 whole = (
                     app.conf.derived(make_blobs).restore_message(message) if message.content_type == BLOB else message
                 )
-                if steps := following_steps(decode_request(whole, formats), app.result_consumer.plans, formats):
-                    self._following[message.id] = [step.id for step in steps]
-                    warnings[_IN_WORKFLOW] += 1
+                steps = following_steps(decode_request(whole, formats), app.result_consumer.plans, formats)
+                self._following[message.id] = [step.id for step in steps]
         except ContentDisallowed:
             if not formats.issuperset(app.conf["accept_content"]):
-                warnings[_PICKLED] += 1
-                return "keep"
+                del self._following[message.id]
+                return False
         except (DecodeError, SecurityError):
             pass  # no worker could follow its links either
-        return "delete"
+        return True
 
     def _finish(self, messages: Sequence[Message]) -> None:
+        self._moved = {message.id for message in messages}
+        self._resume(dry_run=False)
+
+    def _resume(self, dry_run: bool) -> Sequence[str]:
+        """Store the states of the tasks in `DELETING_QUEUE`, whoever has put them there, and remove them."""
+        done, cursor = list[str](), None
+        while True:
+            step = self._backlog.scan(DELETING_QUEUE, None, cursor, STEP_SIZE)
+            found = [view.message for view in step.messages]
+            found = [each for each in found if each.id in self._following or self._read_links(each)]
+            done += (each.id for each in found)
+            if found and not dry_run and self._remove(found, cursor):
+                continue  # others have taken their places
+            if (cursor := step.cursor) is None:
+                return done
+
+    def _remove(self, messages: Sequence[Message], cursor: str | None) -> int:
+        """Store the states of tasks that follow `cursor` in `DELETING_QUEUE`. Remove them, and return their number."""
+        self._store_states(messages)
+        ids = {message.id for message in messages}
+        change = Change(lambda view: "delete" if view.message.id in ids else "keep")
+        return len(self._backlog.change(DELETING_QUEUE, None, cursor, STEP_SIZE, change).messages)
+
+    def _store_states(self, messages: Sequence[Message]) -> None:
         app, results = self._connections.app, self._connections.results()
         forget_calls(app, [message.id for message in messages])
         if not results.keeps_results():
             return
-        reply_to = {message.id: message.reply_to for message in messages if not head_of(message).ignore_result}
-        reply_to |= {each: message.reply_to for message in messages for each in self._following.get(message.id, ())}
-        error, now = TaskRevokedError(f"deleted from queue {self._queue!r}"), time.time()
-        results.backend().write(
-            [
-                replace(encode_failure(make_record_head(app, each, None), error, None, now, REVOKED), reply_to=address)
-                for (each, address), old in zip(reply_to.items(), self._connections.records([*reply_to]), strict=True)
-                if old is None or old.state not in READY_STATES
-            ]
-        )
+        causes = {message.id: message for message in messages if not head_of(message).ignore_result}
+        causes |= {each: message for message in messages for each in self._following[message.id]}
+        records, now = [], time.time()
+        for (task_id, message), old in zip(causes.items(), self._connections.records([*causes]), strict=True):
+            if old is None or old.state not in READY_STATES:
+                origin = f"queue {self._queue!r}" if message.id in self._moved else "its queue"
+                error = TaskRevokedError(f"deleted from {origin}")
+                record = encode_failure(make_record_head(app, task_id, None), error, None, now, REVOKED)
+                records.append(replace(record, reply_to=message.reply_to))
+        results.backend().write(records)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import subprocess
+import sys
 import time
 import uuid
 from collections.abc import Iterator
@@ -35,6 +37,13 @@ STORES = [
     *(pytest.param(name, marks=pytest.mark.proof) for name in ("mariadb", "memory")),
 ]
 ACME = WaitingFilter(search="tenant=acme")
+KILLED = """
+import os, sys
+import celeriac.operations
+from celeriac.cli import main
+sys.setprofile(lambda frame, *_: frame.f_code.co_name == "forget_calls" and os.kill(os.getpid(), 9))
+main(sys.argv[1:])
+"""
 on_sqlite = pytest.mark.parametrize("url", ["sqlite"], indirect=True)
 on_redis = pytest.mark.parametrize("url", ["redis"], indirect=True)
 
@@ -171,6 +180,23 @@ def test_deleting_ends_the_wait_for_a_task_its_chain_and_its_chord(app, drain):
     for result in results:
         with pytest.raises(TaskRevokedError, match="deleted from queue 'celery'"):
             result.get(WAIT_S)
+
+
+@pytest.mark.parametrize("by_id", [False, True])
+def test_a_deletion_that_is_killed_before_it_stores_the_states_is_completed_by_repeating_it(app, capsys, by_id):
+    if app.conf.broker_url.startswith("memory"):
+        pytest.skip("another process cannot reach the store")
+    ids = [*flood(app, ["acme"] * 3), *flood(app, ["acme"], countdown=3600), app.tasks["once"].delay().id]
+    last = (app.tasks["export"].s() | app.tasks["export"].s()).delay()
+    command = ["queues", "delete", "celery", *([*ids, last.parent.id] if by_id else ["--all"]), "--yes", "--json"]
+    servers = ["-b", app.conf.broker_url, "--result-backend", app.conf.result_backend]
+    assert subprocess.run([sys.executable, "-c", KILLED, *servers, *command], check=False).returncode == -9
+    assert waiting(app, "celeriac.deleting")
+    assert main(command, app=app) == 0
+    assert json.loads(capsys.readouterr().out)["count"] == 6
+    assert {app.AsyncResult(each).state for each in [*ids, last.id]} == {"REVOKED"}
+    assert not any(each.ready + each.delayed or each.queue != "celery" for each in app.operations.queues.list())
+    assert app.tasks["once"].delay().id not in ids
 
 
 def test_a_unique_task_is_free_again_once_it_is_deleted_but_not_once_it_is_moved(app):
