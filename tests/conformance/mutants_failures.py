@@ -55,3 +55,9 @@ class LeavesDeadLettersOutOfPages(ChangesVerdicts):
 class RevivesWhateverItsTime(Broker):
     def revive(self, ids=(), *, parked_tasks=(), until_at=None):
         return super().revive(ids, parked_tasks=parked_tasks)
+
+
+@caught_by("test_a_cancelled_letter_is_known_before_it_is_revived")
+class CancelsNoLetter(Broker):
+    def cancel(self, ids, keep_s=86400.0):
+        super().cancel([each for each in ids if not self.failures.find([each])], keep_s)

@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
+from hashlib import blake2b
 from typing import Union
 
 from msgspec import Struct
@@ -33,17 +34,28 @@ Selection = Union[str, Iterable[str], DeadLetterFilter]
 """A task id, several ids, or a filter."""
 
 _ERRBACKS_RAN = "error callbacks have already run, and a retry does not undo what they did"
-_OTHER_MEMBERS = "several members of the chord have failed, and its body runs only once all of them have been retried"
+_OTHER_MEMBERS = (
+    "other members of the chord have failed and are not selected; its body runs only once they have been retried too, "
+    "and never if one of them is not kept"
+)
 _EXPIRED = "not retried, because the sender's `expires` has passed and a worker would discard the task"
+_REVOKED = "not retried, because it was revoked and a worker would discard it; send the task again instead"
 
 _UNGROUPED = "~"
 """Sorts after the id of every group."""
 _UNGROUPED_STEPS = 8
 
+_CHORDS_MAX = 10_000
+"""The most chords in a cursor, which has to fit in a request of the console."""
+
 _LOCK_KEY = "operations:retry"
 _LOCK_S = 10.0
 """For how long a process that is killed during a step holds up the next one."""
 _LOCK_WAIT_S = 60.0
+
+
+_Chords = dict[str, tuple[int, int]]
+"""By a digest of each chord's id: its failures that no step has selected yet, and the number of selected tasks."""
 
 
 class _Position(Struct, frozen=True, array_like=True):
@@ -52,6 +64,8 @@ class _Position(Struct, frozen=True, array_like=True):
     """The group being read. Groups are read in the order of their ids."""
     offset: int | None = None
     """The cursor within that group, or the index of the next id."""
+    chords: _Chords | None = {}
+    """None once there were too many to follow."""
 
 
 class LetterAction(BulkAction):
@@ -75,13 +89,22 @@ class LetterAction(BulkAction):
             letters, following = self._next_matching(self._query, at)
         else:
             letters, following, skipped = self._next_named(at)
-        report = self._apply(letters, at.until_at, dry_run) if letters else BulkReport()
+        chords = dict(at.chords or {})
+        report = self._apply(letters, at.until_at, dry_run, chords) if letters else BulkReport()
         skipped = {} if self._query is not None else {**skipped, **report.skipped}
-        return replace(report, cursor=following and encode_cursor(following), skipped=skipped)
+        is_followed = at.chords is not None and len(chords) <= _CHORDS_MAX
+        if following is not None:
+            after = encode_cursor(replace(following, chords=chords if is_followed else None))
+            return replace(report, cursor=after, skipped=skipped)
+        # The members of a chord may be in any step, so only the last one knows which were left out.
+        count = sum(tasks for _, tasks in chords.values()) if is_followed else 0
+        return replace(
+            report, warnings={**report.warnings, **({_OTHER_MEMBERS: count} if count else {})}, skipped=skipped
+        )
 
     @abstractmethod
-    def _apply(self, letters: Sequence[DeadLetter], until_at: float, dry_run: bool) -> BulkReport:
-        """Change the letters of one step."""
+    def _apply(self, letters: Sequence[DeadLetter], until_at: float, dry_run: bool, chords: _Chords) -> BulkReport:
+        """Change the letters of one step, and update `chords`."""
 
     def _next_matching(self, query: LetterQuery, at: _Position) -> tuple[Sequence[DeadLetter], _Position | None]:
         store = failure_store(self._connections)
@@ -118,7 +141,7 @@ class LetterAction(BulkAction):
 class DeleteLetters(LetterAction):
     """Deletes letters permanently. Their results stay."""
 
-    def _apply(self, letters: Sequence[DeadLetter], until_at: float, dry_run: bool) -> BulkReport:
+    def _apply(self, letters: Sequence[DeadLetter], until_at: float, dry_run: bool, chords: _Chords) -> BulkReport:
         if dry_run:
             return BulkReport(len(letters))
         broker: object = self._connections.broker()
@@ -129,29 +152,31 @@ class DeleteLetters(LetterAction):
 class RetryLetters(LetterAction):
     """Returns letters to their queues unchanged, so that a signature stays valid, and makes their tasks PENDING again."""
 
-    def _apply(self, letters: Sequence[DeadLetter], until_at: float, dry_run: bool) -> BulkReport:
-        now = time.time()
-        expired = {
-            letter.message.id: _EXPIRED
-            for letter in letters
-            # A parked task has no outcome yet, and gets one from the worker that discards it.
-            if not letter.parked and (head_of(letter.message).expires_at or math.inf) <= now
-        }
-        count, warnings = 0, Counter(expired.values() if self._query is not None else ())
-        for some in batched([letter for letter in letters if letter.message.id not in expired], STEP_SIZE):
+    def _apply(self, letters: Sequence[DeadLetter], until_at: float, dry_run: bool, chords: _Chords) -> BulkReport:
+        refused = self._refused(letters)
+        count, warnings = 0, Counter(refused.values() if self._query is not None else ())
+        for some in batched([letter for letter in letters if letter.message.id not in refused], STEP_SIZE):
             if dry_run:
-                warnings.update(_warnings(some, preview_resume(self._connections, some)))
-            count += len(some) if dry_run else self._retry(some, until_at, warnings)
-        return BulkReport(count, None, dict(warnings), expired)
+                warnings.update(_warnings(some, preview_resume(self._connections, some), chords))
+            count += len(some) if dry_run else self._retry(some, until_at, warnings, chords)
+        return BulkReport(count, None, dict(warnings), refused)
 
-    def _retry(self, letters: Sequence[DeadLetter], until_at: float, warnings: Counter[str]) -> int:
+    def _refused(self, letters: Sequence[DeadLetter]) -> dict[str, str]:
+        """Return the tasks that a worker would discard, each with the reason."""
+        # A parked task has no outcome yet, and gets one from the worker that discards it.
+        ended, store, now = [each for each in letters if not each.parked], failure_store(self._connections), time.time()
+        expired = [each for each in ended if (head_of(each.message).expires_at or math.inf) <= now]
+        revoked = () if store is None else sorted(store.cancelled(_ids_of(ended)))
+        return dict.fromkeys(_ids_of(expired), _EXPIRED) | dict.fromkeys(revoked, _REVOKED)
+
+    def _retry(self, letters: Sequence[DeadLetter], until_at: float, warnings: Counter[str], chords: _Chords) -> int:
         with _exclusively(self._connections) as renew:
             # Another operator may have retried some of them since they were read, and they may have ended again.
             letters = find_letters(self._connections, _ids_of(letters))
             newer = {letter.message.id for letter in letters if letter.buried_at > until_at}
             letters = [letter for letter in letters if letter.message.id not in newer]
             # Requeuing comes last: what is interrupted before it is still kept, and the next attempt repeats it.
-            warnings.update(_warnings(letters, prepare_resume(self._connections, letters, renew)))
+            warnings.update(_warnings(letters, prepare_resume(self._connections, letters, renew), chords))
             self._mark_as_started(letters)
             renew()
             broker: object = self._connections.broker()
@@ -185,18 +210,18 @@ def _microsecond(letter: DeadLetter) -> int:
     return round(letter.buried_at * 1e6)
 
 
-def _warnings(letters: Sequence[DeadLetter], resumptions: Sequence[Resumption]) -> Iterator[str]:
-    """Yield each warning once for each task that it applies to."""
-    selected = Counter[str]()
-    for each in resumptions:
-        selected.update({chord: own for chord, (own, _) in each.chords.items()})
+def _warnings(letters: Sequence[DeadLetter], resumptions: Sequence[Resumption], chords: _Chords) -> Iterator[str]:
+    """Yield each warning once for each task that it applies to, and count the tasks in `chords`."""
     for letter, each in zip(letters, resumptions, strict=True):
         if each.has_run_errbacks or (letter.error is not None and letter.error.errbacks_ran):
             yield _ERRBACKS_RAN
         if each.obstacle is not None:
             yield each.obstacle
-        if any(selected[chord] < total for chord, (_, total) in each.chords.items()):
-            yield _OTHER_MEMBERS
+        for group_id, (own, total) in each.chords.items():
+            key = blake2b(group_id.encode(errors="replace"), digest_size=6).hexdigest()
+            missing, tasks = chords.pop(key, (total, 0))
+            if missing > own:
+                chords[key] = missing - own, tasks + 1
 
 
 def _ids_of(letters: Sequence[DeadLetter]) -> list[str]:

@@ -20,7 +20,7 @@ from celeriac.client.plans import StoredPlans
 from celeriac.exceptions import ChordError, MaxRetriesExceededError, Reject, SoftTimeLimitExceeded
 from celeriac.model.context import RunEnvironment
 from celeriac.model.message import Settlement, history_of
-from celeriac.operations import resume
+from celeriac.operations import FailureFilter, letter_actions, resume
 from celeriac.operations.connections import Connections
 from celeriac.operations.resume import prepare_resume, preview_resume
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
@@ -273,6 +273,28 @@ def test_failed_chords_stay_within_the_limits_on_failures_and_their_loss_is_logg
 def test_a_worker_knows_whether_its_broker_keeps_failures(url):
     with Celeriac("kept", broker=url, set_as_current=False) as app:
         assert app.worker_config().results.keeps_failures is hasattr(type(app.make_broker()), "failures")
+
+
+def test_the_warning_about_other_members_covers_the_whole_selection(shop, monkeypatch):
+    monkeypatch.setattr(letter_actions, "STEP_SIZE", 1)
+
+    @shop.app.task(name="other", bind=True, shared=False)
+    def other(task):
+        raise OSError
+
+    def warned(selection, *, dry_run=True):
+        action = shop.app.operations.failures.retrying(selection)
+        return (action.preview() if dry_run else action.run()).warnings.get(letter_actions._OTHER_MEMBERS, 0)
+
+    shop.start(chord([shop.s("a"), shop.s("b"), other.s().set(task_id="c")], shop.s("body")), "a", "b")
+    selections = FailureFilter(), [*"abc"], FailureFilter(task="step"), "c"
+    assert [*map(warned, selections), warned(FailureFilter(), dry_run=False)] == [0, 0, 2, 1, 0]
+
+    other = shop.app.task(name="not_kept", shared=False, keep_failures=False)(lambda: 1 / 0)
+    result = shop.start(chord([shop.s("x"), other.s()], shop.s("end").on_error(shop.refund.s())), "x")
+    assert (warned("x"), warned("x", dry_run=False), result.state) == (1, 1, "FAILURE")
+    shop.work()
+    assert (result.state, shop.refunds) == ("FAILURE", ["end"])
 
 
 def test_a_chord_on_a_store_that_cannot_count_again_says_so(shop, tmp_path):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from contextlib import AbstractContextManager
 from typing import NamedTuple
 
@@ -30,12 +30,16 @@ class MemoryFailures(base.BaseFailureStore):
         lock: The store's lock, which the callers of `add` and `remove` hold.
         clock: The store's clock.
         delete: Deletes the buried message with a key, and calls `remove`.
+        flags: The ids of the cancelled tasks.
     """
 
-    def __init__(self, lock: AbstractContextManager[object], clock: Clock, delete: Callable[[int], object]) -> None:
+    def __init__(
+        self, lock: AbstractContextManager[object], clock: Clock, delete: Callable[[int], object], flags: Container[str]
+    ) -> None:
         self._lock = lock
         self._clock = clock
         self._delete = delete
+        self._flags = flags
         self.dead: dict[int, DeadLetter] = {}
         """By key, the letters that are not failures, oldest first."""
         self.failed_by_queue = Counter[str]()
@@ -99,6 +103,11 @@ class MemoryFailures(base.BaseFailureStore):
         with self._lock:
             positions = {self._positions[key] for key in self.keys_of(ids)}
             return [self._entries[position].letter for position in sorted(positions, reverse=True)]
+
+    def cancelled(self, ids: Sequence[str]) -> frozenset[str]:
+        """Return those of these letters' task ids that are cancelled."""
+        with self._lock:
+            return frozenset(task_id for task_id in ids if task_id in self._flags)
 
     def totals(self) -> FailureTotals:
         """Return the number and size of the failures, and how many were dropped."""

@@ -168,8 +168,8 @@ class MemoryStore:
         self.claimed: dict[int, tuple[StoredMessage, int]] = {}
         """By the key of its receipt, each claimed message and its owner."""
         self.buried: dict[int, StoredMessage] = {}
-        self.letters = MemoryFailures(self.lock, self.clock, self.delete_buried)
         self.flags: dict[str, CancelFlag] = {}
+        self.letters = MemoryFailures(self.lock, self.clock, self.delete_buried, self.flags)
         self.results = MemoryResults(self.lock, self.clock)
         self.topics = MemoryTopics(self.lock)
         self.kv = MemoryKv(self.lock, self.clock)

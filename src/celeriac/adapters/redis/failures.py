@@ -25,6 +25,7 @@ class RedisFailures(base.BaseFailureStore):
     def __init__(self, shared: SharedRedisConnection, keys: RedisKeys, check_open: Callable[[], None]) -> None:
         self._shared = shared
         self._own = keys.own_prefix
+        self._cancelled = keys.cancelled
         self._check_open = check_open
 
     def find(self, ids: Sequence[str]) -> Sequence[DeadLetter]:
@@ -36,6 +37,12 @@ class RedisFailures(base.BaseFailureStore):
             numbered += zip(map(float, found[1::2]), found[::2], strict=True)
         letters = filter(None, read_letters(self._shared, self._own, numbered))
         return sorted(letters, key=lambda letter: -letter.buried_at)
+
+    def cancelled(self, ids: Sequence[str]) -> frozenset[str]:
+        """Return those of these letters' task ids that are cancelled."""
+        self._check_open()
+        scores = self._shared.call("ZMSCORE", self._cancelled, *ids) if ids else ()
+        return frozenset(task_id for task_id, score in zip(ids, scores, strict=True) if score is not None)
 
     def totals(self) -> FailureTotals:
         """Return the number and size of the failures, and how many were dropped."""

@@ -19,7 +19,7 @@ from celeriac.adapters.base import failures as base
 from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.sql.database import BATCH_ROWS, Database
 from celeriac.adapters.sql.dialects import NOW
-from celeriac.adapters.sql.schema import DEAD, FAILED, PARKED, letter, letter_count, message
+from celeriac.adapters.sql.schema import DEAD, FAILED, PARKED, cancellation, letter, letter_count, message
 from celeriac.model.failures import GROUPS_MAX, FailureGroup, FailureLimits, FailureTotals
 from celeriac.model.message import Bury, DeadLetter, Message
 from celeriac.runtime.batches import batched
@@ -179,6 +179,12 @@ class SqlFailures(base.BaseFailureStore):
         for some in batched(list(set(ids)), BATCH_ROWS):
             found += map(letter_of, self._db.read(_rows, LETTERS.where(is_named(some))))
         return sorted(found, key=lambda each: -each.buried_at)
+
+    def cancelled(self, ids: Sequence[str]) -> frozenset[str]:
+        """Return those of these letters' task ids that are cancelled."""
+        task_id = cancellation.c.task_id
+        queries = (sa.select(task_id).where(task_id.in_(some)) for some in batched(ids, BATCH_ROWS))
+        return frozenset(row.task_id for query in queries for row in self._db.read(_rows, query))
 
     def totals(self) -> FailureTotals:
         """Return the number and size of the failures, and how many were dropped."""

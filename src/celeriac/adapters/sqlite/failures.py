@@ -44,6 +44,13 @@ class SqliteFailures(base.BaseFailureStore):
         )
         return sorted(found, key=lambda letter: -letter.buried_at)
 
+    def cancelled(self, ids: Sequence[str]) -> frozenset[str]:
+        """Return those of these letters' task ids that are cancelled."""
+        query = "select 1 from cancel c join dead d on d.task_id=c.id where c.id=? and (upto>=key or until_at*1e6>key)"
+        return self._connection().read(
+            lambda conn: frozenset(task_id for task_id in ids if conn.execute(query, (task_id,)).fetchall())
+        )
+
     def totals(self) -> FailureTotals:
         """Return the number and size of the failures, and how many were dropped."""
         return self._connection().read(_totals)

@@ -50,6 +50,10 @@ class FailureStore(Protocol):
         """
         ...
 
+    def cancelled(self, ids: Sequence[str]) -> frozenset[str]:
+        """Return those of these letters' task ids that would be delivered as cancelled if they were revived."""
+        ...
+
     def totals(self) -> FailureTotals:
         """Return the number and size of the failures, and how many were dropped."""
         ...

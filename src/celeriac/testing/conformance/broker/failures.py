@@ -113,6 +113,13 @@ class BrokerFailureTests(BrokerTestBase):
         assert [(one.parked, one.error) for one in store.find(["p"])] == [(True, None)]
         assert _ids(store.page(limit=10).letters) == "aba"
 
+    def test_a_cancelled_letter_is_known_before_it_is_revived(self) -> None:
+        store = self.fail("ab")
+        self.admin.cancel(["a"])
+        assert (store.cancelled(["a", "b"]), store.cancelled([])) == ({"a"}, set())
+        self.admin.revive(["a", "b"])
+        assert {one.message.id for one in self.take_all(2) if one.cancelled} == {"a"}
+
     def test_a_task_that_has_failed_again_is_outside_an_earlier_selection(self) -> None:
         store = self.fail("abc")
         until_at = store.page(limit=1).letters[0].buried_at
