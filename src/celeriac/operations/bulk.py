@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
+from hashlib import blake2b
 from typing import TypeVar
 
 import msgspec
@@ -87,6 +88,11 @@ def decode_cursor(cursor: str, kind: type[T]) -> T:
         return msgspec.json.decode(cursor, type=kind)
     except (msgspec.DecodeError, UnicodeError):
         raise InvalidArgument("cursor", "pass the cursor of the previous answer unchanged") from None
+
+
+def digest_of(name: str) -> str:
+    """Return a short stand-in for an id, of which a cursor can hold thousands."""
+    return blake2b(name.encode(errors="replace"), digest_size=6).hexdigest()
 
 
 def distinct_ids(selection: str | Iterable[object]) -> list[str]:

@@ -9,7 +9,6 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
-from hashlib import blake2b
 from typing import Union
 
 from msgspec import Struct
@@ -20,7 +19,15 @@ from celeriac.model.ids import random_id
 from celeriac.model.message import DeadLetter
 from celeriac.model.ports import SupportsFailures
 from celeriac.model.ticks import read_tick_headers
-from celeriac.operations.bulk import STEP_SIZE, BulkAction, BulkReport, decode_cursor, distinct_ids, encode_cursor
+from celeriac.operations.bulk import (
+    STEP_SIZE,
+    BulkAction,
+    BulkReport,
+    decode_cursor,
+    digest_of,
+    distinct_ids,
+    encode_cursor,
+)
 from celeriac.operations.connections import Connections
 from celeriac.operations.letters import DeadLetterFilter, LetterQuery, failure_store, find_letters, newest_at
 from celeriac.operations.messages import head_of
@@ -218,7 +225,7 @@ def _warnings(letters: Sequence[DeadLetter], resumptions: Sequence[Resumption], 
         if each.obstacle is not None:
             yield each.obstacle
         for group_id, (own, total) in each.chords.items():
-            key = blake2b(group_id.encode(errors="replace"), digest_size=6).hexdigest()
+            key = digest_of(group_id)
             missing, tasks = chords.pop(key, (total, 0))
             if missing > own:
                 chords[key] = missing - own, tasks + 1

@@ -19,7 +19,15 @@ from celeriac.model.ids import created_at
 from celeriac.model.message import Message, WaitingState
 from celeriac.model.ports.backlog import Change, ScannedMessage, ScanStep
 from celeriac.model.states import READY_STATES, REVOKED
-from celeriac.operations.bulk import STEP_SIZE, BulkAction, BulkReport, decode_cursor, distinct_ids, encode_cursor
+from celeriac.operations.bulk import (
+    STEP_SIZE,
+    BulkAction,
+    BulkReport,
+    decode_cursor,
+    digest_of,
+    distinct_ids,
+    encode_cursor,
+)
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import describe_message, head_of
 from celeriac.result.backend import make_record_head
@@ -32,6 +40,7 @@ _SOUGHT_MAX = 20
 """Up to this many ids are looked up one by one before the queue is scanned for them."""
 _PASSES_MAX = 4
 """A worker that delays a task may put it into a part of the queue that was already visited, so an action looks again."""
+_REMEMBERED_MAX = 20_000
 _IN_WORKFLOW = "the rest of the workflow is revoked too, and its error callbacks do not run."
 _LEFT_OVER = "left by a deletion that was interrupted, and completed by this one."
 _PICKLED = "not deleted, because the console does not unpickle a task to find its workflow. Use the command line."
@@ -80,6 +89,8 @@ class _Position(Struct, frozen=True, array_like=True):
     passes: int = 1
     may_have_missed: bool = False
     """Whether this pass has changed a task that was delayed, so that others like it may have been under way."""
+    made_ready: list[str] = []
+    """Digests of the latest tasks that were run now. A retry of one has its id, and most brokers record no later time."""
 
 
 class _WaitingAction(BulkAction):
@@ -105,6 +116,7 @@ class _WaitingAction(BulkAction):
         resumed = self._resume(dry_run) if at.ids is None else []
         wanted.difference_update(resumed)
         warnings.update([_LEFT_OVER] * len(resumed))
+        made_ready = set(at.made_ready)
 
         def rewrite(view: ScannedMessage) -> Message | Literal["keep", "delete"]:
             message = view.message
@@ -112,6 +124,7 @@ class _WaitingAction(BulkAction):
                 is_selected = message.id in wanted
             else:
                 is_selected = (view.stored_at or created_at(message.id) or 0) <= at.until_at and self._matches(message)
+            is_selected = is_selected and not (made_ready and digest_of(message.id) in made_ready)
             return self._rewrite(message, warnings) if is_selected else "keep"
 
         def visit(state: WaitingState | None, start: str | None) -> ScanStep:
@@ -135,18 +148,27 @@ class _WaitingAction(BulkAction):
         count += len(resumed)
         if at.passes > 1:
             del warnings[_PICKLED]  # they were counted in the first
-        may_have_missed = at.may_have_missed or any(view.attempt or view.state == "delayed" for view in seen)
-        following = _Position(at.until_at, [*wanted], after, at.passes, may_have_missed)
-        # A task that was run now stays in its queue, and another pass could find it again.
-        if is_over and may_have_missed and not self.makes_ready and at.passes < _PASSES_MAX:
-            following = _Position(at.until_at, [*wanted], None, at.passes + 1)
-            is_over = self._ids is not None and not wanted
-        if not is_over:
+        if following := self._next_position(at, wanted, seen, None if is_over else after or ""):
             return BulkReport(count, encode_cursor(following), dict(warnings))
         if not dry_run:
             self._connections.depths.forget()
         reason = f"it is not {self._state or 'ready or delayed'} in queue {self._queue!r}"
         return BulkReport(count, None, dict(warnings), dict.fromkeys(sorted(wanted), reason))
+
+    def _next_position(
+        self, at: _Position, wanted: set[str], changed: Sequence[ScannedMessage], cursor: str | None
+    ) -> _Position | None:
+        """Return where the next step begins, if there is one. `cursor` is None at the end of a pass."""
+        may_have_missed = at.may_have_missed or any(view.attempt or view.state == "delayed" for view in changed)
+        if cursor is not None:
+            made_ready = at.made_ready + [digest_of(view.message.id) for view in changed if self.makes_ready]
+            return _Position(
+                at.until_at, [*wanted], cursor or None, at.passes, may_have_missed, made_ready[-_REMEMBERED_MAX:]
+            )
+        # A task that was run now stays in its queue, and another pass could find it again.
+        if may_have_missed and not self.makes_ready and at.passes < _PASSES_MAX and (wanted or self._ids is None):
+            return _Position(at.until_at, [*wanted], None, at.passes + 1)
+        return None
 
     def _places(self, wanted: set[str]) -> Iterator[tuple[WaitingState, str]]:
         """Yield the places where tasks probably are, for as long as they are wanted."""

@@ -12,14 +12,14 @@ from contextlib import closing
 from datetime import datetime, timedelta, timezone
 
 import pytest
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from celeriac import Celeriac, chord
 from celeriac.adapters.redis import backlog as redis_backlog
 from celeriac.cli import main
 from celeriac.console import console_app
 from celeriac.exceptions import TaskRevokedError
-from celeriac.model.message import Bury, Release, Settlement
+from celeriac.model.message import Ack, Bury, Release, Settlement
 from celeriac.operations import InvalidArgument, WaitingFilter, queue_counts, queues
 from celeriac.result import diagnosis
 from celeriac.wire.serialization.registry import enable_insecure_serializers, unregister
@@ -131,6 +131,19 @@ def test_one_tenant_is_found_and_its_tasks_are_moved_run_now_and_deleted(app, dr
     assert len(drain(app, "slow", "celery")) == 5
     assert [app.AsyncResult(each).get(WAIT_S) for each in acme] == [["slow", None]] * 5
     assert (waiting(app), app.AsyncResult(ready[2]).state) == (delayed[1:], "REVOKED")
+
+
+def test_running_all_now_leaves_the_retries_that_it_causes(app, monkeypatch):
+    monkeypatch.setattr("celeriac.operations.waiting.STEP_SIZE", 2)
+    flood(app, ["acme"] * 5, countdown=3600)
+    broker, action = app.producer.broker(), app.operations.queues.running_now("celery", WaitingFilter())
+
+    def retry_later(count: int) -> None:
+        assert count <= 5
+        for each in broker.take(["celery"], 10, 0):
+            broker.settle([Settlement(each.receipt, Ack(), (), (replace(each.message, eta_at=time.time() + 7200),))])
+
+    assert (action.run(on_progress=retry_later).count, len(waiting(app, state="delayed"))) == (5, 5)
 
 
 def test_a_moved_task_retries_in_its_new_queue(app, drain):
