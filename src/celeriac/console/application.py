@@ -117,20 +117,20 @@ def _responder(cluster: Cluster, endpoint: ApiEndpoint) -> Callable[[Request], A
     async def respond(request: Request) -> Response:
         params = await read_body(request, kind, _BODY_BYTES_MAX) if is_action else read_query(request, kind)
         if not is_action or getattr(getattr(params, "step", None), "dry_run", False):
-            return await run(params)
-        status = 500
+            return (await run(params))[0]
+        status, answer = 500, None
         try:
-            response = await run(params)
+            response, answer = await run(params)
             status = response.status_code
         except RequestError as error:
             status = error.status
             raise
         finally:
             cluster.forget()
-            _log_action(request, endpoint, params, status)
+            _log_action(request, endpoint, params, status, answer.get("count") if isinstance(answer, dict) else None)
         return response
 
-    async def run(params: msgspec.Struct) -> Response:
+    async def run(params: msgspec.Struct) -> tuple[Response, object]:
         try:
             answer = await run_in_threadpool(endpoint.handler, cluster, **asdict(params))
         except InvalidArgument as exc:
@@ -138,18 +138,25 @@ def _responder(cluster: Cluster, endpoint: ApiEndpoint) -> Callable[[Request], A
         except (EntryNotFound, InvalidEntry) as exc:
             raise RequestError("name", str(exc), 404 if isinstance(exc, EntryNotFound) else 409) from exc
         except (ImproperlyConfigured, NotImplementedError) as exc:
-            return json_response({"error": str(exc)}, 501)
+            return json_response({"error": str(exc)}, 501), None
         except CeleriacError as exc:
-            return json_response({"error": str(exc)}, 503 if isinstance(exc, OperationalError) else 409)
-        return json_response(msgspec.to_builtins({} if answer is None else answer))
+            return json_response({"error": str(exc)}, 503 if isinstance(exc, OperationalError) else 409), None
+        return json_response(msgspec.to_builtins({} if answer is None else answer)), answer
 
     return respond
 
 
-def _log_action(request: Request, endpoint: ApiEndpoint, params: msgspec.Struct, status: int) -> None:
+def _log_action(
+    request: Request, endpoint: ApiEndpoint, params: msgspec.Struct, status: int, count: int | None
+) -> None:
     """Log who did what. The arguments of a task are left out, because they may be secret."""
     shown = {name: value for name, value in asdict(params).items() if value and name not in {"args", "kwargs", "step"}}
+    for name, value in shown.items():
+        if isinstance(value, msgspec.Struct):  # a filter
+            shown[name] = {field: each for field, each in asdict(value).items() if each is not None}
     user, address = user_name(request.scope), request.client.host if request.client else "a local socket"
-    outcome = "done" if status < 400 else f"failed with status {status}"
-    extra = {"action": "console_action", "user": user}
+    outcome = (
+        f"failed with status {status}" if status >= 400 else "done" if count is None else f"done, {count:,} changed"
+    )
+    extra = {"action": "console_action", "user": user, "count": count}
     log.info("User %.100r at %s: %s %r: %s", user, address, endpoint.path, shown, outcome, extra=extra)

@@ -329,6 +329,14 @@ def test_bad_input_is_named_and_changes_nothing(app, capsys, arguments, named):
     assert app.operations.failures.groups().totals.count == 2
 
 
+def test_the_console_logs_the_filter_and_the_count_of_an_action(app, caplog):
+    caplog.set_level("INFO", "celeriac.console")
+    seed_failures(app, range(3))
+    with serving(console_app(app)) as client:
+        client.post("/api/failures/retry", json={"match": {"error": "KeyError"}})
+    assert "failures/retry {'match': {'error': 'KeyError'}}: done, 3 changed" in caplog.text
+
+
 def test_bad_input_is_refused_in_python_and_in_the_console(app):
     seed_failures(app, range(2))
     with pytest.raises(InvalidArgument, match="since: 'soon'"):
