@@ -111,6 +111,8 @@ class TaskDetails(Struct, frozen=True, kw_only=True):
     sent_at: float | None = None
     """When it was first sent, or its workflow was, in POSIX seconds. Only an id that Celeriac has generated tells."""
     running: CurrentRun | None = None
+    is_group: bool = False
+    """Whether the id is known to be that of a group. `name` is then that of a member."""
 
 
 class TaskOperations:
@@ -192,6 +194,7 @@ class TaskOperations:
             ],
             sent_at=None if reason.kind == "not_found" and not runs else created_at(task_id),
             running=None if active is None else current_run(self._connections, active),
+            is_group=explained.is_group,
         )
 
     def stack(self, task_id: str, *, timeout_s: float | None = None) -> TaskStack:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import get_args
@@ -72,6 +73,8 @@ class Explanation(Struct, frozen=True):
     reason: Reason
     name: str | None = None
     state: str | None = None
+    is_group: bool = False
+    """If so, the name is that of a member."""
 
 
 class WorkflowOperations:
@@ -145,7 +148,9 @@ class WorkflowOperations:
                 return Explanation(Reason("finished", f"{reason.text}, because {cause}", None, step.id), name)
             text = f"it cannot succeed by waiting, because {cause}"
             is_group = record is not None and task_id in record.group_ids
-            return Explanation(Reason("step_failed", text, None, step.id), name, FAILURE if is_group else None)
+            return Explanation(
+                Reason("step_failed", text, None, step.id), name, FAILURE if is_group else None, is_group
+            )
         if reason.kind == "finished" or not (
             record or is_derived(task_id) or self._connections.related_runs({task_id})
         ):
@@ -156,13 +161,23 @@ class WorkflowOperations:
                 counts = count_states(graph.states)
                 state = SUCCESS if set(graph.states) == {SUCCESS} else None
                 return Explanation(
-                    Reason("group", f"it is a group, whose workflow has these tasks: {counts}"), graph.name, state
+                    Reason("group", f"it is a group, whose workflow has these tasks: {counts}"), graph.name, state, True
                 )
         if reason.kind == "not_found" and record is not None and is_end and record.state == "open":
             text = (
                 f"its workflow is open, but the message of its next step was not found; the latest was {record.last_id}"
             )
             return Explanation(Reason("earlier_step", text), name)
+        if reason.kind == "not_found" and record is None:
+            ids = ids_before(task_id, _EARLIER_IDS_MAX)
+            if ended := Counter(
+                each.state for some in batched(ids, 200) for each in self._connections.records(some) if each
+            ):
+                text = (
+                    f"it has no result and no message, but tasks that were sent with it have results: {count_states(ended)}. "
+                    "It is the id of their group, or of a step whose result is ignored or whose message was removed"
+                )
+                reason = Reason("not_found", text)
         return Explanation(reason, name)
 
     def _failed_before(self, task_id: str, record: WorkflowRecord | None) -> tuple[FailedStep | None, str | None]:

@@ -96,7 +96,7 @@ def test_a_failed_workflow_is_listed_and_explained_until_its_step_is_retried(sho
         assert graph.failed == [step], label
         assert (graph.total, graph.is_group) == (cases[label][2], "group" in label), label
         assert step.id in {node.id for node in graph.nodes}, label
-        assert graph.name == details.name, label
+        assert (graph.name, graph.is_group) == (details.name, details.is_group), label
         assert graph.name in {"add", "reviewed"}, label
         assert step.id == task_id or (details.why.failed_id == step.id and step.id in details.why.text), label
         for node in graph.nodes[:3]:
@@ -207,6 +207,16 @@ def test_without_the_history_the_id_of_a_workflow_still_leads_to_its_kept_step(u
         graph = app.operations.workflows.graph(last.id)
         assert (graph.name, [step.name for step in graph.failed], graph.has_history) == ("total", ["fail"], False)
         assert not app.operations.workflows.list().has_history
+
+
+def test_without_the_history_the_id_of_a_group_is_not_blamed(redis_url, capsys):
+    with make_app(broker=redis_url) as app:
+        members = group(app.signature("add", (1, 1)), app.signature("add", (1, 2))).delay()
+        assert main(["task", members.id], app=app) == 0
+        assert capsys.readouterr().out.split()[:3] == ["Group", "of:", "add"]
+        with start_worker(app, perform_ping_check=False):
+            members.get(WAIT_S)
+        assert "have results: 2 succeeded. It is the id of their group" in app.operations.tasks.why(members.id).text
 
 
 def test_a_workflow_whose_last_runs_were_not_recorded_leaves_the_list_or_fails(tmp_path):

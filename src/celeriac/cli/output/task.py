@@ -40,6 +40,7 @@ def task_to_dict(task: TaskDetails) -> dict[str, Any]:
     """Return all that is known about a task. Times are POSIX seconds."""
     return {
         **{name: getattr(task, name) for name in ("id", "name", "state", "queue", "args", "kwargs", "parent_id")},
+        "is_group": task.is_group,
         "kind": task.why.kind,
         "reason": task.why.sentence,
         "sent_at": task.sent_at,
@@ -60,7 +61,7 @@ def task_lines(task: TaskDetails) -> Iterator[str]:
     """Yield all that is known about a task, with its newest run last."""
     result = task.result
     yield from _facts(
-        ("Task", task.name),
+        ("Group of" if task.is_group else "Task", task.name),
         ("Id", task.id),
         ("State", f"{task.state}. {task.why.sentence}"),
         ("Queue", task.queue),

@@ -183,7 +183,7 @@ export default {
       card(null, [
         h(
           "div.heading",
-          h("div", h("div.inline", h("h2.name.clip", task.name ?? "Unknown name"), stateBadge(task.state)), h("div.mono.faint", task.id)),
+          h("div", h("div.inline", h("h2.name.clip", `${flow?.is_group ? "Group of " : ""}${task.name ?? "Unknown name"}`), stateBadge(task.state)), h("div.mono.faint", task.id)),
           h("div.actions", task.state === "SCHEDULED" && task.queue && runNowButton(page, "Run now", task.queue, { ids: [task.id] }), actions(page, task)),
         ),
         facts(task),
