@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
 from celeriac.cli.failure import EXIT_CONFIG, EXIT_UNAVAILABLE, CommandError
+from celeriac.cli.params import SINCE
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
-    from celeriac.operations import Operations
+    from celeriac.history import RunPage
+    from celeriac.operations import Operations, WorkflowPage
+
+P = TypeVar("P", bound="RunPage | WorkflowPage")
+
+_PAGE_SIZE = 1000
 
 
 def open_operations(app: Celeriac) -> Operations:
@@ -49,6 +56,31 @@ def check_shared(app: Celeriac) -> None:
             "Use a broker that processes can share, such as sqlite:///celeriac.db.",
             EXIT_CONFIG,
         )
+
+
+def paging_options(before_help: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    """Add the options `before_at` and `limit` of a list that begins with the newest."""
+    before = click.option("--before", "--until", "before_at", metavar="TIME", type=SINCE, help=before_help)
+    limit = click.option(
+        "-n",
+        "--limit",
+        metavar="N",
+        type=click.IntRange(min=0),
+        default=20,
+        show_default=True,
+        help="Maximum number; 0 for all.",
+    )
+    return lambda command: before(limit(command))
+
+
+def read_pages(read: Callable[[int, float | None], P], limit: int, before_at: float | None) -> list[P]:
+    """Return the pages for `paging_options`: one, or as many as a `limit` of 0 or above the size of a page needs."""
+    pages = [read(min(limit or _PAGE_SIZE, _PAGE_SIZE), before_at)]
+    while (
+        pages[-1].next_before_at is not None and (left := limit - len(pages) * _PAGE_SIZE if limit else _PAGE_SIZE) > 0
+    ):
+        pages.append(read(min(left, _PAGE_SIZE), pages[-1].next_before_at))
+    return pages
 
 
 def print_next_page(before_at: float | None) -> None:

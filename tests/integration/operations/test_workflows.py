@@ -209,6 +209,19 @@ def test_without_the_history_the_id_of_a_workflow_still_leads_to_its_kept_step(u
         assert not app.operations.workflows.list().has_history
 
 
+@pytest.mark.parametrize("url", ["sqlite"], indirect=True)
+def test_the_lists_go_on_over_pages_and_0_means_all(shop, tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr("celeriac.cli.admin._PAGE_SIZE", 2)
+    for _ in range(5):
+        chain(shop.signature("reviewed", (str(tmp_path / "stock"),)), shop.signature("add", (1,))).delay()
+    eventually(lambda: len(listed(shop, "failed")) == len(shop.history.search().runs) == 5, WAIT_S)
+    for command, key in (("history", "runs"), ("workflows", "workflows")):
+        for limit, expected in (("0", (5, True)), ("3", (3, False))):
+            assert main([command, "-n", limit, "--json"], app=shop) == 0
+            page = json.loads(capsys.readouterr().out)
+            assert (len({each["id"] for each in page[key]}), page["next_before_at"] is None) == expected
+
+
 def test_without_the_history_the_id_of_a_group_is_not_blamed(redis_url, capsys):
     with make_app(broker=redis_url) as app:
         members = group(app.signature("add", (1, 1)), app.signature("add", (1, 2))).delay()

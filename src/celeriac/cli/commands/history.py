@@ -11,7 +11,7 @@ import click
 import msgspec
 
 from celeriac.cli import params as cli_params
-from celeriac.cli.admin import print_history_hint, print_next_page
+from celeriac.cli.admin import paging_options, print_history_hint, print_next_page, read_pages
 from celeriac.cli.command import CliCommand
 from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.find_app import cwd_in_path
@@ -42,23 +42,7 @@ Exit code: 0, or 1 if ID has no run.
     "--match", "text", metavar="WORDS", help="Words in the id, name, arguments, result or error, and KEY=VALUE."
 )
 @click.option("--since", "since_at", metavar="TIME", type=cli_params.SINCE, help="An age such as 15m, or a time.")
-@click.option(
-    "--before",
-    "--until",
-    "before_at",
-    metavar="TIME",
-    type=cli_params.SINCE,
-    help="List runs that ended before this time.",
-)
-@click.option(
-    "-n",
-    "--limit",
-    metavar="N",
-    type=click.IntRange(1, 100_000),
-    default=20,
-    show_default=True,
-    help="The size of a page.",
-)
+@paging_options("List runs that ended before this time.")
 @click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
 @click.pass_obj
 def history(invocation: Invocation, /, task_id: str | None, limit: int, wants_json: bool, **conditions: Any) -> int:
@@ -66,7 +50,14 @@ def history(invocation: Invocation, /, task_id: str | None, limit: int, wants_js
     if task_id is not None and any(value is not None for value in conditions.values()):
         raise CommandError("An id and filters cannot be combined.", "Pass either an id or filters.", EXIT_USAGE)
     with closing(load_app(invocation)) as app, cwd_in_path():
-        page = app.history.search(limit=limit, **conditions) if task_id is None else RunPage(app.history.runs(task_id))
+        if task_id is None:
+            before_at = conditions.pop("before_at")
+            pages = read_pages(
+                lambda size, at: app.history.search(limit=size, before_at=at, **conditions), limit, before_at
+            )
+            page = RunPage([run for each in pages for run in each.runs], pages[-1].next_before_at)
+        else:
+            page = RunPage(app.history.runs(task_id))
         has_history = bool(page.runs) or app.history.has_runs()
     if wants_json:
         runs = [{name: msgspec.to_builtins(getattr(run, name)) for name in run.__struct_fields__} for run in page.runs]

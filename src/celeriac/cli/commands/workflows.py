@@ -5,13 +5,13 @@ from __future__ import annotations
 import shlex
 import time
 from contextlib import closing
+from functools import partial
 from typing import Any
 
 import click
 import msgspec
 
-from celeriac.cli import params as cli_params
-from celeriac.cli.admin import print_history_hint, print_next_page
+from celeriac.cli.admin import paging_options, print_history_hint, print_next_page, read_pages
 from celeriac.cli.command import CliCommand
 from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, load_app, suggest_command
@@ -37,23 +37,7 @@ Exit code: 0, or 1 if nothing is known about ID.
 @click.command(cls=CliCommand, epilog=_EPILOG)
 @click.argument("task_id", metavar="[ID]", required=False)
 @click.option("--state", type=click.Choice(["open", "failed"]), help="List only these.")
-@click.option(
-    "--before",
-    "--until",
-    "before",
-    metavar="TIME",
-    type=cli_params.SINCE,
-    help="List those that started before this time.",
-)
-@click.option(
-    "-n",
-    "--limit",
-    metavar="N",
-    type=click.IntRange(1, 1000),
-    default=20,
-    show_default=True,
-    help="The size of a page.",
-)
+@paging_options("List those that started before this time.")
 @click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
 @click.pass_obj
 def workflows(invocation: Invocation, /, task_id: str | None, wants_json: bool, **params: Any) -> int:
@@ -61,14 +45,17 @@ def workflows(invocation: Invocation, /, task_id: str | None, wants_json: bool, 
 
     With the ID that sending a workflow returned, or that of any of its tasks, show its steps and those that have failed.
     """
-    if task_id is not None and (params["state"] or params["before"] is not None):
+    if task_id is not None and (params["state"] or params["before_at"] is not None):
         raise CommandError(
             "An id and filters cannot be combined.", "Pass either an id, or --state and --before.", EXIT_USAGE
         )
     found: WorkflowGraph | WorkflowPage
     with closing(load_app(invocation)) as app:
         if task_id is None:
-            found = app.operations.workflows.list(params["state"], limit=params["limit"], before_at=params["before"])
+            read = partial(app.operations.workflows.list, params["state"])
+            pages = read_pages(lambda size, at: read(limit=size, before_at=at), params["limit"], params["before_at"])
+            listed = [each for page in pages for each in page.workflows]
+            found = WorkflowPage(listed, pages[-1].next_before_at, pages[0].has_history)
         else:
             found = app.operations.workflows.graph(task_id)
     if wants_json:
