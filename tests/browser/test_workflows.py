@@ -78,3 +78,10 @@ def test_a_revoked_delayed_task_is_marked_in_its_queue_and_keeps_its_name(page, 
     page.goto("#/queue?queue=celery&state=delayed")
     page.locator("tbody tr", has_text="Revoked").get_by_role("link", name="add").click()
     expect(page.locator(".heading h2")).to_have_text("add")
+
+
+def test_a_failed_workflow_is_dismissed(page, shop, tmp_path):
+    chain(shop.signature("reviewed", (str(tmp_path / "stock"),)), shop.signature("add", (1,))).delay()
+    page.goto("#/workflows")
+    page.get_by_role("button", name="Dismiss").click()
+    expect(page.get_by_text("No open or failed workflows")).to_be_visible()

@@ -237,6 +237,15 @@ class WorkflowIndex:
         if added:
             self._kv.incr(_TOTAL_KEY, added, None)
 
+    def remove(self, task_id: str) -> bool:
+        """Delete the record that `get` returns, and return whether there was one. Later events make a new record."""
+        self.merge()
+        key, record = _key(task_id), self.get(task_id)
+        if record is not None:
+            self._store.write_sorted({}, [key, _listed_key(key, record)])
+            self._kv.incr(_TOTAL_KEY, -1, None)
+        return record is not None
+
     def trim(self, now: float, expires_s: float | None, count_max: int | None) -> bool:
         """Delete one batch of the oldest records beyond the limits, and return whether there may be more."""
         total, before_at = self._kv.incr(_TOTAL_KEY, 0, None), now - expires_s if expires_s else 0.0

@@ -14,7 +14,7 @@ from celeriac.history import WorkflowStep
 from celeriac.history.steps import place_of
 from celeriac.history.workflows import FAILED_STATES, StepEvent, WorkflowPlace, WorkflowRecord, WorkflowState
 from celeriac.model.derived_ids import ids_before, is_derived
-from celeriac.model.errors import CeleriacError, ImproperlyConfigured, InvalidArgument
+from celeriac.model.errors import CeleriacError, ImproperlyConfigured, InvalidArgument, NotFound
 from celeriac.model.message import Message
 from celeriac.model.states import FAILURE, PENDING, RECEIVED, REVOKED, SUCCESS
 from celeriac.operations.connections import Connections
@@ -117,6 +117,15 @@ class WorkflowOperations:
         return WorkflowPage(
             [_summary(record, set(kept)) for record in listed], next_before_at, bool(found) or history.has_runs()
         )
+
+    def dismiss(self, workflow_id: str) -> None:
+        """Remove a workflow from the list. Its tasks, failures and results stay, and it returns if a step runs again.
+
+        Raises:
+            NotFound: No workflow with this id is listed.
+        """
+        if not self._connections.history().workflow_index().remove(workflow_id):
+            raise NotFound("id", f"no workflow with the id {workflow_id[:100]!r} is listed")
 
     def graph(self, task_id: str) -> WorkflowGraph:
         """Return the workflow of a task or a group: its name, its failed steps, and the 200 nodes nearest to it.

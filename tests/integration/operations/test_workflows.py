@@ -222,6 +222,26 @@ def test_the_lists_go_on_over_pages_and_0_means_all(shop, tmp_path, capsys, monk
             assert (len({each["id"] for each in page[key]}), page["next_before_at"] is None) == expected
 
 
+@pytest.mark.parametrize("broker", ["sqlite", "rabbit"])
+def test_a_dismissed_workflow_leaves_the_list_and_can_still_be_retried(request, tmp_path, broker):
+    store = f"sqlite:///{tmp_path}/celeriac.db"
+    settings = {"state_backend": store, "result_backend": store, "task_acks_on_failure": False}
+    with shop_on(tmp_path, store if broker == "sqlite" else request.getfixturevalue("rabbit_url"), **settings) as (
+        app,
+        _,
+    ):
+        steps = app.signature("reviewed", (str(tmp_path / "stock"),)), app.signature("add", (1, 1), immutable=True)
+        first, second = (chain(*(step.clone() for step in steps)).delay() for _ in range(2))
+        eventually(lambda: len(listed(app, "failed")) == len(app.operations.dead_letters.list()) == 2, WAIT_S)
+        assert listed(app)[first.id].failed[0].can_retry
+        assert [main(["workflows", first.id, "--dismiss"], app=app) == 0 for _ in range(2)] == [True, False]
+        assert [*listed(app)] == [second.id]
+        (tmp_path / "stock").write_text("1")
+        assert app.operations.failures.retry([first.parent.id, second.parent.id]).count == 2
+        assert [first.get(WAIT_S), second.get(WAIT_S)] == [2, 2]
+        eventually(lambda: not listed(app), WAIT_S)
+
+
 def test_without_the_history_the_id_of_a_group_is_not_blamed(redis_url, capsys):
     with make_app(broker=redis_url) as app:
         members = group(app.signature("add", (1, 1)), app.signature("add", (1, 2))).delay()

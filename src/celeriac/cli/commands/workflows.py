@@ -38,6 +38,7 @@ Exit code: 0, or 1 if nothing is known about ID.
 @click.argument("task_id", metavar="[ID]", required=False)
 @click.option("--state", type=click.Choice(["open", "failed"]), help="List only these.")
 @paging_options("List those that started before this time.")
+@click.option("--dismiss", is_flag=True, help="Remove the workflow ID from the list. Its failures stay.")
 @click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
 @click.pass_obj
 def workflows(invocation: Invocation, /, task_id: str | None, wants_json: bool, **params: Any) -> int:
@@ -49,8 +50,14 @@ def workflows(invocation: Invocation, /, task_id: str | None, wants_json: bool, 
         raise CommandError(
             "An id and filters cannot be combined.", "Pass either an id, or --state and --before.", EXIT_USAGE
         )
+    if params["dismiss"] and task_id is None:
+        raise CommandError("--dismiss needs an id.", "Pass the id of a listed workflow.", EXIT_USAGE)
     found: WorkflowGraph | WorkflowPage
     with closing(load_app(invocation)) as app:
+        if params["dismiss"] and task_id is not None:
+            app.operations.workflows.dismiss(task_id)
+            click.echo(as_data.dump({"dismissed": task_id}) if wants_json else f"Dismissed {task_id}.")
+            return 0
         if task_id is None:
             read = partial(app.operations.workflows.list, params["state"])
             pages = read_pages(lambda size, at: read(limit=size, before_at=at), params["limit"], params["before_at"])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from celeriac.console.cluster import Cluster
-from celeriac.console.endpoint import Limit, Name, Time, query
+from celeriac.console.endpoint import Limit, Name, Time, action, query
 from celeriac.history.workflows import WorkflowState
 from celeriac.operations import WorkflowGraph, WorkflowPage
 
@@ -20,3 +20,9 @@ def workflows(
 def workflow(cluster: Cluster, id: Name) -> WorkflowGraph:  # noqa: A002 - a key of the request
     """Return the workflow that a task or a group belongs to."""
     return cluster.operations.workflows.graph(id)
+
+
+@action("workflows/dismiss")
+def dismiss(cluster: Cluster, id: Name) -> None:  # noqa: A002 - a key of the request
+    """Remove a workflow from the list."""
+    cluster.operations.workflows.dismiss(id)

@@ -1,7 +1,7 @@
 import { h } from "../dom.js";
 import { number } from "../format.js";
 import { retryButton } from "../letters.js";
-import { badge, card, empty, historyHint, meter, table, tabs, time, url } from "../widgets.js";
+import { action, badge, card, empty, historyHint, meter, table, tabs, time, url } from "../widgets.js";
 
 const SHOWN_STEPS_MAX = 5;
 
@@ -42,6 +42,13 @@ const COLUMNS = [
   { title: "Changed", class: "number", width: 124, cell: (each) => time(each.updated_at) },
 ];
 
+const dismissColumn = (page) => ({
+  title: "",
+  width: 110,
+  cell: ({ id, state }) =>
+    state === "failed" && h("div.actions", action(page, "Dismiss", { path: "workflows/dismiss", body: { id }, done: () => "The workflow was dismissed." })),
+});
+
 export default {
   section: "workflows",
   hasMovingRows: true,
@@ -56,7 +63,7 @@ export default {
       : empty("No runs have been recorded", historyHint());
     return [
       h("div.toolbar", tabs([tab("All", undefined), tab("Open", "open"), tab("Failed", "failed")])),
-      card(null, workflows.length ? table(COLUMNS, workflows, (each) => each.id) : none),
+      card(null, workflows.length ? table([...COLUMNS, dismissColumn(page)], workflows, (each) => each.id) : none),
       h(
         "div.actions",
         before && h("a.button", { href: page.url({ before_at: null }) }, "Newest"),
