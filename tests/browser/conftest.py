@@ -1,14 +1,18 @@
-"""A browser, and a page for the console below the URL that a module's fixture `site` gives."""
+"""A browser, and a page for the console of the app that a module's fixture `shop` gives."""
 
 from __future__ import annotations
 
 import os
 import shutil
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from starlette.applications import Starlette
+from starlette.routing import Mount
 
-from support.console import WAIT_S
+from celeriac.console import Access, console_app
+from support.console import WAIT_S, serving
 
 
 @pytest.fixture(scope="module")
@@ -20,6 +24,14 @@ def browser():
         pytest.skip("needs Chromium on the PATH or in CHROMIUM; on Debian: apt-get install chromium")
     with playwright.sync_playwright() as driver:
         yield driver.chromium.launch(executable_path=path)
+
+
+@pytest.fixture
+def site(shop) -> Iterator[str]:
+    """The URL below which the console is mounted as /console, and read-only as /viewer."""
+    viewer = console_app(shop, access=Access(token="secret", read_only=True))
+    with serving(Starlette(routes=[Mount("/console", console_app(shop)), Mount("/viewer", viewer)])) as client:
+        yield str(client.base_url)
 
 
 @pytest.fixture

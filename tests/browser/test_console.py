@@ -9,13 +9,10 @@ import re
 from collections.abc import Iterator
 
 import pytest
-from starlette.applications import Starlette
-from starlette.routing import Mount
 
 from celeriac import Celeriac, chord
-from celeriac.console import Access, console_app
 from celeriac.operations import workers
-from support.console import NODE, WAIT_S, runs_of, serving, shop_on
+from support.console import NODE, WAIT_S, runs_of, shop_on
 from support.waiting import eventually
 
 playwright = pytest.importorskip("playwright.sync_api", reason="needs Playwright; run `make test-console`")
@@ -34,13 +31,6 @@ def shop(tmp_path_factory) -> Iterator[Celeriac]:
     with shop_on(folder, f"sqlite:///{folder}/celeriac.db") as (app, _), pytest.MonkeyPatch.context() as patch:
         patch.setattr(workers, "REPLY_TIMEOUT_S", WAIT_S)
         yield app
-
-
-@pytest.fixture(scope="module")
-def site(shop) -> Iterator[str]:
-    viewer = console_app(shop, access=Access(token="secret", read_only=True))
-    with serving(Starlette(routes=[Mount("/console", console_app(shop)), Mount("/viewer", viewer)])) as client:
-        yield str(client.base_url)
 
 
 def row(page, text: str):

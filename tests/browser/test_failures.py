@@ -8,13 +8,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from starlette.applications import Starlette
-from starlette.routing import Mount
 
 from celeriac import Celeriac
-from celeriac.console import console_app
 from celeriac.operations import letter_actions
-from support.console import WAIT_S, runs_of, serving
+from support.console import WAIT_S, runs_of
 from support.deploy import await_failures, deployed, seed_failures
 from support.workers import lines
 
@@ -28,12 +25,6 @@ pytestmark = pytest.mark.proof
 def shop(tmp_path) -> Iterator[Celeriac]:
     with deployed(tmp_path, broker_url=f"sqlite:///{tmp_path}/celeriac.db") as app:
         yield app
-
-
-@pytest.fixture
-def site(shop) -> Iterator[str]:
-    with serving(Starlette(routes=[Mount("/console", console_app(shop))])) as client:
-        yield str(client.base_url)
 
 
 def press(within, label: str) -> None:

@@ -9,14 +9,11 @@ from datetime import datetime, timezone
 from pathlib import Path
 
 import pytest
-from starlette.applications import Starlette
-from starlette.routing import Mount
 
 from celeriac import Celeriac
 from celeriac.beat import catalog
-from celeriac.console import console_app
 from celeriac.control.worker_registry import WorkerRecord, WorkerRegistry
-from support.console import NODE, WAIT_S, runs_of, serving, shop_on
+from support.console import NODE, WAIT_S, runs_of, shop_on
 
 playwright = pytest.importorskip("playwright.sync_api", reason="needs Playwright; run `make test-console`")
 expect = playwright.expect
@@ -40,12 +37,6 @@ def shop(tmp_path_factory) -> Iterator[Celeriac]:
         for result in [app.send_task("fail", ("the card was declined",), shadow=LONG_NAME) for _ in range(10)]:
             runs_of(app, result.id)
         yield app
-
-
-@pytest.fixture(scope="module")
-def site(shop) -> Iterator[str]:
-    with serving(Starlette(routes=[Mount("/console", console_app(shop))])) as client:
-        yield str(client.base_url)
 
 
 def picture(page, name: str) -> None:

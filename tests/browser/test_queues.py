@@ -7,12 +7,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from starlette.applications import Starlette
-from starlette.routing import Mount
 
 from celeriac import Celeriac
-from celeriac.console import console_app
-from support.console import WAIT_S, serving
+from support.console import WAIT_S
 
 playwright = pytest.importorskip("playwright.sync_api", reason="needs Playwright; run `make test-console`")
 expect = playwright.expect
@@ -22,22 +19,16 @@ pytestmark = pytest.mark.proof
 
 
 @pytest.fixture
-def app(tmp_path) -> Iterator[Celeriac]:
-    with Celeriac("shop", broker=f"sqlite:///{tmp_path}/celeriac.db") as app:
-        app.task(name="orders.tasks.export_catalog", shared=False)(lambda number, tenant: None)
-        yield app
+def shop(tmp_path) -> Iterator[Celeriac]:
+    with Celeriac("shop", broker=f"sqlite:///{tmp_path}/celeriac.db") as shop:
+        shop.task(name="orders.tasks.export_catalog", shared=False)(lambda number, tenant: None)
+        yield shop
 
 
-@pytest.fixture
-def site(app) -> Iterator[str]:
-    with serving(Starlette(routes=[Mount("/console", console_app(app))])) as client:
-        yield str(client.base_url)
-
-
-def send(app: Celeriac, tenants: list[str], **options) -> None:
-    with app.batch():
+def send(shop: Celeriac, tenants: list[str], **options) -> None:
+    with shop.batch():
         for number, tenant in enumerate(tenants):
-            app.tasks["orders.tasks.export_catalog"].apply_async((number, tenant), queue="exports", **options)
+            shop.tasks["orders.tasks.export_catalog"].apply_async((number, tenant), queue="exports", **options)
 
 
 def look(page, name: str) -> None:
@@ -49,12 +40,12 @@ def look(page, name: str) -> None:
             page.screenshot(path=Path(folder, f"{name}-{width}.png"), full_page=name != "queue")
 
 
-def test_the_tenant_that_floods_a_queue_is_found_and_moved_aside(app, page):
-    send(app, ["acme"] * 3 + ["umbrella"] * 1200)
-    send(app, ["acme", "globex"], countdown=3600)
+def test_the_tenant_that_floods_a_queue_is_found_and_moved_aside(shop, page):
+    send(shop, ["acme"] * 3 + ["umbrella"] * 1200)
+    send(shop, ["acme", "globex"], countdown=3600)
     page.goto("#/queues")
     expect(page.locator("tr", has_text="exports")).to_contain_text("steady")
-    send(app, ["umbrella"] * 100)
+    send(shop, ["umbrella"] * 100)
     expect(page.locator("tr", has_text="exports")).to_contain_text("growing")
     look(page, "queues")
 
@@ -82,12 +73,12 @@ def test_the_tenant_that_floods_a_queue_is_found_and_moved_aside(app, page):
     page.get_by_role("button", name="Delete all").click()
     page.locator("dialog").get_by_role("button", name="Delete").click()
     expect(page.get_by_text("Deleted 1 task.")).to_be_visible()
-    assert [(each.ready, each.delayed) for each in app.operations.queues.list()] == [(4, 0), (1300, 0)]
+    assert [(each.ready, each.delayed) for each in shop.operations.queues.list()] == [(4, 0), (1300, 0)]
 
 
-def test_a_task_that_may_be_in_a_long_queue_can_be_revoked(app, page):
-    send(app, ["umbrella"] * 5100)
-    send(app, ["acme"], task_id="order-18")
+def test_a_task_that_may_be_in_a_long_queue_can_be_revoked(shop, page):
+    send(shop, ["umbrella"] * 5100)
+    send(shop, ["acme"], task_id="order-18")
     page.goto("#/task?id=order-18")
     expect(page.locator(".why")).to_contain_text("queue 'exports', which could be searched only in part")
     expect(page.get_by_role("button", name="Revoke")).to_be_visible()

@@ -8,12 +8,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from starlette.applications import Starlette
-from starlette.routing import Mount
 
 from celeriac import Celeriac
-from celeriac.console import console_app
-from support.console import WAIT_S, serving
+from support.console import WAIT_S
 from support.paths import APPS
 from support.workers import Worker
 
@@ -25,7 +22,7 @@ pytestmark = pytest.mark.proof
 
 
 @pytest.fixture(scope="module")
-def app(tmp_path_factory) -> Iterator[Celeriac]:
+def shop(tmp_path_factory) -> Iterator[Celeriac]:
     folder = tmp_path_factory.mktemp("watched")
     shutil.copy(APPS / "watched_jobs.py", folder)
     worker = Worker(folder, "-c", "1", "-n", "web@test", app="watched_jobs")
@@ -37,16 +34,10 @@ def app(tmp_path_factory) -> Iterator[Celeriac]:
         worker.kill_all()
 
 
-@pytest.fixture(scope="module")
-def site(app) -> Iterator[str]:
-    with serving(Starlette(routes=[Mount("/console", console_app(app))])) as client:
-        yield str(client.base_url)
-
-
 @pytest.mark.parametrize("width", [1280, 390])
-def test_a_hanging_task_shows_its_log_and_its_stack_and_keeps_its_log_when_it_is_terminated(app, page, width):
+def test_a_hanging_task_shows_its_log_and_its_stack_and_keeps_its_log_when_it_is_terminated(shop, page, width):
     page.set_viewport_size({"width": width, "height": 900})
-    page.goto(f"#/task?id={app.send_task('watched_jobs.export', ('globex',)).id}")
+    page.goto(f"#/task?id={shop.send_task('watched_jobs.export', ('globex',)).id}")
     expect(page.locator(".log")).to_contain_text("globex printed")
     for fact in ("Sent", "Started", "Running for", "web@test", "Process"):
         expect(page.locator(".facts")).to_contain_text(fact)

@@ -7,12 +7,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from starlette.applications import Starlette
-from starlette.routing import Mount
 
 from celeriac import Celeriac, chain, chord, group
-from celeriac.console import console_app
-from support.console import WAIT_S, serving, shop_on
+from support.console import WAIT_S, shop_on
 
 expect = pytest.importorskip("playwright.sync_api", reason="needs Playwright; run `make test-console`").expect
 expect.set_options(timeout=WAIT_S * 1000)
@@ -24,12 +21,6 @@ pytestmark = pytest.mark.proof
 def shop(tmp_path) -> Iterator[Celeriac]:
     with shop_on(tmp_path, f"sqlite:///{tmp_path}/celeriac.db") as (app, _):
         yield app
-
-
-@pytest.fixture
-def site(shop) -> Iterator[str]:
-    with serving(Starlette(routes=[Mount("/console", console_app(shop))])) as client:
-        yield str(client.base_url)
 
 
 def check_widths(page, name: str) -> None:
