@@ -33,6 +33,8 @@ from celeriac.wire.records import ResultMeta, decode_record
 from celeriac.wire.result_formats import ResultFormats
 from celeriac.wire.serialization.serializers import RUNS_CODE
 
+_SCANNED_MAX = 200
+
 
 class Connections:
     """The servers of one app, each opened on first use. The arguments are those of `Operations`."""
@@ -59,11 +61,15 @@ class Connections:
             raise NotImplementedError(f"the {broker.facts.name} broker does not support queue administration")
         return admin
 
-    def letters(self, ids: Sequence[str]) -> dict[str, DeadLetter]:
-        """Return the newest failure, dead letter or parked message of each id, if the broker can look them up."""
+    def letters(self, ids: Sequence[str], *, may_scan: bool = False) -> dict[str, DeadLetter]:
+        """Return the newest failure, dead letter or parked message of each id, if the broker can look them up.
+
+        With `may_scan`, any other broker is asked for its newest dead letters.
+        """
         broker: object = self.broker()
         if not isinstance(broker, SupportsFailures):
-            return {}
+            newest = broker.dead(None, _SCANNED_MAX) if ids and may_scan and isinstance(broker, BrokerAdmin) else ()
+            return {letter.message.id: letter for letter in reversed(newest) if letter.message.id in ids}
         found = (letter for some in batched(ids, 500) for letter in reversed(broker.failures.find(some)))
         return {letter.message.id: letter for letter in found}
 

@@ -209,7 +209,7 @@ class _Collector:
     def _find_letters(self, known: Mapping[str, DeadLetter]) -> None:
         """Mark the failed steps that can be retried, and add the later steps that only their messages name."""
         failed = [task for task in self._tasks.values() if task.failure or task.state in {FAILURE, "DEAD"}]
-        letters = {**known, **self._connections.letters([task.id for task in failed[:_TASKS_MAX]])}
+        letters = {**known, **self._connections.letters([task.id for task in failed[:_TASKS_MAX]], may_scan=True)}
         for number, task in enumerate(failed):
             letter = letters.get(task.id)
             if task.state not in {*FAILED_STATES, "DEAD"}:  # it was retried, and is waiting or running

@@ -112,7 +112,8 @@ class WorkflowOperations:
         records = found[:limit]
         index.add(self._catch_up(records))
         listed = [record for record in records if record.state == state or (not state and record.state in states)]
-        kept = self._connections.letters([each.id for one in listed for each in one.failed[:_LISTED_STEPS_MAX]])
+        failed_ids = [each.id for one in listed for each in one.failed[:_LISTED_STEPS_MAX]]
+        kept = self._connections.letters(failed_ids, may_scan=True)
         next_before_at = records[-1].started_at if len(found) > limit else None
         return WorkflowPage(
             [_summary(record, set(kept)) for record in listed], next_before_at, bool(found) or history.has_runs()

@@ -143,6 +143,7 @@ def test_running_all_now_leaves_the_retries_that_it_causes(app, monkeypatch):
         for each in broker.take(["celery"], 10, 0):
             broker.settle([Settlement(each.receipt, Ack(), (), (replace(each.message, eta_at=time.time() + 7200),))])
 
+    retry_later(0)  # on Redis, this puts the delayed tasks aside, as a running worker would have
     assert (action.run(on_progress=retry_later).count, len(waiting(app, state="delayed"))) == (5, 5)
 
 

@@ -234,6 +234,7 @@ def test_a_dismissed_workflow_leaves_the_list_and_can_still_be_retried(request, 
         first, second = (chain(*(step.clone() for step in steps)).delay() for _ in range(2))
         eventually(lambda: len(listed(app, "failed")) == len(app.operations.dead_letters.list()) == 2, WAIT_S)
         assert listed(app)[first.id].failed[0].can_retry
+        assert app.operations.workflows.graph(first.id).failed[0].can_retry
         assert [main(["workflows", first.id, "--dismiss"], app=app) == 0 for _ in range(2)] == [True, False]
         assert [*listed(app)] == [second.id]
         (tmp_path / "stock").write_text("1")
