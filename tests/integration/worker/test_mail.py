@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 from aiosmtpd.controller import Controller
 from aiosmtpd.smtp import AuthResult
+from pydantic import BaseModel
 
 from celeriac import Celeriac, uuid
 from celeriac.testing import start_worker
@@ -58,6 +59,10 @@ def recovers(self):
 def dies():
     os._exit(1)
 """
+
+
+class Login(BaseModel):
+    pin: int
 
 
 class Inbox(list[Any]):
@@ -139,6 +144,31 @@ def test_failures_are_mailed_over_starttls_without_secrets_and_within_the_limit(
     assert "4111" not in text
     assert "sk-live" not in text
     assert "WorkerLostError" in inbox[2]["Subject"]
+
+
+def test_a_mail_shows_no_hidden_argument():
+    with (
+        smtp_server() as (port, inbox),
+        Celeriac(broker=f"memory://{uuid()}", set_as_current=False, error_mail_to=["ops@example.com"]) as app,
+    ):
+        app.conf.update(error_mail_server=f"smtp://127.0.0.1:{port}?tls=off", task_hidden_arguments=["pin"])
+
+        @app.task(bind=True, max_retries=0, shared=False)
+        def gives_up(self, pin):
+            raise self.retry()
+
+        @app.task(pydantic=True, shared=False)
+        def validates(login: Login): ...
+
+        with start_worker(app, perform_ping_check=False):
+            secret = uuid()[-12:] + "x"
+            gives_up.delay(secret)
+            validates.delay({"pin": secret})
+            app.send_task(gives_up.name, kwargs={"pin": secret, "unknown": 1})
+            eventually(lambda: len(inbox) == 3, WAIT_S)
+    text = "".join(mail["Subject"] + mail.get_content() for mail in inbox)
+    assert [error in text for error in ("MaxRetriesExceededError", "validation error", "TypeError")] == [True] * 3
+    assert secret not in text
 
 
 def test_smtps_uses_tls_from_the_start(authority: Authority, tls: ssl.SSLContext):
