@@ -222,7 +222,7 @@ def test_the_lists_go_on_over_pages_and_0_means_all(shop, tmp_path, capsys, monk
             assert (len({each["id"] for each in page[key]}), page["next_before_at"] is None) == expected
 
 
-@pytest.mark.parametrize("broker", ["sqlite", "rabbit"])
+@pytest.mark.parametrize("broker", ["sqlite", pytest.param("rabbit", marks=pytest.mark.proof)])
 def test_a_dismissed_workflow_leaves_the_list_and_can_still_be_retried(request, tmp_path, broker):
     store = f"sqlite:///{tmp_path}/celeriac.db"
     settings = {"state_backend": store, "result_backend": store, "task_acks_on_failure": False}
