@@ -116,7 +116,7 @@ class BrokerFailureTests(BrokerTestBase):
     def test_a_cancelled_letter_is_known_before_it_is_revived(self) -> None:
         store = self.fail("ab")
         self.admin.cancel(["a"])
-        assert (store.cancelled(["a", "b"]), store.cancelled([])) == ({"a"}, set())
+        assert [[*store.cancelled(ids)] for ids in (["a", "b"], [])] == [["a"], []]
         self.admin.revive(["a", "b"])
         assert {one.message.id for one in self.take_all(2) if one.cancelled} == {"a"}
 
