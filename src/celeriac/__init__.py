@@ -6,7 +6,7 @@ from typing import Any
 
 from celeriac import _state
 from celeriac.app import Celeriac, Celery
-from celeriac.app.decorators import shared_task
+from celeriac.app.decorators import shared_batch_task, shared_task
 from celeriac.app.report import bugreport
 from celeriac.app.task import CoroutineTask, Task
 from celeriac.canvas import Signature, chain, chord, chunks, group, maybe_signature, signature, subtask, xmap, xstarmap
@@ -47,6 +47,7 @@ __all__ = [
     "group",
     "maybe_patch_concurrency",
     "maybe_signature",
+    "shared_batch_task",
     "shared_task",
     "signature",
     "subtask",

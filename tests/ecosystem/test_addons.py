@@ -56,8 +56,8 @@ def send_all(site, task, values, **options):
 
 
 def wait_until_buffered(site):
-    """Wait until the worker has started the batch messages that were sent so far."""
-    assert site.call("clicks.by_time", 0)[0] == "clicks.by_time"  # the same process starts this one after them
+    """Wait until the worker has started two batch messages."""
+    site.wait_for(lambda: sum(map(len, (site.app.control.inspect().active() or {}).values())) == 2)
 
 
 def test_a_batch_runs_when_it_is_full_and_sends_the_task_signals_once(clicks):

@@ -15,7 +15,7 @@ import warnings
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from datetime import datetime, timezone, tzinfo
+from datetime import datetime, timedelta, timezone, tzinfo
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, ParamSpec, TypeVar, cast, overload
 from uuid import UUID
@@ -33,8 +33,16 @@ from celeriac._state import (
     unset_current,
 )
 from celeriac.adapters.table import backend_row
+from celeriac.app.batches import batch_decorator
 from celeriac.app.connection import Connection, ConnectionPool
-from celeriac.app.decorators import BoundTaskDecorator, TaskDecorator, check_task_options, task_class, warn_if_duplicate
+from celeriac.app.decorators import (
+    BatchTaskDecorator,
+    BoundTaskDecorator,
+    TaskDecorator,
+    check_task_options,
+    task_class,
+    warn_if_duplicate,
+)
 from celeriac.app.integration import Integration
 from celeriac.app.loader import (
     AppLoader,
@@ -385,6 +393,21 @@ class Celeriac(MissingAttributeHints):
         if args:
             return self._task_from_function(args[0], **options)
         return lambda function: self._task_from_function(function, **options)
+
+    def batch_task(self, *, size: int, wait: float | timedelta, **options: Any) -> BatchTaskDecorator:
+        """Turn a function that processes a list of items into a task that is called with one item.
+
+        The function returns one value or exception per item, or None. Each call has its own result and retries.
+
+        Args:
+            size: The most items in a batch, from 1 to 10,000.
+            wait: The most seconds for which an item waits for others, up to 60.
+            **options: The options of `task`, except ``bind``, ``durable``, ``pool`` and ``pydantic``.
+
+        Raises:
+            ValueError: An option is invalid, or the function does not have exactly one parameter.
+        """
+        return cast("BatchTaskDecorator", batch_decorator(self.task, size, wait, options))
 
     def _task_from_function(
         self,

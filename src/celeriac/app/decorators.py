@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import inspect
 import warnings
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Protocol, TypeVar, overload
 
 from celeriac._state import Proxy, get_current_app, register_app_callback
+from celeriac.app.batches import batch_decorator
 from celeriac.app.task import CoroutineTask, Task
 from celeriac.core.options import TASK_OPTIONS, check_name
 from celeriac.model.errors import DuplicateTaskNameWarning, NoEffectWarning
@@ -20,6 +22,7 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 R = TypeVar("R")
+T = TypeVar("T")
 
 _WITHOUT_EFFECT = frozenset({"app", "backend", "filter", "lazy", "shared"})
 """Ignored options of Celery's decorator: those that control its internals, and `backend`, which causes a warning."""
@@ -46,6 +49,24 @@ class BoundTaskDecorator(Protocol):
     def __call__(self, fun: Callable[Concatenate[Any, P], R], /) -> Task[P, R]: ...
     def __call__(self, fun: Any, /) -> Any:
         """Return the task whose body is `fun`."""
+        ...
+
+
+class BatchTaskDecorator(Protocol):
+    """A decorator that turns a function of a list into a task of one item."""
+
+    @overload
+    def __call__(self, fun: Callable[[list[T]], Coroutine[Any, Any, None]], /) -> CoroutineTask[[T], None]: ...
+    @overload
+    def __call__(
+        self, fun: Callable[[list[T]], Coroutine[Any, Any, Sequence[R | BaseException]]], /
+    ) -> CoroutineTask[[T], R]: ...
+    @overload
+    def __call__(self, fun: Callable[[list[T]], None], /) -> Task[[T], None]: ...
+    @overload
+    def __call__(self, fun: Callable[[list[T]], Sequence[R | BaseException]], /) -> Task[[T], R]: ...
+    def __call__(self, fun: Any, /) -> Any:
+        """Return the task whose batches `fun` processes."""
         ...
 
 
@@ -136,3 +157,9 @@ def shared_task(*args: Any, **options: Any) -> Any:
         return Proxy(lambda: make(get_current_app()))
 
     return decorate(args[0]) if args else decorate
+
+
+def shared_batch_task(*, size: int, wait: float | timedelta, **options: Any) -> BatchTaskDecorator:
+    """Turn a function into a batch task of every present and future app. See `Celeriac.batch_task`."""
+    decorator: BatchTaskDecorator = batch_decorator(shared_task, size, wait, options)
+    return decorator

@@ -9,8 +9,8 @@ import inspect
 import logging
 import os
 import threading
-from collections.abc import Awaitable, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import django
@@ -21,6 +21,8 @@ from django.core.cache import close_caches
 from django.db import Error, connections, reset_queries
 
 from celeriac.client.protocols import TaskLike
+from celeriac.execution.batches import BODY_SCOPES
+from celeriac.model.context import get_current_run, is_batch_item
 from celeriac.runtime import signals
 from celeriac.runtime.django_tests import is_testing
 from celeriac.runtime.fork import WORKER_FORK_HOOKS
@@ -121,6 +123,14 @@ def _manage_connections(**_: Any) -> None:
     _check_before_receivers()
     signals.task_prerun.connect_first(_task_connections.before_task)
     signals.task_postrun.connect(_task_connections.after_task)
+    if _task_connections.around_batch not in BODY_SCOPES:
+        BODY_SCOPES.append(_task_connections.around_batch)
+
+
+def _has_no_connections(task: TaskLike) -> bool:
+    """Return whether the current run uses the connections of its caller, or only waits for a batch."""
+    run = get_current_run()
+    return task.request.is_eager or (run is not None and is_batch_item(run))
 
 
 class _TaskConnections:
@@ -135,7 +145,7 @@ class _TaskConnections:
 
     def before_task(self, task: TaskLike, task_id: str, **_: Any) -> None:
         """Drop connections that the server has closed since the last task."""
-        if task.request.is_eager:
+        if _has_no_connections(task):
             return
         if inspect.iscoroutinefunction(task.run):
             self._coroutines.add(task_id)
@@ -145,7 +155,7 @@ class _TaskConnections:
 
     def after_task(self, task: TaskLike, task_id: str, **_: Any) -> None:
         """Close expired connections and the caches."""
-        if task.request.is_eager:
+        if _has_no_connections(task):
             return
         conf = task.app.conf
         tasks_max = int(conf.get("db_reuse_max") or conf.get("CELERY_DB_REUSE_MAX") or 1)
@@ -155,6 +165,15 @@ class _TaskConnections:
                 SyncToAsync.single_thread_executor.submit(self._release, tasks_max)
         if not task.runs_on_loop:
             self._release(tasks_max)
+
+    @contextmanager
+    def around_batch(self, task: TaskLike) -> Iterator[None]:
+        """Treat the body of a batch as one task."""
+        self.before_task(task, task.name)
+        try:
+            yield
+        finally:
+            self.after_task(task, task.name)
 
     def _release(self, tasks_max: int) -> None:
         self._thread.tasks = getattr(self._thread, "tasks", 0) + 1

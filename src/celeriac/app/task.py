@@ -61,7 +61,7 @@ from celeriac.model.errors import BackendUnavailable, Retry
 from celeriac.model.ids import as_text
 from celeriac.model.message import Message, Record
 from celeriac.model.plans import PlanBuilder, PlanStore
-from celeriac.model.policy import TaskPolicy
+from celeriac.model.policy import Batching, TaskPolicy
 from celeriac.model.ports import AtomicKvStore
 from celeriac.model.progress import Progress, is_amount
 from celeriac.model.run import JobResult
@@ -655,7 +655,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         if not self._autoretry_for and integration is None:
             return self._body(*args, **kwargs)
         try:
-            if integration is None:
+            if integration is None or self.policy.batch is not None:  # it encloses the batch, not each item
                 value = self._body(*args, **kwargs)
             else:
                 value = integration.perform(self, partial(self._body, *args, **kwargs))
@@ -762,7 +762,13 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         self.app = app
         self._calls_itself = call is not None
         self._body = call or body
-        if call is not None and inspect.iscoroutinefunction(body) and not self.runs_on_loop:
+        if call is not None and isinstance(self.batching, Batching):
+            if inspect.iscoroutinefunction(body) != self.runs_on_loop:
+                raise ValueError(
+                    f"task {self.name}: define its batch function and its __call__ both with or without async"
+                )
+            self._body = body  # `call` encloses the batch, not each item
+        elif call is not None and inspect.iscoroutinefunction(body) and not self.runs_on_loop:
             self._body = self.custom_call = CustomCall(self)
         elif call is not None and inspect.iscoroutinefunction(body):
             warn_of_awaited_wrapper(self)

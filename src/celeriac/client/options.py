@@ -20,7 +20,7 @@ from celeriac.client.retry_policy import NO_RETRIES, PublishRetries, publish_ret
 from celeriac.core.options import check_options, drop_conflicting
 from celeriac.core.prepare import SendDefaults
 from celeriac.model.errors import MaxRetriesExceededError, NoEffectWarning, OperationalError
-from celeriac.model.policy import GREEN_POOLS, TaskPolicy
+from celeriac.model.policy import BATCH_POOL, GREEN_POOLS, Batching, TaskPolicy
 from celeriac.runtime.patching import is_patched
 from celeriac.settings.pools import check_task_pool
 from celeriac.settings.serializers import app_serializer, hidden_by_settings
@@ -102,6 +102,8 @@ class TaskOptions:
     """The most seconds that a stream of calls can put off a run. Defaults to ten times `debounce`."""
     durable: bool = False
     """Whether the body may record steps and wait with `celeriac.durable`. Its failures are kept by default."""
+    batching: Batching | None = None
+    """The size and the wait of a batch task, which `Celeriac.batch_task` sets."""
     Request: Any = None
     """A subclass of `celeriac.worker.request.Request`, or its dotted name, whose hooks the worker calls."""
 
@@ -433,6 +435,8 @@ def make_task_policy(task: TaskLike, app: AppLike) -> TaskPolicy:
     timeout = choose("acks_on_timeout", "task_acks_on_timeout")
     expires = explicit_option(task, "expires")
     lane, acks_late = make_lane_rule(partial(explicit_option, task), task.run), choose("acks_late", "task_acks_late")
+    batch = explicit_option(task, "batching")
+    batch = batch if isinstance(batch, Batching) else None  # a task may have an attribute of its own with this name
     return TaskPolicy(
         name=task.name,
         lane=lane,
@@ -447,7 +451,8 @@ def make_task_policy(task: TaskLike, app: AppLike) -> TaskPolicy:
         track_started=choose("track_started", "task_track_started"),
         store_errors_even_if_ignored=bool(choose("store_errors_even_if_ignored", "task_store_errors_even_if_ignored")),
         expires_s=float(expires) if isinstance(expires, (int, float)) else None,
-        pool=task.pool or _default_pool(task),
+        pool=task.pool or _default_pool(task) if batch is None else BATCH_POOL + task.name,
+        batch=batch,
         send_events=bool(task.send_events),
         limits=make_limits(partial(explicit_option, task), task.run, conf),
         unique=make_uniqueness(partial(explicit_option, task), task.run),

@@ -24,7 +24,7 @@ _UNWIND_S = 0.5
 """How long an interrupted call gets to end before it counts as blocked."""
 
 
-class _ThreadCall(asyncio.Future[Any]):
+class ThreadCall(asyncio.Future[Any]):
     """The future of one call, which is in `Run.thread_calls` while the call runs."""
 
     _guard: ThreadGuard
@@ -106,7 +106,7 @@ def _tracking(submit: Callable[..., asyncio.Future[Any]]) -> Callable[..., async
         run = get_worker_run()
         if run is None or not (executor is None or type(executor).submit is ThreadPoolExecutor.submit):
             return submit(loop, executor, func, *args)
-        call = _ThreadCall(loop, run)
+        call = ThreadCall(loop, run)
         call.submitted = submit(loop, executor, call.perform, func, *args)
         call.submitted.add_done_callback(call.settle)
         return call
@@ -127,7 +127,7 @@ def stop_thread_calls(run: Run) -> bool:
     task that is blocked in C code.
     """
     assert run.interrupted_by is not None
-    calls: list[_ThreadCall] = [call for call in tuple(run.thread_calls or ()) if call.is_abandoned]
+    calls: list[ThreadCall] = [call for call in tuple(run.thread_calls or ()) if call.is_abandoned]
     for call in calls:
         call.interrupt(run.ended_by or run.interrupted_by)
     return all(call.ended.wait(_UNWIND_S if run.ended_by is None else None) for call in calls)

@@ -351,6 +351,8 @@ class Run(Struct, eq=False):
     """The calls that its coroutines are making on other threads. See `celeriac.execution.thread_calls`."""
     run_coroutine: Callable[[Coroutine[Any, Any, Any]], Any] | None = None
     """Runs a coroutine to its end, within the time limits. None for a run on an event loop."""
+    is_on_loop: bool = False
+    """Whether a pool runs it as a coroutine, from before its first signal."""
     custom_call: tuple[Any, object, list[Any]] | None = None
     """The coroutine task whose plain `__call__` is in progress, the caller's event loop, and the bodies that it got."""
     guard: Guard | None = None
@@ -428,6 +430,11 @@ def get_worker_run() -> Run | None:
     while run is not None and (run.is_over or run.context.called_directly):
         run = run.parent
     return run
+
+
+def is_batch_item(run: Run) -> bool:
+    """Return whether a run only waits, on an event loop, for a batch that processes its message."""
+    return run.is_on_loop and run.task.policy.batch is not None
 
 
 def uncommitted_record(task_id: str) -> Record | None:

@@ -9,6 +9,9 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
+CONVERT_HINTS = "_celeriac_convert_hints"
+"""The attribute of a wrapper with a function that derives its types from those of the function that it wraps."""
+
 if sys.version_info >= (3, 14):
     import annotationlib
 
@@ -52,4 +55,5 @@ def resolved_hints(owner: Any) -> dict[str, Any]:
                 hints |= typing.get_type_hints(holder, scope, type_params, include_extras=True)
             except Exception:  # noqa: BLE001 - annotations are user code
                 hints.pop(name, None)
-    return hints
+    convert = getattr(owner, "__dict__", {}).get(CONVERT_HINTS)
+    return hints if convert is None else convert(hints)

@@ -14,6 +14,8 @@ InterruptKind = Literal["soft", "hard", "terminate", "shutdown"]
 """The reasons to interrupt a running job."""
 MAIN_POOLS = ("solo", "threads", *GREEN_POOLS)
 """The pools that run tasks in the main process, if they are the default pool."""
+BATCH_POOL = "batch:"
+"""The prefix of the pool of a batch task, which its name follows."""
 _GROWTH_MIN = 64
 _CHILDREN_PER_SLOT = 4
 """A child that exits slowly coexists with its replacement, which may do the same. So does one whose task waits."""
@@ -82,6 +84,16 @@ class Debounce(Struct, frozen=True):
     """The arguments that are compared, or None for all."""
 
 
+class Batching(Struct, frozen=True):
+    """How the messages of a task wait, as coroutines, for one call that processes many of them."""
+
+    size: int
+    wait_s: float
+    """The longest time for which a message waits for others."""
+    sends_signals: bool = True
+    """Whether each message sends the signals of a run. False if the batch sends them."""
+
+
 class TaskPolicy(Struct, frozen=True, gc=False):
     """The resolved options of one task that a node needs. None means that the worker's default applies."""
 
@@ -107,8 +119,7 @@ class TaskPolicy(Struct, frozen=True, gc=False):
     """Whether events are sent for this task, if the worker sends task events."""
     limits: TaskLimits | None = None
     unique: Uniqueness | None = None
-    is_batched: bool = False
-    """Whether a message only waits, as a coroutine, for a run of many messages, which sends the task signals."""
+    batch: Batching | None = None
     keep_failures: bool = False
     """Whether the message of a run that has finally failed is kept, if the broker can do that."""
     hidden: HiddenArguments | None = None
@@ -128,7 +139,7 @@ class PoolPolicy(Struct, frozen=True, gc=False):
     """The configuration of one worker pool, whose children are all of one kind."""
 
     name: str
-    """`prefork`, `threads`, `asyncio`, `gevent`, `eventlet` or `solo`."""
+    """`prefork`, `threads`, `asyncio`, `gevent`, `eventlet`, `solo`, or that of a batch task."""
     children: int = 1
     slots: int = 1
     """The number of slots per child."""
@@ -152,6 +163,11 @@ class PoolPolicy(Struct, frozen=True, gc=False):
     def size_max(self) -> int:
         """The size to which a running pool can grow. The slot table is allocated for it at startup."""
         return self.size + max(_GROWTH_MIN, self.size)
+
+    @property
+    def has_loop(self) -> bool:
+        """Whether a child runs its jobs as coroutines on one event loop."""
+        return self.name == "asyncio" or self.name.startswith(BATCH_POOL)
 
     @property
     def is_shared(self) -> bool:

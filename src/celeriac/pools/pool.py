@@ -45,7 +45,7 @@ _ISOLATED_RECORDS = 8
 
 def facts_of(pool: PoolPolicy) -> PoolFacts:
     """Return the facts about the children of a pool."""
-    by_signal = pool.name not in ("threads", "asyncio", *GREEN_POOLS)
+    by_signal = not pool.has_loop and pool.name not in ("threads", *GREEN_POOLS)
     return PoolFacts(pool.name, pool.slots, pool.kills, by_signal)
 
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import Context
 from math import inf
-from typing import NamedTuple, cast
+from typing import Any, NamedTuple, cast
 
 from msgspec import Struct, field
 from msgspec.structs import astuple, replace
@@ -21,13 +21,17 @@ from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.core.engine import effects as fx
 from celeriac.core.engine import events as ev
 from celeriac.core.engine.step import new_state, start, step
+from celeriac.execution.batches import BatchItems, limits_of_batch
 from celeriac.execution.failures import final_record
 from celeriac.logs.errors import log_server_error
+from celeriac.model.context import Run
 from celeriac.model.errors import SoftTimeLimitExceeded
 from celeriac.model.message import Delivery, Message, Receipt, Settlement
+from celeriac.model.policy import BATCH_POOL, Batching
 from celeriac.model.ports import AtomicKvStore, Backend, Clock
-from celeriac.model.run import Runnable
+from celeriac.model.run import JobResult, Runnable
 from celeriac.model.states import SKIPPED
+from celeriac.testing.batches import perform_batch
 from celeriac.testing.crashes import CrashInjector, Point, SandboxKill
 from celeriac.wire.ipc import JobFrame
 from celeriac.wire.protocol2 import decode_head
@@ -80,6 +84,35 @@ class _Child(Struct, eq=False):
     """Whether the engine has received the start event of the running job."""
     pending_interrupt: BaseException | None = None
     """The exception that the engine wants raised in the running job."""
+    batch: Batching | None = None
+    """Set in the pool of a batch task. Its jobs wait in `members`, each with the time at which it is due."""
+    members: list[tuple[float, fx.Job]] = field(default_factory=list[tuple[float, fx.Job]])
+    limits: list[tuple[float, BaseException]] = field(default_factory=list[tuple[float, BaseException]])
+    """The time limits that the running batch has not reached yet."""
+
+    def batch_due_at(self) -> float | None:
+        """Return the time at which the next batch runs or the running one is interrupted, if there is one."""
+        if self.running or self.batch is None:
+            return self.limits[0][0] if self.limits else None
+        return 0.0 if len(self.members) >= self.batch.size else min((at for at, _ in self.members), default=None)
+
+
+def _frame_of(job: fx.Job) -> JobFrame:
+    delivery, final = job.arrival.delivery, None if job.final_state is None else astuple(job.final_state)
+    return JobFrame(job.seq, 0, delivery.message, delivery.receipt.attempt, delivery.history or 0, final)
+
+
+def _finished(child: _Child, job: fx.Job, result: JobResult) -> ev.JobFinished:
+    return ev.JobFinished(
+        child.id,
+        job.seq,
+        result.state,
+        result.verdict,
+        result.runtime_s,
+        result.records,
+        result.follow_ups,
+        obsolete_keys=result.obsolete_keys,
+    )
 
 
 class SandboxNode:
@@ -136,13 +169,15 @@ class SandboxNode:
         if due_at is not None and due_at <= self._clock.monotonic():
             events += [*self._started_events(), ev.Tick()]
         if not events and self._demand:
-            deliveries = self._broker.take(self._resources.queues(), self._demand, 0.0)
+            # With several pools, a node takes more than it can run, which would show in the order of the runs.
+            limit = int(not self._state.default_pool.backlog) if self._state.mixed else self._demand
+            deliveries = self._broker.take(self._resources.queues(), limit, 0.0) if limit else ()
             if deliveries:
                 self._demand = 0
                 events.append(ev.Delivered(tuple(self._arrived(one) for one in deliveries)))
         if events:
             self._apply_effects(step(self._state, events, self._now()))
-        return bool(events)
+        return bool(events) or any(map(self._run_batch, tuple(self._children.values())))
 
     def next_at(self) -> float | None:
         """Return the monotonic time of the next timer or due message, or None if there is none."""
@@ -150,11 +185,14 @@ class SandboxNode:
         due_at = self._broker.next_due_at(self._resources.queues())
         if due_at is not None:
             due_at = self._clock.monotonic() + max(0.0, due_at - self._clock.wall())
-        return min((moment for moment in (at, due_at) if moment is not None), default=None)
+        batches = [child.batch_due_at() for child in self._children.values()]
+        return min((moment for moment in (at, due_at, *batches) if moment is not None), default=None)
 
     def raise_pending_interrupt(self) -> None:
         """Interrupt the innermost running task if it has exceeded a time limit. Called after the clock advances."""
         child = max((one for one in self._children.values() if one.running), key=lambda one: one.running, default=None)
+        if child is not None and child.limits and child.limits[0][0] <= self._clock.monotonic():
+            raise child.limits.pop(0)[1]
         if child is not None and child.pending_interrupt is not None:
             error, child.pending_interrupt = child.pending_interrupt, None
             child.slot.break_in(error)
@@ -192,51 +230,64 @@ class SandboxNode:
 
     def _run(self, child: _Child, job: fx.Job) -> None:
         """Run one job until it finishes or its simulated process dies."""
-        delivery, final = job.arrival.delivery, job.final_state
-        message = delivery.message
-        frame = JobFrame(
-            job.seq,
-            0,
-            message,
-            delivery.receipt.attempt,
-            delivery.history or 0,
-            None if final is None else astuple(final),
-        )
-        child.running, child.start_reported, child.began_at = job.seq, False, self._clock.monotonic()
-        died = final is None and self._crashes.should_crash("before_body", message)
-        performed = None
+        self._run_jobs(child, [job], lambda frames: [child.slot.perform(frames[0])])
+
+    def _run_batch(self, child: _Child) -> bool:
+        """Run the next batch of a child if it is full or due, and return whether it was."""
+        due_at = child.batch_due_at()
+        if child.batch is None or child.running or due_at is None or due_at > self._clock.monotonic():
+            return False
+        jobs = [job for _, job in child.members[: child.batch.size]]
+        del child.members[: len(jobs)]
+
+        def call_body(runs: Sequence[Run], items: BatchItems) -> object:
+            task: Any = runs[0].task
+            child.limits = [(self._clock.monotonic() + limit_s, error) for limit_s, error in limits_of_batch(runs)]
+            try:
+                return child.slot.run_coroutine(task(items)) if task.runs_on_loop else task(items)
+            finally:
+                child.limits = []
+
+        def perform(frames: Sequence[JobFrame]) -> Sequence[JobResult]:
+            slots = child.slot.env.slots  # the first is that of the child itself
+            for _ in range(len(frames) + 1 - len(slots)):
+                JobSlot(self._tasks, child.slot.env)
+            return perform_batch([*zip(cast("list[JobSlot]", slots[1:]), frames, strict=False)], call_body)
+
+        self._run_jobs(child, jobs, perform)
+        return True
+
+    def _run_jobs(
+        self, child: _Child, jobs: Sequence[fx.Job], perform: Callable[[Sequence[JobFrame]], Sequence[JobResult]]
+    ) -> None:
+        """Run one job, or the jobs of one batch."""
+        frames = [_frame_of(job) for job in jobs]
+        messages = [frame.message for frame in frames if frame.final_state is None]
+        child.running, child.start_reported, child.began_at = jobs[0].seq, bool(child.batch), self._clock.monotonic()
+        died = any(self._crashes.should_crash("before_body", message) for message in messages)
+        results: Sequence[JobResult] = ()
         if not died:
             try:
-                with self._crashes.inside(message if final is None else None):
-                    performed = child.context.run(child.slot.perform, frame)
+                with self._crashes.inside(messages[0] if messages else None):
+                    results = child.context.run(perform, frames)
             except SandboxKill:
                 died = True
                 self._crashes.pop_killed()
             died = died or self._crashes.pop_killed()
-            died = died or (final is None and self._crashes.should_crash("after_body", message))
+            died = died or any(self._crashes.should_crash("after_body", message) for message in messages)
         child.running = 0
         if self.is_dead:
             return  # the child died with its node
-        if died or performed is None:
-            self._died(child, (job.seq,), "killed in the sandbox")
-            state = CRASHED
+        if died:
+            waiting = [job for _, job in child.members]
+            self._died(child, tuple(job.seq for job in (*jobs, *waiting)), "killed in the sandbox")
         else:
-            state = performed.state
-            self._events.append(
-                ev.JobFinished(
-                    child.id,
-                    job.seq,
-                    state,
-                    performed.verdict,
-                    performed.runtime_s,
-                    performed.records,
-                    performed.follow_ups,
-                    obsolete_keys=performed.obsolete_keys,
-                )
-            )
-        self.only_timers_since = min(self.only_timers_since, self._clock.monotonic()) if state == SKIPPED else inf
-        if final is None and state != SKIPPED:
-            self._on_ran(SandboxRun(message.task, message.id, state, self._clock.wall()))
+            self._events += [_finished(child, job, result) for job, result in zip(jobs, results, strict=True)]
+        for index, frame in enumerate(frames):
+            state = CRASHED if died else results[index].state
+            self.only_timers_since = min(self.only_timers_since, self._clock.monotonic()) if state == SKIPPED else inf
+            if frame.final_state is None and state != SKIPPED:
+                self._on_ran(SandboxRun(frame.message.task, frame.message.id, state, self._clock.wall()))
 
     def _died(self, child: _Child, running: tuple[int, ...], reason: str) -> None:
         if self._children.pop(child.id, None) is not None:
@@ -260,7 +311,7 @@ class SandboxNode:
             if self.is_dead:
                 return
             if isinstance(effect, fx.RunJobs):
-                self._children[effect.child].jobs.extend(effect.jobs)
+                self._receive(self._children[effect.child], effect.jobs)
             elif isinstance(effect, fx.Settle):
                 self._settle(effect)
             elif isinstance(effect, fx.RequestMessages):
@@ -273,7 +324,7 @@ class SandboxNode:
                 self._permits.release(effect)
                 self._permits.flush()
             elif isinstance(effect, fx.SpawnChild):
-                self._spawn(effect.child)
+                self._spawn(effect.child, effect.pool, is_alone=effect.alone)
             elif isinstance(effect, fx.RecallJobs):
                 self._recall(effect)
             elif isinstance(effect, fx.InterruptJob):
@@ -286,7 +337,16 @@ class SandboxNode:
                     self._died(child, (), "ended")
             # Other effects are ignored: log notes are not needed, and a sandbox node is never asked to exit.
 
-    def _spawn(self, number: int) -> None:
+    def _receive(self, child: _Child, jobs: Sequence[fx.Job]) -> None:
+        now = self._clock.monotonic()
+        for job in jobs:
+            if child.batch is None or job.final_state is not None:
+                child.jobs.append(job)
+            else:
+                child.members.append((now + child.batch.wait_s, job))
+                self._events.append(ev.JobStarted(child.id, job.seq, now))
+
+    def _spawn(self, number: int, pool: str, *, is_alone: bool) -> None:
         def waiting() -> AbstractContextManager[None]:
             return self._waiting(child)
 
@@ -295,7 +355,9 @@ class SandboxNode:
         env.on_record = self._crashes.on_record
         env.propagates = (SandboxKill, KeyboardInterrupt)  # Ctrl-C must stop the test
         child = self._children[number] = _Child(number, JobSlot(self._tasks, env, waiting=waiting))
-        self._events.append(ev.ChildReady(number, 1))
+        if pool.startswith(BATCH_POOL):
+            child.batch = Batching(1, 0.0) if is_alone else self._tasks[pool.removeprefix(BATCH_POOL)].policy.batch
+        self._events.append(ev.ChildReady(number, self._state.pools[pool].policy.slots if child.batch else 1))
 
     def _recall(self, effect: fx.RecallJobs) -> None:
         child = self._children[effect.child]

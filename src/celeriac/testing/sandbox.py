@@ -39,6 +39,7 @@ from celeriac.testing.isolation import brokers_blocked
 from celeriac.testing.node import SandboxNode, SandboxResources, SandboxRun
 from celeriac.testing.sent import MessageMatcher, SentMessage
 from celeriac.testing.waiting import SandboxBackend, SandboxResultConsumer, WaitMode
+from celeriac.worker.config import with_pools_of
 from celeriac.worker.control.revoked import StampsRevoked
 from celeriac.worker.node.startup import revive_known
 from celeriac.worker.node.threads import cancelled_by
@@ -486,6 +487,7 @@ class Sandbox:
             options = {"hostname": "celery@sandbox", "pool": "prefork", "concurrency": 1, "prefetch_multiplier": 1}
             config = app.worker_config(**{**options, **self._worker})
             config = replace(config, results=replace(config.results, is_disabled=False))  # the store is the sandbox's
+            config = with_pools_of(config, (task.policy for task in tasks.values()))
             queues = config.queues if "queues" in self._worker else None
             broker = self._worker_broker()
             revive_known(broker, tasks)

@@ -164,16 +164,18 @@ class WorkerConfig(Struct, frozen=True):
 
 
 def with_pools_of(config: WorkerConfig, policies: Iterable[TaskPolicy]) -> WorkerConfig:
-    """Return the configuration with the pools that the tasks request, unless the user chose the pools.
+    """Return the configuration with the pools that the tasks request.
 
-    An added pool starts no process until its first task arrives. This function is idempotent.
+    If the user chose the pools, only those of batch tasks are added. An added pool starts no process until its first task
+    arrives. This function is idempotent.
     """
-    if not config.adds_pools:
-        return config
-    wanted = {task.pool for task in policies}
+    wanted = {task.pool: task.batch for task in policies}
     there = {pool.name for pool in config.policy.pools}
     pools = list(config.policy.pools)
-    for name, slots in (("asyncio", config.added_async_slots), ("threads", config.added_threads)):
+    sizes = {"asyncio": config.added_async_slots, "threads": config.added_threads} if config.adds_pools else {}
+    if not config.is_solo:  # one batch fills while another runs
+        sizes |= {name: 2 * batch.size for name, batch in wanted.items() if name and batch}
+    for name, slots in sizes.items():
         if name in wanted and name not in there:
             pools.append(PoolPolicy(name, slots=slots, kills=False, on_demand=True))
     return replace(config, policy=replace(config.policy, pools=tuple(pools)))

@@ -35,6 +35,7 @@ from celeriac.worker.child.execute import JobSlot
 from celeriac.worker.child.inspection import start_inspector
 from celeriac.worker.child.main import error_of_signal, make_env
 from celeriac.worker.config import WorkerApp, WorkerConfig
+from celeriac.worker.log import warn_of_single_items
 from celeriac.worker.node.build import NodeHost, build_node
 from celeriac.worker.node.threads import EventQueue
 from celeriac.worker.steps.controller import WorkController
@@ -189,6 +190,7 @@ class EmbeddedWorker:
         self.hostname = config.hostname
         pool, tasks = PoolPolicy("solo", children=concurrency, kills=False), self.app.load_tasks()
         self.config = config = replace(config, policy=replace(config.policy, pools=(pool,)))
+        warn_of_single_items(task.policy for task in tasks.values())
         worker.create_steps(config, tasks)
         records = records_needed([pool])
         slot_table = SlotTable(mmap.mmap(-1, records * RECORD_BYTES), records)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -34,6 +34,17 @@ def announce_ready(config: WorkerConfig) -> None:
     log.info("%s ready.", config.hostname, extra={"action": "ready"})
 
 
+def warn_of_single_items(tasks: Iterable[TaskPolicy]) -> None:
+    """Log the batch tasks of a worker that has no pools for them."""
+    # A task whose batches send the signals belongs to another package, whose integration warns by itself.
+    if names := [task.name for task in tasks if task.batch is not None and task.batch.sends_signals]:
+        log.warning(
+            "Batch tasks get batches of one item, because a solo or embedded worker has no processes for them: %s",
+            ", ".join(names),
+            extra={"action": "batches_of_one"},
+        )
+
+
 def log_pool_warnings(config: WorkerConfig, tasks: Sequence[TaskPolicy]) -> None:
     """Log the limits that some pools cannot enforce, and the tasks whose requested pool is missing."""
     policy = config.policy
@@ -49,6 +60,7 @@ def log_pool_warnings(config: WorkerConfig, tasks: Sequence[TaskPolicy]) -> None
     if "threads" in names or default == "asyncio":
         _log_thread_limits(policy, tasks, default)
     if default == "solo":
+        warn_of_single_items(tasks)
         return
     unserved: dict[str, list[str]] = {}
     for task in tasks:

@@ -216,6 +216,22 @@ def test_a_key_expires_and_leaves_unique_for_in_force():
         assert len({ask(app, ["unique", {}, key])[0].json()["id"] for key in "aba"}) == 1
 
 
+def test_calls_with_and_without_a_key_are_debounced_and_batched():
+    with make_app() as app, Sandbox(app) as sandbox:
+        app.task(name="shop.last", debounce=5, debounce_by=())(lambda number: app.calls.append(-number))
+
+        @app.batch_task(name="shop.many", size=2, wait=60)
+        def many(numbers: list[int]) -> None:
+            app.calls.append(numbers)
+
+        for number, key in [(1, "a"), (2, None), (3, "b"), (1, "a")]:
+            ask(app, ["last", {"args": [number]}, key])
+        bodies = [("last", {"args": [4], "countdown": 1}), *(("many", {"args": [item]}) for item in (1, [2], 3))]
+        assert [ask(app, body)[0].status_code for body in bodies] == [400, 202, 400, 202]
+        sandbox.advance(5)
+        assert app.calls == [[1, 3], -3]
+
+
 def test_a_key_is_refused_without_a_state_store(tmp_path):
     with make_app(f"sqlite:///{tmp_path}/shop.db", state_backend="disabled") as app:
         keyed, plain = ask(app, ["charge", {"args": [1]}, "key"], ["charge", {"args": [1]}])

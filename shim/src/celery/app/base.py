@@ -218,15 +218,6 @@ class Celery(celeriac.Celeriac):
         self.loader.import_default_modules()
         return self.tasks
 
-    def worker_config(self, **options: Any) -> Any:
-        """Return the configuration of one worker, with the pool that tasks of celery-batches need."""
-        config = super().worker_config(**options)
-        if "celery_batches" not in sys.modules:
-            return config
-        from celery._integrations import batches
-
-        return batches.with_batch_pool(config, self.tasks.values())
-
     # Components
 
     @cached_property

@@ -8,6 +8,9 @@ from celeriac.core.engine.settle import SHUTDOWN_FINAL
 from celeriac.core.engine.state import HARD, KILL, SOFT, ChildState, EngineState, InFlightJob, StepOutput
 from celeriac.model.states import FAILURE, REVOKED
 
+_BATCH_SLACK_S = 2.0
+"""The time that a batch may take besides its body: to unwind it, and to encode the outcomes."""
+
 
 def mark_started(state: EngineState, child: ChildState, job: InFlightJob, at: float, now: Now, out: StepOutput) -> None:
     """Record that a job started at monotonic time `at`, and set the alarms for its time limits."""
@@ -31,6 +34,9 @@ def limits_of(state: EngineState, job: InFlightJob) -> tuple[float | None, float
     # Celery's clients send 0 for "not set".
     soft = head.soft_time_limit_s or task.soft_time_limit_s or policy.soft_time_limit_s
     hard = head.time_limit_s or task.time_limit_s or policy.time_limit_s
+    if task.batch is not None:
+        # The child limits the body itself. This limit covers the wait, an earlier batch and the job's own.
+        return None, hard and task.batch.wait_s + 2 * (hard + _BATCH_SLACK_S)
     return soft, hard
 
 

@@ -149,6 +149,7 @@ async def perform_async(
     if isinstance(builder, JobResult):
         return builder
     slot.run = builder.run
+    builder.run.is_on_loop = True
     try:
         if builder.signals is not None:
             builder.signals.prerun()
@@ -192,7 +193,7 @@ def _after_thread_calls(env: ProcessEnv, run: Run, result: JobResult) -> JobResu
     if stop_thread_calls(run):
         return result
     log_tasks.logger.warning(
-        "Task %s[%s] met its soft time limit in a call on another thread, which is still blocked; replacing its process",
+        "Task %s[%s] met its time limit in a call on another thread, which is still blocked; replacing its process",
         run.task.name,
         run.context.id,
         extra={"action": "thread_left_behind"},
@@ -306,7 +307,7 @@ def _begin(
     builder = OutcomeBuilder(env, run, policy, fields, ignored or env.results.is_disabled, slot.wants_summary)
     if policy.is_durable and (instead := _open_journal(tasks, builder, final_state)) is not None:
         return instead
-    if any(map(get_receivers, RUN_SIGNALS)) and not policy.is_batched:
+    if any(map(get_receivers, RUN_SIGNALS)) and (policy.batch is None or policy.batch.sends_signals):
         builder.signals = RunSignals(run, fields)
     if fields.is_linked:
         retries_backend = final_state is not None or policy.acks_late is False

@@ -193,7 +193,7 @@ def _serve_slots(
         make_runner: MakeRunner = partial(JobSlot, tasks, env)
         if custom is not None:
             make_runner = partial(PoolRunner, custom, make_runner)
-        if policy.name == "asyncio":
+        if policy.has_loop:
             from celeriac.pools.asyncio import AsyncioHost, RunnerFactory
 
             factory = RunnerFactory(partial(JobSlot, tasks, env), partial(_is_coroutine, _coroutines_of(tasks)))
@@ -272,7 +272,7 @@ def _serve_prefork(
 
 def _coroutines_of(tasks: Mapping[str, Runnable]) -> frozenset[str]:
     """Return the names of the tasks that run as coroutines."""
-    return frozenset(name for name, task in tasks.items() if task.runs_on_loop or task.policy.is_batched)
+    return frozenset(name for name, task in tasks.items() if task.runs_on_loop or task.policy.batch is not None)
 
 
 def _is_coroutine(names: frozenset[str], job: JobFrame) -> bool:

@@ -85,6 +85,23 @@ def cut(fails):
     assert not fails
 
 
+@app.batch_task(name="cut_in_batch", size=2, wait=60)
+def cut_in_batch(items):
+    query("SELECT 1")
+    cut_connection()
+    return items
+
+
+@app.task(name="last", debounce=600)
+def last():
+    pass
+
+
+def batches():
+    for _ in range(2):
+        assert [result.get(WAIT_S) for result in [cut_in_batch.delay(1), cut_in_batch.delay(2)]] == [1, 2]
+
+
 def audit(signal, **_):
     query(f"INSERT INTO audit VALUES ('{signal.name}')")
     cut_connection()

@@ -127,9 +127,22 @@ def check_transactions():
             send()
             assert stored() == before + count, name  # so it is committed with the data
         assert stored() == before + count, name
-    for check in (check_batch, check_task_results, check_databases, check_concurrent_unique_calls):
+    for check in (check_batch, check_debounce, check_task_results, check_databases, check_concurrent_unique_calls):
         query("DELETE FROM celeriac_message")
         check()
+
+
+def check_debounce():
+    last = app.tasks["last"]
+    with transaction.atomic(), pytest.raises(ValueError, match="delay_on_commit"):
+        last.delay()
+    with rolled_back():
+        last.delay_on_commit()
+    first = last.delay()
+    assert app.operations.tasks.why(first.id).kind == "not_due"
+    with transaction.atomic():
+        last.delay_on_commit()
+    assert (stored(), app.operations.tasks.why(first.id).kind) == (2, "superseded")
 
 
 def check_batch():

@@ -105,6 +105,11 @@ def test_a_projects_tests_leave_nothing_for_each_other_or_in_the_real_database(t
 
 
 @pytest.mark.parametrize("environment", ["postgres"], indirect=True)
+def test_a_batch_gets_a_working_connection_after_the_last_one_was_cut(tmp_path, environment):
+    run_with_worker(tmp_path, environment, "batches")
+
+
+@pytest.mark.parametrize("environment", ["postgres"], indirect=True)
 def test_receivers_of_task_signals_get_a_working_connection_after_the_last_one_was_cut(tmp_path, environment):
     run_with_worker(tmp_path, environment | {"SITE_AUDIT": "1"}, "receivers")
 

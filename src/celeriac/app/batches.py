@@ -1,0 +1,103 @@
+"""Batch tasks: a function that takes a list becomes an ordinary task that takes one item."""
+
+from __future__ import annotations
+
+import inspect
+import operator
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import reduce, wraps
+from types import UnionType
+from typing import Annotated, Any, Union, get_args, get_origin
+
+from celeriac.core.durations import seconds_of
+from celeriac.model.context import get_current_run, is_batch_item
+from celeriac.model.introspection import CONVERT_HINTS, signature_of
+from celeriac.model.policy import Batching
+
+_SIZE_MAX = 10_000
+_WAIT_MAX_S = 60.0
+_REFUSED = {
+    "bind": "a batch has no single request; return an exception that is in autoretry_for to retry an item",
+    "durable": "send the items from a durable task instead",
+    "pool": "a batch task has a pool of its own",
+    "pydantic": "annotate the parameter as list[Model] instead",
+}
+
+
+def batch_decorator(task: Callable[..., Any], size: object, wait: Any, options: Mapping[str, Any]) -> Any:
+    """Return the decorator of a batch task, which registers it with the decorator `task`."""
+    if type(size) is not int or not 1 <= size <= _SIZE_MAX:
+        raise ValueError(f"size: {size!r} is not a whole number from 1 to {_SIZE_MAX}")
+    try:
+        wait_s = seconds_of(wait)
+    except ValueError as exc:
+        raise ValueError(f"wait: {exc}") from None
+    if wait_s > _WAIT_MAX_S:
+        raise ValueError(f"wait: {wait_s:g} s is more than {_WAIT_MAX_S:g} s; for longer, use a periodic task")
+    for name, value in options.items():
+        if value and name in _REFUSED:
+            raise ValueError(f"{name}: not an option of a batch task; {_REFUSED[name]}")
+    batching = Batching(size, wait_s)
+    register = task(batching=batching, **options)
+    return lambda function: register(_of_one_item(function, batching))
+
+
+def _of_one_item(function: Callable[..., Any], batching: Batching) -> Callable[..., Any]:
+    """Return the `run` of a batch task. Models, argument checks and retries treat it as any function of one argument."""
+    parameters = [*signature_of(function).parameters.values()]
+    if len(parameters) != 1 or parameters[0].kind > inspect.Parameter.POSITIONAL_OR_KEYWORD:
+        raise ValueError(f"{function.__name__}: a batch task has exactly one parameter, the list of items")
+    name, parameter = function.__name__, parameters[0].name
+
+    def begin(args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Any, Callable[[Any], Any] | None]:
+        """Return what the body or the buffer returns, and the function that takes the item's value from that."""
+        from celeriac.execution import batches  # imported lazily: it loads asyncio
+
+        if len(args) + len(kwargs) != 1 or not (args or parameter in kwargs):
+            raise TypeError(f"{name}() is a batch task, and a call of it has exactly one item")
+        item, run = args[0] if args else kwargs[parameter], get_current_run()
+        if type(item) is batches.BatchItems:
+            return function(list(item)), None
+        task: Any = None if run is None or run.context.called_directly else run.task
+        if run is None or task is None or task.batching is not batching:
+            returned = function([item])
+        elif not is_batch_item(run):
+            returned = task(batches.BatchItems([item]))
+        elif (collect := batches.collector.get()) is not None:
+            return collect(run, item), None
+        else:
+            if (buffer := vars(task).get("_batch_buffer")) is None:
+                buffer = vars(task)["_batch_buffer"] = batches.BatchBuffer(task, task, batching.size)
+            return buffer.add(run, item, batching.wait_s), None
+        return returned, lambda values: batches.value_of(batches.outcomes_of(name, 1, values)[0])
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        returned, pick = begin(args, kwargs)
+        return returned if pick is None else pick(returned)
+
+    async def call_later(*args: Any, **kwargs: Any) -> Any:
+        returned, pick = begin(args, kwargs)
+        return await returned if pick is None else pick(await returned)
+
+    run = wraps(function)(call_later if inspect.iscoroutinefunction(function) else call)
+    setattr(run, CONVERT_HINTS, lambda hints: {name: _element_of(hint) for name, hint in hints.items()})
+    return run
+
+
+def _element_of(hint: Any) -> Any:
+    """Return the type of the values in a list of this type, without exceptions."""
+    elements: list[Any] = []
+    for one in _alternatives(hint):
+        origin, inner = get_origin(one), get_args(one)
+        if origin is Annotated:
+            elements.append(_element_of(inner[0]))
+        elif isinstance(origin, type) and issubclass(origin, Iterable) and inner:
+            elements += _alternatives(inner[0])
+        else:
+            elements.append(one if one is type(None) else Any)
+    values = [one for one in elements if not (type(one) is type and issubclass(one, BaseException))]
+    return reduce(operator.or_, values) if values else type(None)
+
+
+def _alternatives(hint: Any) -> Sequence[Any]:
+    return get_args(hint) if get_origin(hint) in {Union, UnionType} else (hint,)
