@@ -18,4 +18,4 @@ if _CHILD_COMMAND not in sys.argv:
     # test leaves no workers behind, not even one that was still starting.
     die_with_parent(_config["parent"])
 
-app = make_app(_config["url"], _config["queue"], _config["folder"], _config["settings"])
+app = make_app(_config["url"], _config["queue"], _config["folder"], _config["settings"], _config["workload"])

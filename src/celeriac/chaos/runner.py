@@ -9,6 +9,7 @@ store's audit log and the tasks' own run logs.
 - *Completed twice*: a task for which more than one final record was committed. The store keeps only one, so the audit
   log counts them as they are written, using SQLite triggers or the server's own reports.
 - *Silently repeated*: a task that was restarted more often than the workers logged.
+- *Out of order*: a task that was started before an earlier one of its key was over.
 - *Recovery*: the time from the kill of a process until every task that it held is running again or done; see
   `celeriac.chaos.verdict.recoveries`.
 """
@@ -34,7 +35,7 @@ from celeriac.adapters.sqlite.audit import SqliteAuditLog
 from celeriac.adapters.sqlite.connection import database_path
 from celeriac.adapters.table import AMQP_SCHEMES, broker_row
 from celeriac.app.base import Celeriac
-from celeriac.chaos.tasks import TASKS_OF_POOL, make_app, read_run_logs
+from celeriac.chaos.tasks import TASKS_OF_POOL, Workload, make_app, read_run_logs
 from celeriac.chaos.verdict import ChaosReport, ClaimInterval, Completion, Evidence, FinalResult, judge
 from celeriac.chaos.workers import COMMAND, ChaosCluster, ChaosError, ChaosWorkerConfig
 from celeriac.model.errors import CeleriacError
@@ -82,6 +83,7 @@ class ChaosPlan(Struct, frozen=True):
     workers: int = 8
     concurrency: int = 2
     pool: str = "prefork"
+    workload: Workload = "plain"
     kill_each_s: float = 1.0
     task_s: float = 0.01
     """Mean task duration in seconds. Durations are uniform between zero and twice this value."""
@@ -97,6 +99,10 @@ class ChaosPlan(Struct, frozen=True):
     """Additional app settings."""
     keep: bool = False
     """Keep the folder with the logs and the SQLite database, if any. It is always kept after a failure."""
+
+    def key_of(self, number: int) -> int:
+        """Return the key of the task with this number. There are about two keys per slot, so that all slots are busy."""
+        return number % (2 * self.workers * self.concurrency + 1)
 
 
 class ChaosProgress(Struct, frozen=True):
@@ -149,7 +155,7 @@ class _ChaosRun:
         mark = f"chaos-{secrets.token_hex(4)}"
         self._mark = f"{mark}-"
         self._ids = [f"{self._mark}{number:08d}" for number in range(plan.tasks)]
-        url, self._audit_log = _make_audit_log(plan.url or f"sqlite:///{folder}/chaos.db", self._mark, self._ids)
+        url, self._audit_log = make_audit_log(plan.url or f"sqlite:///{folder}/chaos.db", self._mark, self._ids)
         self._config = ChaosWorkerConfig(
             url=url,
             queue=mark,
@@ -157,6 +163,7 @@ class _ChaosRun:
             options=_worker_options(plan),
             command=plan.command,
             settings=plan.settings,
+            workload=plan.workload,
         )
         self._began_at = time.monotonic()
         # Audit log timestamps use the wall clock.
@@ -166,7 +173,7 @@ class _ChaosRun:
         """Run the test from an empty queue to the report."""
         config = self._config
         with ExitStack() as stack:
-            app = make_app(config.url, config.queue, config.folder, config.settings)
+            app = make_app(config.url, config.queue, config.folder, config.settings, config.workload)
             stack.callback(app.close)
             # Opening a broker creates the store. The SQLite audit log needs its tables.
             broker = app.make_broker()
@@ -261,6 +268,9 @@ class _ChaosRun:
             problems=tuple(problems),
             may_repeat=bool(self._audit_log.reply_to),
             warned=cluster.warned(),
+            keys={each: self._plan.key_of(number) for number, each in enumerate(self._ids)}
+            if self._plan.workload == "ordered"
+            else {},
         )
 
     def _claims(self) -> list[ClaimInterval]:
@@ -276,7 +286,7 @@ class _ChaosRun:
         return found + list(held.values())
 
 
-def _make_audit_log(url: str, mark: str, ids: Sequence[str]) -> tuple[str, AuditLog]:
+def make_audit_log(url: str, mark: str, ids: Sequence[str]) -> tuple[str, AuditLog]:
     """Return the URL for the workers, which run in another directory, and the store's audit log."""
     scheme = url.partition(":")[0]
     id_length = len(ids[0]) if ids else 0
@@ -346,7 +356,7 @@ class _Producer(threading.Thread):
         self._app = app
         self._ids = ids
         self._reply_to = reply_to or None
-        self._task_s = plan.task_s
+        self._plan = plan
         self._names = TASKS_OF_POOL[plan.pool]
         self._rng = random.Random(seed)
         self._stopping = threading.Event()
@@ -367,8 +377,9 @@ class _Producer(threading.Thread):
                     self._stopping.wait(_POLL_S)
                 with self._app.batch():
                     for number, task_id in enumerate(self._ids[self.sent : end], self.sent):
-                        seconds = round(self._rng.uniform(0.0, 2 * self._task_s), 6)
-                        tasks[number % len(tasks)].apply_async((seconds,), task_id=task_id, reply_to=self._reply_to)
+                        seconds = round(self._rng.uniform(0.0, 2 * self._plan.task_s), 6)
+                        args = (seconds, self._plan.key_of(number))
+                        tasks[number % len(tasks)].apply_async(args, task_id=task_id, reply_to=self._reply_to)
                 self.sent = end
         except BaseException as exc:  # noqa: BLE001 - raised again in the main thread
             self._error = exc

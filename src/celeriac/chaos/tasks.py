@@ -11,7 +11,7 @@ import os
 import time
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from msgspec import Struct
 
@@ -22,8 +22,8 @@ from celeriac.app.task import Task
 CONFIG_VARIABLE = "CELERIAC_CHAOS"
 """Environment variable with a worker's configuration.
 
-The value is a JSON object with ``url``, ``queue``, ``folder``, ``settings`` and ``parent``, the id of the process whose
-exit also ends the worker.
+The value is a JSON object with ``url``, ``queue``, ``folder``, ``settings``, ``workload`` and ``parent``, the id of the
+process whose exit also ends the worker.
 """
 BLOCKING = "chaos.work"
 COROUTINE = "chaos.work_async"
@@ -34,6 +34,8 @@ TASKS_OF_POOL: dict[str, tuple[str, ...]] = {
     "mixed": (BLOCKING, COROUTINE),
 }
 """The task names to send, in rotation, for each pool."""
+Workload = Literal["plain", "ordered"]
+"""The kind of tasks: independent ones, or ones with `ordered_by`."""
 _KEEP_S = 86400.0
 """Result expiry, longer than any chaos test."""
 
@@ -100,7 +102,7 @@ def read_run_logs(folder: str) -> Iterator[ChaosTaskRun]:
             yield ChaosTaskRun(task_id_, name, int(main), int(pid), at_, ended.get(name))
 
 
-def make_app(url: str, queue: str, folder: str, settings: Mapping[str, Any]) -> Celeriac:
+def make_app(url: str, queue: str, folder: str, settings: Mapping[str, Any], workload: Workload) -> Celeriac:
     """Create the app used by both the workers and the producer of a chaos test.
 
     Args:
@@ -108,19 +110,21 @@ def make_app(url: str, queue: str, folder: str, settings: Mapping[str, Any]) -> 
         queue: The default queue.
         folder: The folder for the run logs.
         settings: Additional app settings.
+        workload: The kind of tasks.
     """
     run_log = RunLog(folder)
     app = Celeriac("chaos", broker=url, backend="rpc://" if broker_row(url).name == "amqp" else url)
     app.conf.update({"task_default_queue": queue, "result_expires": _KEEP_S, **settings})
+    options: dict[str, Any] = {"keep_failures": False, "ordered_by": "key" if workload == "ordered" else None}
 
-    @app.task(name=BLOCKING, bind=True, keep_failures=False)
-    def work(self: Task[..., str], seconds: float) -> str:
+    @app.task(name=BLOCKING, bind=True, **options)
+    def work(self: Task[..., str], seconds: float, key: int) -> str:  # noqa: ARG001 - it selects the lane
         name = run_log.begin(_id_of(self))
         time.sleep(seconds)
         return run_log.end(name)
 
-    @app.task(name=COROUTINE, bind=True, keep_failures=False)
-    async def work_async(self: Task[..., str], seconds: float) -> str:
+    @app.task(name=COROUTINE, bind=True, **options)
+    async def work_async(self: Task[..., str], seconds: float, key: int) -> str:  # noqa: ARG001 - it selects the lane
         name = run_log.begin(_id_of(self))
         await asyncio.sleep(seconds)
         return run_log.end(name)

@@ -11,6 +11,8 @@ import math
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import groupby
+from operator import attrgetter
 from typing import Literal
 
 from msgspec import Struct
@@ -77,6 +79,8 @@ class Evidence(Struct, frozen=True):
     """Whether repeated completions are allowed, because results are not committed with the acknowledgement."""
     warned: Mapping[str, int] | None = None
     """How often the workers' logs name each task as repeated, or possibly repeated. None if they were not read."""
+    keys: Mapping[str, int] = {}
+    """The key of each task that must run in order. The ids of a key were sent in ascending order."""
 
 
 class Recovery(Struct, frozen=True):
@@ -110,6 +114,8 @@ class ChaosReport(Struct, frozen=True):
     duration_s: float
     problems: tuple[str, ...]
     """The reasons for failure. Empty if the test passed."""
+    out_of_order: int = 0
+    """Tasks that were started before an earlier one of their key was over."""
 
     @property
     def passed(self) -> bool:
@@ -124,6 +130,7 @@ def judge(evidence: Evidence, recovery_max_s: float) -> ChaosReport:
     lost = [each for each in evidence.ids if _is_lost(evidence.finals.get(each), started.get(each, 0))]
     doubled = [each for each in evidence.ids if completed.get(each, 0) > 1]
     succeeded = sum(final.state == SUCCESS for final in evidence.finals.values())
+    out_of_order = _out_of_order(evidence)
     took = recoveries(evidence)
     times = sorted(one.took_s for one in took)
     p99 = _percentile(times, 0.99)
@@ -131,6 +138,7 @@ def judge(evidence: Evidence, recovery_max_s: float) -> ChaosReport:
         *_format_problem("lost", lost),
         *([] if evidence.may_repeat else _format_problem("completed twice", doubled)),
         *_format_problem("started again without a warning in the log", _silent_repeats(evidence, started)),
+        *_format_problem("out of order", out_of_order),
         *_contradictions(evidence, completed),
         *evidence.problems,
     ]
@@ -156,6 +164,7 @@ def judge(evidence: Evidence, recovery_max_s: float) -> ChaosReport:
         recovery_worst_s=times[-1] if times else None,
         duration_s=evidence.duration_s,
         problems=tuple(problems),
+        out_of_order=len(out_of_order),
     )
 
 
@@ -180,6 +189,20 @@ def _silent_repeats(evidence: Evidence, started: Mapping[str, int]) -> list[str]
     """Return the tasks that were started again more often than the logs say."""
     warned = evidence.warned
     return [] if warned is None else [each for each, count in started.items() if count - 1 > warned.get(each, 0)]
+
+
+def _out_of_order(evidence: Evidence) -> list[str]:
+    """Return the tasks that were started before the last sign of life of an earlier task of their key."""
+    early: set[str] = set()
+    busy_until: dict[int, float] = {}
+    ordered = sorted((run for run in evidence.runs if run.id in evidence.keys), key=attrgetter("id"))
+    for task_id, group in groupby(ordered, attrgetter("id")):
+        key, runs = evidence.keys[task_id], list(group)
+        until_at = busy_until.get(key, -_NEVER)
+        if any(run.started_at < until_at for run in runs):
+            early.add(task_id)
+        busy_until[key] = max(until_at, *(run.ended_at or run.started_at for run in runs))
+    return sorted(early)
 
 
 def _contradictions(evidence: Evidence, completed: Mapping[str, int]) -> list[str]:

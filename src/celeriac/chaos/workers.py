@@ -51,11 +51,12 @@ class ChaosWorkerConfig(Struct, frozen=True):
     command: tuple[str, ...] = COMMAND
     settings: Mapping[str, Any] = {}
     """Additional app settings."""
+    workload: str = "plain"
 
     def environment(self) -> dict[str, str]:
         """Return the environment variables for a worker process."""
         location = {"url": self.url, "queue": self.queue, "folder": self.folder}
-        config = {**location, "settings": dict(self.settings), "parent": os.getpid()}
+        config = {**location, "settings": dict(self.settings), "workload": self.workload, "parent": os.getpid()}
         kept = {name: value for name, value in os.environ.items() if not name.startswith("CELERY_")}
         return {**kept, CONFIG_VARIABLE: json.dumps(config), "PYTHONUNBUFFERED": "1"}
 

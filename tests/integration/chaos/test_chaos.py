@@ -13,11 +13,12 @@ import sys
 import threading
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 import pytest
 
 from celeriac.chaos.runner import ChaosPlan, ChaosProgress, run
+from celeriac.chaos.tasks import Workload
 from celeriac.chaos.workers import ChaosCluster, ChaosWorkerConfig
 from support.paths import BROKEN_WORKER
 from support.servers.redis import RedisServer
@@ -78,8 +79,9 @@ def chaos(tmp_path: Path) -> Chaos:
 
 @pytest.mark.proof
 @pytest.mark.parametrize(("pool", "tasks"), [("prefork", 300), ("mixed", 200)])
-def test_kills_lose_nothing_and_repeat_no_completion(chaos: Chaos, pool: str, tasks: int) -> None:
-    code, report = chaos.prove("--tasks", str(tasks), "--seed", "1", "--pool", pool)
+@pytest.mark.parametrize("workload", get_args(Workload))
+def test_kills_lose_nothing_and_repeat_no_completion(chaos: Chaos, pool: str, tasks: int, workload: str) -> None:
+    code, report = chaos.prove("--tasks", str(tasks), "--seed", "1", "--pool", pool, "--workload", workload)
     assert (code, report["passed"], report["problems"]) == (0, True, [])
     assert (report["sent"], report["succeeded"] + report["given_up"]) == (tasks, tasks)
     assert (report["lost"], report["doubled"]) == (0, 0)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from msgspec import structs
 
 from celeriac.chaos.tasks import ChaosTaskRun
@@ -62,6 +63,21 @@ def test_what_went_well_passes_with_its_figures():
 def test_a_repeat_that_no_log_names_is_a_failure():
     assert _judged(warned={"a": 1}) == []
     assert _judged(warned={"b": 1}) == ["started again without a warning in the log"]
+
+
+@pytest.mark.parametrize(
+    ("b_starts_at", "keys", "problems"),
+    [
+        (6.05, {"a": 1, "b": 1}, []),
+        (5.8, {"a": 1, "b": 2}, []),
+        (5.8, {"a": 1, "b": 1}, ["out of order"]),  # beside the second run of a
+        (5.1, {"a": 1, "b": 1}, ["out of order"]),  # between the kill of a and its second run
+        (1.0, {"a": 1, "b": 1}, ["out of order"]),
+    ],
+)
+def test_a_task_that_starts_before_an_earlier_one_of_its_key_is_over_is_out_of_order(b_starts_at, keys, problems):
+    runs = [*_GOOD.runs[:2], _run("b", "b1", _OTHER_CHILD, b_starts_at, b_starts_at + 0.01)]
+    assert _judged(runs=runs, keys=keys) == problems
 
 
 def test_a_task_without_a_final_state_is_lost():

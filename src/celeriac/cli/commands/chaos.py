@@ -11,12 +11,12 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import FrameType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, get_args
 
 import click
 
 from celeriac.chaos.runner import SUPPORTED_SCHEMES, ChaosOutcome, ChaosPlan, ChaosProgress, as_json, run
-from celeriac.chaos.tasks import TASKS_OF_POOL
+from celeriac.chaos.tasks import TASKS_OF_POOL, Workload
 from celeriac.chaos.workers import COMMAND, ChaosError
 from celeriac.cli.command import CliCommand, DeferredRun
 from celeriac.cli.failure import EXIT_FAILED, EXIT_USAGE, CommandError
@@ -34,6 +34,7 @@ _EPILOG = """
 Examples:
   celeriac chaos                                     50,000 tasks, 8 workers, one kill per second
   celeriac chaos --tasks 2000 --workers 2 --kill-each 300ms
+  celeriac chaos --workload ordered                  also check the order of the tasks of each key
   celeriac -A proj chaos --tasks 5000                use the broker of proj, with a separate queue
 
 Sends tasks to a separate queue while killing child, node and main processes with SIGKILL.
@@ -43,12 +44,13 @@ Without -A or -b, the test uses a SQLite file in a temporary directory.
 lost             tasks that were accepted but never reached a final state
 completed twice  tasks with more than one final result; on RabbitMQ, a kill between sending
                  the result and acknowledging the message causes this
+out of order     tasks that started before an earlier one of their key was over
 restarted        extra runs of tasks that a kill interrupted
 recovery         time from a kill until all of that process's tasks are running again or done
 
 \b
-Exit code: 0 if no task was lost or wrongly completed twice and recovery p99 is below
---recovery-max; otherwise 1.
+Exit code: 0 if no task was lost, out of order or wrongly completed twice and recovery p99 is
+below --recovery-max; otherwise 1.
 """
 _REFRESH_INTERVAL_S = 0.2
 _DURATION_TYPE = DurationType(may_be_zero=False)
@@ -68,6 +70,13 @@ _COUNT = click.IntRange(min=1)
     default="prefork",
     show_default=True,
     help="Worker pool; mixed runs async and sync tasks in one worker.",
+)
+@click.option(
+    "--workload",
+    type=click.Choice(get_args(Workload)),
+    default="plain",
+    show_default=True,
+    help="Kind of tasks: independent ones, or ones with ordered_by.",
 )
 @click.option(
     "--kill-each",
@@ -226,6 +235,7 @@ def _show(invocation: Invocation, plan: ChaosPlan, outcome: ChaosOutcome) -> Non
         ("tasks sent", f"{report.sent:,}", f"{report.sent / max(report.duration_s, 0.001):,.0f} per second"),
         ("lost", f"{report.lost:,}", ""),
         ("completed twice", f"{report.doubled:,}", "allowed: killed before the acknowledgement" * report.may_repeat),
+        *([("out of order", f"{report.out_of_order:,}", "")] if plan.workload != "plain" else ()),
         ("restarted", f"{report.runs_more:,}", f"extra runs of {report.repeated:,} tasks"),
         ("given up", f"{report.given_up:,}", "killed three times: dead letters"),
         ("kills", f"{sum(report.kills.values()):,}", f"{kills}; {report.kills_felt} interrupted tasks"),
@@ -234,7 +244,9 @@ def _show(invocation: Invocation, plan: ChaosPlan, outcome: ChaosOutcome) -> Non
         ("duration", _seconds(report.duration_s), f"seed {plan.seed}"),
     )
     for title, value, beside in rows:
-        is_bad = value != "0" and (title == "lost" or (title == "completed twice" and not report.may_repeat))
+        is_bad = value != "0" and (
+            title in {"lost", "out of order"} or (title == "completed twice" and not report.may_repeat)
+        )
         table.add_row(title, Text(value, style="bold red" if is_bad else ""), Text(beside))
     console = _console(invocation)
     console.print(table)
