@@ -25,6 +25,7 @@ from celeriac.operations.letters import DeadLetterFilter, DeadTask, FailureFilte
 from celeriac.operations.messages import TaskMessage
 from celeriac.operations.queues import (
     QueueBinding,
+    QueueLane,
     QueueOperations,
     QueueStats,
     WaitingCounts,
@@ -63,6 +64,7 @@ __all__ = [
     "NotFound",
     "Operations",
     "QueueBinding",
+    "QueueLane",
     "QueueStats",
     "Reason",
     "ResultText",

@@ -16,7 +16,7 @@ from celeriac.control.queue_age import front_times, limited_since, sent_at
 from celeriac.model.errors import BrokerRejected, CeleriacError, InvalidArgument, NotFound
 from celeriac.model.ids import one_or_many
 from celeriac.model.message import Depth, MessageState, PeekedMessage, WaitingState
-from celeriac.model.ports import SupportsBacklog, SupportsBindingList, SupportsTopology
+from celeriac.model.ports import SupportsBacklog, SupportsBindingList, SupportsLanes, SupportsTopology
 from celeriac.model.ports.backlog import ScanStep
 from celeriac.model.states import REVOKED
 from celeriac.operations.bulk import STEP_SIZE, BulkAction
@@ -34,6 +34,7 @@ _EXAMINED_MAX = 2000
 _SAMPLE_SIZE = 1000
 _LIMITED_SAMPLE_SIZE = 40
 _INTERVAL_MAX_S = 60
+_LANES_MAX = 1000
 _HISTORY_STEP_S, _HISTORY_STEPS = 5, 6
 
 
@@ -90,6 +91,20 @@ class QueueStats(Struct, frozen=True):
     """The time until no task is ready or limited: 0 if none is, and None unless the queue shrinks."""
     limited: int = 0
     """About how many of the delayed tasks wait for a rate limit or a concurrency limit."""
+
+
+class QueueLane(Struct, frozen=True):
+    """The tasks of a queue that have one key of `fair_by`, `ordered_by` or a limit."""
+
+    name: str
+    waiting: int
+    """The number of ready and delayed tasks."""
+    is_estimate: bool
+    is_ordered: bool
+    first: WaitingTask | None
+    """The task that holds up an ordered lane, or the next one of another lane. Its arguments show the key."""
+    is_parked: bool
+    """Whether `first` waits for a worker that knows its task."""
 
 
 class QueueBinding(Struct, frozen=True):
@@ -162,6 +177,30 @@ class QueueOperations:
             raise InvalidArgument("state", f"expected one of {', '.join(get_args(MessageState))}, not {state!r}")
         views = self._connections.admin().peek(queue, listing_limit(limit), state)
         return _mark_revoked(self._connections, [_describe(self._connections, view) for view in views])
+
+    def lanes(self, queue: str, *, limit: int = 10) -> Sequence[QueueLane]:
+        """List the longest lanes of a queue, the longest first. Tasks without a lane are left out.
+
+        Raises:
+            InvalidArgument: `limit` is not between 1 and 1,000.
+            NotImplementedError: The broker keeps no lanes.
+        """
+        if not 1 <= limit <= _LANES_MAX:
+            raise InvalidArgument("limit", f"expected 1 to {_LANES_MAX:,}, not {limit!r}")
+        broker = self._connections.broker()
+        if not isinstance(broker, SupportsLanes):
+            raise NotImplementedError(f"lanes cannot be listed on the {broker.facts.name} broker")
+        return [
+            QueueLane(
+                lane.name,
+                lane.waiting,
+                lane.is_estimate,
+                lane.first is not None and lane.first.message.ordered,
+                lane.first and _describe(self._connections, lane.first),
+                lane.is_parked,
+            )
+            for lane in broker.largest_lanes(queue, limit)
+        ]
 
     def stats(
         self, names: str | Sequence[str] = (), *, configured: bool = False, interval_s: float = 1.0

@@ -174,7 +174,7 @@ class TaskOperations:
             steps = steps_after(self._connections.app, reason.message)
             name = next((step.name for step in steps if step.id == task_id), name)
         if reason.message is not None or reason.kind == "running":
-            state = _STATES.get(reason.kind, "QUEUED")
+            state = "QUEUED" if reason.first_id else _STATES.get(reason.kind, "QUEUED")
         else:
             state = record.state if record is not None else runs[-1].state if runs else explained.state or PENDING
         return TaskDetails(

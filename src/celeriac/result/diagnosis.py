@@ -16,13 +16,22 @@ from typing import TYPE_CHECKING, Any, Literal
 from weakref import WeakKeyDictionary
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from celeriac.client.debounce import successor_of
 from celeriac.client.hidden import hide_in_answer
 from celeriac.client.protocols import AppLike
 from celeriac.model.errors import CeleriacError
 from celeriac.model.message import DeadLetter, Depth, Message, MessageState, PeekedMessage
-from celeriac.model.ports import Broker, BrokerAdmin, Bus, SupportsBacklog, SupportsConsumerCount, SupportsFailures
+from celeriac.model.ports import (
+    Broker,
+    BrokerAdmin,
+    Bus,
+    SupportsBacklog,
+    SupportsConsumerCount,
+    SupportsFailures,
+    SupportsLanes,
+)
 from celeriac.model.urls import mask_url
 from celeriac.settings.serializers import key_ring_names
 from celeriac.wire.protocol2 import decode_head, decode_request
@@ -54,8 +63,11 @@ _WORKFLOW_SEARCH_S = 2.0
 
 Kind = Literal[
     "finished", "running", "reserved", "queued", "not_due", "paused", "limited", "no_worker", "unknown_task",
-    "earlier_step", "step_failed", "group", "dead_letter", "not_searched", "not_found", "superseded",
+    "in_order", "earlier_step", "step_failed", "group", "dead_letter", "not_searched", "not_found", "superseded",
 ]  # fmt: skip
+
+_NEEDS_ACTION = frozenset({"no_worker", "paused", "unknown_task", "dead_letter"})
+"""The reasons that last until somebody acts."""
 
 
 class Reason(Struct, frozen=True):
@@ -68,6 +80,8 @@ class Reason(Struct, frozen=True):
     """The task's message or, for ``earlier_step``, that of the step it waits for. None if it was not found."""
     failed_id: str | None = None
     """The failed step of a workflow that the task depends on, if there is one."""
+    first_id: str | None = None
+    """The other task that holds up the ordered lane of this one, if there is one."""
 
     @property
     def sentence(self) -> str:
@@ -220,7 +234,7 @@ def warn_if_stuck(app: AppLike, ids: Collection[str]) -> None:
 
         with suppress(Exception):  # the wait reports an outage itself
             reason = _explain(app, ids, (), (None, None))
-            if reason.kind in {"no_worker", "paused", "unknown_task", "dead_letter"}:
+            if reason.kind in _NEEDS_ACTION:
                 awaited = f"task {min(ids)}" if len(ids) == 1 else f"{len(ids)} tasks"
                 extra = {"action": "result.stuck"}
                 logging.getLogger("celeriac.client").warning(
@@ -347,7 +361,7 @@ class Explainer:
         if message.id not in self._ids:
             return Reason("earlier_step", f"task {message.id}, which has to finish first, {reason.text}", message)
         subject = "it" if len(self._ids) == 1 else f"task {message.id}"
-        return Reason(reason.kind, f"{subject} {reason.text}", message)
+        return replace(reason, text=f"{subject} {reason.text}", message=message)
 
     def _describe(self, depth: Depth, found: PeekedMessage) -> Reason:
         if found.state == "claimed":
@@ -356,6 +370,10 @@ class Explainer:
         debounce = None if task is None else task.policy.debounce
         if (task is None or debounce is not None) and (later := successor_of(self._app, found.message.id)):
             return Reason("superseded", f"was superseded by the later call {later} (debounce), and will not run")
+        message, broker = found.message, self._broker
+        lane = broker.lane(depth.queue, message.lane) if message.lane and isinstance(broker, SupportsLanes) else None
+        if lane is not None and message.ordered and lane.first is not None and lane.first.message.id != message.id:
+            return self._describe_behind(depth, lane.first, lane.is_parked)
         if found.state == "delayed" and found.due_at is not None:
             due = _format_timestamp(found.due_at)
             if found.crashes:
@@ -367,8 +385,26 @@ class Explainer:
                 return Reason("not_due", f"is not due until {due}{note}")
             limit = self._limit_of(found.message) or "a rate limit or concurrency limit"
             return Reason("limited", f"is held back by {limit}; a worker looks at it again at {due}")
-        waiting, obstacle = f"is waiting in queue {depth.queue!r} ({depth.ready} ready)", self._obstacle([depth])
-        return Reason(obstacle.kind, f"{waiting}, and {obstacle.text}") if obstacle else Reason("queued", waiting)
+        waiting = f"is waiting in queue {depth.queue!r} ({depth.ready} ready)"
+        if obstacle := self._obstacle([depth]):
+            return Reason(obstacle.kind, f"{waiting}, and {obstacle.text}")
+        if lane is None or message.ordered:
+            return Reason("queued", waiting)
+        in_lane = f"in a lane of {'about ' * lane.is_estimate}{lane.waiting}"
+        if limit := self._limit_of(message):
+            return Reason("limited", f"is held back by {limit}; it {waiting}, {in_lane}")
+        return Reason("queued", f"{waiting}, {in_lane} that takes turns with the others")
+
+    def _describe_behind(self, depth: Depth, first: PeekedMessage, is_parked: bool) -> Reason:
+        """Describe a message of an ordered lane by the message that holds up the lane."""
+        if is_parked:
+            state = _describe_parked(first.message)
+        else:
+            # Without its lane, which may have changed meanwhile.
+            state = self._describe(depth, replace(first, message=replace(first.message, lane="")))
+        first_id = first.message.id
+        text = f"runs after the earlier tasks with its key; the first of them, {first_id}, {state.text}"
+        return Reason(state.kind if state.kind in _NEEDS_ACTION else "in_order", text, first_id=first_id)
 
     def _describe_claimed(self, queue: str, message: Message) -> Reason:
         node, is_known = self._node_running([message.id])
@@ -410,11 +446,14 @@ class Explainer:
 
 
 def _describe_dead(letter: DeadLetter) -> Reason:
-    queue, task = letter.message.queue, letter.message.task
     if letter.parked:
-        text = f"is parked in queue {queue!r}: the worker that received it has no task named {task!r}"
-        return Reason("unknown_task", text)
-    return Reason("dead_letter", f"is a dead letter of queue {queue!r}: {letter.reason}")
+        return _describe_parked(letter.message)
+    return Reason("dead_letter", f"is a dead letter of queue {letter.message.queue!r}: {letter.reason}")
+
+
+def _describe_parked(message: Message) -> Reason:
+    text = f"is parked in queue {message.queue!r}: the worker that received it has no task named {message.task!r}"
+    return Reason("unknown_task", text)
 
 
 def _retry_note(message: Message) -> str:

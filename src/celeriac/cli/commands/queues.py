@@ -32,6 +32,7 @@ Examples:
   celeriac -A proj queues                      show each queue's tasks, age and rates
   celeriac -A proj queues peek celery          show the next messages
   celeriac -A proj queues count celery --by tenant
+  celeriac -A proj queues lanes celery         show the keys with the most waiting tasks
   celeriac -A proj queues search celery --match tenant=acme
   celeriac -A proj queues move celery --match tenant=acme --to slow
   celeriac -A proj queues delete celery --task proj.mail --dry-run
@@ -156,6 +157,29 @@ def peek(invocation: Invocation, /, queue: str, limit: int, wants_json: bool) ->
     from celeriac.cli.output.tables import make_display, show_waiting
 
     show_waiting(make_display(invocation, time.time()), waiting)
+    return 0
+
+
+@queues.command(cls=CliCommand)
+@click.argument("queue")
+@click.option(
+    "-n", "--limit", metavar="N", type=click.IntRange(1, 1000), default=10, show_default=True, help="Number to show."
+)
+@_AS_JSON
+@click.pass_obj
+def lanes(invocation: Invocation, /, queue: str, limit: int, wants_json: bool) -> int:
+    """Show the longest lanes of QUEUE: the keys of fair_by, ordered_by and limits with the most waiting tasks."""
+    operations = open_operations(load_app(invocation))
+    _warn_if_unknown(operations, queue)
+    found = operations.queues.lanes(queue, limit=limit)
+    if wants_json:
+        click.echo(as_data.dump([as_data.lane_to_dict(lane) for lane in found]))
+    elif found:
+        from celeriac.cli.output.tables import make_display, show_lanes
+
+        show_lanes(make_display(invocation, time.time()), found)
+    else:
+        click.echo(f"No task of the queue {queue} waits in a lane.")
     return 0
 
 

@@ -29,6 +29,7 @@ _REMEDIES = {
     "paused": ("Resume the queue with", "queues resume {queue}"),
     "no_worker": ("Start one with", "worker -Q {queue}"),
     "dead_letter": ("Retry it with", "retry {id}"),
+    "in_order": ("Show that task with", "task {id}"),
     "earlier_step": ("Ask about that task with", "why {id}"),
 }
 """By kind of reason: an introduction and a command, which is filled in from the message that was found."""
@@ -42,7 +43,7 @@ def why(invocation: Invocation, /, task_id: str, wants_json: bool) -> int:
     """Explain why the task ID has not finished.
 
     It may be running, not due, in a paused queue, held back by a limit, without a worker, unknown to the workers, a dead
-    letter, or waiting for an earlier step of its workflow, which may have failed.
+    letter, behind earlier tasks with its key, or waiting for an earlier step of its workflow, which may have failed.
     """
     with closing(load_app(invocation)) as app, cwd_in_path():
         load_tasks(app)  # for their limits
@@ -53,10 +54,12 @@ def why(invocation: Invocation, /, task_id: str, wants_json: bool) -> int:
         )
         found = operations.tasks.describe(task_id) if reason.kind == "running" else None
     running, sent_at = (None, None) if found is None else (found.running, found.sent_at)
-    failed = {"failed_step": reason.failed_id} if reason.failed_id else {}
+    others = {
+        key: value for key, value in (("failed_step", reason.failed_id), ("first_in_lane", reason.first_id)) if value
+    }
     if wants_json:
         run = {} if running is None else {"sent_at": sent_at, "running": running.as_dict()}
-        click.echo(as_data.dump({"id": task_id, "kind": reason.kind, "reason": reason.sentence, **failed, **run}))
+        click.echo(as_data.dump({"id": task_id, "kind": reason.kind, "reason": reason.sentence, **others, **run}))
     else:
         click.echo(reason.sentence)
         if is_kept:
@@ -68,6 +71,7 @@ def why(invocation: Invocation, /, task_id: str, wants_json: bool) -> int:
             suggest_workflow(task_id)
         elif reason.message is not None and reason.kind in _REMEDIES:
             introduction, command = _REMEDIES[reason.kind]
-            command = command.format(queue=shlex.quote(reason.message.queue), id=shlex.quote(reason.message.id))
+            named_id = reason.first_id or reason.message.id
+            command = command.format(queue=shlex.quote(reason.message.queue), id=shlex.quote(named_id))
             click.echo(f"{introduction}: {suggest_command(command)}", err=True)
     return EXIT_FAILED if reason.kind in {"not_found", "not_searched"} else 0

@@ -6,10 +6,12 @@ import json
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
+from msgspec.structs import asdict
+
 from celeriac.operations import QueueStats
 
 if TYPE_CHECKING:
-    from celeriac.operations import DeadTask, Depth, FailureGroup, WaitingTask
+    from celeriac.operations import DeadTask, Depth, FailureGroup, QueueLane, WaitingTask
 
 
 def dump(value: Any) -> str:
@@ -52,6 +54,11 @@ def message_to_dict(one: WaitingTask) -> dict[str, Any]:
         "crashes": one.crashes,
         "is_revoked": one.is_revoked,
     }
+
+
+def lane_to_dict(lane: QueueLane) -> dict[str, Any]:
+    """Return a lane as a dict."""
+    return {**asdict(lane), "first": lane.first and message_to_dict(lane.first)}
 
 
 def failure_group_to_dict(group: FailureGroup) -> dict[str, Any]:

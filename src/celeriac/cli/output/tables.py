@@ -14,7 +14,7 @@ from rich.text import Text
 from celeriac.cli.invocation import Invocation
 from celeriac.cli.output.fitting import FittedTable, UncroppedConsole
 from celeriac.cli.output.text import counted, one_line
-from celeriac.operations import DeadTask, Depth, FailureGroup, QueueStats, TaskMessage, WaitingTask
+from celeriac.operations import DeadTask, Depth, FailureGroup, QueueLane, QueueStats, TaskMessage, WaitingTask
 
 _MINUTE_S = 60
 _HOUR_S = 3600
@@ -125,6 +125,18 @@ def show_waiting(display: Display, waiting: Sequence[WaitingTask]) -> None:
             Text("-" if message.priority is None else str(message.priority)),
             count(one.attempt),
         )
+    display.console.print(rows)
+
+
+def show_lanes(display: Display, lanes: Iterable[QueueLane]) -> None:
+    """Print lanes, each with its first task."""
+    rows = table(("lane", False), ("waiting", True), ("first task", False), ("state", False), ("id", False))
+    for lane in lanes:
+        cells = [Text(lane.name), Text("~" * lane.is_estimate) + count(lane.waiting)]
+        if first := lane.first:
+            state = "parked" if lane.is_parked else _state(first, display.now)
+            cells += [Text(_call(first.message)), Text(state), Text(first.message.id, no_wrap=True)]
+        rows.add_row(*cells)
     display.console.print(rows)
 
 

@@ -14,7 +14,7 @@ from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Limit, Name, action, query
 from celeriac.model.errors import InvalidArgument
 from celeriac.model.message import MessageState, WaitingState
-from celeriac.operations import WaitingFilter, WaitingPage
+from celeriac.operations import WaitingFilter, WaitingPage, WaitingTask
 from celeriac.operations.activity import Period
 
 _COUNTS_SHOWN = 10
@@ -70,10 +70,7 @@ def messages(
     else:
         selection = WaitingFilter(state=state, task=task, search=search)
         page = operations.search(queue, selection, limit=limit, cursor=cursor, whole=whole)
-    rows = [
-        {**message_to_dict(each.message), "due_at": each.due_at, "sent_at": each.sent_at, "is_revoked": each.is_revoked}
-        for each in page.tasks
-    ]
+    rows = [_waiting_to_dict(each) for each in page.tasks]
     return {"messages": rows, "cursor": page.cursor, "examined": page.examined, "can_search": operations.can_search()}
 
 
@@ -90,6 +87,19 @@ def counts(
     found = cluster.operations.queues.count(queue, WaitingFilter(state=state, task=task, search=search), by=by)
     rows = [{"value": value, "count": count} for value, count in [*found.counts.items()][:_COUNTS_SHOWN]]
     return {**asdict(found), "counts": rows, "total": sum(found.counts.values()), "values": len(found.counts)}
+
+
+@query("queues/lanes")
+def lanes(cluster: Cluster, queue: Name) -> dict[str, Any]:
+    """Return the longest lanes of a queue."""
+    found = cluster.operations.queues.lanes(queue)
+    return {"lanes": [{**asdict(lane), "first": lane.first and _waiting_to_dict(lane.first)} for lane in found]}
+
+
+def _waiting_to_dict(task: WaitingTask) -> dict[str, Any]:
+    return message_to_dict(task.message) | {
+        name: getattr(task, name) for name in ("state", "due_at", "sent_at", "is_revoked")
+    }
 
 
 @action("queues/move")

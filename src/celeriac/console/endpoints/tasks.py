@@ -46,6 +46,7 @@ def task(cluster: Cluster, id: Name) -> dict[str, Any]:
     """Return all that is known about a task."""
     found = cluster.operations.tasks.describe(id)
     why = found.why
+    other_id = why.failed_id or why.first_id or (why.message and why.message.id)
     return {
         "id": found.id,
         "name": found.name,
@@ -54,7 +55,7 @@ def task(cluster: Cluster, id: Name) -> dict[str, Any]:
         "kwargs": found.kwargs and found.kwargs[:TEXT_CHARS_MAX],
         "parent_id": found.parent_id,
         "state": found.state,
-        "why": {"kind": why.kind, "text": why.sentence, "task_id": why.failed_id or (why.message and why.message.id)},
+        "why": {"kind": why.kind, "text": why.sentence, "task_id": other_id},
         "progress": progress_to_dict(found.progress),
         "is_kept": bool(_kept_ids(cluster, [id])),
         "result": found.result,

@@ -116,6 +116,24 @@ function breakdown(page) {
   return card(`By ${by ?? "task"}`, content, searchBox("Count by an argument", by, (name) => page.change({ by: name })));
 }
 
+function laneState({ first, is_parked: isParked }) {
+  if (isParked) return badge("Parked", "warn");
+  if (first?.state === "delayed") return [first.retries ? "Retry " : "Due ", time(first.due_at)];
+  return first && STATES[first.state];
+}
+
+function lanes(page) {
+  const rows = page.data.lanes?.lanes ?? [];
+  const columns = [
+    { title: "First task", cell: ({ first }) => first && taskCell(first) },
+    { title: "Its state", width: 150, cell: laneState },
+    { title: "Lane", width: 300, cell: ({ name }) => h("div.mono.faint.clip", { title: name }, name) },
+    { title: "Waiting", class: "number", width: 100, cell: (lane) => `${lane.is_estimate ? "~" : ""}${number(lane.waiting)}` },
+  ];
+  const note = h("p.note", "Lanes take turns. In an ordered lane, all tasks wait until the first one has ended.");
+  return h("div", { hidden: !rows.length }, rows.length > 0 && card("Largest lanes", [table(columns, rows, (lane) => lane.name), note]));
+}
+
 function bulkActions(page, state) {
   if (page.info.read_only) return null;
   const { queue, task, search } = page.params;
@@ -181,6 +199,7 @@ export const queue = {
       ...(whole && data.messages ? { queues: ["queues"] } : { messages: ["messages", { queue, state, ...filter, cursor, whole }] }),
       stats: ["queues/stats", { queue }],
       activity: ["queues/activity", { queue, period }],
+      lanes: ["queues/lanes", { queue }],
       counts: ["queues/counts", { queue, state: state === "claimed" ? null : state, ...filter, by }],
       workers: ["workers"],
     };
@@ -197,6 +216,7 @@ export const queue = {
         h("dl.facts", Object.entries(FIGURES).map(([title, show]) => h("div", h("dt", title), h("dd", figure(page, name, show))))),
       ]),
       h("div.columns", depthChart(page), breakdown(page)),
+      lanes(page),
       h(
         "div.toolbar",
         tabs(Object.entries(STATES).map(tab)),

@@ -17,6 +17,7 @@ const REASONS = {
   limited: ["Held back by a limit", "wait"],
   no_worker: ["No worker", "warn"],
   unknown_task: ["Unknown task name", "warn"],
+  in_order: ["Waiting for earlier tasks with its key", "wait"],
   earlier_step: ["Waiting for an earlier step", "wait"],
   step_failed: ["A step of its workflow has failed", "bad"],
   group: ["A group of tasks", "muted"],

@@ -1,0 +1,91 @@
+"""What an operator sees of lanes: the longest ones, and why a task in one waits."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from contextlib import closing
+
+import pytest
+
+from celeriac import Celeriac
+from celeriac.cli import main
+from celeriac.console import console_app
+from celeriac.model.message import Bury, Release, Settlement
+from celeriac.operations import InvalidArgument
+from support.console import serving
+from support.deploy import url_of
+from support.memory_app import plain_environment
+
+__all__ = ["plain_environment"]
+
+
+@pytest.fixture(params=["sqlite", "redis", "postgres"])
+def app(request, tmp_path) -> Iterator[Celeriac]:
+    with Celeriac("lanes", broker=url_of(request, request.param, tmp_path)) as app:
+        app.conf.worker_enable_remote_control = False  # so that the lack of a worker is not the reason
+        app.conf.task_hidden_arguments = ["token"]
+        for name, options in {
+            "export": {"fair_by": "key"},
+            "post": {"ordered_by": "key"},
+            "sync": {"limit_by": "key", "max_concurrency": 1},
+            "plain": {},
+        }.items():
+            app.task(name=name, shared=False, **options)(lambda key, token="": None)
+        yield app
+
+
+def send(app: Celeriac, name: str, key: str, count: int) -> list[str]:
+    return [app.tasks[name].delay(key, token="s3cret").id for _ in range(count)]
+
+
+def test_the_longest_lanes_are_listed_with_their_first_tasks(app, capsys):
+    exports, _, posts = send(app, "export", "acme", 3), send(app, "export", "globex", 1), send(app, "post", "acme", 2)
+    send(app, "plain", "acme", 5)
+    expected = [(3, False, exports[0]), (2, True, posts[0])]
+
+    lanes = app.operations.queues.lanes("celery", limit=2)
+    assert [(lane.waiting, lane.is_ordered, lane.first.message.id) for lane in lanes] == expected
+    assert main(["queues", "lanes", "celery", "--json"], app=app) == 0
+    with serving(console_app(app)) as client:
+        page = client.get("/api/queues/lanes?queue=celery").json()["lanes"]
+    for rows in (json.loads(capsys.readouterr().out), page):
+        assert [(row["waiting"], row["is_ordered"], row["first"]["id"]) for row in rows[:2]] == expected
+        assert len(rows) == 3
+        assert "s3cret" not in json.dumps(rows)
+    assert main(["queues", "lanes", "celery"], app=app) == 0
+    shown = capsys.readouterr().out
+    assert "export('acme'" in shown
+    assert exports[0] in shown
+    with pytest.raises(InvalidArgument, match="limit"):
+        app.operations.queues.lanes("celery", limit=0)
+
+
+def test_why_names_the_lane_of_a_fair_or_limited_task(app):
+    fair, limited = (app.operations.tasks.why(send(app, name, "acme", 3)[-1]) for name in ("export", "sync"))
+    assert fair.kind == "queued"
+    assert "in a lane of 3 that takes turns" in fair.text
+    assert limited.kind == "limited"
+    assert "its concurrency limit (1 at a time)" in limited.text
+
+
+@pytest.mark.parametrize(
+    ("verdict", "kind", "text"),
+    [
+        (None, "in_order", "is running, or reserved"),
+        (Release(3600, crashed=True), "in_order", "is not due until"),
+        (Bury("unknown task", parked=True), "unknown_task", "is parked"),
+    ],
+)
+def test_why_names_the_task_that_holds_up_an_ordered_lane(app, capsys, verdict, kind, text):
+    first, _, last = send(app, "post", "acme", 3)
+    with closing(app.make_broker()) as broker:
+        broker.open()
+        (held,) = broker.take(["celery"], 10, 0)
+        if verdict is not None:
+            broker.settle([Settlement(held.receipt, verdict)])
+        found = app.operations.tasks.describe(last)
+        assert (found.state, found.why.kind, found.why.first_id) == ("QUEUED", kind, first)
+        assert f"{first}, {text}" in found.why.text
+        assert main(["why", last, "--json"], app=app) == 0
+        assert json.loads(capsys.readouterr().out)["first_in_lane"] == first
