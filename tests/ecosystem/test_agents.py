@@ -1,5 +1,6 @@
 """Sentry, OpenTelemetry, ddtrace and New Relic in a client and a real worker, judged by the data that they send."""
 
+import base64
 import gzip
 import json
 import threading
@@ -53,9 +54,9 @@ def run(tmp_path, collector):
 
     def run(package, agent, client, *options, launcher=(), **variables):
         if package == "celery":
-            python = install_with_shim("agents", SENTRY, OPENTELEMETRY, *OTHERS)
+            python = install_with_shim("agents", SENTRY, OPENTELEMETRY, *OTHERS, "cryptography")
         else:
-            python = install_python("native-agents", SENTRY, OPENTELEMETRY, *OTHERS[1:])
+            python = install_python("native-agents", SENTRY, OPENTELEMETRY, *OTHERS[1:], "cryptography")
         environment = {"PACKAGE": package, "AGENT": agent, "PORT": str(collector.server_port), **variables}
         site = sites.enter_context(Site(PROJECTS / "agents", tmp_path, python, environment))
         prefix = [str(python.with_name(launcher[0])), *launcher[1:], str(python)] if launcher else []
@@ -211,3 +212,13 @@ def test_without_the_shim_the_worker_warns_of_an_agent_that_records_no_tasks(run
     done = run("celeriac", "sentry" if name == "Sentry" else "nothing", "shop.order()", **options)
     assert done.log.count("does not record tasks") == 1
     assert f"{name} is loaded but does not record tasks" in done.log
+
+
+@pytest.mark.parametrize(
+    ("package", "agent"), [("celeriac", "native_sentry"), ("celeriac", "native_opentelemetry"), ("celery", "sentry")]
+)
+def test_the_agents_get_no_data_of_an_encrypted_task(run, collector, tmp_path, package, agent):
+    client = 'shop.look_up.delay("planted".upper()).get(timeout=200, propagate=False)'
+    run(package, agent, client, KEY=base64.urlsafe_b64encode(bytes(32)).decode())
+    sent = repr(collector.received) if "sentry" in agent else (tmp_path / "spans.jsonl").read_text()
+    assert ("KeyError" in sent, "PLANTED" in sent) == (True, False)

@@ -480,3 +480,40 @@ def test_a_kombu_connection_of_the_app_does_not_reach_the_broker_during_a_sandbo
             with pytest.raises(RuntimeError, match="sandbox"):
                 producer.publish({"plain": 1}, routing_key="x")
     """)
+
+
+def test_a_backend_that_is_written_for_celery_gets_only_encrypted_results(run):
+    run("""
+        from celery import Celery
+        from celery.backends.base import KeyValueStoreBackend
+        from celeriac.testing import start_worker
+        from cryptography.fernet import Fernet
+
+        stored = {}
+
+        class Backend(KeyValueStoreBackend):
+            get, set, delete = staticmethod(stored.get), staticmethod(stored.__setitem__), staticmethod(stored.pop)
+
+            def mget(self, keys):
+                return [stored.get(key) for key in keys]
+
+        app = Celery(broker="memory://", backend="own://", override_backends={"own": "__main__:Backend"})
+        app.conf.update(task_serializer="encrypted", result_serializer="encrypted", accept_content=["encrypted"])
+        app.conf.update(encryption_keys=[Fernet.generate_key()], result_extended=True)
+
+        @app.task(name="parse", bind=True)
+        def parse(self, text):
+            self.update_state(state="PROGRESS", meta={"text": text})
+            assert "planted" not in repr(stored)
+            return [text, int(text[-1])]
+
+        with start_worker(app):
+            assert parse.delay("planted 1").get(60) == ["planted 1", 1]
+            failed = parse.delay(["planted"])
+            assert isinstance(failed.get(60, propagate=False), ValueError) and "planted" in failed.traceback
+            headers, properties, body, _ = message = app.amqp.create_task_message("id", "parse", ("planted 2",), {})
+            with app.producer_or_acquire() as producer:
+                app.amqp.send_task_message(producer, "parse", message)
+            assert app.AsyncResult("id").get(60) == ["planted 2", 2]
+        assert b"celery-task-meta-id" in stored and "planted" not in repr(stored), stored
+    """)

@@ -58,6 +58,7 @@ from celeriac.model.context import (
 )
 from celeriac.model.durable import DurableControl, OnRecord
 from celeriac.model.errors import BackendUnavailable, Retry
+from celeriac.model.hidden import hides_all
 from celeriac.model.ids import as_text
 from celeriac.model.message import Message, Record
 from celeriac.model.plans import PlanBuilder, PlanStore
@@ -68,6 +69,7 @@ from celeriac.model.run import JobResult
 from celeriac.model.states import READY_STATES
 from celeriac.result import AsyncResult as Result
 from celeriac.result import EagerResult
+from celeriac.result.backend import write_state
 from celeriac.wire.arguments import TaskModels, may_name_models
 
 if TYPE_CHECKING:
@@ -491,8 +493,12 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         if target is None:
             raise RuntimeError(f"{self.name}: update_state() needs a task_id outside of a run")
         own = request if target == request.id else None
+        state, traceback = state or "PROGRESS", kwargs.get("traceback")
         try:
-            self.app.backend.store_result(target, meta, state or "PROGRESS", kwargs.get("traceback"), own)
+            if hides_all(request):  # a backend that is written for Celery would store it in the clear
+                write_state(self.app, target, state, meta, own, traceback)
+            else:
+                self.app.backend.store_result(target, meta, state, traceback, own)
         except BackendUnavailable as exc:
             if own is None or own.is_eager or state in READY_STATES:
                 raise

@@ -21,7 +21,7 @@ _TASK_LISTS = frozenset(
 
 def hides_any(app: AppLike) -> bool:
     """Return whether the settings may hide something of some task."""
-    return bool(app.conf["task_hidden_arguments"] or app.conf["encryption_keys"])
+    return bool(app.conf["encryption_keys"] or hidden_by_settings(app.conf))
 
 
 def hidden_of(app: AppLike, name: str) -> HiddenArguments | None:

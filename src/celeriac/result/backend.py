@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from celeriac.adapters.table import backend_row
+from celeriac.client.encrypted_calls import is_encrypted_run
 from celeriac.client.protocols import AppLike
 from celeriac.model import states
 from celeriac.model.context import Context, get_current_run
@@ -110,7 +111,7 @@ def make_record_head(app: AppLike, task_id: str, request: Any) -> RecordHead:
         extended=extended,
         expires_s=conf.seconds("result_expires"),
         reply_to=(request.reply_to or "") if request is not None else "",
-        serializer=result_serializer(conf, hides_all(request)),
+        serializer=result_serializer(conf, hides_all(request) or is_encrypted_run(get_current_run())),
         compression=conf["result_compression"],
     )
 

@@ -38,3 +38,16 @@ def test_the_default_queue_replaces_that_of_the_definition(tmp_path):
     with Site(PROJECT, tmp_path) as site:
         site.run("-c", "from shop import report; report.using(queue_name='default', priority=0).enqueue()")
         assert [each.message.priority for each in site.app.producer.broker().peek("celery", 9)] == ["normal"]
+
+
+def test_the_stored_arguments_of_an_encrypted_task_are_encrypted(tmp_path):
+    program = """
+from cryptography.fernet import Fernet
+from shop import app, job
+app.conf.update(task_serializer="encrypted", encryption_keys=[Fernet.generate_key()])
+assert job.get_result(job.enqueue("planted").id).args == ["planted"]
+"""
+    with Site(PROJECT, tmp_path) as site:
+        site.run("-c", program)
+        stored = b"".join(path.read_bytes() for path in site.folder.glob("*.db*") if path.is_file())
+        assert (b"django-task:" in stored, b"planted" in stored) == (True, False)

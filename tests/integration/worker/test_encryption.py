@@ -29,6 +29,8 @@ from support.waiting import eventually
 from support.workers import Worker
 
 SECRET = "4242-planted-9797"
+SCHEDULED = "5151-scheduled-8686"
+"""An argument of a periodic task, which is visible only in the state store."""
 OLD, NEW = Fernet.generate_key().decode(), Fernet.generate_key().decode()
 ON = {"task_serializer": "encrypted", "result_serializer": "encrypted", "accept_content": ["encrypted"]}
 ACCEPTING = {"accept_content": ["json", "encrypted"]}
@@ -38,7 +40,7 @@ ACCEPTING = {"accept_content": ["json", "encrypted"]}
 @contextmanager
 def working(folder, settings, *options):
     shutil.copy(APPS / "secret_jobs.py", folder)
-    environment = {"SECRET_SETTINGS": json.dumps(settings), "PERIODIC_SECRET": SECRET}
+    environment = {"SECRET_SETTINGS": json.dumps(settings), "PERIODIC_VALUE": SECRET}
     worker = Worker(folder, "-c", "2", *options, app="secret_jobs", environment=environment)
     try:
         yield worker.ready()
@@ -60,12 +62,8 @@ def readable(data, secret=SECRET):
     texts = [data]
     for run in re.findall(rb"[A-Za-z0-9+/]{24,}", data):
         texts += (base64.b64decode((part := run[at:])[: len(part) // 4 * 4]) for at in range(4))
-    wanted = b"(?s).{0,150}(?:%b|%b)" % (re.escape(secret).encode(), secret.encode().hex().encode())
-    return [
-        re.findall(wanted, text)[0]
-        for text in texts
-        if secret.encode() in text or secret.encode().hex().encode() in text
-    ]
+    places = ((text, text.find(form)) for text in texts for form in (secret.encode(), secret.encode().hex().encode()))
+    return [text[max(0, at - 150) : at + 50] for text, at in places if at >= 0]
 
 
 class Inbox(list):
@@ -123,6 +121,7 @@ def send_everything(app):
         (task["overrun"].delay(SECRET), "TimeLimitExceeded"),
         (chain(echo.s(SECRET), fail.s(), echo.s(SECRET), echo.s(SECRET)).delay(), "ValueError"),
         (chord([echo.s(SECRET), fail.s(SECRET)], echo.s(SECRET)).delay(), "ChordError"),
+        *((task[name].delay(SECRET), SECRET) for name in ("fair", "ordered", "debounced") if name in task),
     ]
 
 
@@ -144,7 +143,7 @@ def pages_of(app, ids):
     paths = ["dead", "failures", "runs", "workers", "workflows", "schedules", "messages?queue=idle&state=ready"]
     with serving(console_app(app)) as client:
         pages = {path: client.get(f"/api/{path}") for path in [*paths, *(f"task?id={each}" for each in ids)]}
-        missing = {"failures"} if app.conf.broker_url.startswith("amqp") else set()
+        missing = {"failures", paths[-1]} if app.conf.broker_url.startswith("amqp") else set()
         assert {path for path, page in pages.items() if page.status_code != 200} == missing
         pages |= {f"workflow {each}": client.get(f"/api/workflow?id={each}") for each in ids}
     return {path: page.text for path, page in pages.items()}
@@ -164,6 +163,7 @@ def pages_of(app, ids):
 def test_no_planted_secret_can_be_read_anywhere(store, of_worker, tmp_path, request):
     file = f"sqlite:///{tmp_path}/q.db"
     url = file if store == "sqlite" else request.getfixturevalue(f"{store}_url")
+    dump = {"redis": dump_redis, "postgres": dump_postgres}.get(store, str)  # files are read below
     inbox, port, go = Inbox(), free_port(), tmp_path / "go"
     smtp = Controller(inbox, hostname="127.0.0.1", port=free_port())
     shared = {
@@ -195,6 +195,7 @@ def test_no_planted_secret_can_be_read_anywhere(store, of_worker, tmp_path, requ
         events = stack.enter_context(events_of(app))
         if of_worker is ON:
             app.schedules.add("often", "periodic", 1)
+            app.schedules.add("with arguments", "echo", 1, args=(SCHEDULED,))
         running = app.tasks["wait"].delay(SECRET, str(go))
         waiting = app.tasks["echo"].apply_async((SECRET,), queue="idle")
         sent = send_everything(app)
@@ -207,7 +208,9 @@ def test_no_planted_secret_can_be_read_anywhere(store, of_worker, tmp_path, requ
         eventually(lambda: running.state == "PROGRESS" and running.info["message"] == SECRET)
         eventually(lambda: len(inbox) >= 5 and runs_of(app, failed.id))
         if of_worker is ON:
-            periodic = eventually(lambda: [run for run in app.history.search().runs if run.name == "periodic"], WAIT_S)
+            periodic = eventually(
+                lambda: [run for run in app.history.search(limit=500).runs if run.name == "periodic"], WAIT_S
+            )
             assert app.AsyncResult(periodic[0].id).get(WAIT_S) == SECRET
 
         inspect = app.control.inspect(timeout=WAIT_S, limit=1)
@@ -218,16 +221,16 @@ def test_no_planted_secret_can_be_read_anywhere(store, of_worker, tmp_path, requ
             : 5 * (of_worker is ON)
         ]:
             found[words[0] + " command"] = command(tmp_path, settings, *words)
+        found["store during the run"] = dump(url)
         go.touch()
         runs_of(app, running.id)
-        found |= {"history": app.history.search(), "events": events, "mail": inbox}
+        found |= {"history": app.history.search(limit=500), "events": events, "mail": inbox}
         found |= {
             path.name: path.read_bytes()
             for path in (*tmp_path.glob("q.db*"), *tmp_path.glob("blobs/**/*"))
             if path.is_file()
         }
-        if store in {"redis", "postgres"}:
-            found["store"] = (dump_redis if store == "redis" else dump_postgres)(url)
+        found["store"] = dump(url)
         if store == "rabbit":
             broker = app.producer.broker()
             found["store"] = [broker.peek("idle", 9, None), broker.dead(None, 99)]
@@ -237,6 +240,9 @@ def test_no_planted_secret_can_be_read_anywhere(store, of_worker, tmp_path, requ
         found["log"] = worker.output()
         for secret in (SECRET, NEW):
             assert {name: seen for name, data in found.items() if (seen := readable(data, secret))} == {}
+        in_store = {name for name, data in found.items() if readable(data, SCHEDULED)}
+        assert all(name.startswith(("store", "q.db")) for name in in_store)
+        assert bool(in_store) == (of_worker is ON)  # so the dumps are complete enough to find something
         for name in ("log", "mail", "events", "history", f"task?id={failed.id}"):  # enough is left to find the fault
             assert all(part in str(found[name]) for part in ("ValueError", "<encrypted>")), name
         assert "raise ValueError(value) from error" in found["log"]

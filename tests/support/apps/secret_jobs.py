@@ -70,6 +70,7 @@ def make_app(**settings):
 
     @task(bind=True)
     def wait(self, value, path):
+        self.backend.mark_as_done("by-hand", value)
         self.progress(1, 2, value)
         print(value[::-1])  # its own output, which is in the worker's log and nowhere else
         while not Path(path).exists():
@@ -80,9 +81,23 @@ def make_app(**settings):
     def limited(value):
         return value
 
+    if not settings["broker"].startswith("amqp"):  # RabbitMQ has no lanes and cancels nothing
+
+        @task(fair_by="value")
+        def fair(value):
+            return value
+
+        @task(ordered_by="value")
+        def ordered(value):
+            return value
+
+        @task(debounce=0.01, debounce_by="value")
+        def debounced(value):
+            return value
+
     @task
     def periodic():
-        return os.environ["PERIODIC_SECRET"]
+        return os.environ["PERIODIC_VALUE"]
 
     return app
 

@@ -25,6 +25,7 @@ from celeriac.client.protocols import AppLike
 from celeriac.model import states
 from celeriac.model.errors import BackendError
 from celeriac.model.ids import random_id
+from celeriac.settings.serializers import app_serializer
 from celeriac.wire.serialization.serializers import JSON
 
 log = logging.getLogger("celeriac.django")
@@ -143,16 +144,19 @@ def _save(app: AppLike, task_id: str, fields: Mapping[str, Any]) -> None:
     if app.result_consumer.keeps_keys():
         ttl_s = app.conf.seconds("result_expires")
         delay_s = max((fields["run_after"] or 0) - timezone.now().timestamp(), 0)
-        store = app.result_consumer.keys()
+        store, hidden = app.result_consumer.keys(), app.tasks[fields["path"]].policy.hidden
+        serializer = app_serializer(app.conf, "encrypted") if hidden and hidden.is_all else JSON
         with _with_messages(app):
-            store.set(f"django-task:{task_id}", JSON.dumps(fields), ttl_s and ttl_s + delay_s)
+            store.set(f"django-task:{task_id}", serializer.dumps(fields), ttl_s and ttl_s + delay_s)
 
 
 def _load(app: AppLike, task_id: str) -> Any:
     store = app.result_consumer.keys()
     with _with_messages(app):
         (value,) = store.get_many([f"django-task:{task_id}"])
-    return None if value is None else JSON.loads(value)
+    if value is None:
+        return None
+    return (JSON if value.startswith(b"{") else app_serializer(app.conf, "encrypted")).loads(value)
 
 
 def _with_messages(app: AppLike) -> AbstractContextManager[None]:

@@ -8,6 +8,8 @@ import agents
 getattr(agents, os.environ["AGENT"])()
 package = importlib.import_module(os.environ["PACKAGE"])
 app = package.Celery("shop", broker="sqlite:///celeriac.db", backend="sqlite:///celeriac.db")
+if "KEY" in os.environ:
+    app.conf.update(task_serializer="encrypted", accept_content=["encrypted"], encryption_keys=[os.environ["KEY"]])
 
 
 @app.task
