@@ -7,6 +7,9 @@ from celeriac.core.engine.effects import RequestMessages
 from celeriac.core.engine.events import Now
 from celeriac.core.engine.state import EngineState, StepOutput
 
+_LIMITED_PER_SLOT = 3
+"""The prefetch while limited jobs wait for a slot. They are not sent ahead to a child, and every step scans them."""
+
 
 def request_messages(state: EngineState, now: Now, out: StepOutput) -> None:
     """Emit a `RequestMessages` effect sized to the free prefetch capacity.
@@ -29,6 +32,8 @@ def request_messages(state: EngineState, now: Now, out: StepOutput) -> None:
             held = len(child.in_flight)
             slots = child.slots
             depth = slots if child.blocked or child.depth < slots else child.depth
+            if pool.limited_ready:
+                depth = min(depth, slots * _LIMITED_PER_SLOT)
             if slots > held:
                 idle += slots - held
                 wants = True
