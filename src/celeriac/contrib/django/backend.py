@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import importlib
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime
+from inspect import Parameter, Signature
 from typing import Any
 
 import django
@@ -25,6 +26,7 @@ from celeriac.client.protocols import AppLike
 from celeriac.model import states
 from celeriac.model.errors import BackendError
 from celeriac.model.ids import random_id
+from celeriac.model.introspection import signature_of
 from celeriac.settings.serializers import app_serializer
 from celeriac.wire.serialization.serializers import JSON
 
@@ -56,7 +58,7 @@ class CeleriacBackend(_backends.BaseTaskBackend):  # type: ignore[misc,name-defi
         if task.module_path not in _registered:
             _registered[task.module_path] = task
             options = {"typing": False, "ignore_result": False, "store_eager_result": True}
-            shared_task(name=task.module_path, bind=True, **options, **_routing(task))(_run)
+            shared_task(name=task.module_path, bind=True, **options, **_routing(task))(_body(task))
 
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Send a task and return its `TaskResult`. Raises as `Task.apply_async` does."""
@@ -105,6 +107,18 @@ def _routing(task: Any) -> dict[str, Any]:
     # Brokers have different numeric scales, and rank a task without a priority differently. All know these names.
     priority = "high" if task.priority > 0 else "low" if task.priority < 0 else "normal"
     return {"queue": None if task.queue_name == "default" else task.queue_name, "priority": priority}
+
+
+def _body(task: Any) -> Callable[..., Any]:
+    """Return `_run` with the parameters of a task's function, to which options such as `ordered_by` refer."""
+
+    def run(self: Task[Any, Any], /, *args: Any, **kwargs: Any) -> Any:
+        return _run(self, *args, **kwargs)
+
+    own, bound = signature_of(task.func).parameters.values(), Parameter("__task", Parameter.POSITIONAL_ONLY)
+    parameters = [one.replace(annotation=Parameter.empty) for one in own][int(task.takes_context) :]
+    vars(run)["__signature__"] = Signature([bound, *parameters])
+    return run
 
 
 def _run(self: Task[Any, Any], /, *args: Any, **kwargs: Any) -> Any:
