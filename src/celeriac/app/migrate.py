@@ -21,8 +21,8 @@ from celeriac.adapters.registry import find_kombu_tables
 from celeriac.app.connection import Connection
 from celeriac.model.entities import DIRECT
 from celeriac.model.errors import CeleriacError, DecodeError
-from celeriac.model.message import Ack, Message, Receipt, Release, Settlement, Verdict
-from celeriac.model.ports import Broker, BrokerAdmin
+from celeriac.model.message import Ack, Message, PeekedMessage, Receipt, Release, Settlement, Verdict
+from celeriac.model.ports import Broker, BrokerAdmin, SupportsLanes
 from celeriac.settings.serializers import accepted_content, key_ring_names
 from celeriac.wire.headers import decode_mapping
 from celeriac.wire.protocol2 import decode_request
@@ -115,7 +115,7 @@ def start_filter(
 ) -> MigrationState:
     """Call `filter` once for each message that is due. Messages that are not acknowledged stay in their queues.
 
-    Revoked tasks are skipped.
+    Revoked tasks are skipped, and so are the calls that are ordered behind one that stays.
 
     Args:
         app: The app whose queues are read by default.
@@ -254,7 +254,7 @@ def migrate_tasks(
     """Copy the waiting messages of one broker to another or, with ``ack_messages=True``, move them.
 
     Delayed messages are copied with their due time. They cannot be removed from the source before they are due, so a
-    move leaves them there and counts them in `MigrationState.delayed`.
+    move leaves them there and counts them in `MigrationState.delayed`. The calls that are ordered behind them stay too.
 
     Args:
         source: The broker to read, as a URL or a result of `Celeriac.connection_for_read`.
@@ -281,16 +281,16 @@ def migrate_tasks(
             raise ValueError("source and destination are the same; give another broker, or rename the queue as OLD:NEW")
         copy: Filter = partial(migrate, writer, queues=renamed)
         # Listed first, so that a message that becomes due during the scan is not missed.
-        delayed = {} if kwargs.get("ack_messages") or kwargs.get("forever") else _delayed_messages(broker, names)
+        unseen = {} if kwargs.get("ack_messages") or kwargs.get("forever") else _unclaimable_messages(broker, names)
 
         def copy_once(body: Body, message: QueuedMessage) -> None:
-            delayed.pop((message.message.queue, message.message.id), None)
+            unseen.pop((message.message.queue, message.message.id), None)
             copy(body, message)
 
         state = start_filter(app, reader, copy_once, queues=names, **kwargs)
         wanted, accept = _names(kwargs.get("tasks")), kwargs.get("accept") or accepted_content(app.conf)
         limit, callback = kwargs.get("limit"), kwargs.get("callback")
-        for message in delayed.values():
+        for message in unseen.values():
             body, queued = _body_of(message, accept), QueuedMessage(message, broker.facts.name)
             if (not wanted or body["task"] in wanted) and (not limit or state.count < limit):
                 state.count += 1
@@ -300,15 +300,18 @@ def migrate_tasks(
         return state
 
 
-def _delayed_messages(broker: object, queues: Sequence[str]) -> dict[tuple[str, str], Message]:
+def _unclaimable_messages(broker: object, queues: Sequence[str]) -> dict[tuple[str, str], Message]:
+    """Return the messages that a scan may not see: the delayed ones, and then those of ordered lanes."""
     if not isinstance(broker, BrokerAdmin):
         return {}
-    return {
-        (depth.queue, waiting.message.id): waiting.message
-        for depth in broker.depth(queues)
-        if depth.delayed
-        for waiting in broker.peek(depth.queue, depth.delayed + depth.ready, "delayed")
-    }
+    found: list[PeekedMessage] = []
+    for depth in broker.depth(queues):
+        count = depth.delayed + depth.ready
+        if depth.delayed:
+            found += broker.peek(depth.queue, count, "delayed")
+        if isinstance(broker, SupportsLanes):
+            found += [waiting for waiting in broker.peek(depth.queue, count, "ready") if waiting.message.ordered]
+    return {(waiting.message.queue, waiting.message.id): waiting.message for waiting in found}
 
 
 def move(
