@@ -1,0 +1,149 @@
+"""Fair shares, order and limited backlogs through real workers."""
+
+from __future__ import annotations
+
+import runpy
+import shutil
+from types import SimpleNamespace
+
+import pytest
+
+from celeriac import Celeriac
+from celeriac.app.migrate import migrate_tasks
+from support.paths import APPS
+from support.waiting import SCALE, eventually
+from support.workers import Worker, lines
+
+WAIT_S = 30 * SCALE
+proof = pytest.mark.proof
+STORES = ["sqlite", "redis", "postgres"]
+MAINLY_REDIS = ["redis", pytest.param("sqlite", marks=proof), pytest.param("postgres", marks=proof)]
+
+
+@pytest.fixture
+def cluster(tmp_path, monkeypatch, request):
+    """The tasks of `lane_jobs` on a store, and a function that starts a worker for them."""
+    store = request.param
+    url = f"sqlite:///{tmp_path}/celeriac.db" if store == "sqlite" else request.getfixturevalue(f"{store}_url")
+    monkeypatch.setenv("CELERY_BROKER_URL", url)
+    monkeypatch.setenv("CELERY_RESULT_BACKEND", url)
+    jobs = SimpleNamespace(**runpy.run_path(shutil.copy(APPS / "lane_jobs.py", tmp_path), run_name="lane_jobs"))
+    workers = []
+
+    def start(*options):
+        name, lease = f"w{len(workers)}", f"worker_lease_s={2 * SCALE}"
+        workers.append(Worker(tmp_path, "-c", "2", "-n", name, *options, "--", lease, app="lane_jobs"))
+        return workers[-1].ready()
+
+    yield jobs, start
+    for worker in workers:
+        worker.kill_all()
+    jobs.app.close()
+
+
+def in_turn(numbers):
+    return [f"{sign}{n}" for n in numbers for sign in "+-"]
+
+
+@pytest.mark.parametrize("cluster", STORES, indirect=True)
+def test_a_retry_with_backoff_is_not_overtaken_after_a_kill_and_delays_no_other_key(cluster, tmp_path):
+    jobs, start = cluster
+    jobs.flaky.delay("ann", "ready")
+    jobs.post.delay("bo", 0, "open")
+    results = [jobs.post.delay(account, n) for account in ("ann", "bo") for n in (1, 2)]
+    first = start()
+    eventually(lambda: len(lines(tmp_path / "ann")) >= 2 and lines(tmp_path / "bo"), 30)
+    first.kill_all()
+    start()
+    jobs.post.delay("cy", 0).get(WAIT_S)
+    eventually(lambda: lines(tmp_path / "bo") == ["+0", "+0"], 30)
+    (tmp_path / "next").write_text("done")
+    (tmp_path / "next").rename(tmp_path / "ready")
+    (tmp_path / "open").touch()
+    for result in results:
+        result.get(WAIT_S)
+    assert lines(tmp_path / "bo") == ["+0", *in_turn(range(3))]
+    tried, rest = lines(tmp_path / "ann")[:-5], lines(tmp_path / "ann")[-5:]
+    assert (set(tried), rest) == ({"tried"}, ["done", *in_turn((1, 2))])
+
+
+@pytest.mark.parametrize("cluster", MAINLY_REDIS, indirect=True)
+@pytest.mark.parametrize(
+    "pool", ["prefork", *(pytest.param(name, marks=proof) for name in ("threads", "solo", "gevent"))]
+)
+def test_an_order_holds_across_workers_pools_prefetch_and_a_shutdown(cluster, tmp_path, pool):
+    jobs, start = cluster
+    first = start("-P", pool, "--prefetch-multiplier", "8")
+    start()
+    results = [(jobs.post if n % 3 else jobs.post_later).delay(key, n) for n in range(30) for key in "abcd"]
+    assert first.stop() == 0
+    for result in results:
+        result.get(WAIT_S)
+    assert [lines(tmp_path / key) for key in "abcd"] == [in_turn(range(30))] * 4
+
+
+@proof
+@pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_the_next_task_starts_only_after_a_time_limit_has_ended_its_predecessor(cluster, tmp_path, pool):
+    jobs, start = cluster
+    jobs.slow.delay("ann")
+    last = jobs.post.delay("ann", 1)
+    start("-P", pool)
+    last.get(WAIT_S)
+    assert lines(tmp_path / "ann") in (["+slow", "-slow", "+1", "-1"], ["+slow", "+1", "-1"])
+
+
+@pytest.mark.parametrize("cluster", MAINLY_REDIS, indirect=True)
+def test_a_backlog_delays_no_other_tenant_and_a_deleted_one_leaves_no_delay(cluster, tmp_path):
+    jobs, start = cluster
+    with Celeriac("old", set_as_current=False) as old:  # it knows no lanes
+        posts = [old.send_task(jobs.post.name, ["ann", n]) for n in range(10)]
+    with jobs.app.batch():
+        for _ in range(300):
+            jobs.export.delay("big")
+            jobs.sync.delay("big", "never")
+    small = [jobs.export.delay("small"), jobs.sync.delay("small", ".")]
+    worker = start()
+    for result in (*posts, *small):
+        result.get(WAIT_S)
+    assert lines(tmp_path / "ann") == in_turn(range(10))
+    assert lines(tmp_path / "export").index("small") < 20
+    assert sorted(lines(tmp_path / "sync")) == ["big", "small"]
+    assert worker.output().count(f"{posts[0].id}] received") == 1
+
+    with jobs.app.batch():
+        for _ in range(1500):
+            jobs.mail.delay("flood")
+    broker = jobs.app.producer.broker()
+    eventually(
+        lambda: any(lane.name.startswith("limit:lane_jobs.mail") for lane in broker.largest_lanes("celery", 9)), 30
+    )
+    assert broker.depth(["celery"])[0].delayed == 0
+    jobs.app.control.purge()
+    for result in [jobs.mail.delay("next") for _ in range(10)]:
+        result.get(WAIT_S)
+    assert broker.depth(["celery"])[0].delayed == 0
+
+
+@pytest.mark.parametrize("cluster", ["sqlite"], indirect=True)
+def test_a_migration_keeps_the_order(cluster, tmp_path, redis_url):
+    jobs, _ = cluster
+    ids = [jobs.post.delay("ann", n).id for n in range(5)]
+    for is_move in (False, True):
+        with jobs.app.connection_for_write(redis_url) as dest:
+            dest.broker.purge("celery")
+            migrate_tasks(jobs.app.conf.broker_url, dest, app=jobs.app, ack_messages=is_move, timeout=0.1)
+            found = [one.message for one in dest.broker.peek("celery", 9, "ready")]
+        assert [(one.id, one.ordered) for one in found] == [(each, True) for each in ids]
+
+
+def test_a_worker_refuses_to_start_on_a_broker_that_cannot_keep_an_order(tmp_path):
+    shutil.copy(APPS / "lane_jobs.py", tmp_path)
+    addresses = {"CELERY_BROKER_URL": "amqp://127.0.0.1:1", "CELERY_RESULT_BACKEND": f"sqlite:///{tmp_path}/db"}
+    worker = Worker(tmp_path, "-c", "1", app="lane_jobs", environment=addresses)
+    try:
+        assert worker.process.wait(WAIT_S) == 78
+    finally:
+        worker.kill_all()
+    assert "task lane_jobs.post: the amqp broker cannot keep the order" in worker.output()

@@ -1,0 +1,64 @@
+"""Tasks with lanes. The addresses come from the environment."""
+
+import asyncio
+import time
+from pathlib import Path
+
+from celeriac import Celeriac
+
+app = Celeriac("lane_jobs")
+
+
+def note(name, text):
+    with Path(name).open("a") as file:
+        file.write(f"{text}\n")
+
+
+def wait_for(gate):
+    while not Path(gate).exists():
+        time.sleep(0.01)
+
+
+@app.task(ordered_by="account")
+def post(account, n, gate="."):
+    note(account, f"+{n}")
+    wait_for(gate)
+    note(account, f"-{n}")
+
+
+@app.task(ordered_by="account")
+async def post_later(account, n):
+    note(account, f"+{n}")
+    await asyncio.sleep(0.002)
+    note(account, f"-{n}")
+
+
+@app.task(ordered_by="account", autoretry_for=(OSError,), retry_backoff=1, retry_backoff_max=1, max_retries=None)
+def flaky(account, gate):
+    note(account, "tried")
+    note(account, Path(gate).read_text())
+
+
+@app.task(ordered_by="account", time_limit=0.5)
+def slow(account):
+    note(account, "+slow")
+    try:
+        wait_for("never")
+    finally:
+        note(account, "-slow")
+
+
+@app.task(fair_by="tenant")
+def export(tenant):
+    note("export", tenant)
+
+
+@app.task(max_concurrency=1, limit_by="tenant")
+def sync(tenant, gate):
+    note("sync", tenant)
+    wait_for(gate)
+
+
+@app.task(rate_limit="20/s")
+def mail(tenant):
+    note("mail", tenant)

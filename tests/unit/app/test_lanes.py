@@ -1,0 +1,312 @@
+"""`fair_by`, `ordered_by` and the lanes of calls, with the sandbox as the worker."""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import json
+import uuid
+import warnings
+from datetime import datetime, timezone
+from decimal import Decimal
+
+import pytest
+
+from celeriac import Celeriac, chord, group
+from celeriac.core.lanes import ORDER, keyed_lane, limit_lane
+from celeriac.exceptions import ImproperlyConfigured, NoEffectWarning, TaskRevokedError
+from celeriac.model.message import LANE_CHARS_MAX
+from celeriac.testing import Sandbox, start_worker
+
+SEVEN = keyed_lane(ORDER, {"account": 7})
+
+
+class Plan(enum.Enum):
+    GOLD = "gold"
+
+
+@pytest.fixture
+def app(tmp_path):
+    with Celeriac("lanes", broker=f"memory://{tmp_path.name}", set_as_current=False) as made:
+        yield made
+
+
+@pytest.fixture
+def sandbox(app):
+    with Sandbox(app) as made:
+        yield made
+
+
+@pytest.fixture
+def stranger(app):
+    """A program that has none of the tasks."""
+    with Celeriac("stranger", broker=app.conf.broker_url, set_as_current=False) as made:
+        yield made
+
+
+def echo(account=None, amount=0):
+    return account
+
+
+def sent(sandbox, task):
+    return [one.message for one in sandbox.sent_of(task)]
+
+
+def test_the_names_of_lanes_do_not_change():
+    assert SEVEN == "order:account:18882da127b3a667f6ad0d3171a66feb"
+    assert limit_lane("shop.export", "") == "limit:shop.export:e8d36afbc00cd8fb34c377f0da60b01f"
+    for lane in (keyed_lane(ORDER, {"größe " * 50: 1}), limit_lane("ü " * 200, "k")):
+        assert lane.isascii()
+        assert " " not in lane
+        assert len(lane) + 17 <= LANE_CHARS_MAX
+
+
+def test_a_key_has_one_lane_in_whatever_form_it_is_sent():
+    one, noon = uuid.uuid4(), datetime(2026, 1, 1, 12, tzinfo=timezone.utc)
+    forms = [(7, "7", 7.0, Decimal("7.00"), b"7"), (70, 70.0), (one, str(one)), (Plan.GOLD, "gold"), ((1, 2), [1, "2"])]
+    forms += [(None,), ("",), (noon, datetime.fromisoformat("2026-01-01T13:00+01:00"))]
+    lanes = [{keyed_lane(ORDER, {"account": value}) for value in values} for values in forms]
+    assert [len(each) for each in lanes] == [1] * len(forms)
+    assert len(set.union(*lanes)) == len(forms)
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        ({"fair_by": "tenant"}, "fair_by: 'tenant' is not a parameter"),
+        ({"ordered_by": 3}, "ordered_by: 3 is not the name"),
+        ({"ordered_by": "account", "fair_by": "account"}, "ordered_by cannot be combined with fair_by"),
+        ({"fair_by": "account", "limit_by": "account"}, "fair_by cannot be combined with limit_by"),
+        ({"ordered_by": "account", "limit_by": "account"}, "ordered_by cannot be combined with limit_by"),
+        ({"ordered_by": "account", "acks_late": False}, "ordered_by cannot be combined with acks_late"),
+        ({"ordered_by": "account", "priority": 3}, "ordered_by cannot be combined with priority"),
+    ],
+)
+def test_an_invalid_task_option_is_refused(app, options, text):
+    with pytest.raises(ValueError, match=f"task post: {text}"):
+        app.task(name="post", **options)(echo)
+
+
+@pytest.mark.parametrize(
+    ("task", "call", "error", "text"),
+    [
+        ({"ordered_by": "account"}, {"countdown": 3}, ValueError, "countdown cannot be combined with ordered_by"),
+        ({"ordered_by": "account"}, {"eta": datetime.now(timezone.utc)}, ValueError, "eta cannot"),
+        ({}, {"order_key": 1, "priority": "high"}, ValueError, "priority cannot be combined with order_key"),
+        ({}, {"order_key": 1, "fair_key": 1}, ValueError, "fair_key cannot be combined with order_key"),
+        ({"ordered_by": "account"}, {"fair_key": 7}, ValueError, "ordered_by cannot be combined with fair_key"),
+        ({"limit_by": "account"}, {"fair_key": 7}, ValueError, "fair_key cannot be combined with limit_by"),
+        ({"ordered_by": "account"}, {"order_key": 8}, ValueError, "order_key is not the key that its arguments give"),
+        ({"ordered_by": "account"}, {"args": [{"id": 7}]}, TypeError, "account is a dict"),
+        ({}, {"order_key": {}}, TypeError, "order_key is a mapping"),
+    ],
+)
+def test_an_invalid_call_is_refused_also_in_eager_mode(app, sandbox, task, call, error, text):
+    post = app.task(name="post", **task)(echo)
+    for send in (post.apply_async, post.apply):
+        with pytest.raises(error, match=text):
+            send(**{"args": [7], **call})
+    assert not sandbox.sent
+
+
+def test_an_invalid_later_step_is_refused_before_the_first_is_sent(app, sandbox):
+    first, post = app.task(name="first")(echo), app.task(name="post", ordered_by="account")(echo)
+    with pytest.raises(ValueError, match="countdown cannot"):
+        (first.s(7) | post.s().set(countdown=1)).delay()
+    assert not sandbox.sent
+
+
+@pytest.mark.parametrize(
+    ("given", "meant"),
+    [
+        ("fair_on", "fair_by"),
+        ("fair_key", "fair_by"),
+        ("order_by", "ordered_by"),
+        ("ordering_key", "ordered_by"),
+        ("limit_per", "limit_by"),
+        ("debounce_for", "debounce"),
+        ("debounce_key", "debounce_by"),
+    ],
+)
+def test_a_guessed_option_gets_a_warning_with_the_right_name(app, given, meant):
+    with pytest.warns(NoEffectWarning, match=f"{given!r} has no effect: did you mean {meant!r}") as caught:
+        task = app.task(**{given: "account"})(echo)
+    assert caught[0].filename == __file__
+    with pytest.warns(NoEffectWarning, match="did you mean 'order_key'"):
+        task.apply_async(ordered_by="account")
+
+
+def test_other_attributes_of_a_task_get_no_warning(app):
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        app.task(order_id=1, fairy=2, unique_on="x", limit=3, order=4)(echo)
+
+
+def test_every_way_of_sending_reaches_the_same_lane_without_a_priority(app, sandbox):
+    app.conf.update(task_default_priority=5, task_routes=[lambda *_, **__: {"priority": 3}], task_acks_late=False)
+    first, post = app.task(name="first")(echo), app.task(name="post", ordered_by="account")(echo)
+    seven = app.task(name="seven")(lambda *_: 7)
+    replaced = app.task(name="replaced", bind=True)(lambda self: self.replace(post.s(7)))
+    post.delay(7)
+    post.apply_async(kwargs={"account": "7"}, serializer="pickle", order_key=7)
+    asyncio.run(post.adelay(7))
+    with app.batch():
+        post.s(7).delay()
+    app.send_task("post", [7])
+    (first.s(7) | post.s()).delay()
+    group(post.s(7), post.s(7)).delay()
+    chord([seven.s()], post.si(7)).delay()
+    seven.apply_async(link=post.s())
+    replaced.delay()
+    sandbox.drain()
+    messages = sent(sandbox, post)
+    assert [(one.lane, one.ordered, one.priority) for one in messages] == [(SEVEN, True, None)] * 11
+    assert {json.loads(one.headers)["celeriac_lane"] for one in messages} == {SEVEN}
+    assert post.policy.acks_late is None
+
+
+def test_a_program_without_the_task_names_the_parameter(app, stranger):
+    app.task(name="post", ordered_by=("account", "amount"))(echo).delay(7, 1)
+    stranger.send_task("post", [7, 1], order_key={"amount": 1, "account": 7})
+    stranger.send_task("post", [7, 1], fair_key={"amount": 1, "account": 7})
+    own, named, fair = (one.message for one in app.producer.broker().peek("celery", 3, "ready"))
+    assert own.lane == named.lane != fair.lane
+    assert (named.ordered, fair.ordered) == (True, False)
+
+
+def test_a_lane_is_not_inherited(app, sandbox):
+    child = app.task(name="child")(echo)
+
+    @app.task(bind=True, ordered_by="account")
+    def parent(self, account):
+        child.apply_async(headers=self.request.headers)
+
+    (parent.s(7) | child.s()).delay()
+    sandbox.drain()
+    assert [one.lane for one in sent(sandbox, child)] == ["", ""]
+
+
+def test_a_limit_without_a_key_is_sent_to_the_plain_queue(app, sandbox):
+    app.task(name="plain", rate_limit=1)(echo).delay(7)
+    app.task(name="keyed", rate_limit=1, limit_by="account")(echo).delay(7)
+    assert [one.message.lane[:12] for one in sandbox.sent] == ["", "limit:keyed:"]
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_tenants_take_turns(app, sandbox, is_async):
+    async def later(account):
+        return account
+
+    export = app.task(name="export", fair_by="account")(later if is_async else echo)
+    results = [export.delay(account) for account in "aaaabb"]
+    order = [next(result for result in results if result.id == run.id).get() for run in sandbox.drain()]
+    assert sorted(order[:4]) == ["a", "a", "b", "b"]
+
+
+def test_a_retry_keeps_its_place_with_other_arguments_and_a_priority(app, sandbox):
+    ran = []
+
+    @app.task(bind=True, ordered_by="account")
+    def post(self, account, amount):
+        ran.append((account, amount))
+        if (account, amount) == (7, 1):
+            raise self.retry(args=(9, 1), countdown=60, priority=2)
+
+    for call in ((7, 1), (7, 2), (8, 3)):
+        post.delay(*call)
+    sandbox.advance(59)
+    assert sorted(ran) == [(7, 1), (8, 3)]
+    sandbox.advance(1)
+    assert ran[2:] == [(9, 1), (7, 2)]
+
+
+def test_a_replacement_in_the_same_lane_keeps_the_place(app, sandbox):
+    post = app.task(name="post", ordered_by="account")(echo)
+    app.task(name="old", bind=True, ordered_by="account")(lambda self, account: self.replace(post.s(account))).delay(7)
+    last = post.delay(7)
+    assert [run.id == last.id for run in sandbox.drain()] == [False, False, True]
+
+
+@pytest.mark.parametrize("end", ["failure", "time limit", "crashes", "revoked", "expired"])
+def test_every_end_frees_the_lane_and_nothing_overtakes_until_then(app, sandbox, end):
+    ran = []
+
+    @app.task(ordered_by="account", time_limit=5)
+    def post(account, how):
+        ran.append(how)
+        if how == "failure":
+            raise KeyError(how)
+        if how == "time limit":
+            sandbox.advance(6)
+        if how == "crashes":
+            sandbox.kill()
+
+    first = post.apply_async((7, end), expires=-1 if end == "expired" else None)
+    last = post.delay(7, "last")
+    if end == "revoked":
+        first.revoke()
+    sandbox.advance(10)
+    assert ran == [end] * {"crashes": 3, "revoked": 0, "expired": 0}.get(end, 1) + ["last"]
+    assert last.successful()
+    assert isinstance(first.result, TaskRevokedError) == (end in {"revoked", "expired"})
+
+
+def test_the_worker_moves_the_messages_of_other_senders_into_the_lane(app, stranger, caplog):
+    app.conf.accept_content = ["json", "pickle"]
+    lanes = []
+    app.task(name="post", bind=True, ordered_by="account")(
+        lambda self, account: lanes.append((self.request.fields.lane, self.request.fields.priority))
+    )
+    results = [
+        stranger.send_task("post", [7], priority=3),
+        stranger.send_task("post", [7], order_key="seven"),
+        stranger.send_task("post", [7], fair_key=7),
+        stranger.send_task("post", [7], serializer="pickle"),
+    ]
+    with start_worker(app, perform_ping_check=False):
+        for result in results:
+            result.get(30)
+    assert sorted(lanes) == sorted([(SEVEN, None)] * 3 + [(keyed_lane(ORDER, {"account": None}), None)])
+    assert "its order_key is not that of ordered_by" in caplog.text
+    assert "cannot read its key, so all such messages share one lane; send it with order_key={'account'" in caplog.text
+
+
+def test_a_broker_without_lanes_refuses_an_order_and_warns_of_fair_shares(tmp_path):
+    with Celeriac(broker=f"filesystem://{tmp_path}", set_as_current=False) as app:
+        with pytest.warns(NoEffectWarning, match="no effect on the filesystem broker"):
+            app.task(name="export", fair_by="account")(echo).delay(7)
+        post = app.task(name="post", ordered_by="account")(echo)
+        with pytest.raises(ImproperlyConfigured, match="task post: the filesystem broker cannot keep the order"):
+            post.delay(7)
+        assert post.apply([7]).get() == 7
+        with Sandbox(app):
+            assert post.delay(7).get() == 7
+
+
+def test_a_retry_in_another_queue_frees_the_lane_and_a_retried_failure_goes_last(app, sandbox):
+    ran = []
+
+    @app.task(bind=True, ordered_by="account", keep_failures=True)
+    def post(self, account, what):
+        ran.append(what)
+        if ran.count(what) == 1 and what == "moves":
+            raise self.retry(queue="slow", countdown=60)
+        if ran.count(what) == 1 and what == "waits":
+            raise self.retry(countdown=10)
+        if ran.count(what) == 1 and what == "fails":
+            raise KeyError(what)
+
+    _, failed, _, _ = (post.delay(7, what) for what in ("moves", "fails", "waits", "last"))
+    sandbox.drain()
+    assert app.producer.broker().revive([failed.id]) == 1
+    sandbox.advance(60)
+    assert ran == ["moves", "fails", "waits", "waits", "last", "fails", "moves"]
+    assert {one.lane for one in sent(sandbox, post)} == {SEVEN}
+
+
+def test_a_periodic_task_is_sent_to_its_lane(app):
+    post = app.task(name="post", ordered_by="account")(echo)
+    app.conf.beat_schedule = {"post": {"task": "post", "schedule": 10, "args": [7]}}
+    with Sandbox(app) as sandbox:
+        sandbox.advance(25)
+        assert {one.lane for one in sent(sandbox, post)} == {SEVEN}
