@@ -1,5 +1,6 @@
 """Django's task API on brokers other than ``django://``."""
 
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -51,3 +52,10 @@ assert job.get_result(job.enqueue("planted").id).args == ["planted"]
         site.run("-c", program)
         stored = b"".join(path.read_bytes() for path in site.folder.glob("*.db*") if path.is_file())
         assert (b"django-task:" in stored, b"planted" in stored) == (True, False)
+
+
+def test_an_annotation_names_a_parameter_however_it_is_passed(tmp_path):
+    with Site(PROJECT, tmp_path) as site:
+        site.run("-c", "from shop import post; post.enqueue(7); post.enqueue(account=7); post.enqueue(8)")
+        messages = [each.message for each in site.app.producer.broker().peek("celery", 9)]
+        assert sorted(Counter(each.lane for each in messages if each.ordered).values()) == [1, 2]

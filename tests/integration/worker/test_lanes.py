@@ -98,7 +98,7 @@ def test_the_next_task_starts_only_after_a_time_limit_has_ended_its_predecessor(
 def test_a_backlog_delays_no_other_tenant_and_a_deleted_one_leaves_no_delay(cluster, tmp_path):
     jobs, start = cluster
     with Celeriac("old", set_as_current=False) as old:  # it knows no lanes
-        posts = [old.send_task(jobs.post.name, ["ann", n]) for n in range(10)]
+        posts = [jobs.app.AsyncResult(old.send_task(jobs.post.name, ["ann", n]).id) for n in range(10)]
     with jobs.app.batch():
         for _ in range(300):
             jobs.export.delay("big")
@@ -119,7 +119,9 @@ def test_a_backlog_delays_no_other_tenant_and_a_deleted_one_leaves_no_delay(clus
     eventually(
         lambda: any(lane.name.startswith("limit:lane_jobs.mail") for lane in broker.largest_lanes("celery", 9)), 30
     )
-    assert broker.depth(["celery"])[0].delayed == 0
+    (stats,) = jobs.app.operations.queues.stats("celery", interval_s=0)
+    assert stats.depth.delayed == 0
+    assert stats.oldest_age_s > 0
     jobs.app.control.purge()
     for result in [jobs.mail.delay("next") for _ in range(10)]:
         result.get(WAIT_S)

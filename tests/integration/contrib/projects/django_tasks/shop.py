@@ -15,6 +15,7 @@ from django_tasks import task  # noqa: E402 - it reads the settings
 
 app = Celeriac("shop")
 app.conf.task_queue_max_priority = 10
+app.conf.task_annotations = {"shop.post": {"ordered_by": "account"}}
 app.conf.beat_schedule = {"report": {"task": "shop.report", "schedule": 0.2}}
 
 
@@ -32,3 +33,8 @@ def job(context):
 def report(context):
     sent, result = current_task.request.delivery_info, report.get_result(context.task_result.id)
     note(sent["routing_key"], sent["priority"], result.task.priority, result.status)
+
+
+@task(takes_context=True)
+def post(context, account: int):
+    note(account)
