@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from math import inf
 
+from celeriac.core.engine.admission import admit, note_claim
 from celeriac.core.engine.effects import FinalState, LogMessage, SettleItem
 from celeriac.core.engine.events import Arrival, Delivered, Now
-from celeriac.core.engine.lines import admit, note_claim
 from celeriac.core.engine.settle import ACK, BACK, REVOKED_FINAL, move_to_lane, schedule_failure_path, settle_arrival
 from celeriac.core.engine.state import (
     ALONE_WAIT_S,

@@ -60,7 +60,7 @@ class Limiter:
         """Until when slots are kept free for the outstanding request."""
         self.lane = limit_lane(task, key)
         self.lanes: set[str] = set()
-        """The lanes in which this node has left messages that did not fit in the line, until they prove to be empty."""
+        """The lanes in which this node has left messages that it could not hold, until they prove to be empty."""
         self.is_skipped = False
         """Whether `lanes` are left out of this node's claims."""
         self.reopen_at = inf
@@ -132,12 +132,12 @@ class LimitState:
         self.has_new_skips = False
         """Whether `skipped` has changed in this step."""
         self.refilling: set[Limiter] = set()
-        """The limiters that have `Limiter.lanes` and room in their line."""
+        """The limiters that have `Limiter.lanes` and room for more jobs."""
         self.passed = 0
         """The number of messages from other lanes since a limiter last began to refill."""
         self.claim_max = claim_max
-        """The largest claim that is unlikely to overfill a line."""
+        """The largest claim that is unlikely to bring more limited jobs than can be held."""
         self.changed: set[Limiter] = set()
-        """The limiters whose line may have changed since their lanes were last skipped or reopened."""
+        """The limiters whose held jobs may have changed since their lanes were last skipped or reopened."""
         self.reopenings: list[tuple[float, str]] = []
         """A heap of the times at which skipped limiters without held jobs may have room, with their names."""

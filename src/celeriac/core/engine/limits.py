@@ -1,7 +1,7 @@
 """Rate limits and concurrency limits.
 
 A limited job waits in `EngineState.limited` and takes no part of the prefetch, so other tasks pass it. It is dispatched
-only to an idle slot, which makes the limit hold at the start of the task. `celeriac.core.engine.lines` decides which
+only to an idle slot, which makes the limit hold at the start of the task. `celeriac.core.engine.admission` decides which
 jobs are held.
 
 A job under a cluster-wide limit also needs a permit from the state store (`RequestPermits`).
@@ -14,11 +14,11 @@ from math import inf
 
 from msgspec.structs import replace
 
+from celeriac.core.engine.admission import HOLD_MAX_S, admit, keep_ticket, update_lanes
 from celeriac.core.engine.dispatch import dispatch_to_idle
 from celeriac.core.engine.effects import ReleasePermits, RequestPermits
 from celeriac.core.engine.events import Now, PermitsAnswered, RateLimitChanged
 from celeriac.core.engine.limiter import Limiter
-from celeriac.core.engine.lines import HOLD_MAX_S, admit, keep_ticket, update_lanes
 from celeriac.core.engine.pool_size import start_dormant_pool
 from celeriac.core.engine.settle import hand_back
 from celeriac.core.engine.state import ALONE_WAIT_S, EPSILON_S, EngineState, InFlightJob, PoolState, StepOutput

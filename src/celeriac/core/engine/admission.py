@@ -1,6 +1,6 @@
-"""Admission to the line of limited jobs. A node holds only those that it expects to start within `_HOLD_S`.
+"""Admission of limited jobs. A node holds only those that it expects to start within `_HOLD_S`.
 
-On a broker with lanes, the others wait in a lane, which the node leaves out of its claims while the line is full. On
+On a broker with lanes, the others wait in a lane, which the node leaves out of its claims while it holds enough. On
 any other broker they are deferred: they return with a delay, and keep their ticket in case they come back to this node.
 """
 
@@ -32,7 +32,7 @@ _SWEEP_S = 2.0
 """The interval at which unused limiters, and the tickets of messages that did not come back, are removed."""
 
 _REFILL_S = 0.5
-"""With less work than this in line, a message is held out of turn, because the ones before it may have run elsewhere."""
+"""With less work than this held, a message is held out of turn, because the ones before it may have run elsewhere."""
 _DEFER_MIN_S = 0.05
 _LONG_WAIT_S = 30.0
 """Messages with a longer wait return less often, because each return costs a round trip through the broker."""
@@ -47,7 +47,7 @@ _TICKET = attrgetter("ticket")
 
 
 def admit(state: EngineState, jobs: Sequence[InFlightJob], now: Now, out: StepOutput) -> None:
-    """Put newly delivered jobs of limited tasks in line, and return those whose turn is far away to the broker."""
+    """Hold newly delivered jobs of limited tasks, and return those whose turn is far away to the broker."""
     t, limits = now.monotonic, state.limits
     if t >= limits.sweep_at:
         _sweep(state, t)
@@ -105,7 +105,7 @@ def _admit_with_lanes(
     if is_in_lane and lane in limiter.lanes:
         limits.passed -= 1
     limits.changed.add(limiter)
-    if job.acked or (held < _line_max(state, limiter, held, t) and (is_in_lane or lane not in limiter.lanes)):
+    if job.acked or (held < _held_max(state, limiter, held, t) and (is_in_lane or lane not in limiter.lanes)):
         job.ticket = limiter.take_ticket()
         if message.ordered and not limiter.is_skipped:  # its next message may be of another task
             limiter.lanes.discard(lane)
@@ -121,7 +121,7 @@ def _admit_with_lanes(
     return False
 
 
-def _line_max(state: EngineState, limiter: Limiter, held: int, t: float) -> int:
+def _held_max(state: EngineState, limiter: Limiter, held: int, t: float) -> int:
     """Return how many jobs of a limiter may be held now, when `held` already are."""
     closed_s, pace_s = max(0.0, limiter.closed_until - t - EPSILON_S), limiter.pace_s(t)
     if closed_s > _HOLD_S or (len(state.limited) >= _HELD_MAX and closed_s + held):
@@ -144,7 +144,7 @@ def note_claim(state: EngineState, event: Delivered) -> None:
 
 
 def update_lanes(state: EngineState, now: Now, out: StepOutput) -> None:
-    """Skip the lanes of full lines, reopen those of half-empty ones, and size the next claim so that it fits."""
+    """Skip the lanes of limiters that hold enough jobs, reopen them at half of that, and size the next claim."""
     t, limits = now.monotonic, state.limits
     counts = Counter(job.limiter for job in state.limited if job.limiter is not None)
     # Only these can have changed, of perhaps many thousands.
@@ -168,13 +168,13 @@ def update_lanes(state: EngineState, now: Now, out: StepOutput) -> None:
     # that a lane that has turned out to be empty does not slow them down.
     limits.claim_max = state.policy.batch_max
     if limits.refilling and max(len(limits.refilling), limits.passed) < limits.claim_max:
-        room = min(_line_max(state, each, counts[each], t) - counts[each] for each in limits.refilling)
+        room = min(_held_max(state, each, counts[each], t) - counts[each] for each in limits.refilling)
         limits.claim_max = min(limits.claim_max, max(1, room) * len(limits.refilling) + max(0, limits.passed))
 
 
 def _skip_or_reopen(state: EngineState, limiter: Limiter, held: int, t: float) -> None:
-    limits, line_max = state.limits, _line_max(state, limiter, held, t)
-    if held < line_max and (not limiter.is_skipped or held <= line_max // 2):
+    limits, held_max = state.limits, _held_max(state, limiter, held, t)
+    if held < held_max and (not limiter.is_skipped or held <= held_max // 2):
         if limiter.is_skipped:
             limits.skipped -= limiter.lanes
             limiter.is_skipped, limits.has_new_skips, limits.passed = False, True, 0
@@ -222,6 +222,6 @@ def _admit_or_defer(
 
 
 def keep_ticket(limiter: Limiter, job: InFlightJob, due_at: float) -> None:
-    """Remember the place in line of a job that returns to the broker."""
+    """Remember the ticket of a job that returns to the broker."""
     if len(limiter.deferred) < _DEFERRED_MAX:
         limiter.deferred[job.head.id] = (job.ticket, due_at)
