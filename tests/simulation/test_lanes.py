@@ -59,6 +59,7 @@ class Node:
             self.events.append(ev.Tick())
         if not self.events and self.want and (taken := self.broker.take(["q"], self.want, 0)):
             self.want, cluster.deliveries = 0, cluster.deliveries + len(taken)
+            cluster.claims += 1
             self.events.append(ev.Delivered(tuple(ev.Arrival(one, decode_head(one.message)) for one in taken)))
         events, self.events = self.events, []
         if events:
@@ -98,6 +99,7 @@ class Node:
 class Cluster:
     def __init__(self, task, nodes, run_s, **policy):
         self.clock, self.run_s, self.log, self.deliveries, self.ids = SandboxClock(), run_s, [], 0, count()
+        self.claims = 0
         self.tasks = {task.name: task, "free": TaskPolicy("free"), "fair": TaskPolicy("fair", lane=FAIR)}
         get_memory_store(URL.partition("//")[2], self.clock)
         self.store, self.broker = MemoryBackend(URL, {}), MemoryBroker(URL, {})
@@ -170,7 +172,6 @@ def test_a_limited_backlog_stays_in_the_store_and_another_key_starts_at_once(
     cluster.run(for_s - 0.005)
     expected = starts_per_key * (1 if limits.needs_store else nodes)
     assert [len(cluster.starts(key)) for key in "ab"] == pytest.approx([expected] * 2, rel=0.1)
-    print(cluster.deliveries / len(cluster.starts()))
     assert cluster.deliveries < 2 * len(cluster.starts())
     assert cluster.most_at_once() <= (limits.concurrency_max or inf)
 
@@ -187,7 +188,6 @@ def test_many_keys_cost_fewer_than_two_deliveries_per_start(make, nodes, limits,
     cluster.send(key for key in range(keys) for _ in range(4))
     cluster.run(300)
     assert len(cluster.starts()) == 4 * keys
-    print(cluster.deliveries / len(cluster.starts()))
     assert cluster.deliveries < 2 * 4 * keys
     assert not any(node.state.limits.skipped for node in cluster.nodes)
 
@@ -206,7 +206,6 @@ def test_a_limit_without_a_key_moves_each_message_once_and_keeps_their_order(mak
     numbers = [n for _, n in cluster.starts()]
     assert numbers == sorted(numbers)
     assert len(numbers) == 300
-    print(cluster.deliveries / 300)
     assert cluster.deliveries <= 2.1 * 300
     assert all(b - a >= limits.interval_s - 0.002 for (a, _), (b, _) in pairwise(cluster.starts()))
 
@@ -263,7 +262,6 @@ def test_an_order_survives_limits_prefetch_and_killed_nodes(make, seed):
     assert sum(map(len, ended.values())) == 300
     assert all(numbers == sorted(numbers) for numbers in ended.values())
     assert cluster.most_at_once() == 1
-    print(cluster.deliveries / 300)
 
 
 def test_an_ordered_message_is_not_acknowledged_early(make):
@@ -271,3 +269,19 @@ def test_an_ordered_message_is_not_acknowledged_early(make):
     cluster.send("aa")
     cluster.run(1.5)
     assert [t for t, _ in cluster.starts()] == [0.0, 1.0]
+
+
+@pytest.mark.parametrize("limits", [TaskLimits(0.5, by=KEY), TaskLimits(concurrency_max=1, by=KEY)])
+def test_small_claims_for_a_limit_do_not_slow_other_tasks(make, limits):
+    cluster = make(limits)
+    cluster.send("a" * 1000)
+    for n in range(20):
+        cluster.run(0.173)
+        cluster.send([n], "free")
+        cluster.run(0)
+        assert cluster.starts(n, "free")
+    cluster.claims = 0
+    cluster.send(["many"] * 1400, "free")
+    cluster.run(2.1)  # 7 of the 8 slots suffice
+    assert len(cluster.starts("many", "free")) == 1400
+    assert cluster.claims < 140

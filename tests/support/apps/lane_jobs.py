@@ -48,6 +48,11 @@ def slow(account):
         note(account, "-slow")
 
 
+@app.task
+def plain():
+    pass
+
+
 @app.task(fair_by="tenant")
 def export(tenant):
     note("export", tenant)
