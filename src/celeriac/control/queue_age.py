@@ -4,16 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from msgspec.structs import replace
-
 from celeriac.model.durable import COPY_BYTES
-from celeriac.model.errors import CeleriacError, DecodeError
+from celeriac.model.errors import CeleriacError
 from celeriac.model.ids import created_at
 from celeriac.model.message import Head, Message, PeekedMessage
 from celeriac.model.ports import Broker, BrokerAdmin, SupportsBacklog
 from celeriac.model.ports.backlog import ScannedMessage
-from celeriac.wire.envelope_parts import identity_from_headers
-from celeriac.wire.headers import parse_header_timestamp
 from celeriac.wire.protocol2 import decode_head
 
 
@@ -33,16 +29,6 @@ def ready_at(message: Message, head: Head, known_sent_at: float | None = None) -
     # The id of a durable task tells when it began, not when it was woken.
     at = known_sent_at or (None if COPY_BYTES in message.properties else _sent_at(head))
     return max(filter(None, (at, message.eta_at)), default=None)
-
-
-def limited_since(view: PeekedMessage, head: Head) -> float | None:
-    """Return `ready_at` for a message that a limit has delayed, whose `eta_at` may be the time of its next delivery."""
-    eta = identity_from_headers(view.message.headers)[2]
-    try:
-        eta_at = parse_header_timestamp(eta, "eta") if eta else None
-    except DecodeError:
-        return None
-    return ready_at(replace(view.message, eta_at=eta_at), head, sent_at(view, head))
 
 
 def front_times(broker: Broker, queue: str) -> dict[str, float | None] | None:

@@ -12,7 +12,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.client.unique import purge_queue
-from celeriac.control.queue_age import front_times, limited_since, sent_at
+from celeriac.control.queue_age import front_times, sent_at
 from celeriac.model.errors import BrokerRejected, CeleriacError, InvalidArgument, NotFound
 from celeriac.model.ids import one_or_many
 from celeriac.model.message import Depth, MessageState, PeekedMessage, WaitingState
@@ -32,7 +32,6 @@ READ_WHOLE_MAX = 10_000
 _EXAMINED_MAX = 2000
 """How many tasks of a longer queue one page of a search examines."""
 _SAMPLE_SIZE = 1000
-_LIMITED_SAMPLE_SIZE = 40
 _INTERVAL_MAX_S = 60
 _LANES_MAX = 1000
 _HISTORY_STEP_S, _HISTORY_STEPS = 5, 6
@@ -80,7 +79,7 @@ class QueueStats(Struct, frozen=True):
 
     depth: Depth
     oldest_age_s: float | None
-    """How long the oldest ready or limited task has waited since it was due."""
+    """How long the oldest ready task has waited since it was due."""
     growth_per_s: float | None
     """The change in the number of ready and delayed tasks."""
     in_per_s: float | None
@@ -88,9 +87,7 @@ class QueueStats(Struct, frozen=True):
     rates_from: Literal["samples", "history"] | None
     """Where `in_per_s` and `out_per_s` come from. The task history gives only the latter."""
     empty_in_s: float | None
-    """The time until no task is ready or limited: 0 if none is, and None unless the queue shrinks."""
-    limited: int = 0
-    """About how many of the delayed tasks wait for a rate limit or a concurrency limit."""
+    """The time until no task is ready: 0 if none is, and None unless the queue shrinks."""
 
 
 class QueueLane(Struct, frozen=True):
@@ -218,32 +215,15 @@ class QueueOperations:
         broker = self._connections.broker()
         backlog = broker.backlog if isinstance(broker, SupportsBacklog) else None
         found = [(depth, self._meter.sample(backlog, depth)) for depth in self.list(names, configured=configured)]
-        limited = {depth.queue: self._limited(depth) for depth, _ in found if backlog is not None and depth.delayed}
-        limited = {queue: sample for queue, sample in limited.items() if sample[1]}
-        if interval_s and any((each.ready or each.queue in limited) and rates.growth is None for each, rates in found):
+        if interval_s and any(each.ready and rates.growth is None for each, rates in found):
             time.sleep(interval_s)
             depths = self.list(names, configured=configured, exact=backlog is None)
             found = [(depth, self._meter.sample(backlog, depth, is_forced=True)) for depth in depths]
         runs_per_s = self._runs_per_s() if any(rates.leaving is None for _, rates in found) else {}
-        return [
-            self._stats(depth, rates, runs_per_s.get(depth.queue), *limited.get(depth.queue, (0.0, ())))
-            for depth, rates in found
-        ]
+        return [self._stats(depth, rates, runs_per_s.get(depth.queue)) for depth, rates in found]
 
-    def _limited(self, depth: Depth) -> tuple[float, Sequence[PeekedMessage]]:
-        """Return the share of the delayed tasks that a worker has returned because of a limit, and a sample of them."""
-        views = self._connections.depths.sample(
-            self._connections.backlog(), depth.queue, "delayed", _LIMITED_SAMPLE_SIZE, depth.delayed
-        )
-        limited = [view for view in views if view.attempt and not view.crashes]
-        return len(limited) / max(1, len(views)), limited
-
-    def _stats(
-        self, depth: Depth, rates: Rates, runs_per_s: float | None, share: float, limited: Sequence[PeekedMessage]
-    ) -> QueueStats:
+    def _stats(self, depth: Depth, rates: Rates, runs_per_s: float | None) -> QueueStats:
         times = [*((depth.ready and front_times(self._connections.broker(), depth.queue)) or {}).values()]
-        times += filter(None, (limited_since(view, head_of(view.message)) for view in limited))
-        waiting = depth.ready + round(share * depth.delayed)
         is_consumed = not depth.paused and (depth.claimed > 0 or rates.has_just_shrunk)
         is_shrinking = is_consumed and rates.growth is not None and rates.growth < 0
         return QueueStats(
@@ -253,8 +233,7 @@ class QueueOperations:
             rates.arriving,
             runs_per_s if rates.leaving is None else rates.leaving,
             "samples" if rates.leaving is not None else "history" if runs_per_s else None,
-            waiting / -(rates.growth or 0) if is_shrinking else None if waiting else 0.0,
-            waiting - depth.ready,
+            depth.ready / -(rates.growth or 0) if is_shrinking else None if depth.ready else 0.0,
         )
 
     def _runs_per_s(self) -> Mapping[str, float]:

@@ -317,24 +317,6 @@ def settle(app: Celeriac, count: int, verdict: Bury | Release) -> None:
         broker.settle([Settlement(each.receipt, verdict) for each in deliveries])
 
 
-def test_the_age_and_the_time_until_empty_include_tasks_that_wait_for_a_limit(app, monkeypatch):
-    for name in ("_INTERVAL_MIN_S", "_REUSE_FACTOR"):
-        monkeypatch.setattr(queue_counts, name, 0)
-    flood(app, ["acme"] * 12)
-    sent_at, operations = time.time(), app.operations.queues
-    settle(app, 10, Release(3600))
-    flood(app, ["acme"] * 5, countdown=7200)
-    operations.stats("celery", interval_s=0)
-    with closing(app.make_broker()) as broker:
-        broker.open()
-        assert len(broker.take(["celery"], 2, 0)) == 2
-        asked_at = time.time()
-        (stats,) = operations.stats("celery", interval_s=0)
-    assert (stats.depth.ready, stats.limited) == (0, 10)
-    assert stats.oldest_age_s >= asked_at - sent_at
-    assert stats.empty_in_s == pytest.approx(10 / -stats.growth_per_s)
-
-
 def test_an_action_finds_the_tasks_that_a_limit_delays_while_it_runs(app):
     ids = flood(app, ["acme"] * 620)
     settle(app, 10, Release(3600))

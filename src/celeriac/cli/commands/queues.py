@@ -53,9 +53,9 @@ parked   the task is not registered; runs when a worker registers it
 paused   workers do not consume from the queue
 
 \b
-oldest   how long the oldest ready or limited task has waited
+oldest   how long the oldest ready task has waited
 in/s     tasks that arrive, and out/s those that leave, between two samples
-empty    the time until no task is ready or limited, at these rates
+empty    the time until no task is ready, at these rates
 ?        not known
 """
 

@@ -87,7 +87,7 @@ def show_depths(display: Display, depths: Sequence[Depth], stats: Sequence[Queue
 def _figures(stats: QueueStats) -> list[str]:
     age = "?" if stats.oldest_age_s is None else format_duration(stats.oldest_age_s)
     rates = ["?" if rate is None else f"{rate:,.{int(0 < rate < 100)}f}" for rate in (stats.in_per_s, stats.out_per_s)]
-    if not (stats.depth.ready or stats.limited):
+    if not stats.depth.ready:
         return ["-", *rates, "-"]
     if stats.empty_in_s is not None:
         return [age, *rates, f"in {format_duration(stats.empty_in_s)}"]

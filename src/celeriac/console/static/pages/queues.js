@@ -36,15 +36,15 @@ const NO_RATE = "Rates come from samples of the queue, which miss the tasks that
 const rate = (value) => (value === null ? unknown(NO_RATE) : `${number(value)}/s`);
 const shownCount = (depth, state) => (depth.is_estimate && state !== "claimed" && depth[state] ? `~${number(depth[state])}` : amount(depth[state]));
 
-function emptyIn({ depth, limited, empty_in_s: seconds, growth_per_s: growth }) {
-  if (!depth.ready && !limited) return "–";
+function emptyIn({ depth, empty_in_s: seconds, growth_per_s: growth }) {
+  if (!depth.ready) return "–";
   if (seconds !== null) return span(seconds);
   return growth === null ? unknown(NO_RATE) : growth > 0 ? h("span.bad.toned", "growing") : "steady";
 }
 
 /** The figures of a queue by title, each a function of its entry in `queues/stats`. */
 const FIGURES = {
-  Oldest: ({ depth, limited, oldest_age_s: age }) => (!depth.ready && !limited ? "–" : age === null ? unknown("The first task does not tell when it was sent.") : span(age)),
+  Oldest: ({ depth, oldest_age_s: age }) => (!depth.ready ? "–" : age === null ? unknown("The first task does not tell when it was sent.") : span(age)),
   In: (stats) => rate(stats.in_per_s),
   Out: (stats) => rate(stats.out_per_s),
   "Empty in": emptyIn,
