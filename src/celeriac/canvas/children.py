@@ -10,12 +10,14 @@ from msgspec import Struct
 from celeriac.canvas.sending import check_node_options, split_start_actions
 from celeriac.canvas.workflow_form import make_plan_builder
 from celeriac.client.embedded_calls import check_workflow
+from celeriac.client.encrypted_calls import as_encrypted, has_encrypted_task
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.core.workflow.build import concatenate
 from celeriac.core.workflow.start import freeze, options_of, starts
 from celeriac.model.call import RequestFields
 from celeriac.model.canvas import Chain, Chord, Group, Leaf, Node, add_error_link, is_empty
 from celeriac.model.chords import ChordHeader
+from celeriac.model.context import get_current_run
 from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.durable import CALLER_HEADER, NOTIFY_TASK
 from celeriac.model.message import Message
@@ -55,9 +57,11 @@ def prepare_children(task: TaskLike, fields: RequestFields, node: Node, name: st
     else:
         # Our workers report a failure when they skip the last task. Celery's need an error callback.
         node = add_error_link(concatenate(node, last), Leaf(NOTIFY_TASK, (), {"has_failed": True}, options))
+    if has_encrypted_task(app, (node,)):
+        node = as_encrypted(node)
     purpose = f"CALL {fields.replaced_task_nesting} {attempt} {name}"
     frozen = freeze(node, DerivedIds(fields.id, purpose), None, fields.reply_to)
-    plan_builder = make_plan_builder(app, DerivedIds(fields.id, f"PLAN {purpose}"))
+    plan_builder = make_plan_builder(app, DerivedIds(fields.id, f"PLAN {purpose}"), get_current_run())
     sends, headers = split_start_actions(app, starts(frozen, plan_builder=plan_builder))
     if headers:
         app.result_consumer.require_chords()

@@ -100,6 +100,8 @@ def send_everything(app):
     """Send the secret on every path. Return pairs of a result and its value, or the name of its exception."""
     task, large = app.tasks, SECRET * 500
     echo, fail = task["echo"], task["fail"]
+    resumed = task["resumed"].delay(SECRET)
+    resumed.notify("event", SECRET)
     return [
         (echo.delay(SECRET, named={SECRET: 1}), [SECRET, {SECRET: 1}]),
         (echo.apply_async((SECRET,), compression="gzip", argsrepr=SECRET), SECRET),
@@ -121,6 +123,9 @@ def send_everything(app):
         (task["overrun"].delay(SECRET), "TimeLimitExceeded"),
         (chain(echo.s(SECRET), fail.s(), echo.s(SECRET), echo.s(SECRET)).delay(), "ValueError"),
         (chord([echo.s(SECRET), fail.s(SECRET)], echo.s(SECRET)).delay(), "ChordError"),
+        (resumed, [SECRET] * 3),
+        (task["batched"].delay(SECRET), SECRET),
+        (task["batched"].delay(f"{SECRET}!"), "ValueError"),
         *((task[name].delay(SECRET), SECRET) for name in ("fair", "ordered", "debounced") if name in task),
     ]
 
@@ -198,6 +203,7 @@ def test_no_planted_secret_can_be_read_anywhere(store, of_worker, tmp_path, requ
             app.schedules.add("with arguments", "echo", 1, args=(SCHEDULED,))
         running = app.tasks["wait"].delay(SECRET, str(go))
         waiting = app.tasks["echo"].apply_async((SECRET,), queue="idle")
+        suspended = app.tasks["suspended"].delay(SECRET)
         sent = send_everything(app)
         for result, expected in sent:
             value = result.get(WAIT_S, propagate=False)
@@ -206,7 +212,7 @@ def test_no_planted_secret_can_be_read_anywhere(store, of_worker, tmp_path, requ
         assert (failed.result.args, failed.args, SECRET in failed.traceback) == ((SECRET,), [SECRET], True)
         assert app.tasks["limited"].delay(SECRET).id == sent[5][0].id
         eventually(lambda: running.state == "PROGRESS" and running.info["message"] == SECRET)
-        eventually(lambda: len(inbox) >= 5 and runs_of(app, failed.id))
+        eventually(lambda: len(inbox) >= 5 and runs_of(app, failed.id) and runs_of(app, suspended.id))
         if of_worker is ON:
             periodic = eventually(
                 lambda: [run for run in app.history.search(limit=500).runs if run.name == "periodic"], WAIT_S
@@ -214,12 +220,12 @@ def test_no_planted_secret_can_be_read_anywhere(store, of_worker, tmp_path, requ
             assert app.AsyncResult(periodic[0].id).get(WAIT_S) == SECRET
 
         inspect = app.control.inspect(timeout=WAIT_S, limit=1)
-        found = pages_of(app, [waiting.id, running.id, *(result.id for result, _ in sent)])
+        found = pages_of(app, [waiting.id, running.id, suspended.id, *(result.id for result, _ in sent)])
         found |= {"replies": [inspect.active(), inspect.query_task(running.id), inspect.conf()]}
         found |= {"metrics": httpx.get(f"http://127.0.0.1:{port}/metrics", trust_env=False).text}
-        for words in (("failures",), ("task", failed.id), ("history",), ("report",), ("doctor",))[
-            : 5 * (of_worker is ON)
-        ]:
+        letters = ("queues", "dead") if store == "rabbit" else ("failures",)
+        commands = (letters, ("task", failed.id), ("history",), ("report",), ("doctor",))
+        for words in commands if of_worker is ON else ():
             found[words[0] + " command"] = command(tmp_path, settings, *words)
         found["store during the run"] = dump(url)
         go.touch()

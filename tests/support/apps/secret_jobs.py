@@ -5,7 +5,7 @@ import os
 import time
 from pathlib import Path
 
-from celeriac import Celeriac, group
+from celeriac import Celeriac, durable, group
 from celeriac.exceptions import Reject
 
 
@@ -94,6 +94,23 @@ def make_app(**settings):
         @task(debounce=0.01, debounce_by="value")
         def debounced(value):
             return value
+
+    @task(durable=True)
+    def resumed(value):
+        first = durable.step("first", str, value)
+        try:
+            durable.step("caught", int, value)
+        except ValueError:
+            called = durable.call("called", echo.s(value) | echo.si(value) | echo.si(value) | echo.si(value))
+        return [first, called, durable.wait_for("event")]
+
+    @task(durable=True)
+    def suspended(value):
+        durable.call("never", echo.s(value).set(queue="idle") | echo.si(value) | echo.si(value))
+
+    @app.batch_task(name="batched", size=2, wait=0.05, shared=False)
+    def batched(values):
+        return [ValueError(value) if value.endswith("!") else value for value in values]
 
     @task
     def periodic():
