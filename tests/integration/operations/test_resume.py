@@ -32,7 +32,13 @@ from support.waiting import eventually
 
 __all__ = ["plain_environment"]
 
-STORES = ["memory", "sqlite", "redis", "postgres", pytest.param("mariadb", marks=pytest.mark.proof)]
+STORES = [
+    "memory",
+    "sqlite",
+    "redis",
+    "postgres",
+    *(pytest.param(name, marks=pytest.mark.proof) for name in ("mariadb", "mysql")),
+]
 on_all_stores = pytest.mark.parametrize("shop", STORES, indirect=True)
 
 

@@ -35,8 +35,13 @@ from support.workers import lines
 
 __all__ = ["plain_environment"]
 
-SQL_STORES = ["sqlite", "postgres", "mariadb"]
-STORES = ["sqlite", "redis", "postgres", pytest.param("mariadb", marks=pytest.mark.proof)]
+SQL_STORES = ["sqlite", "postgres", "mariadb", "mysql"]
+STORES = [
+    "sqlite",
+    "redis",
+    "postgres",
+    *(pytest.param(name, marks=pytest.mark.proof) for name in ("mariadb", "mysql")),
+]
 
 
 @pytest.fixture

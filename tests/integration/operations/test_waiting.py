@@ -34,7 +34,7 @@ STORES = [
     "sqlite",
     "redis",
     "postgres",
-    *(pytest.param(name, marks=pytest.mark.proof) for name in ("mariadb", "memory")),
+    *(pytest.param(name, marks=pytest.mark.proof) for name in ("mariadb", "mysql", "memory")),
 ]
 ACME = WaitingFilter(search="tenant=acme")
 KILLED = """
@@ -50,7 +50,7 @@ on_redis = pytest.mark.parametrize("url", ["redis"], indirect=True)
 
 @pytest.fixture(params=STORES)
 def url(request, tmp_path) -> str:
-    if request.param in {"postgres", "mariadb"}:
+    if request.param in {"postgres", "mariadb", "mysql"}:
         return request.getfixturevalue(f"{request.param}_server").new_database()
     if request.param == "redis":
         return request.getfixturevalue("redis_url")

@@ -26,11 +26,15 @@ def _generous_wait(monkeypatch):
     monkeypatch.setattr("celeriac.result.diagnosis.REPLY_TIMEOUT_S", WAIT_S)
 
 
-@pytest.fixture(params=["sqlite", "redis", pytest.param("postgres", marks=pytest.mark.proof)])
+@pytest.fixture(
+    params=["sqlite", "redis", *(pytest.param(name, marks=pytest.mark.proof) for name in ("postgres", "mysql"))]
+)
 def url(request, tmp_path) -> str:
     if request.param == "sqlite":
         return f"sqlite:///{tmp_path}/celeriac.db"
-    return request.getfixturevalue("redis_url") if request.param == "redis" else new_url(request, "postgres", tmp_path)
+    return (
+        request.getfixturevalue("redis_url") if request.param == "redis" else new_url(request, request.param, tmp_path)
+    )
 
 
 @pytest.fixture
