@@ -12,7 +12,7 @@ from typing import Any
 
 import sqlalchemy as sa
 
-from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.lanes import is_retry_in_lane
 from celeriac.adapters.base.options import (
     DEFAULT_DEAD_EXPIRES_S,
@@ -27,7 +27,7 @@ from celeriac.adapters.sql.backend import backend_database
 from celeriac.adapters.sql.backlog import SqlBacklog
 from celeriac.adapters.sql.database import BATCH_ROWS, ENGINE_OPTIONS, Database, Row
 from celeriac.adapters.sql.deadlines import BULK, Timeout
-from celeriac.adapters.sql.dialects import ORACLE, POSTGRESQL, STALL_S
+from celeriac.adapters.sql.dialects import MYSQL, ORACLE, POSTGRESQL, STALL_S
 from celeriac.adapters.sql.failures import SqlFailures
 from celeriac.adapters.sql.listener import Callback, Listener
 from celeriac.adapters.sql.messages import (
@@ -213,15 +213,11 @@ class SqlBroker:
         self._listener.add(on_notification)
         try:
             while not (deliveries := self._take_once(claim)) and (now := time.monotonic()) < deadline:
-                notified.wait(min(deadline - now, self._check_due_at - now, self._poll_s))
+                notified.wait(min(deadline - now, self._check_due_at - now, self._listener.interval_s))
                 notified.clear()
             return deliveries
         finally:
             self._listener.remove(on_notification)
-
-    @property
-    def _poll_s(self) -> float:
-        return max(self._listener.interval_s, self._lanes.pause_s)
 
     def _callback(self, queues: Sequence[str], wake: Callable[[], None]) -> Callback:
         """Return a callback for the listener that calls `wake` when a consumer of `queues` should look."""
@@ -295,23 +291,27 @@ class SqlBroker:
         if claim is not None:
             self._promote_if_due()
         only_acks = all(type(each.verdict) is Ack for each in settlements)
-        is_plain = self._has_no_lanes(claim) and not (settlements and settlements[0].receipt in self._ordered)
+        ends_turns = bool(self._ordered) and any(each.receipt in self._ordered for each in settlements)
+        # On MySQL, transactions that both free and take ordered lanes often deadlock on the index of the holders.
+        claims_later = ends_turns and self.database.family == MYSQL
+        now = None if claims_later else claim
         try:
-            if self._single_ack is not None and is_plain and is_single_ack(settlements, claim):
+            if self._single_ack and not ends_turns and self._has_no_lanes(claim) and is_single_ack(settlements, claim):
                 settled = self._settle_one(self._single_ack, settlements[0], claim)
+                claims_later = not settled.deliveries and not self._has_no_lanes(claim)
             else:
-                settled = self.database.write(self._settle, settlements, follow_ups, claim, only_acks)
+                settled = self.database.write(self._settle, settlements, follow_ups, now, only_acks)
         except _StaleReceiptError:
-            settled = self.database.write(self._settle, settlements, follow_ups, claim, False)
+            settled = self.database.write(self._settle, settlements, follow_ups, now, False)
         except StoreRejected as exc:
             if self._results is not None and len(settlements) == 1 and claim is None:
                 self._results.record_rejection(settlements[0].records, exc)
             raise
         self._forget([each.receipt for each in settlements])
         self._hold(settled.deliveries)
-        if is_plain and claim is not None and not settled.deliveries and not self._has_no_lanes(claim):
-            with suppress(StoreUnavailable):  # the settlement is committed, and the next claim reports the outage
-                settled = SettleResult(settled.stale, tuple(self._take_once(claim)))
+        if claims_later and then_take is not None:
+            with suppress(*STORE_ERRORS):  # the settlement is committed, and the next claim reports the error
+                settled = SettleResult(settled.stale, tuple(self._take_once(then_take)))
         if any(row["due_at"] for rows in follow_ups for row in rows) or (
             not only_acks and any(isinstance(each.verdict, Release) and each.verdict.after_s for each in settlements)
         ):
@@ -355,6 +355,7 @@ class SqlBroker:
         rows, freed = [row for index in effective for row in follow_ups[index]], set[tuple[str, str]]()
         if self._ordered:
             rows, freed = self._end_turns(conn, [(settlements[index], follow_ups[index]) for index in effective])
+            self._lanes.note_freed(freed)
         if rows:
             self._messages.insert(conn, rows)
         if claim is not None and len(claim.queues) > 1:
@@ -440,7 +441,7 @@ class SqlBroker:
         now = time.monotonic()
         if now < self._poll_at:
             return False
-        self._poll_at = now + self._poll_s
+        self._poll_at = now + self._listener.interval_s
         return True
 
     def next_due_at(self, queues: Sequence[str]) -> float | None:

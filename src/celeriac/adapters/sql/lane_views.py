@@ -21,29 +21,45 @@ _WAITING = (IN_LANE, DELAYED)
 _FIRST = sa.select(m.id, m.state, m.lane_rank, m.data, m.due_at, m.attempt, m.crashes, (m.due_at > NOW).label("later"))
 
 
-def _in_lanes(query: sa.Select[Any], queue: str, state: int, name: str | None = None) -> sa.Select[Any]:
-    """Restrict a query to the lanes of a queue, or to one, in the order of their index."""
-    is_named = m.lane.is_not(None) if name is None else (m.lane == name) & m.precedence.in_(range(LEVELS))
-    query = query.where(in_state(state), m.queue == queue, is_named).order_by(m.precedence, m.lane, m.lane_rank, m.id)
+def _in_lanes(column: Any, state: int, *order: Any) -> sa.Select[Any]:
+    """Select from the index of lanes, in the queue ``source``."""
+    query = sa.select(column).where(in_state(state), m.queue == sa.bindparam("source")).order_by(*order)
     for dialect in ("mysql", "mariadb"):
         query = query.with_hint(message, "FORCE INDEX (celeriac_message_lane)", dialect)
     return query
+
+
+_PARTS = [
+    _in_lanes(m.id, state, m.lane_rank, m.id).where(m.precedence == level, m.lane == sa.bindparam("name"))
+    for state in _WAITING
+    for level in range(LEVELS)
+]
+"""The ranges of the index that a lane can be in. A query for several at once would sort them."""
+_FIRST_IDS = sa.select(*(part.limit(1).scalar_subquery() for part in _PARTS))
+_COUNTS = [sa.select(sa.func.count()).select_from(part.limit(_COUNTED_MAX).subquery()) for part in _PARTS]
+_NAMES = [
+    _in_lanes(m.lane, state, m.precedence, m.lane).where(m.lane.is_not(None)).limit(_COUNTED_MAX) for state in _WAITING
+]
 
 
 def lane(conn: sa.Connection, queue: str, name: str) -> Lane | None:
     """Return one lane, or None if it is empty."""
     if not name.isascii() or "\0" in name:
         return None
-    rows = (_in_lanes(sa.select(m.id), queue, state, name).limit(_COUNTED_MAX).subquery() for state in _WAITING)
-    counts = conn.execute(sa.select(*(sa.select(sa.func.count()).select_from(r).scalar_subquery() for r in rows))).one()
+    values = {"source": queue, "name": name}
+    parts = [(key, count) for key, count in zip(conn.execute(_FIRST_IDS, values).one(), _COUNTS, strict=True) if key]
+    counts = [conn.execute(count, values).scalar_one() for _, count in parts]
     is_live = (m.state + 0).not_in((DEAD, FAILED))
     first = conn.execute(_FIRST.where(m.held_lane == name, m.queue + "" == queue, is_live)).first()
     waiting = sum(counts) + (first is not None and first.state == READY)
     if first is None:
-        firsts = [row for state in _WAITING for row in conn.execute(_in_lanes(_FIRST, queue, state, name).limit(1))]
+        keys = [key for key, _ in parts]
+        firsts = conn.execute(_FIRST.where(m.id.in_(keys))).all() if keys else ()
         if not firsts:
             return None
-        first = firsts[0] if firsts[0].lane_rank == UNORDERED else min(firsts, key=lambda row: (row.lane_rank, row.id))
+        first = min(
+            firsts, key=lambda row: (row.lane_rank, keys.index(row.id) if row.lane_rank == UNORDERED else row.id)
+        )
     is_later, is_parked = first.state == DELAYED and first.later, first.state == PARKED
     state: MessageState = "claimed" if first.state == CLAIMED else "delayed" if is_later or is_parked else "ready"
     due_at = first.due_at if is_later else None
@@ -53,7 +69,7 @@ def lane(conn: sa.Connection, queue: str, name: str) -> Lane | None:
 
 def largest_lanes(conn: sa.Connection, queue: str, limit: int) -> list[Lane]:
     """Return the longest lanes. In a long queue, they are chosen among the first ones and by a sample of the table."""
-    found = [conn.scalars(_in_lanes(sa.select(m.lane), queue, state).limit(_COUNTED_MAX)).all() for state in _WAITING]
+    found = [conn.scalars(query, {"source": queue}).all() for query in _NAMES]
     sizes = Counter(name for names in found for name in names)
     if _COUNTED_MAX in map(len, found):
         low, high = conn.execute(sa.select(sa.func.min(m.id), sa.func.max(m.id))).one()

@@ -3,14 +3,19 @@
 A ready message with a lane has the state `IN_LANE`, so the statements for other messages never read past it. The claim
 of an ordered message sets its ``held_lane``. That column is unique, so of two claims that see different first messages,
 as after a late commit, one fails and is repeated.
+
+A consumer that has had to pass over many blocked or skipped lanes keeps a shortlist of the others for a while, so that
+it does not read them all for each claim.
 """
 
 # ruff: noqa: S608 - the statements hold only our own names
 
 from __future__ import annotations
 
+import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from itertools import groupby, islice
 from operator import itemgetter
@@ -26,29 +31,36 @@ from celeriac.runtime.batches import batched
 
 m = message.c
 
-_PAUSE_PER_LANE_S = 0.0001
-"""About ten times as long as the server needs to pass over a lane."""
+PASSED_MAX = 500
+"""A claim that passes over more lanes than this makes a shortlist."""
+SHORTLIST_PER_LANE_S = 0.0002
+"""The life of a shortlist for each lane that it leaves out: about twenty times as long as it takes to pass over one."""
+_LISTED_MIN = 50
 _PAGE_MIN, _PAGE_MAX, _PAGE_GROWTH = 4, 20_000, 8
 _UNION_MAX = 200
 
 _LEVEL = """(SELECT precedence FROM {{table}} {{by_order}} WHERE state = {} AND queue = :source AND precedence >= :level
     ORDER BY precedence {} LIMIT 1)"""
-_LEVELS = "SELECT EXISTS (SELECT 1 FROM {paused} WHERE queue = :source), " + ", ".join(
-    _LEVEL.format(state, order) for order in ("ASC", "DESC") for state in (IN_LANE, READY)
-)
+_LEVELS = [
+    "SELECT EXISTS (SELECT 1 FROM {paused} WHERE queue = :source), (SELECT max(id) FROM {table})",
+    *(_LEVEL.format(state, order) for order in ("ASC", "DESC") for state in (IN_LANE, READY)),
+]
 # Statistics describe the average lane. A plan that sorts is good for that one, and reads the whole of a long one.
 _PLAN_SETTINGS = {"enable_sort": "off", "enable_seqscan": "off", "jit": "off", "plan_cache_mode": "force_generic_plan"}
 
 _AT_LEVEL = "queue = :source AND precedence = :level"
+_EARLIER = "lane <= :after"
 _IN_LANES = f"{{table}} {{by_lane}} WHERE state = {IN_LANE} AND {_AT_LEVEL}"
 _FIRST = f"SELECT lane, lane_rank, id FROM {_IN_LANES} AND {{}} ORDER BY lane, lane_rank, id LIMIT 1".replace
 _STEPS = f"""(WITH RECURSIVE step AS (
-    ({_FIRST("{}", "lane {side} :after")})
+    ({_FIRST("{}", "{among}")})
     UNION ALL SELECT found.* FROM step, LATERAL ({_FIRST("{}", "lane > step.lane AND {bound}")}) AS found
 ) SELECT * FROM step)"""
+_NAMED = f"""SELECT found.* FROM unnest(CAST(:names AS text[])) AS listed(name),
+    LATERAL ({_FIRST("{}", "lane = listed.name")}) AS found"""
 _GROUPS = f"""SELECT * FROM (
-    SELECT lane, lane_rank, min(id) AS id FROM {_IN_LANES} AND lane {{side}} :after
-    GROUP BY state, queue, precedence, lane, lane_rank ORDER BY state, queue, precedence, lane, lane_rank LIMIT :count
+    SELECT lane, lane_rank, min(id) AS id FROM {_IN_LANES} AND {{among}}
+    GROUP BY state, queue, precedence, lane, lane_rank ORDER BY state, queue, precedence, lane, lane_rank {{limit}}
 ) AS grouped"""
 """MySQL cannot start a range of an index at a value from another row, but it can jump from one group to the next."""
 _PAGE = f"""
@@ -59,10 +71,12 @@ SELECT lane, lane_rank, CASE WHEN lane_rank < {UNORDERED} THEN coalesce(
         FROM {{table}} {{by_lane}} WHERE state = {DELAYED} AND {_AT_LEVEL} AND lane = head.lane
         ORDER BY lane_rank, id LIMIT 1),
     head.id
-) END FROM ({{later}} UNION ALL {{earlier}} {{limit}}) AS head
+) END FROM ({{heads}}) AS head
 """
-"""The lanes after ``after``, then from the start. For an ordered lane, the last column is the id of the message that can
-be claimed, 0 if the lane is held up, or the negative id of a holder that has been buried."""
+"""For an ordered lane, the last column is the id of the message that can be claimed, 0 if the lane is held up, or the
+negative id of a holder that has been buried."""
+_NEW = f"""SELECT id, lane FROM {{table}} {{by_order}} WHERE state = {IN_LANE} AND {_AT_LEVEL} AND {{position}} > :last_id
+ORDER BY {{position}} LIMIT {BATCH_ROWS}"""
 
 _OF_LANE = f"SELECT id FROM {_IN_LANES} AND lane = {{name}} AND lane_rank >= {UNORDERED} ORDER BY lane_rank, id"
 _OF_NO_LANE = f"SELECT id FROM {{table}} {{by_order}} WHERE state = {READY} AND {_AT_LEVEL} ORDER BY {{position}}"
@@ -117,6 +131,54 @@ def _shares(turns: Sequence[Turn], limit: int) -> dict[Turn, int]:
     return shares | {turn: 1 + each + (number < rest) for number, turn in enumerate(unordered)}
 
 
+_Head = tuple[str, "int | None"]
+"""The name of a lane and the last column of `_PAGE`."""
+
+
+class _Walk:
+    """One pass through lanes, which notes what it has seen."""
+
+    def __init__(self, lanes: Iterator[_Head], skipped: frozenset[str]) -> None:
+        self._lanes, self._skipped = lanes, skipped
+        self.passed = self._offering = 0
+        self.not_held: set[str] = set()
+
+    def _offers(self, name: str, first_id: int | None) -> bool:
+        if first_id != 0:
+            self.not_held.add(name)
+        offers = first_id != 0 and name not in self._skipped
+        self._offering += offers
+        self.passed += not offers
+        return offers
+
+    def turns(self, start: str, has_plain: bool) -> Iterator[Turn]:
+        """Yield the lanes that offer a message. The messages without a lane have their turn before the first name."""
+        for name, first_id in self._lanes:
+            offers = self._offers(name, first_id)
+            if has_plain and name <= start:
+                has_plain = False
+                yield Turn("")
+            if offers:
+                yield Turn(name, first_id)
+        if has_plain:
+            yield Turn("")
+
+    def finish(self) -> bool:
+        """Read the remaining lanes. Give up and return False once most of them offer a message."""
+        return all(not self._offers(*head) or self._offering <= self.passed for head in self._lanes)
+
+
+@dataclass
+class _Shortlist:
+    """The lanes that are not known to be empty or held up."""
+
+    names: set[str]
+    until: float
+    """The monotonic time at which all lanes are read again, because others may have freed one or returned a message."""
+    last_id: int
+    """The lanes of later messages have yet to be added."""
+
+
 class LaneClaims:
     """One consumer's turns through the lanes.
 
@@ -131,19 +193,19 @@ class LaneClaims:
         self.skipped: frozenset[str] = frozenset()
         self._last: dict[tuple[str, int], str] = {}
         """By queue and precedence, the lane that was served last."""
-        self._passed: dict[str, int] = {}
-        """By queue, the number of lanes that the last claim passed over."""
+        self._shortlists: dict[tuple[str, int], _Shortlist | None] = {}
         self._is_postgresql = db.family == POSTGRESQL
         self._names = _names(db)
         settings = [f"set_config('{name}', '{value}', true)" for name, value in _PLAN_SETTINGS.items()]
-        self._levels = self._text(", ".join([_LEVELS, *(settings if self._is_postgresql else ())]))
-        heads = _STEPS if self._is_postgresql else _GROUPS
-        later, earlier = (
-            heads.format(side=side, bound=f"lane {side} :after" if side == "<=" else "true", **self._names)
-            for side in (">", "<=")
+        self._levels = self._text(", ".join([*_LEVELS, *(settings if self._is_postgresql else ())]))
+        steps = partial((_STEPS if self._is_postgresql else _GROUPS).format, limit="LIMIT :count", **self._names)
+        later, earlier = steps(among="lane > :after", bound="true"), steps(among=_EARLIER, bound=_EARLIER)
+        self._page = self._text(_PAGE, heads=f"{later} UNION ALL {earlier}" + " LIMIT :count" * self._is_postgresql)
+        named = (_NAMED if self._is_postgresql else _GROUPS).format(among="lane IN :names", limit="", **self._names)
+        self._named = self._text(_PAGE, heads=named).bindparams(
+            sa.bindparam("names", expanding=not self._is_postgresql)
         )
-        limit = "LIMIT :count" if self._is_postgresql else ""
-        self._page = self._text(_PAGE, later=later, earlier=earlier, limit=limit)
+        self._new = self._text(_NEW)
 
         is_first = db.among(m.id, "first_ids")
         # Adding to a column keeps the planner from using an index on it.
@@ -158,67 +220,75 @@ class LaneClaims:
     def _text(self, statement: str, **parts: str) -> sa.TextClause:
         return sa.text(statement.format(**self._names, **parts))
 
-    @property
-    def pause_s(self) -> float:
-        """The least time between two polls, which keeps many blocked or skipped lanes from occupying the server."""
-        return sum(self._passed.copy().values()) * _PAUSE_PER_LANE_S
-
     def claim(self, conn: sa.Connection, values: Row) -> list[Any] | None:
         """Claim messages in the caller's transaction. Return their rows, or None if the queue has no lanes any more.
 
         `values` has the queue as ``source``, the ``limit``, and the parameters of `mark`.
         """
         queue, level, rows = values["source"], 0, list[Any]()
-        self._passed[queue] = 0
         while level < LEVELS and len(rows) < values["limit"]:
-            is_paused, lanes_at, plain_at, *last = conn.execute(self._levels, values | {"level": level}).one()[:5]
+            found = conn.execute(self._levels, values | {"level": level}).one()
+            is_paused, last_id, lanes_at, plain_at, *last = found[:6]
             if lanes_at is None and level == 0:
                 self.queues.discard(queue)
                 return None
             if is_paused or (lanes_at is None and plain_at is None):
                 break
             level = min(each for each in (lanes_at, plain_at) if each is not None)
-            at_level = values | {"level": level}
-            turns = self._turns(conn, at_level, plain_at == level) if lanes_at == level else iter([Turn("")])
-            if taken := share_out(turns, values["limit"] - len(rows), partial(self._take, conn, at_level)):
-                self._last[queue, level] = taken[-1].lane or ""
-                rows += taken
+            at_level = values | {"level": level, "limit": values["limit"] - len(rows), "last_id": last_id or 0}
+            rows += self._claim_at_level(conn, at_level, lanes_at == level, plain_at == level)
             level = level + 1 if any((each or 0) > level for each in last) else LEVELS
         return rows
 
-    def _turns(self, conn: sa.Connection, values: Row, has_plain: bool) -> Iterator[Turn]:
-        """Yield the lanes that offer a message, once around from the one that was served last."""
-        queue = values["source"]
-        start = self._last.get((queue, values["level"]), "")
-        for name, first_id in self._lanes(conn, values, start):
-            if has_plain and name <= start:
-                has_plain = False
-                yield Turn("")
-            if first_id == 0 or name in self.skipped:
-                self._passed[queue] += 1
-            else:
-                yield Turn(name, first_id)
-        if has_plain:
-            yield Turn("")
+    def note_freed(self, lanes: Iterable[tuple[str, str]]) -> None:
+        """Make the next claims look at these lanes, each given with its queue."""
+        for queue, name in lanes:
+            for level in range(LEVELS) if self._shortlists else ():
+                if shortlist := self._shortlists.get((queue, level)):
+                    shortlist.names.add(name)
 
-    def _lanes(self, conn: sa.Connection, values: Row, start: str) -> Iterator[tuple[str, int | None]]:
-        """Yield each lane that has a ready message, as in `_PAGE`. The pages grow, so that there are few."""
-        after, count = start, min(values["limit"] + _PAGE_MIN, _PAGE_MAX)
-        reached = (False, start)
+    def _claim_at_level(self, conn: sa.Connection, values: Row, has_lanes: bool, has_plain: bool) -> list[Any]:
+        key = values["source"], values["level"]
+        start, shortlist = self._last.get(key, ""), self._shortlists.get(key)
+        if shortlist is not None and time.monotonic() >= shortlist.until:
+            shortlist = self._shortlists[key] = None
+        if shortlist is not None and has_lanes:
+            lanes = self._listed(conn, values, start, shortlist)
+        else:
+            lanes = self._all(conn, values, start) if has_lanes else iter(())
+        walk = _Walk(lanes, self.skipped)
+        rows = share_out(walk.turns(start, has_plain), values["limit"], partial(self._take, conn, values))
+        if rows:
+            self._last[key] = rows[-1].lane or ""
+        if shortlist is None and walk.passed > PASSED_MAX and walk.finish():
+            until = time.monotonic() + walk.passed * SHORTLIST_PER_LANE_S
+            self._shortlists[key] = _Shortlist(walk.not_held, until, values["last_id"])
+        return rows
+
+    def _all(self, conn: sa.Connection, values: Row, start: str) -> Iterator[_Head]:
+        """Yield each lane that has a ready message, once around from `start`. The pages grow, so that there are few."""
+        reached, count = (False, start), min(values["limit"] + _PAGE_MIN, _PAGE_MAX)
         while True:
-            rows = conn.execute(self._page, values | {"after": after, "count": count}).all()
-            buried = [-key for _, _, key in rows if key is not None and key < 0]
-            if buried and _clear_holders(conn, buried):
-                continue
-            page = sorted((name <= after, name, rank, key) for name, rank, key in rows)[:count]
-            for name, ranks in groupby(page, itemgetter(1)):
+            page = _read_page(conn, self._page, values | {"after": reached[1], "count": count})[:count]
+            for name, first_id in _heads(page):
                 if (name <= start, name) <= reached:
                     return
-                reached, key = (name <= start, name), next(ranks)[3]
-                yield name, key and max(key, 0)
-            if len(rows) < count:
+                reached = (name <= start, name)
+                yield name, first_id
+            if len(page) < count:
                 return
-            after, count = reached[1], min(count * _PAGE_GROWTH, _PAGE_MAX)
+            count = min(count * _PAGE_GROWTH, _PAGE_MAX)
+
+    def _listed(self, conn: sa.Connection, values: Row, start: str, shortlist: _Shortlist) -> Iterator[_Head]:
+        """Yield the lanes of a shortlist and those with new messages. Those that offer nothing leave the list."""
+        for key, name in conn.execute(self._new, values | {"last_id": shortlist.last_id}):
+            shortlist.names.add(name)
+            shortlist.last_id = key
+        names = sorted(shortlist.names - self.skipped, key=lambda name: (name <= start, name))
+        for some in batched(names, max(values["limit"], _LISTED_MIN)):
+            heads = dict(_heads(_read_page(conn, self._named, values | {"after": start, "names": list(some)})))
+            shortlist.names.difference_update([name for name in some if heads.get(name, 0) == 0])
+            yield from heads.items()
 
     def _take(self, conn: sa.Connection, values: Row, shares: Mapping[Turn, int]) -> Sequence[Any]:
         first_ids = [turn.first_id for turn in shares if turn.first_id]
@@ -259,12 +329,22 @@ def _names(db: Database) -> dict[str, str]:
     }
 
 
-def _clear_holders(conn: sa.Connection, keys: Sequence[int]) -> bool:
-    """Free the lanes of these buried messages, and return whether any was freed.
+def _read_page(conn: sa.Connection, statement: sa.TextClause, values: Row) -> list[Any]:
+    """Return the rows of `_PAGE` in the order of their turns, after freeing the lanes whose holders have been buried.
 
-    A burial leaves this to the next claim, because it may be the work of a release that knows no lanes.
+    A burial leaves that to the next claim, because it may be the work of a release that knows no lanes.
     """
-    query = sa.select(m.id).where(m.id.in_(keys[:BATCH_ROWS]), (m.state + 0).in_((DEAD, FAILED)))
-    if locked := conn.scalars(query.with_for_update(skip_locked=True)).all():
-        conn.execute(message.update().where(m.id.in_(locked)).values(held_lane=None))
-    return bool(locked)
+    while True:
+        rows = conn.execute(statement, values).all()
+        if buried := [-key for _, _, key in rows if key is not None and key < 0][:BATCH_ROWS]:
+            query = sa.select(m.id).where(m.id.in_(buried), (m.state + 0).in_((DEAD, FAILED)))
+            buried = list(conn.scalars(query.with_for_update(skip_locked=True)))
+        if not buried:
+            return sorted((name <= values["after"], name, rank, key) for name, rank, key in rows)
+        conn.execute(message.update().where(m.id.in_(buried)).values(held_lane=None))
+
+
+def _heads(page: Sequence[Any]) -> Iterator[_Head]:
+    for name, ranks in groupby(page, itemgetter(1)):
+        key = next(ranks)[3]
+        yield name, key and max(key, 0)

@@ -185,10 +185,10 @@ def promote(conn: sa.Connection, due_from: float) -> int:
 
 
 def deliveries_of(rows: Iterable[Sequence[Any]]) -> list[Delivery]:
-    """Return the deliveries for rows that end with the columns of a claim."""
+    """Return the deliveries for the rows of a claim. The first column is for the caller."""
     return [
         Delivery(decode_message(data), Receipt(key, attempt), crashes, attempt > 1, bool(flag), False, history)
-        for *_, key, attempt, crashes, history, flag, data in rows
+        for _, _, key, attempt, crashes, history, flag, data in rows
     ]
 
 
@@ -227,7 +227,7 @@ class Messages:
         """PostgreSQL's claim, without and with the parameters of `ScanBounds.spans_of`. See `claimed`."""
         self.lanes = LaneClaims(db, mark, delivered)
         self._mark = mark.where(db.among(m.id, "ids"))
-        self._delivered = sa.select(*delivered).where(db.among(m.id, "ids"))
+        self._delivered = sa.select(sa.null(), *delivered).where(db.among(m.id, "ids"))
         mine = (db.among(m.id, "ids"), m.owner == sa.bindparam("me"))
         self._held = sa.select(m.id, m.attempt, m.queue, m.crashes, m.history).where(*mine).with_for_update()
         self._delete = message.delete().where(*mine, m.attempt == sa.bindparam("number"))

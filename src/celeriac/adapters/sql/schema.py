@@ -26,6 +26,7 @@ RECHECK_S = 5.0
 """Seconds for which a process relies on the versions that it has read."""
 _CREATION_LOCK = 0x63656C6572696163
 _ALTER_WAIT_S = 2
+"""How long a change of a table waits for open transactions. Meanwhile, all other statements on the table wait for it."""
 _VACUUM = "autovacuum_vacuum_scale_factor = 0.01, autovacuum_vacuum_threshold = 1000, autovacuum_vacuum_cost_delay = 0"
 """Rows in these tables are short-lived, so PostgreSQL should reclaim their space early and at full speed."""
 
@@ -235,8 +236,6 @@ def _add_lanes(conn: sa.Connection) -> Iterator[Any]:
     """Yield the statements for those columns of lanes that are missing. No row is rewritten."""
     schema, inspector = conn.schema_for_object(message), sa.inspect(conn)
     present = {each["name"] for each in inspector.get_columns(message.name, schema)}
-    if conn.dialect.name == POSTGRESQL:  # while it waits for an open transaction, all other statements wait for it
-        yield sa.text(f"SET LOCAL lock_timeout = '{_ALTER_WAIT_S}s'")
     for name in ("lane", "lane_rank", "held_lane"):
         if name not in present:
             column = sa.schema.CreateColumn(message.c[name]).compile(dialect=conn.dialect)
@@ -375,8 +374,10 @@ def change_schema(db: Database, change: Callable[..., T], *args: object) -> T:
     def locked(conn: sa.Connection) -> T:
         if db.family == POSTGRESQL:
             conn.execute(sa.select(sa.func.pg_advisory_xact_lock(_CREATION_LOCK)))
+            conn.exec_driver_sql(f"SET LOCAL lock_timeout = '{_ALTER_WAIT_S}s'")
         elif db.family == MYSQL:  # each statement commits, so the lock belongs to the session
             conn.execute(sa.select(sa.func.get_lock("celeriac_schema", STALL_S)))
+            conn.exec_driver_sql(f"SET SESSION lock_wait_timeout = {_ALTER_WAIT_S}")
         try:
             result = change(conn, *args)
             if db.family == MYSQL:
@@ -384,6 +385,7 @@ def change_schema(db: Database, change: Callable[..., T], *args: object) -> T:
             return result
         finally:
             if db.family == MYSQL and not conn.invalidated:
+                conn.exec_driver_sql("SET SESSION lock_wait_timeout = DEFAULT")
                 conn.execute(sa.select(sa.func.release_lock("celeriac_schema")))
 
     return db.write(locked, timeout=BULK)

@@ -1,0 +1,296 @@
+"""Lanes on SQL databases: open transactions, simultaneous claims, the cost of a claim, and the previous release."""
+
+import threading
+import time
+from collections import defaultdict
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+
+import pytest
+import sqlalchemy as sa
+from msgspec.structs import replace
+
+from celeriac.adapters.sql import bounds, lanes, schema
+from celeriac.adapters.sql.broker import SqlBroker
+from celeriac.exceptions import BrokerRejected, BrokerUnavailable
+from celeriac.model.message import Ack, Claim, Message, Release, Settlement
+from support.databases import WAIT_S, new_url, variants
+from support.servers.sql import sql
+from support.waiting import eventually
+
+
+def message(name, lane=None, ordered=True, **fields):
+    """Return a message whose lane is the first letter of its id by default."""
+    return Message(name, "add", "q", b"{}", b"[]", lane=name[0] if lane is None else lane, ordered=ordered, **fields)
+
+
+def names(deliveries):
+    return [each.message.id for each in deliveries]
+
+
+def acks(deliveries):
+    return [Settlement(each.receipt, Ack()) for each in deliveries]
+
+
+def take(broker, limit=10):
+    return broker.take(["q"], limit, 0)
+
+
+@pytest.fixture(params=variants("mariadb", "mysql", "psycopg2"))
+def url(request, tmp_path):
+    return new_url(request, request.param, tmp_path)
+
+
+@contextmanager
+def transaction(url):
+    url = url.replace("mysql:", "mysql+pymysql:").replace("postgresql:", "postgresql+psycopg:")
+    with sa.create_engine(url, poolclass=sa.NullPool).begin() as conn:
+        yield conn
+
+
+def is_waiting_for_a_lock(url):
+    if url.startswith("mysql"):
+        time.sleep(0.11)  # the table is a cache, which is renewed only if nobody has read it for 0.1 s
+        return sql(url, "SELECT 1 FROM information_schema.innodb_trx WHERE trx_state = 'LOCK WAIT'")
+    return sql(url, "SELECT 1 FROM pg_locks WHERE NOT granted")
+
+
+@contextmanager
+def statements_of(broker, note):
+    def before(conn, _cursor, statement, parameters, *_):
+        note(conn, statement, parameters)
+
+    sa.event.listen(broker.database.check_open(), "before_cursor_execute", before)
+    try:
+        yield
+    finally:
+        sa.event.remove(broker.database.check_open(), "before_cursor_execute", before)
+
+
+def test_an_open_transaction_blocks_nobody_and_its_late_commit_causes_no_overlap(url, opened):
+    broker = opened(url)
+    with transaction(url) as conn:
+        broker.publish_in(conn, [message("a0"), message("b0", ordered=False), message("p0", "", False)])
+        broker.publish([message("a1"), message("a2"), message("a3"), message("b1", ordered=False)])
+        first = take(broker)
+        assert names(first) == ["a1", "b1"]
+        (second,) = broker.settle(acks(first), Claim(("q",), 10)).deliveries
+    assert sorted(names(take(opened(url)))) == ["b0", "p0"]
+    broker.settle([Settlement(second.receipt, Release())])
+    got = take(broker)
+    for name in ("a2", "a0", "a3"):
+        assert names(got) == [name]
+        got = broker.settle(acks(got), Claim(("q",), 10)).deliveries
+
+
+def test_of_two_simultaneous_claims_that_see_different_first_messages_one_gets_nothing(url, opened):
+    one, other, racing = opened(url), opened(url, pool_size=4), []
+
+    def before_the_commit(_conn, statement, _parameters):
+        if statement == "COMMIT" and not racing:
+            sender.commit()
+            racing.append(threads.submit(take, other))
+            eventually(lambda: racing[0].done() or is_waiting_for_a_lock(url), WAIT_S)
+
+    with ThreadPoolExecutor(1) as threads, transaction(url) as sender:
+        one.publish_in(sender, [message("a0")])
+        one.publish([message("a1")])
+        with statements_of(one, before_the_commit):
+            first = take(one)
+        assert (names(first), racing[0].result(WAIT_S)) == (["a1"], [])
+    one.settle(acks(first))
+    assert names(take(other)) == ["a0"]
+
+
+def test_consumers_that_settle_and_claim_in_batches_keep_every_lane_in_order(url, opened):
+    sent = [message(f"{number}", f"lane{number % 20}") for number in range(400)]
+    opened(url).publish(sent)
+    runs, ended, lock = defaultdict(list), [], threading.Lock()
+
+    def consume(broker):
+        got, deadline = (), time.monotonic() + WAIT_S
+        while len(ended) < len(sent) and time.monotonic() < deadline:
+            settlements = []
+            for each in got:
+                is_retried = each.message.id.endswith("7") and each.message.body == b"[]"
+                follow_ups = (replace(each.message, body=b"[1]"),) if is_retried else ()
+                settlements.append(Settlement(each.receipt, Ack(), follow_ups=follow_ups))
+                with lock:
+                    runs[each.message.lane].append(each.message.id)
+                    ended.extend([] if is_retried else [each])
+            got = broker.settle(settlements, Claim(("q",), 4)).deliveries or broker.take(["q"], 4, 0.05)
+
+    with ThreadPoolExecutor(4) as threads:
+        list(threads.map(consume, [opened(url) for _ in range(4)]))
+    expected = defaultdict(list)
+    for each in sent:
+        expected[each.lane] += [each.id] * (2 if each.id.endswith("7") else 1)
+    assert runs == expected
+
+
+def test_a_single_acknowledgement_claims_from_lanes_that_are_new_to_the_consumer(url, opened):
+    broker = opened(url)
+    broker.publish([message(f"p{number}", "", False) for number in range(5)])
+    first = take(broker, 1)
+    broker.publish([message("a0"), message("a1")])
+    assert names(broker.settle(acks(first), Claim(("q",), 3)).deliveries) == ["a0", "p1", "p2"]
+
+
+@pytest.mark.parametrize("lane", ["a b", "é", "a\0", "a\n", "a" * 101])
+def test_a_lane_that_cannot_be_stored_is_refused(tmp_path, opened, lane):
+    broker = opened(f"db+sqlite:///{tmp_path}/tasks.db")
+    with pytest.raises(BrokerRejected, match="lane must be at most 100 printable"):
+        broker.publish([message("a0"), message("b0", lane)])
+    assert (broker.depth(), broker.lane("q", lane)) == ([], None)
+
+
+# ---------------------------------------------------------------- costs
+
+
+def cost_of(broker, call):
+    """Return the result of a call, its number of statements on a queue, and the pages (PostgreSQL) or rows that its writes read."""
+    counter = "SELECT sum(pg_stat_get_xact_blocks_fetched(oid)) FROM pg_class WHERE relname LIKE 'celeriac_message%'"
+    is_mysql, statements, reads = broker.facts.name == "mysql", [], [0]
+
+    def note(conn, statement, _parameters):
+        statements.append(statement)
+        if statement.startswith(("BEGIN", "COMMIT")):
+            with closing(conn.connection.cursor()) as cursor:
+                if not is_mysql and statement != "COMMIT":  # the counts of earlier transactions may not be sent yet
+                    cursor.execute("BEGIN")
+                cursor.execute("SHOW SESSION STATUS LIKE 'Handler_read%'" if is_mysql else counter)
+                reads.append(sum(int(row[-1]) for row in cursor.fetchall()) * (1 if statement == "COMMIT" else -1))
+
+    with statements_of(broker, note):
+        result = call()
+    return result, sum("(source)" in each for each in statements), sum(reads)
+
+
+@pytest.mark.parametrize("ordered", [False, pytest.param(True, marks=pytest.mark.proof)])
+def test_the_cost_of_a_claim_does_not_grow_with_a_backlog_whatever_the_statistics(url, opened, ordered):
+    broker, is_mysql = opened(url), url.startswith("mysql")
+    analyze = "ANALYZE TABLE celeriac_message" if is_mysql else "ANALYZE celeriac_message"
+    if not is_mysql:
+        sql(url, "ALTER TABLE celeriac_message SET (autovacuum_enabled = off)")
+
+    def check():
+        for _ in range(7):  # a statement is prepared after five runs
+            broker.publish([message("b", ordered=ordered)])
+            got, _, reads = cost_of(broker, lambda: take(broker, 4))
+            assert ("b" in names(got), 0 < reads < 300) == (True, True), reads
+            broker.settle(acks(got))
+
+    sql(url, analyze)
+    broker.publish([message("a", ordered=ordered)] * 500 + [message("p", "", False)] * 500)
+    check()
+    columns = "state, queue, precedence, task_id, task, data, lane, lane_rank"
+    for _ in range(6):
+        sql(url, f"INSERT INTO celeriac_message ({columns}) SELECT {columns} FROM celeriac_message")
+    if not is_mysql:  # there the plan depends on the statistics, which InnoDB renews by itself
+        check()
+    sql(url, analyze)
+    check()
+    (largest,) = broker.largest_lanes("q", 5)
+    assert (largest.name, largest.is_estimate, 20_000 < largest.waiting < 40_000) == ("a", True, True)
+
+
+def test_a_claim_from_many_lanes_takes_three_statements_and_one_from_none_takes_one(
+    postgres_server, opened, monkeypatch
+):
+    monkeypatch.setattr(bounds, "CHECK_EACH_S", 3600)
+    broker = opened(postgres_server.new_schema())
+    broker.publish([message("a", f"lane{number}", number % 2 == 0) for number in range(300)])
+    take(broker, 1)
+    got, statements, _ = cost_of(broker, lambda: take(broker, 200))
+    assert (len({each.message.lane for each in got}), statements) == (200, 3)
+    take(broker, 200)
+    assert not take(broker)
+    broker.publish([message("p", "", False)])
+    assert cost_of(broker, lambda: take(broker))[1] == 1
+
+
+def test_blocked_and_skipped_lanes_are_not_read_again_for_each_claim(url, opened, monkeypatch):
+    monkeypatch.setattr(lanes, "SHORTLIST_PER_LANE_S", 1)
+    broker, other, many = opened(url), opened(url), range(lanes.PASSED_MAX + 100)
+    other.publish([message(f"{n}-{place}", f"blocked{n}") for n in many for place in (0, 1)])
+    held = take(other, len(many))
+    other.publish([message(f"s{n}", f"skipped{n}", False) for n in many])
+    broker.skip_lanes(skipped := frozenset(f"skipped{n}" for n in many))
+    assert not take(broker)
+
+    def cheaply(call):
+        result, _, reads = cost_of(broker, call)
+        assert 0 < reads < 300
+        return result
+
+    assert not cheaply(lambda: take(broker))
+    other.publish([message("a0"), message("a1")])
+    first = cheaply(lambda: take(broker))
+    assert (names(first), cheaply(lambda: take(broker))) == (["a0"], [])
+    assert names(cheaply(lambda: broker.settle(acks(first), Claim(("q",), 10))).deliveries) == ["a1"]
+    broker.skip_lanes(skipped - {"skipped7"})
+    assert names(cheaply(lambda: take(broker))) == ["s7"]
+
+    monkeypatch.setattr(lanes, "SHORTLIST_PER_LANE_S", 0.0002)
+    broker = opened(url)
+    broker.skip_lanes(skipped)
+    assert not take(broker)
+    other.settle(acks(held[:1]))
+    assert names(broker.take(["q"], 10, WAIT_S)) == [f"{names(held)[0][:-1]}1"]
+
+
+# ---------------------------------------------------------------- the previous release
+
+
+def remove_lanes(url):
+    """Make the tables those of the release before lanes."""
+    for index in ("celeriac_message_lane", "celeriac_message_holder"):
+        sql(url, f"DROP INDEX {index}" + " ON celeriac_message" * url.startswith("mysql"))
+    sql(url, "ALTER TABLE celeriac_message DROP lane, DROP lane_rank, DROP held_lane")
+    sql(url, "UPDATE celeriac_schema SET version = 2 WHERE component = 'broker'")
+
+
+@pytest.mark.parametrize("by_hand", [0, 2, 4], ids="{} statements by hand".format)
+def test_an_upgrade_keeps_the_messages_and_adds_only_what_is_missing(url, opened, by_hand):
+    opened(url).publish([message("p0", "", False)])
+    remove_lanes(url)
+    with closing(SqlBroker(url, {})) as broker:
+        printed = broker.sql_tables.migrate(True, True)
+    for statement in printed[:by_hand]:
+        sql(url, statement.replace("INDEX", "INDEX CONCURRENTLY" if url.startswith("postgresql") else "INDEX"))
+    broker = opened(url)
+    broker.publish([message("a0"), message("a1")])
+    assert sorted(names(take(broker))) == ["a0", "p0"]
+    indexes = broker.database.read(lambda conn: sa.inspect(conn).get_indexes(schema.message.name))
+    assert {each["name"] for each in indexes} == {each.name for each in schema.message.indexes}
+    assert sql(url, "SELECT version FROM celeriac_schema WHERE component = 'broker.oldest'") == [(1,)]
+
+
+def test_an_upgrade_gives_up_soon_if_a_transaction_keeps_the_table_in_use(url, opened, monkeypatch):
+    monkeypatch.setattr(schema, "_ALTER_WAIT_S", 1)
+    opened(url).close()
+    remove_lanes(url)
+    with transaction(url) as conn, closing(SqlBroker(url, {})) as broker:
+        conn.execute(sa.text("SELECT count(*) FROM celeriac_message"))
+        with pytest.raises(BrokerUnavailable, match="another session holds a lock"):
+            broker.open()
+    opened(url)
+
+
+def test_a_lane_keeps_its_order_when_the_previous_release_handles_its_first_message(url, opened):
+    broker = opened(url)
+    broker.publish([message(f"a{number}") for number in range(3)])
+    assert sql(url, f"SELECT id FROM celeriac_message WHERE state >= {schema.READY}") == []
+
+    def as_that_release(state):
+        sql(url, f"UPDATE celeriac_message SET state = {state}, owner = NULL, reason = '' WHERE task_id = 'a0'")
+
+    (first,) = take(broker)
+    retry = replace(first.message, eta_at=time.time() + 3600)
+    broker.settle([Settlement(first.receipt, Ack(), follow_ups=(retry,))])
+    as_that_release(schema.READY)
+    assert (broker.lane("q", "a").waiting, names(take(broker))) == (3, ["a0"])
+    as_that_release(schema.CLAIMED)
+    assert not take(broker)
+    as_that_release(schema.FAILED)
+    assert names(take(broker)) == ["a1"]
