@@ -51,7 +51,7 @@ def _of_one_item(function: Callable[..., Any], batching: Batching) -> Callable[.
 
     def begin(args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Any, Callable[[Any], Any] | None]:
         """Return what the body or the buffer returns, and the function that takes the item's value from that."""
-        from celeriac.execution import batches  # imported lazily: it loads asyncio
+        import celeriac.execution.batches as batches  # noqa: PLR0402 - lazily, as it loads asyncio; this form is faster
 
         if len(args) + len(kwargs) != 1 or not (args or parameter in kwargs):
             raise TypeError(f"{name}() is a batch task, and a call of it has exactly one item")

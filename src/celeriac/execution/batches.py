@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from celeriac.execution.coroutine_interrupts import INTERRUPT_ERRORS, InterruptibleCoroutine, unwrap_interrupt
 from celeriac.execution.thread_calls import ThreadCall
-from celeriac.model.context import Context, Run
+from celeriac.model.context import Context, Run, time_limits_of
 from celeriac.model.errors import SoftTimeLimitExceeded, TimeLimitExceeded
 
 _POLL_S = 0.2
@@ -70,8 +70,8 @@ def value_of(outcome: Any) -> Any:
 def limits_of_batch(runs: Iterable[Run]) -> list[tuple[float, BaseException]]:
     """Return the time limits of a batch in their order, with their exceptions. They are the shortest of its items."""
     soft_s = hard_s = inf
-    for run in runs:
-        soft_s, hard_s = min(soft_s, run.context.soft_time_limit or inf), min(hard_s, run.context.time_limit or inf)
+    for soft, hard in {time_limits_of(run.context) for run in runs}:
+        soft_s, hard_s = min(soft_s, soft or inf), min(hard_s, hard or inf)
     limits: list[tuple[float, BaseException]] = [(soft_s, SoftTimeLimitExceeded())] if soft_s < hard_s else []
     return [*limits, (hard_s, TimeLimitExceeded(hard_s))] if hard_s < inf else limits
 

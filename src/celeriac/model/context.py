@@ -252,16 +252,17 @@ def _iso(moment: datetime | None) -> str | None:
     return None if moment is None else moment.isoformat()
 
 
-def _first(*limits_s: float | None) -> float | None:
-    return next((limit_s for limit_s in limits_s if limit_s), None)
+def _time_limits(source: _Source) -> tuple[float | None, float | None]:
+    fields, policy, place = source.fields, source.policy, source.place
+    return (
+        fields.soft_time_limit_s or policy.soft_time_limit_s or place.soft_time_limit_s or None,
+        fields.time_limit_s or policy.time_limit_s or place.time_limit_s or None,
+    )
 
 
-def _time_limit(source: _Source) -> float | None:
-    return _first(source.fields.time_limit_s, source.policy.time_limit_s, source.place.time_limit_s)
-
-
-def _soft_time_limit(source: _Source) -> float | None:
-    return _first(source.fields.soft_time_limit_s, source.policy.soft_time_limit_s, source.place.soft_time_limit_s)
+def time_limits_of(context: Context) -> tuple[float | None, float | None]:
+    """Return the `soft_time_limit` and the `time_limit` of a message's context, faster than its attributes do."""
+    return _time_limits(context.__dict__["_source"])
 
 
 def _delivery_info(source: _Source) -> dict[str, Any]:
@@ -301,8 +302,8 @@ _FROM_MESSAGE: Mapping[str, Callable[[_Source], Any]] = {
     "eta": lambda source: _iso(source.fields.eta),
     "expires": lambda source: _iso(source.fields.expires),
     "timelimit": lambda source: [source.fields.time_limit_s, source.fields.soft_time_limit_s],
-    "time_limit": _time_limit,
-    "soft_time_limit": _soft_time_limit,
+    "time_limit": lambda source: _time_limits(source)[1],
+    "soft_time_limit": lambda source: _time_limits(source)[0],
     "delivery_info": _delivery_info,
     "properties": _properties,
     "hostname": lambda source: source.place.hostname,

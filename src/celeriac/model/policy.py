@@ -165,9 +165,14 @@ class PoolPolicy(Struct, frozen=True, gc=False):
         return self.size + max(_GROWTH_MIN, self.size)
 
     @property
+    def is_for_batches(self) -> bool:
+        """Whether it is the pool of a batch task."""
+        return self.name.startswith(BATCH_POOL)
+
+    @property
     def has_loop(self) -> bool:
         """Whether a child runs its jobs as coroutines on one event loop."""
-        return self.name == "asyncio" or self.name.startswith(BATCH_POOL)
+        return self.name == "asyncio" or self.is_for_batches
 
     @property
     def is_shared(self) -> bool:

@@ -65,7 +65,7 @@ def wait_until_held(jobs, count):
         (),
         ("-P", "gevent"),
         *(pytest.param(("-P", pool), marks=proof) for pool in ("prefork", "threads", "asyncio")),
-        pytest.param(("--start", "exec"), marks=proof),
+        pytest.param(("--", "worker_start=exec"), marks=proof),
     ],
     ids=str,
 )
@@ -79,7 +79,7 @@ def test_full_and_partial_batches_run_beside_every_pool(jobs, options):
 
 @pytest.mark.parametrize("store", STORES)
 def test_a_batch_fills_whatever_the_prefetch_and_the_slots(jobs):
-    jobs.start("--prefetch-multiplier", "1", "--async-slots", "2")
+    jobs.start("--prefetch-multiplier", "1", "--async-slots", "2", "--max-tasks-per-child", "10")
     size = jobs.large.batching.size
     assert set(group(jobs.large.s(number) for number in range(size)).delay().get(WAIT_S)) == {size}
 

@@ -22,6 +22,8 @@ def request_messages(state: EngineState, now: Now, out: StepOutput) -> None:
     least = state.policy.batch_max
     has_demand = False
     for pool in () if state.stopping else state.pools.values():
+        if pool.dormant and pool.policy.is_for_batches:
+            continue  # its task may never come to these queues, so the node does not search for it
         capacity = idle = -len(pool.backlog) - pool.limited_ready
         wants = pool.dormant
         up = False

@@ -6,6 +6,7 @@ descriptors and one environment variable the state that a forked child inherits 
 
 from __future__ import annotations
 
+import gc
 import mmap
 import os
 import pkgutil
@@ -58,6 +59,8 @@ from celeriac.worker.process import STOP_SIGNALS, adopt_multiprocessing, reset_s
 from celeriac.worker.stacks import CHILD_STACKS_SIGNAL, log_stacks
 
 _ENDING_SIGNALS = (*STOP_SIGNALS, signal.SIGHUP)
+_BATCH_GC_THRESHOLD = 50_000
+"""With the default of 700 allocations, examining the waiting items takes a fifth of a batch pool's time."""
 
 
 def make_env(
@@ -188,6 +191,8 @@ def _serve_slots(
 ) -> None:
     """Run many jobs at once, in threads, greenlets or coroutines."""
     facts = facts_of(policy)
+    if policy.is_for_batches:
+        gc.set_threshold(_BATCH_GC_THRESHOLD)
     slot_range = SlotRange(*first, facts.slots_per_child)
     with _custom_pool(policy, tasks) as custom:
         make_runner: MakeRunner = partial(JobSlot, tasks, env)

@@ -134,6 +134,15 @@ def test_resizing_a_pool_that_sleeps_does_not_wake_it(sleeping):
     assert len(sleeping.of(SpawnChild)) == 3
 
 
+def test_the_pool_of_a_batch_task_asks_for_nothing_until_it_has_started(driver):
+    node = driver(pools=(PoolPolicy("prefork"), PoolPolicy("batch:store", 1, 1000, kills=False, on_demand=True)))
+    node.up(1)
+    assert node.asked() == 1
+    node.deliver("late")
+    node.tick(5.0)
+    assert not node.state.asked
+
+
 def test_the_default_pool_is_never_on_demand(driver):
     node = driver(pools=(PoolPolicy("asyncio", 1, 20, kills=False, on_demand=True),))
     assert node.of(SpawnChild)
