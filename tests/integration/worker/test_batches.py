@@ -63,8 +63,7 @@ def wait_until_held(jobs, count):
     "options",
     [
         (),
-        ("-P", "gevent"),
-        *(pytest.param(("-P", pool), marks=proof) for pool in ("prefork", "threads", "asyncio")),
+        *(pytest.param(("-P", pool), marks=proof) for pool in ("prefork", "threads", "asyncio", "gevent")),
         pytest.param(("--", "worker_start=exec"), marks=proof),
     ],
     ids=str,

@@ -37,7 +37,7 @@ def soon(items):
     return results
 
 
-@app.batch_task(size=int(os.environ.get("LARGE_SIZE", "1500")), wait=60)
+@app.batch_task(size=1500, wait=60)
 def large(items):
     return [len(items)] * len(items)
 

@@ -9,7 +9,7 @@ from contextlib import suppress
 
 import pytest
 
-from celeriac import Celeriac, chain, chord, group
+from celeriac import Celeriac, Task, chain, chord, group
 from celeriac.exceptions import BackendUnavailable, ImproperlyConfigured, TaskRevokedError
 from celeriac.model.ticks import TICK_HEADER
 from celeriac.testing import Sandbox
@@ -150,8 +150,16 @@ def test_a_call_during_a_run_gives_another_run_and_leaves_its_retry(app, sandbox
     assert seen == [1, 1, 2]
 
 
-def test_calls_that_others_depend_on_are_not_debounced(app, sandbox):
-    index, runs = define(app, sandbox)
+class OwnSending(Task):
+    """A worker sends the later steps of a workflow through this method."""
+
+    def apply_async(self, *args, **options):
+        return super().apply_async(*args, **options)
+
+
+@pytest.mark.parametrize("base", [Task, OwnSending])
+def test_calls_that_others_depend_on_are_not_debounced(app, sandbox, base):
+    index, runs = define(app, sandbox, base=base)
     index.delay(9)
     chain(index.si(1), index.si(1)).delay()
     group(index.si(1), index.si(1)).delay()
@@ -160,6 +168,12 @@ def test_calls_that_others_depend_on_are_not_debounced(app, sandbox):
     index.apply_async((1,), task_id="own")
     sandbox.advance(5)
     assert runs == [*[(0, 1)] * 9, (5, 9)]
+
+
+def test_an_eager_call_runs_at_once(app):
+    app.conf.task_always_eager = True
+    task = app.task(name="one", debounce=60, debounce_by=())(lambda number: number)
+    assert [task.delay(number).get() for number in (1, 2)] == [1, 2]
 
 
 def test_periodic_calls_are_debounced(app, sandbox):
