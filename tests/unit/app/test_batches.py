@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
+import sys
 import threading
 from dataclasses import dataclass
 
 import pydantic
 import pytest
 
-from celeriac import Celeriac, Task, chain, chord, shared_batch_task
+from celeriac import Celeriac, Task, chain, chord
 from celeriac.app.integration import Integration
 from celeriac.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
 from celeriac.testing import Sandbox
@@ -215,6 +217,15 @@ def test_an_integration_and_a_base_class_enclose_the_batch_once(app, sandbox):
     assert seen == ["base", "integration", [1, 2]]
 
 
-def test_a_shared_batch_task_belongs_to_the_current_app(sandbox):
-    store = shared_batch_task(name="shared.store", size=2, wait=1)(lambda items: [len(items)] * len(items))
+SHARED = """
+from celeriac import Celeriac, shared_batch_task
+from celeriac.testing import Sandbox
+
+store = shared_batch_task(name="store", size=2, wait=1)(lambda items: [len(items)] * len(items))
+with Sandbox(Celeriac(broker="memory://")):
     assert [result.get() for result in [store.delay(1), store.delay(2)]] == [2, 2]
+"""
+
+
+def test_a_shared_batch_task_belongs_to_the_current_app():
+    subprocess.run([sys.executable, "-c", SHARED], check=True)  # here it would join the apps of all later tests
