@@ -82,8 +82,8 @@ class BrokerLaneTests(BrokerTestBase):
         if not isinstance(self.broker, SupportsBacklog):
             pytest.skip(f"{self.facts.name} does not implement SupportsBacklog")
         change = Change(lambda each: act(each.message) if each.message.id in ids else "keep", makes_ready)
-        cursor, state = None, "delayed" if makes_ready else None
-        while (cursor := self.broker.backlog.change("q", state, cursor, 3, change).cursor) is not None:  # type: ignore[arg-type]
+        cursor, backlog = None, self.broker.backlog
+        while (cursor := backlog.change("q", "delayed" if makes_ready else None, cursor, 3, change).cursor) is not None:
             pass
 
     # ---------------------------------------------------------------- every broker
@@ -380,6 +380,7 @@ class BrokerLaneTests(BrokerTestBase):
         other: Any = self.open_broker()
         wakeup_fd = other.listen(["q"]) if isinstance(other, SupportsWakeup) else None
         self.needs(wakeup_fd is not None, "has no wakeup descriptor")
+        assert wakeup_fd is not None
 
         def is_quiet() -> bool:
             other.drain_wakeups()

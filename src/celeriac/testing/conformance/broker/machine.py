@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import ClassVar
 
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 from msgspec.structs import replace
 
 from celeriac.model.message import Ack, Bury, Claim, Message, Priority, Release, Settlement, Verdict
@@ -57,6 +57,12 @@ class BrokerMachine(RuleBasedStateMachine):
             self.broker.facts, suite.larger_goes_first, suite.unset_priority, suite.marks_unseen_redelivered
         )
         self._count = 0
+        self._uses_lanes = False
+
+    @initialize(uses_lanes=st.booleans())
+    def choose_lanes(self, uses_lanes: bool) -> None:
+        """Leave lanes out of some histories, where they would make the other sequences rare."""
+        self._uses_lanes = uses_lanes
 
     def teardown(self) -> None:
         """Take all remaining messages to check that none was lost, then close the broker."""
@@ -88,7 +94,7 @@ class BrokerMachine(RuleBasedStateMachine):
         return isinstance(self.broker, BrokerAdmin)
 
     def _has_lanes(self) -> bool:
-        return self.broker.facts.lanes == "ordered"
+        return self._uses_lanes and self.broker.facts.lanes == "ordered"
 
     def _message(self, queue: str, priority: Priority, far: bool) -> Message:
         self._count += 1
