@@ -63,6 +63,7 @@ def test_results_are_shared_with_celery_5_6_as_pickles(request, older, database,
     [
         ("integration/adapters/sql/test_worker.py", "psycopg2"),
         ("integration/adapters/sql/test_transactions.py", "psycopg2"),
+        ("integration/adapters/sql/test_lanes.py", "psycopg2"),
         ("integration/adapters/sql/test_results.py", "postgres or sqlite"),
         ("conformance/test_sql.py", "(QueuesOnPostgres or OnPsycopg2) and not process and not death"),
     ],

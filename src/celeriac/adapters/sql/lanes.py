@@ -51,13 +51,13 @@ _PLAN_SETTINGS = {"enable_sort": "off", "enable_seqscan": "off", "jit": "off", "
 _AT_LEVEL = "queue = :source AND precedence = :level"
 _EARLIER = "lane <= :after"
 _IN_LANES = f"{{table}} {{by_lane}} WHERE state = {IN_LANE} AND {_AT_LEVEL}"
-_FIRST = f"SELECT lane, lane_rank, id FROM {_IN_LANES} AND {{}} ORDER BY lane, lane_rank, id LIMIT 1".replace
+_HEADS, _FIRST = f"SELECT lane, lane_rank, id FROM {_IN_LANES}", "ORDER BY lane, lane_rank, id LIMIT 1"
 _STEPS = f"""(WITH RECURSIVE step AS (
-    ({_FIRST("{}", "{among}")})
-    UNION ALL SELECT found.* FROM step, LATERAL ({_FIRST("{}", "lane > step.lane AND {bound}")}) AS found
+    ({_HEADS} AND {{among}} {_FIRST})
+    UNION ALL SELECT found.* FROM step, LATERAL ({_HEADS} AND lane > step.lane AND {{bound}} {_FIRST}) AS found
 ) SELECT * FROM step)"""
 _NAMED = f"""SELECT found.* FROM unnest(CAST(:names AS text[])) AS listed(name),
-    LATERAL ({_FIRST("{}", "lane = listed.name")}) AS found"""
+    LATERAL ({_HEADS} AND lane = listed.name {_FIRST}) AS found"""
 _GROUPS = f"""SELECT * FROM (
     SELECT lane, lane_rank, min(id) AS id FROM {_IN_LANES} AND {{among}}
     GROUP BY state, queue, precedence, lane, lane_rank ORDER BY state, queue, precedence, lane, lane_rank {{limit}}
@@ -88,7 +88,7 @@ ARRAY(
 """
 
 
-class Turn(NamedTuple):
+class _Turn(NamedTuple):
     """A lane from which a message can be claimed."""
 
     name: str
@@ -96,14 +96,10 @@ class Turn(NamedTuple):
     """The one message that an ordered lane offers."""
 
 
-Take = Callable[[Mapping[Turn, int]], Sequence[Any]]
-"""Claims up to so many messages from each lane, and returns their rows."""
-
-
-def share_out(turns: Iterator[Turn], limit: int, take: Take) -> list[Any]:
+def _share_out(turns: Iterator[_Turn], limit: int, take: Callable[[Mapping[_Turn, int]], Sequence[Any]]) -> list[Any]:
     """Claim `limit` messages in equal shares from the next lanes. Return the rows, with the lanes interleaved."""
     taken: dict[str, list[Any]] = {}
-    unfinished: list[Turn] = []
+    unfinished: list[_Turn] = []
     while limit:
         serving = list(islice(turns, limit))
         taken |= {turn.name: [] for turn in serving if turn.name not in taken}
@@ -116,7 +112,8 @@ def share_out(turns: Iterator[Turn], limit: int, take: Take) -> list[Any]:
         for row in rows:
             taken.setdefault(row.lane or "", []).append(row)
         counts, limit = Counter(row.lane for row in rows), limit - len(rows)
-        counts[""] = len(rows) - sum(counts[turn.name] for turn in shares)  # an older release returns messages there
+        # The rest came from outside the lanes, where an older release also puts the messages that it makes ready.
+        counts[""] = len(rows) - sum(counts[turn.name] for turn in shares)
         unfinished = [
             turn for turn in serving if turn not in shares or (not turn.first_id and counts[turn.name] >= shares[turn])
         ]
@@ -124,7 +121,7 @@ def share_out(turns: Iterator[Turn], limit: int, take: Take) -> list[Any]:
     return [row for _, row in sorted(numbered, key=lambda each: each[0])]
 
 
-def _shares(turns: Sequence[Turn], limit: int) -> dict[Turn, int]:
+def _shares(turns: Sequence[_Turn], limit: int) -> dict[_Turn, int]:
     shares = dict.fromkeys(turns[:limit], 1)
     unordered = [turn for turn in shares if not turn.first_id]
     each, rest = divmod(limit - len(shares), len(unordered) or 1)
@@ -151,17 +148,17 @@ class _Walk:
         self.passed += not offers
         return offers
 
-    def turns(self, start: str, has_plain: bool) -> Iterator[Turn]:
+    def turns(self, start: str, has_plain: bool) -> Iterator[_Turn]:
         """Yield the lanes that offer a message. The messages without a lane have their turn before the first name."""
         for name, first_id in self._lanes:
             offers = self._offers(name, first_id)
             if has_plain and name <= start:
                 has_plain = False
-                yield Turn("")
+                yield _Turn("")
             if offers:
-                yield Turn(name, first_id)
+                yield _Turn(name, first_id)
         if has_plain:
-            yield Turn("")
+            yield _Turn("")
 
     def finish(self) -> bool:
         """Read the remaining lanes. Give up and return False once most of them offer a message."""
@@ -257,7 +254,7 @@ class LaneClaims:
         else:
             lanes = self._all(conn, values, start) if has_lanes else iter(())
         walk = _Walk(lanes, self.skipped)
-        rows = share_out(walk.turns(start, has_plain), values["limit"], partial(self._take, conn, values))
+        rows = _share_out(walk.turns(start, has_plain), values["limit"], partial(self._take, conn, values))
         if rows:
             self._last[key] = rows[-1].lane or ""
         if shortlist is None and walk.passed > PASSED_MAX and walk.finish():
@@ -290,10 +287,10 @@ class LaneClaims:
             shortlist.names.difference_update([name for name in some if heads.get(name, 0) == 0])
             yield from heads.items()
 
-    def _take(self, conn: sa.Connection, values: Row, shares: Mapping[Turn, int]) -> Sequence[Any]:
+    def _take(self, conn: sa.Connection, values: Row, shares: Mapping[_Turn, int]) -> Sequence[Any]:
         first_ids = [turn.first_id for turn in shares if turn.first_id]
         named = {turn.name: share for turn, share in shares.items() if turn.name and not turn.first_id}
-        values = values | {"first_ids": first_ids, "plain_share": shares.get(Turn(""), 0)}
+        values = values | {"first_ids": first_ids, "plain_share": shares.get(_Turn(""), 0)}
         if self._is_postgresql:
             return conn.execute(self._claim, values | {"names": list(named), "shares": list(named.values())}).all()
         ids = list(conn.scalars(self._firsts, values)) if first_ids else []
