@@ -192,8 +192,11 @@ def lane_text(name: str) -> bytes:
 
 
 def with_lane_entry(encoded: bytes, entry: bytes) -> bytes:
-    """Return the result of `encode_envelope` with an entry as described in ``lanes.lua``."""
-    return encoded.replace(b'], "body"', b'], "celeriac_lane": "%b", "body"' % entry, 1)
+    """Return the result of `encode_envelope` with an entry as described in ``lanes.lua``. Raises `BrokerRejected`."""
+    made = encoded.replace(b'], "body"', b'], "celeriac_lane": "%b", "body"' % entry, 1)
+    if not _lane_entry(made):
+        raise BrokerRejected("an unreadable message cannot be put into a lane; send it without one")
+    return made
 
 
 def _direct_route(queue: str) -> bytes:

@@ -316,8 +316,8 @@ class RedisClaims:
         held, tags, seen = self.owner.held, batch.tags, set()
         others: list[tuple[int, Settlement, HeldClaim]] = []
         for settlement in settlements:
-            receipt, follow_ups = settlement.receipt, settlement.follow_ups
-            position = 0
+            receipt = settlement.receipt
+            position, ordered = 0, None
             if receipt is not None:
                 key = receipt.key
                 claim = held.get(key)
@@ -331,16 +331,16 @@ class RedisClaims:
                 position = len(tags)
                 if type(settlement.verdict) is not Ack:
                     others.append((position, settlement, claim))
-                elif claim.ordered is not None:
-                    follow_ups = self._add_ordered_ack(batch, position, claim.ordered, follow_ups)
+                else:
+                    ordered = claim.ordered
             elif self._done_without_receipt and settlement in self._done_without_receipt:
                 continue
             elif isinstance(verdict := settlement.verdict, Bury) and verdict.message is not None:
                 batch.others.append(self._bury_acknowledged(verdict.message, verdict))
             if settlement.records:
                 self._add_records(batch, position, settlement.records)
-            if follow_ups:
-                self._add_follow_ups(batch, position, follow_ups)
+            if settlement.follow_ups or ordered is not None:
+                self._add_follow_ups(batch, position, settlement.follow_ups, ordered)
         for claim in self._unprocessed.values():
             tags.append(claim.tag)
             counts = claim.attempt - 1, claim.crashes, claim.history
@@ -385,33 +385,30 @@ class RedisClaims:
         envelope = _as_text(self._publisher.encode(message)[1])
         return 0, "B", step, message.queue, message.id, message.task, verdict.reason, about, 1, 0, envelope
 
-    def _add_ordered_ack(
-        self, batch: StepBatch, position: int, settled: Message, follow_ups: tuple[Message, ...]
-    ) -> tuple[Message, ...]:
-        """Free an ordered lane, or pass the place in it on to a retry. Return the other follow-ups."""
-        for at, message in enumerate(follow_ups):
-            if is_retry_in_lane(settled, message):
-                batch.others.append((position, "A", 0, settled.queue, _as_text(self._publisher.encode(message)[1])))
-                return follow_ups[:at] + follow_ups[at + 1 :]
-        batch.others.append((position, "A", 0, settled.queue))
-        return follow_ups
-
     def _add_records(self, batch: StepBatch, position: int, records: Sequence[Record]) -> None:
         if self._layout is None:
             raise StoreRejected("results are stored on another server; write the records to the result backend")
         for record in records:
             batch.add_record(position, *self._layout.args(record))
 
-    def _add_follow_ups(self, batch: StepBatch, position: int, messages: Sequence[Message]) -> None:
-        if len(messages) > 1 or messages[0].exchange:
+    def _add_follow_ups(
+        self, batch: StepBatch, position: int, messages: Sequence[Message], ordered: Message | None
+    ) -> None:
+        """Add follow-ups. `ordered` is the acknowledged message, if it frees a lane or leaves its place to a retry."""
+        if len(messages) > 1 or (messages and messages[0].exchange):
             messages, broadcasts = self._publisher.exchanges.fan_out(messages)
             batch.broadcasts += broadcasts
         for message in messages:
             batch.queues.add(message.queue)
-            if message.lane:
-                batch.others.append((position, "F", 0, message.queue, _as_text(self._publisher.encode(message)[1])))
-            else:
+            if not message.lane:
                 batch.follow_ups += (position, *self._publisher.encode(message))
+                continue
+            verdict = "F"
+            if ordered is not None and is_retry_in_lane(ordered, message):
+                verdict, ordered = "A", None
+            batch.others.append((position, verdict, 0, message.queue, _as_text(self._publisher.encode(message)[1])))
+        if ordered is not None:
+            batch.others.append((position, "A", 0, ordered.queue))
 
     # ---------------------------------------------------------------- replies
 

@@ -83,7 +83,9 @@ local function claim_round(position, step, list, turns, members, share)
   end
   examined = examined + math.max(#raws, #members)
   local away = claim(position, step, raws, entry_at)
-  in_chunks('HSET', OWN .. 'lanes-away:' .. queue, away)
+  if away[1] then
+    call_or_repair('HSET', OWN .. 'lanes-away:' .. queue, unpack(away))
+  end
   in_chunks('ZADD', turns, back)
   in_chunks('HDEL', ready, entries)
   in_chunks('ZREM', OWN .. 'lanes:' .. queue, fair)

@@ -25,9 +25,8 @@
 --   unsure      {position of a record, stored value, ...} flat: if there are any, nothing was settled or claimed
 --   due         {position in queues, time as text, ...} flat
 
+-- Each run creates the functions that it passes, so those that few steps need are included where they are used.
 --@include envelopes
---@include dead_letters
---@include records
 --@include wakeups
 --@include maxmemory
 
@@ -159,6 +158,7 @@ local claim_score = string.format('%d', now + math.max(300, lease * 3))
 -- is settled: the caller decodes that record and repeats the step.
 local unsure = {}
 if last_record > 1 then
+--@include records
   if RESULT_DB ~= BROKER_DB then
     redis.call('SELECT', RESULT_DB)
   end
@@ -242,6 +242,7 @@ for _, one in ipairs(others) do
     elseif verdict == 'P' then
       put_due(OWN, queue, step, raw, one[5])
     else
+--@include dead_letters
       bury(OWN, now, queue, step, raw, one[5], one[6], one[7], one[8], one[9], one[10])
     end
   end
@@ -277,6 +278,8 @@ if limit <= 0 then
     -- The lease must be renewed first, so make the caller poll again shortly.
     empty_inbox()
     due = {-1, '0'}
+  elseif request[11] > 0 and queues[1] then
+    due = {1, string.format('%.6f', now + 1)} -- this step may be the answer to the only wakeup for a lane
   end
   return {0, stale, runs, envelopes, cancelled, unsure, due, clock, bad_keys}
 end
