@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
+from itertools import cycle
 from pathlib import Path
 
 import pytest
@@ -41,6 +42,7 @@ def _ids(server: RedisServer) -> set[str]:
     with server.client() as client:
         found = b" ".join([*client.lrange("celery", 0, -1), *client.hvals("unacked")])
         found += b" ".join(client.zrange("celeriac:1:due:celery", 0, -1))
+        found += b" ".join(client.hvals("celeriac:1:lanes-ready:celery"))
         for key in client.keys("celeriac:1:inbox:*"):
             found += b" ".join(client.lrange(key, 0, -1))
     return {each.decode() for each in re.findall(rb"task-\d\d", found)}
@@ -67,7 +69,20 @@ def _releases_behind_others(broker: RedisBroker) -> None:
     broker.settle([Settlement(taken[2].receipt, Release())], None)
 
 
-@pytest.mark.parametrize("step", [_takes, _waits, _takes_what_is_due, _releases_behind_others])
+def _takes_from_lanes(broker: RedisBroker) -> None:
+    broker.take(_QUEUE, 3, 0.0)
+
+
+@pytest.mark.parametrize(
+    "step",
+    [
+        _takes,
+        _waits,
+        _takes_what_is_due,
+        _releases_behind_others,
+        pytest.param(_takes_from_lanes, marks=pytest.mark.proof),
+    ],
+)
 def test_a_claim_whose_beginning_is_carried_out_at_a_later_start_loses_no_message(
     server: RedisServer, step: Callable[[RedisBroker], None]
 ):
@@ -77,7 +92,13 @@ def test_a_claim_whose_beginning_is_carried_out_at_a_later_start_loses_no_messag
     sent = {f"task-{number:02}" for number in range(12)}
     with opener(make) as opened:
         broker = opened()
-        broker.publish([Message(each, "t", "celery", b"{}", b"[]") for each in sorted(sent)])
+        lanes = cycle("abc" if step is _takes_from_lanes else [""])
+        broker.publish(
+            [
+                Message(each, "t", "celery", b"{}", b"[]", lane=lane, ordered=lane == "b")
+                for each, lane in zip(sorted(sent), lanes, strict=False)
+            ]
+        )
         step(broker)
         server.kill()
     whole = _log(server).read_bytes()
