@@ -212,6 +212,8 @@ class RedisBroker:
         got: Sequence[Delivery] = self._take_buffered(queues, limit)
         if not got:
             got = self._step((), queues, limit).deliveries
+            if listener is not None:
+                listener.note_poll(was_futile=not got)
         elif listener is not None:
             listener.poll_soon()  # this call may be the answer to a wakeup for another list
         if not got and self._claims.owner.held:
@@ -283,6 +285,7 @@ class RedisBroker:
                 got = listener.drain()
                 if not got and self._should_poll(listener, queues):
                     got = list(self._step((), queues, limit).deliveries)
+                    listener.note_poll(was_futile=False)  # nothing else would poll soon
             got += listener.stop()
         except BaseException:
             got += listener.stop()

@@ -56,6 +56,8 @@ class RedisWakeupSubscriber:
         self._channels = [f"{keys.wakeup_channel}:{queue}" for queue in queues] + [keys.wakeup_channel] * bool(lists)
         self._register_at = 0.0 if lists else inf
         self.has_seen_lanes = False
+        self.is_lane_ready = False
+        """Set by a wakeup for a lane, and reset by the caller."""
         self._is_subscribed = False
         self._is_refused = False
         """Whether the server refused the subscription, so that the lists are only polled."""
@@ -129,7 +131,7 @@ class RedisWakeupSubscriber:
         self.conn.close()
 
     def was_notified(self) -> bool:
-        """Return whether a list or lane may have a new message, without blocking. Raises `StoreUnavailable`."""
+        """Return whether one of the lists may have a new message, without blocking. Raises `StoreUnavailable`."""
         notified = False
         while not self._is_refused and (reply := self.conn.receive(0.0)) is not NOTHING:
             notified = self._is_wakeup(reply) or notified
@@ -145,8 +147,8 @@ class RedisWakeupSubscriber:
             log.warning(_NO_WAKEUPS, error, extra={"action": "no_wakeups"})
             return True
         if reply[0] == b"message" and not reply[2]:
-            self.has_seen_lanes = True
-            return True
+            self.has_seen_lanes = self.is_lane_ready = True
+            return False
         # The wakeups that were sent before the subscription began are lost, so its confirmation counts as one.
         return reply[0] == b"subscribe" or (reply[0] == b"message" and reply[2] in self._lists)
 
@@ -161,6 +163,9 @@ _POLL_S = 1.0
 """Polling interval for paused queues and for lists without a blocked connection."""
 _POLL_ALL_S = 0.25
 """Polling interval if no list has a blocked connection."""
+_CALM_S = 0.1
+"""After a wakeup for a lane that another consumer has served, further ones wait this long for the caller's regular
+`needs_poll`. Otherwise every idle consumer would make a request for each message."""
 _REPLIES = 2
 
 
@@ -222,6 +227,7 @@ class RedisQueueListener:
         self._seen_error_epoch = claims.error_epoch
         self._limit = 1
         self._turn = 0
+        self._calm_until = 0.0
         self._polled_at = time.monotonic()
         self.is_listening = False
         self.poll_requested = False
@@ -241,6 +247,12 @@ class RedisQueueListener:
         self._polled_at = -inf
         if self._wakeup.has_seen_lanes:
             self.request_poll()
+
+    def note_poll(self, *, was_futile: bool) -> None:
+        """Record that the caller has polled, which answers the wakeups for lanes."""
+        if self._wakeup.is_lane_ready:
+            self._wakeup.is_lane_ready = False
+            self._calm_until = time.monotonic() + _CALM_S if was_futile else 0.0
 
     def wake(self) -> None:
         """Wake the waiting thread without requesting a poll. Thread-safe."""
@@ -376,6 +388,8 @@ class RedisQueueListener:
     def _read_wakeup(self) -> None:
         try:
             self.poll_requested = self._wakeup.was_notified() or self.poll_requested
+            if self._wakeup.is_lane_ready and time.monotonic() >= self._calm_until:
+                self.poll_requested = True
         except StoreUnavailable:
             # No need to unregister: the poller drops a closed descriptor.
             self._claims.error_epoch += 1
@@ -424,7 +438,7 @@ class RedisQueueListener:
         if not self.is_listening:
             return False
         now = time.monotonic()
-        if self._seen_error_epoch != self._claims.error_epoch:
+        if self._seen_error_epoch != self._claims.error_epoch or self._wakeup.is_lane_ready:
             return True
         for waiter in self._waiters.values():
             if waiter.is_armed:

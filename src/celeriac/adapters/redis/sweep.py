@@ -193,7 +193,6 @@ class _Work(NamedTuple):
     replies: int
     dead: list[str]
     gone: list[str]
-    laned: list[str]
 
 
 class RedisJanitor:
@@ -231,7 +230,6 @@ class RedisJanitor:
         self._restorer = Restorer(shared, keys, visibility_s)
         self._busy = threading.Lock()
         self._takeover_at = self._swept_at = self._dead_letters_at = 0.0
-        self._lane_cursors: dict[str, bytes] = {}
         self._batches = _BATCHES_MAX
         self._ends_at = 0.0
         self.is_janitor = False
@@ -268,7 +266,7 @@ class RedisJanitor:
     # ---------------------------------------------------------------- internals
 
     def _fetch_work(self) -> _Work | None:
-        """Run the janitor script and return the pending work, or None if another process is the janitor."""
+        """Run the janitor script and check some lanes. Return the pending work, or None if another is the janitor."""
         keys = self._keys
         outage = int(self._outage_s * 1000), int(self._lease_s * 1000) if time.monotonic() > self._new_until else 0
         response: list[Any] = self._shared.eval(
@@ -278,15 +276,17 @@ class RedisJanitor:
         )
         self._new_until = 0.0
         self.is_janitor, self.saw_parked = bool(response[0]), bool(response[2])
+        if response[3]:
+            self._run_part("check the lanes", partial(self._repair_lanes, _names(response[3])))
         if not self.is_janitor:
             self._cancellations.forget()
             pause_s = min(max(_TAKEOVER_PAUSE_MIN_S, response[1] / _TAKEOVERS_PER_S), _TAKEOVER_PAUSE_MAX_S)
             self._takeover_at = time.monotonic() + pause_s
             return None
-        overdue, cancelled, replies, dead, gone, laned, bad_keys = response[3:]
+        overdue, cancelled, replies, dead, gone, bad_keys = response[4:]
         if bad_keys:
             log_bad_keys(bad_keys)
-        return _Work(overdue, cancelled, replies, _names(dead), _names(gone), _names(laned))
+        return _Work(overdue, cancelled, replies, _names(dead), _names(gone))
 
     def _run_work(self, work: _Work) -> int:
         """Do the pending work and return the number of messages requeued.
@@ -299,8 +299,6 @@ class RedisJanitor:
             requeued += self._run_part("requeue the messages of a dead worker", partial(self._requeue_owner, owner))
         requeued += self._run_part("empty the inboxes of dead workers", partial(self._drain_inboxes, work))
         requeued += self._run_part("restore messages past the visibility timeout", partial(self._restore, work))
-        for queue in work.laned:
-            self._run_part("check the lanes of a queue", partial(self._repair_lanes, queue))
         self._run_part("remove expired cancellations", partial(self._expire_cancellations, work))
         self._run_part("remove abandoned reply lists", partial(self._expire_replies, work))
         self._run_part("remove old dead letters", self._expire_dead_letters)
@@ -335,12 +333,10 @@ class RedisJanitor:
             self._batches -= 1
         return requeued
 
-    def _repair_lanes(self, queue: str) -> int:
-        if time.monotonic() < self._ends_at:
-            keys, start = self._keys, self._lane_cursors.pop(queue, b"-")
-            names = [keys.own_prefix, keys.unacked, *keys.turns(queue)]
-            if (start := self._shared.eval(script("repair_lanes"), names, [queue, start, _LANES_MAX])) != b"-":
-                self._lane_cursors[queue] = start
+    def _repair_lanes(self, queues: Sequence[str]) -> int:
+        keys, repair = self._keys, script("repair_lanes")
+        calls = [repair.command([keys.own_prefix, keys.unacked, *keys.turns(one)], [one, _LANES_MAX]) for one in queues]
+        check_replies(self._shared.run(calls))
         return 0
 
     def _expire_cancellations(self, work: _Work) -> int:

@@ -12,6 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from celeriac import Exchange, Queue
+from celeriac.adapters.redis import consumer
 from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.model.entities import Entities
 from celeriac.model.errors import BrokerRejected, BrokerUnavailable
@@ -168,6 +169,23 @@ def test_a_listener_learns_of_a_message_in_a_lane(make_redis, redis_url, open_br
     eventually(lambda: "a0" in received(taker, polls=is_refused), 10)
 
 
+def test_a_listener_that_was_woken_in_vain_leaves_the_next_wakeups_to_its_regular_poll(open_broker, monkeypatch):
+    monkeypatch.setattr(consumer, "_CALM_S", 3600.0)
+    winner, loser = open_broker(), open_broker()
+    wakeup_fd = loser.listen(Q)
+
+    def is_woken_by(name: str) -> bool:
+        winner.publish([message(name)])
+        assert select.select([wakeup_fd], [], [], 20)[0]
+        return loser.drain_wakeups()
+
+    assert is_woken_by("a0")
+    assert (drain(winner), drain(loser), loser.has_changed()) == (["a0"], [], False)
+    assert not is_woken_by("a1")
+    assert (loser.has_changed(), drain(loser), loser.has_changed()) == (True, ["a1"], False)
+    assert is_woken_by("a2")
+
+
 # ------------------------------------------------------------------------------------------------------------ faults
 
 
@@ -266,10 +284,15 @@ def test_a_lane_goes_on_after_its_first_message_was_taken_away(open_broker, outs
     eventually(lambda: found.extend(drain(broker)) or len(found) == len(expected), 5)
     assert found == expected
     broker.sweep()
-    assert not [key for pattern in ("lanes*", "turns:*", "laned") for key in outside.keys(OWN + pattern)]
+    assert not [
+        key for pattern in ("lanes*", "turns:*", "laned", "laned:cursor:*") for key in outside.keys(OWN + pattern)
+    ]
 
 
-def test_the_janitor_reaches_every_lane_and_frees_none_that_is_held(open_broker, outside):
+@pytest.mark.parametrize("janitor", ["this process", "a release without lanes"])
+def test_sweeps_reach_every_lane_and_free_none_that_is_held(open_broker, outside, janitor):
+    if janitor != "this process":
+        outside.set(OWN + "janitor", "other", ex=59)
     broker = open_broker(lease_s=600.0)
     broker.publish([message(f"{lane}-{n}", f"l{lane:03}", ordered=True) for lane in range(250) for n in range(2)])
     held, eta_at = broker.take(Q, 250, 0.0), time.time() + 3600
