@@ -59,6 +59,9 @@ def waiting(app):
     [
         (None, {}, "encryption_keys is empty"),
         (OTHER, {}, "expected a list"),
+        (OTHER.encode(), {}, "expected a list"),
+        ({"new": OTHER}, {}, "expected a list"),
+        ((OTHER.encode(), bytearray(OTHER.encode()[:-4])), {}, "item 1"),
         ([OTHER, OTHER[:-4]], {}, "item 1 is not 32 bytes"),
         ([None], {}, "item 0"),
         ([OTHER + "é"], {}, "item 0"),
