@@ -23,6 +23,8 @@ from celeriac.wire.serialization.serializers import JSON
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
 
+_ERROR_POLLS_MAX = 5
+
 
 def add_built_in_tasks(app: Celeriac) -> None:
     """Register the built-in tasks with an app."""
@@ -131,6 +133,8 @@ def _notify(self: Task[Any, Any], value: Any = None, has_failed: bool = False) -
     task_id, name, attempt = self.request.get(CALLER_HEADER)
     if has_failed and isinstance(value, str):
         error = self.app.AsyncResult(value).result if self.app.result_consumer.keeps_results() else None
+        if error is None and self.request.retries < _ERROR_POLLS_MAX:  # Celery stores that of a chord's body later
+            raise self.retry(countdown=1)
         error = error if isinstance(error, BaseException) else TaskError(f"task {value} has failed")
         value = caught_error_record(error, JSON.dumps)
     try:

@@ -25,6 +25,7 @@ from celeriac.client.protocols import TaskLike
 from celeriac.core import durable as rules
 from celeriac.core.durable import Admission, Claimant, Journal, OpenStep, Payload, RecordedStep, StepKind, Wait
 from celeriac.core.execute import raised_outcome
+from celeriac.core.lanes import LANE_HEADER, ORDER
 from celeriac.core.prepare import prepare_retry
 from celeriac.execution.chords import retry_backend_call
 from celeriac.execution.coroutine_interrupts import unwrap_interrupt
@@ -249,19 +250,17 @@ class DurableRun:
         suspension.messages = (self._continuation(ticket, delay_s) if delay_s else wakeup, *sent)
 
     def _continuation(self, ticket: str, delay_s: float) -> Message:
-        fields = amend_fields(self._fields, self._run.context)
-        fields = replace(fields, expires=None, headers={**fields.headers, TICKET_HEADER: ticket})
-        serializer, options = by_content_type(fields.content_type).name, {"countdown": delay_s}
-        call = prepare_retry(
-            fields, self.task.app.router(), serializer, options, fields.args, fields.kwargs, self._clock.wall()
-        )
-        properties = {**call.properties, COPY_PROPERTY: new_id()}
-        call = with_retry_lane(
-            self.task.policy, replace(call, retries=fields.retries, properties=properties), fields.lane
-        )
-        if (hidden := ALL_HIDDEN if hides_all(fields) else self.task.policy.hidden) is not None:
+        task, fields = self.task, amend_fields(self._fields, self._run.context)
+        headers, lane = {**fields.headers, TICKET_HEADER: ticket}, fields.lane
+        if lane.startswith(ORDER):  # from a sender that does not know the task; a wakeup would wait behind its timer
+            headers, lane = {name: value for name, value in headers.items() if name != LANE_HEADER}, ""
+        fields, serializer = replace(fields, expires=None, headers=headers), by_content_type(fields.content_type).name
+        router, now = task.app.router(), self._clock.wall()
+        call = prepare_retry(fields, router, serializer, {"countdown": delay_s}, fields.args, fields.kwargs, now)
+        call = replace(call, retries=fields.retries, properties={**call.properties, COPY_PROPERTY: new_id()})
+        if (hidden := ALL_HIDDEN if hides_all(fields) else task.policy.hidden) is not None:
             call = with_hidden(hidden, call)
-        return encode_call(call, app_serializer(self.task.app.conf, serializer))
+        return encode_call(with_retry_lane(task.policy, call, lane), app_serializer(task.app.conf, serializer))
 
     # Writing
 
@@ -283,6 +282,7 @@ class DurableRun:
             def apply(journal: Journal) -> Journal:
                 if journal.token != self._token:
                     raise _TakenOver
+                self._stored.read_pages()  # a write whose reply was lost may have made one
                 for name, begun in cursors.items():
                     journal = rules.with_open_step(journal, name, begun)
                 for change in changes:
@@ -291,7 +291,6 @@ class DurableRun:
 
             try:
                 retry_backend_call(partial(self._stored.change, apply))
-                retry_backend_call(self._stored.read_pages)  # a write whose reply was lost may have made one
             except (_TakenOver, JournalLost):
                 self._release("another run has taken the task over")
             except BackendUnavailable as error:
@@ -301,7 +300,7 @@ class DurableRun:
                 self._fail(EncodeError, ", ".join(self._running), f"the state store has refused the journal: {error}")
             del self._changes[: len(changes)]
             for name in (name for name, begun in cursors.items() if self._cursors.get(name) is begun):
-                del self._cursors[name]
+                self._cursors.pop(name, None)
             self._saved_at = self._clock.monotonic()
 
     def _release(self, reason: str) -> NoReturn:
@@ -353,7 +352,7 @@ class DurableRun:
             self._fail(DecodeError, name, f"it was recorded by durable.{known.kind}; give durable.{kind} another name")
         # The error of another thread or asyncio task may still be on its way out of the body.
         for failed, (raised_in, failed_kind, started_at, error) in [*self._raised.items()]:
-            if (is_body or raised_in == caller) and self._raised.pop(failed, None):
+            if (is_body or raised_in == caller) and self._raised.pop(failed, None) is not None:
                 payload = self._encode(failed, caught_error_record(error, self._stored.encode))
                 self._add(failed, RecordedStep(failed_kind, started_at, self._clock.wall(), "error", payload))
         return name not in steps
@@ -455,7 +454,9 @@ class DurableRun:
         return self._decode(name, step.payload, convert)
 
     def _add(self, name: str, step: RecordedStep) -> None:
-        self._changes.append(partial(rules.with_step, name=name, step=step))
+        self._changes.append(
+            lambda journal: journal if self.is_recorded(name) else rules.with_step(journal, name, step)
+        )
         self.new_steps.append((name, step.ended_at - step.started_at))
         self._progress()
 

@@ -137,7 +137,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             else:
                 value = app.integration.perform(self, partial(self.run, *args, **kwargs))
             if self.durable and type(value) is CoroutineType:  # its steps have to find this task
-                return cast("C", awaited_in(Run(self, run.context), value))
+                return cast("C", awaited_in(Run(self, run.context), cast("Any", value)))
             return value
         except vars(self).get("_autoretry_for", ()) as exc:
             again = self._retry_automatically(exc)  # raises `exc`, unless a test has replaced `retry`

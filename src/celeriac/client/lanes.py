@@ -38,6 +38,8 @@ def with_lane(producer: MessageProducer | None, policy: TaskPolicy, call: Call, 
         lane = own if option is None else _lane_of_key(policy, option, options[option])
     except TypeError as exc:
         raise TypeError(f"task {call.task}: {exc}") from None
+    if policy.is_durable and lane.startswith(ORDER):
+        raise ValueError(f"task {call.task}: order_key cannot go with durable=True, because a suspension ends its turn")
     if own and lane != own:
         raise ValueError(f"task {call.task}: {option} is not the key that its arguments give; leave it out")
     if producer is not None:

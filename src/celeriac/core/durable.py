@@ -1,6 +1,6 @@
 """The journal of a durable task, and its transitions.
 
-Every transition can be applied twice, because the reply to a write may be lost. Three rules keep exactly one message of
+A transition may be applied twice, because the reply to a write may be lost. Three rules keep exactly one message of
 a task alive, without a transaction between the broker and the journal:
 
 - A message that has written a wait never runs the body again. If it is delivered again, it only repeats its follow-ups.
@@ -166,8 +166,6 @@ def claimed(journal: Journal, message: Claimant, token: str) -> Journal:
 
 def with_step(journal: Journal, name: str, step: RecordedStep) -> Journal:
     """Record a step. For a wait that has timed out, an event that has come meanwhile wins."""
-    if name in journal.steps:
-        return journal
     events = journal.events
     if step.kind in ("wait_for", "call") and name in events:
         if step.outcome == "timeout":

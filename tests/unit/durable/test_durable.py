@@ -615,6 +615,17 @@ def test_a_step_that_no_longer_fits_fails_the_task_until_the_code_is_fixed(app, 
     assert app.AsyncResult(result.id).get() == "text"
 
 
+def test_the_timer_of_a_finished_task_runs_nothing_after_the_option_is_removed(app, sandbox, did):
+    task = app.task(durable=True, name="task")(lambda: did("body") or durable.wait_for("go"))
+    result = task.delay()
+    sandbox.drain()
+    result.notify("go")
+    result.get()
+    task.durable = False
+    sandbox.advance("1 day")
+    assert did == ["body", "body"]
+
+
 def test_an_event_that_does_not_fit_can_be_replaced(app, sandbox):
     result = app.task(durable=True, name="task")(lambda: durable.wait_for("go", Receipt).number).delay()
     assert result.notify("go", "text")

@@ -49,6 +49,7 @@ from celeriac.model import states
 from celeriac.model.blobs import BLOB
 from celeriac.model.call import RequestFields
 from celeriac.model.context import TASK_SCOPED, Run, context_of, enter_run, leave_run
+from celeriac.model.durable import COPY_PROPERTY
 from celeriac.model.errors import (
     BackendError,
     BackendRejected,
@@ -305,7 +306,8 @@ def _begin(
     run.propagates, run.log = env.propagates, log
     ignored = policy.ignore_result if fields.ignore_result is None else fields.ignore_result
     builder = OutcomeBuilder(env, run, policy, fields, ignored or env.results.is_disabled, slot.wants_summary)
-    if policy.is_durable and (instead := _open_journal(tasks, builder, final_state)) is not None:
+    has_journal = policy.is_durable or COPY_PROPERTY in fields.properties  # timers outlive the removal of the option
+    if has_journal and (instead := _open_journal(tasks, builder, final_state)) is not None:
         return instead
     if any(map(get_receivers, RUN_SIGNALS)) and (policy.batch is None or policy.batch.sends_signals):
         builder.signals = RunSignals(run, fields)

@@ -436,7 +436,9 @@ class Node:
                 confirm.append(receipt)
             verdict = item.verdict
             if type(verdict) is Bury and verdict.failed and not isinstance(self._context.broker, SupportsFailures):
-                verdict = Ack()
+                policy = None if item.head is None else self._state.tasks.get(item.head.task)
+                # A durable task has to be resumed where it has failed, so it becomes a dead letter instead.
+                verdict = replace(verdict, failed=False) if policy is not None and policy.is_durable else Ack()
             settlements.append(Settlement(receipt, verdict, records, item.follow_ups, item.obsolete_keys, item.head))
         self._consumer.settle(settlements, confirm)
 

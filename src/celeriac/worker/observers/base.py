@@ -8,6 +8,7 @@ from collections.abc import Collection, Sequence
 from celeriac.core.engine.effects import FinalState, InterruptJob, SettleItem
 from celeriac.core.engine.events import StopRequested
 from celeriac.core.engine.state import InFlightJob
+from celeriac.model.durable import COPY_BYTES
 from celeriac.model.message import Delivery, Head, Release
 from celeriac.model.states import FAILURE, RETRY, SKIPPED
 from celeriac.pools.pool import ChildExit
@@ -132,7 +133,8 @@ class Observers:
         if head is not None and head.id in self._set_aside:
             self._set_aside.remove(head.id)
             return
-        self.tell(self.watching, "on_received", delivery, head)
+        if COPY_BYTES not in delivery.message.properties:  # the timer of a durable task may arrive after its end
+            self.tell(self.watching, "on_received", delivery, head)
 
     def started(self, seen: Sequence[tuple[int, int, float]]) -> None:
         """Report jobs that were seen running, given as (child, job number, monotonic time)."""

@@ -27,7 +27,6 @@ from celeriac.history.writer import HistoryWriter
 from celeriac.logs.errors import log_server_error
 from celeriac.model.call import RequestFields
 from celeriac.model.derived_ids import is_derived
-from celeriac.model.durable import COPY_BYTES
 from celeriac.model.errors import CeleriacError, ImproperlyConfigured
 from celeriac.model.inspection import decode_log
 from celeriac.model.message import Bury, Delivery, Head, Message, Release
@@ -98,8 +97,7 @@ class HistoryRecorder(NodeObserver):
 
     def on_received(self, delivery: Delivery, head: Head | None) -> None:
         """Remember a task of a workflow until it ends or the next write."""
-        # The timer of a durable task may arrive after the end of its workflow.
-        if head is not None and (head.linked or head.group) and COPY_BYTES not in delivery.message.properties:
+        if head is not None and (head.linked or head.group):
             self._held[head.id] = (time.time(), head, delivery.message)
 
     def on_started(self, job: InFlightJob, pid: int | None, at: float) -> None:

@@ -1,0 +1,176 @@
+"""Durable tasks on real workers and servers."""
+
+from __future__ import annotations
+
+import os
+import runpy
+import shutil
+import signal
+from contextlib import suppress
+from types import SimpleNamespace
+
+import pytest
+
+from celeriac import group
+from celeriac.client.journals import read_journal
+from support.databases import new_url
+from support.paths import APPS, celery_python
+from support.waiting import SCALE, eventually
+from support.workers import Worker, lines
+
+WAIT_S = 30 * SCALE
+PROOF = pytest.mark.proof
+
+
+@pytest.fixture
+def store():
+    return "sqlite"
+
+
+@pytest.fixture
+def cluster(store, tmp_path, monkeypatch, request):
+    """The tasks of `durable_jobs`, and a function that starts a worker for them."""
+    if store in ("redis", "rabbit"):
+        broker, backend = request.getfixturevalue(f"{store}_url"), request.getfixturevalue("redis_url")
+        monkeypatch.setenv("STATE_BACKEND", backend)
+    else:
+        broker = backend = new_url(request, store, tmp_path)
+    monkeypatch.setenv("CELERY_BROKER_URL", broker)
+    monkeypatch.setenv("CELERY_RESULT_BACKEND", backend)
+    jobs = SimpleNamespace(**runpy.run_path(shutil.copy(APPS / "durable_jobs.py", tmp_path), run_name="durable_jobs"))
+    workers = []
+
+    def start(*options):
+        workers.append(Worker(tmp_path, "-c", "2", "-n", f"w{len(workers)}", *options, app="durable_jobs"))
+        return workers[-1].ready()
+
+    yield jobs, start
+    for worker in workers:
+        worker.kill_all()
+    jobs.app.close()
+
+
+def waits_at(jobs, result, name):
+    def is_there():
+        journal = read_journal(jobs.app, result.id)
+        return journal and journal.wait and journal.wait.name == name
+
+    eventually(is_there, WAIT_S)
+
+
+@pytest.mark.parametrize(
+    ("store", "pool"),
+    [
+        ("sqlite", "prefork"),
+        ("redis", "threads"),
+        ("postgres", "asyncio"),
+        ("rabbit", "prefork"),
+        *(
+            pytest.param(*each, marks=PROOF)
+            for each in [("mariadb", "prefork"), ("sqlite", "solo"), ("redis", "gevent")]
+        ),
+    ],
+)
+def test_a_task_survives_a_kill_a_restart_and_a_failure_without_repeating_a_step(cluster, pool, tmp_path):
+    jobs, start = cluster
+    worker, results = start("-P", pool), {}
+    for task in (jobs.order, jobs.async_order):  # one by one, because a kill may hit the other's process
+        results[task.name] = (task.s(task.name) | jobs.write.s(task.name)).delay()
+        waits_at(jobs, results[task.name].parent, "approval")
+    assert worker.stop() == 0
+    assert all(result.parent.notify("approval", "approved") for result in results.values())
+    start("-P", pool)
+    for result in results.values():
+        assert isinstance(result.get(WAIT_S, propagate=False), KeyError)
+        eventually(lambda result=result: jobs.app.operations.failures.retry(result.parent.id).count, WAIT_S)
+    for name, result in results.items():
+        eventually(lambda result=result: jobs.app.AsyncResult(result.id).successful(), WAIT_S)
+        assert lines(tmp_path / name) == ["first", "dies", "dies", "label", "label", "fails", "fails", "approved 2"]
+
+
+def test_a_stopping_worker_suspends_a_loop_after_its_item_and_the_history_says_so(cluster, tmp_path):
+    jobs, start = cluster
+    old, result = start(), jobs.items.delay("items")
+    eventually(lambda: lines(tmp_path / "items") == ["0", "1"], WAIT_S)
+    new = start()
+    assert old.stop() == 0
+    result.get(WAIT_S)
+    assert new.stop() == 0
+    assert lines(tmp_path / "items") == ["0", "1", "2", "3"]
+    runs = jobs.app.history.runs(result.id)
+    assert [(run.state, [name for name, _ in run.durable_steps]) for run in runs] == [
+        ("SUSPENDED", []),
+        ("SUCCESS", ["items"]),
+    ]
+
+
+def test_waiting_holds_no_permit_and_counts_against_no_time_limit(cluster, tmp_path):
+    jobs, start = cluster
+    start()
+    results, slow = [jobs.limited.delay("limited") for _ in range(3)], jobs.slow.delay("slow")
+    for result in results:
+        waits_at(jobs, result, "go")
+    assert [result.notify("go", 1) and result.get(WAIT_S) for result in results] == [1, 1, 1]
+    assert (slow.get(WAIT_S), lines(tmp_path / "slow")) == ("SoftTimeLimitExceeded", ["gate"])
+
+
+@pytest.mark.parametrize("store", ["redis"])
+def test_a_frozen_run_that_wakes_after_the_end_starts_no_further_step(cluster, tmp_path):
+    jobs, start = cluster
+    lease = ("--", f"worker_lease_s={SCALE}")
+    frozen, result = start(*lease), (jobs.gated.s("gated") | jobs.write.s("gated")).delay()
+    eventually(lambda: lines(tmp_path / "gated") == ["first", "gate"], WAIT_S)
+    pids, children = frozen.tree(), frozen.children
+    for pid in pids:
+        os.kill(pid, signal.SIGSTOP)
+    (tmp_path / "gated.open").touch()
+    start(*lease)
+    result.get(WAIT_S)
+    for pid in children:  # without their node, which would stop them
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGCONT)
+    eventually(lambda: "taken the task over" in frozen.output(), WAIT_S)
+    assert lines(tmp_path / "gated") == ["first", "gate", "gate", "last", "last"]
+
+
+@pytest.mark.parametrize("store", ["sqlite"])
+def test_a_step_is_recorded_after_an_outage_of_the_store_and_the_body_sees_no_error(
+    make_redis, monkeypatch, cluster, tmp_path
+):
+    jobs, start = cluster
+    server = make_redis({"appendonly": "yes", "appendfsync": "always"})
+    monkeypatch.setenv("STATE_BACKEND", server.url())
+    worker, result = start(), jobs.gated.delay("gated")
+    eventually(lambda: lines(tmp_path / "gated") == ["first", "gate"], WAIT_S)
+    server.stop()
+    (tmp_path / "gated.open").touch()
+    eventually(lambda: "trying again" in worker.output(), WAIT_S)
+    server.start()
+    assert (result.get(WAIT_S), lines(tmp_path / "gated")) == ("last", ["first", "gate", "last"])
+
+
+THEIR_TASKS = """
+from celery import Celery
+
+app = Celery("theirs")
+
+@app.task(name="divide")
+def divide(x, y):
+    return x / y
+"""
+
+
+@pytest.mark.skipif(celery_python() is None, reason="real Celery is not installed (.ci/celery-venv)")
+@pytest.mark.parametrize("store", ["redis"])
+def test_the_tasks_of_a_call_may_run_on_celerys_workers(cluster, tmp_path):
+    jobs, start = cluster
+    (tmp_path / "theirs.py").write_text(THEIR_TASKS)
+    options = ("-P", "solo", "-Q", "theirs", "--without-mingle", "--without-gossip")
+    theirs = Worker(tmp_path, *options, program=("-m", "celery", "-A", "theirs"), python=str(celery_python()))
+    try:
+        start()
+        good, bad = (jobs.app.signature("divide", (1, y), queue="theirs") for y in (2, 0))
+        results = [jobs.caller.delay(each) for each in (good, bad, group(good, good), group(good, bad))]
+        assert [each.get(WAIT_S) for each in results] == [0.5, "ZeroDivisionError", [0.5, 0.5], "ChordError"]
+    finally:
+        theirs.kill_all()

@@ -1,0 +1,113 @@
+"""Durable tasks. The addresses come from the environment, and the steps note their work in files."""
+
+import asyncio
+import os
+import signal
+import time
+from pathlib import Path
+
+from celeriac import Celeriac, durable, group
+
+app = Celeriac("durable_jobs")
+app.conf.update(state_backend=os.environ.get("STATE_BACKEND"), task_keep_failures=False)
+
+
+def note(file, text):
+    with Path(file).open("a") as opened:
+        opened.write(f"{text}\n")
+    return text
+
+
+def is_first(name):
+    try:
+        Path(name).touch(exist_ok=False)
+    except FileExistsError:
+        return False
+    return True
+
+
+def die_once(file):
+    note(file, "dies")
+    if is_first(f"{file}.died"):
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+def fail_once(file):
+    note(file, "fails")
+    if is_first(f"{file}.failed"):
+        raise KeyError(file)
+
+
+def gate(file):
+    note(file, "gate")
+    while not Path(f"{file}.open").exists():
+        time.sleep(0.01)
+
+
+@app.task
+def write(value, file):
+    return note(file, value)
+
+
+@app.task(durable=True)
+def order(file):
+    durable.step("first", note, file, "first")
+    durable.step("dies", die_once, file)
+    answer = durable.wait_for("approval", str, timeout=3600)
+    durable.sleep("nap", 0.1)
+    labels = durable.call("labels", group(write.s("label", file) for _ in range(2)))
+    durable.step("fails", fail_once, file)
+    return f"{answer} {len(labels)}"
+
+
+@app.task(durable=True)
+async def async_order(file):
+    await durable.astep("first", asyncio.to_thread, note, file, "first")
+    await durable.astep("dies", asyncio.to_thread, die_once, file)
+    answer = await durable.await_for("approval", str, timeout=3600)
+    await durable.asleep("nap", 0.1)
+    labels = await durable.acall("labels", group(write.s("label", file) for _ in range(2)))
+    await durable.astep("fails", asyncio.to_thread, fail_once, file)
+    return f"{answer} {len(labels)}"
+
+
+@app.task(durable=True)
+def gated(file):
+    durable.step("first", note, file, "first")
+    durable.step("gate", gate, file)
+    return durable.step("last", note, file, "last")
+
+
+@app.task(durable=True, bind=True)
+def items(self, file):
+    def each(last):
+        for number in range(last or 0, 4):
+            note(file, number)
+            while number == 1 and not self.request.is_stopping:
+                time.sleep(0.01)
+            yield number + 1
+
+    durable.loop("items", each)
+
+
+@app.task(durable=True, soft_time_limit=0.3, time_limit=60)
+def slow(file):
+    try:
+        durable.step("gate", gate, file)
+    except Exception as error:
+        durable.sleep("nap", 0.5)
+        return type(error).__name__
+
+
+@app.task(durable=True)
+def caller(signature):
+    try:
+        return durable.call("child", app.signature(signature))
+    except Exception as error:
+        return type(error).__name__
+
+
+@app.task(durable=True, max_concurrency=1, fair_by="file")
+def limited(file):
+    durable.step("first", note, file, "first")
+    return durable.wait_for("go")

@@ -1,0 +1,56 @@
+"""Durable calls keep the types of their functions and signatures."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator
+from datetime import timedelta
+from typing import Any
+
+from typing_extensions import assert_type
+
+from celeriac import Celeriac, durable, group
+
+app = Celeriac("typing")
+
+
+@app.task
+def label(parcel: int) -> str:
+    return str(parcel)
+
+
+def charge(order_id: int) -> float:
+    return order_id
+
+
+async def acharge(order_id: int) -> float:
+    return order_id
+
+
+def lines(after: int | None, name: str) -> Iterator[int]:
+    yield after or len(name)
+
+
+async def alines(after: int | None, name: str) -> AsyncIterator[int]:
+    yield after or len(name)
+
+
+@app.task(durable=True)
+def blocking() -> None:
+    assert_type(durable.step("a", charge, 1), float)
+    assert_type(durable.wait_for("b", bytes, timeout=timedelta(days=1)), bytes)
+    assert_type(durable.wait_for("c"), Any)
+    assert_type(durable.call("d", label.s(1)), str)
+    assert_type(durable.call("e", group(label.s(n) for n in range(2))), list[str])
+    durable.loop("f", lines, "text")
+
+
+@app.task(durable=True)
+async def awaiting() -> None:
+    assert_type(await durable.astep("a", acharge, 1), float)
+    assert_type(await durable.await_for("b", bytes), bytes)
+    assert_type(await durable.acall("d", label.s(1)), str)
+    await durable.aloop("f", alines, "text")
+
+
+assert_type(blocking.delay().notify("b", b""), bool)
+durable.step("a", charge, "text")  # E: [arg-type]

@@ -1,0 +1,151 @@
+"""Runs of durable tasks that have lost their lease, and writes that lose a race or their reply."""
+
+import itertools
+
+import pytest
+
+from celeriac import Celeriac, durable
+from celeriac.exceptions import BackendUnavailable
+from celeriac.model.message import Release
+from celeriac.testing import Sandbox
+from celeriac.testing.waiting import SandboxBackend
+from celeriac.wire.ipc import JobFrame
+from celeriac.worker.child.execute import JobSlot
+from celeriac.worker.child.main import make_env
+
+KEY = "MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY="
+
+
+@pytest.fixture
+def app():
+    made = Celeriac("shop", broker="memory://", backend="memory://")
+    yield made
+    made.close()
+
+
+def run_without_lease(sandbox, sent):
+    """Run a message as a worker does whose outcome the broker will drop."""
+    app = sandbox.app
+    env = make_env(app.worker_config(), app.tasks, lambda: False, sandbox.clock)
+    return JobSlot(app.tasks, env).perform(JobFrame(1, 0, sent.message, 1, 0, None))
+
+
+def make_order(app, did):
+    child = app.task(name="child")(lambda: did.append("child"))
+    after = app.task(name="after")(did.append)
+
+    @app.task(durable=True)
+    def order():
+        durable.step("a", lambda: did.append("a") or "x" * 5000)
+        try:
+            value = durable.wait_for("go", timeout=10)
+        except durable.WaitTimeout:
+            value = "timeout"
+        durable.call("child", child.s())
+        durable.step("b", did.append, "b")
+        return value
+
+    return order.s().set(task_id="id") | after.s()
+
+
+@pytest.mark.parametrize("turns", range(0, 30, 2))
+@pytest.mark.parametrize("message", [0, -1])
+def test_a_run_that_was_frozen_before_its_start_loses_nothing_whenever_it_wakes(app, turns, message):
+    did = []
+    with Sandbox(app) as sandbox:
+        make_order(app, did).delay()
+        app.AsyncResult("id").notify("go", "event")
+        polls = itertools.count()
+        sandbox.run_until(lambda: [True] * (next(polls) >= turns), 1, None)
+        run_without_lease(sandbox, [each for each in sandbox.sent if each.id == "id"][message])
+        sandbox.advance("1 day")
+    assert did == ["a", "child", "b", "event"]
+
+
+def test_a_run_that_is_taken_over_starts_no_further_step_and_releases_its_message(app):
+    did, outcomes = [], []
+
+    def slow():
+        did.append("slow")
+        if len(did) == 1:
+            sandbox.clock.move_to(30)
+            outcomes.append(run_without_lease(sandbox, sandbox.sent[0]))
+
+    @app.task(durable=True)
+    def task():
+        try:
+            durable.step("slow", slow)
+        except BaseException:
+            durable.step("handler", did.append, "handler")
+        return durable.step("next", lambda: did.append("next") or 7)
+
+    with Sandbox(app) as sandbox:
+        result = task.delay()
+        sandbox.drain()
+        assert [run.state for run in sandbox.ran] == ["REJECTED"]
+        assert not isinstance(outcomes[0].verdict, Release)
+        assert (result.get(), sandbox.clock.monotonic()) == (7, pytest.approx(90, abs=0.1))
+    assert did == ["slow", "slow", "next"]
+
+
+@pytest.mark.parametrize("write", range(1, 12))
+@pytest.mark.parametrize("fault", ["lost reply", "event first", "event first and lost reply"])
+def test_each_write_survives_an_event_before_it_and_the_loss_of_its_reply(app, monkeypatch, write, fault):
+    did, won, writes, original = [], [], itertools.count(1), SandboxBackend.compare_and_set
+
+    def compare_and_set(store, *args):
+        number = next(writes)
+        if number == write and "event" in fault:
+            won.append(app.AsyncResult("id").notify("go", "event"))
+        is_written = original(store, *args)
+        if is_written and number >= write and "lost" in fault and "lost" not in won and len(won) == ("event" in fault):
+            won.append("lost")
+            raise BackendUnavailable("the reply was lost")
+        return is_written
+
+    monkeypatch.setattr(SandboxBackend, "compare_and_set", compare_and_set)
+    with Sandbox(app, schedules=False) as sandbox:
+        make_order(app, did).delay()
+        sandbox.advance("1 minute")
+    assert won
+    assert did == ["a", "child", "b", "event" if won[0] is True else "timeout"]
+
+
+@pytest.mark.parametrize("settings", [{"result_serializer": "encrypted", "task_serializer": "encrypted"}, {}])
+def test_the_journal_of_an_encrypted_task_holds_no_plain_value(app, settings):
+    app.conf.update(encryption_keys=[KEY], accept_content=["json", "encrypted"], **settings)
+    child = app.task(name="child")(lambda value: value)
+
+    @app.task(durable=True, serializer="encrypted")
+    def task(argument):
+        values = [durable.step("page", str, argument * 1000)[:6], durable.step("a", str, argument)]
+        values += [durable.call("child", child.s(argument)), durable.wait_for("go")]
+        return values
+
+    with Sandbox(app) as sandbox:
+        result = task.delay("secret")
+        for _ in range(2):
+            result.notify("unread", "secret")
+            store = app.state_store.open("test")
+            stored = [*store.get_many([*store.scan("")]), *(repr(each.message).encode() for each in sandbox.sent)]
+            assert not [value for value in stored if b"secret" in value]
+            sandbox.drain()
+        result.notify("go", "secret")
+        assert result.get() == ["secret"] * 4
+
+
+def test_a_continuation_keeps_its_queue_priority_and_fair_lane(app):
+    task = app.task(durable=True, name="task", fair_by="user")(lambda user: durable.wait_for("go"))
+    with Sandbox(app) as sandbox:
+        result = task.apply_async(["ann"], queue="orders", priority=7)
+        sandbox.drain()
+        result.notify("go")
+        first, *later = [(each.message.queue, each.message.priority, each.message.lane) for each in sandbox.sent]
+    assert later == [first, first]
+    assert first[2].startswith("fair:")
+
+
+def test_a_durable_task_takes_no_turn_in_an_ordered_lane(app):
+    task = app.task(durable=True, name="task")(lambda: durable.wait_for("go"))
+    with Sandbox(app), pytest.raises(ValueError, match="order_key cannot go with durable"):
+        task.apply_async(order_key=1)
