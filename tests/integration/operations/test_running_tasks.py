@@ -27,6 +27,7 @@ from celeriac.operations import CurrentRun, NotFound, TaskStack, running, worker
 from celeriac.result import diagnosis
 from celeriac.testing import start_worker
 from support.console import WAIT_S, runs_of, serving
+from support.deploy import url_of
 from support.paths import APPS
 from support.waiting import eventually
 from support.workers import Worker, stands_still
@@ -221,9 +222,11 @@ def test_each_attempt_keeps_its_lines_however_it_ends(site, how, expected):
     assert all(run.pid and run.started_at <= run.ended_at for run in runs)
 
 
-@pytest.mark.parametrize("store", ["sqlite", "redis", pytest.param("postgres", marks=proof)])
+@pytest.mark.parametrize(
+    "store", ["sqlite", "redis", *(pytest.param(each, marks=proof) for each in ("postgres", "mysql"))]
+)
 def test_the_command_line_and_the_console_show_and_terminate_a_running_task(request, tmp_path, capsys, caplog, store):
-    url = "" if store == "sqlite" else request.getfixturevalue(f"{store}_url")
+    url = "" if store == "sqlite" else url_of(request, store, tmp_path)
     with site_on(tmp_path, url=url) as site, serving(console_app(site.app)) as console:
         task_id, wait = site.send("export", "a"), ("-t", str(WAIT_S))
         pid = site.await_lines(task_id, 3).task.pid
