@@ -17,6 +17,7 @@ from celeriac.model.policy import Batching
 _SIZE_MAX = 10_000
 _WAIT_MAX_S = 60.0
 _REFUSED = {
+    "atomic": "the function and the calls end separately; make the function idempotent instead",
     "bind": "a batch has no single request; return an exception that is in autoretry_for to retry an item",
     "durable": "send the items from a durable task instead",
     "pool": "a batch task has a pool of its own",

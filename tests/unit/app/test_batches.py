@@ -61,7 +61,7 @@ def define(app, request):
         *(({"wait": wait}, doubled, "^wait: ") for wait in (-1, 61, None)),
         *(
             ({name: value}, doubled, f"^{name}: ")
-            for name, value in [("bind", 1), ("durable", True), ("pool", "threads"), ("pydantic", 1)]
+            for name, value in [("atomic", True), ("bind", 1), ("durable", True), ("pool", "threads"), ("pydantic", 1)]
         ),
         *(({}, function, "exactly one parameter") for function in (lambda: 0, lambda a, b: 0, lambda *a: 0)),
     ],
