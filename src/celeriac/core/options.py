@@ -238,8 +238,8 @@ def check_lane_options(policy: TaskPolicy, options: Mapping[str, Any]) -> None:
     for name in ("priority", "countdown", "eta") if keys in (["ordered_by"], ["order_key"]) else ():
         if options.get(name) not in (None, 0, "normal"):
             raise ValueError(
-                f"task {policy.name}: {name} cannot be combined with {keys[0]}, whose calls run in the order in which "
-                f"they are sent; leave out {name}"
+                f"{name} cannot be combined with {keys[0]}: the calls of {policy.name} run in the order in which they "
+                f"are sent; leave out {name}"
             )
 
 
