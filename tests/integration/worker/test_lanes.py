@@ -91,7 +91,7 @@ def test_the_next_task_starts_only_after_a_time_limit_has_ended_its_predecessor(
     last = jobs.post.delay("ann", 1)
     start("-P", pool)
     last.get(WAIT_S)
-    assert lines(tmp_path / "ann") in (["+slow", "-slow", "+1", "-1"], ["+slow", "+1", "-1"])
+    assert lines(tmp_path / "ann") == ["+slow", "-slow", "+1", "-1"]
 
 
 @pytest.mark.parametrize("cluster", MAINLY_REDIS, indirect=True)
