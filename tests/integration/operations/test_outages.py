@@ -36,7 +36,7 @@ def waiting(app: Celeriac) -> dict[str, int]:
 @pytest.mark.parametrize("action", ["retry", "move", "delete"])
 @pytest.mark.parametrize(
     ("store", "stride_bytes"),
-    [("redis", 1500), *(pytest.param(*each, marks=pytest.mark.proof) for each in (("redis", 300), ("postgres", 1500)))],
+    [("redis", 1500), *(pytest.param(*each, marks=pytest.mark.proof) for each in (("redis", 300), ("postgres", 7000)))],
 )
 def test_an_action_is_completed_after_an_outage(request, tmp_path, capsys, monkeypatch, store, stride_bytes, action):
     monkeypatch.setattr("celeriac.operations.waiting.STEP_SIZE", 4)
