@@ -9,7 +9,7 @@ store's audit log and the tasks' own run logs.
 - *Completed twice*: a task for which more than one final record was committed. The store keeps only one, so the audit
   log counts them as they are written, using SQLite triggers or the server's own reports.
 - *Silently repeated*: a task that was restarted more often than the workers logged.
-- *Out of order*: a task that was started before an earlier one of its key was over.
+- *Out of order*: a task that was started before an earlier one of its key was over, or that repeated a recorded step.
 - *Recovery*: the time from the kill of a process until every task that it held is running again or done; see
   `celeriac.chaos.verdict.recoveries`.
 """
@@ -38,9 +38,11 @@ from celeriac.app.base import Celeriac
 from celeriac.chaos.tasks import TASKS_OF_POOL, Workload, make_app, read_run_logs
 from celeriac.chaos.verdict import ChaosReport, ClaimInterval, Completion, Evidence, FinalResult, judge
 from celeriac.chaos.workers import COMMAND, ChaosCluster, ChaosError, ChaosWorkerConfig
+from celeriac.client.journals import journal_key
 from celeriac.model.errors import CeleriacError
 from celeriac.model.message import Record
 from celeriac.model.states import READY_STATES
+from celeriac.runtime.batches import batched
 from celeriac.wire.records import decode_record
 
 _REDIS = frozenset({"redis", "rediss", "valkey", "valkeys", "redis+socket", "unix"})
@@ -57,6 +59,7 @@ SUPPORTED_SCHEMES = frozenset({"sqlite"}) | _SQL | _REDIS | frozenset(AMQP_SCHEM
 _BATCH = 500
 """Tasks per `app.batch()`, typical of a busy client."""
 _READ = 500
+_DURABLE_PER_SLOT = 20
 _POLL_S = 0.05
 _COUNT_EACH_S = 0.25
 _STALLED_S = 2.0
@@ -88,7 +91,7 @@ class ChaosPlan(Struct, frozen=True):
     task_s: float = 0.01
     """Mean task duration in seconds. Durations are uniform between zero and twice this value."""
     backlog: int | None = None
-    """Maximum number of sent but unfinished tasks. None sends all tasks at once."""
+    """Maximum number of sent but unfinished tasks. None sends all tasks at once, unless they are durable."""
     recovery_max_s: float = 10.0
     stall_timeout_s: float = 60.0
     seed: int = 0
@@ -156,6 +159,8 @@ class _ChaosRun:
         self._mark = f"{mark}-"
         self._ids = [f"{self._mark}{number:08d}" for number in range(plan.tasks)]
         url, self._audit_log = make_audit_log(plan.url or f"sqlite:///{folder}/chaos.db", self._mark, self._ids)
+        if plan.workload != "plain" and self._audit_log.reply_to:
+            raise ChaosError(f"the workload {plan.workload!r} needs SQLite, PostgreSQL, MySQL or Redis")
         self._config = ChaosWorkerConfig(
             url=url,
             queue=mark,
@@ -180,7 +185,7 @@ class _ChaosRun:
             broker.open()
             broker.close()
             self._audit_log.open()
-            stack.callback(self._close_audit_log)
+            stack.callback(self._close_audit_log, app)
             cluster = ChaosCluster(config, self._plan.workers)
             stack.callback(cluster.kill_all)
             cluster.await_ready()
@@ -204,11 +209,13 @@ class _ChaosRun:
                 problems.append(f"{cluster.unexpected_exits} workers exited without being killed")
             return judge(self._evidence(app, cluster, duration_s, problems), self._plan.recovery_max_s)
 
-    def _close_audit_log(self) -> None:
+    def _close_audit_log(self, app: Celeriac) -> None:
         # If the store itself failed, that error has already been reported.
         with suppress(CeleriacError):
             if self._plan.url:
                 self._audit_log.erase(self._config.queue)
+                for ids in batched(self._ids, _READ) if self._plan.workload == "durable" else ():
+                    app.state_store.open("chaos").delete_many([journal_key(each) for each in ids])
             self._audit_log.close()
 
     def _kill_until_done(self, cluster: ChaosCluster, producer: _Producer) -> None:
@@ -361,7 +368,9 @@ class _Producer(threading.Thread):
         self._rng = random.Random(seed)
         self._stopping = threading.Event()
         self._error: BaseException | None = None
-        self._backlog = plan.backlog or len(ids)
+        # A durable task continues at the end of the queue, and a long wait there would count as a slow recovery.
+        most = _DURABLE_PER_SLOT * plan.workers * plan.concurrency if plan.workload == "durable" else len(ids)
+        self._backlog = plan.backlog or most
         self.sent = 0
         self.done = 0
         """Number of tasks that no longer count towards the backlog."""

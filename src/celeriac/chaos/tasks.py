@@ -14,7 +14,9 @@ from pathlib import Path
 from typing import Any, Literal
 
 from msgspec import Struct
+from msgspec.structs import replace
 
+from celeriac import durable
 from celeriac.adapters.table import broker_row
 from celeriac.app.base import Celeriac
 from celeriac.app.task import Task
@@ -34,8 +36,8 @@ TASKS_OF_POOL: dict[str, tuple[str, ...]] = {
     "mixed": (BLOCKING, COROUTINE),
 }
 """The task names to send, in rotation, for each pool."""
-Workload = Literal["plain", "ordered"]
-"""The kind of tasks: independent ones, or ones with `ordered_by`."""
+Workload = Literal["plain", "ordered", "durable"]
+"""The kind of tasks: independent ones, ones with `ordered_by`, or durable ones with two steps and a sleep."""
 _KEEP_S = 86400.0
 """Result expiry, longer than any chaos test."""
 
@@ -51,6 +53,8 @@ class ChaosTaskRun(Struct, frozen=True):
     pid: int
     started_at: float
     ended_at: float | None = None
+    step: int = 0
+    """The number of the step, if the task is durable."""
 
 
 class RunLog:
@@ -66,7 +70,7 @@ class RunLog:
         self._fd = -1
         self._numbers = itertools.count()
 
-    def begin(self, task_id: str) -> str:
+    def begin(self, task_id: str, step: int) -> str:
         """Log the start of a run and return the run's name."""
         pid = os.getpid()
         if pid != self._pid:
@@ -77,7 +81,7 @@ class RunLog:
             self._pid = pid
         name = f"{pid}-{next(self._numbers)}-{time.monotonic_ns()}"
         # One write per line, so that a kill never leaves a partial line.
-        os.write(self._fd, f"{name} {time.monotonic():.6f} {task_id}\n".encode())
+        os.write(self._fd, f"{name} {time.monotonic():.6f} {task_id} {step}\n".encode())
         return name
 
     def end(self, name: str) -> str:
@@ -90,16 +94,15 @@ def read_run_logs(folder: str) -> Iterator[ChaosTaskRun]:
     """Yield all runs logged in `folder`."""
     for path in sorted(Path(folder).glob("runs-*")):
         _, main, pid = path.name.split("-")
-        started: dict[str, tuple[str, float]] = {}
+        started: dict[str, ChaosTaskRun] = {}
         ended: dict[str, float] = {}
         for line in path.read_text(encoding="ascii").splitlines():
-            name, at, *task_id = line.split()
-            if task_id:
-                started[name] = (task_id[0], float(at))
+            name, at, *task = line.split()
+            if task:
+                started[name] = ChaosTaskRun(task[0], name, int(main), int(pid), float(at), step=int(task[1]))
             else:
                 ended[name] = float(at)
-        for name, (task_id_, at_) in started.items():
-            yield ChaosTaskRun(task_id_, name, int(main), int(pid), at_, ended.get(name))
+        yield from (replace(run, ended_at=ended.get(name)) for name, run in started.items())
 
 
 def make_app(url: str, queue: str, folder: str, settings: Mapping[str, Any], workload: Workload) -> Celeriac:
@@ -115,19 +118,38 @@ def make_app(url: str, queue: str, folder: str, settings: Mapping[str, Any], wor
     run_log = RunLog(folder)
     app = Celeriac("chaos", broker=url, backend="rpc://" if broker_row(url).name == "amqp" else url)
     app.conf.update({"task_default_queue": queue, "result_expires": _KEEP_S, **settings})
-    options: dict[str, Any] = {"keep_failures": False, "ordered_by": "key" if workload == "ordered" else None}
+    is_durable = workload == "durable"
+    options: dict[str, Any] = {
+        "keep_failures": False,
+        "ordered_by": "key" if workload == "ordered" else None,
+        "durable": is_durable,
+    }
 
-    @app.task(name=BLOCKING, bind=True, **options)
-    def work(self: Task[..., str], seconds: float, key: int) -> str:  # noqa: ARG001 - it selects the lane
-        name = run_log.begin(_id_of(self))
+    def run_step(task_id: str, step: int, seconds: float) -> str:
+        name = run_log.begin(task_id, step)
         time.sleep(seconds)
         return run_log.end(name)
 
-    @app.task(name=COROUTINE, bind=True, **options)
-    async def work_async(self: Task[..., str], seconds: float, key: int) -> str:  # noqa: ARG001 - it selects the lane
-        name = run_log.begin(_id_of(self))
+    async def await_step(task_id: str, step: int, seconds: float) -> str:
+        name = run_log.begin(task_id, step)
         await asyncio.sleep(seconds)
         return run_log.end(name)
+
+    @app.task(name=BLOCKING, bind=True, **options)
+    def work(self: Task[..., str], seconds: float, key: int) -> str:  # noqa: ARG001 - it selects the lane
+        if not is_durable:
+            return run_step(_id_of(self), 0, seconds)
+        durable.step("first", run_step, _id_of(self), 0, seconds / 2)
+        durable.sleep("pause", seconds)
+        return durable.step("second", run_step, _id_of(self), 1, seconds / 2)
+
+    @app.task(name=COROUTINE, bind=True, **options)
+    async def work_async(self: Task[..., str], seconds: float, key: int) -> str:  # noqa: ARG001 - it selects the lane
+        if not is_durable:
+            return await await_step(_id_of(self), 0, seconds)
+        await durable.astep("first", await_step, _id_of(self), 0, seconds / 2)
+        await durable.asleep("pause", seconds)
+        return await durable.astep("second", await_step, _id_of(self), 1, seconds / 2)
 
     return app
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import groupby
 from operator import attrgetter
@@ -115,7 +115,7 @@ class ChaosReport(Struct, frozen=True):
     problems: tuple[str, ...]
     """The reasons for failure. Empty if the test passed."""
     out_of_order: int = 0
-    """Tasks that were started before an earlier one of their key was over."""
+    """Tasks that were started before an earlier one of their key was over, or that repeated a recorded step."""
 
     @property
     def passed(self) -> bool:
@@ -125,7 +125,7 @@ class ChaosReport(Struct, frozen=True):
 
 def judge(evidence: Evidence, recovery_max_s: float) -> ChaosReport:
     """Evaluate the evidence. The test fails as inconclusive if no killed process had unfinished tasks."""
-    started = _count(run.id for run in evidence.runs)
+    started = _starts(evidence.runs)
     completed = _count(one.id for one in evidence.completions)
     lost = [each for each in evidence.ids if _is_lost(evidence.finals.get(each), started.get(each, 0))]
     doubled = [each for each in evidence.ids if completed.get(each, 0) > 1]
@@ -168,6 +168,14 @@ def judge(evidence: Evidence, recovery_max_s: float) -> ChaosReport:
     )
 
 
+def _starts(runs: Iterable[ChaosTaskRun]) -> dict[str, int]:
+    """Count the starts of each task. Of a durable one, count the first and each repetition of a step."""
+    starts: dict[str, int] = {}
+    for (task_id, _), count in Counter((run.id, run.step) for run in runs).items():
+        starts[task_id] = starts.get(task_id, 1) + count - 1
+    return starts
+
+
 def _count(keys: Iterable[str]) -> dict[str, int]:
     counts: dict[str, int] = {}
     for key in keys:
@@ -192,12 +200,12 @@ def _silent_repeats(evidence: Evidence, started: Mapping[str, int]) -> list[str]
 
 
 def _out_of_order(evidence: Evidence) -> list[str]:
-    """Return the tasks that were started before the last sign of life of an earlier task of their key."""
+    """Return the tasks that were started before an earlier task of their key was over, or that went back a step."""
     early: set[str] = set()
-    busy_until: dict[int, float] = {}
-    ordered = sorted((run for run in evidence.runs if run.id in evidence.keys), key=attrgetter("id"))
-    for task_id, group in groupby(ordered, attrgetter("id")):
-        key, runs = evidence.keys[task_id], list(group)
+    busy_until: dict[int | str, float] = {}
+    position = attrgetter("id", "step")
+    for (task_id, _), group in groupby(sorted(evidence.runs, key=position), position):
+        key, runs = evidence.keys.get(task_id, task_id), list(group)
         until_at = busy_until.get(key, -_NEVER)
         if any(run.started_at < until_at for run in runs):
             early.add(task_id)

@@ -18,7 +18,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from celeriac.chaos.tasks import CONFIG_VARIABLE
+from celeriac.chaos.tasks import CONFIG_VARIABLE, Workload
 from celeriac.chaos.verdict import KillKind, ProcessKill
 
 WORKER_APP = "celeriac.chaos.app"
@@ -51,7 +51,7 @@ class ChaosWorkerConfig(Struct, frozen=True):
     command: tuple[str, ...] = COMMAND
     settings: Mapping[str, Any] = {}
     """Additional app settings."""
-    workload: str = "plain"
+    workload: Workload = "plain"
 
     def environment(self) -> dict[str, str]:
         """Return the environment variables for a worker process."""

@@ -80,6 +80,13 @@ def test_a_task_that_starts_before_an_earlier_one_of_its_key_is_over_is_out_of_o
     assert _judged(runs=runs, keys=keys) == problems
 
 
+@pytest.mark.parametrize(("again_at", "problems"), [(4.1, []), (4.4, ["out of order"])])
+def test_a_durable_task_may_repeat_a_step_only_until_the_next_one_has_started(again_at, problems):
+    first = [_run("b", name, _OTHER_CHILD, at, at + 0.01) for name, at in (("b0", 4.0), ("b0 again", again_at))]
+    runs = [*_GOOD.runs[:2], *first, structs.replace(_run("b", "b1", _OTHER_CHILD, 4.2, 5.2), step=1)]
+    assert _judged(runs=runs, warned={"a": 1, "b": 1}) == problems
+
+
 def test_a_task_without_a_final_state_is_lost():
     assert _judged(finals={"b": FinalResult("SUCCESS", "b1")}) == ["lost"]
     assert "lost" in _judged(finals={**_GOOD.finals, "a": FinalResult("RETRY")})

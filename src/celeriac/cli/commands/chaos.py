@@ -44,7 +44,8 @@ Without -A or -b, the test uses a SQLite file in a temporary directory.
 lost             tasks that were accepted but never reached a final state
 completed twice  tasks with more than one final result; on RabbitMQ, a kill between sending
                  the result and acknowledging the message causes this
-out of order     tasks that started before an earlier one of their key was over
+out of order     tasks that started before an earlier one of their key was over, or durable
+                 tasks that ran a recorded step again
 restarted        extra runs of tasks that a kill interrupted
 recovery         time from a kill until all of that process's tasks are running again or done
 
@@ -76,7 +77,7 @@ _COUNT = click.IntRange(min=1)
     type=click.Choice(get_args(Workload)),
     default="plain",
     show_default=True,
-    help="Kind of tasks: independent ones, or ones with ordered_by.",
+    help="Kind of tasks: independent ones, ones with ordered_by, or durable ones.",
 )
 @click.option(
     "--kill-each",
@@ -97,7 +98,10 @@ _COUNT = click.IntRange(min=1)
     help="Average duration of a task.",
 )
 @click.option(
-    "--backlog", type=_COUNT, metavar="N", help="Maximum number of waiting tasks. [default: send all at once]"
+    "--backlog",
+    type=_COUNT,
+    metavar="N",
+    help="Maximum number of waiting tasks. [default: all; 20 per slot if durable]",
 )
 @click.option(
     "--recovery-max",
