@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
 from celeriac import Celeriac
-from support.console import WAIT_S
+from support.console import WAIT_S, look
 
 playwright = pytest.importorskip("playwright.sync_api", reason="needs Playwright; run `make test-console`")
 expect = playwright.expect
@@ -29,15 +27,6 @@ def send(shop: Celeriac, tenants: list[str], **options) -> None:
     with shop.batch():
         for number, tenant in enumerate(tenants):
             shop.tasks["orders.tasks.export_catalog"].apply_async((number, tenant), queue="exports", **options)
-
-
-def look(page, name: str) -> None:
-    """Check that the page fits a phone, and leave pictures of it if they are wanted."""
-    for width in (390, 1280):
-        page.set_viewport_size({"width": width, "height": 1000})
-        assert page.evaluate("document.documentElement.scrollWidth") <= width
-        if folder := os.environ.get("SCREENSHOTS"):
-            page.screenshot(path=Path(folder, f"{name}-{width}.png"), full_page=name != "queue")
 
 
 def test_the_tenant_that_floods_a_queue_is_found_and_moved_aside(shop, page):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import socket
 import threading
@@ -62,3 +63,12 @@ def runs_of(app: Celeriac, task_id: str, count: int = 1) -> list[TaskRun]:
     """Wait until the history has `count` runs of a task, and return them."""
     eventually(lambda: len(app.history.runs(task_id)) >= count, WAIT_S)
     return app.history.runs(task_id)
+
+
+def look(page: Any, name: str) -> None:
+    """Check that the page fits a phone, and leave pictures of it if they are wanted."""
+    for width in (390, 1280):
+        page.set_viewport_size({"width": width, "height": 1000})
+        assert page.evaluate("document.documentElement.scrollWidth") <= width
+        if folder := os.environ.get("SCREENSHOTS"):
+            page.screenshot(path=Path(folder, f"{name}-{width}.png"), full_page=name != "queue")

@@ -49,7 +49,7 @@ class OrEmpty(_ParamType):
 
 
 class JsonType(_ParamType):
-    """A JSON value of one kind: a list or an object."""
+    """A JSON value of one kind: `list`, `dict`, or `object` for any."""
 
     name = "json"
 

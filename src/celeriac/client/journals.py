@@ -16,7 +16,7 @@ from celeriac.core import durable as rules
 from celeriac.core.durable import Journal, Notification, Payload, RecordedStep, StepKind, StepOutcome
 from celeriac.execution.failures import require_fit
 from celeriac.model.durable import COPY_PROPERTY
-from celeriac.model.errors import BackendError, BackendUnavailable, DecodeError, EncodeError, JournalLost
+from celeriac.model.errors import BackendError, BackendUnavailable, CeleriacError, DecodeError, EncodeError, JournalLost
 from celeriac.model.ids import new_id
 from celeriac.model.message import Message
 from celeriac.model.shield import shielded
@@ -35,6 +35,11 @@ _decode_journal = msgspec.msgpack.Decoder(Journal).decode
 _decode_page = msgspec.msgpack.Decoder(dict[str, RecordedStep]).decode
 
 
+def journal_key(task_id: str) -> str:
+    """Return the key of a task's journal in the state store."""
+    return f"durable:{task_id}"
+
+
 class StoredJournal:
     """The journal of one task. It is assumed to be absent until it is read or a write conflicts. Not thread-safe.
 
@@ -48,7 +53,7 @@ class StoredJournal:
     def __init__(self, app: AppLike, task_id: str, is_encrypted: bool = True) -> None:
         self._app = app
         self._is_encrypted = is_encrypted
-        self._key = f"durable:{task_id}"
+        self._key = journal_key(task_id)
         self._store = app.state_store.open("a durable task")
         self._data: bytes | None = None
         self.journal = Journal()
@@ -200,9 +205,14 @@ class JournalView(Struct, frozen=True):
     """The step at which the task is suspended, if it is."""
     events: dict[str, float]
     """The events that the task has not read, with the times of their arrival."""
-    has_started: bool
     end: str | None
     """The state in which the task has ended, or None."""
+    owner: str | None
+    """The copy id of the message that has run the task last, or None before its first run."""
+
+    def is_owned_by(self, continuation: Message) -> bool:
+        """Return whether a continuation has run the task, or is the retry of one that has. A timer has not."""
+        return bool(self.owner and self.owner.encode() in continuation.properties)
 
 
 def read_journal(app: AppLike, task_id: str) -> JournalView | None:
@@ -229,6 +239,13 @@ def read_journal(app: AppLike, task_id: str) -> JournalView | None:
         sorted(entries.values(), key=lambda entry: entry.started_at),
         None if journal.wait is None else entries.get(journal.wait.name),
         {name: event.at for name, event in journal.events.items()},
-        journal.owner is not None,
         journal.end or None,
+        journal.owner,
     )
+
+
+def find_journal(app: AppLike, task_id: str) -> JournalView | None:
+    """Like `read_journal`, but also return None if the journal cannot be read. For callers that only explain."""
+    with suppress(CeleriacError):
+        return read_journal(app, task_id)
+    return None

@@ -149,8 +149,12 @@ def _responder(cluster: Cluster, endpoint: ApiEndpoint) -> Callable[[Request], A
 def _log_action(
     request: Request, endpoint: ApiEndpoint, params: msgspec.Struct, status: int, count: int | None
 ) -> None:
-    """Log who did what. The arguments of a task are left out, because they may be secret."""
-    shown = {name: value for name, value in asdict(params).items() if value and name not in {"args", "kwargs", "step"}}
+    """Log who did what. The arguments of a task and the value of an event are left out, because they may be secret."""
+    shown = {
+        name: value
+        for name, value in asdict(params).items()
+        if value and name not in {"args", "kwargs", "value", "step"}
+    }
     for name, value in shown.items():
         if isinstance(value, msgspec.Struct):  # a filter
             shown[name] = {field: each for field, each in asdict(value).items() if each is not None}

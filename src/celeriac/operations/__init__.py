@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import cached_property
 
+from celeriac.client.journals import JournalEntry, JournalView
 from celeriac.client.protocols import AppLike
 from celeriac.control.worker_registry import WorkerRecord
 from celeriac.model.errors import InvalidArgument, NotFound
@@ -60,6 +61,8 @@ __all__ = [
     "GroupCounts",
     "HealthWarning",
     "InvalidArgument",
+    "JournalEntry",
+    "JournalView",
     "LogLine",
     "NotFound",
     "Operations",

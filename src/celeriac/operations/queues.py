@@ -193,7 +193,7 @@ class QueueOperations:
                 lane.waiting,
                 lane.is_estimate,
                 lane.first is not None and lane.first.message.ordered,
-                lane.first and _describe(self._connections, lane.first),
+                None if lane.first is None else _describe(self._connections, lane.first),
                 lane.is_parked,
             )
             for lane in broker.largest_lanes(queue, limit)

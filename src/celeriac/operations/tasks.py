@@ -15,12 +15,13 @@ from msgspec.structs import replace
 from celeriac.client.control import make_control_channel
 from celeriac.client.debounce import successor_of
 from celeriac.client.hidden import hidden_of
+from celeriac.client.journals import JournalView, find_journal, notify
 from celeriac.control.client import NO_REPLY_TTL_S, request_replies, send_request
 from celeriac.control.messages import Request
 from celeriac.control.revocation import can_revoke_waiting, unclaimed_unfinished_ids
 from celeriac.history import TaskRun
 from celeriac.history.runs import CAUSE_TEXTS
-from celeriac.model.errors import CeleriacError, NotFound, TaskRevokedError
+from celeriac.model.errors import CeleriacError, InvalidArgument, NotFound, TaskRevokedError
 from celeriac.model.hidden import HiddenArguments
 from celeriac.model.history import attempt_of, cause_of
 from celeriac.model.ids import created_at, is_cut_off, one_or_many
@@ -29,7 +30,7 @@ from celeriac.model.message import Record
 from celeriac.model.ports import Broker, BrokerAdmin, Bus
 from celeriac.model.process_signals import signal_number
 from celeriac.model.progress import Progress
-from celeriac.model.states import FAILURE, PENDING, READY_STATES, REVOKED
+from celeriac.model.states import FAILURE, PENDING, READY_STATES, REVOKED, SUSPENDED
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import TaskMessage, describe_message
 from celeriac.operations.running import (
@@ -61,6 +62,7 @@ _STATES = {
     "reserved": "RESERVED",
     "not_due": "SCHEDULED",
     "superseded": REVOKED,
+    "suspended": SUSPENDED,
     "unknown_task": "PARKED",
     "dead_letter": "DEAD",
     "earlier_step": PENDING,
@@ -102,7 +104,7 @@ class TaskDetails(Struct, frozen=True, kw_only=True):
     kwargs: str | None
     parent_id: str | None
     state: str
-    """QUEUED, SCHEDULED, RESERVED, RUNNING, PARKED or DEAD if its message was found, else the stored state."""
+    """QUEUED, SCHEDULED, RESERVED, RUNNING, SUSPENDED, PARKED or DEAD if its message was found, else the stored state."""
     why: Reason
     progress: Progress | None
     result: ResultText | None
@@ -113,6 +115,8 @@ class TaskDetails(Struct, frozen=True, kw_only=True):
     running: CurrentRun | None = None
     is_group: bool = False
     """Whether the id is known to be that of a group. `name` is then that of a member."""
+    journal: JournalView | None = None
+    """The steps of a durable task."""
 
 
 class TaskOperations:
@@ -169,11 +173,13 @@ class TaskOperations:
             call = describe_message(self._connections.app, reason.message)
         elif call is None and record is not None and record.state == REVOKED:
             call = self._revoked_call(task_id)
+        elif call is None and (kept := self._connections.letters([task_id]).get(task_id)):
+            call = describe_message(self._connections.app, kept.message)
         name = explained.name if call is None else call.name
         if call is None and reason.message is not None:  # an earlier step, whose message names this one
             steps = steps_after(self._connections.app, reason.message)
             name = next((step.name for step in steps if step.id == task_id), name)
-        if reason.message is not None or reason.kind == "running":
+        if reason.message is not None or reason.kind in {"running", "suspended"}:
             state = "QUEUED" if reason.first_id else _STATES.get(reason.kind, "QUEUED")
         else:
             state = record.state if record is not None else runs[-1].state if runs else explained.state or PENDING
@@ -195,7 +201,36 @@ class TaskOperations:
             sent_at=None if reason.kind == "not_found" and not runs else created_at(task_id),
             running=None if active is None else current_run(self._connections, active),
             is_group=explained.is_group,
+            journal=self.journal(task_id),
         )
+
+    def journal(self, task_id: str) -> JournalView | None:
+        """Return the steps, the wait and the unread events of a durable task, or None if it has no readable journal."""
+        return find_journal(self._connections.app, task_id)
+
+    def notify(self, task_id: str, name: str, value: object = None) -> bool:
+        """Send an event to a durable task, as `AsyncResult.notify` does, but refuse an id that is probably wrong.
+
+        Returns:
+            False if an event of this name was first, if the wait has timed out, or if the task is over.
+
+        Raises:
+            NotFound: Nothing is known about the task.
+            InvalidArgument: The task is not durable, the name is invalid, or the task has too many unread events.
+        """
+        app = self._connections.app
+        if self.journal(task_id) is None:
+            found = self.describe(task_id)
+            if found.why.kind == "finished":
+                return False
+            if found.why.kind == "not_found" and self._connections.broker().facts.admin_sees_all:
+                raise NotFound("task_id", f"task {task_id} is not known: {found.why.text}")
+            if (task := app.tasks.get(found.name or "")) is not None and not task.policy.is_durable:
+                raise InvalidArgument("task_id", f"{found.name} is not a durable task, so it cannot receive events")
+        try:
+            return notify(app, task_id, name, value)
+        except ValueError as exc:
+            raise InvalidArgument("name", str(exc)) from exc
 
     def stack(self, task_id: str, *, timeout_s: float | None = None) -> TaskStack:
         """Return where a running task is now, without local variables. The task is not disturbed.

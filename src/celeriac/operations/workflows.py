@@ -145,7 +145,7 @@ class WorkflowOperations:
 
     def explain(self, task_id: str, reason: Reason) -> Explanation:
         """Add what its workflow tells to the reason why a task or a group has no result. Use `tasks.why` instead."""
-        if reason.kind == "running" or (reason.message is not None and reason.message.id == task_id):
+        if reason.kind in {"running", "suspended"} or (reason.message is not None and reason.message.id == task_id):
             return Explanation(reason)
         record = self._record(task_id)
         is_end = record is not None and record.end_id == task_id

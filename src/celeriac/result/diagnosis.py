@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from celeriac.client.debounce import successor_of
 from celeriac.client.hidden import hide_in_answer
 from celeriac.client.protocols import AppLike
+from celeriac.model.durable import COPY_BYTES
 from celeriac.model.errors import CeleriacError
 from celeriac.model.message import DeadLetter, Depth, Message, MessageState, PeekedMessage
 from celeriac.model.ports import (
@@ -38,6 +39,7 @@ from celeriac.wire.protocol2 import decode_head, decode_request
 from celeriac.wire.serialization.serializers import RUNS_CODE
 
 if TYPE_CHECKING:
+    from celeriac.client.journals import JournalView
     from celeriac.history import WorkflowStep
 
 WAIT_S = 1.0
@@ -64,6 +66,7 @@ _WORKFLOW_SEARCH_S = 2.0
 Kind = Literal[
     "finished", "running", "reserved", "queued", "not_due", "paused", "limited", "no_worker", "unknown_task",
     "in_order", "earlier_step", "step_failed", "group", "dead_letter", "not_searched", "not_found", "superseded",
+    "suspended",
 ]  # fmt: skip
 
 _NEEDS_ACTION = frozenset({"no_worker", "paused", "unknown_task", "dead_letter"})
@@ -280,6 +283,8 @@ class Explainer:
         found = self.find_message(queue) or (None if queue else self._find_earlier_step())
         if found is not None:
             return found
+        if len(self._ids) == 1 and (wait := _describe_wait(self._journal(min(self._ids)))):
+            return Reason("suspended", f"it {wait}")
         if eta_at is not None and eta_at > time.time():
             return Reason("not_due", f"it is not due until {_format_timestamp(eta_at)}")
         admin_sees_all = self._broker.facts.admin_sees_all
@@ -305,8 +310,8 @@ class Explainer:
         """Describe the message of a wanted task, if one is found."""
         self._depths = self._count([queue] if queue else ())
         for message, describe in self._messages():
-            if message.id in self._wanted:
-                return self._about(message, describe())
+            if message.id in self._wanted and (reason := describe()).text:
+                return self._about(message, reason)
             self._others.append((message, describe))
         return None
 
@@ -349,8 +354,8 @@ class Explainer:
         """Describe a message that names a wanted task as a later step of its workflow."""
         ends_at = time.monotonic() + _WORKFLOW_SEARCH_S
         for index, (message, describe) in enumerate(self._others):
-            if any(step.id in self._wanted for step in steps_after(self._app, message)):
-                return self._about(message, describe())
+            if any(step.id in self._wanted for step in steps_after(self._app, message)) and (reason := describe()).text:
+                return self._about(message, reason)
             if time.monotonic() > ends_at:
                 self._searched_in_part |= {each.queue: None for each, _ in self._others[index + 1 :]}
                 break
@@ -363,9 +368,19 @@ class Explainer:
         subject = "it" if len(self._ids) == 1 else f"task {message.id}"
         return replace(reason, text=f"{subject} {reason.text}", message=message)
 
+    def _journal(self, task_id: str) -> JournalView | None:
+        from celeriac.client.journals import find_journal  # few programs need it
+
+        return find_journal(self._app, task_id)
+
     def _describe(self, depth: Depth, found: PeekedMessage) -> Reason:
+        """Describe a message. The text is empty for the timer of a wait that is over, which says nothing of its task."""
         if found.state == "claimed":
             return self._describe_claimed(depth.queue, found.message)
+        if found.state == "delayed" and COPY_BYTES in found.message.properties:
+            journal = self._journal(found.message.id)
+            if journal is not None and not journal.is_owned_by(found.message):
+                return Reason("suspended", _describe_wait(journal))
         task = self._app.tasks.get(found.message.task)
         debounce = None if task is None else task.policy.debounce
         if (task is None or debounce is not None) and (later := successor_of(self._app, found.message.id)):
@@ -443,6 +458,17 @@ class Explainer:
         for queue in unconsumed(self._app, self._broker, [depth.queue for depth in depths[: self._queues_max]]) or ():
             return Reason("no_worker", f"no worker consumes queue {queue!r} in {mask_url(self._broker.facts.store_id)}")
         return None
+
+
+def _describe_wait(journal: JournalView | None) -> str:
+    """Describe what a durable task waits for, or return an empty string if it does not."""
+    if journal is None or journal.end or (wait := journal.wait) is None:
+        return ""
+    if wait.kind != "sleep" and wait.name in journal.events:
+        return ""
+    until = "" if wait.until_at is None else f" until {_format_timestamp(wait.until_at)}"
+    action = {"sleep": "sleeps in the step", "call": "waits for the tasks of the call"}.get(wait.kind, "waits for")
+    return f'{action} "{wait.name}"{until}'
 
 
 def _describe_dead(letter: DeadLetter) -> Reason:

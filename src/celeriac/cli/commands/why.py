@@ -42,7 +42,7 @@ _REMEDIES = {
 def why(invocation: Invocation, /, task_id: str, wants_json: bool) -> int:
     """Explain why the task ID has not finished.
 
-    It may be running, not due, in a paused queue, held back by a limit, without a worker, unknown to the workers, a dead
+    It may be running, suspended, not due, in a paused queue, held back by a limit, without a worker, unknown to the workers, a dead
     letter, behind earlier tasks with its key, or waiting for an earlier step of its workflow, which may have failed.
     """
     with closing(load_app(invocation)) as app, cwd_in_path():

@@ -17,7 +17,9 @@ from celeriac.cli.output.text import counted
 from celeriac.logs.format import on_one_line
 
 if TYPE_CHECKING:
-    from celeriac.operations import CurrentRun, LogLine, TaskAttempt, TaskDetails, TaskStack
+    from celeriac.operations import CurrentRun, JournalView, LogLine, TaskAttempt, TaskDetails, TaskStack
+
+_STEP_OUTCOMES = {"value": "done", "error": "raised", "timeout": "timed out"}
 
 
 def echo_lines(lines: Iterable[str]) -> None:
@@ -47,6 +49,7 @@ def task_to_dict(task: TaskDetails) -> dict[str, Any]:
         "running": task.running and task.running.as_dict(),
         "progress": to_builtins(task.progress),
         "result": to_builtins(task.result),
+        "journal": to_builtins(task.journal),
         "attempts": [_attempt_to_dict(each) for each in task.attempts],
     }
 
@@ -72,6 +75,8 @@ def task_lines(task: TaskDetails) -> Iterator[str]:
     )
     if result is not None and result.traceback and not task.attempts:
         yield _indented(result.traceback)
+    if task.journal is not None:
+        yield from _journal_lines(task.journal)
     for attempt in task.attempts:
         run = attempt.run
         yield f"\nAttempt {attempt.number}: {run.state}"
@@ -88,6 +93,18 @@ def task_lines(task: TaskDetails) -> Iterator[str]:
     if task.running is not None:
         yield f"\nAttempt {len(task.attempts) + 1}: RUNNING"
         yield from running_lines(task.running)
+
+
+def _journal_lines(journal: JournalView) -> Iterator[str]:
+    yield "\nSteps:" if journal.steps else "\nNo step has been recorded."
+    for step in journal.steps:
+        if step.ended_at is not None:
+            state = f"{_STEP_OUTCOMES[step.outcome or 'value']} after {step.ended_at - step.started_at:,.3f} s"
+        else:
+            state = "not finished" + (f", until {_date_time(step.until_at)}" if step.until_at else "")
+        yield f"  {_date_time(step.started_at)}  {step.kind:8}  {step.name}: {state}"
+    if journal.events:
+        yield f"Unread events: {', '.join(journal.events)}"
 
 
 def running_lines(run: CurrentRun, sent_at: float | None = None, lines_max: int | None = None) -> Iterator[str]:

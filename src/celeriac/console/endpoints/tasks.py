@@ -60,6 +60,7 @@ def task(cluster: Cluster, id: Name) -> dict[str, Any]:
         "is_kept": bool(_kept_ids(cluster, [id])),
         "result": found.result,
         "sent_at": found.sent_at,
+        "journal": found.journal,
         "running": found.running and found.running.as_dict(),
         "attempts": [
             {
@@ -90,6 +91,12 @@ def revoke(cluster: Cluster, id: Name, terminate: bool = False) -> dict[str, boo
         return {"terminated": not cluster.operations.tasks.terminate(id)}
     cluster.operations.tasks.revoke(id)
     return None
+
+
+@action("task/notify")
+def notify(cluster: Cluster, id: Name, name: Name, value: Any = None) -> dict[str, bool]:
+    """Send an event to a durable task."""
+    return {"accepted": cluster.operations.tasks.notify(id, name, value)}
 
 
 def _kept_ids(cluster: Cluster, ids: list[str]) -> list[str]:

@@ -3,11 +3,11 @@
 import { h } from "./dom.js";
 import { formAction, url } from "./widgets.js";
 
-function parse(text, label, missing) {
+export function parseJson(text, subject, missing) {
   try {
     return text.trim() ? JSON.parse(text) : missing;
   } catch {
-    throw new Error(`${label} are not valid JSON`);
+    throw new Error(`${subject} not valid JSON`);
   }
 }
 
@@ -22,7 +22,7 @@ export const sendButton = (page) =>
     ],
     path: "task/send",
     body: ({ name, args, kwargs, queue }) => ({
-      name, queue: queue || null, args: parse(args, "the positional arguments", []), kwargs: parse(kwargs, "the keyword arguments", {}),
+      name, queue: queue || null, args: parseJson(args, "the positional arguments are", []), kwargs: parseJson(kwargs, "the keyword arguments are", {}),
     }),
     done: ({ id }) => ["The task was sent. ", h("a", { href: url("task", { id }) }, "Open the task")],
   });

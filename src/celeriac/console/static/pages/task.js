@@ -2,6 +2,7 @@ import { get, now } from "../api.js";
 import { h } from "../dom.js";
 import { clock, count, dateTime, duration, number, relative, sentence } from "../format.js";
 import { graph } from "../graph.js";
+import { timeline } from "../journal.js";
 import { deleteButton, retryButton } from "../letters.js";
 import { action, card, empty, historyHint, idLink, progressBar, queueLink, stateBadge, stateStyle, time, url } from "../widgets.js";
 import { runNowButton } from "./queues.js";
@@ -17,6 +18,7 @@ const REASONS = {
   limited: ["Held back by a limit", "wait"],
   no_worker: ["No worker", "warn"],
   unknown_task: ["Unknown task name", "warn"],
+  suspended: ["Suspended", "wait"],
   in_order: ["Waiting for earlier tasks with its key", "wait"],
   earlier_step: ["Waiting for an earlier step", "wait"],
   step_failed: ["A step of its workflow has failed", "bad"],
@@ -190,6 +192,7 @@ export default {
         facts(task),
       ]),
       reason(task),
+      h("div", { hidden: !task.journal }, task.journal && timeline(page, task.id, task.journal)),
       currentRun(page, task),
       h("div", { hidden: !failed.length }, failed.length > 0 && failedSteps(page, failed)),
       h("div", { hidden: !(flow?.total > 1) }, flow?.total > 1 && workflow(flow, task.id)),

@@ -1,0 +1,49 @@
+"""Send an event to a durable task."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from typing import Any
+
+import click
+
+from celeriac.cli.command import CliCommand
+from celeriac.cli.failure import EXIT_FAILED
+from celeriac.cli.find_app import cwd_in_path
+from celeriac.cli.invocation import Invocation, load_app, load_tasks, notice
+from celeriac.cli.output import as_data
+from celeriac.cli.params import JsonType
+
+_EPILOG = """
+\b
+Examples:
+  celeriac -A proj notify ID approval '{"by": "ann"}'
+  celeriac -A proj notify ID paid
+
+\b
+Exit code: 0 the task has the event; 1 it is unknown or over, or an event or the timeout of that name was first.
+"""
+
+
+@click.command(cls=CliCommand, epilog=_EPILOG)
+@click.argument("task_id", metavar="ID")
+@click.argument("name")
+@click.argument("value", metavar="[JSON]", required=False, type=JsonType(object, '\'"yes"\' or \'{"by": "ann"}\''))
+@click.option("--json", "wants_json", is_flag=True, help="Print a JSON object.")
+@click.pass_obj
+def notify(invocation: Invocation, /, task_id: str, name: str, value: Any, wants_json: bool) -> int:
+    """Send the event NAME to the durable task ID, which receives the value from wait_for."""
+    with closing(load_app(invocation)) as app, cwd_in_path():
+        load_tasks(app)  # to know which are durable
+        before = app.operations.tasks.journal(task_id)
+        is_accepted = app.operations.tasks.notify(task_id, name, value)
+    if wants_json:
+        click.echo(as_data.dump({"id": task_id, "name": name, "accepted": is_accepted}))
+    elif is_accepted:
+        click.echo(f"Sent the event {name!r}.")
+    else:
+        click.echo(f"Not sent: the task is over, or an event or a timeout named {name!r} was first.")
+    wait = before and before.wait
+    if is_accepted and wait and wait.kind == "wait_for" and wait.name != name:
+        notice(invocation, f"The task keeps it for later. It now waits for {wait.name!r}.")
+    return 0 if is_accepted else EXIT_FAILED

@@ -1,0 +1,83 @@
+"""The largest lanes of a queue, and the steps of a durable task."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from celeriac import Celeriac, durable
+from support.console import WAIT_S, look
+from support.memory_app import drain
+
+__all__ = ["drain"]
+
+playwright = pytest.importorskip("playwright.sync_api", reason="needs Playwright; run `make test-console`")
+expect = playwright.expect
+expect.set_options(timeout=WAIT_S * 1000)
+
+pytestmark = pytest.mark.proof
+
+
+@pytest.fixture
+def shop(tmp_path) -> Iterator[Celeriac]:
+    with Celeriac("shop", broker=f"sqlite:///{tmp_path}/celeriac.db") as app:
+        app.conf.worker_enable_remote_control = False
+        app.task(name="shop.export", fair_by="tenant", shared=False)(lambda tenant: None)
+
+        @app.task(name="shop.post", bind=True, ordered_by="account", shared=False)
+        def post(self, account):
+            raise self.retry(countdown=600)
+
+        @app.task(name="shop.fulfil", durable=True, shared=False)
+        def fulfil(order_id):
+            durable.step("charge", str, order_id)
+            return durable.wait_for("approval", timeout=3 * 86400)
+
+        yield app
+
+
+def test_the_task_that_holds_up_a_lane_is_found(shop, page, drain):
+    first, *_, last = (shop.tasks["shop.post"].delay(4711) for _ in range(12))
+    drain(shop)
+    for tenant in ["umbrella"] * 40 + ["acme"]:
+        shop.tasks["shop.export"].delay(tenant)
+    page.goto("#/queue?queue=celery")
+    rows = page.locator("section", has_text="Largest lanes").locator("tbody tr")
+    expect(rows).to_contain_text(["'umbrella'", "4711", "'acme'"])
+    expect(rows.nth(1)).to_contain_text("Retry in")
+    look(page, "lanes")
+
+    page.goto(f"#/task?id={last.id}")
+    expect(page.get_by_text("Waiting for earlier tasks with its key")).to_be_visible()
+    page.get_by_role("link", name="Open that task").click()
+    expect(page.locator(".heading")).to_contain_text(first.id)
+
+
+def off_loop(drain, app: Celeriac) -> None:
+    """Run the ready tasks on another thread, because Playwright has an event loop on this one."""
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(drain, app).result()
+
+
+def test_a_suspended_task_shows_its_steps_and_is_notified(shop, page, drain):
+    result = shop.tasks["shop.fulfil"].delay(7)
+    off_loop(drain, shop)
+    page.goto(f"#/task?id={result.id}")
+    expect(page.locator("tr", has_text="charge")).to_contain_text("Done")
+    expect(page.locator("tr", has_text="approval")).to_contain_text("Waiting")
+    look(page, "steps")
+
+    page.get_by_role("button", name="Notify").click()
+    expect(page.get_by_label("Name")).to_have_value("approval")
+    page.get_by_label("Value, as JSON").fill("ann")
+    page.keyboard.press("Enter")
+    expect(page.get_by_text("The value is not valid JSON")).to_be_visible()
+    page.get_by_label("Value, as JSON").fill('{"by": "ann"}')
+    page.keyboard.press("Enter")
+    expect(page.get_by_text("Events that it has not read yet: approval")).to_be_visible()
+    off_loop(drain, shop)
+    assert result.get(timeout=WAIT_S) == {"by": "ann"}
+    expect(page.locator("tr", has_text="approval")).to_contain_text("Done")
+    expect(page.get_by_role("button", name="Notify")).to_have_count(0)
