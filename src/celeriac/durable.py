@@ -28,6 +28,7 @@ from celeriac.client.blocking import run_in_thread
 from celeriac.core.durable import StepKind, check_name
 from celeriac.core.durations import seconds_of
 from celeriac.model.context import get_current_run
+from celeriac.model.durable import Suspended
 from celeriac.model.errors import JournalLost, WaitTimeout
 from celeriac.model.introspection import resolved_hints, signature_of
 from celeriac.result import allow_join_result
@@ -38,6 +39,7 @@ from celeriac.wire.headers import aware
 
 __all__ = [
     "JournalLost",
+    "Suspended",
     "WaitTimeout",
     "acall",
     "aloop",
@@ -127,15 +129,16 @@ def loop(
     if run.enter(name, "loop"):
         _save(run)
         with run.running(name, "loop") as record:
-            items = iter(function(run.cursor_of(name, _converters(function)[1]), *args, **kwargs))
+            items = _Items(lambda: iter(function(run.cursor_of(name, _converters(function)[1]), *args, **kwargs)))
             try:
-                while (cursor := _enclosed(run, partial(next, items, _END))) is not _END:
+                while (cursor := _enclosed(run, lambda: next(items.begin_item(), _END))) is not _END:
+                    items.is_in_item = False
                     run.advance(name, cursor)
                     _save(run)
                     run.pause_if_due(own_steps=1)
             finally:
-                if inspect.isgenerator(items):
-                    items.close()
+                if inspect.isgenerator(items.iterator):
+                    items.iterator.close()
             record(None)
             run.save()
     run.value_of(name, None)
@@ -153,15 +156,16 @@ async def aloop(
     if run.enter(name, "loop"):
         await _asave(run)
         with run.running(name, "loop") as record:
-            items = aiter(function(run.cursor_of(name, _converters(function)[1]), *args, **kwargs))
+            items = _Items(lambda: aiter(function(run.cursor_of(name, _converters(function)[1]), *args, **kwargs)))
             try:
-                while (cursor := await _aenclosed(run, partial(anext, items, _END))) is not _END:
+                while (cursor := await _aenclosed(run, lambda: anext(items.begin_item(), _END))) is not _END:
+                    items.is_in_item = False
                     run.advance(name, cursor)
                     await _asave(run)
                     run.pause_if_due(own_steps=1)
             finally:
-                if inspect.isasyncgen(items):
-                    await items.aclose()
+                if inspect.isasyncgen(items.iterator):
+                    await items.iterator.aclose()
             record(None)
             await run_in_thread(run.save)
     run.value_of(name, None)
@@ -243,6 +247,21 @@ def done(name: str, /) -> bool:
     """Return whether a step of this name is recorded. New code can use it to recognize tasks that are further on."""
     run = _current(name)
     return run is not None and run.is_recorded(name)
+
+
+class _Items(typing.Generic[R]):
+    """The iterator of a loop. It starts again at the cursor if a framework rolls an item back and repeats it."""
+
+    def __init__(self, start: Callable[[], R]) -> None:
+        self._start = start
+        self.iterator: R | None = None
+        self.is_in_item = False
+
+    def begin_item(self) -> R:
+        if self.iterator is None or self.is_in_item:
+            self.iterator = self._start()
+        self.is_in_item = True
+        return self.iterator
 
 
 def _current(name: str, blocking_call: str = "") -> DurableRun | None:

@@ -35,7 +35,7 @@ from celeriac.model import states
 from celeriac.model.call import RequestFields
 from celeriac.model.canvas import Node
 from celeriac.model.context import Run, amend_fields, get_current_run
-from celeriac.model.durable import COPY_PROPERTY, TICKET_HEADER, OnRecord, RecordPoint
+from celeriac.model.durable import COPY_PROPERTY, TICKET_HEADER, OnRecord, RecordPoint, Suspended
 from celeriac.model.errors import (
     BackendRejected,
     BackendUnavailable,
@@ -44,7 +44,6 @@ from celeriac.model.errors import (
     EncodeError,
     JournalLost,
     Reject,
-    Suspended,
     TaskPredicate,
     WaitTimeout,
 )
@@ -404,8 +403,8 @@ class DurableRun:
             raise self._ending
 
     def cursor_of(self, name: str, convert: Converter | None) -> Any:
-        """Return the saved cursor of a loop, or None."""
-        begun = self._stored.journal.open_steps.get(name)
+        """Return the last cursor of a loop, or None."""
+        begun = self._cursors.get(name) or self._stored.journal.open_steps.get(name)
         return None if begun is None else self._decode(name, begun.cursor, convert)
 
     def advance(self, name: str, cursor: Any) -> None:

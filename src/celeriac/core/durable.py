@@ -108,6 +108,8 @@ class Journal(Struct, frozen=True, omit_defaults=True):
     """The state in which the task has ended, or empty."""
     ended_by: str = ""
     """The copy id of the message that has ended it. That of a timer which the broker has refused is not the owner's."""
+    displaced: str | None = None
+    """The copy id of a kept failure that the sender's message has resumed in its place, possibly without a lease."""
     result: Payload | None = None
     """The return value. It replaces the values of the steps."""
 
@@ -145,7 +147,7 @@ def admit(journal: Journal, message: Claimant, now: float) -> Admission:
     if journal.wait is not None and message.ticket == journal.wait.ticket:
         return Admission.WAIT if delay_s(journal, journal.wait.name, now) else Admission.RUN
     is_sent_again = journal.end not in ("", SUCCESS) and message.copy in ("", journal.ended_by)
-    return Admission.RUN if is_sent_again else Admission.DISCARD
+    return Admission.RUN if is_sent_again or message.copy == journal.displaced else Admission.DISCARD
 
 
 def delay_s(journal: Journal, name: str, now: float) -> float:
@@ -161,6 +163,8 @@ def claimed(journal: Journal, message: Claimant, token: str) -> Journal:
     """Make a run the only one that may write."""
     if message.nesting > journal.nesting:
         journal = Journal(nesting=message.nesting, events=journal.events, has_timers=journal.has_timers)
+    elif message.copy == journal.displaced or (journal.end and not message.copy and journal.ended_by):
+        journal = replace(journal, displaced=None if message.copy else journal.ended_by)
     return replace(journal, owner=message.copy, token=token, wait=None, end=journal.end if journal.result else "")
 
 

@@ -18,7 +18,8 @@ from typing import Any, TypeVar
 
 from celeriac.model import states
 from celeriac.model.context import Run, leave_run, peek_run, set_current_run
-from celeriac.model.errors import Ignore, Reject, Retry, SoftTimeLimitExceeded, Suspended, Terminated, TimeLimitExceeded
+from celeriac.model.durable import Suspended
+from celeriac.model.errors import Ignore, Reject, Retry, SoftTimeLimitExceeded, Terminated, TimeLimitExceeded
 from celeriac.model.ports import Clock
 from celeriac.model.run import ExceptionInfo, Outcome
 
@@ -74,7 +75,7 @@ def execute(
                     raise run.broken_by
                 if "before_start" in hooks:
                     task.before_start(task_id, args, kwargs)
-                value = (task if run.durable is None else run.durable).perform(args, kwargs)
+                value = task.perform(args, kwargs) if run.durable is None else run.durable.perform(args, kwargs)
                 if type(value) is CoroutineType and run_coroutine is not None:
                     value = run_coroutine(value)
             finally:
@@ -127,7 +128,7 @@ async def execute_async(
                 raise run.broken_by
             if "before_start" in hooks:
                 task.before_start(task_id, args, kwargs)
-            value = (task if run.durable is None else run.durable).perform(args, kwargs)
+            value = task.perform(args, kwargs) if run.durable is None else run.durable.perform(args, kwargs)
             if type(value) is CoroutineType:
                 value = await value
         finally:

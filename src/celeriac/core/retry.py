@@ -7,7 +7,8 @@ from typing import Union
 
 from msgspec import Struct
 
-from celeriac.model.errors import Ignore, MaxRetriesExceededError, Retry, Suspended
+from celeriac.model.durable import Suspended
+from celeriac.model.errors import Ignore, MaxRetriesExceededError, Retry
 
 _DOUBLINGS_MAX = 64
 """More doublings would exceed any sensible delay and create huge integers."""

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal, Protocol
 
+from celeriac.model.message import Message
+
 TICKET_HEADER = "celeriac_durable"
 """The header of a continuation, which names the wait that it may end."""
 
@@ -25,6 +27,13 @@ TIMER_S_MAX = 12 * 3600.0
 RecordPoint = Literal["before_record", "after_record"]
 OnRecord = Callable[[RecordPoint, str], None]
 """Called with the name of a step before and after it is recorded. The sandbox kills its process there."""
+
+
+class Suspended(BaseException):
+    """Ends the run of a durable task that waits. It is no `Exception`, and catching it does not keep the task running."""
+
+    messages: Sequence[Message] = ()
+    """The messages that continue the task, published with the end of this run."""
 
 
 class DurableControl(Protocol):

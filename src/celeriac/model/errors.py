@@ -237,13 +237,6 @@ class Replaced(Ignore):
         self.headers = headers
 
 
-class Suspended(BaseException):
-    """Ends the run of a durable task that waits. It is no `Exception`, and catching it does not keep the task running."""
-
-    messages: Sequence[Message] = ()
-    """The messages that continue the task, published with the end of this run."""
-
-
 class WaitTimeout(TaskError):
     """The event that a durable task waits for has not arrived in time."""
 

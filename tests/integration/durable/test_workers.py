@@ -14,6 +14,7 @@ import pytest
 from celeriac import group
 from celeriac.client.journals import read_journal
 from support.databases import new_url
+from support.events import Listener
 from support.paths import APPS, celery_python
 from support.waiting import SCALE, eventually
 from support.workers import Worker, lines
@@ -62,7 +63,7 @@ def waits_at(jobs, result, name):
     ("store", "pool"),
     [
         ("sqlite", "prefork"),
-        ("redis", "threads"),
+        pytest.param("redis", "threads", marks=PROOF),
         ("postgres", "asyncio"),
         ("rabbit", "prefork"),
         *(
@@ -102,6 +103,18 @@ def test_a_stopping_worker_suspends_a_loop_after_its_item_and_the_history_says_s
         ("SUSPENDED", []),
         ("SUCCESS", ["items"]),
     ]
+
+
+def test_monitors_hear_of_no_outcome_before_the_end(cluster):
+    jobs, start = cluster
+    start("-E")
+    with Listener(jobs.app) as listener:
+        result = jobs.limited.delay("limited")
+        waits_at(jobs, result, "go")
+        result.notify("go")
+        listener.the("task-succeeded", result.id)
+        kinds = [kind.removeprefix("task-") for kind in listener.kinds(result.id)]
+    assert sorted(kinds) == ["received", "started", "started", "succeeded"]
 
 
 def test_waiting_holds_no_permit_and_counts_against_no_time_limit(cluster, tmp_path):

@@ -568,6 +568,22 @@ def test_the_integration_encloses_each_step_and_item_and_not_the_body(app, sandb
     assert did == ["a", "commit", "item", "commit", "commit"]
 
 
+def test_an_item_that_the_integration_rolls_back_and_repeats_is_not_skipped(app, sandbox, did):
+    class RepeatsConflicts(Integration):
+        def run(self, request, body):
+            value = body()
+            return body() if did == [0, 1] else value
+
+    app.integration = RepeatsConflicts()
+
+    def items(last):
+        for number in range(last or 0, 3):
+            yield did(number, number + 1)
+
+    app.task(durable=True, name="task")(lambda: durable.loop("items", items)).delay().get()
+    assert did == [0, 1, 1, 2]
+
+
 def test_changed_code_keeps_values_runs_new_steps_and_warns_of_renamed_ones(app, sandbox, did, caplog):
     def old():
         durable.step("kept", did, "kept", 1)

@@ -62,6 +62,24 @@ def test_a_run_that_was_frozen_before_its_start_loses_nothing_whenever_it_wakes(
     assert did == ["a", "child", "b", "event"]
 
 
+def test_a_run_that_wakes_after_a_failure_leaves_the_task_to_its_retry(app):
+    did = []
+
+    @app.task(durable=True)
+    def task():
+        durable.sleep("first", 1)
+        durable.step("fails once", lambda: did.append(1) or did[1])
+        durable.sleep("second", 1)
+
+    with Sandbox(app) as sandbox:
+        result = task.delay()
+        sandbox.advance(5)
+        assert run_without_lease(sandbox, sandbox.sent[0]).state == "SUSPENDED"
+        app.operations.failures.retry(result.id)
+        sandbox.advance(5)
+        assert (result.state, did) == ("SUCCESS", [1, 1])
+
+
 def test_a_run_that_is_taken_over_starts_no_further_step_and_releases_its_message(app):
     did, outcomes = [], []
 

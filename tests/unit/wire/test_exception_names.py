@@ -32,6 +32,7 @@ CELERIAC_ONLY = frozenset(
         errors.BrokerUnavailable,
         errors.Interruption,
         errors.InvalidArgument,
+        errors.JournalLost,
         errors.LoginRefused,
         errors.NotFound,
         errors.NoEffectWarning,
@@ -39,6 +40,7 @@ CELERIAC_ONLY = frozenset(
         errors.SchemaTooNew,
         errors.SignatureError,
         errors.UnknownOption,
+        errors.WaitTimeout,
     }
 )
 """Exceptions without a counterpart in Celery."""

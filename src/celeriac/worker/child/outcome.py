@@ -32,6 +32,7 @@ from celeriac.model.context import (
     leave_run,
     set_current_run,
 )
+from celeriac.model.durable import Suspended
 from celeriac.model.errors import (
     BackendError,
     BackendUnavailable,
@@ -41,7 +42,6 @@ from celeriac.model.errors import (
     Reject,
     Replaced,
     SoftTimeLimitExceeded,
-    Suspended,
     WorkerTerminate,
 )
 from celeriac.model.hidden import ENCRYPTED_TEXT
