@@ -341,6 +341,12 @@ def test_the_list_gets_its_turn_beside_a_lane_that_each_step_frees(open_broker, 
     assert drain(broker) == ["a0", "p0", "a1", "p1", "a2", "p2"]
 
 
+def test_a_worker_of_several_queues_serves_the_lanes_and_lists_of_all(open_broker):
+    broker = open_broker()
+    broker.publish([message("a0"), message("p0", "", queue="plain"), *ordered("b0", "b1", queue="third")])
+    assert sorted(ids(broker.take(["plain", "q", "empty", "third"], 9, 0.0))) == ["a0", "b0", "p0"]
+
+
 def test_the_largest_lanes_are_found_among_thousands(open_broker):
     broker = open_broker()
     lanes = [f"l{number:04}" for number in range(2000)] + ["l1500"] * 99 + ["l0007"] * 49

@@ -218,13 +218,11 @@ for _, one in ipairs(others) do
   local at, verdict, step, queue = one[1], one[2], one[3], one[4]
   local value = at > 0 and not gone[at] and verdict ~= 'F' and redis.call('HGET', UNACKED, tags[at])
   local raw = value and envelope_of(value, queue) or one[11]
-  if verdict == 'F' and not gone[at] then
-    send_to_lane(OWN, queue, one[5], now)
+  local entry = raw and entry_of(raw)
+  if (verdict == 'F' or verdict == 'A') and one[5] and not gone[at] then
+    send_to_lane(OWN, queue, entry and at_position(one[5], string.sub(entry, -16)) or one[5], now)
   elseif raw then
-    local entry = entry_of(raw)
-    if verdict == 'A' and one[5] then
-      send_to_lane(OWN, queue, entry and at_position(one[5], string.sub(entry, -16)) or one[5], now)
-    elseif verdict == 'A' then
+    if verdict == 'A' then
       leave_lane(OWN, queue, entry or '')
     elseif verdict == 'R' then
       local after, deliveries, crashes = one[5], one[6], one[7]
@@ -420,7 +418,14 @@ if inbox then
 end
 
 -- Everything that can fail runs before anything is claimed.
-local paused_lanes, is_due_in_lane = nil, false
+local paused_lanes, is_due_in_lane, may_have_lanes = nil, false, not is_plain
+if may_have_lanes and #queues > 1 and #queues <= CHUNK then
+  local keys = {}
+  for at = 1, #queues do
+    keys[at] = rare_keys[2 * at + 2]
+  end
+  may_have_lanes = redis.call('EXISTS', unpack(keys)) > 0
+end
 for position, queue in ipairs(queues) do
   local is_open = not (paused and redis.call('SISMEMBER', OWN .. 'paused', queue) == 1)
   if is_open then
@@ -435,7 +440,7 @@ for position, queue in ipairs(queues) do
       due[#due + 1] = string.format('%.6f', next_at)
     end
   end
-  if not is_plain and redis.call('EXISTS', OWN .. 'lanes:' .. queue) == 1 then
+  if may_have_lanes and redis.call('EXISTS', OWN .. 'lanes:' .. queue) == 1 then
     laned = laned or {}
     laned[position] = true
     paused_lanes = not is_open and position or paused_lanes
