@@ -257,8 +257,8 @@ class RedisClaims:
         if skipped and demand.limit > 0:
             base, known = owner.skipped
             version = base if skipped is known else number
-            changes = (stored_names(skipped - known), stored_names(known - skipped)) if version != base else ((), ())
-            demand = ClaimDemand(demand.queues, demand.limit, None, (base, version, *changes))
+            added, removed = ((), ()) if version == base else (skipped - known, known - skipped)
+            demand = demand._replace(skipped=(base, version, stored_names(added), stored_names(removed)))
         declare = self._publisher.declare(batch.queues) if batch.queues else ()
         try:
             reply = self._shared.run(

@@ -31,6 +31,8 @@ _FIRST_SHARE = 0.6
 """The share of the publish timeout for the first attempt. The rest is for recovering from a lost reply."""
 _SLOWEST_BYTES_PER_S = 10_000_000
 """The timeout of a large batch grows by its transfer time at this speed."""
+_SLOWEST_IN_LANES_PER_S = 2000
+"""And by the time to store its messages in lanes at this rate."""
 _PAUSE_S = 0.05
 _LISTED_REFRESH_S = 1.0
 """Interval at which a producer refreshes the set of polled lists, which need wakeups."""
@@ -94,13 +96,14 @@ class RedisPublisher:
                 timeout_s -= time.monotonic() - called_at
                 if timeout_s < _PAUSE_S:
                     raise StoreUnavailable(f"{self._shared.conn.where or 'Redis'} did not answer in time; try again")
-            send = self._send
+            send: Callable[[Sequence[Command], int, float], None] = self._send
             if len(messages) == 1 and not messages[0].lane:
                 pushes: list[Command] = [("LPUSH", *self._encode(messages[0], tag))]
             else:
                 if any(message.lane for message in messages):
                     send = self._send_with_lanes
-                    pushes = [(each.queue, *self._encode(each, f"{tag}-{at:x}")) for at, each in enumerate(messages)]
+                    pushes = [self._row(each, f"{tag}-{at:x}") for at, each in enumerate(messages)]
+                    timeout_s += len(messages) / _SLOWEST_IN_LANES_PER_S
                 else:
                     pushes = self._pushes(messages, tag)
                 timeout_s += sum(len(message.body) for message in messages) / _SLOWEST_BYTES_PER_S
@@ -174,6 +177,11 @@ class RedisPublisher:
             envelope = with_lane(envelope, message, self._keys.steps)
         return self._keys.list_of(message.queue, step), envelope
 
+    def _row(self, message: Message, tag: str) -> Command:
+        """Return the arguments of ``publish.lua`` for one message."""
+        list_key, envelope = self._encode(message, tag)
+        return message.queue, "" if message.lane else list_key, envelope
+
     def _pushes(self, messages: Sequence[Message], tag: str) -> list[Command]:
         by_list: dict[str, list[str | bytes]] = {}
         for at, message in enumerate(messages):
@@ -229,7 +237,7 @@ class RedisPublisher:
             self._check_replicas(replies[-1])
 
     def _send_with_lanes(self, rows: Sequence[Command], number: int, timeout_s: float) -> None:
-        """Store a batch with one script. Each row has a queue, a list and an envelope."""
+        """Store a batch with one script."""
         shared, deadline = self._shared, time.monotonic() + timeout_s
         arguments = [number, self._marker_s, *(each for row in rows for each in row)]
         store = script("publish").command([self._keys.own_prefix, self._marker], arguments)

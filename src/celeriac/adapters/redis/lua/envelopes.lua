@@ -140,13 +140,13 @@ local function put_due(own, queue, step, raw, at)
 end
 
 -- Publish a message of a lane.
-local function send_to_lane(own, queue, raw, now, is_batch)
+local function send_to_lane(own, queue, raw, now)
   local entry, _, step = entry_of(raw)
   local at = read_marker(raw)
   if at and at > now then
     put_due(own, queue, step, raw, at)
   else
-    to_lane(own, queue, raw, entry, is_batch)
+    to_lane(own, queue, raw, entry)
   end
 end
 

@@ -54,10 +54,10 @@ local function first_entries(own, queue, turn, step, count)
   return call_or_repair('ZRANGEBYLEX', own .. 'lanes:' .. queue, '[' .. lane, '(' .. lane .. '!', 'LIMIT', '0', count)
 end
 
--- Give the lane of this entry a turn if its first message is ready. Otherwise take its turn away.
-local function update_turn(own, queue, entry)
+-- Give the lane of this entry a turn if its first message is ready, which `is_ready` may tell. Otherwise take its turn away.
+local function update_turn(own, queue, entry, is_ready)
   local turn, step = string.sub(entry, 1, -19), string.sub(entry, -18, -18)
-  local turns, first = own .. 'turns:' .. step .. ':' .. queue, first_entries(own, queue, turn, step, '1')[1]
+  local turns, first = own .. 'turns:' .. step .. ':' .. queue, is_ready or first_entries(own, queue, turn, step, '1')[1]
   if not first or (is_ordered(entry) and call_or_repair('HEXISTS', own .. 'lanes-ready:' .. queue, first) == 0) then
     call_or_repair('ZREM', turns, turn)
   elseif call_or_repair('ZADD', turns, 'NX', string.format('%d', next_lane_number(own)), turn) == 1 then
@@ -89,8 +89,8 @@ local function with_position(own, queue, raw, entry)
   return raw, entry
 end
 
--- Make a message ready in its lane. With `is_batch`, the caller adds the queue to `laned` and updates the turn.
-local function to_lane(own, queue, raw, entry, is_batch)
+-- Make a message ready in its lane.
+local function to_lane(own, queue, raw, entry)
   raw, entry = with_position(own, queue, raw, entry)
   while call_or_repair('HSETNX', own .. 'lanes-ready:' .. queue, entry, raw) == 0 do
     raw, entry = as_last(own, raw) -- another program has copied an envelope
@@ -98,10 +98,8 @@ local function to_lane(own, queue, raw, entry, is_batch)
   if call_or_repair('ZADD', own .. 'lanes:' .. queue, '0', entry) == 0 then
     call_or_repair('HDEL', own .. 'lanes-away:' .. queue, entry)
   end
-  if not is_batch then
-    call_or_repair('SADD', own .. 'laned', queue)
-    update_turn(own, queue, entry)
-  end
+  call_or_repair('SADD', own .. 'laned', queue)
+  update_turn(own, queue, entry, not is_ordered(entry))
 end
 
 -- Record where a message of an ordered lane is. It holds up the messages behind it.

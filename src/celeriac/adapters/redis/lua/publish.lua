@@ -1,36 +1,61 @@
 -- Store a batch of messages, some of which have a lane, and the number of the batch.
 -- KEYS: the prefix of Celeriac's own keys; the publisher's marker.
--- ARGV: the number; its lifetime in seconds; and for each message: its queue, its list and its envelope.
+-- ARGV: the number; its lifetime in seconds; and for each message: its queue, its list or '' if it has a lane, and its
+-- envelope.
 --@include envelopes
 --@include wakeups
-local own, now, probed = KEYS[1], server_time(), {}
+local own, now, lists = KEYS[1], server_time(), {}
 -- A script that fails halfway is not rolled back.
-for at = 3, #ARGV, 3 do
-  local list = ARGV[at + 1]
-  if not probed[list] and not entry_of(ARGV[at + 2]) then
-    probed[list] = redis.call('LLEN', list)
+for at = 4, #ARGV, 3 do
+  if ARGV[at] ~= '' and not lists[ARGV[at]] then
+    lists[ARGV[at]] = redis.call('LLEN', ARGV[at])
   end
 end
 -- The first write, which a server at maxmemory refuses.
 redis.call('SET', KEYS[2], 0, 'EX', ARGV[2])
-local lanes, seen, added = {}, {}, {}
+
+-- The script blocks the server, so ready messages are written many at a time, which `to_lane` would not do.
+local runs = {}
+local function write(queue)
+  local run = runs[queue]
+  runs[queue] = nil
+  call_or_repair('SADD', own .. 'laned', queue)
+  call_or_repair('HSET', own .. 'lanes-ready:' .. queue, unpack(run.ready))
+  call_or_repair('ZADD', own .. 'lanes:' .. queue, unpack(run.entries))
+  for _, entry in ipairs(run.firsts) do
+    update_turn(own, queue, entry, not is_ordered(entry))
+  end
+end
+
+local seen = {}
 for at = 3, #ARGV, 3 do
   local queue, list, raw = ARGV[at], ARGV[at + 1], ARGV[at + 2]
-  local entry, turn, step = entry_of(raw)
-  if not entry then
+  if list ~= '' then
     redis.call('LPUSH', list, raw)
+  elseif string.sub(raw, 1, 33) ~= FRESH_MARKER then
+    if runs[queue] then
+      write(queue)
+    end
+    send_to_lane(own, queue, raw, now)
   else
-    send_to_lane(own, queue, raw, now, true)
-    if not seen[turn .. step .. queue] then
-      seen[turn .. step .. queue], lanes[#lanes + 1] = true, {queue, entry}
+    local run = runs[queue] or {ready = {}, entries = {}, firsts = {}}
+    local count, stored, entry = #run.ready, as_last(own, raw)
+    run.ready[count + 1], run.ready[count + 2] = entry, stored
+    run.entries[count + 1], run.entries[count + 2] = '0', entry
+    local lane = string.sub(entry, 1, -17) .. queue
+    if not seen[lane] then
+      seen[lane], run.firsts[#run.firsts + 1] = true, entry
+    end
+    runs[queue] = run
+    if count >= 1000 then
+      write(queue)
     end
   end
 end
-for _, lane in ipairs(lanes) do
-  added[lane[1]] = added[lane[1]] or call_or_repair('SADD', own .. 'laned', lane[1])
-  update_turn(own, lane[1], lane[2])
+for queue in pairs(runs) do
+  write(queue)
 end
-for list in pairs(probed) do
+for list in pairs(lists) do
   notify_pollers(own, list)
 end
 return redis.call('SET', KEYS[2], ARGV[1], 'EX', ARGV[2])
