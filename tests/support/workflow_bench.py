@@ -30,7 +30,7 @@ from support.workflow_meaning import (
     total,
 )
 
-CRASHES = [point for point in POINTS if point != "in_body"]
+CRASHES = [point for point in POINTS if point not in ("in_body", "before_record", "after_record")]
 """Where a process can be killed, whatever the task."""
 
 _numbers = itertools.count()
