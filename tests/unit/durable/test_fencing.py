@@ -10,8 +10,10 @@ from celeriac.model.message import Release
 from celeriac.testing import Sandbox
 from celeriac.testing.waiting import SandboxBackend
 from celeriac.wire.ipc import JobFrame
+from celeriac.wire.serialization.registry import enable_insecure_serializers, unregister
 from celeriac.worker.child.execute import JobSlot
 from celeriac.worker.child.main import make_env
+from support.signers import make_signer
 
 KEY = "MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY="
 
@@ -167,3 +169,17 @@ def test_a_durable_task_takes_no_turn_in_an_ordered_lane(app):
     task = app.task(durable=True, name="task")(lambda: durable.wait_for("go"))
     with Sandbox(app), pytest.raises(ValueError, match="order_key cannot go with durable"):
         task.apply_async(order_key=1)
+
+
+def test_the_copy_of_a_signed_continuation_is_still_valid(app, tmp_path, request):
+    request.addfinalizer(enable_insecure_serializers)
+    request.addfinalizer(lambda: unregister("auth"))
+    app.conf.update(make_signer(tmp_path, "shop").settings())
+    app.setup_security()
+    child = app.task(name="child")(lambda value: value)
+    task = app.task(durable=True, name="task")(lambda: durable.call("child", child.s(durable.wait_for("go"))))
+    with Sandbox(app) as sandbox:
+        result = task.delay()
+        sandbox.drain()
+        result.notify("go", 5)
+        assert result.get(timeout=1) == 5
