@@ -48,6 +48,7 @@ from celeriac.model.errors import (
     Terminated,
     TimeLimitExceeded,
     TimeoutError,  # noqa: A004 - Celery's public name
+    TransactionBroken,
     UnknownOption,
     UnpickleableExceptionWrapper,
     WaitTimeout,
@@ -141,6 +142,7 @@ __all__ = [
     "Terminated",
     "TimeLimitExceeded",
     "TimeoutError",
+    "TransactionBroken",
     "UnknownOption",
     "UnpickleableExceptionWrapper",
     "WaitTimeout",

@@ -144,6 +144,7 @@ OPTIONAL = {
     ("kazoo", "celeriac.adapters.zookeeper"),
     ("proton", "celeriac.adapters.qpid"),
     ("stomp", "celeriac.adapters.stomp"),
+    ("sqlalchemy", "celeriac.app.task"),  # only the type of `Task.connection`
     ("sqlalchemy", "celeriac.adapters.sql"),
     ("pytest", "celeriac.testing.conformance"),
     ("celeriac_pytest", "celeriac.contrib.pytest"),

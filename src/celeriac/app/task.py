@@ -42,6 +42,7 @@ from celeriac.client.resolved import ResolvedOptions
 from celeriac.core.options import TASK_OPTIONS
 from celeriac.core.prepare import ArgumentCheck
 from celeriac.core.retry import Attempt, BackoffPolicy, GiveUp, automatic_delay_s, decide_retry, retries_automatically
+from celeriac.model.atomic import AtomicCall
 from celeriac.model.blobs import BodyOffloader
 from celeriac.model.call import RequestFields
 from celeriac.model.canvas import Leaf
@@ -73,6 +74,8 @@ from celeriac.result.backend import write_state
 from celeriac.wire.arguments import TaskModels, may_name_models
 
 if TYPE_CHECKING:
+    from sqlalchemy import Connection
+
     from celeriac.app.base import Celeriac
     from celeriac.canvas.maps import chunks, xmap, xstarmap
     from celeriac.result.backend import ResultStore
@@ -100,6 +103,8 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
     """
     custom_call: CustomCall | None = None
     """Runs a coroutine task whose class has a plain `__call__`. None for all other tasks."""
+    connection: Connection
+    """The SQLAlchemy connection whose transaction the body of an atomic task runs in. Other tasks may set their own."""
     _resolved: ResolvedOptions | None
     _policy: tuple[int, TaskPolicy] | None
     _annotations: Any = None
@@ -132,10 +137,10 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         token = enter_run(run)
         try:
             app: Celeriac | None = getattr(self, "app", None)  # a task need not be registered to be called
-            if app is None or app.integration is None:
+            if app is None or (app.integration is None and not self.atomic):
                 value = self.run(*args, **kwargs)
             else:
-                value = app.integration.perform(self, partial(self.run, *args, **kwargs))
+                value = self._enclosed(partial(self.run, *args, **kwargs))
             if self.durable and type(value) is CoroutineType:  # its steps have to find this task
                 return cast("C", awaited_in(Run(self, run.context), cast("Any", value)))
             return value
@@ -651,6 +656,12 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
 
         return begin_run(self, fields, final_state, on_record)
 
+    def find_completion(self, call: AtomicCall) -> Record | None:
+        """Return the record with which an atomic call has committed, or else keep its earlier runs from committing."""
+        from celeriac.app.atomic import find_completion  # imported lazily: rarely needed
+
+        return find_completion(self.app, call)
+
     def large_bodies(self) -> BodyOffloader:
         """Return the app's blob storage, with which the worker offloads and restores large bodies."""
         return self.app.conf.derived(make_blobs)
@@ -658,19 +669,32 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
     def perform(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Run the body with automatic retries applied. A coroutine function's coroutine is returned unawaited."""
         integration = self.app.integration
-        if not self._autoretry_for and integration is None:
+        if not self._autoretry_for and integration is None and not self.atomic:
             return self._body(*args, **kwargs)
         try:
-            if integration is None or self.policy.batch is not None:  # it encloses the batch, not each item
+            # The integration encloses a batch, not each item.
+            if (integration is None and not self.atomic) or self.policy.batch is not None:
                 value = self._body(*args, **kwargs)
             else:
-                value = integration.perform(self, partial(self._body, *args, **kwargs))
+                value = self._enclosed(partial(self._body, *args, **kwargs))
         except self._autoretry_for as exc:
+            if (run := get_current_run()) is not None and run.atomic is not None and run.atomic.release_after_s:
+                raise  # it may have committed, so it must not use up its retries and fail
             again = self._retry_automatically(exc)
             if again is exc:
                 raise
             raise again from exc
         return self._awaited(value) if type(value) is CoroutineType else value
+
+    def _enclosed(self, body: Callable[[], Any]) -> Any:
+        """Call `body` inside the app's integration, and that inside the transaction of an atomic task."""
+        if self.app.integration is not None:
+            body = partial(self.app.integration.perform, self, body)
+        if not self.atomic:
+            return body()
+        from celeriac.app.atomic import perform_atomic  # imported lazily: rarely needed
+
+        return perform_atomic(self, body)
 
     async def _awaited(self, coroutine: CoroutineType[Any, Any, Any]) -> Any:
         try:
@@ -858,6 +882,10 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             return type(self).__qualname__ if name == "__qualname__" else self._from_settings(name)
 
     def _from_settings(self, name: str) -> Any:
+        if name == "connection" and self.atomic:
+            from celeriac.app.atomic import connection_of  # imported lazily: rarely needed
+
+            return connection_of(self)
         if name not in FROM_SETTINGS:
             if isinstance(getattr(type(self), name, None), property):
                 return object.__getattribute__(self, name)  # the property failed; raise its own error

@@ -27,6 +27,7 @@ from celeriac.wire.signatures import node_of
 
 def replace_task(task: TaskLike, sig: Mapping[str, Any]) -> Any:
     """Implement `Task.replace`. If the task was called as a plain function, run `sig` eagerly and return its result."""
+    _refuse_if_atomic(task, "replace")
     node = as_node(sig)
     if "chord" in node.options:
         raise ImproperlyConfigured(
@@ -58,6 +59,13 @@ def replace_task(task: TaskLike, sig: Mapping[str, Any]) -> Any:
     raise Replaced(messages, headers)
 
 
+def _refuse_if_atomic(task: TaskLike, method: str) -> None:
+    if task.atomic:
+        raise ImproperlyConfigured(
+            f"{task.name}: {method}() cannot be committed with the transaction of an atomic task; call it in another task"
+        )
+
+
 def _describe_replaced_task(fields: RequestFields) -> ReplacedTask:
     position = {"group_id": fields.group, "group_index": fields.group_index, "chord": fields.chord}
     return ReplacedTask(
@@ -74,6 +82,7 @@ def _describe_replaced_task(fields: RequestFields) -> ReplacedTask:
 
 def add_to_chord(task: TaskLike, sig: Mapping[str, Any], lazy: bool) -> Signature[Any] | AsyncResult[Any]:
     """Implement `Task.add_to_chord`."""
+    _refuse_if_atomic(task, "add_to_chord")
     fields = task.request.fields
     if fields is None or not fields.chord or not fields.group:
         raise ValueError(f"{task.name}: add_to_chord() can only be called by a task in the header of a chord")

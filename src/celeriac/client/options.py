@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import inspect
 import warnings
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
@@ -102,6 +103,8 @@ class TaskOptions:
     """The most seconds that a stream of calls can put off a run. Defaults to ten times `debounce`."""
     durable: bool = False
     """Whether the body may record steps and wait with `celeriac.durable`. Its failures are kept by default."""
+    atomic: bool = False
+    """Whether the body runs in one transaction of the broker's SQL database, which commits exactly once."""
     batching: Batching | None = None
     """The size and the wait of a batch task, which `Celeriac.batch_task` sets."""
     Request: Any = None
@@ -273,6 +276,7 @@ def check_task(task: TaskLike) -> None:
         make_lane_rule(partial(explicit_option, task), task.run)
         make_debounce(partial(explicit_option, task), task.run)
         _check_durable(task)
+        _check_atomic(task)
     except (TypeError, ValueError) as exc:
         raise type(exc)(f"task {task.name}: {exc}") from None
     for name, why in _WITHOUT_EFFECT.items():
@@ -288,6 +292,15 @@ def _check_durable(task: TaskLike) -> None:
     for name, why in _NOT_DURABLE.items():
         if task.durable and explicit_option(task, name):
             raise ValueError(f"durable=True cannot go with {name}: {why}")
+
+
+def _check_atomic(task: TaskLike) -> None:
+    if not isinstance(task.atomic, bool):
+        raise TypeError(f"atomic={task.atomic!r} is neither True nor False")
+    if task.atomic and explicit_option(task, "acks_late") is False:
+        raise ValueError("atomic=True cannot go with acks_late=False, which would lose a task that is interrupted")
+    if task.atomic and (inspect.iscoroutinefunction(task.run) or task.runs_on_loop):
+        raise ValueError("atomic=True cannot go with async def, because a transaction belongs to one thread; use def")
 
 
 def error_classes(task: TaskLike, name: str) -> tuple[type[BaseException], ...]:
@@ -427,6 +440,8 @@ def make_task_policy(task: TaskLike, app: AppLike) -> TaskPolicy:
         value = explicit_option(task, name)
         if value is None and task.durable and name in _DURABLE_DEFAULTS:
             return _DURABLE_DEFAULTS[name]
+        if value is None and task.atomic and name == "acks_late":
+            return None  # the setting could lose the task
         return conf[setting] if value is None else value
 
     both = explicit_option(task, "acks_on_failure_or_timeout")
@@ -459,4 +474,5 @@ def make_task_policy(task: TaskLike, app: AppLike) -> TaskPolicy:
         debounce=make_debounce(partial(explicit_option, task), task.run),
         hidden=hidden_by_settings(conf, task.run, explicit_option(task, "serializer")),
         is_durable=task.durable,
+        is_atomic=task.atomic,
     )

@@ -82,6 +82,7 @@ TASK_OPTIONS: frozenset[str] = frozenset(
         "acks_on_timeout",
         "keep_failures",
         "app",
+        "atomic",
         "autoretry_for",
         "backend",
         "base",
@@ -153,6 +154,7 @@ _GUESSES = (
     (r"debounced?_(by|on|per|keys?)", ("debounce_by",)),
     (r"debounced?_(max\w*|limit|timeout)|max_debounce", ("debounce_max",)),
     (r"debounced?(_(for|s|secs|seconds|delay|wait|time|period|window|interval))?", ("debounce",)),
+    (r"is_atomic|atomically|exactly_once", ("atomic",)),
     (r"durab(le|ility)|is_durable", ("durable",)),
 )
 """Names that people guess for an option, and the task or call options that they mean.

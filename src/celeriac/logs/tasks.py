@@ -35,6 +35,8 @@ LOG_NOT_RESENT = "Task %(name)s[%(id)s] raised Retry without calling retry(): no
 LOG_HOOK = "Task %(name)s[%(id)s]: its hook %(hook)s raised %(exc)s; the state of the task stands"
 LOG_ERRBACK = "Task %(name)s[%(id)s] failed, and its error callback %(errback)s as well: %(exc)s"
 LOG_OUTCOME_FAILED = "Task %(name)s[%(id)s] ran, but processing its outcome raised %(exc)s; it is not run again"
+LOG_COMMIT_FOUND = "Task %(name)s[%(id)s] has committed before; continuing with its recorded result"
+LOG_AFTER_COMMIT = "Task %(name)s[%(id)s] has committed and succeeds, although %(exc)s was raised afterwards"
 LOG_UNCOUNTED = "Task %(name)s[%(id)s] finished, but its chord could not be updated: %(exc)s"
 LOG_UNREADABLE = "Message %(id)s of task %(name)s cannot be run and is a dead letter: %(exc)s"
 LOG_PUT_OFF = "Message %(id)s of task %(name)s is requeued because its stored data cannot be loaded now: %(exc)s"
@@ -175,6 +177,17 @@ def message_postponed(message_id: str, task: str, error: BaseException) -> None:
     """Log that a message is requeued because its blob or stored plan is unavailable."""
     data = {"id": message_id, "name": task, "exc": format_exception(error)}
     _write(logging.WARNING, "task.put_off", LOG_PUT_OFF, data)
+
+
+def commit_found(task_id: str, task: str) -> None:
+    """Log that the body of an atomic task is skipped."""
+    _write(logging.INFO, "task.commit_found", LOG_COMMIT_FOUND, {"id": task_id, "name": task})
+
+
+def error_after_commit(fields: RequestFields, error: BaseException) -> None:
+    """Log an error that does not fail an atomic task, because its transaction has committed."""
+    data = _data(fields, exc=format_exception(shown_error(fields, error)))
+    _write(logging.ERROR, "task.error_after_commit", LOG_AFTER_COMMIT, data)
 
 
 def durable_note(fields: RequestFields, reason: str) -> None:

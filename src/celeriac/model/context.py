@@ -15,11 +15,13 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
+from celeriac.model.atomic import AtomicControl
 from celeriac.model.call import Call, RequestFields, Signature
 from celeriac.model.durable import DurableControl
 from celeriac.model.inspection import LogTail
 from celeriac.model.message import Record
 from celeriac.model.policy import TaskPolicy
+from celeriac.model.ports import TaskTransaction
 from celeriac.model.run import Outcome, Runnable
 from celeriac.model.shield import Guard
 
@@ -377,6 +379,10 @@ class Run(Struct, eq=False):
     """True once the run has ended. A thread or coroutine that it started may still have it in a copy of its context."""
     durable: DurableControl | None = None
     """The journal of a durable task. None outside a worker."""
+    atomic: AtomicControl | None = None
+    """What lets an atomic task commit only once. None outside a worker."""
+    transaction: TaskTransaction | None = None
+    """The transaction of an atomic task, while its body runs."""
 
 
 _current: ContextVar[Run | None] = ContextVar("celeriac_run", default=None)

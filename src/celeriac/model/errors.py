@@ -245,6 +245,10 @@ class JournalLost(TaskError):
     """The recorded steps of a durable task are missing from the state store. The task does not start over."""
 
 
+class TransactionBroken(TaskError):
+    """The body of an atomic task has ended its transaction itself, or has gone on after the transaction failed."""
+
+
 class Reject(TaskPredicate):
     """Raised by a task to return its message to the queue (`requeue`) or to make it a dead letter."""
 

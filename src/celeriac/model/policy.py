@@ -128,6 +128,13 @@ class TaskPolicy(Struct, frozen=True, gc=False):
     """Whether the task has a journal, which decides whether a message may run and has to learn of every end."""
     lane: LaneRule | None = None
     debounce: Debounce | None = None
+    is_atomic: bool = False
+    """Whether the body commits in the broker's database, so that only a child can tell whether the task has succeeded."""
+
+    @property
+    def ends_in_child(self) -> bool:
+        """Whether a node must not give the task a final state without running its failure path."""
+        return self.is_durable or self.is_atomic
 
     @property
     def compares_calls(self) -> bool:

@@ -8,6 +8,7 @@ from typing import Any, Protocol, TypeVar
 
 from msgspec import Struct
 
+from celeriac.model.atomic import AtomicCall
 from celeriac.model.blobs import BodyOffloader
 from celeriac.model.call import RequestFields
 from celeriac.model.canvas import Leaf
@@ -221,6 +222,7 @@ class Runnable(WorkflowTask, Protocol):
     throws: tuple[type[BaseException], ...]
     resultrepr_maxsize: int
     durable: bool
+    atomic: bool
     rate_limit: str | float | None
 
     @property
@@ -253,6 +255,10 @@ class Runnable(WorkflowTask, Protocol):
 
         With `final_state`, record that end and return None. Raises BackendUnavailable.
         """
+        ...
+
+    def find_completion(self, call: AtomicCall) -> Record | None:
+        """Return the record with which an atomic call has committed, or else keep its earlier runs from committing."""
         ...
 
     def perform(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:

@@ -33,6 +33,7 @@ CELERIAC_ONLY = frozenset(
         errors.Interruption,
         errors.InvalidArgument,
         errors.JournalLost,
+        errors.TransactionBroken,
         errors.LoginRefused,
         errors.NotFound,
         errors.NoEffectWarning,

@@ -23,6 +23,7 @@ from celeriac.adapters.base.options import (
 from celeriac.adapters.base.outages import OutageWatch
 from celeriac.adapters.base.priorities import rotated
 from celeriac.adapters.sql import admin, bus, lane_views, leases, schema
+from celeriac.adapters.sql.atomic import AlchemyTransaction
 from celeriac.adapters.sql.backend import backend_database
 from celeriac.adapters.sql.backlog import SqlBacklog
 from celeriac.adapters.sql.database import BATCH_ROWS, ENGINE_OPTIONS, Database, Row
@@ -62,7 +63,7 @@ from celeriac.model.message import (
     Settlement,
     SettleResult,
 )
-from celeriac.model.ports import FailureStore, Subscription
+from celeriac.model.ports import FailureStore, Subscription, TaskTransaction
 from celeriac.model.ports.lanes import Lane
 from celeriac.runtime.fork import after_fork_each
 from celeriac.runtime.wakeup import Wakeup
@@ -82,7 +83,7 @@ class _StaleReceiptError(Exception):
 
 
 class SqlBroker:
-    """The SQL broker. Implements `Broker`, `BrokerAdmin`, `Bus`, `SupportsWakeup`, `SupportsSweep`, `SupportsRunTracking`, `SupportsLanes` and `SupportsTransactions`.
+    """The SQL broker. Implements `Broker`, `BrokerAdmin`, `Bus`, `SupportsWakeup`, `SupportsSweep`, `SupportsRunTracking`, `SupportsLanes`, `SupportsTransactions` and `SupportsAtomicTasks`.
 
     Args:
         url: A SQLAlchemy URL, optionally after ``sqla+`` or ``sqlalchemy+``.
@@ -120,6 +121,7 @@ class SqlBroker:
         self._bounds, self._lanes = self._messages.bounds, self._messages.lanes
         self._listener = Listener(db, lambda: CHANNEL, options)
         self._callers = CallerTransactions(db)
+        self._for_tasks = Database(url, {**options, "for_tasks": True})
         self._write_once = db.execute if db.family == POSTGRESQL else db.write
         """Runs a body that is a single statement on PostgreSQL."""
         self._single_ack: SingleAck | None = None
@@ -180,6 +182,7 @@ class SqlBroker:
     def close(self) -> None:
         """Close all connections. Claims remain until their lease expires. Idempotent."""
         self.database.close()
+        self._for_tasks.close()
         self.listen(())
         self._listener.close()
         wakeup, self._wakeup = self._wakeup, None
@@ -202,6 +205,12 @@ class SqlBroker:
     def publish_in(self, transaction: Any, messages: Sequence[Message]) -> None:
         """Store `messages` in the caller's transaction: a SQLAlchemy session or connection, or a DB-API connection."""
         self._callers.publish(transaction, rows_of(messages))
+
+    def task_transaction(self, outer: TaskTransaction | None = None) -> TaskTransaction:
+        """Return the transaction of an atomic task, which has a connection of its own."""
+        return AlchemyTransaction(
+            self.database, self._callers, self._for_tasks, None if outer is None else outer.connection
+        )
 
     def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
         """Claim up to `limit` messages. Return as soon as there is one, or nothing after about `wait_s`."""

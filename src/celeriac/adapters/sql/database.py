@@ -80,6 +80,7 @@ class Database:
             is called with each new engine. ``engine_setup`` is an adapter's own callback, and is called first.
             ``join_caller`` is called with this object and whether the next body only reads. It returns None, or a
             function that takes the body and its arguments and runs it in a transaction of the caller.
+            With ``for_tasks``, the connections are for the transactions of atomic tasks, and keep the server's defaults.
     """
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
@@ -141,6 +142,11 @@ class Database:
     def _engine_options(self) -> dict[str, Any]:
         given = {"pool_recycle": _RECYCLE_S, **(self._options.get("engine_options") or {})}
         given |= {name: self._options[name] for name in ENGINE_OPTIONS if name in self._options}
+        if self._options.get("for_tasks"):
+            if given.get("isolation_level") == "AUTOCOMMIT":
+                del given["isolation_level"]
+            # A size of 0 is no limit: each running task has a connection.
+            return given | {"pool_pre_ping": True} | ({} if "poolclass" in given else {"pool_size": 0})
         # Idle connections are always tested, and the isolation level is part of the adapter's guarantees.
         given |= {"pool_pre_ping": False, "isolation_level": "READ COMMITTED"}
         if self.family in dialects.BEGIN:
@@ -159,11 +165,12 @@ class Database:
 
     def _create_engine(self) -> sa.Engine:
         given = self._engine_options()
-        may_prepare = "prepare_threshold" not in given.get("connect_args", {})
+        is_own, defaults = not self._options.get("for_tasks"), dialects.connect_arguments(self.url, self._timeout_s)
+        may_prepare = is_own and "prepare_threshold" not in given.get("connect_args", {})
+        if not is_own:
+            defaults.pop("read_timeout", None)  # a task's statements may take as long as its time limit allows
         try:
-            given["connect_args"] = dialects.connect_arguments(self.url, self._timeout_s) | given.get(
-                "connect_args", {}
-            )
+            given["connect_args"] = defaults | given.get("connect_args", {})
             engine = sa.create_engine(self.url, **{"hide_parameters": True, **given, "future": True})
         except ImportError as exc:
             advice = dialects.INSTALL.get(self.family) or install_advice(self.family)
@@ -175,7 +182,7 @@ class Database:
         if self._options.get("engine_setup"):
             self._options["engine_setup"](engine)
         self._tls.install(engine)
-        if self.family == MYSQL:
+        if self.family == MYSQL and is_own:
             event.listen(engine, "connect", _prepare_mysql_session)
             event.listen(engine, "before_cursor_execute", _fit_mysql_packet, retval=True)
         if engine.driver == "psycopg" and may_prepare:

@@ -175,6 +175,7 @@ def expiry(ttl_s: float | None) -> Any:
 
 # ---------------------------------------------------------------- errors
 
+_CAUSES_MAX = 10
 _CONFLICTS = {"40001", "40P01", 1213}
 _TOO_LARGE = {"54000", 1118, 1153, 1301, 1366, 1406, 3819, 4025}  # the last two: a CHECK constraint
 _LOCK_TIMEOUTS = {"55P03", 1205}
@@ -223,6 +224,18 @@ def _code(exc: BaseException) -> object:
 def is_conflict(exc: Exception) -> bool:
     """Return whether a transaction lost a race, by a deadlock or a duplicate key, and can be repeated."""
     return isinstance(exc, sa_exc.IntegrityError) or _code(exc) in _CONFLICTS
+
+
+def is_aborted_by_conflict(exc: BaseException) -> bool:
+    """Return whether a deadlock or a serialization failure has caused `exc`, which may wrap the driver's error."""
+    link: BaseException | None = exc
+    for _ in range(_CAUSES_MAX):
+        if link is None or (isinstance(code := _code(link), (int, str)) and code in _CONFLICTS):
+            break
+        link = link.__cause__
+    else:
+        return False
+    return link is not None
 
 
 def is_lost_connection(family: str, exc: BaseException) -> bool:

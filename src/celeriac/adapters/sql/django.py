@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, nullcontext
+from contextlib import closing, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from datetime import datetime
 from functools import partial
@@ -25,12 +25,16 @@ from sqlalchemy import exc as sa_exc
 
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.sql import results, schema
+from celeriac.adapters.sql.atomic import BROKEN, SqlTaskTransaction
 from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.adapters.sql.broker import SqlBroker
 from celeriac.adapters.sql.database import Database
 from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL, SQLITE, STALL_S
+from celeriac.adapters.sql.transactions import CallerTransactions
 from celeriac.model.context import TASK_SCOPED
+from celeriac.model.errors import TransactionBroken
 from celeriac.model.message import Message
+from celeriac.model.ports import TaskTransaction
 from celeriac.runtime.django_tests import is_testing
 
 T = TypeVar("T")
@@ -98,9 +102,63 @@ class DjangoBroker(SqlBroker):
         else:
             super().publish(messages)
 
+    def task_transaction(self, outer: TaskTransaction | None = None) -> TaskTransaction:
+        """Return the transaction of an atomic task, which is an ``atomic()`` block on Django's connection."""
+        return _DjangoTaskTransaction(self.database, self._callers, self.alias)
+
     def _publish_joined(self, messages: Sequence[Message]) -> None:
         with _atomic(self.alias):  # a savepoint, so that a failed send leaves the transaction usable
             self.publish_in(connections[self.alias].connection, messages)
+
+
+class _DjangoTaskTransaction(SqlTaskTransaction):
+    def __init__(self, db: Database, callers: CallerTransactions, alias: str) -> None:
+        super().__init__(db, callers)
+        self._django = connections[alias]
+        self._block: Any = _atomic(alias)
+        self._is_entered = False
+
+    def _open(self) -> None:
+        django = self._django
+        if self._call is not None and not django.get_autocommit():
+            raise TransactionBroken(
+                f"an atomic task needs a transaction of its own, but the database {django.alias!r} is already in one; "
+                "turn AUTOCOMMIT on, and open no transaction in signal receivers or before_start"
+            )
+        try:
+            self._block.__enter__()
+        except Exception:
+            django.close_if_unusable_or_obsolete()
+            raise
+        self._is_entered, self._driver, self._depth = True, django.connection, len(django.atomic_blocks)
+
+    def _query(self, statement: str, parameters: Sequence[Any] = ()) -> Any:
+        with self._django.cursor() as cursor:
+            cursor.execute(statement, parameters or None)
+            return cursor.fetchone()[0] if cursor.description else None
+
+    def _commit(self) -> None:
+        django = self._django
+        # Django would roll back without an error, or end only a block that the body has left open.
+        if django.needs_rollback or len(django.atomic_blocks) != self._depth:
+            raise TransactionBroken(BROKEN)
+        self._is_entered = False
+        self._block.__exit__(None, None, None)
+
+    def _roll_back(self) -> bool:
+        django = self._django
+        was_closed = django.closed_in_transaction
+        for _ in django.atomic_blocks[self._depth - 1 :] if self._is_entered else ():
+            with suppress(Exception):  # Django closes a connection that cannot roll back, and fails to open the next
+                self._block.__exit__(TransactionBroken, None, None)
+        self._is_entered = False
+        # If the connection breaks while a block ends, Django may keep it, with autocommit off.
+        return was_closed or (django.connection is self._driver and (django.autocommit or self._call is None))
+
+    def _close(self, is_clean: bool) -> None:
+        if not is_clean and not self._django.in_atomic_block:
+            with suppress(Exception):  # it is dropped anyway
+                self._django.close()
 
 
 class DjangoBackend(SqlBackend):

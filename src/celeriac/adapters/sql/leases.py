@@ -12,7 +12,7 @@ from typing import TypeAlias
 
 import sqlalchemy as sa
 
-from celeriac.adapters.sql import failures
+from celeriac.adapters.sql import atomic, failures
 from celeriac.adapters.sql.database import BATCH_ROWS, delete_some, put
 from celeriac.adapters.sql.dialects import NOW
 from celeriac.adapters.sql.messages import in_state, m, release_or_bury
@@ -90,6 +90,7 @@ def delete_expired(conn: sa.Connection, dead_expires_s: float | None) -> int:
         failures.unindex_expired(conn, dead_expires_s)
     return max(
         dead,
+        atomic.delete_expired(conn),
         delete_some(conn, broadcast.c.id, broadcast.c.expires_at < NOW),
         delete_some(conn, subscription.c.subscriber, subscription.c.expires_at < NOW),
         delete_some(conn, lease.c.owner, lease.c.expires_at < NOW - _LEASE_KEEP_S, holds_nothing),

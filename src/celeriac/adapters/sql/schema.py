@@ -186,6 +186,17 @@ cancellation = sa.Table(
     sa.Index("celeriac_cancellation_expiry", "expires_at"),
 )
 
+completion = sa.Table(
+    "celeriac_completion",  # the calls of atomic tasks that have committed; see `atomic`
+    METADATA,
+    sa.Column("name", name_type(64), primary_key=True),
+    sa.Column("task_id", name_type(), nullable=False),
+    sa.Column("content_type", name_type(), nullable=False),
+    sa.Column("data", BYTES, nullable=False),
+    sa.Column("expires_at", SECONDS, nullable=False),  # on the worker's clock
+    sa.Index("celeriac_completion_expiry", "expires_at"),
+)
+
 subscription = sa.Table(
     "celeriac_subscription",
     METADATA,
@@ -246,8 +257,12 @@ RESULTS = Component("results", (kv, chord, chord_part))
 HISTORY = Component("history", (task_history,))
 BROKER = Component(
     "broker",
-    (message, lease, paused_queue, cancellation, subscription, broadcast, letter, letter_count),
-    (Upgrade(lambda _: (), is_compatible=True), Upgrade(_add_lanes, is_compatible=True)),
+    (message, lease, paused_queue, cancellation, subscription, broadcast, letter, letter_count, completion),
+    (
+        Upgrade(lambda _: (), is_compatible=True),
+        Upgrade(_add_lanes, is_compatible=True),
+        Upgrade(lambda _: (), is_compatible=True),
+    ),
 )
 
 

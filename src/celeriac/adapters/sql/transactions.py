@@ -75,6 +75,13 @@ class CallerTransactions:
                 raise db.error(exc) from exc
             raise
 
+    def name_of(self, table: sa.Table) -> str:
+        """Return the quoted name by which any connection to the database reaches one of the broker's tables."""
+        if self._identity is None:
+            self._db.read(self._describe)
+        named = sa.table(table.name, schema=self._table.schema)
+        return self._db.check_open().dialect.identifier_preparer.format_table(named)
+
     def _check_identity(self, identity: object) -> None:
         if identity != self._identity:  # also after a restart of the server
             self._db.read(self._describe)

@@ -164,7 +164,7 @@ def _end(
     out: StepOutput,
 ) -> None:
     """Give a message a final state without running it."""
-    if head.linked or (task is not None and task.is_durable):
+    if head.linked or (task is not None and task.ends_in_child):
         job = InFlightJob(state.take_seq(), arrival, head, task or TaskPolicy(head.task))
         schedule_failure_path(state, out, now, job, ACK, final, again=True)
     else:

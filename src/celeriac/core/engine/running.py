@@ -45,7 +45,7 @@ from celeriac.core.engine.state import (
 from celeriac.core.engine.waits import stop_waiting
 from celeriac.model.message import Bury, Release
 from celeriac.model.policy import TaskPolicy
-from celeriac.model.states import FAILURE, RETRY
+from celeriac.model.states import FAILURE, RETRY, SUCCESS
 
 ALARMS_MANY = 1024
 """The number of alarms above which stale ones are pruned."""
@@ -80,7 +80,9 @@ def on_finished(state: EngineState, event: JobFinished, now: Now, out: StepOutpu
             settle_without_child(out, job, event.verdict.after_s)  # its failure handling cannot run now
         else:
             verdict = job.verdict or event.verdict
-            if job.verdict is not None or type(verdict) is Bury:
+            if job.verdict is not None and event.state == SUCCESS and job.task.is_atomic:
+                verdict = event.verdict  # its failure path has found that it had committed
+            elif job.verdict is not None or type(verdict) is Bury:
                 verdict = final_verdict(job, event.verdict)
             receipt = None if job.acked else job.arrival.delivery.receipt
             item = SettleItem(

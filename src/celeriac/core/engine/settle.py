@@ -113,7 +113,7 @@ def move_to_lane(out: StepOutput, delivery: Delivery, lane: str) -> None:
 
 def revoke(state: EngineState, out: StepOutput, now: Now, job: InFlightJob) -> None:
     """Mark a job as revoked that was cancelled before it started."""
-    if job.head.linked or job.task.is_durable:
+    if job.head.linked or job.task.ends_in_child:
         schedule_failure_path(state, out, now, job, ACK, REVOKED_FINAL, again=True)
     else:
         settle_final(out, job, ACK, REVOKED_FINAL)
@@ -156,8 +156,8 @@ def schedule_failure_path(
 
 
 def needs_failure_path(job: InFlightJob) -> bool:
-    """Return whether other tasks depend on the job's failure path and the job can still return to the broker."""
-    return job.head.linked and not job.acked
+    """Return whether other tasks or its own state depend on the job's failure path, and the job can still return to the broker."""
+    return (job.head.linked or job.task.is_atomic) and not job.acked
 
 
 def settle_without_child(out: StepOutput, job: InFlightJob, after_s: float = 0.0) -> None:

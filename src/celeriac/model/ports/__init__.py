@@ -35,7 +35,12 @@ from celeriac.model.ports.leases import (
 from celeriac.model.ports.serializer import Serializer
 from celeriac.model.ports.stores import AtomicKvStore, BlobStore, KeyRange, KvStore, SortedStore
 from celeriac.model.ports.topology import SupportsBindingList, SupportsTopology
-from celeriac.model.ports.transactions import ImplicitTransactions, SupportsTransactions
+from celeriac.model.ports.transactions import (
+    ImplicitTransactions,
+    SupportsAtomicTasks,
+    SupportsTransactions,
+    TaskTransaction,
+)
 from celeriac.model.ports.wakeups import SupportsRearm, SupportsWakeup
 
 __all__ = [
@@ -59,6 +64,7 @@ __all__ = [
     "SortedStore",
     "StateBackend",
     "Subscription",
+    "SupportsAtomicTasks",
     "SupportsBacklog",
     "SupportsBindingList",
     "SupportsConsumerCount",
@@ -77,4 +83,5 @@ __all__ = [
     "SupportsTransactions",
     "SupportsWait",
     "SupportsWakeup",
+    "TaskTransaction",
 ]

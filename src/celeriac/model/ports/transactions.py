@@ -1,4 +1,4 @@
-"""Optional broker ports for publishing in the caller's database transaction."""
+"""Optional broker ports for publishing in the caller's database transaction, and for running a task in one."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Protocol, TypeVar, runtime_checkable
 
-from celeriac.model.message import Message
+from celeriac.model.atomic import AtomicCall
+from celeriac.model.message import Message, Record
 
 T = TypeVar("T")
 
@@ -45,4 +46,51 @@ class ImplicitTransactions(Protocol):
 
     def run_sync(self, call: Callable[[], T]) -> Awaitable[T]:
         """Run `call` on the thread on which the framework runs the queries of the calling coroutine."""
+        ...
+
+
+class TaskTransaction(Protocol):
+    """The transaction of one run of an atomic task. It stays on the thread that began it."""
+
+    @property
+    def connection(self) -> Any:
+        """The SQLAlchemy connection, or None if the transaction is a framework's, which the broker joins by itself."""
+        ...
+
+    def begin(self, call: AtomicCall | None) -> Record | None:
+        """Begin, after ending the transaction of any earlier delivery. If `call` has committed, only return its record.
+
+        Raises:
+            BrokerUnavailable: The database cannot be reached, or this delivery must not run now.
+        """
+        ...
+
+    def record(self, record: Record) -> None:
+        """Add the completion record of the call.
+
+        Raises:
+            TransactionBroken: The transaction has ended or failed.
+            BrokerUnavailable: The message is no longer claimed.
+        """
+        ...
+
+    def commit(self) -> None:
+        """Commit. After an error, which does not prove that nothing was committed, call `rollback`."""
+        ...
+
+    def rollback(self) -> None:
+        """Roll back what is not committed. Idempotent."""
+        ...
+
+    def may_repeat(self, error: BaseException) -> bool:
+        """Return, after `rollback`, whether `error` came from a conflict, a lost connection or a lost claim."""
+        ...
+
+
+@runtime_checkable
+class SupportsAtomicTasks(Protocol):
+    """A broker whose database can commit a task's writes with the record of its completion. Optional."""
+
+    def task_transaction(self, outer: TaskTransaction | None = None) -> TaskTransaction:
+        """Return a transaction that has not begun. Inside `outer`, it is a savepoint."""
         ...

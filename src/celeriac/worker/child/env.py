@@ -21,6 +21,7 @@ from celeriac.model.ports import Clock
 from celeriac.model.run import ChordCounter, ResultPolicy, Runnable
 from celeriac.model.shield import Guard, shield
 from celeriac.pools.inspection import Inspector
+from celeriac.wire.ipc import JobFrame
 from celeriac.wire.serialization.encryption import key_ring_in
 from celeriac.wire.serialization.serializers import accepted_serializer
 
@@ -92,7 +93,7 @@ class ExecutionSlot:
         waiting: The value of `Run.waiting` for its runs.
     """
 
-    __slots__ = ("early", "env", "guard", "log", "on_loop", "run", "run_coroutine", "waiting", "wants_summary")
+    __slots__ = ("early", "env", "guard", "job", "log", "on_loop", "run", "run_coroutine", "waiting", "wants_summary")
 
     def __init__(
         self,
@@ -106,6 +107,8 @@ class ExecutionSlot:
         self.run_coroutine = CoroutineRunner(guard)
         self.early: BaseException | None = None
         """An interrupt that arrived before the current job had a run."""
+        self.job: JobFrame | None = None
+        """The current job, unless it runs on an event loop."""
         self.wants_summary = False
         """Whether the current job's outcome also needs a text summary, for task events."""
         self.run: Run | None = None

@@ -57,10 +57,11 @@ from celeriac.model.errors import (
     CeleriacError,
     DecodeError,
     ImproperlyConfigured,
+    OperationalError,
 )
 from celeriac.model.hidden import ENCRYPTED_TEXT
 from celeriac.model.history import Cause, attempt_of, cause_of
-from celeriac.model.message import Bury, Head, Message, Record, Release
+from celeriac.model.message import Bury, Head, Message, Receipt, Record, Release
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.run import ExceptionInfo, JobResult, Outcome, Runnable
 from celeriac.model.shield import Guard
@@ -68,6 +69,7 @@ from celeriac.wire.exceptions import format_exception, shown_error
 from celeriac.wire.ipc import JobFrame
 from celeriac.wire.protocol2 import decode_head, decode_request
 from celeriac.wire.records import RecordHead
+from celeriac.worker.child.atomic import AtomicRun, yields_to_commit
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.outcome import ACK, OutcomeBuilder, reason_of
 from celeriac.worker.child.ticks import TICK_BYTES, TickGuard
@@ -222,13 +224,13 @@ class JobSlot(ExecutionSlot):
     def perform(self, job: JobFrame) -> JobResult:
         """Run one job. Raises only exceptions that must end the process."""
         final_state = None if job.final_state is None else FinalState(*job.final_state)
-        self.wants_summary, self.log.seq = job.wants_summary, job.seq
+        self.job, self.wants_summary, self.log.seq = job, job.wants_summary, job.seq
         try:
             if TICK_BYTES in job.message.headers:
                 return self._perform_tick(job, final_state)
             return perform(self._tasks, job.message, self, history=job.history, final_state=final_state)
         finally:
-            self.early = None
+            self.early = self.job = None
             for variable in TASK_SCOPED:
                 if variable.get():
                     variable.set(self._at_start.get(variable))
@@ -300,15 +302,16 @@ def _begin(
     if history and policy.acks_late is False and cause_of(history) is Cause.HELD_BY_LOST_WORKER:
         history = 0  # it would have been acknowledged before its start
     attempt = attempt_of(history) if history else 1
-    run = Run(
-        task, context_of(fields, policy, env.run_environment, redelivered, attempt), collects=True, waiting=slot.waiting
-    )
+    context = context_of(fields, policy, env.run_environment, redelivered, attempt)
+    run = Run(task, context, collects=True, waiting=slot.waiting)
     run.propagates, run.log = env.propagates, log
     ignored = policy.ignore_result if fields.ignore_result is None else fields.ignore_result
     builder = OutcomeBuilder(env, run, policy, fields, ignored or env.results.is_disabled, slot.wants_summary)
-    has_journal = policy.is_durable or COPY_PROPERTY in fields.properties  # timers outlive the removal of the option
-    if has_journal and (instead := _open_journal(tasks, builder, final_state)) is not None:
-        return instead
+    # The timers of a durable task outlive the removal of the option.
+    if policy.is_durable or policy.is_atomic or COPY_PROPERTY in fields.properties:
+        if isinstance(known := _consult_store(tasks, builder, slot, final_state), JobResult):
+            return known
+        final_state = known
     if any(map(get_receivers, RUN_SIGNALS)) and (policy.batch is None or policy.batch.sends_signals):
         builder.signals = RunSignals(run, fields)
     if fields.is_linked:
@@ -348,6 +351,24 @@ def _open_journal(tasks: Mapping[str, Runnable], builder: OutcomeBuilder, final:
         with suppress(CeleriacError, NotImplementedError):  # the run that continues reports it
             read_workflow(env, tasks, run, fields)  # renews the stored plans of a task that keeps waiting
     return opened
+
+
+def _consult_store(
+    tasks: Mapping[str, Runnable], builder: OutcomeBuilder, slot: ExecutionSlot, final: FinalState | None
+) -> JobResult | FinalState | None:
+    """Prepare a durable or atomic run. Return the job's result, or the final state that still applies."""
+    run, fields, job = builder.run, builder.fields, slot.job
+    if not builder.policy.is_atomic or COPY_PROPERTY in fields.properties:
+        return _open_journal(tasks, builder, final) or final
+    if job is None or (final is not None and not yields_to_commit(final)):
+        return final
+    run.atomic = AtomicRun(builder.env, run, Receipt(job.key, job.attempt), fields.is_linked or not builder.ignored)
+    try:
+        run.atomic.completion = None if final is None else run.task.find_completion(run.atomic.call)
+    except (OperationalError, ImproperlyConfigured) as error:
+        log_tasks.message_postponed(fields.id, fields.task, error)
+        return JobResult(states.REJECTED, Release(_UNAVAILABLE_DELAY_S))
+    return final if run.atomic.completion is None else None
 
 
 def _fail_after_body(

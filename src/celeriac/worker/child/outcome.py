@@ -411,7 +411,8 @@ class OutcomeBuilder(Struct, eq=False):
             return self.failure_verdict(error or raised) if policy.keep_failures else ACK
         if state == states.REJECTED:
             if isinstance(raised, Reject) and raised.requeue:
-                after_s = max(self.requeue_after_s, self.run.durable.release_after_s if self.run.durable else 0.0)
+                control = self.run.durable or self.run.atomic
+                after_s = max(self.requeue_after_s, control.release_after_s if control else 0.0)
                 return Release(after_s, cause=Cause.NOT_STORED if after_s else Cause.REQUEUED)
             return Bury(f"rejected: {self._reason(raised)}", by_task=True, error=self.error_summary(raised))
         if self.unsendable is not None:

@@ -25,6 +25,7 @@ from celeriac.model.ports import Backend, Broker, Bus, SupportsFailures, Support
 from celeriac.model.run import Runnable
 from celeriac.pools.pool import HostedPool
 from celeriac.worker.autoscale import PoolScaling, PoolSize
+from celeriac.worker.child.atomic import require_atomic_broker
 from celeriac.worker.config import UNREACHABLE, UNREACHABLE_HINT, ProbeOptions, WorkerConfig
 from celeriac.worker.control.handlers import CommandHandlers, ControlTargets
 from celeriac.worker.control.service import ControlService, open_state_file
@@ -92,6 +93,7 @@ def build_node(worker: WorkController, tasks: Mapping[str, Runnable], host: Node
     for name, task in tasks.items():
         if task.policy.lane is not None:
             require_lanes(broker.facts, name, is_ordered=task.policy.lane.is_ordered)
+    require_atomic_broker(broker, tasks)
     backend = app.make_backend()
     if not (broker.facts.shared or config.is_solo):
         raise ImproperlyConfigured(f"{UNREACHABLE}. {UNREACHABLE_HINT}")

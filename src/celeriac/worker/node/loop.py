@@ -373,7 +373,7 @@ class Node:
                     frames.append(
                         JobFrame(
                             job.seq,
-                            key if isinstance(key, int) and final is None else 0,
+                            key if isinstance(key, int) else 0,
                             delivery.message,
                             attempt,
                             history,

@@ -10,7 +10,7 @@ from celeriac.core.engine.events import StopRequested
 from celeriac.core.engine.state import InFlightJob
 from celeriac.model.durable import COPY_BYTES
 from celeriac.model.message import Delivery, Head, Release
-from celeriac.model.states import FAILURE, RETRY, SKIPPED
+from celeriac.model.states import FAILURE, RETRY, SKIPPED, SUCCESS
 from celeriac.pools.pool import ChildExit
 from celeriac.runtime.throttle import LogThrottle
 from celeriac.wire.ipc import DoneFrame
@@ -156,7 +156,7 @@ class Observers:
         self._started.discard(job.seq)
         if job.lost or job.confirming or done.state == SKIPPED:
             return
-        if job.is_failure_path:
+        if job.is_failure_path and done.state != SUCCESS:  # an atomic task may turn out to have committed
             # The child ran only the failure path. If it could not, the message is delivered again.
             if job.final is not None and type(done.verdict) is not Release:
                 self.tell(self.watching, "on_ended", job.head, job.arrival.delivery, job.final)

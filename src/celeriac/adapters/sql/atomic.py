@@ -1,0 +1,261 @@
+"""The transaction of an atomic task, and the completion record that is committed in it.
+
+The primary key of the record lets a call commit only once. Two locks, held for the length of the transaction, decide who
+may try. That of the message is taken from an earlier delivery by ending its session, which also frees the rows that a
+frozen worker has locked. That of the call makes a second message with the same id wait in its queue.
+
+The record and the claim are read on the broker's own connection, so that the answer is current at any isolation level.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+import sqlalchemy as sa
+from sqlalchemy import event
+
+from celeriac.adapters.base.errors import StoreUnavailable
+from celeriac.adapters.sql.database import Database, delete_some
+from celeriac.adapters.sql.dialects import MYSQL, NOW, POSTGRESQL, is_aborted_by_conflict
+from celeriac.adapters.sql.messages import in_state, m
+from celeriac.adapters.sql.schema import CLAIMED, completion
+from celeriac.adapters.sql.transactions import CallerTransactions
+from celeriac.model.atomic import AtomicCall
+from celeriac.model.errors import CeleriacError, TransactionBroken
+from celeriac.model.message import Record
+from celeriac.model.shield import shielded
+from celeriac.model.states import SUCCESS
+from celeriac.runtime.backoff import Backoff
+
+KEEP_S = 86400.0
+"""How long a completion record lasts. It is also kept for as long as any message has the task's id."""
+_TAKEOVER_S = 5.0
+"""How long a run waits for the session of an earlier one to end."""
+
+_LOCK = {POSTGRESQL: "SELECT pg_try_advisory_xact_lock(%s)", MYSQL: "SELECT get_lock(concat('celeriac', %s), 0)"}
+_HOLDER = {
+    POSTGRESQL: "SELECT max(pid) FROM pg_locks WHERE locktype = 'advisory' AND granted AND objsubid = 1 AND "
+    "database = (SELECT oid FROM pg_database WHERE datname = current_database()) AND "
+    "((classid::bigint << 32) | objid::bigint) = %s",
+    MYSQL: "SELECT is_used_lock(concat('celeriac', %s))",
+}
+_END_SESSION = {POSTGRESQL: "SELECT pg_terminate_backend({:d})", MYSQL: "KILL {:d}"}
+_UNLOCK_ON_MYSQL = "DO release_lock(concat('celeriac', %s)), release_lock(concat('celeriac', %s))"
+
+_IS_HELD = sa.exists().where(m.id == sa.bindparam("key"), m.attempt == sa.bindparam("number"), in_state(CLAIMED))
+_HELD = sa.select(_IS_HELD)
+_COMPLETION = sa.select(completion.c.content_type, completion.c.data).where(completion.c.name == sa.bindparam("name"))
+BROKEN = (
+    "the body of an atomic task has ended its transaction, or gone on after a database error; leave commit, rollback and "
+    "close to the worker, and put statements that may fail into a savepoint"
+)
+
+
+def delete_expired(conn: sa.Connection) -> int:
+    """Delete one batch of the completion records that are no longer needed, and return their number."""
+    has_message = sa.exists().where(m.task_id == completion.c.task_id)
+    return delete_some(conn, completion.c.name, completion.c.expires_at < NOW, ~has_message)
+
+
+def _digest(*parts: object) -> bytes:
+    return hashlib.sha256(repr(parts).encode()).digest()
+
+
+class SqlTaskTransaction(ABC):
+    """Implements `TaskTransaction`, on a connection that a subclass provides.
+
+    Args:
+        db: The broker's database.
+        callers: Knows the names of its tables.
+    """
+
+    connection: sa.Connection | None = None
+
+    def __init__(self, db: Database, callers: CallerTransactions) -> None:
+        self._db, self._callers = db, callers
+        self._call: AtomicCall | None = None
+        self._name = ""
+        self._savepoint = f"SAVEPOINT celeriac_{id(self)}"
+        """It can be released only if the transaction has neither ended nor failed since it began."""
+        self._locks: list[int] = []
+        self._is_open = self._is_lost = self._is_stale = False
+
+    @abstractmethod
+    def _open(self) -> None:
+        """Connect and begin."""
+
+    @abstractmethod
+    def _query(self, statement: str, parameters: Sequence[Any] = ()) -> Any:
+        """Run a statement and return the first value of its answer, if it has one."""
+
+    @abstractmethod
+    def _commit(self) -> None:
+        """Commit."""
+
+    @abstractmethod
+    def _roll_back(self) -> bool:
+        """Roll back, and return False if the connection was lost. Never raises an Exception."""
+
+    @abstractmethod
+    def _close(self, is_clean: bool) -> None:
+        """Give up the connection. Unless it `is_clean`, its session must end."""
+
+    @shielded
+    def begin(self, call: AtomicCall | None) -> Record | None:
+        """Begin the transaction, unless `call` has a completion record; then return that."""
+        found, self._call = None, call
+        try:
+            self._open()
+            self._is_open = True
+            if call is None or (found := self._take_over(call)) is None:
+                self._query(self._savepoint)
+        except Exception as exc:
+            self.rollback()
+            if isinstance(exc, CeleriacError):
+                raise
+            raise self._db.error(exc) from exc
+        if found is not None:
+            self.rollback()
+        return found
+
+    def _take_over(self, call: AtomicCall) -> Record | None:
+        """Take both locks, and return the completion record. Raises StoreUnavailable if this run must not start."""
+        db, self._name = self._db, _digest(call.task, call.task_id).hex()
+        # MySQL's locks belong to the server, and PostgreSQL's to the database.
+        of_call = (db.url.database, db.schema, self._name)
+        self._locks = [
+            int.from_bytes(_digest(*each)[:8], "big") >> 1 for each in (of_call, (of_call, call.receipt.key))
+        ]
+        call_lock, message_lock = self._locks
+        backoff, deadline = Backoff(0.005, 0.2), time.monotonic() + _TAKEOVER_S
+        while not self._query(_LOCK[db.family], (message_lock,)):
+            holder = self._query(_HOLDER[db.family], (message_lock,))
+            self._require_held(call)  # after the lookup, so that the holder cannot be a later delivery
+            if time.monotonic() > deadline:
+                raise StoreUnavailable(f"the database session {holder} of an earlier run has not ended")
+            if holder is not None:
+                self._query(_END_SESSION[db.family].format(holder))
+            time.sleep(backoff.next_delay())
+        if not self._query(_LOCK[db.family], (call_lock,)):
+            raise StoreUnavailable("another message with the same task id is being run")
+        self._require_held(call)
+        row = db.read(lambda conn: conn.execute(_COMPLETION, {"name": self._name}).first())
+        return None if row is None else Record(call.task_id, SUCCESS, bytes(row.data), content_type=row.content_type)
+
+    def _require_held(self, call: AtomicCall) -> None:
+        self._is_stale = True  # also if that cannot be found out
+        if not self._db.read(
+            lambda conn: conn.scalar(_HELD, {"key": call.receipt.key, "number": call.receipt.attempt})
+        ):
+            raise StoreUnavailable("its message is no longer claimed by this worker")
+        self._is_stale = False
+
+    def record(self, record: Record) -> None:
+        """Add the completion record, if the transaction is intact and the message is still claimed."""
+        assert self._call is not None, "only the transaction of a call is recorded"
+        self._require_intact()
+        self._require_held(self._call)
+        table = self._callers.name_of(completion)
+        self._query(
+            f"INSERT INTO {table} (name, task_id, content_type, data, expires_at) VALUES (%s, %s, %s, %s, %s)",  # noqa: S608 - our own name
+            (self._name, self._call.task_id, record.content_type, record.payload, time.time() + KEEP_S),
+        )
+
+    def _require_intact(self) -> None:
+        try:
+            self._query(f"RELEASE {self._savepoint}")
+        except Exception as exc:
+            raise TransactionBroken(BROKEN) from exc
+
+    def commit(self) -> None:
+        """Commit. After an error, call `rollback`."""
+        if self._call is None:
+            self._require_intact()
+        self._commit()
+        self._end()
+
+    @shielded
+    def rollback(self) -> None:
+        """Roll back what is not committed, and give up the connection. Idempotent."""
+        if self._is_open:
+            self._is_lost = not self._roll_back()
+            self._end()
+
+    def _end(self) -> None:
+        self._is_open, is_clean = False, False
+        with suppress(Exception):  # the locks then end with the session
+            if self._locks and self._db.family == MYSQL and not self._is_lost:
+                self._query(_UNLOCK_ON_MYSQL, self._locks)
+            is_clean = not self._is_lost
+        self._close(is_clean)
+
+    def may_repeat(self, error: BaseException) -> bool:
+        """Return whether a transaction that was rolled back after `error` may succeed when it is run again."""
+        return self._is_lost or self._is_stale or is_aborted_by_conflict(error)
+
+
+class AlchemyTransaction(SqlTaskTransaction):
+    """A transaction on a SQLAlchemy connection from the pool `tasks`, or a savepoint on the connection `outer`."""
+
+    connection: sa.Connection
+
+    def __init__(self, db: Database, callers: CallerTransactions, tasks: Database, outer: sa.Connection | None) -> None:
+        super().__init__(db, callers)
+        self._tasks, self._outer = tasks, outer
+
+    def _open(self) -> None:
+        if self._outer is not None:
+            self.connection = self._outer
+            self._transaction: sa.Transaction = self._outer.begin_nested()
+            return
+        self._tasks.open(lambda: None)
+        self.connection = self._tasks.check_open().connect()
+        self._driver: Any = self.connection.connection.dbapi_connection
+        self._transaction = self.connection.begin()
+        self._may_commit = may_commit = [False]
+
+        def refuse(_: object) -> None:
+            if not may_commit[0]:
+                raise TransactionBroken(BROKEN)
+
+        event.listen(self.connection, "commit", refuse)
+
+    def _query(self, statement: str, parameters: Sequence[Any] = ()) -> Any:
+        result = self.connection.exec_driver_sql(statement, tuple(parameters))
+        return result.scalar() if result.returns_rows else None
+
+    def _commit(self) -> None:
+        if not self._transaction.is_active:
+            raise TransactionBroken(BROKEN)
+        if self._outer is None:
+            self._may_commit[0] = True
+        self._transaction.commit()
+
+    def _roll_back(self) -> bool:
+        conn = self.connection
+        if conn.closed:  # by the body; the pool has rolled it back
+            return True
+        try:
+            if self._outer is not None:
+                self._transaction.rollback()
+            else:
+                self._driver.rollback()  # SQLAlchemy would not, after a commit that was refused
+                conn.rollback()
+        except Exception:  # noqa: BLE001 - each driver has its own errors
+            return False
+        return not conn.invalidated
+
+    def _close(self, is_clean: bool) -> None:
+        if self._outer is not None:
+            return
+        if not self.connection.closed:
+            if not is_clean:
+                self.connection.invalidate()
+            self.connection.close()
+        elif self._db.family == MYSQL:  # the session that the body has returned to the pool still has the locks
+            self._tasks.pool.discard()

@@ -1,0 +1,199 @@
+"""The transaction around the body of an atomic task.
+
+The body's writes are committed with a completion record. The node then settles the message as it does for any task, and
+a delivery that finds the record continues from it. A run reports an error only if it knows that nothing was committed;
+otherwise it returns its message to the queue, and the next delivery finds out.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, nullcontext
+from typing import Any
+
+import msgspec
+
+from celeriac.client.producer import BatchBlock
+from celeriac.client.protocols import AppLike, TaskLike
+from celeriac.logs import tasks as log_tasks
+from celeriac.model.atomic import ATTEMPTS_MAX, AtomicCall, AtomicControl
+from celeriac.model.context import Run, get_current_run
+from celeriac.model.errors import ImproperlyConfigured, OperationalError, Reject, Retry, TaskPredicate
+from celeriac.model.message import Record
+from celeriac.model.ports import SupportsAtomicTasks, TaskTransaction
+from celeriac.model.shield import shield
+from celeriac.settings.adapters import make_broker
+from celeriac.wire.exceptions import format_exception, shown_error
+
+_STORE_ERRORS = (OperationalError, ImproperlyConfigured)
+_UNAVAILABLE_DELAY_S = 1.0
+_FIRST_DELAY_S = 0.02
+_DELAY_MAX_S = 5.0
+
+
+def perform_atomic(task: TaskLike, body: Callable[[], Any]) -> Any:
+    """Call `body` in a transaction and return its value, or the value with which this call has committed before."""
+    run, app = get_current_run(), task.app
+    assert run is not None, "a body is only called in a run"
+    control = run.atomic
+    if control is None:
+        return _perform_unrecorded(app, run, body)
+    if _is_simulated(app):
+        return _perform_simulated(app, run, control, body)
+    completion = control.completion
+    try:
+        transaction = _store_of(app).task_transaction()
+    except _STORE_ERRORS as error:
+        raise _requeued(run, control, error, _UNAVAILABLE_DELAY_S) from error
+    phase = "begin"
+    try:
+        if completion is None and (completion := transaction.begin(control.call)) is None:
+            phase = "body"
+            with _joining(app, transaction):
+                with _inside(run, transaction):
+                    value = body()
+                _end_interrupts(run)
+                transaction.record(control.encode(value, run.check_result))
+            phase = "commit"
+            transaction.commit()
+            return value
+        _end_interrupts(run)
+    except BaseException as error:
+        transaction.rollback()
+        if phase == "begin" and isinstance(error, _STORE_ERRORS):
+            raise _requeued(run, control, error, _UNAVAILABLE_DELAY_S) from error
+        if phase == "body" or (completion := _committed_despite(app, run, control, error)) is None:
+            _requeue_if_passing(run, control, transaction, error)
+            raise
+    return control.replay(completion)
+
+
+def find_completion(app: AppLike, call: AtomicCall) -> Record | None:
+    """Return the completion record of a call. If there is none, no earlier run of this message can commit any more."""
+    if _is_simulated(app):
+        (data,) = app.state_store.open("atomic tasks").get_many([_key_of(call)])
+        return None if data is None else msgspec.msgpack.decode(data, type=Record)
+    transaction = _store_of(app).task_transaction()
+    completion = transaction.begin(call)
+    transaction.rollback()
+    return completion
+
+
+def connection_of(task: TaskLike) -> Any:
+    """Return the SQLAlchemy connection of the atomic body that the caller is in. Raises RuntimeError if there is none."""
+    transaction = _enclosing(get_current_run())
+    if transaction is None or transaction.connection is None:
+        raise RuntimeError(
+            f"{task.name}: connection exists only in the body of a task with atomic=True; with the broker django://, use "
+            "Django's models or django.db.connections instead"
+        )
+    return transaction.connection
+
+
+def _enclosing(run: Run | None) -> TaskTransaction | None:
+    while run is not None and run.transaction is None:
+        run = run.parent
+    return None if run is None else run.transaction
+
+
+@contextmanager
+def _inside(run: Run, transaction: TaskTransaction) -> Iterator[None]:
+    run.transaction = transaction
+    try:
+        yield
+        if run.retry_calls:  # after ``retry(throw=False)``, which must not leave this attempt's writes behind
+            raise Retry("the task has asked for a retry")
+    finally:
+        run.transaction = None
+
+
+def _joining(app: AppLike, transaction: TaskTransaction) -> Any:
+    """Return the block whose messages are stored in the transaction. Django's broker joins it by itself."""
+    return nullcontext() if transaction.connection is None else BatchBlock(app.producer, transaction.connection)
+
+
+def _end_interrupts(run: Run) -> None:
+    """Keep time limits from raising from here on, because the error could arrive after the commit."""
+    guard = shield.mine
+    guard.enter()
+    run.in_body = False
+    guard.leave()
+
+
+def _committed_despite(app: AppLike, run: Run, control: AtomicControl, error: BaseException) -> Record | None:
+    """Look the record up after an error outside the body, such as a lost reply or that of a callback of the commit."""
+    try:
+        completion = find_completion(app, control.call)
+    except _STORE_ERRORS:
+        raise _requeued(run, control, error, _UNAVAILABLE_DELAY_S) from error
+    if completion is not None and run.context.fields is not None:
+        log_tasks.error_after_commit(run.context.fields, error)
+    return completion
+
+
+def _requeue_if_passing(run: Run, control: AtomicControl, transaction: TaskTransaction, error: BaseException) -> None:
+    """Requeue the message if the transaction has ended for a reason that is not the task's."""
+    if not isinstance(error, Exception) or isinstance(error, TaskPredicate) or run.interrupted_by is not None:
+        return
+    attempt = run.context.attempt
+    if attempt < ATTEMPTS_MAX and transaction.may_repeat(error):
+        delay_s = min(_FIRST_DELAY_S * 2**attempt, _DELAY_MAX_S) * random.uniform(0.5, 1.0)
+        raise _requeued(run, control, error, delay_s) from error
+
+
+def _requeued(run: Run, control: AtomicControl, error: BaseException, after_s: float) -> Reject:
+    control.release_after_s = after_s
+    text = format_exception(shown_error(run.context, error)).partition("\n")[0]
+    return Reject(f"its transaction did not complete ({text})", requeue=True)
+
+
+def _store_of(app: AppLike) -> SupportsAtomicTasks:
+    return _required(app.producer.broker())
+
+
+def _required(broker: object) -> SupportsAtomicTasks:
+    if not isinstance(broker, SupportsAtomicTasks):
+        raise ImproperlyConfigured(
+            "atomic=True needs the broker in the database that the task writes to, also in eager mode and in a sandbox; "
+            "set broker_url to your PostgreSQL or MySQL database, or to django://"
+        )
+    return broker
+
+
+# ---------------------------------------------------------------- without a worker
+
+
+def _is_simulated(app: AppLike) -> bool:
+    """Return whether messages stay in memory, as in a sandbox. The body still uses the configured database."""
+    return app.producer.facts().name == "memory"
+
+
+def _key_of(call: AtomicCall) -> str:
+    return f"atomic:{call.task}:{call.task_id}"
+
+
+def _perform_unrecorded(app: AppLike, run: Run, body: Callable[[], Any]) -> Any:
+    """Run a plain call, an eager run or that of a sandbox. Inside another atomic task, it has a savepoint."""
+    is_simulated = _is_simulated(app)
+    with closing(make_broker(app.conf)) if is_simulated else nullcontext(app.producer.broker()) as broker:
+        transaction = _required(broker).task_transaction(_enclosing(run))
+        with BatchBlock(app.producer) if is_simulated else nullcontext():
+            try:
+                transaction.begin(None)
+                with _inside(run, transaction), nullcontext() if is_simulated else _joining(app, transaction):
+                    value = body()
+                transaction.commit()
+            except BaseException:
+                transaction.rollback()
+                raise
+    return value
+
+
+def _perform_simulated(app: AppLike, run: Run, control: AtomicControl, body: Callable[[], Any]) -> Any:
+    """Run the body in a sandbox, whose memory holds the completion records."""
+    if (completion := find_completion(app, control.call)) is not None:
+        return control.replay(completion)
+    value, completion = _perform_unrecorded(app, run, lambda: (made := body(), control.encode(made, run.check_result)))
+    app.state_store.open("atomic tasks").set(_key_of(control.call), msgspec.msgpack.encode(completion), None)
+    return value

@@ -1,0 +1,104 @@
+"""A database of accounts, with workers for `atomic_jobs` and a client."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from contextlib import suppress
+
+import sqlalchemy as sa
+
+from celeriac import Celeriac
+from support.databases import WAIT_S, new_url
+from support.paths import APPS
+from support.servers.sql import sql
+from support.waiting import eventually
+from support.workers import Worker, lines
+
+ON_POSTGRESQL = (
+    "CREATE TABLE singles (n int UNIQUE DEFERRABLE INITIALLY DEFERRED)",
+    "CREATE TABLE conflicts (n int)",
+    "CREATE FUNCTION conflict() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE serialization_failure; END'",
+    "CREATE CONSTRAINT TRIGGER late AFTER INSERT ON conflicts INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION conflict()",
+)
+
+
+class Bank:
+    """`kind` is the name of a server, optionally after ``django-``. `accounts` begin with a balance of 0."""
+
+    def __init__(self, request, kind, folder, accounts=2, **settings):
+        self.folder, self.is_django = folder, kind.startswith("django-")
+        self.url = new_url(request, kind.removeprefix("django-"), folder)
+        self.is_postgresql = self.url.startswith("postgresql")
+        self.settings, self.workers = settings, []
+        shutil.copy(APPS / "atomic_jobs.py", folder)
+        sql(self.url, "CREATE TABLE accounts (id int PRIMARY KEY, balance bigint)")
+        sql(self.url, f"INSERT INTO accounts VALUES {', '.join(f'({n}, 0)' for n in range(accounts))}")
+        sql(self.url, "CREATE TABLE ledger (task_id varchar(50))")
+        for statement in ON_POSTGRESQL if self.is_postgresql else ():
+            sql(self.url, statement)
+        if self.is_django:
+            self.python("-m", "django", "migrate")
+        self.app = Celeriac("client", broker=self.url, set_as_current=False)
+        self.app.conf.update(settings)
+
+    def environment(self, port=None):
+        url = sa.make_url(self.url)
+        url = url.set(port=port or url.port)
+        found = {"BANK_URL": url.render_as_string(False), "BANK_SETTINGS": json.dumps(self.settings)}
+        if not self.is_django:
+            return found
+        database = {"ENGINE": f"django.db.backends.{url.drivername}", "NAME": url.database, "USER": url.username}
+        database |= {"HOST": url.host, "PORT": url.port}
+        return found | {"DJANGO_SETTINGS_MODULE": "atomic_jobs", "SITE_DATABASE": json.dumps(database)}
+
+    def python(self, *arguments):
+        done = subprocess.run(
+            [sys.executable, *arguments],
+            cwd=self.folder,
+            env=os.environ | self.environment(),
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        assert done.returncode == 0, done.stdout + done.stderr
+
+    def start(self, *options, port=None):
+        worker = Worker(self.folder, *options, app="atomic_jobs", environment=self.environment(port))
+        self.workers.append(worker)
+        return worker
+
+    def transfer(self, **faults):
+        return self.app.signature("transfer", (0, 1, 5), faults)
+
+    def runs(self, result):
+        return len(lines(self.folder / f"{result.id}.runs"))
+
+    def wait_until_idle(self, within_s=WAIT_S):
+        """Wait until only dead letters and kept failures are left."""
+        eventually(lambda: not sql(self.url, "SELECT 1 FROM celeriac_message WHERE state < 3 LIMIT 1"), within_s)
+
+    def take_effects(self):
+        """Return how many transfers of 5 were made and booked since the last call."""
+        self.wait_until_idle()
+        (source,), (target,) = sql(self.url, "SELECT balance FROM accounts ORDER BY id")
+        ((booked,),) = sql(self.url, "SELECT count(*) FROM ledger")
+        sql(self.url, "UPDATE accounts SET balance = 0")
+        sql(self.url, "DELETE FROM ledger")
+        assert -source == target == 5 * booked
+        return booked
+
+    def close(self):
+        for worker in self.workers:
+            worker.kill_all()
+        self.app.close()
+
+
+def signal_all(pids, signum=signal.SIGKILL):
+    for pid in pids:
+        with suppress(ProcessLookupError):
+            os.kill(pid, signum)

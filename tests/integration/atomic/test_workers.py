@@ -1,0 +1,231 @@
+"""Atomic tasks on real workers, with a fault at each point of a run."""
+
+from __future__ import annotations
+
+import signal
+from contextlib import closing
+
+import pytest
+
+from celeriac import chord
+from celeriac.adapters.sql import atomic
+from integration.atomic.bank import Bank, signal_all
+from support.databases import WAIT_S, variants
+from support.servers.sql import sql
+from support.waiting import eventually
+from support.workers import Worker, lines
+
+pytest.importorskip("django", reason="django:// needs Django")
+
+KINDS = ["django-postgres", *variants("mariadb", "django-mariadb", "mysql", "pgbouncer")]
+ONLY_POSTGRESQL = {"conflict", "defer conflict", "defer violation", "swallow"}
+
+
+@pytest.fixture(scope="module", params=KINDS)
+def shared(request, tmp_path_factory):
+    with closing(Bank(request, request.param, tmp_path_factory.mktemp("bank"), task_crash_limit=2)) as made:
+        made.start("-c", "2").ready()
+        yield made
+
+
+@pytest.fixture
+def bank(shared):
+    shared.take_effects()
+    return shared
+
+
+@pytest.fixture
+def make_bank(request, tmp_path):
+    banks = []
+    yield lambda kind, **settings: banks.append(Bank(request, kind, tmp_path, **settings)) or banks[-1]
+    for each in banks:
+        each.close()
+
+
+def applies(bank, during):
+    if during in ONLY_POSTGRESQL:
+        return bank.is_postgresql
+    return during != ("session" if bank.is_django else "bad callback")
+
+
+def test_a_transfer_commits_once_whatever_happens_to_its_run(bank):
+    repeated = ("kill", "cut", "cut and go on", "lose commit", "conflict", "defer conflict")
+    repeated += ("autoretry", "retry", "retry quietly", "requeue")
+    once = ("", "lose reply", "savepoint", "session", "call", "bad callback")
+    for during in filter(lambda each: applies(bank, each), repeated + once):
+        result = bank.transfer(during=during).delay()
+        outcome = (result.get(WAIT_S), bank.take_effects(), bank.runs(result), len(result.children))
+        assert outcome == (5, 1, 1 + (during in repeated), 1), during
+
+
+def test_a_run_that_fails_leaves_nothing_and_commits_once_when_it_is_retried(bank):
+    errors = {
+        "raise": "ValueError",
+        "reject": "Reject",
+        "defer violation": "IntegrityError",
+        "unencodable": "EncodeError",
+        "replace": "ImproperlyConfigured",
+        "commit": "TransactionManagementError" if bank.is_django else "TransactionBroken",
+        **dict.fromkeys(("rollback", "close", "swallow"), "TransactionBroken"),
+    }
+    for during in filter(lambda each: applies(bank, each), errors):
+        result = bank.transfer(during=during).delay()
+        error = result.get(WAIT_S, propagate=False)
+        assert errors[during] in repr(error), during  # a client does not rebuild SQLAlchemy's errors
+        assert (bank.take_effects(), bank.runs(result)) == (0, 1), during
+    assert bank.app.producer.broker().revive([result.id]) == 1
+    assert (bank.take_effects(), bank.app.AsyncResult(result.id).get(WAIT_S)) == (1, 5)
+    ignored = bank.transfer(during="ignore").delay()
+    assert (bank.take_effects(), bank.runs(ignored), ignored.state) == (0, 1, "PENDING")
+
+
+def test_a_kill_after_the_commit_loses_neither_the_result_nor_the_next_step(bank):
+    killed, echo = bank.transfer(after="kill"), bank.app.signature("echo")
+    result = (killed | echo).delay()
+    assert (result.get(WAIT_S), bank.take_effects(), bank.runs(result.parent)) == (5, 1, 1)
+    assert len(result.parent.children) == 2
+    result = chord([bank.transfer(after="kill"), bank.transfer()], bank.app.signature("echo")).delay()
+    assert (result.get(WAIT_S), bank.take_effects()) == ([5, 5], 2)
+    echoes = lines(bank.folder / "echoes")
+    result = (bank.transfer(during="end chain", after="kill") | bank.app.signature("echo")).delay()
+    assert (result.parent.get(WAIT_S), bank.take_effects(), lines(bank.folder / "echoes")) == (5, 1, echoes)
+
+
+@pytest.mark.parametrize("ending", ["crash limit", "time limit", "terminate"])
+def test_a_task_that_is_ended_fails_before_its_commit_and_succeeds_after_it(bank, ending):
+    def end(point, mark):
+        faults = {point: "kill", "times": 2} if ending == "crash limit" else {point: "pause"}
+        result = bank.transfer(**faults).apply_async(time_limit=2 if ending == "time limit" else None)
+        if ending == "terminate":
+            eventually(lambda: lines(bank.folder / f"{result.id}.{mark}"), WAIT_S)
+            result.revoke(terminate=True, signal="SIGKILL")
+        return result.id, bank.take_effects(), bank.app.AsyncResult(result.id).state
+
+    if ending != "crash limit":
+        assert end("during", "runs")[1:] == (0, "REVOKED" if ending == "terminate" else "FAILURE")
+    task_id, *outcome = end("after", "ends")
+    assert outcome == [1, "SUCCESS"]
+    assert not sql(bank.url, "SELECT 1 FROM celeriac_message WHERE task_id = :id", id=task_id)
+
+
+def test_messages_with_one_id_commit_once_while_its_record_is_kept(bank):
+    send = bank.transfer(during="pause").set(task_id="payment-1").apply_async
+    result, _ = send(), send()
+    eventually(lambda: "same task id is being run" in bank.workers[0].output(), WAIT_S)
+    (bank.folder / "payment-1.go").touch()
+    assert (result.get(WAIT_S), bank.take_effects()) == (5, 1)
+    sql(bank.url, "UPDATE celeriac_completion SET expires_at = 0")
+    broker = bank.app.producer.broker()
+    broker.pause("celery", True)
+    send()
+    broker.database.write(atomic.delete_expired)
+    assert sql(bank.url, "SELECT task_id FROM celeriac_completion") == [("payment-1",)]
+    broker.pause("celery", False)
+    assert (bank.take_effects(), bank.runs(result)) == (0, 1)
+    broker.database.write(atomic.delete_expired)
+    assert not sql(bank.url, "SELECT 1 FROM celeriac_completion")
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_successor_takes_over_from_a_frozen_worker_that_holds_row_locks(make_bank, kind):
+    bank = make_bank(kind, worker_lease_s=2)
+    frozen = bank.start("-c", "2").ready()
+    committed = bank.transfer(after="pause").delay()
+    eventually(lambda: lines(bank.folder / f"{committed.id}.ends"), WAIT_S)
+    open_ = bank.transfer(during="pause").delay()
+    eventually(lambda: bank.runs(open_), WAIT_S)
+    pids = frozen.tree()
+    signal_all(pids, signal.SIGSTOP)
+    bank.start("-c", "2")
+    assert (committed.get(WAIT_S), open_.get(WAIT_S)) == (5, 5)
+    for result in (committed, open_):
+        (bank.folder / f"{result.id}.go").touch()
+    # The children first, so that the body ends before its node can interrupt it.
+    signal_all(frozen.children, signal.SIGCONT)
+    eventually(lambda: f"[{open_.id}] rejected" in frozen.output(), WAIT_S)
+    signal_all(pids, signal.SIGCONT)
+    assert frozen.stop() == 0
+    assert (bank.take_effects(), bank.runs(committed), bank.runs(open_)) == (2, 1, 2)
+
+
+def test_a_run_whose_message_was_taken_away_does_not_commit(bank):
+    result = bank.transfer(during="pause").delay()
+    eventually(lambda: bank.runs(result), WAIT_S)
+    node = bank.workers[0].node
+    signal_all([node], signal.SIGSTOP)  # it would interrupt the body
+    try:
+        sql(bank.url, "DELETE FROM celeriac_message WHERE task_id = :id", id=result.id)
+        (bank.folder / f"{result.id}.go").touch()
+        eventually(lambda: "no longer claimed" in bank.workers[0].output(), WAIT_S)
+    finally:
+        signal_all([node], signal.SIGCONT)
+    assert bank.take_effects() == 0
+
+
+def test_results_in_another_store_and_encrypted_ones_survive_a_kill_after_the_commit(make_bank, redis_url):
+    fernet = pytest.importorskip("cryptography.fernet", reason="encryption needs cryptography")
+    secret = {
+        "task_serializer": "encrypted",
+        "accept_content": ["json", "encrypted"],
+        "encryption_keys": [fernet.Fernet.generate_key().decode()],
+    }
+    bank = make_bank("postgres", result_backend=redis_url, **secret)
+    bank.start("-c", "2")
+    header = [bank.app.signature("transfer", (0, 1, 123456789), {"after": "kill"}) for _ in range(2)]
+    assert chord(header, bank.app.signature("echo")).delay().get(WAIT_S) == [123456789] * 2
+    assert sql(bank.url, "SELECT balance FROM accounts WHERE id = 1") == [(2 * 123456789,)]
+    records = sql(bank.url, "SELECT data FROM celeriac_completion")
+    assert len(records) >= 2
+    assert not any(b"123456789" in bytes(data) for (data,) in records)
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("kind", ["postgres", "django-postgres"])
+@pytest.mark.parametrize("pool", ["threads", "solo", "gevent"])
+def test_each_pool_runs_atomic_tasks(make_bank, kind, pool):
+    if pool == "gevent":
+        pytest.importorskip("gevent", reason="the pool needs gevent")
+    bank = make_bank(kind)
+    bank.start("-P", pool, *(() if pool == "solo" else ("-c", "20"))).ready()
+    results = [bank.transfer(during=during).delay() for during in ("", "cut", "lose reply", "retry") * 10]
+    assert ([each.get(WAIT_S) for each in results], bank.take_effects()) == ([5] * 40, 40)
+    for limit in ("soft_time_limit", "time_limit"):
+        bank.transfer(during="pause").apply_async(**{limit: 1})
+        assert bank.take_effects() == 0
+    result = bank.transfer(after="kill").delay()
+    assert (result.get(WAIT_S), bank.take_effects(), bank.runs(result)) == (5, 1, 1)
+
+
+WITHOUT_WORKER = """
+import os, pytest
+if "SITE_DATABASE" in os.environ:
+    import django
+    django.setup()
+from atomic_jobs import app, spoil, transfer
+from celeriac.testing import Sandbox
+
+with pytest.raises(ValueError):
+    spoil()
+assert transfer.apply((0, 1, 5), {"during": "raise"}).failed()
+assert transfer.apply((0, 1, 5), {"during": "rollback"}).failed()
+assert transfer.apply((0, 1, 5), {"during": "retry"}).get() == 5
+with Sandbox(app) as sandbox:
+    sandbox.crash_at("after_body", transfer)
+    assert transfer.delay(0, 1, 5).get() == 5
+    assert transfer.delay(0, 1, 5, during="retry").get() == 5
+    sandbox.drain()
+app.conf.task_always_eager = True
+assert transfer.delay(0, 1, 5, during="call").get() == 5
+"""
+
+
+def test_plain_calls_eager_runs_and_the_sandbox_have_a_transaction(bank):
+    bank.python("-c", WITHOUT_WORKER)
+    assert bank.take_effects() == 4
+
+
+def test_a_worker_on_another_broker_refuses_to_start(make_bank, tmp_path):
+    make_bank("postgres")
+    worker = Worker(tmp_path, app="atomic_jobs", environment={"BANK_URL": f"sqlite:///{tmp_path}/queue.db"})
+    assert worker.process.wait(WAIT_S) != 0
+    assert "option atomic of task transfer needs the broker in the PostgreSQL or MySQL database" in worker.output()
