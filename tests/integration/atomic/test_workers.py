@@ -7,8 +7,11 @@ from contextlib import closing
 
 import pytest
 
-from celeriac import chord
+from celeriac import Celeriac, chord
 from celeriac.adapters.sql import atomic
+from celeriac.exceptions import BrokerUnavailable
+from celeriac.model.atomic import AtomicCall
+from celeriac.model.message import Receipt
 from integration.atomic.bank import Bank, signal_all
 from support.databases import WAIT_S, variants
 from support.servers.sql import sql
@@ -136,8 +139,9 @@ def test_a_successor_takes_over_from_a_frozen_worker_that_holds_row_locks(make_b
     eventually(lambda: bank.runs(open_), WAIT_S)
     pids = frozen.tree()
     signal_all(pids, signal.SIGSTOP)
-    bank.start("-c", "2")
-    assert (committed.get(WAIT_S), open_.get(WAIT_S)) == (5, 5)
+    blocked = bank.transfer().set(priority="high").delay()  # takes the successor's only slot, and waits for the rows
+    bank.start("-c", "1")
+    assert [each.get(WAIT_S) for each in (committed, open_, blocked)] == [5, 5, 5]
     for result in (committed, open_):
         (bank.folder / f"{result.id}.go").touch()
     # The children first, so that the body ends before its node can interrupt it.
@@ -145,7 +149,7 @@ def test_a_successor_takes_over_from_a_frozen_worker_that_holds_row_locks(make_b
     eventually(lambda: f"[{open_.id}] rejected" in frozen.output(), WAIT_S)
     signal_all(pids, signal.SIGCONT)
     assert frozen.stop() == 0
-    assert (bank.take_effects(), bank.runs(committed), bank.runs(open_)) == (2, 1, 2)
+    assert (bank.take_effects(), bank.runs(committed), bank.runs(open_)) == (3, 1, 2)
 
 
 def test_a_run_whose_message_was_taken_away_does_not_commit(bank):
@@ -160,6 +164,26 @@ def test_a_run_whose_message_was_taken_away_does_not_commit(bank):
     finally:
         signal_all([node], signal.SIGCONT)
     assert bank.take_effects() == 0
+
+
+def test_a_delivery_ends_the_session_of_an_earlier_one(bank):
+    result = bank.transfer(during="pause").delay()
+    eventually(lambda: bank.runs(result), WAIT_S)
+    broker = bank.app.producer.broker()
+    ((key, attempt),) = sql(bank.url, "SELECT id, attempt FROM celeriac_message WHERE task_id = :id", id=result.id)
+    stale, current = broker.task_transaction(), broker.task_transaction()
+    with pytest.raises(BrokerUnavailable, match="no longer claimed"):
+        stale.begin(AtomicCall("transfer", result.id, Receipt(key, attempt - 1)))
+    assert current.begin(AtomicCall("transfer", result.id, Receipt(key, attempt))) is None
+    current.rollback()
+    (bank.folder / f"{result.id}.go").touch()
+    assert (result.get(WAIT_S), bank.take_effects(), bank.runs(result)) == (5, 1, 2)
+
+
+def test_a_repeated_run_keeps_its_turn_in_an_ordered_lane(bank):
+    sent = [bank.transfer(during=during).apply_async(order_key="a") for during in ("cut", "lose reply", "")]
+    assert ([each.get(WAIT_S) for each in sent], bank.take_effects()) == ([5] * 3, 3)
+    assert sent[0].date_done < sent[1].date_done < sent[2].date_done
 
 
 def test_results_in_another_store_and_encrypted_ones_survive_a_kill_after_the_commit(make_bank, redis_url):
@@ -229,3 +253,22 @@ def test_a_worker_on_another_broker_refuses_to_start(make_bank, tmp_path):
     worker = Worker(tmp_path, app="atomic_jobs", environment={"BANK_URL": f"sqlite:///{tmp_path}/queue.db"})
     assert worker.process.wait(WAIT_S) != 0
     assert "option atomic of task transfer needs the broker in the PostgreSQL or MySQL database" in worker.output()
+
+
+async def coroutine():
+    pass
+
+
+@pytest.mark.parametrize(
+    ("options", "function", "text"),
+    [
+        ({"atomic": 1}, lambda: None, "neither True nor False"),
+        ({"atomic": True, "acks_late": False}, lambda: None, "acks_late=False"),
+        ({"atomic": True, "durable": True}, lambda: None, "durable=True cannot go with atomic"),
+        ({"atomic": True}, coroutine, "async def"),
+    ],
+)
+def test_options_that_cannot_hold_are_refused(options, function, text):
+    app = Celeriac(set_as_current=False)
+    with pytest.raises((TypeError, ValueError), match=text):
+        app.task(name="refused", lazy=False, shared=False, **options)(function).policy  # noqa: B018 - binds it

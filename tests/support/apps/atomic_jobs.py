@@ -174,7 +174,10 @@ def move(self, source, target, amount):
     """Locks its rows in any order, so that it sometimes deadlocks."""
     run(self, f"UPDATE accounts SET balance = balance - {amount} WHERE id = {source}")
     run(self, f"UPDATE accounts SET balance = balance + {amount} WHERE id = {target}")
-    book.delay(self.request.id)
+    if amount % 10:
+        run(self, f"INSERT INTO ledger VALUES ('{self.request.id}')")
+    else:
+        book.delay(self.request.id)
     return amount
 
 

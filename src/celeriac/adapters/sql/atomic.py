@@ -2,7 +2,8 @@
 
 The primary key of the record lets a call commit only once. Two locks, held for the length of the transaction, decide who
 may try. That of the message is taken from an earlier delivery by ending its session, which also frees the rows that a
-frozen worker has locked. That of the call makes a second message with the same id wait in its queue.
+frozen worker has locked. The sweep does that too, because the tasks that wait for those rows may fill all slots.
+That of the call makes a second message with the same id wait in its queue.
 
 The record and the claim are read on the broker's own connection, so that the answer is current at any isolation level.
 """
@@ -19,7 +20,7 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy import event
 
-from celeriac.adapters.base.errors import StoreUnavailable
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
 from celeriac.adapters.sql.database import Database, delete_some
 from celeriac.adapters.sql.dialects import MYSQL, NOW, POSTGRESQL, is_aborted_by_conflict
 from celeriac.adapters.sql.messages import in_state, m
@@ -38,12 +39,11 @@ _TAKEOVER_S = 5.0
 """How long a run waits for the session of an earlier one to end."""
 
 _LOCK = {POSTGRESQL: "SELECT pg_try_advisory_xact_lock(%s)", MYSQL: "SELECT get_lock(concat('celeriac', %s), 0)"}
-_HOLDER = {
-    POSTGRESQL: "SELECT max(pid) FROM pg_locks WHERE locktype = 'advisory' AND granted AND objsubid = 1 AND "
+_HOLDERS_ON_POSTGRESQL = (
+    "SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND granted AND objsubid = 1 AND "
     "database = (SELECT oid FROM pg_database WHERE datname = current_database()) AND "
-    "((classid::bigint << 32) | objid::bigint) = %s",
-    MYSQL: "SELECT is_used_lock(concat('celeriac', %s))",
-}
+    "((classid::bigint << 32) | objid::bigint) IN ({})"
+)
 _END_SESSION = {POSTGRESQL: "SELECT pg_terminate_backend({:d})", MYSQL: "KILL {:d}"}
 _UNLOCK_ON_MYSQL = "DO release_lock(concat('celeriac', %s)), release_lock(concat('celeriac', %s))"
 
@@ -62,8 +62,31 @@ def delete_expired(conn: sa.Connection) -> int:
     return delete_some(conn, completion.c.name, completion.c.expires_at < NOW, ~has_message)
 
 
+def sessions_running(conn: sa.Connection, db: Database, keys: Sequence[int | str]) -> list[int]:
+    """Return the database sessions in which the atomic tasks of these messages are running."""
+    locks = [_lock_of(db, key) for key in keys]
+    if locks and db.family == POSTGRESQL:
+        return list(conn.exec_driver_sql(_HOLDERS_ON_POSTGRESQL.format(", ".join(map(str, locks)))).scalars())
+    if locks and db.family == MYSQL:
+        holders = conn.execute(sa.select(*(sa.func.is_used_lock(f"celeriac{lock}") for lock in locks))).one()
+        return [holder for holder in holders if holder is not None]
+    return []
+
+
+def end_sessions(db: Database, sessions: Sequence[int]) -> None:
+    """End sessions, which rolls their transactions back. A run that is kept waiting by one reports a failure of this."""
+    for session in sessions:
+        with suppress(*STORE_ERRORS):  # it has ended by itself, or belongs to another user
+            db.execute(lambda conn, statement: conn.exec_driver_sql(statement), _END_SESSION[db.family].format(session))
+
+
 def _digest(*parts: object) -> bytes:
     return hashlib.sha256(repr(parts).encode()).digest()
+
+
+def _lock_of(db: Database, subject: int | str) -> int:
+    """Return the lock of a message's key or a call's name. MySQL's locks are shared by all databases of a server."""
+    return int.from_bytes(_digest(db.url.database, db.schema, subject)[:8], "big") >> 1
 
 
 class SqlTaskTransaction(ABC):
@@ -126,20 +149,14 @@ class SqlTaskTransaction(ABC):
     def _take_over(self, call: AtomicCall) -> Record | None:
         """Take both locks, and return the completion record. Raises StoreUnavailable if this run must not start."""
         db, self._name = self._db, _digest(call.task, call.task_id).hex()
-        # MySQL's locks belong to the server, and PostgreSQL's to the database.
-        of_call = (db.url.database, db.schema, self._name)
-        self._locks = [
-            int.from_bytes(_digest(*each)[:8], "big") >> 1 for each in (of_call, (of_call, call.receipt.key))
-        ]
-        call_lock, message_lock = self._locks
+        call_lock, message_lock = self._locks = [_lock_of(db, self._name), _lock_of(db, call.receipt.key)]
         backoff, deadline = Backoff(0.005, 0.2), time.monotonic() + _TAKEOVER_S
         while not self._query(_LOCK[db.family], (message_lock,)):
-            holder = self._query(_HOLDER[db.family], (message_lock,))
-            self._require_held(call)  # after the lookup, so that the holder cannot be a later delivery
+            sessions = db.read(sessions_running, db, [call.receipt.key])
+            self._require_held(call)  # after the lookup, so that none of them can be that of a later delivery
             if time.monotonic() > deadline:
-                raise StoreUnavailable(f"the database session {holder} of an earlier run has not ended")
-            if holder is not None:
-                self._query(_END_SESSION[db.family].format(holder))
+                raise StoreUnavailable(f"the sessions {sessions} of an earlier run cannot be ended; end them by hand")
+            end_sessions(db, sessions)
             time.sleep(backoff.next_delay())
         if not self._query(_LOCK[db.family], (call_lock,)):
             raise StoreUnavailable("another message with the same task id is being run")

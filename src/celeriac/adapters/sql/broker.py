@@ -23,7 +23,7 @@ from celeriac.adapters.base.options import (
 from celeriac.adapters.base.outages import OutageWatch
 from celeriac.adapters.base.priorities import rotated
 from celeriac.adapters.sql import admin, bus, lane_views, leases, schema
-from celeriac.adapters.sql.atomic import AlchemyTransaction
+from celeriac.adapters.sql.atomic import AlchemyTransaction, end_sessions
 from celeriac.adapters.sql.backend import backend_database
 from celeriac.adapters.sql.backlog import SqlBacklog
 from celeriac.adapters.sql.database import BATCH_ROWS, ENGINE_OPTIONS, Database, Row
@@ -414,7 +414,8 @@ class SqlBroker:
             is_claimed = self._bounds.is_claimed()
             has_lost, has_ended = db.read(leases.needs_sweep, is_claimed, timeout=timeout)
         may_recover = has_lost and self._outages.leases_may_end()
-        count = db.write(leases.recover, is_claimed, timeout=timeout) if may_recover else 0
+        count, sessions = db.write(leases.recover, db, is_claimed, timeout=timeout) if may_recover else (0, [])
+        end_sessions(db, sessions)
         if has_ended:
             db.write(leases.expire_cancellations, timeout=timeout)
         if now >= self._clean_at:

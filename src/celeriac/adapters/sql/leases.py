@@ -13,7 +13,7 @@ from typing import TypeAlias
 import sqlalchemy as sa
 
 from celeriac.adapters.sql import atomic, failures
-from celeriac.adapters.sql.database import BATCH_ROWS, delete_some, put
+from celeriac.adapters.sql.database import BATCH_ROWS, Database, delete_some, put
 from celeriac.adapters.sql.dialects import NOW
 from celeriac.adapters.sql.messages import in_state, m, release_or_bury
 from celeriac.adapters.sql.schema import CLAIMED, DEAD, broadcast, cancellation, lease, subscription
@@ -60,8 +60,12 @@ def needs_sweep(conn: sa.Connection, is_claimed: IsClaimed) -> tuple[bool, bool]
     return bool(has_lost), bool(has_ended)
 
 
-def recover(conn: sa.Connection, is_claimed: IsClaimed) -> int:
-    """Requeue one batch of the claims of dead owners and return their number. Only running tasks count a crash."""
+def recover(conn: sa.Connection, db: Database, is_claimed: IsClaimed) -> tuple[int, list[int]]:
+    """Requeue one batch of the claims of dead owners. Only running tasks count a crash.
+
+    Returns:
+        Their number, and the sessions that still have the transaction of an atomic task among them.
+    """
     rows = conn.execute(
         _RETURNED.where(is_claimed, *_IS_LOST).limit(BATCH_ROWS).with_for_update(skip_locked=True)
     ).all()
@@ -69,7 +73,7 @@ def recover(conn: sa.Connection, is_claimed: IsClaimed) -> int:
     running = {(owner, key) for owner, keys in owners for key in json.loads(keys or b"[]")}
     crashed, held = Release(crashed=True, cause=Cause.WORKER_LOST), Release(cause=Cause.HELD_BY_LOST_WORKER)
     release_or_bury(conn, [(row, crashed if (row.owner, row.id) in running else held) for row in rows])
-    return len(rows)
+    return len(rows), atomic.sessions_running(conn, db, [row.id for row in rows])
 
 
 def expire_cancellations(conn: sa.Connection) -> None:
