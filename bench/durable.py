@@ -25,7 +25,7 @@ from bench.processes import cpu_s, pss_mb, tree  # noqa: E402
 from celeriac import Celeriac, durable  # noqa: E402
 
 ROUNDS = 3
-COUNT, WARM_UP, SLEEPERS = 1000, 50, 100_000
+WARM_UP, SLEEPERS = 20, 100_000
 DBOS_PROGRAM = """
 import sys
 from dbos import DBOS
@@ -77,19 +77,22 @@ if "BENCH_STORE" in os.environ:
 def running_worker(url):
     command = [sys.executable, "-m", "celeriac", "-A", "bench.durable", "worker", "-c", "2", "-l", "warning"]
     env = {**os.environ, "BENCH_STORE": url, "PYTHONPATH": str(ROOT)}
-    with subprocess.Popen(command, env=env, stdout=subprocess.DEVNULL) as worker, make_app(url) as made:
+    with (
+        subprocess.Popen(command, env=env, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as worker,
+        make_app(url) as made,
+    ):
         try:
             yield made, worker.pid
         finally:
             worker.terminate()
 
 
-def cpu_ms_each(run):
-    """Return the CPU time of this process and all below it, which include the server, for one of `COUNT` runs."""
+def cpu_ms_each(run, count):
+    """Return the CPU time of this process and all below it, which include the server, for one of `count` runs."""
     run(WARM_UP)
     before = {pid: cpu_s(pid) for pid in tree(os.getpid())}
-    run(COUNT)
-    return sum(cpu_s(pid) - before.get(pid, 0.0) for pid in tree(os.getpid())) / COUNT * 1000
+    run(count)
+    return sum(cpu_s(pid) - before.get(pid, 0.0) for pid in tree(os.getpid())) / count * 1000
 
 
 def ours(url, is_durable):
@@ -101,7 +104,7 @@ def ours(url, is_durable):
             results = [send(number) for number in range(count)]
             assert [result.get(timeout=120) for result in results] == [number + 3 for number in range(count)]
 
-        return cpu_ms_each(run)
+        return cpu_ms_each(run, 1000)
 
 
 def dbos(url, python):
@@ -112,7 +115,7 @@ def dbos(url, python):
             print(count, file=process.stdin, flush=True)
             assert "done\n" in process.stdout
 
-        return cpu_ms_each(run)
+        return cpu_ms_each(run, 300)
 
 
 def memory(url):

@@ -66,7 +66,7 @@ def empty_app(kind):
 def running_worker(made):
     command = [sys.executable, "-m", "celeriac", "-A", "bench.lanes", "worker", "-c", "4", "-l", "warning"]
     env = {**os.environ, "BENCH_STORE": made.conf.broker_url, "PYTHONPATH": str(ROOT)}
-    with subprocess.Popen(command, env=env, stdout=subprocess.DEVNULL) as worker:
+    with subprocess.Popen(command, env=env, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as worker:
         try:
             yield
         finally:
