@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from celeriac.client.calls import make_call, record_child, send_debounced, send_unique
-from celeriac.client.debounce import debounced_options
+from celeriac.client.debounce import is_debounced
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.model.context import peek_run
@@ -26,15 +26,16 @@ def publish_call(
     For a duplicate of a unique call, nothing is published, and the result is that of the earlier call.
     """
     debounce = resolved.policy.debounce
-    delayed = None if task is None or debounce is None else debounced_options(task, debounce, options)
-    message, retries, ignored, on_published = make_call(app, resolved, args, kwargs, delayed or options, task)
-    task_id = message.id
-    if task is not None and delayed is not None:
-        send_debounced(task, message, retries, on_published, args, kwargs, options)
-    elif task is None or resolved.policy.unique is None:
-        app.producer.send(message, retries, on_published)
+    if debounce is not None and task is not None and is_debounced(task, debounce, options):
+        message, ignored = send_debounced(task, resolved, args, kwargs, options)
+        task_id = message.id
     else:
-        task_id = send_unique(task, message, retries, on_published, args, kwargs, options)
+        message, retries, ignored, on_published = make_call(app, resolved, args, kwargs, options, task)
+        task_id = message.id
+        if task is None or resolved.policy.unique is None:
+            app.producer.send(message, retries, on_published)
+        else:
+            task_id = send_unique(task, message, retries, on_published, args, kwargs, options)
     result = AsyncResult(task_id, None, message.task, app, None, ignored, sent=True)
     if task_id == message.id and not message.exchange:  # with an exchange, the queue is only a label
         result.destination = (message.queue, message.eta_at)

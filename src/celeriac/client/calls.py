@@ -128,23 +128,31 @@ def send_unique(
 
 
 def send_debounced(
-    task: TaskLike,
-    message: Message,
-    retries: PublishRetries,
-    on_published: Callable[[], None] | None,
-    args: Sequence[Any],
-    kwargs: Mapping[str, Any],
-    options: Mapping[str, Any],
-) -> None:
-    """Publish the message of a task with `debounce`, also inside a batch, and cancel the call that it supersedes."""
-    debounce, publish = task.policy.debounce, partial(task.app.producer.send_now, message, retries)
-    key = None if debounce is None else call_key("debounce", debounce.by, task, args, kwargs)
-    if debounce is None or key is None:
-        publish()
+    task: TaskLike, resolved: ResolvedOptions, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
+) -> tuple[Message, bool]:
+    """Publish a call of a task with `debounce`, also inside a batch, and cancel the call that it supersedes.
+
+    Return its message, and whether its result is ignored.
+    """
+    app, debounce = task.app, resolved.policy.debounce
+    assert debounce is not None
+    sent: list[tuple[Message, bool, Callable[[], None] | None]] = []
+
+    def publish(delay_s: float) -> str:
+        delayed = {**options, "countdown": delay_s + (options.get("countdown") or 0)}
+        message, retries, ignored, on_published = make_call(app, resolved, args, kwargs, delayed, task)
+        app.producer.send_now(message, retries)
+        sent.append((message, ignored, on_published))
+        return message.id
+
+    if (key := call_key("debounce", debounce.by, task, args, kwargs)) is None:
+        publish(debounce.wait_s)
     else:
-        send_last(task, debounce, key, message.id, publish, may_repeat=bool(options.get("task_id")))
+        send_last(task, debounce, key, options.get("task_id"), publish)
+    ((message, ignored, on_published),) = sent
     if on_published is not None:
         on_published()
+    return message, ignored
 
 
 def can_roll_back(task: TaskLike, transactions: ImplicitTransactions) -> bool:

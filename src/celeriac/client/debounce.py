@@ -14,13 +14,16 @@ import logging
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from datetime import timedelta
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.unique import OWN_IDENTITY
 from celeriac.model.errors import BackendError, ImproperlyConfigured, OperationalError
+from celeriac.model.ids import new_id
 from celeriac.model.policy import Debounce
 from celeriac.model.ports import AtomicKvStore, Broker, BrokerAdmin
 from celeriac.model.shield import shield
@@ -39,32 +42,35 @@ _warnings = LogThrottle(1, 60.0)
 
 class _Burst(msgspec.Struct, frozen=True):
     name: str
-    """The id of its first call."""
     ends_at: float
-    """The POSIX time after which a call begins another burst."""
+    """The POSIX time by which its last call is due. A later call begins another burst."""
     ticket: int = 0
     task_id: str = ""
     """The call with the highest ticket so far."""
 
 
-def debounced_options(task: TaskLike, debounce: Debounce, options: Mapping[str, Any]) -> dict[str, Any] | None:
-    """Return the options of a call with its delay, or None if others depend on the call, so that it is sent as it is.
+def is_debounced(task: TaskLike, debounce: Debounce, options: Mapping[str, Any]) -> bool:
+    """Return False if others depend on a call, so that it is sent as it is.
 
     Raises:
-        ValueError: The call has a time of its own, or is part of a transaction.
+        ValueError: The call has a time of its own, would expire while it waits, or is part of a transaction.
     """
     is_tick = TICK_HEADER in (options.get("headers") or ())  # its id and countdown are those of a scheduler or gateway
     if any(options.get(name) for name in OWN_IDENTITY if not (is_tick and name == "task_id")):
-        return None
+        return False
     for name in ("eta",) if is_tick else ("eta", "countdown"):
         if options.get(name) is not None:
             raise ValueError(f"{name}: {task.name} has debounce, which decides when a call runs; leave {name} out")
+    expires = options.get("expires")
+    expires_s = expires.total_seconds() if isinstance(expires, timedelta) else expires
+    if isinstance(expires_s, (int, float)) and expires_s <= debounce.wait_s:
+        raise ValueError(f"expires: the call would expire within the debounce of {task.name} ({debounce.wait_s:g} s)")
     if task.app.producer.is_in_transaction():
         raise ValueError(
             f"transaction: {task.name} has debounce, and a rollback would lose the call that this one supersedes; send "
             "it after the commit, as delay_on_commit does"
         )
-    return {**options, "countdown": debounce.wait_s + (options.get("countdown") or 0)}
+    return True
 
 
 def require_cancellations(broker: Broker, task_name: str) -> BrokerAdmin:
@@ -77,18 +83,15 @@ def require_cancellations(broker: Broker, task_name: str) -> BrokerAdmin:
     return broker
 
 
-def send_last(
-    task: TaskLike, debounce: Debounce, key: str, task_id: str, publish: Callable[[], object], *, may_repeat: bool
-) -> None:
+def send_last(task: TaskLike, debounce: Debounce, key: str, own_id: str | None, publish: Callable[[float], str]) -> None:
     """Call `publish`, and cancel the call that this one supersedes. Later failures are only logged.
 
     Args:
         task: The task.
         debounce: Its options.
         key: The name that the calls of one burst share.
-        task_id: The id of the call.
-        publish: Publishes the call at once. Its errors propagate.
-        may_repeat: Whether a call with this id may have been sent before.
+        own_id: The id of the call if its caller chose it, and so may have sent it before.
+        publish: Publishes the call at once with a delay in seconds, and returns its id. Its errors propagate.
 
     Raises:
         ImproperlyConfigured: There is no state store, or the broker cannot cancel. Nothing was sent.
@@ -96,21 +99,22 @@ def send_last(
     app, place = task.app, None
     shield.mine.enter()  # a time limit must not interrupt the store's connection
     try:
-        broker = None
         try:
             store = app.state_store.open(f"option debounce of task {task.name}")
             broker = require_cancellations(app.producer.broker(), task.name)
             # An id that was sent before may be cancelled, and must then supersede nothing.
-            if not may_repeat or store.add_if_absent(_CALL_KEY + task_id, b"", debounce.max_s + _KEEP_S):
-                place = store, _take_ticket(store, key, debounce, task_id, app.times.wall())
+            is_new = not own_id or store.add_if_absent(_CALL_KEY + own_id, b"", debounce.max_s + _KEEP_S)
+            if is_new and (own := _take_ticket(store, key, debounce, app.times.wall())):
+                place = store, broker, own
         except (OperationalError, BackendError) as exc:
             _warn(task, exc)
-        publish()
-        if place is None or broker is None:
+        if place is None:
+            publish(debounce.wait_s)
             return
-        store, own = place
+        store, broker, own = place
+        own = replace(own, task_id=publish(max(0.0, min(debounce.wait_s, own.ends_at - app.times.wall()))))
         try:
-            if pair := own and _enter(store, key, own, min(debounce.wait_s, own.ends_at - app.times.wall())):
+            if pair := _enter(store, key, own, min(debounce.wait_s, own.ends_at - app.times.wall())):
                 loser, winner = pair
                 broker.cancel([loser], debounce.wait_s + _KEEP_S)
                 store.set(_CALL_KEY + loser, winner.encode(), debounce.wait_s + _KEEP_S)
@@ -121,19 +125,19 @@ def send_last(
         shield.mine.leave()
 
 
-def _take_ticket(store: AtomicKvStore, key: str, debounce: Debounce, task_id: str, now: float) -> _Burst | None:
-    """Join or begin a burst, and return its record as it is with this call as the last. None leaves the call out."""
-    open_s = debounce.max_s - debounce.wait_s
+def _take_ticket(store: AtomicKvStore, key: str, debounce: Debounce, now: float) -> _Burst | None:
+    """Join or begin a burst, and return its record with the ticket of this call. None leaves the call out."""
     for _ in range(_TRIES_MAX):
         (value,) = store.get_many([key])
         burst = _decode(value)
-        if burst is None or not now < burst.ends_at <= now + debounce.max_s:  # or begun under another debounce_max
-            burst = _Burst(task_id, now + open_s)
-            if not store.compare_and_set(key, value, msgspec.json.encode(burst), min(debounce.wait_s, open_s)):
+        # A far later end is from another debounce_max. A slightly later one is from a sender whose clock is ahead.
+        if burst is None or not now < burst.ends_at <= now + 2 * debounce.max_s:
+            burst = _Burst(new_id(), now + debounce.max_s)
+            if not store.compare_and_set(key, value, msgspec.json.encode(burst), debounce.wait_s):
                 continue
         ticket = store.incr(f"debounce-tickets:{burst.name}", 1, debounce.max_s + _KEEP_S)
         # A ticket is too low only if the store has lost the counter.
-        return _Burst(burst.name, burst.ends_at, ticket, task_id) if ticket > burst.ticket else None
+        return _Burst(burst.name, burst.ends_at, ticket) if ticket > burst.ticket else None
     return None
 
 

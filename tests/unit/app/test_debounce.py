@@ -6,6 +6,7 @@ import asyncio
 import itertools
 import logging
 from contextlib import suppress
+from datetime import timedelta
 
 import pytest
 
@@ -67,6 +68,16 @@ def test_a_call_with_a_time_or_a_transaction_is_refused(app, sandbox, name, valu
     assert not sandbox.sent
 
 
+@pytest.mark.parametrize("expires", [5, timedelta(seconds=1)])
+def test_a_call_that_would_expire_while_it_waits_supersedes_nothing(app, sandbox, expires):
+    index, runs = define(app, sandbox)
+    index.delay(1)
+    with pytest.raises(ValueError, match=r"^expires: the call would expire"):
+        index.apply_async((2,), expires=expires)
+    sandbox.advance(5)
+    assert runs == [(5, 1)]
+
+
 def test_a_call_without_a_state_store_is_refused():
     with Celeriac(broker="amqp://127.0.0.1:1", set_as_current=False) as app:
         task = app.task(name="one", debounce=1)(lambda: None)
@@ -124,13 +135,14 @@ def test_only_equal_calls_supersede_each_other(app, sandbox, by, revisions):
     assert [revision for _, revision in runs] == revisions
 
 
-def test_an_endless_stream_runs_within_debounce_max(app, sandbox):
-    index, runs = define(app, sandbox, debounce_max=20)
+@pytest.mark.parametrize("debounce", [5, 15, 19])
+def test_an_endless_stream_runs_once_per_debounce_max(app, sandbox, debounce):
+    index, runs = define(app, sandbox, debounce=debounce, debounce_max=20)
     for second in range(0, 60, 2):
         index.delay(second)
         sandbox.advance(2)
     sandbox.advance(60)
-    assert runs == [(19, 14), (35, 30), (51, 46), (63, 58)]
+    assert runs == [(20, 18), (40, 38), (60, 58)]
 
 
 def test_a_call_during_a_run_gives_another_run_and_leaves_its_retry(app, sandbox):

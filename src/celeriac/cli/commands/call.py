@@ -121,6 +121,8 @@ def _call_known(
             "Pass positional arguments with -a '[...]' and keyword arguments with -k '{...}'.",
             EXIT_USAGE,
         ) from exc
+    except ValueError as exc:
+        raise CommandError(f"{task.name} does not accept this call: {exc}", "Change its options.", EXIT_USAGE) from exc
     return result
 
 

@@ -35,8 +35,9 @@ def limits_of(state: EngineState, job: InFlightJob) -> tuple[float | None, float
     soft = head.soft_time_limit_s or task.soft_time_limit_s or policy.soft_time_limit_s
     hard = head.time_limit_s or task.time_limit_s or policy.time_limit_s
     if task.batch is not None:
-        # The child limits the body itself. This limit covers the wait, an earlier batch and the job's own.
-        return None, hard and task.batch.wait_s + 2 * (hard + _BATCH_SLACK_S)
+        # The child limits the body itself. This limit covers the wait and three batches: a small one that is
+        # running, a full one that waits in front of the job, and the job's own.
+        return None, hard and task.batch.wait_s + 3 * (hard + _BATCH_SLACK_S)
     return soft, hard
 
 
