@@ -5,12 +5,13 @@ from __future__ import annotations
 import inspect
 import operator
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import reduce, wraps
+from functools import partial, reduce, wraps
 from types import UnionType
 from typing import Annotated, Any, Union, get_args, get_origin
 
 from celeriac.core.durations import seconds_of
 from celeriac.model.context import get_current_run, is_batch_item
+from celeriac.model.errors import Retry
 from celeriac.model.introspection import CONVERT_HINTS, signature_of
 from celeriac.model.policy import Batching
 
@@ -18,7 +19,7 @@ _SIZE_MAX = 10_000
 _WAIT_MAX_S = 60.0
 _REFUSED = {
     "atomic": "the function and the calls end separately; make the function idempotent instead",
-    "bind": "a batch has no single request; return an exception that is in autoretry_for to retry an item",
+    "bind": "a batch has no single request; call retry() on the task itself",
     "durable": "send the items from a durable task instead",
     "pool": "a batch task has a pool of its own",
     "pydantic": "annotate the parameter as list[Model] instead",
@@ -50,35 +51,50 @@ def _of_one_item(function: Callable[..., Any], batching: Batching) -> Callable[.
         raise ValueError(f"{function.__name__}: a batch task has exactly one parameter, the list of items")
     name, parameter = function.__name__, parameters[0].name
 
-    def begin(args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Any, Callable[[Any], Any] | None]:
-        """Return what the body or the buffer returns, and the function that takes the item's value from that."""
+    def begin(args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Callable[[], Any], bool]:
+        """Return the function that runs the body or joins the buffer, and whether it runs a batch of this item alone."""
         import celeriac.execution.batches as batches  # noqa: PLR0402 - lazily, as it loads asyncio; this form is faster
 
         if len(args) + len(kwargs) != 1 or not (args or parameter in kwargs):
             raise TypeError(f"{name}() is a batch task, and a call of it has exactly one item")
         item, run = args[0] if args else kwargs[parameter], get_current_run()
         if type(item) is batches.BatchItems:
-            return function(list(item)), None
+            return partial(function, list(item)), False
         task: Any = None if run is None or run.context.called_directly else run.task
         if run is None or task is None or task.batching is not batching:
-            returned = function([item])
-        elif not is_batch_item(run):
-            returned = task(batches.BatchItems([item]))
-        elif (collect := batches.collector.get()) is not None:
-            return collect(run, item), None
-        else:
-            if (buffer := vars(task).get("_batch_buffer")) is None:
-                buffer = vars(task)["_batch_buffer"] = batches.BatchBuffer(task, task, batching.size)
-            return buffer.add(run, item, batching.wait_s), None
-        return returned, lambda values: batches.value_of(batches.outcomes_of(name, 1, values)[0])
+            return partial(function, [item]), True
+        if not is_batch_item(run):
+            return partial(task, batches.BatchItems([item])), True
+        if (collect := batches.collector.get()) is not None:
+            return partial(collect, run, item), False
+        if (buffer := vars(task).get("_batch_buffer")) is None:
+            buffer = vars(task)["_batch_buffer"] = batches.BatchBuffer(task, task, batching.size)
+        return partial(buffer.add, run, item, batching.wait_s), False
+
+    def only_value(returned: object) -> Any:
+        from celeriac.execution.batches import outcomes_of, value_of  # imported lazily, as it loads asyncio
+
+        return value_of(outcomes_of(name, 1, returned)[0])
 
     def call(*args: Any, **kwargs: Any) -> Any:
-        returned, pick = begin(args, kwargs)
-        return returned if pick is None else pick(returned)
+        proceed, is_alone = begin(args, kwargs)
+        if not is_alone:
+            return proceed()
+        try:
+            returned = proceed()
+        except Retry as again:
+            returned = [again]
+        return only_value(returned)
 
     async def call_later(*args: Any, **kwargs: Any) -> Any:
-        returned, pick = begin(args, kwargs)
-        return await returned if pick is None else pick(await returned)
+        proceed, is_alone = begin(args, kwargs)
+        if not is_alone:
+            return await proceed()
+        try:
+            returned = await proceed()
+        except Retry as again:
+            returned = [again]
+        return only_value(returned)
 
     run = wraps(function)(call_later if inspect.iscoroutinefunction(function) else call)
     setattr(run, CONVERT_HINTS, lambda hints: {name: _element_of(hint) for name, hint in hints.items()})

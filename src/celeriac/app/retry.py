@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NoReturn
 
 from celeriac.client.hidden import with_hidden
@@ -73,6 +73,22 @@ def _redacted_reprs(
     if kwargs is not None and fields.kwargsrepr and fields.kwargsrepr != saferepr(fields.kwargs):
         reprs["kwargsrepr"] = "{...}"
     return reprs
+
+
+def retry_in_batch(task: Any, retry: Callable[..., object], exc: BaseException | None, *, throw: bool) -> Retry:
+    """Raise or return the exception with which the body of a batch has items retried, each by a call of `retry`."""
+    from celeriac.execution.batches import RetryOfItems  # imported lazily, as it loads asyncio
+
+    def retry_item() -> object:
+        if exc is not None:
+            BaseException.with_traceback(exc, trace)  # the items share it, and each clears its traceback when it ends
+        return raise_original(exc, None) if task.request.called_directly else retry(exc=exc)
+
+    again, trace = RetryOfItems(exc=exc), None if exc is None else exc.__traceback__
+    again.retry_item = retry_item
+    if throw:
+        raise again
+    return again
 
 
 def raise_original(exc: BaseException | None, current: BaseException | None) -> NoReturn:

@@ -19,7 +19,7 @@ from uuid import UUID
 from celeriac._state import task_named
 from celeriac.app.call_options import aapply_async_signature, apply_async_signature, typed_as
 from celeriac.app.custom_call import CustomCall, warn_of_awaited_wrapper
-from celeriac.app.retry import collect_retry, raise_original
+from celeriac.app.retry import collect_retry, raise_original, retry_in_batch
 from celeriac.app.sending import publish_call
 from celeriac.canvas.errbacks import takes_errors
 from celeriac.canvas.signature import Signature
@@ -444,7 +444,12 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         request = self.request
         current = sys.exc_info()[1]
         if request.called_directly:
-            raise_original(exc, current)
+            if self.batching is None:
+                raise_original(exc, current)
+            if args is not None or kwargs is not None:
+                raise TypeError(f"{self.name}: retry() in a batch takes no args or kwargs; each call keeps its item")
+            retry = partial(TaskBase.retry, self, eta=eta, countdown=countdown, max_retries=max_retries, **options)
+            return retry_in_batch(self, retry, current if exc is None else exc, throw=throw)
         if max_retries is not None:
             request.update(_max_retries=max_retries)
         decision = decide_retry(
@@ -708,6 +713,8 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
     def _retry_automatically(self, error: BaseException) -> BaseException:
         """Return the Retry to raise for `error`, or `error` itself. Raises like `retry` when no retries are left."""
         if not retries_automatically(error, self._autoretry_for, self._dont_autoretry_for):
+            return error
+        if self.batching is not None and self.request.called_directly:  # each item decides, by its own count
             return error
         import random  # imported lazily: rarely needed
 

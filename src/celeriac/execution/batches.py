@@ -18,8 +18,8 @@ from typing import Any, NamedTuple
 
 from celeriac.execution.coroutine_interrupts import INTERRUPT_ERRORS, InterruptibleCoroutine, unwrap_interrupt
 from celeriac.execution.thread_calls import ThreadCall
-from celeriac.model.context import Context, Run, time_limits_of
-from celeriac.model.errors import SoftTimeLimitExceeded, TimeLimitExceeded
+from celeriac.model.context import Context, Run, awaited_in, time_limits_of
+from celeriac.model.errors import Retry, SoftTimeLimitExceeded, TimeLimitExceeded
 
 _POLL_S = 0.2
 """How often a buffer with messages checks whether the worker is shutting down."""
@@ -37,6 +37,13 @@ collector: contextvars.ContextVar[Callable[[Run, Any], Awaitable[Any]] | None] =
 
 class BatchItems(list[Any]):
     """The argument that makes a call of a batch task run its body, whereas any other argument is one item."""
+
+
+class RetryOfItems(Retry):
+    """What `Task.retry` gives in the body of a batch. Each item that has it as its outcome retries itself."""
+
+    retry_item: Callable[[], object]
+    """Retries the current run, and always raises."""
 
 
 class Raised(NamedTuple):
@@ -63,6 +70,8 @@ def outcomes_of(name: str, count: int, returned: object) -> Sequence[Any]:
 def value_of(outcome: Any) -> Any:
     """Return the value of an item, or raise its exception."""
     if type(outcome) is Raised:
+        if isinstance(outcome.error, RetryOfItems):
+            outcome.error.retry_item()
         raise BaseException.with_traceback(outcome.error, outcome.trace)
     return outcome
 
@@ -202,6 +211,6 @@ class BatchBuffer:
     async def _await_body(self, items: BatchItems) -> object:
         try:
             with self._scopes():
-                return await self._body(items)
+                return await awaited_in(Run(self._task, Context()), self._body(items))
         except BaseException as error:  # noqa: BLE001 - it is the outcome of every item
             return Raised(unwrap_interrupt(error), error.__traceback__)

@@ -133,6 +133,54 @@ def test_only_the_failed_items_are_retried_and_kept(app, sandbox, define):
     assert app.AsyncResult(results[1].id).get() == 1
 
 
+@pytest.mark.parametrize("throw", [True, False])
+def test_retry_in_the_function_retries_each_call_by_its_own_count(sandbox, define, throw):
+    def body(items):
+        return [item or store.retry(exc=KeyError("down"), countdown=10, throw=throw) for item in items]
+
+    store, batches = define(body, max_retries=2, size=2)
+    results = [store.delay(0), store.delay(1)]
+    sandbox.advance(9)
+    assert len(batches) == 1
+    sandbox.advance(60)
+    assert batches == [[0, 1], *[[0, 1] if throw else [0]] * 2]
+    assert [result.state for result in results] == ["FAILURE", "FAILURE" if throw else "SUCCESS"]
+    assert type(results[0].result) is KeyError
+
+
+def test_retry_without_an_exception_loses_no_call(sandbox, define):
+    store, batches = define(lambda items: items if len(batches) > 1 else store.retry())
+    assert store.delay(1).get() == 1
+
+
+def test_retry_works_in_a_batch_of_one(app, define):
+    store, batches = define(lambda items: items if len(batches) == 2 else store.retry(exc=KeyError(), countdown=0))
+    assert store.apply((1,)).get() == 1
+    with pytest.raises(KeyError):
+        asyncio.run(store(1)) if store.runs_on_loop else store(1)
+
+
+def test_every_call_that_has_no_retries_left_shows_the_traceback(sandbox, define):
+    def body(_):
+        try:
+            return 1 / 0
+        except ZeroDivisionError:
+            return store.retry()
+
+    store, _ = define(body, max_retries=0)
+    results = [store.delay(number) for number in range(3)]
+    sandbox.drain()
+    assert all("1 / 0" in result.traceback for result in results)
+
+
+def test_the_backoff_of_a_batch_that_raises_grows(sandbox, define):
+    options = {"autoretry_for": (ZeroDivisionError,), "retry_backoff": 10, "retry_jitter": False}
+    store, batches = define(lambda _: 1 / 0, size=1, **options)
+    store.delay(1)
+    sandbox.advance(29)
+    assert len(batches) == 2
+
+
 def test_a_revoked_or_unusable_call_leaves_the_others(app, sandbox, define):
     store, batches = define()
     first, revoked, last = store.delay(1), store.delay(2), store.delay(3)

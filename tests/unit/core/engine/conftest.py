@@ -8,7 +8,7 @@ from celeriac.core.engine.effects import RequestMessages, RunJobs, Settle
 from celeriac.core.engine.events import Arrival, ChildReady, Delivered, JobFinished, JobStarted, Now, Tick
 from celeriac.core.engine.step import new_state, start, step, wake_at
 from celeriac.model.message import Ack, Delivery, Head, Message, Receipt, Record
-from celeriac.model.policy import EnginePolicy, PoolPolicy, TaskPolicy
+from celeriac.model.policy import Batching, EnginePolicy, PoolPolicy, TaskPolicy
 
 TASKS = {
     policy.name: policy
@@ -22,6 +22,7 @@ TASKS = {
         TaskPolicy("limited", time_limit_s=2.0, soft_time_limit_s=1.0),
         TaskPolicy("await", pool="asyncio"),
         TaskPolicy("await once", pool="asyncio", acks_late=False),
+        TaskPolicy("store", pool="batch:store", batch=Batching(2, 0.1), time_limit_s=60.0),
         TaskPolicy("elsewhere", pool="gevent"),
     )
 }

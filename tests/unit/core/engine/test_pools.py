@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac.core.engine.effects import LogMessage, RetireChild, SpawnChild
+from celeriac.core.engine.effects import InterruptJob, LogMessage, RetireChild, SpawnChild
 from celeriac.core.engine.events import (
     ChildDied,
     Delivered,
@@ -141,6 +141,18 @@ def test_the_pool_of_a_batch_task_asks_for_nothing_until_it_has_started(driver):
     node.deliver("late")
     node.tick(5.0)
     assert not node.state.asked
+
+
+def test_a_call_may_wait_for_two_batches_that_keep_their_time_limit(driver):
+    node = driver(pools=(PoolPolicy("prefork"), PoolPolicy("batch:store", 1, 4, kills=False)))
+    node.up(1)
+    node.up(2, slots=4)
+    (job,) = node.deliver("store")
+    node.started(job, 2)
+    node.tick(3 * 59.0)
+    assert not node.of(InterruptJob)
+    node.tick(60.0)
+    assert node.of(InterruptJob)
 
 
 def test_the_default_pool_is_never_on_demand(driver):
