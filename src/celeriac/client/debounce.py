@@ -36,6 +36,8 @@ _KEEP_S = 3600.0
 """How long cancellations and counters outlast their burst."""
 _TRIES_MAX = 100
 """A try fails only because another sender has succeeded."""
+_MARGIN_S = 1.0
+"""A burst takes no call this close to its end, which leaves a sender the time to cancel the call before."""
 _CALL_KEY = "debounce-call:"
 _warnings = LogThrottle(1, 60.0)
 
@@ -43,7 +45,7 @@ _warnings = LogThrottle(1, 60.0)
 class _Burst(msgspec.Struct, frozen=True):
     name: str
     ends_at: float
-    """The POSIX time by which its last call is due. A later call begins another burst."""
+    """The POSIX time by which its last call is due."""
     ticket: int = 0
     task_id: str = ""
     """The call with the highest ticket so far."""
@@ -127,11 +129,12 @@ def send_last(task: TaskLike, debounce: Debounce, key: str, own_id: str | None, 
 
 def _take_ticket(store: AtomicKvStore, key: str, debounce: Debounce, now: float) -> _Burst | None:
     """Join or begin a burst, and return its record with the ticket of this call. None leaves the call out."""
+    margin_s = min(_MARGIN_S, debounce.wait_s / 4)
     for _ in range(_TRIES_MAX):
         (value,) = store.get_many([key])
         burst = _decode(value)
         # A far later end is from another debounce_max. A slightly later one is from a sender whose clock is ahead.
-        if burst is None or not now < burst.ends_at <= now + 2 * debounce.max_s:
+        if burst is None or not now + margin_s < burst.ends_at <= now + 2 * debounce.max_s:
             burst = _Burst(new_id(), now + debounce.max_s)
             if not store.compare_and_set(key, value, msgspec.json.encode(burst), debounce.wait_s):
                 continue

@@ -145,6 +145,15 @@ def test_an_endless_stream_runs_once_per_debounce_max(app, sandbox, debounce):
     assert runs == [(20, 18), (40, 38), (60, 58)]
 
 
+def test_a_call_just_before_debounce_max_begins_another_burst(app, sandbox):
+    """It could not cancel the earlier call in time, and the two would be due together and run in either order."""
+    index, runs = define(app, sandbox, debounce_max=8)
+    for revision, pause_s in enumerate([4, 3.9, 60]):
+        index.delay(revision)
+        sandbox.advance(pause_s)
+    assert runs == [(8, 1), (12.9, 2)]
+
+
 def test_a_call_during_a_run_gives_another_run_and_leaves_its_retry(app, sandbox):
     seen = []
 
