@@ -128,7 +128,11 @@ def send_unique(
 
 
 def send_debounced(
-    task: TaskLike, resolved: ResolvedOptions, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
+    task: TaskLike,
+    resolved: ResolvedOptions,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    options: Mapping[str, Any],
 ) -> tuple[Message, bool]:
     """Publish a call of a task with `debounce`, also inside a batch, and cancel the call that it supersedes.
 

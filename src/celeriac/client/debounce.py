@@ -85,7 +85,9 @@ def require_cancellations(broker: Broker, task_name: str) -> BrokerAdmin:
     return broker
 
 
-def send_last(task: TaskLike, debounce: Debounce, key: str, own_id: str | None, publish: Callable[[float], str]) -> None:
+def send_last(
+    task: TaskLike, debounce: Debounce, key: str, own_id: str | None, publish: Callable[[float], str]
+) -> None:
     """Call `publish`, and cancel the call that this one supersedes. Later failures are only logged.
 
     Args:

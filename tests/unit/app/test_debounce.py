@@ -11,6 +11,7 @@ from datetime import timedelta
 import pytest
 
 from celeriac import Celeriac, Task, chain, chord, group
+from celeriac.cli import main
 from celeriac.exceptions import BackendUnavailable, ImproperlyConfigured, TaskRevokedError
 from celeriac.model.ticks import TICK_HEADER
 from celeriac.testing import Sandbox
@@ -76,6 +77,12 @@ def test_a_call_that_would_expire_while_it_waits_supersedes_nothing(app, sandbox
         index.apply_async((2,), expires=expires)
     sandbox.advance(5)
     assert runs == [(5, 1)]
+
+
+def test_the_command_line_explains_a_refused_call(app, sandbox, capsys):
+    define(app, sandbox)
+    assert main(["call", "index", "--countdown", "1"], app=app) == 2
+    assert "leave countdown out" in capsys.readouterr().err
 
 
 def test_a_call_without_a_state_store_is_refused():
