@@ -15,6 +15,7 @@ from celeriac.client.protocols import AppLike
 from celeriac.execution.chords import retry_backend_call
 from celeriac.model.durable import CALLER_HEADER, NOTIFY_TASK
 from celeriac.model.errors import BackendUnavailable, BrokerUnavailable, ChordError, EncodeError, TaskError
+from celeriac.model.hidden import hides_all
 from celeriac.model.states import PROPAGATE_STATES, SUCCESS
 from celeriac.result import AsyncResult, ResultBase, ResultSet, result_from_tuple
 from celeriac.wire.exceptions import caught_error_record
@@ -137,10 +138,11 @@ def _notify(self: Task[Any, Any], value: Any = None, has_failed: bool = False) -
             raise self.retry(countdown=1)
         error = error if isinstance(error, BaseException) else TaskError(f"task {value} has failed")
         value = caught_error_record(error, JSON.dumps)
+    is_encrypted = hides_all(self.request)  # otherwise the caller may continue on a worker that has no keys yet
     try:
-        notify(self.app, task_id, name, value, attempt if has_failed else None)
+        notify(self.app, task_id, name, value, attempt if has_failed else None, is_encrypted)
     except EncodeError as error:  # the caller must not wait for ever
-        notify(self.app, task_id, name, caught_error_record(error, JSON.dumps), attempt)
+        notify(self.app, task_id, name, caught_error_record(error, JSON.dumps), attempt, is_encrypted)
 
 
 def _chain(self: Task[Any, Any], *_args: Any, **_kwargs: Any) -> Any:

@@ -163,6 +163,8 @@ def _prepare_workflow(
         return None
     if has_chords:
         app.result_consumer.require_chords()
+    if "serializer" in options and has_encrypted_task(app, (frozen,)):
+        options = without(options, "serializer")
     actions = starts(frozen, tuple(args), kwargs, options and without(options, *WORKFLOW_OPTIONS), None, plan_builder)
     sends, headers = split_start_actions(app, actions)
     pages = {} if plan_builder is None else plan_builder.pages

@@ -165,6 +165,8 @@ def stream_chord(
     header, _ = split_chord(chord)
     members: list[Node] = []
     is_encrypted = options.get("serializer") == "encrypted" or has_encrypted_task(app, (chord,))
+    if is_encrypted:
+        options = {**options, "serializer": "encrypted"}
 
     def checked() -> Iterator[Node]:
         for part in source:

@@ -67,7 +67,7 @@ def make_call(
         call = prepare(defaults, args, kwargs, chosen and times.placed(chosen), parent, now, new_id)
         if resolved.models is not None or call.callbacks or call.task in MAP_TASKS:
             call = with_models(app, resolved, call)
-        if (call.callbacks or call.errbacks or call.task in MAP_TASKS) and embeds_encrypted(app, call):
+        if (call.callbacks or call.errbacks or call.chain or call.task in MAP_TASKS) and embeds_encrypted(app, call):
             call = replace(call, serializer="encrypted")
         if call.serializer != serializer.name:
             serializer = app_serializer(app.conf, call.serializer)

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 
 from celeriac.client.options import MAP_TASKS, resolve_options_by_name
 from celeriac.client.protocols import AppLike
 from celeriac.model.call import Call
 from celeriac.model.canvas import NODES, Leaf, Node, apply_partial, parts_of
 from celeriac.model.context import Run
+from celeriac.model.errors import DecodeError
+from celeriac.settings import Settings
 from celeriac.wire.serialization.encryption import ENCRYPTED
 from celeriac.wire.signatures import node_of
 
@@ -21,7 +24,7 @@ def is_encrypted_run(run: Run | None) -> bool:
 
 def has_encrypted_task(app: AppLike, nodes: Iterable[Node]) -> bool:
     """Return whether any task of these workflows is encrypted, including callbacks and the task of a map."""
-    pending = list(nodes) if app.conf["encryption_keys"] else []
+    pending = list(nodes) if app.conf.derived(_may_encrypt) else []
     for node in pending:
         name = node.options.get("serializer")
         if isinstance(node, Leaf):
@@ -37,14 +40,25 @@ def has_encrypted_task(app: AppLike, nodes: Iterable[Node]) -> bool:
 
 
 def embeds_encrypted(app: AppLike, call: Call) -> bool:
-    """Return whether a call carries the arguments of an encrypted task: a callback, or the task of a map."""
+    """Return whether a call carries the arguments of an encrypted task: a callback, a later step, or the task of a map."""
+    if call.serializer == "encrypted" or not app.conf.derived(_may_encrypt):
+        return False
     inner = (call.kwargs["task"],) if call.task in MAP_TASKS and call.kwargs.get("task") else ()
-    return has_encrypted_task(app, map(_as_node, (*inner, *(call.callbacks or ()), *(call.errbacks or ()))))
+    nodes = [*map(_as_node, (*inner, *(call.callbacks or ()), *(call.errbacks or ())))]
+    for step in call.chain or ():
+        with suppress(DecodeError):  # a malformed step is reported when its turn comes
+            nodes.append(_as_node(step))
+    return has_encrypted_task(app, nodes)
 
 
 def as_encrypted(node: Node) -> Node:
     """Return a workflow whose first messages are encrypted. Workers then encrypt the others."""
     return apply_partial(node, options={"serializer": "encrypted"})
+
+
+def _may_encrypt(conf: Settings) -> bool:
+    """Also true if only the keys are missing, so that sending fails instead of embedding arguments in the clear."""
+    return bool(conf["encryption_keys"]) or "encrypted" in conf["accept_content"]
 
 
 def _as_node(signature: object) -> Node:

@@ -160,9 +160,11 @@ def new_copy(continuation: Message) -> Message:
     return replace(continuation, properties=encode_mapping("properties", properties))
 
 
-def notify(app: AppLike, task_id: str, name: str, value: Any, failed_attempt: int | None = None) -> bool:
+def notify(
+    app: AppLike, task_id: str, name: str, value: Any, failed_attempt: int | None = None, is_encrypted: bool = True
+) -> bool:
     """Implement `AsyncResult.notify`. With `failed_attempt`, `value` is the error of that attempt of a call."""
-    stored = StoredJournal(app, task_id)
+    stored = StoredJournal(app, task_id, is_encrypted)
 
     def add(journal: Journal) -> Journal | None:
         stored.read_pages()

@@ -15,7 +15,7 @@ from celeriac.model.introspection import signature_of
 
 MASK = "********"
 ENCRYPTED_TEXT = "<encrypted>"
-"""Shown instead of an encrypted task's data. As the `argsrepr` of a call, it says that all of its data is hidden."""
+"""Shown instead of an encrypted task's data. `hides_all` recognizes it as the `argsrepr` of a call."""
 _DEPTH_MAX = 32
 _TOKEN = re.compile(r"""('(?:[^'\\]|\\.)*'?|"(?:[^"\\]|\\.)*"?)(: )?|(\w+)(=)?|[][(){},]""")
 
@@ -112,7 +112,8 @@ ALL_HIDDEN = HiddenArguments(".*", is_all=True)
 
 def hides_all(call: object) -> bool:
     """Return whether a call, a head or a request is of an encrypted task."""
-    return getattr(call, "argsrepr", None) == ENCRYPTED_TEXT
+    # Any sender may choose this `argsrepr`, but then there is a `kwargsrepr` too.
+    return getattr(call, "argsrepr", None) == ENCRYPTED_TEXT and not getattr(call, "kwargsrepr", None)
 
 
 @lru_cache(maxsize=4096)

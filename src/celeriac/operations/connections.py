@@ -122,7 +122,7 @@ class Connections:
             record = self.app.conf.derived(make_blobs).restore_record(record)
         if record.content_type == "application/json":
             meta = decode_record(record, result_formats(self.app.conf).accepted, decrypts=False)
-            if token_of(meta.result):
+            if token_of(meta.result, meta.task_id):
                 is_error = isinstance(meta.result, BaseException)
                 shown = placeholder_class("builtins", type(meta.result).__name__)(ENCRYPTED_TEXT)
                 return replace(meta, result=shown if is_error else ENCRYPTED_TEXT)

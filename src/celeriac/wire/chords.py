@@ -41,7 +41,7 @@ def encode_part(task_id: str, state: str, value: Any, serializer: Serializer) ->
 def decode_part(data: bytes, formats: ResultFormats) -> tuple[str, str, Any]:
     """Return the id, state, and result or exception. Raises DecodeError, ContentDisallowed, SecurityError."""
     _, task_id, state, value = _deserialize(data, formats, _require_part)
-    if type(value) in (str, dict) and (token := token_of(value)):
+    if type(value) in (str, dict) and (token := token_of(value, task_id)):
         value = decrypt_result(token, task_id, state, formats.accepted).get("result")
     if state in EXCEPTION_STATES and value is not None:
         value = exception_from(value)

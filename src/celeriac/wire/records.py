@@ -261,7 +261,7 @@ def decode_record(record: Record, accept: Collection[str] = ACCEPT_DEFAULT, decr
             raise DecodeError("a result record has no 'status'")
         status = _GROUP
     result = meta.get("result")
-    if decrypts and type(result) in (str, dict) and (token := token_of(result)):
+    if decrypts and type(result) in (str, dict) and (token := token_of(result, meta.get("task_id") or record.id)):
         meta |= decrypt_result(token, record.id, status, accept)
         result = meta.get("result")
     if status in EXCEPTION_STATES and result is not None:

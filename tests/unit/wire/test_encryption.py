@@ -12,14 +12,15 @@ import pytest
 from cryptography.fernet import Fernet
 from msgspec.structs import replace
 
-from celeriac import Celeriac, chain, chord, group, uuid
+from celeriac import Celeriac, chain, chord, durable, group, uuid
+from celeriac.client.journals import StoredJournal
 from celeriac.exceptions import DecodeError, EncodeError, ImproperlyConfigured
 from celeriac.model.errors import SignatureError
 from celeriac.settings.serializers import accepted_content
 from celeriac.testing import Sandbox, start_worker
 from celeriac.wire.protocol2 import decode_request
 from celeriac.wire.serialization.encryption import ENCRYPTED
-from support.waiting import SCALE
+from support.waiting import SCALE, eventually
 
 SECRET = "4242-planted-9797"
 KEY, OTHER = Fernet.generate_key(), Fernet.generate_key().decode()
@@ -182,6 +183,90 @@ def test_a_workflow_with_one_encrypted_task_is_encrypted_as_a_whole(name, form, 
         assert [
             path.name for path in tmp_path.glob("q.db*") if path.is_file() and SECRET.encode() in path.read_bytes()
         ] == []
+
+
+@pytest.mark.parametrize("form", ["embedded", "stored"])
+@pytest.mark.parametrize(
+    "send",
+    [
+        lambda clear, private: (clear() | private).delay(),
+        lambda clear, private: clear().apply_async(chain=[private]),
+        lambda clear, private: chain(clear(), clear(), clear(), private).apply_async(serializer="json"),
+        lambda clear, private: chord([clear()], private).apply_async(serializer="json"),
+        lambda clear, private: chord((clear() for _ in range(2)), private).apply_async(serializer="json"),
+    ],
+)
+def test_no_way_of_sending_embeds_an_encrypted_step_in_the_clear(send, form, tmp_path):
+    url = f"sqlite:///{tmp_path}/q.db"
+    with make_app(**SOME, broker_url=url, workflow_form=form) as app:
+        echo = app.tasks["echo"]
+        send(lambda: echo.si(1), echo.si(SECRET).set(serializer="encrypted"))
+        assert {message.content_type for message in waiting(app)} == {ENCRYPTED}
+        assert not any(SECRET.encode() in path.read_bytes() for path in tmp_path.glob("q.db*") if path.is_file())
+
+
+def test_a_sender_without_keys_refuses_a_workflow_with_an_encrypted_step():
+    with make_app(None, **SOME) as app:
+        clear, private = app.tasks["echo"].si(1), app.tasks["echo"].si(SECRET).set(serializer="encrypted")
+        for workflow in (clear | private, chord([clear], private)):
+            with pytest.raises(ImproperlyConfigured, match="encryption_keys"):
+                workflow.delay()
+        assert waiting(app) == []
+
+
+def test_the_error_of_a_chord_is_encrypted_if_an_unknown_task_ends_it():
+    with make_app(**SOME) as app:
+
+        @app.task(shared=False, serializer="encrypted")
+        def fail(value):
+            raise ValueError(value)
+
+        unknown = app.signature("unknown").set(queue="later", expires=0.001)
+        result = chord([fail.s(SECRET), unknown], app.tasks["echo"].s()).delay()
+        with start_worker(app, queues=["celery"]):
+            result.parent.results[0].get(WAIT_S, propagate=False)
+        with start_worker(app, queues=["later"]):
+            eventually(result.ready, WAIT_S)
+        assert SECRET in str(result.result)
+        assert SECRET.encode() not in app.result_consumer.read_many([result.id])[0].payload
+
+
+@pytest.mark.parametrize("keys", [None, [KEY]])
+def test_a_clear_value_that_looks_like_an_encrypted_result_is_returned(keys):
+    text = "celeriac-encrypted:id:text"
+    values = [text, {"exc_module": "celeriac.encrypted", "exc_message": [text]}]
+    with make_app(keys) as app, Sandbox(app) as sandbox:
+        echo = app.tasks["echo"]
+        results = [*map(echo.delay, values), chord([*map(echo.s, values)], echo.s()).delay()]
+        sandbox.drain()
+        assert [result.get() for result in results] == [*values, values]
+
+
+def test_an_argsrepr_does_not_make_a_task_encrypted(caplog):
+    with make_app(None) as app, Sandbox(app) as sandbox:
+
+        @app.task(shared=False)
+        def fail(value):
+            raise ValueError(value)
+
+        fail.apply_async(("the reason",), argsrepr="<encrypted>")
+        sandbox.drain()
+        assert "ValueError: the reason" in caplog.text
+
+
+def test_a_clear_durable_call_can_continue_on_a_worker_that_has_no_keys_yet():
+    with make_app(**SOME) as app, Sandbox(app) as sandbox:
+
+        @app.task(shared=False, durable=True)
+        def caller():
+            durable.call("call", app.tasks["echo"].s(1))
+            durable.wait_for("never")
+
+        result = caller.delay()
+        sandbox.drain()
+        stored = StoredJournal(app, result.id)
+        stored.read()
+        assert stored.steps["call"].payload.content_type == "application/json"
 
 
 @pytest.mark.parametrize("mode", ["sandbox", "eager", "eager without serializing"])

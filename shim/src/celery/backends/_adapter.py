@@ -82,7 +82,7 @@ class CeleryBackendAdapter(KeyValueBackend):
                 backend.save_group(record.id.removeprefix(SAVED_GROUP), result_from_tuple(meta.result, self._app))
             elif backend.get_task_meta(record.id, cache=False)["status"] != states.SUCCESS:
                 run = get_current_run()
-                is_own = run is not None and run.context.id == record.id and not token_of(meta.result)
+                is_own = run is not None and run.context.id == record.id and not token_of(meta.result, meta.task_id)
                 request = run.context if run is not None and is_own else _request_of(meta)
                 backend.store_result(record.id, meta.result, record.state, meta.traceback, request=request)
 

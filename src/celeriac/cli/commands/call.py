@@ -47,7 +47,7 @@ _CALL_OPTIONS = ("queue", "exchange", "routing_key", "countdown", "eta", "expire
     "--expires", type=cli_params.SECONDS_OR_DATETIME, metavar="TIME", help="Expiry time, or seconds from now."
 )
 @click.option("--priority", type=cli_params.PRIORITY, metavar="P", help="high, normal, low, or a number.")
-@click.option("--serializer", metavar="NAME", help="Serializer to use; workers must accept it. [default: json]")
+@click.option("--serializer", metavar="NAME", help="Serializer to use; workers must accept it. [default: the task's]")
 @click.option("--id", "task_id", metavar="ID", help="Use this task id instead of generating one.")
 @click.option(
     "--wait", "wait_s", type=click.FloatRange(min=0), metavar="SECONDS", help="Wait this long for the result."

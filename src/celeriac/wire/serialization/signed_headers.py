@@ -58,7 +58,7 @@ def encode_signed_headers(call: Call) -> str:
     taken = STANDARD_HEADERS.intersection(call.headers)
     if taken:
         raise EncodeError(
-            f"headers: {min(taken)!r} is a standard header and cannot be set as a custom header of a signed message"
+            f"headers: {min(taken)!r} is a standard header and cannot be a custom one of a signed or encrypted message"
         )
     facts = _facts(call, call.headers)
     if not call.reply_to:

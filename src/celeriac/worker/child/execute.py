@@ -59,7 +59,7 @@ from celeriac.model.errors import (
     ImproperlyConfigured,
     OperationalError,
 )
-from celeriac.model.hidden import ENCRYPTED_TEXT
+from celeriac.model.hidden import hides_all
 from celeriac.model.history import Cause, attempt_of, cause_of
 from celeriac.model.message import Bury, Head, Message, Receipt, Record, Release
 from celeriac.model.policy import TaskPolicy
@@ -292,12 +292,12 @@ def _begin(
     task = tasks.get(fields.task)
     if task is None:
         if final_state is not None:
-            return _fail_unknown(tasks, message, env, fields, final_state)
+            return _fail_unknown(tasks, message, env.encrypting() if hides_all(fields) else env, fields, final_state)
         return JobResult(states.REJECTED, Bury(f"task {fields.task!r} is not registered here", parked=True))
     policy = task.policy
     if policy.hidden is not None:  # its sender may not have hidden them
         fields = policy.hidden.in_fields(fields)
-    env, log = (env.encrypting(), None) if fields.argsrepr == ENCRYPTED_TEXT else (env, slot.log)
+    env, log = (env.encrypting(), None) if hides_all(fields) else (env, slot.log)
     redelivered = history > 0
     if history and policy.acks_late is False and cause_of(history) is Cause.HELD_BY_LOST_WORKER:
         history = 0  # it would have been acknowledged before its start

@@ -44,7 +44,7 @@ from celeriac.model.errors import (
     SoftTimeLimitExceeded,
     WorkerTerminate,
 )
-from celeriac.model.hidden import ENCRYPTED_TEXT
+from celeriac.model.hidden import ENCRYPTED_TEXT, hides_all
 from celeriac.model.history import Cause
 from celeriac.model.message import Ack, Bury, ErrorSummary, Message, Record, Release, Verdict
 from celeriac.model.policy import TaskPolicy
@@ -327,7 +327,7 @@ class OutcomeBuilder(Struct, eq=False):
     def _log(self, outcome: Outcome, text: str | None) -> None:
         task, fields = self.run.task, self.fields
         is_expected = outcome.state == states.FAILURE and isinstance(outcome.error, task.throws)
-        if fields.argsrepr == ENCRYPTED_TEXT:
+        if hides_all(fields):
             outcome, text = shown_outcome(fields, outcome), ENCRYPTED_TEXT
         log_tasks.task_ended(task, fields, outcome, bool(self.follow_ups), text, is_expected)
 
@@ -368,7 +368,7 @@ class OutcomeBuilder(Struct, eq=False):
         log = b"" if self.run.log is None else self.run.log.data
         steps = () if self.run.durable is None else tuple(self.run.durable.new_steps[:_STEPS_SHOWN_MAX])
         if outcome.state == states.SUCCESS:
-            if self.fields.argsrepr == ENCRYPTED_TEXT:
+            if hides_all(self.fields):
                 return OutcomeSummary(ENCRYPTED_TEXT, durable_steps=steps)
             shown = writable(saferepr(outcome.value, self.run.task.resultrepr_maxsize))
             return OutcomeSummary(shown, log=log, durable_steps=steps)
