@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from celeriac.cli.failure import EXIT_CONFIG, EXIT_UNAVAILABLE, CommandError
+from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.params import SINCE
 
 if TYPE_CHECKING:
@@ -34,7 +35,9 @@ def open_operations(app: Celeriac) -> Operations:
             "Use the tools that come with that broker.",
             EXIT_UNAVAILABLE,
         )
-    click.get_current_context().call_on_close(operations.close)
+    ctx = click.get_current_context()
+    ctx.call_on_close(operations.close)
+    ctx.with_resource(cwd_in_path())  # the task modules are imported to find out what to hide
     return operations
 
 

@@ -283,3 +283,13 @@ def test_keys_rotate_with_tasks_in_flight_and_a_task_with_an_unknown_key_is_retr
             assert values == ["delayed", [1, 2], [3, 4]]
         with pytest.raises(DecodeError, match="no key"):
             old.AsyncResult(half.id).get(WAIT_S)
+
+
+def test_commands_find_the_task_modules_in_the_working_directory(tmp_path):
+    settings = {"broker": "sqlite:///q.db", "include": ["jobs"], "encryption_keys": [NEW], **ON}
+    (tmp_path / "project.py").write_text(f"import celeriac; app = celeriac.Celeriac('project', **{settings!r})")
+    (tmp_path / "jobs.py").write_text("from project import app; app.task(name='echo')(lambda: None)")
+    program = [sys.executable, "-I", "-m", "celeriac", "-A", "project"]  # as the script, without this directory
+    for words in (("call", "echo"), ("queues", "peek", "celery")):
+        done = subprocess.run([*program, *words], cwd=tmp_path, capture_output=True, timeout=WAIT_S, check=True)
+    assert b"<encrypted>" in done.stdout

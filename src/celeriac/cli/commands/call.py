@@ -10,6 +10,7 @@ import click
 from celeriac.cli import params as cli_params
 from celeriac.cli.command import CliCommand, suggest_task, without_none
 from celeriac.cli.failure import EXIT_NOT_YET, EXIT_USAGE, CommandError
+from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, notice, suggest_command
 from celeriac.cli.output.outcome import as_json, print_result, read_result, reason_for_delay
 
@@ -102,7 +103,8 @@ def _send(
     Otherwise send by name.
     """
     if invocation.app_path or invocation.app is not None:
-        tasks = app.load_tasks()
+        with cwd_in_path():
+            tasks = app.load_tasks()
         if name in tasks:
             return _call_known(tasks[name], args, kwargs, options)
         _warn_unknown_task(invocation, name, list(tasks))

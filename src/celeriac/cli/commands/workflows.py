@@ -14,6 +14,7 @@ import msgspec
 from celeriac.cli.admin import paging_options, print_history_hint, print_next_page, read_pages
 from celeriac.cli.command import CliCommand
 from celeriac.cli.failure import EXIT_USAGE, CommandError
+from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, suggest_command
 from celeriac.cli.output import as_data
 from celeriac.cli.output.text import counted, one_line
@@ -53,7 +54,7 @@ def workflows(invocation: Invocation, /, task_id: str | None, wants_json: bool, 
     if params["dismiss"] and task_id is None:
         raise CommandError("--dismiss needs an id.", "Pass the id of a listed workflow.", EXIT_USAGE)
     found: WorkflowGraph | WorkflowPage
-    with closing(load_app(invocation)) as app:
+    with closing(load_app(invocation)) as app, cwd_in_path():
         if params["dismiss"] and task_id is not None:
             app.operations.workflows.dismiss(task_id)
             click.echo(as_data.dump({"dismissed": task_id}) if wants_json else f"Dismissed {task_id}.")
