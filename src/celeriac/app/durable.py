@@ -436,9 +436,10 @@ class DurableRun:
         elif not rules.delay_s(rules.with_open_step(journal, name, begun), name, now):
             self._add(name, RecordedStep(kind, begun.started_at, now, "value" if kind == "sleep" else "timeout"))
         else:
-            if node is not None:
+            if node is not None and not (begun.sent and begun.sent.is_resumed):
                 attempt = journal.failed_calls.get(name, 0)
                 self._children = prepare_children(self.task, self._fields, node, name, attempt)
+                begun = replace(begun, sent=rules.SentCall(attempt, self._children.task_ids))
             self._changes.append(partial(rules.with_open_step, name=name, begun=begun))
             self._awaited, self._ending = name, Suspended(f"at {kind} {name!r}")
             raise self._ending

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from msgspec import Struct
@@ -15,7 +15,7 @@ from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.core.workflow.build import concatenate
 from celeriac.core.workflow.start import freeze, options_of, starts
 from celeriac.model.call import RequestFields
-from celeriac.model.canvas import Chain, Chord, Group, Leaf, Node, add_error_link, is_empty
+from celeriac.model.canvas import Chain, Chord, Group, Leaf, Node, add_error_link, is_empty, parts_of
 from celeriac.model.chords import ChordHeader
 from celeriac.model.context import get_current_run
 from celeriac.model.derived_ids import DerivedIds
@@ -32,6 +32,7 @@ class Children(Struct, frozen=True):
     messages: Sequence[Message]
     headers: Sequence[ChordHeader]
     pages: Mapping[str, PlanPage]
+    task_ids: tuple[str, ...]
 
     def write_metadata(self, app: AppLike) -> None:
         """Store the plans and the sizes of the chords. Idempotent."""
@@ -70,7 +71,15 @@ def prepare_children(task: TaskLike, fields: RequestFields, node: Node, name: st
         for send in sends
         for message in task.follow_ups(send.leaf.task, send.leaf.args, send.leaf.kwargs, options_of(send))
     ]
-    return Children(messages, headers, {} if plan_builder is None else plan_builder.pages)
+    return Children(messages, headers, {} if plan_builder is None else plan_builder.pages, tuple(_task_ids(frozen)))
+
+
+def _task_ids(node: Node) -> Iterator[str]:
+    if not isinstance(node, Leaf):
+        for part in parts_of(node):
+            yield from _task_ids(part)
+    elif node.task != NOTIFY_TASK:
+        yield str(node.options["task_id"])
 
 
 def result_as_annotated(app: AppLike, node: Node, value: Any) -> Any:

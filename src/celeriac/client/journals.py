@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -13,13 +13,22 @@ from msgspec.structs import replace
 from celeriac.client.options import resolve_options_by_name
 from celeriac.client.protocols import AppLike
 from celeriac.core import durable as rules
-from celeriac.core.durable import Journal, Notification, Payload, RecordedStep, StepKind, StepOutcome
+from celeriac.core.durable import Journal, Notification, Payload, RecordedStep, StepKind, StepOutcome, Wait
 from celeriac.execution.failures import require_fit
 from celeriac.model.durable import COPY_PROPERTY
-from celeriac.model.errors import BackendError, BackendUnavailable, CeleriacError, DecodeError, EncodeError, JournalLost
+from celeriac.model.errors import (
+    BackendError,
+    BackendUnavailable,
+    CeleriacError,
+    DecodeError,
+    EncodeError,
+    ImproperlyConfigured,
+    JournalLost,
+)
 from celeriac.model.ids import new_id
 from celeriac.model.message import Message
 from celeriac.model.shield import shielded
+from celeriac.runtime.batches import batched
 from celeriac.settings.adapters import result_formats
 from celeriac.settings.serializers import result_serializer
 from celeriac.wire.headers import decode_mapping, encode_mapping
@@ -29,6 +38,9 @@ _CONFLICTS_MAX = 10_000
 """The limit on attempts of one change. Each conflict means that another process has succeeded."""
 _PAGE_S = 3 * rules.JOURNAL_S
 """The lifetime of a page. It is renewed after a third of this, so it outlasts its journal."""
+
+_SHOWN_IDS_MAX = 100
+_KEYS_PER_READ = 500
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_journal = msgspec.msgpack.Decoder(Journal).decode
@@ -180,9 +192,36 @@ def notify(
     journal, wait = stored.journal, stored.journal.wait
     # Also if an earlier call has added the event, because that call may have failed or been killed before this point.
     if wait is not None and wait.name == name and not journal.end and not rules.delay_s(journal, name, event.at):
-        wakeup = new_copy(wait.messages[0])
-        app.producer.send(wakeup, resolve_options_by_name(app, wakeup.task).retries)
+        wake(app, wait)
     return journal.events.get(name) == event
+
+
+def wake(app: AppLike, wait: Wait) -> None:
+    """Publish the continuation of a wait without a delay."""
+    wakeup = new_copy(wait.messages[0])
+    app.producer.send(wakeup, resolve_options_by_name(app, wakeup.task).retries)
+
+
+def journals_of(app: AppLike, task_ids: Sequence[str]) -> Iterator[Journal]:
+    """Yield the readable journals of any tasks, without their pages. Raises BackendUnavailable."""
+    try:
+        store = app.state_store.open("a durable task")
+    except BackendUnavailable:
+        raise
+    except ImproperlyConfigured:  # no task is durable
+        return
+    for some in batched(task_ids, _KEYS_PER_READ):
+        for data in filter(None, store.get_many([journal_key(task_id) for task_id in some])):
+            with suppress(msgspec.MsgspecError):  # the next run reports it
+                yield _decode_journal(data)
+
+
+def resume_call(app: AppLike, task_id: str, name: str, attempt: int) -> None:
+    """Tell a durable task that the failed tasks of its call are about to be retried. Raises BackendUnavailable."""
+    stored = StoredJournal(app, task_id)
+    with suppress(JournalLost):  # its next run reports it
+        stored.read()
+        stored.change(lambda journal: rules.with_resumed_call(journal, name, attempt))
 
 
 class JournalEntry(Struct, frozen=True):
@@ -196,6 +235,8 @@ class JournalEntry(Struct, frozen=True):
     outcome: StepOutcome | None = None
     until_at: float | None = None
     """The deadline of a wait that has not ended, if it has one."""
+    task_ids: tuple[str, ...] = ()
+    """The first 100 tasks of a call that has failed or not ended."""
 
 
 class JournalView(Struct, frozen=True):
@@ -235,8 +276,9 @@ def read_journal(app: AppLike, task_id: str) -> JournalView | None:
         name: JournalEntry(name, step.kind, step.started_at, step.ended_at, step.outcome)
         for name, step in stored.steps.items()
     }
-    for name, begun in journal.open_steps.items():
-        entries[name] = JournalEntry(name, begun.kind, begun.started_at, until_at=begun.until_at)
+    for name, begun in (journal.resumable | journal.open_steps).items():
+        ids = () if begun.sent is None else begun.sent.task_ids[:_SHOWN_IDS_MAX]
+        entries[name] = JournalEntry(name, begun.kind, begun.started_at, until_at=begun.until_at, task_ids=ids)
     return JournalView(
         sorted(entries.values(), key=lambda entry: entry.started_at),
         None if journal.wait is None else entries.get(journal.wait.name),

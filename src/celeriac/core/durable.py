@@ -56,6 +56,15 @@ class RecordedStep(Struct, frozen=True, gc=False, array_like=True):
     payload: Payload | None = None
 
 
+class SentCall(Struct, frozen=True, gc=False, array_like=True):
+    """The workflow that one attempt of a call has sent."""
+
+    attempt: int
+    task_ids: tuple[str, ...]
+    is_resumed: bool = False
+    """Whether its failed tasks have been retried. The caller then waits for it again instead of sending another."""
+
+
 class OpenStep(Struct, frozen=True, gc=False, array_like=True):
     """A wait or a loop that has begun and not ended."""
 
@@ -63,6 +72,7 @@ class OpenStep(Struct, frozen=True, gc=False, array_like=True):
     started_at: float
     until_at: float | None = None
     cursor: Payload | None = None
+    sent: SentCall | None = None
 
 
 class Notification(Struct, frozen=True, gc=False, array_like=True):
@@ -102,6 +112,8 @@ class Journal(Struct, frozen=True, omit_defaults=True):
     events: dict[str, Notification] = {}
     failed_calls: dict[str, int] = {}
     """How often each call has failed and is to be repeated."""
+    resumable: dict[str, OpenStep] = {}
+    """The calls that have failed and have not been repeated yet."""
     wait: Wait | None = None
     has_timers: bool = False
     end: str = ""
@@ -176,25 +188,40 @@ def with_step(journal: Journal, name: str, step: RecordedStep) -> Journal:
             step = replace(step, outcome="value", payload=events[name].payload)
         events = _without(events, name)
     return replace(
-        journal, steps={**journal.steps, name: step}, events=events, open_steps=_without(journal.open_steps, name)
+        journal,
+        steps={**journal.steps, name: step},
+        events=events,
+        open_steps=_without(journal.open_steps, name),
+        resumable=_without(journal.resumable, name),
     )
 
 
 def with_open_step(journal: Journal, name: str, begun: OpenStep) -> Journal:
     """Record the deadline of a wait or the cursor of a loop."""
-    return replace(journal, open_steps={**journal.open_steps, name: begun})
+    return replace(journal, open_steps={**journal.open_steps, name: begun}, resumable=_without(journal.resumable, name))
 
 
 def with_failed_call(journal: Journal, name: str, count: int) -> Journal:
     """Forget the error of a call, so that the next run repeats the call."""
     if journal.failed_calls.get(name) == count:
         return journal
+    begun = journal.open_steps.get(name)
     return replace(
         journal,
+        resumable=journal.resumable if begun is None else {**journal.resumable, name: begun},
         events=_without(journal.events, name),
         open_steps=_without(journal.open_steps, name),
         failed_calls={**journal.failed_calls, name: count},
     )
+
+
+def with_resumed_call(journal: Journal, name: str, attempt: int) -> Journal | None:
+    """Wait for a failed call again, because its tasks are retried. Return None if the task has gone on without them."""
+    begun, event = journal.open_steps.get(name) or journal.resumable.get(name), journal.events.get(name)
+    if begun is None or begun.sent is None or begun.sent.attempt != attempt or (event and not event.is_error):
+        return None
+    begun = replace(begun, sent=replace(begun.sent, is_resumed=True))
+    return with_open_step(replace(journal, events=_without(journal.events, name)), name, begun)
 
 
 def with_refused_event(journal: Journal, name: str) -> Journal:
@@ -211,9 +238,12 @@ def with_event(journal: Journal, name: str, event: Notification, attempt: int = 
     known = journal.events.get(name)
     if journal.end in (SUCCESS, REVOKED) or name in journal.steps or (known is not None and not known.is_refused):
         return journal
-    if event.is_error and attempt != journal.failed_calls.get(name, 0):
+    begun = journal.open_steps.get(name)
+    if event.is_error and attempt != (
+        begun.sent.attempt if begun and begun.sent else journal.failed_calls.get(name, 0)
+    ):
         return journal
-    if len(journal.events) >= EVENTS_MAX and known is None and name not in journal.open_steps:
+    if len(journal.events) >= EVENTS_MAX and known is None and begun is None:
         raise ValueError(f"it has {EVENTS_MAX:,} unread events already; send only events that it waits for")
     return replace(journal, events={**journal.events, name: event})
 
@@ -234,7 +264,9 @@ def ended(journal: Journal, state: str, copy: str, result: Payload | None = None
     if result is None:
         return journal
     shown = {name: replace(step, payload=None) for name, step in [*journal.steps.items()][-_SHOWN_STEPS_MAX:]}
-    return replace(journal, result=result, steps=shown, pages=(), open_steps={}, events={}, failed_calls={})
+    return replace(
+        journal, result=result, steps=shown, pages=(), open_steps={}, events={}, failed_calls={}, resumable={}
+    )
 
 
 def needs_page(journal: Journal) -> bool:

@@ -40,7 +40,7 @@ from celeriac.model.canvas import Leaf, Node
 from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.context import Context, Run, enter_run, leave_run
 from celeriac.model.derived_ids import DerivedIds
-from celeriac.model.durable import CALLER_HEADER, NOTIFY_TASK
+from celeriac.model.durable import NOTIFY_TASK, caller_of
 from celeriac.model.errors import (
     CeleriacError,
     DecodeError,
@@ -48,6 +48,7 @@ from celeriac.model.errors import (
     Interruption,
     MaxRetriesExceededError,
     SoftTimeLimitExceeded,
+    TaskError,
     TimeLimitExceeded,
 )
 from celeriac.model.message import Message, Record
@@ -157,12 +158,15 @@ class Workflow(Struct, eq=False):
         run = self.run
         state = states.FAILURE if outcome.state == states.REJECTED else outcome.state
         error = outcome.error
-        if state not in states.PROPAGATE_STATES or error is None or run.retry_calls:
+        if state not in (*states.PROPAGATE_STATES, states.IGNORED) or error is None or run.retry_calls:
             return
         if run.ended_by is not None:  # the node determines the final state and concludes it in another run
             return
         remaining = self.remaining_steps(self.fields.chain or ())
-        self.records = tuple(self._ended(remaining, state, error, outcome.traceback))
+        if state == states.IGNORED:  # `Ignore` itself would end the caller without a result
+            error = TaskError(f"task {self.fields.task}[{self.fields.id}] has raised Ignore, so it has no result")
+        else:
+            self.records = tuple(self._ended(remaining, state, error, outcome.traceback))
         token = enter_run(run)
         try:
             self.messages = tuple(self._tell_callers(remaining, error))
@@ -347,7 +351,7 @@ class Workflow(Struct, eq=False):
     def _tell_callers(self, signatures: Sequence[Any], error: BaseException) -> Iterator[Message]:
         """Yield the messages that pass an error to the durable tasks that wait for these steps, which will not run."""
         for _, options in (found for signature in signatures for found in iter_task_ids(signature)):
-            if isinstance(headers := options.get("headers"), Mapping) and CALLER_HEADER in headers:
+            if caller_of(options):
                 kept = {
                     name: options[name] for name in ("task_id", "queue", "serializer", "headers") if name in options
                 }

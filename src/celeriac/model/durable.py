@@ -29,6 +29,15 @@ OnRecord = Callable[[RecordPoint, str], None]
 """Called with the name of a step before and after it is recorded. The sandbox kills its process there."""
 
 
+def caller_of(options: Mapping[str, Any]) -> tuple[str, str, int] | None:
+    """Return the `CALLER_HEADER` in the options of a signature, or None."""
+    headers = options.get("headers")
+    match headers.get(CALLER_HEADER) if isinstance(headers, Mapping) else None:
+        case [str(task_id), str(name), int(attempt)]:
+            return task_id, name, attempt
+    return None
+
+
 class Suspended(BaseException):
     """Ends the run of a durable task that waits. It is no `Exception`, and catching it does not keep the task running."""
 

@@ -14,6 +14,7 @@ from typing import Union
 from msgspec import Struct
 from msgspec.structs import replace
 
+from celeriac.client.journals import journals_of
 from celeriac.model.errors import BackendError, BackendUnavailable, ImproperlyConfigured
 from celeriac.model.ids import random_id
 from celeriac.model.message import DeadLetter
@@ -45,6 +46,7 @@ _OTHER_MEMBERS = (
     "other members of the chord have failed and are not selected; its body runs only once they have been retried too, "
     "and never if one of them is not kept"
 )
+_CALLED = "not selected, but retried too, because a selected durable task has called them and has failed with them"
 _EXPIRED = "not retried, because the sender's `expires` has passed and a worker would discard the task"
 _REVOKED = "not retried, because it was revoked and a worker would discard it; send the task again instead"
 
@@ -162,11 +164,44 @@ class RetryLetters(LetterAction):
     def _apply(self, letters: Sequence[DeadLetter], until_at: float, dry_run: bool, chords: _Chords) -> BulkReport:
         refused = self._refused(letters)
         count, warnings = 0, Counter(refused.values() if self._query is not None else ())
-        for some in batched([letter for letter in letters if letter.message.id not in refused], STEP_SIZE):
+        letters = [letter for letter in letters if letter.message.id not in refused]
+        own, named = set(_ids_of(letters)), set(self._ids)
+        called = self._called_by(letters)
+        # Called tasks go first, so that their callers wait for them instead of sending them again.
+        for some in batched(called, STEP_SIZE):
+            others = sum(not (self._query.matches(each) if self._query else each.message.id in named) for each in some)
+            warnings.update([_CALLED] * others)
+            if dry_run:  # the selected ones are counted in their own steps
+                continue
+            newest = max(each.buried_at for each in some)
+            count += max(0, self._retry(some, newest, warnings, chords) - others)
+            own.difference_update(_ids_of(some))
+        for some in batched([letter for letter in letters if letter.message.id in own], STEP_SIZE):
             if dry_run:
                 warnings.update(_warnings(some, preview_resume(self._connections, some), chords))
             count += len(some) if dry_run else self._retry(some, until_at, warnings, chords)
         return BulkReport(count, None, dict(warnings), refused)
+
+    def _called_by(self, letters: Sequence[DeadLetter]) -> list[DeadLetter]:
+        """Return the letters that have failed the calls of these durable tasks, the innermost first."""
+        found: dict[str, DeadLetter] = {}
+        while letters:
+            journals = journals_of(self._connections.app, _ids_of(letters))
+            steps = (step for each in journals for step in (each.resumable | each.open_steps).values())
+            calls = [step.sent.task_ids for step in steps if step.sent]
+            wanted = [task_id for ids in calls for task_id in ids if task_id not in found]
+            kept = find_letters(self._connections, wanted) if wanted else ()
+            by_id = {letter.message.id: letter for letter in kept if not letter.parked}
+            failed = ([by_id[task_id] for task_id in ids if task_id in by_id] for ids in calls)
+            letters = [letter for some in failed if some and self._can_resume(some) for letter in some]
+            found |= {letter.message.id: letter for letter in letters}
+        return [*reversed(found.values())]
+
+    def _can_resume(self, letters: Sequence[DeadLetter]) -> bool:
+        """Return whether a workflow goes on if these of its tasks are retried."""
+        chords: _Chords = {}
+        warnings = set(_warnings(letters, preview_resume(self._connections, letters), chords))
+        return not (chords or warnings - {_ERRBACKS_RAN} or self._refused(letters))
 
     def _refused(self, letters: Sequence[DeadLetter]) -> dict[str, str]:
         """Return the tasks that a worker would discard, each with the reason."""

@@ -14,11 +14,13 @@ from typing import Any, TypeVar
 from msgspec import Struct, field
 
 from celeriac.client.blobs import make_blobs
+from celeriac.client.journals import resume_call
 from celeriac.client.plans import StoredPlans
 from celeriac.core.workflow.chords import first_tasks
 from celeriac.execution.chords import ChordPosition, chord_position, resolve_next_step, skipped_positions
 from celeriac.model.blobs import BLOB
 from celeriac.model.chords import ChordFailures
+from celeriac.model.durable import NOTIFY_TASK, caller_of
 from celeriac.model.errors import ContentDisallowed, DecodeError, ImproperlyConfigured, SecurityError
 from celeriac.model.message import DeadLetter
 from celeriac.model.plans import FollowingSteps
@@ -100,6 +102,8 @@ class _Steps(Struct):
     ids: list[str] = field(default_factory=list[str])
     positions: list[ChordPosition] = field(default_factory=list[ChordPosition])
     """Their places in the headers of chords."""
+    callers: list[tuple[str, str, int]] = field(default_factory=list[tuple[str, str, int]])
+    """The calls of durable tasks that they end, as in `CALLER_HEADER`."""
     has_errbacks: bool = False
     obstacle: str | None = None
 
@@ -155,7 +159,9 @@ class _Batch:
             return _Steps(obstacle=_NOT_DECODED)
         except (DecodeError, SecurityError, ImproperlyConfigured):
             return _Steps(obstacle=_ARGUMENTS_GONE if message.content_type == BLOB else _UNREADABLE)
-        steps.has_errbacks = bool(fields.errbacks)
+        steps.has_errbacks = any(
+            not isinstance(each, Mapping) or each.get("task") != NOTIFY_TASK for each in fields.errbacks or ()
+        )
         return steps
 
     def _read_steps(self, following: FollowingSteps) -> _Steps:
@@ -168,8 +174,9 @@ class _Batch:
             return _Steps(obstacle=_NOT_DECODED)
         except (DecodeError, SecurityError, NotImplementedError):
             return _Steps(obstacle=_STEPS_GONE)
-        ids = [task_id for each in signatures for task_id, _ in iter_task_ids(each)]
-        return _Steps(ids, [*skipped_positions(signatures, "")])
+        tasks = [task for each in signatures for task in iter_task_ids(each)]
+        callers = [caller for _, options in tasks if (caller := caller_of(options))]
+        return _Steps([task_id for task_id, _ in tasks], [*skipped_positions(signatures, "")], callers)
 
     def _read_chords(self, level: Sequence[_Steps]) -> list[_Steps]:
         """Read the chords that these steps are members of, and return the bodies of those that are new."""
@@ -184,7 +191,8 @@ class _Batch:
             if body.obstacle is None and failures is not None and failures.has_failed:
                 with suppress(DecodeError):  # then no error callback was found when the chord failed
                     first = resolve_next_step(following, lambda rest: self._plans.next_step(rest, self._accept, 0.0))
-                    body.has_errbacks = any(leaf.errlinks for leaf in first_tasks(first.node))
+                    errbacks = (each for leaf in first_tasks(first.node) for each in leaf.errlinks)
+                    body.has_errbacks = any(getattr(each, "task", None) != NOTIFY_TASK for each in errbacks)
             self._chords[group_id] = _Chord(body, failures)
             bodies.append(body)
         return bodies
@@ -230,6 +238,7 @@ class _Batch:
     def reset(self, letters: Sequence[DeadLetter]) -> None:
         """Withdraw the failures from their chords, from the inside out, and make the failed tasks PENDING."""
         if self._sends_replies or not self._results.keeps_results():
+            self._resume_calls(self._steps[letter.message.id] for letter in letters)
             return
         if self._results.backend().facts.store_id == self._connections.broker().facts.store_id:
             # The broker resets a task's own record when it requeues the task.
@@ -241,6 +250,7 @@ class _Batch:
         level, released = [self._steps[letter.message.id] for letter in letters], set[str]()
         ends_at = time.monotonic() + (_COMMIT_WAIT_S if self._may_have_records(letters) else 0.0)
         while level:
+            self._resume_calls(level)
             ids += (task_id for steps in level for task_id in steps.ids)
             chords, level = _by_chord(level), []
             for group_id, positions in chords.items():
@@ -259,6 +269,11 @@ class _Batch:
             self.reset(kept)
         else:
             self._make_pending(failed)
+
+    def _resume_calls(self, level: Iterable[_Steps]) -> None:
+        for caller in {caller for steps in level for caller in steps.callers}:
+            self._keep_lock()
+            resume_call(self._connections.app, *caller)
 
     def _still_kept(self, letters: Sequence[DeadLetter]) -> Sequence[DeadLetter]:
         """Leave out the letters that have been retried meanwhile, whose workflows may have a new outcome."""

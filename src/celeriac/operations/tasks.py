@@ -15,13 +15,13 @@ from msgspec.structs import replace
 from celeriac.client.control import make_control_channel
 from celeriac.client.debounce import successor_of
 from celeriac.client.hidden import hidden_of
-from celeriac.client.journals import JournalView, find_journal, notify
+from celeriac.client.journals import JournalView, find_journal, journals_of, notify, wake
 from celeriac.control.client import NO_REPLY_TTL_S, request_replies, send_request
 from celeriac.control.messages import Request
 from celeriac.control.revocation import can_revoke_waiting, unclaimed_unfinished_ids
 from celeriac.history import TaskRun
 from celeriac.history.runs import CAUSE_TEXTS
-from celeriac.model.errors import CeleriacError, InvalidArgument, NotFound, TaskRevokedError
+from celeriac.model.errors import BackendError, CeleriacError, InvalidArgument, NotFound, TaskRevokedError
 from celeriac.model.hidden import HiddenArguments
 from celeriac.model.history import attempt_of, cause_of
 from celeriac.model.ids import created_at, is_cut_off, one_or_many
@@ -139,6 +139,8 @@ class TaskOperations:
         if isinstance(broker, BrokerAdmin) and state in {None, FAILURE}:  # a failed task may be a dead letter
             explainer = self._explainer(broker, task_id)
             reason = explainer.explain(None, None) if state is None else explainer.find_message() or reason
+            if reason.kind == "suspended":
+                reason = replace(reason, text=reason.text + self._about_called(broker, task_id))
         if reason.message is not None:
             return reason
         state = state or self._final_state(task_id)  # it may have finished during the search
@@ -154,6 +156,15 @@ class TaskOperations:
         if not (isinstance(broker, BrokerAdmin) and broker.facts.admin_sees_all):
             text += f", or it is in a queue, which cannot be searched on the {broker.facts.name} broker"
         return Reason("not_found", text)
+
+    def _about_called(self, broker: Broker, task_id: str) -> str:
+        """Return a clause about the tasks that a durable task waits for, or an empty string."""
+        journal = self.journal(task_id)
+        ids = journal.wait.task_ids if journal and journal.wait else ()
+        if not ids:
+            return ""
+        found = Explainer(self._connections.app, broker, (), ids, True, self._connections.depths.get).find_message()
+        return f"; the first of them is {ids[0]}" if found is None else f"; {found.text}"
 
     def hidden_arguments(self, name: str) -> HiddenArguments | None:
         """Return what `task_hidden_arguments` or encryption hides of the task with this name, or None."""
@@ -324,6 +335,11 @@ class TaskOperations:
                 send(Request("revoke", {"task_id": ids[start : start + _IDS_PER_REQUEST], **options}))
         if can_revoke_waiting(broker):
             self._write_revoked(broker, ids)
+        # A worker ends a waiting durable task, and its workflow, when it gets a message of it.
+        with suppress(BackendError):  # that is its timer, at the latest
+            for journal in journals_of(app, ids):
+                if journal.wait is not None and not journal.end:
+                    wake(app, journal.wait)
 
     def _write_revoked(self, broker: BrokerAdmin, ids: Sequence[str]) -> None:
         results = self._connections.results()

@@ -106,6 +106,17 @@ def test_why_and_a_timeout_name_the_current_wait_and_not_an_earlier_one(app, dra
     assert text in str(raised.value)
 
 
+def test_why_and_task_lead_from_a_call_to_its_tasks(app, drain, capsys):
+    result = app.tasks["fulfil"].delay("call")
+    result.notify("approval")
+    drain(app)
+    (child,) = app.operations.tasks.journal(result.id).wait.task_ids
+    text = app.operations.tasks.why(result.id).text
+    assert f"task {child}, which has to finish first, is waiting in queue 'other'" in text
+    assert main(["task", result.id], app=app) == 0
+    assert f"Tasks: {child}" in capsys.readouterr().out
+
+
 @on_sqlite
 def test_a_failed_task_shows_its_call_and_its_steps_without_a_history(app, drain):
     result = app.tasks["fulfil"].delay("fail")

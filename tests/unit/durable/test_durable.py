@@ -14,7 +14,8 @@ import pytest
 from celeriac import Celeriac, chain, chord, durable, group, signals
 from celeriac.app.integration import Integration
 from celeriac.client.journals import read_journal
-from celeriac.exceptions import ChordError, DecodeError, EncodeError, JournalLost, TaskRevokedError
+from celeriac.exceptions import ChordError, DecodeError, EncodeError, Ignore, JournalLost, TaskRevokedError
+from celeriac.operations import FailureFilter
 from celeriac.testing import Sandbox
 
 DAY_S = 86400
@@ -517,6 +518,64 @@ def test_the_retry_of_a_failed_call_repeats_it_unless_the_child_was_retried(app,
         retry(app, sandbox, sandbox.sent_of(child)[0])
     retry(app, sandbox, result)
     assert (result.get(), len(did)) == (5, 2)
+
+
+@pytest.mark.parametrize("form", ["embedded", "stored"])
+@pytest.mark.parametrize("way", ["outermost", "all", "inside out"])
+def test_a_retry_resumes_the_failed_tasks_of_a_call_and_repeats_no_other(app, did, form, way):
+    app.conf.workflow_form = form
+    broken = [True]
+    label = app.task(name="label")(lambda n: did(f"label {n}", KeyError() if broken and n else n))
+
+    @app.task(durable=True)
+    def order():
+        durable.step("charge", did, "charge")
+        return durable.call("labels", group(label.s(n) for n in range(3)))
+
+    basket = app.task(durable=True, name="basket")(lambda: durable.call("order", order.s()))
+    with Sandbox(app) as sandbox:
+        result = basket.delay()
+        sandbox.drain()
+        ids = [sent.id for sent in (*sandbox.sent_of(label)[1:], sandbox.sent_of(order)[0], result)]
+        for _ in ("fails again", "is fixed"):
+            assert result.state == "FAILURE"
+            selections = {"outermost": [result.id], "all": [FailureFilter()], "inside out": ids}[way]
+            reports = [app.operations.failures.retry(each) for each in selections]
+            assert sum(report.count for report in reports) == (1 if way == "outermost" else 4)
+            assert not any("error callbacks" in warning for report in reports for warning in report.warnings)
+            sandbox.drain()
+            broken.clear()
+        assert result.get() == [0, 1, 2]
+        assert not app.operations.failures.groups().groups
+    assert sorted(did) == ["charge", "label 0", *["label 1"] * 3, *["label 2"] * 3]
+
+
+def test_a_call_is_sent_again_if_one_of_its_failures_is_not_kept(app, sandbox, did):
+    errors = [KeyError(), ValueError()]
+    child = app.task(name="child", throws=(KeyError,))(lambda: did("child", errors.pop() if errors else 1))
+    result = app.task(durable=True, name="task")(lambda: durable.call("both", group(child.s(), child.s()))).delay()
+    sandbox.drain()
+    retry(app, sandbox, result)
+    assert (result.get(), len(did)) == ([1, 1], 4)
+
+
+def test_a_call_fails_if_its_task_raises_ignore(app, sandbox, did):
+    child = app.task(name="child")(lambda: did("child", Ignore()))
+    result = app.task(durable=True, name="task")(lambda: durable.call("child", child.s())).delay()
+    sandbox.drain()
+    assert result.state == "FAILURE"
+    assert "has raised Ignore" in str(result.result)
+
+
+def test_revoking_a_waiting_task_ends_it_and_its_workflow_at_once(app, sandbox):
+    child = app.task(durable=True, name="child")(lambda: durable.wait_for("go"))
+    result = app.task(durable=True, name="task")(lambda: durable.call("child", child.s())).delay()
+    sandbox.advance(1)
+    (child_id,) = app.operations.tasks.journal(result.id).wait.task_ids
+    app.revoke(child_id)
+    sandbox.advance(1)
+    assert isinstance(result.result, TaskRevokedError)
+    assert not app.AsyncResult(child_id).notify("go")
 
 
 def test_durable_tasks_are_members_of_chords_children_and_replacements(app, sandbox):

@@ -46,4 +46,6 @@ def notify(invocation: Invocation, /, task_id: str, name: str, value: Any, wants
     wait = before and before.wait
     if is_accepted and wait and wait.kind == "wait_for" and wait.name != name:
         notice(invocation, f"The task keeps it for later. It now waits for {wait.name!r}.")
+    elif is_accepted and wait and wait.kind == "sleep":
+        notice(invocation, f"The task keeps it for later. An event does not end its sleep {wait.name!r}.")
     return 0 if is_accepted else EXIT_FAILED

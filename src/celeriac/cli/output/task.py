@@ -19,6 +19,7 @@ from celeriac.logs.format import on_one_line
 if TYPE_CHECKING:
     from celeriac.operations import CurrentRun, JournalView, LogLine, TaskAttempt, TaskDetails, TaskStack
 
+_CALLED_MAX = 3
 _STEP_OUTCOMES = {"value": "done", "error": "raised", "timeout": "timed out"}
 
 
@@ -103,6 +104,8 @@ def _journal_lines(journal: JournalView) -> Iterator[str]:
         else:
             state = "not finished" + (f", until {_date_time(step.until_at)}" if step.until_at else "")
         yield f"  {_date_time(step.started_at)}  {step.kind:8}  {step.name}: {state}"
+        if ids := step.task_ids:
+            yield f"    Tasks: {', '.join(ids[:_CALLED_MAX])}{', ...' if ids[_CALLED_MAX:] else ''}"
     if journal.events:
         yield f"Unread events: {', '.join(journal.events)}"
 

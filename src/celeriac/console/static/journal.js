@@ -4,9 +4,10 @@ import { now } from "./api.js";
 import { h } from "./dom.js";
 import { dateTime, duration } from "./format.js";
 import { parseJson } from "./send.js";
-import { badge, card, formAction, table, time } from "./widgets.js";
+import { badge, card, formAction, idLink, table, time } from "./widgets.js";
 
 const SHOWN_MAX = 200;
+const CALLED_MAX = 3;
 const KINDS = { step: "Step", loop: "Loop", sleep: "Sleep", wait_for: "Event", call: "Call" };
 const OUTCOMES = { value: ["Done", "good"], error: ["Raised", "bad"], timeout: ["Timed out", "warn"] };
 
@@ -25,6 +26,13 @@ const notifyButton = (page, id, { wait }) =>
     },
   });
 
+const nameCell = ({ name, until_at: until, task_ids: ids = [] }) => [
+  h("div.name.clip", { title: name }, name),
+  until && h("div.faint", `Until ${dateTime(until)}`),
+  ...ids.slice(0, CALLED_MAX).map((id) => h("div.clip", idLink(id))),
+  ids.length > CALLED_MAX && h("div.faint", "and more"),
+];
+
 export function timeline(page, id, journal) {
   const steps = journal.steps.slice(-SHOWN_MAX);
   const endOf = (step) => step.ended_at ?? (journal.end ? step.started_at : now());
@@ -34,7 +42,7 @@ export function timeline(page, id, journal) {
   const bar = (step) =>
     h("div.meter.span", { class: style(step)[1] }, h("div", { style: { marginLeft: `min(${percent(step.started_at - from)}, 100% - 6px)`, width: percent(endOf(step) - step.started_at) } }));
   const columns = [
-    { title: "Name", cell: ({ name, until_at: until }) => [h("div.name.clip", { title: name }, name), until && h("div.faint", `Until ${dateTime(until)}`)] },
+    { title: "Name", cell: nameCell },
     { title: "Kind", width: 80, cell: ({ kind }) => KINDS[kind] },
     { title: "State", width: 120, cell: (step) => badge(...style(step)) },
     { title: "", cell: bar },
