@@ -306,6 +306,8 @@ def _aenclosed(run: DurableRun, work: Callable[[], Awaitable[R]]) -> Awaitable[R
 def _wait(
     run: DurableRun | None, name: str, kind: StepKind, until: When | None, convert: Converter | None
 ) -> DurableRun | None:
+    if run is not None and run.has_begun(name):
+        until = 0  # it is not used, and a duration such as `due - now` has become negative
     try:
         wait_s = None if until is None or isinstance(until, datetime) else seconds_of(until)
         if (until is None and kind == "sleep") or (wait_s or 0) > _WAIT_S_MAX:

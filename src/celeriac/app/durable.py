@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from copy import deepcopy
 from functools import partial
 from types import CoroutineType
 from typing import Any, NoReturn
@@ -50,8 +51,9 @@ from celeriac.model.errors import (
 from celeriac.model.hidden import ALL_HIDDEN, hides_all
 from celeriac.model.ids import new_id
 from celeriac.model.message import Ack, Message, Release
-from celeriac.model.result_handle import tuple_if_handle
+from celeriac.model.result_handle import ResultHandle, tuple_if_handle
 from celeriac.model.run import JobResult
+from celeriac.result import result_from_tuple
 from celeriac.runtime.event_loop import running_loop
 from celeriac.settings.serializers import app_serializer
 from celeriac.wire.converters import Converter
@@ -162,7 +164,7 @@ class DurableRun:
             elif self._stored.journal.result is not None:
                 value = self._stored.decode(self._stored.journal.result)
             else:
-                value = self.task.perform(args, kwargs)
+                value = self.task.perform([*map(_copied, args)], {name: _copied(each) for name, each in kwargs.items()})
         except self._run.propagates:
             raise
         except BaseException as error:  # noqa: BLE001 - raised again
@@ -328,6 +330,10 @@ class DurableRun:
         """Implement `durable.done`."""
         return name in self._stored.steps
 
+    def has_begun(self, name: str) -> bool:
+        """Return whether an earlier run has reached a wait, and so has fixed its deadline."""
+        return name in self._stored.steps or name in self._stored.journal.open_steps
+
     def enter(self, name: str, kind: StepKind) -> bool:
         """Begin a durable call, and return whether it is new. Errors that the caller has caught become changes."""
         if not self._is_open:
@@ -462,6 +468,8 @@ class DurableRun:
 
     def _encode(self, name: str, value: Any) -> Payload:
         try:
+            if isinstance(value, ResultHandle):
+                return replace(self._stored.encode(value.as_tuple()), is_handle=True)
             return self._stored.encode(value)
         except EncodeError as error:
             self._fail(EncodeError, name, f"its value cannot be recorded: {error}")
@@ -469,11 +477,20 @@ class DurableRun:
     def _decode(self, name: str, payload: Payload | None, convert: Converter | None) -> Any:
         try:
             value = self._stored.decode(payload)
+            if payload is not None and payload.is_handle:
+                return result_from_tuple(value, self.task.app)
             is_exact = payload is None or is_pickle(by_content_type(payload.content_type))
             return value if convert is None or is_exact else convert(value)
         except (DecodeError, ValueError) as error:
             text = f"its value cannot be read or does not fit its annotation; fix that and retry the task: {error}"
             self._fail(DecodeError, name, text)
+
+
+def _copied(argument: Any) -> Any:
+    """Copy an argument for the body, whose changes would otherwise reach the next run through the message."""
+    with suppress(Exception):  # a hook or a custom serializer may have made anything
+        return deepcopy(argument)
+    return argument
 
 
 def _caller() -> object:

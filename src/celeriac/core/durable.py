@@ -44,6 +44,8 @@ class Payload(Struct, frozen=True, gc=False, array_like=True):
 
     content_type: str
     data: bytes
+    is_handle: bool = False
+    """Whether it is the tuple form of an `AsyncResult` or a `GroupResult`."""
 
 
 class RecordedStep(Struct, frozen=True, gc=False, array_like=True):

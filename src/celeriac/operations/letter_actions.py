@@ -173,8 +173,7 @@ class RetryLetters(LetterAction):
             warnings.update([_CALLED] * others)
             if dry_run:  # the selected ones are counted in their own steps
                 continue
-            newest = max(each.buried_at for each in some)
-            count += max(0, self._retry(some, newest, warnings, chords) - others)
+            count += max(0, self._retry(some, until_at, warnings, chords) - others)
             own.difference_update(_ids_of(some))
         for some in batched([letter for letter in letters if letter.message.id in own], STEP_SIZE):
             if dry_run:

@@ -159,9 +159,8 @@ class _Batch:
             return _Steps(obstacle=_NOT_DECODED)
         except (DecodeError, SecurityError, ImproperlyConfigured):
             return _Steps(obstacle=_ARGUMENTS_GONE if message.content_type == BLOB else _UNREADABLE)
-        steps.has_errbacks = any(
-            not isinstance(each, Mapping) or each.get("task") != NOTIFY_TASK for each in fields.errbacks or ()
-        )
+        errbacks: Sequence[object] = fields.errbacks or ()
+        steps.has_errbacks = any(not isinstance(each, Mapping) or each.get("task") != NOTIFY_TASK for each in errbacks)
         return steps
 
     def _read_steps(self, following: FollowingSteps) -> _Steps:

@@ -21,7 +21,7 @@ from celeriac.control.messages import Request
 from celeriac.control.revocation import can_revoke_waiting, unclaimed_unfinished_ids
 from celeriac.history import TaskRun
 from celeriac.history.runs import CAUSE_TEXTS
-from celeriac.model.errors import BackendError, CeleriacError, InvalidArgument, NotFound, TaskRevokedError
+from celeriac.model.errors import CeleriacError, InvalidArgument, NotFound, TaskRevokedError
 from celeriac.model.hidden import HiddenArguments
 from celeriac.model.history import attempt_of, cause_of
 from celeriac.model.ids import created_at, is_cut_off, one_or_many
@@ -336,7 +336,7 @@ class TaskOperations:
         if can_revoke_waiting(broker):
             self._write_revoked(broker, ids)
         # A worker ends a waiting durable task, and its workflow, when it gets a message of it.
-        with suppress(BackendError):  # that is its timer, at the latest
+        with suppress(CeleriacError):  # that is its timer, at the latest
             for journal in journals_of(app, ids):
                 if journal.wait is not None and not journal.end:
                     wake(app, journal.wait)

@@ -451,6 +451,49 @@ def test_the_first_run_gets_the_same_values_as_a_replay(app, serializer):
     assert seen[0][3:] == [Receipt(1), Receipt(2)]
 
 
+def test_every_run_gets_the_arguments_as_they_were_sent(app, sandbox, did):
+    errors = [ConnectionError()]
+
+    @app.task(durable=True, autoretry_for=(ConnectionError,))
+    def task(mails, options):
+        pause_s, number = options.pop("pause_s"), 0
+        while mails:
+            number += 1
+            durable.step(f"mail {number}", did, mails.pop(0))
+            durable.sleep(f"pause {number}", pause_s)
+            if errors:
+                raise errors.pop()
+
+    task.delay(["a", "b", "c"], options={"pause_s": 1}).get()
+    assert did == ["a", "b", "c"]
+
+
+def test_a_duration_that_has_become_negative_in_a_replay_is_no_error(app, sandbox):
+    @app.task(durable=True)
+    def task(due_at):
+        durable.sleep("until due", due_at - sandbox.clock.wall())
+        with pytest.raises(durable.WaitTimeout):
+            durable.wait_for("reply", timeout=due_at + 50 - sandbox.clock.wall())
+        durable.sleep("nap", 100)
+        return "done"
+
+    assert task.delay(sandbox.clock.wall() + 100).get() == "done"
+
+
+def test_a_step_sends_tasks_once_and_returns_their_results(app, sandbox, did):
+    mail = app.task(name="mail")(lambda to: did(to, True))
+
+    @app.task(durable=True)
+    def task():
+        one = durable.step("one", mail.delay, "ann")
+        many = durable.step("many", group(mail.s("bob"), mail.s("eve")).delay)
+        durable.sleep("nap", 1)
+        return [each.id for each in (one, *many.results)]
+
+    assert task.delay().get() == [sent.id for sent in sandbox.sent_of(mail)]
+    assert did == ["ann", "bob", "eve"]
+
+
 def test_a_caught_error_takes_the_same_branch_in_a_replay(app, sandbox, did):
     class LocalError(OSError):
         pass
