@@ -59,7 +59,7 @@ from celeriac.model.errors import (
     ImproperlyConfigured,
     OperationalError,
 )
-from celeriac.model.hidden import ENCRYPTED_TEXT, hides_all
+from celeriac.model.hidden import hides_all
 from celeriac.model.history import Cause, attempt_of, cause_of
 from celeriac.model.message import Bury, Head, Message, Receipt, Record, Release
 from celeriac.model.policy import TaskPolicy
@@ -297,8 +297,7 @@ def _begin(
     policy = task.policy
     if policy.hidden is not None:  # its sender may not have hidden them
         fields = policy.hidden.in_fields(fields)
-    is_hidden = fields.argsrepr == ENCRYPTED_TEXT and hides_all(fields)  # saves plain tasks a call
-    env, log = (env.encrypting(), None) if is_hidden else (env, slot.log)
+    env, log = (env.encrypting(), None) if not fields.kwargsrepr and hides_all(fields) else (env, slot.log)
     redelivered = history > 0
     if history and policy.acks_late is False and cause_of(history) is Cause.HELD_BY_LOST_WORKER:
         history = 0  # it would have been acknowledged before its start
