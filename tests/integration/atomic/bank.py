@@ -13,6 +13,7 @@ from contextlib import suppress
 import sqlalchemy as sa
 
 from celeriac import Celeriac
+from celeriac.adapters.sql.deadlines import BULK
 from support.databases import WAIT_S, new_url
 from support.paths import APPS
 from support.servers.sql import sql
@@ -78,17 +79,26 @@ class Bank:
     def runs(self, result):
         return len(lines(self.folder / f"{result.id}.runs"))
 
+    def query(self, statement):
+        """Run a statement on one of the client's connections, and return its rows."""
+
+        def run(conn):
+            result = conn.exec_driver_sql(statement)
+            return [tuple(row) for row in result] if result.returns_rows else []
+
+        return self.app.producer.broker().database.execute(run, timeout=BULK)
+
     def wait_until_idle(self, within_s=WAIT_S):
         """Wait until only dead letters and kept failures are left."""
-        eventually(lambda: not sql(self.url, "SELECT 1 FROM celeriac_message WHERE state < 3 LIMIT 1"), within_s)
+        eventually(lambda: not self.query("SELECT 1 FROM celeriac_message WHERE state < 3 LIMIT 1"), within_s)
 
     def take_effects(self):
         """Return how many transfers of 5 were made and booked since the last call."""
         self.wait_until_idle()
-        (source,), (target,) = sql(self.url, "SELECT balance FROM accounts ORDER BY id")
-        ((booked,),) = sql(self.url, "SELECT count(*) FROM ledger")
-        sql(self.url, "UPDATE accounts SET balance = 0")
-        sql(self.url, "DELETE FROM ledger")
+        (source,), (target,) = self.query("SELECT balance FROM accounts ORDER BY id")
+        ((booked,),) = self.query("SELECT count(*) FROM ledger")
+        self.query("UPDATE accounts SET balance = 0")
+        self.query("DELETE FROM ledger")
         assert -source == target == 5 * booked
         return booked
 

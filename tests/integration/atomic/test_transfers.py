@@ -13,7 +13,6 @@ import sqlalchemy as sa
 
 from celeriac.testing.proxy import FaultyProxy
 from integration.atomic.bank import Bank, signal_all
-from support.servers.sql import sql
 from support.waiting import SCALE
 
 pytest.importorskip("django", reason="django:// needs Django")
@@ -23,8 +22,7 @@ ACCOUNTS = 50
 LEASE_S = 2
 
 
-def inject(fault, bank, slot, workers, proxy, chance):
-    worker = workers[slot]
+def inject(fault, worker, proxy, chance):
     if fault == "kill child":
         signal_all(chance.sample(worker.children, min(1, len(worker.children))))
     elif fault == "kill worker":
@@ -40,9 +38,6 @@ def inject(fault, bank, slot, workers, proxy, chance):
         signal_all(pids := worker.tree(), signal.SIGSTOP)
         time.sleep(chance.uniform(1, 3) * LEASE_S)
         signal_all(pids, signal.SIGCONT)
-    for index, each in enumerate(workers):
-        if each.process.poll() is not None:
-            workers[index] = bank.start("-c", "3", port=proxy.port)
 
 
 @pytest.mark.proof
@@ -53,26 +48,34 @@ def test_every_balance_is_exact(request, tmp_path, kind):
     settings = {"worker_lease_s": LEASE_S, "task_crash_limit": 100}
     with closing(Bank(request, kind, tmp_path, ACCOUNTS, **settings)) as bank:
         url, ids = sa.make_url(bank.url), []
-        with bank.app.batch():
-            for _ in range(TRANSFERS):
-                (source, target), amount = chance.sample(range(ACCOUNTS), 2), chance.randint(1, 10**6)
-                expected.update({source: -amount, target: amount})
-                ids.append(bank.app.send_task("move", (source, target, amount)).id)
+        while len(ids) < TRANSFERS:
+            with bank.app.batch():
+                for _ in range(500):
+                    (source, target), amount = chance.sample(range(ACCOUNTS), 2), chance.randint(1, 10**6)
+                    expected.update({source: -amount, target: amount})
+                    ids.append(bank.app.send_task("move", (source, target, amount)).id)
         with FaultyProxy((url.host, url.port)) as proxy:
             workers = [bank.start("-c", "3", port=proxy.port) for _ in range(2)]
             deadline = time.monotonic() + 1500 * SCALE
-            while sql(bank.url, "SELECT 1 FROM celeriac_message WHERE state < 3 LIMIT 1"):
+            fault_at = TRANSFERS - 50  # by progress, so that a slow machine gets as many faults as a fast one
+            while left := bank.query("SELECT count(*) FROM celeriac_message WHERE state < 3")[0][0]:
                 assert time.monotonic() < deadline
-                time.sleep(chance.uniform(0.2, 2))
+                time.sleep(0.3)
+                for index, each in enumerate(workers):
+                    if each.process.poll() is not None:
+                        workers[index] = bank.start("-c", "3", port=proxy.port)
+                if left > fault_at:
+                    continue
+                fault_at = left - chance.randint(20, 200)
                 (fault,) = chance.choices(
                     ["kill child", "reset", "lose replies", "kill worker", "freeze"], [6, 2, 3, 1, 1]
                 )
                 faults[fault] += 1
-                inject(fault, bank, chance.randrange(2), workers, proxy, chance)
-        assert sql(bank.url, "SELECT task, reason FROM celeriac_message") == []
-        assert dict(sql(bank.url, "SELECT id, balance FROM accounts")) == dict(expected)
-        assert sorted(task_id for (task_id,) in sql(bank.url, "SELECT task_id FROM ledger")) == sorted(ids)
-        assert sql(bank.url, "SELECT status, count(*) FROM celery_taskmeta GROUP BY status") == [("SUCCESS", TRANSFERS)]
+                inject(fault, chance.choice(workers), proxy, chance)
+        assert bank.query("SELECT task, reason FROM celeriac_message") == []
+        assert dict(bank.query("SELECT id, balance FROM accounts")) == dict(expected)
+        assert sorted(task_id for (task_id,) in bank.query("SELECT task_id FROM ledger")) == sorted(ids)
+        assert bank.query("SELECT status, count(*) FROM celery_taskmeta GROUP BY status") == [("SUCCESS", TRANSFERS)]
         log = "".join(worker.output() for worker in bank.workers)
         replays, rollbacks = log.count("has committed before"), log.count("did not complete")
         print(f"{dict(faults)}: {replays} runs found their record, and {rollbacks} were requeued")
