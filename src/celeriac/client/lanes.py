@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
+from datetime import timedelta
 from typing import Any
 
 from msgspec.structs import replace
@@ -14,6 +15,9 @@ from celeriac.core.limits import LIMIT_KEY_HEADER, argument_key
 from celeriac.core.options import check_lane_options, require_lanes
 from celeriac.model.call import Call
 from celeriac.model.policy import TaskPolicy
+
+_CLOCK_SKEW = timedelta(seconds=1)
+"""A retry that is due this long after it expires is not run by a worker whose clock is a little behind."""
 
 
 def with_lane(producer: MessageProducer | None, policy: TaskPolicy, call: Call, options: Mapping[str, Any]) -> Call:
@@ -55,6 +59,8 @@ def with_retry_lane(policy: TaskPolicy, call: Call, lane: str) -> Call:
         elif not lane.startswith(FAIR):
             call = _with_limit_lane(policy, call)
             lane = call.lane or lane
+    elif call.eta is not None and call.expires is not None and call.eta - call.expires > _CLOCK_SKEW:
+        call = replace(call, eta=call.expires + _CLOCK_SKEW)  # it will not run, and must not hold up its lane
     return _in_lane(call, lane) if lane else call
 
 

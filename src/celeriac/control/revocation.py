@@ -1,15 +1,23 @@
-"""Selection of the revoked tasks that can be marked REVOKED at once. The others are left to the node that receives them."""
+"""Revoked tasks that wait in the broker: which can be marked REVOKED at once, and which must not wait until they are due."""
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
+from typing import Literal
 
-from celeriac.model.message import Record
-from celeriac.model.ports import Backend, Broker, BrokerAdmin
+from msgspec.structs import replace
+
+from celeriac.model.message import Depth, Message, Record
+from celeriac.model.ports import Backend, Broker, BrokerAdmin, SupportsLanes
+from celeriac.model.ports.backlog import Change, ScannedMessage, SupportsBacklog
 from celeriac.model.states import READY_STATES
 
 _CLAIMED_MAX = 10_000
 """The maximum number of claimed messages inspected per queue. Beyond it, all results are left to the nodes."""
+_STEP_SIZE = 500
+_STEPS_MAX = 10
+"""A revocation looks at this many steps of the delayed messages of a queue that has lanes."""
 
 
 def can_revoke_waiting(broker: Broker) -> bool:
@@ -20,15 +28,38 @@ def can_revoke_waiting(broker: Broker) -> bool:
     return broker.facts.cancels and broker.facts.admin_sees_all
 
 
-def unclaimed_unfinished_ids(broker: BrokerAdmin, backend: Backend, ids: Sequence[str]) -> list[str]:
+def free_lanes(broker: object, depths: Sequence[Depth], ids: Sequence[str]) -> None:
+    """Make the delayed, ordered messages of the already cancelled `ids` due, so that a node discards them.
+
+    Each would otherwise hold up its lane until its countdown ends.
+    """
+    if not (isinstance(broker, SupportsLanes) and isinstance(broker, SupportsBacklog)):
+        return
+    wanted = set(ids)
+
+    def rewrite(view: ScannedMessage) -> Message | Literal["keep"]:
+        message = view.message
+        return replace(message, eta_at=time.time()) if message.ordered and message.id in wanted else "keep"
+
+    for queue in [depth.queue for depth in depths if depth.delayed and broker.largest_lanes(depth.queue, 1)]:
+        cursor = None
+        for _ in range(_STEPS_MAX):
+            step = broker.backlog.change(queue, "delayed", cursor, _STEP_SIZE, Change(rewrite, makes_ready=True))
+            if (cursor := step.cursor) is None:
+                break
+
+
+def unclaimed_unfinished_ids(
+    broker: BrokerAdmin, backend: Backend, depths: Sequence[Depth], ids: Sequence[str]
+) -> list[str]:
     """Return those of the already cancelled `ids` that no node holds and that have no final result.
 
     A claimed task is left to its node: it may be running, and if it is only reserved the node revokes it. An unclaimed
     task can no longer start because it is cancelled. A result is written before its claim is released, so the claims
-    must be read before the records.
+    must be read before the records, and `depths` after the cancellation.
     """
     wanted = set(ids)
-    for depth in broker.depth():
+    for depth in depths:
         if not depth.claimed:
             continue
         claimed = broker.peek(depth.queue, _CLAIMED_MAX, "claimed")

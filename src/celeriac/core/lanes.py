@@ -26,6 +26,8 @@ LIMIT = "limit:"
 _LABEL_CHARS_MAX = 40
 _NOT_IN_LABEL = re.compile(r"[^\w.,-]", re.ASCII)
 _SOURCE_CHARS = 16
+_EXPONENT_MAX = 1000
+"""A number is written out in full, so its exponent must be bounded. That of every float is smaller."""
 
 
 def lane_of(policy: TaskPolicy, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
@@ -82,6 +84,8 @@ def _as_text(name: str, value: Any) -> object:
         return value
     if isinstance(value, (list, tuple)):
         return [_as_text(name, item) for item in value]
+    if isinstance(value, Decimal) and abs(value.adjusted()) > _EXPONENT_MAX:
+        raise TypeError(f"{name} has an exponent beyond {_EXPONENT_MAX}, which a key cannot have; pass it as text")
     if isinstance(value, (int, float, Decimal)):
         text = format(Decimal(repr(float(value)) if isinstance(value, float) else value), "f")
         return text.rstrip("0").rstrip(".") if "." in text else text

@@ -350,7 +350,8 @@ class QueueOperations:
     def moving(self, queue: str, selection: str | Sequence[str] | WaitingFilter, *, to: str) -> BulkAction:
         """Return the action that moves waiting tasks, given by ids or by a filter, from `queue` to the queue `to`.
 
-        A task keeps its id, priority, due time and counts, and its retries stay in the new queue.
+        A task keeps its id, priority, due time and counts, and its retries stay in the new queue. Ordered tasks are moved
+        only out of a paused queue, or by a single id.
 
         Raises:
             InvalidArgument: The filter is invalid, or no other queue can have the name `to`.

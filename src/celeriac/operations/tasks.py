@@ -18,7 +18,7 @@ from celeriac.client.hidden import hidden_of
 from celeriac.client.journals import JournalView, find_journal, journals_of, notify, wake
 from celeriac.control.client import NO_REPLY_TTL_S, request_replies, send_request
 from celeriac.control.messages import Request
-from celeriac.control.revocation import can_revoke_waiting, unclaimed_unfinished_ids
+from celeriac.control.revocation import can_revoke_waiting, free_lanes, unclaimed_unfinished_ids
 from celeriac.history import TaskRun
 from celeriac.history.runs import CAUSE_TEXTS
 from celeriac.model.errors import CeleriacError, InvalidArgument, NotFound, TaskRevokedError
@@ -26,7 +26,7 @@ from celeriac.model.hidden import HiddenArguments
 from celeriac.model.history import attempt_of, cause_of
 from celeriac.model.ids import created_at, is_cut_off, one_or_many
 from celeriac.model.inspection import TaskStack
-from celeriac.model.message import Record
+from celeriac.model.message import Depth, Record
 from celeriac.model.ports import Broker, BrokerAdmin, Bus
 from celeriac.model.process_signals import signal_number
 from celeriac.model.progress import Progress
@@ -334,14 +334,16 @@ class TaskOperations:
             for start in range(0, len(ids), _IDS_PER_REQUEST):
                 send(Request("revoke", {"task_id": ids[start : start + _IDS_PER_REQUEST], **options}))
         if can_revoke_waiting(broker):
-            self._write_revoked(broker, ids)
+            depths = broker.depth()
+            free_lanes(broker, depths, ids)
+            self._write_revoked(broker, depths, ids)
         # A worker ends a waiting durable task, and its workflow, when it gets a message of it.
         with suppress(CeleriacError):  # that is its timer, at the latest
             for journal in journals_of(app, ids):
                 if journal.wait is not None and not journal.end:
                     wake(app, journal.wait)
 
-    def _write_revoked(self, broker: BrokerAdmin, ids: Sequence[str]) -> None:
+    def _write_revoked(self, broker: BrokerAdmin, depths: Sequence[Depth], ids: Sequence[str]) -> None:
         results = self._connections.results()
         if not results.keeps_results():
             return
@@ -352,7 +354,7 @@ class TaskOperations:
         backend.write(
             [
                 encode_failure(make_record_head(self._connections.app, task_id, None), error, None, now, REVOKED)
-                for task_id in unclaimed_unfinished_ids(broker, backend, ids)
+                for task_id in unclaimed_unfinished_ids(broker, backend, depths, ids)
             ]
         )
 

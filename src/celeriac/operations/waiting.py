@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from functools import cached_property
 from typing import Literal, get_args
 
 from msgspec import Struct
@@ -44,6 +45,7 @@ _REMEMBERED_MAX = 20_000
 _IN_WORKFLOW = "the rest of the workflow is revoked too, and its error callbacks do not run."
 _LEFT_OVER = "left by a deletion that was interrupted, and completed by this one."
 _PICKLED = "not deleted, because the console does not unpickle a task to find its workflow. Use the command line."
+_ORDERED = "not moved, because they are ordered. Pause the queue and let its running tasks end, then move them."
 
 
 class WaitingFilter(Struct, frozen=True, kw_only=True):
@@ -116,7 +118,7 @@ class _WaitingAction(BulkAction):
         resumed = self._resume(dry_run) if at.ids is None else []
         wanted.difference_update(resumed)
         warnings.update([_LEFT_OVER] * len(resumed))
-        made_ready = set(at.made_ready)
+        made_ready, postponed = set(at.made_ready), list[ScannedMessage]()
 
         def rewrite(view: ScannedMessage) -> Message | Literal["keep", "delete"]:
             message = view.message
@@ -125,6 +127,9 @@ class _WaitingAction(BulkAction):
             else:
                 is_selected = (view.stored_at or created_at(message.id) or 0) <= at.until_at and self._matches(message)
             is_selected = is_selected and not (made_ready and digest_of(message.id) in made_ready)
+            if is_selected and at.passes == 1 and not dry_run and self._goes_last(view):
+                postponed.append(view)
+                return "keep"
             return self._rewrite(message, warnings) if is_selected else "keep"
 
         def visit(state: WaitingState | None, start: str | None) -> ScanStep:
@@ -147,8 +152,8 @@ class _WaitingAction(BulkAction):
             count, is_over = len(changed), after is None or (self._ids is not None and not wanted)
         count += len(resumed)
         if at.passes > 1:
-            del warnings[_PICKLED]  # they were counted in the first
-        if following := self._next_position(at, wanted, seen, None if is_over else after or ""):
+            del warnings[_PICKLED], warnings[_ORDERED]  # they were counted in the first
+        if following := self._next_position(at, wanted, seen + postponed, None if is_over else after or ""):
             return BulkReport(count, encode_cursor(following), dict(warnings))
         if not dry_run:
             self._connections.depths.forget()
@@ -177,6 +182,10 @@ class _WaitingAction(BulkAction):
             for state in states:
                 if task_id in wanted and (cursor := self._backlog.seek(self._queue, state, task_id)):
                     yield state, cursor
+
+    def _goes_last(self, view: ScannedMessage) -> bool:
+        """Return whether a selected message is left to the second pass."""
+        return False
 
     def _rewrite(self, message: Message, warnings: Counter[str]) -> Message | Literal["keep", "delete"]:
         """Return what becomes of a selected message."""
@@ -213,7 +222,16 @@ class Move(_WaitingAction):
         super().__init__(connections, queue, selection)
         self._to, self._warning = to, warning
 
-    def _rewrite(self, message: Message, warnings: Counter[str]) -> Message:
+    @cached_property
+    def _can_keep_order(self) -> bool:
+        """Whether ordered tasks can be moved. A worker would start the next task of a lane once the first has left."""
+        is_single = self._ids is not None and len(self._ids) == 1
+        return is_single or any(depth.paused for depth in self._connections.admin().depth([self._queue]))
+
+    def _rewrite(self, message: Message, warnings: Counter[str]) -> Message | Literal["keep"]:
+        if message.ordered and not self._can_keep_order:
+            warnings[_ORDERED] += 1
+            return "keep"
         warnings.update(filter(None, [self._warning]))
         return replace(message, queue=self._to, exchange="", routing_key="")
 
@@ -237,6 +255,10 @@ class Delete(_WaitingAction):
         self._connections.records([self._queue])
         self._following = {}
         return super().step(cursor, dry_run=dry_run)
+
+    def _goes_last(self, view: ScannedMessage) -> bool:
+        # It holds up its lane. Without it, workers would start the tasks behind it before they are deleted.
+        return view.message.ordered and view.state == "delayed" and (self._ids is None or len(self._ids) > 1)
 
     def _rewrite(self, message: Message, warnings: Counter[str]) -> Message | Literal["keep"]:
         if self._queue == DELETING_QUEUE:  # `_resume` empties it

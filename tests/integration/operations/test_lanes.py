@@ -12,7 +12,8 @@ from celeriac import Celeriac
 from celeriac.cli import main
 from celeriac.console import console_app
 from celeriac.model.message import Bury, Release, Settlement
-from celeriac.operations import InvalidArgument
+from celeriac.operations import InvalidArgument, WaitingFilter
+from celeriac.operations.bulk import STEP_SIZE
 from support.console import serving
 from support.deploy import url_of
 from support.memory_app import plain_environment
@@ -89,3 +90,53 @@ def test_why_names_the_task_that_holds_up_an_ordered_lane(app, capsys, verdict, 
         assert f"{first}, {text}" in found.why.text
         assert main(["why", last, "--json"], app=app) == 0
         assert json.loads(capsys.readouterr().out)["first_in_lane"] == first
+
+
+@pytest.fixture
+def broker(app):
+    with closing(app.make_broker()) as made:
+        made.open()
+        yield made
+
+
+def delay_first(broker) -> None:
+    (held,) = broker.take(["celery"], 10, 0)
+    broker.settle([Settlement(held.receipt, Release(3600))])
+
+
+def test_a_revoked_task_does_not_hold_up_its_lane_until_it_is_due(app, broker):
+    first, second = send(app, "post", "acme", 2)
+    delay_first(broker)
+    app.control.revoke(second)
+    assert not broker.take(["celery"], 10, 0)
+    app.control.revoke(first)
+    assert [(each.message.id, each.cancelled) for each in broker.take(["celery"], 10, 0)] == [(first, True)]
+
+
+@pytest.mark.parametrize("by_ids", [False, True])
+def test_no_task_of_a_held_lane_starts_while_the_lane_is_deleted(app, broker, by_ids):
+    with app.batch():
+        ids = send(app, "post", "acme", 3 if by_ids else STEP_SIZE + 3)
+    delay_first(broker)
+    action = app.operations.queues.deleting("celery", ids if by_ids else WaitingFilter())
+    assert action.preview().count == len(ids)
+    cursor, count = action.start(), 0
+    while cursor is not None:
+        report = action.step(cursor)
+        cursor, count = report.cursor, count + report.count
+        assert not broker.take(["celery"], 10, 0)
+    assert count == len(ids)
+    assert not app.operations.queues.lanes("celery")
+
+
+def test_an_ordered_lane_is_moved_only_out_of_a_paused_queue(app, broker):
+    queues, (first, *_) = app.operations.queues, send(app, "post", "acme", 3)
+    delay_first(broker)
+    send(app, "export", "acme", 1)
+    report = queues.moving("celery", WaitingFilter(), to="slow").run()
+    assert report.count == 1
+    assert [count for text, count in report.warnings.items() if "Pause the queue" in text] == [3]
+    queues.pause("celery")
+    assert queues.moving("celery", WaitingFilter(), to="slow").run().count == 3
+    (lane,) = queues.lanes("slow", limit=1)
+    assert (lane.waiting, lane.first.message.id) == (3, first)

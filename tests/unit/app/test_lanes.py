@@ -310,3 +310,25 @@ def test_a_periodic_task_is_sent_to_its_lane(app):
     with Sandbox(app) as sandbox:
         sandbox.advance(25)
         assert {one.lane for one in sent(sandbox, post)} == {SEVEN}
+
+
+@pytest.mark.parametrize("end", ["revoked", "expired"])
+def test_a_retry_that_will_not_run_does_not_hold_up_its_lane(app, sandbox, end):
+    @app.task(bind=True, ordered_by="account", shared=False)
+    def post(self, account, is_stuck):
+        if is_stuck:
+            raise self.retry(countdown=3600)
+
+    first, last = post.apply_async((7, True), expires=60), post.delay(7, False)
+    sandbox.advance(1)
+    assert (first.state, last.state) == ("RETRY", "PENDING")
+    if end == "revoked":
+        first.revoke()
+    sandbox.advance(1 if end == "revoked" else 61)
+    assert (first.state, last.state) == ("REVOKED", "SUCCESS")
+
+
+@pytest.mark.parametrize("text", ["1e1001", "1e-1001"])
+def test_a_key_with_a_huge_exponent_is_not_written_out(text):
+    with pytest.raises(TypeError, match="exponent"):
+        keyed_lane(ORDER, {"account": Decimal(text)})

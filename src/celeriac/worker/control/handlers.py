@@ -14,7 +14,7 @@ from msgspec import Struct, to_builtins
 from msgspec.structs import replace
 
 from celeriac.control.commands import BadArguments
-from celeriac.control.revocation import can_revoke_waiting, unclaimed_unfinished_ids
+from celeriac.control.revocation import can_revoke_waiting, free_lanes, unclaimed_unfinished_ids
 from celeriac.core.engine.effects import FinalState
 from celeriac.core.engine.events import RateLimitChanged, TasksCancelled, TimeLimitsChanged
 from celeriac.core.limits import rate_interval_s
@@ -435,8 +435,11 @@ class CommandHandlers:
         if not isinstance(broker, BrokerAdmin):
             return
         broker.cancel(ids)
-        backend = self._backend
-        if backend is None or not can_revoke_waiting(self._broker):
+        if not can_revoke_waiting(self._broker):
+            return
+        backend, depths = self._backend, broker.depth()
+        free_lanes(broker, depths, ids)
+        if backend is None:
             return
         here = {held.head.id for held in (*snapshot.running, *snapshot.waiting)}
         wall = time.time()
@@ -445,7 +448,7 @@ class CommandHandlers:
             [
                 final_record(final, Head(task_id, ""), "", self._config.results, wall)
                 for task_id in unclaimed_unfinished_ids(
-                    broker, backend, [task_id for task_id in ids if task_id not in here]
+                    broker, backend, depths, [task_id for task_id in ids if task_id not in here]
                 )
             ]
         )
