@@ -81,3 +81,14 @@ def test_a_suspended_task_shows_its_steps_and_is_notified(shop, page, drain):
     assert result.get(timeout=WAIT_S) == {"by": "ann"}
     expect(page.locator("tr", has_text="approval")).to_contain_text("Done")
     expect(page.get_by_role("button", name="Notify")).to_have_count(0)
+
+
+def test_a_call_links_to_its_task(shop, page, drain):
+    basket = shop.task(name="shop.basket", durable=True, shared=False)(
+        lambda: durable.call("order", shop.signature("shop.fulfil", (7,), task_id="order-7"))
+    )
+    result = basket.delay()
+    off_loop(drain, shop)
+    page.goto(f"#/task?id={result.id}")
+    page.locator("section", has_text="Steps").get_by_role("link", name="order-7").click()
+    expect(page.locator("tr", has_text="approval")).to_contain_text("Waiting")
