@@ -22,6 +22,7 @@ from celeriac.model.errors import BrokerUnavailable, ImproperlyConfigured
 from celeriac.model.extras import install_advice
 from celeriac.model.message import Depth
 from celeriac.model.ports import Broker, BrokerAdmin
+from celeriac.model.ports.lanes import SupportsLanes
 from celeriac.runtime.throttle import LogOnce
 from celeriac.worker.config import ProbeOptions
 from celeriac.worker.health import NodeStatus, StallDetector
@@ -52,6 +53,8 @@ class ProbeServer:
         self._detector = StallDetector(options.stall_s)
         self._status: Callable[[], NodeStatus | None] = lambda: None
         self._depths: Sequence[Depth] = ()
+        self._claimable: Sequence[Depth] = ()
+        """The depths of the queues without lanes. A ready message in a lane may be waiting for a limit or its turn."""
         self._is_broker_down = False
         self._report = LogOnce(log_server_error)
         self._rendering = threading.Lock()
@@ -112,7 +115,7 @@ class ProbeServer:
             status = self._status()
             if status is not None:
                 self._read_queues(broker, status.consumer.queues)
-                self._detector.observe(status, self._depths, time.monotonic())
+                self._detector.observe(status, self._claimable, time.monotonic())
             if self._stopping.wait(_STOP_POLL_S if status is None else self._interval_s):
                 return
 
@@ -121,9 +124,11 @@ class ProbeServer:
         if not isinstance(admin, BrokerAdmin):
             return
         depths: Sequence[Depth] = ()
+        claimable: Sequence[Depth] = ()
         fronts = {}
         try:
             depths = admin.depth(queues) if queues else ()
+            claimable = [depth for depth in depths if depth.ready and not _has_lanes(broker, depth.queue)]
             for depth in depths if self.metrics is not None else ():
                 if (times := front_times(broker, depth.queue)) is not None:
                     fronts[depth.queue] = times
@@ -133,9 +138,13 @@ class ProbeServer:
         else:
             self._is_broker_down = False
             self._report.clear("queues_not_sampled")
-        self._depths = depths
+        self._depths, self._claimable = depths, claimable
         if self.metrics is not None:
             self.metrics.note_fronts(fronts)
+
+
+def _has_lanes(broker: object, queue: str) -> bool:
+    return isinstance(broker, SupportsLanes) and bool(broker.largest_lanes(queue, 1))
 
 
 def _make_metrics(tasks: Collection[str]) -> WorkerMetrics | None:

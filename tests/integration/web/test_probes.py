@@ -8,6 +8,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from integration.web.conftest import WAIT_S, probed_worker
+from support.deploy import url_of
 from support.waiting import eventually
 from support.workers import Worker
 
@@ -115,4 +116,15 @@ def test_metrics_on_other_brokers_and_pools(tmp_path, request, server, pool):
         site.app.send_task("shop.hold", ["never"])
         eventually(lambda: metric(site, "celeriac_slots_busy") == 1)
         eventually(lambda: 'celeriac_queue_messages{queue="celery"' in site.probes.get("/metrics").text)
+        assert codes(site) == (200, 200)
+
+
+@pytest.mark.parametrize("server", ["sqlite", "redis"])
+def test_a_backlog_that_waits_for_its_rate_limit_is_no_stall(request, tmp_path, server):
+    with probed_worker(tmp_path, url=url_of(request, server, tmp_path)) as site:
+        eventually(lambda: codes(site) == (200, 200))
+        assert site.app.control.rate_limit("shop.add", "1/h", reply=True, timeout=WAIT_S, limit=1)
+        for n in range(3):
+            site.app.send_task("shop.add", [n, n])
+        eventually(lambda: metric(site, "celeriac_queue_age_seconds", queue="celery") > 4)  # longer than a stall
         assert codes(site) == (200, 200)
