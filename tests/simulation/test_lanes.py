@@ -285,3 +285,25 @@ def test_small_claims_for_a_limit_do_not_slow_other_tasks(make, limits):
     cluster.run(2.1)  # 7 of the 8 slots suffice
     assert len(cluster.starts("many", "free")) == 1400
     assert cluster.claims < 140
+
+
+@pytest.mark.parametrize(("limits", "run_s"), [(TaskLimits(0.1), 8.0), (TaskLimits(concurrency_max=1), 40.0)])
+def test_jobs_that_are_held_for_too_long_stay_ahead_of_the_backlog(make, limits, run_s):
+    cluster = make(limits, run_s=run_s)
+    for size in (1, 1, 60):
+        cluster.send("a" * size)
+        cluster.run(0.05)
+    cluster.run(65 * run_s)
+    assert [n for _, n in cluster.starts()] == list(range(62))
+
+
+@pytest.mark.parametrize("knows_lanes", [True, False])
+def test_nodes_that_differ_in_limit_by_do_not_pass_a_backlog_to_and_fro(make, knows_lanes):
+    cluster = make(TaskLimits(10.0))
+    cluster.tasks = {"t": TaskPolicy("t", limits=TaskLimits(10.0, by=KEY))}
+    cluster.nodes.append(Node(cluster))
+    cluster.send("ab" * 20, knows_lanes=knows_lanes)
+    cluster.run(5)
+    assert cluster.deliveries < 200
+    cluster.run(300)
+    assert len(cluster.starts()) == 40

@@ -18,8 +18,8 @@ from celeriac.core.engine.events import Delivered, Now
 from celeriac.core.engine.limiter import Limiter
 from celeriac.core.engine.settle import hand_back, move_to_lane
 from celeriac.core.engine.state import EPSILON_S, EngineState, InFlightJob, StepOutput
-from celeriac.core.lanes import lane_within
-from celeriac.model.message import Release
+from celeriac.core.lanes import LIMIT, lane_within
+from celeriac.model.message import Delivery, Release
 
 _HOLD_S = 2.0
 """A message is held if its turn is expected within this time."""
@@ -55,8 +55,11 @@ def admit(state: EngineState, jobs: Sequence[InFlightJob], now: Now, out: StepOu
     counts = Counter(job.limiter for job in state.limited)
     for job in jobs:
         limiter = job.limiter = _limiter_of(state, job)
-        admits = _admit_with_lanes if limits.has_lanes else _admit_or_defer
-        if admits(state, job, limiter, counts[limiter], t, out):
+        if limits.has_lanes:
+            is_held = _admit_with_lanes(state, job, limiter, counts, t, out)
+        else:
+            is_held = _admit_or_defer(state, job, limiter, counts[limiter], t, out)
+        if is_held:
             job.held_at, job.release_at = t, t + HOLD_MAX_S
             insort(state.limited, job, key=_TICKET)
             counts[limiter] += 1
@@ -93,13 +96,13 @@ def _sweep(state: EngineState, t: float) -> None:
 
 
 def _admit_with_lanes(
-    state: EngineState, job: InFlightJob, limiter: Limiter, held: int, t: float, out: StepOutput
+    state: EngineState, job: InFlightJob, limiter: Limiter, counts: Counter[Limiter | None], t: float, out: StepOutput
 ) -> bool:
     """Return whether a job is held. If not, it goes to a lane of its limiter, or stays first in its ordered lane."""
     limits, delivery = state.limits, job.arrival.delivery
-    message = delivery.message
+    message, held = delivery.message, counts[limiter]
     is_in_lane = message.ordered or message.lane.startswith(limiter.lane)
-    if not is_in_lane and (delivery.crashes or delivery.history):  # a move would erase these
+    if not is_in_lane and not _may_move(delivery):
         return _admit_or_defer(state, job, limiter, held, t, out)
     lane = message.lane if is_in_lane else lane_within(limiter.lane, message.lane)
     if is_in_lane and lane in limiter.lanes:
@@ -113,12 +116,42 @@ def _admit_with_lanes(
     if is_in_lane:
         hand_back(out, job)
     else:
+        if held and lane not in limiter.lanes:
+            counts[limiter] -= _move_held(state, limiter, lane, out)
         move_to_lane(out, delivery, lane)
     limiter.lanes.add(lane)
     if limiter.is_skipped and lane not in limits.skipped:
         limits.skipped.add(lane)
         limits.has_new_skips = True
     return False
+
+
+def _may_move(delivery: Delivery) -> bool:
+    """Return whether a message may change its lane.
+
+    A move would erase its record of crashes. A message in the lane of another limit was put there under another
+    `limit_by`, as in a deploy, and a worker that still has that would move it back at once.
+    """
+    return not (delivery.crashes or delivery.history or delivery.message.lane.startswith(LIMIT))
+
+
+def _move_held(state: EngineState, limiter: Limiter, lane: str, out: StepOutput) -> int:
+    """Begin a lane with the held jobs that belong there, and return their number.
+
+    Otherwise one that is handed back later would join the lane behind the whole backlog.
+    """
+    moved = [
+        job
+        for job in state.limited
+        if job.limiter is limiter
+        and not (job.acked or job.permit_at is not None or job.arrival.delivery.message.ordered)
+        and _may_move(job.arrival.delivery)
+        and lane_within(limiter.lane, job.arrival.delivery.message.lane) == lane
+    ]
+    for job in moved:
+        state.limited.remove(job)
+        move_to_lane(out, job.arrival.delivery, lane)
+    return len(moved)
 
 
 def _held_max(state: EngineState, limiter: Limiter, held: int, t: float) -> int:
