@@ -307,3 +307,12 @@ def test_nodes_that_differ_in_limit_by_do_not_pass_a_backlog_to_and_fro(make, kn
     assert cluster.deliveries < 200
     cluster.run(300)
     assert len(cluster.starts()) == 40
+
+
+def test_a_worker_that_is_slower_than_the_rate_keeps_the_order(make):
+    cluster = make(TaskLimits(0.02), run_s=1.0)
+    for _ in range(5):
+        cluster.send("a" * 18)
+        cluster.run(0.01)
+    cluster.run(15)
+    assert [n for _, n in cluster.starts()] == list(range(90))

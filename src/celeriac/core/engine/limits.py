@@ -49,14 +49,18 @@ def apply_limits(state: EngineState, now: Now, out: StepOutput) -> None:
     kept: list[InFlightJob] = []
     without_permit: dict[Limiter, list[InFlightJob]] = {}
     with_permit: Counter[Limiter] = Counter()
+    overdue: set[Limiter] = set()
     for job in state.limited:
         limiter, expires_at = job.limiter, job.head.expires_at
         assert limiter is not None, "a limited job must have a limiter"
         # An expired message is recorded as such on its next delivery, and so does not use a turn.
         is_expired = expires_at is not None and expires_at <= now.wall
-        if state.stopping or is_expired or (job.release_at <= t and not _holds_longer(state, job, limiter, t)):
+        is_overdue = limiter in overdue or (job.release_at <= t and not _holds_longer(state, job, limiter, t))
+        if state.stopping or is_expired or is_overdue:
             if not state.limits.has_lanes:
                 keep_ticket(limiter, job, t)
+            elif is_overdue and not limiter.limits.needs_store:
+                overdue.add(limiter)  # a later job that stayed would overtake this one
             hand_back(out, job)
             continue
         if job.permit_at is not None and t >= job.permit_at + _PERMIT_VALID_S:
