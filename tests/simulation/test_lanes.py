@@ -316,3 +316,14 @@ def test_a_worker_that_is_slower_than_the_rate_keeps_the_order(make):
         cluster.run(0.01)
     cluster.run(15)
     assert [n for _, n in cluster.starts()] == list(range(90))
+
+
+@pytest.mark.parametrize("run_s", [0.7, 3.0, 7.0])
+def test_a_busy_worker_does_not_waste_the_turns_of_a_global_rate(make, run_s):
+    cluster = make(TaskLimits(20.0, is_global=True, by=KEY), run_s=run_s)
+    cluster.send("a" * 20)
+    cluster.send(["many"] * int(SLOTS * 210 / run_s), "free")
+    cluster.run(200)
+    times = [t for t, _ in cluster.starts()]
+    assert len(times) >= 200 // (20 + 2 * run_s)
+    assert all(b - a >= 19.75 for a, b in pairwise(times))

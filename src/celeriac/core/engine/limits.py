@@ -22,6 +22,7 @@ from celeriac.core.engine.limiter import Limiter
 from celeriac.core.engine.pool_size import start_dormant_pool
 from celeriac.core.engine.settle import hand_back
 from celeriac.core.engine.state import ALONE_WAIT_S, EPSILON_S, EngineState, InFlightJob, PoolState, StepOutput
+from celeriac.core.limits import RESERVE_AHEAD_S
 from celeriac.model.policy import TaskLimits
 
 _REFUSED_HOLD_MAX_S = 30.0
@@ -32,6 +33,9 @@ _PERMIT_VALID_S = 0.25
 """A permit that finds no slot within this time is given up."""
 _PERMITS_AHEAD_S = 0.1
 """Under a global rate limit, a node requests the starts of this much time at once."""
+_RARE_S = 2.0
+"""Global starts that are this far apart are requested only when they are due and a slot is kept for them. One that is
+reserved ahead may find no slot, which costs all nodes a whole interval."""
 _ANSWER_WAIT_S = 0.1
 """How long slots are kept free for an answer of the state store."""
 _POLL_MIN_S = 0.02
@@ -143,6 +147,10 @@ def _permits_wanted(limiter: Limiter, waiting: int, unused: int) -> int:
     return min(waiting, max(1, ahead) - unused)
 
 
+def _is_rare(limits: TaskLimits) -> bool:
+    return limits.is_global and limits.interval_s >= _RARE_S
+
+
 def _request_permits(
     state: EngineState, limiter: Limiter, pool: PoolState, wanted: int, taken: int, now: Now, out: StepOutput
 ) -> int:
@@ -155,6 +163,8 @@ def _request_permits(
         state.limits.wake_at = min(state.limits.wake_at, at)
     else:
         idle = _idle_slots(pool) - taken
+        if _is_rare(limits):
+            limiter.is_contended = False
         if limiter.is_contended:
             limiter.asked = min(wanted, max(1, idle)) if limits.concurrency_max else wanted
         elif idle > 0:
@@ -181,6 +191,9 @@ def on_permits(state: EngineState, event: PermitsAnswered, now: Now, out: StepOu
     if is_short:
         poll_s = min(_POLL_MAX_S, max(_POLL_MIN_S, (t - limiter.refused_since) / 4))
         limiter.ask_at = t + (poll_s if event.retry_at is None else max(_POLL_MIN_S, event.retry_at - now.wall))
+        if event.retry_at is not None and _is_rare(limiter.limits):
+            due_at = event.retry_at + RESERVE_AHEAD_S / 2  # `reserve_starts` names a time that is this much early
+            limiter.ask_at = t + max(_POLL_MIN_S, due_at - now.wall)
     jobs = [job for job in state.limited if job.limiter is limiter and job.permit_at is None]
     for job, at in zip(jobs, starts, strict=False):
         job.permit_at, job.release_at = at, max(job.release_at, at + _PERMIT_VALID_S)
