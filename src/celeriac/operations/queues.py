@@ -23,7 +23,7 @@ from celeriac.operations.bulk import STEP_SIZE, BulkAction
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import TaskMessage, describe_message, head_of, listing_limit
 from celeriac.operations.queue_counts import RateMeter, Rates
-from celeriac.operations.waiting import DELETING_QUEUE, Delete, Matcher, Move, RunNow, WaitingFilter
+from celeriac.operations.waiting import DELETING_QUEUE, Delete, Flatten, Matcher, Move, RunNow, WaitingFilter
 from celeriac.runtime.batches import batched
 from celeriac.settings.adapters import make_entities
 
@@ -364,6 +364,16 @@ class QueueOperations:
             raise InvalidArgument("to", str(exc)) from exc
         warning = "" if is_used else f"queue {to!r} is not in the settings. Make sure that a worker consumes it."
         return Move(self._connections, queue, selection, to, warning)
+
+    def flattening(self, queue: str) -> BulkAction:
+        """Return the action that takes the waiting tasks of a queue out of their lanes, for workers that know none.
+
+        Raises:
+            NotImplementedError: The broker is not Redis, the only one with lanes that Celery's workers can share.
+        """
+        if (name := self._connections.broker().facts.name) != "redis":
+            raise NotImplementedError(f"queues can be flattened only on Redis, not on the {name} broker")
+        return Flatten(self._connections, queue, WaitingFilter())
 
     def deleting(self, queue: str, selection: str | Sequence[str] | WaitingFilter) -> BulkAction:
         """Return the action that deletes waiting tasks of a queue, given by ids or by a filter.

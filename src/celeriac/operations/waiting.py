@@ -43,6 +43,7 @@ _PASSES_MAX = 4
 """A worker that delays a task may put it into a part of the queue that was already visited, so an action looks again."""
 _REMEMBERED_MAX = 20_000
 _IN_WORKFLOW = "the rest of the workflow is revoked too, and its error callbacks do not run."
+_UNORDERED = "a worker without lanes will not keep its order."
 _LEFT_OVER = "left by a deletion that was interrupted, and completed by this one."
 _PICKLED = "not deleted, because the console does not unpickle a task to find its workflow. Use the command line."
 _ORDERED = "not moved, because they are ordered. Pause the queue and let its running tasks end, then move them."
@@ -237,6 +238,16 @@ class Move(_WaitingAction):
 
     def _finish(self, messages: Sequence[Message]) -> None:
         move_calls(self._connections.app, [message.id for message in messages], self._to)
+
+
+class Flatten(_WaitingAction):
+    """Takes tasks out of their lanes."""
+
+    def _rewrite(self, message: Message, warnings: Counter[str]) -> Message | Literal["keep"]:
+        if not message.lane:
+            return "keep"
+        warnings.update([_UNORDERED] if message.ordered else ())
+        return replace(message, lane="", ordered=False, exchange="", routing_key="")
 
 
 class Delete(_WaitingAction):

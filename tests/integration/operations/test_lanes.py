@@ -140,3 +140,28 @@ def test_an_ordered_lane_is_moved_only_out_of_a_paused_queue(app, broker):
     assert queues.moving("celery", WaitingFilter(), to="slow").run().count == 3
     (lane,) = queues.lanes("slow", limit=1)
     assert (lane.waiting, lane.first.message.id) == (3, first)
+
+
+@pytest.mark.parametrize("app", ["sqlite"], indirect=True)
+def test_flattening_needs_redis(app, capsys):
+    send(app, "sync", "acme", 1)
+    assert main(["queues", "flatten", "celery", "--yes"], app=app) != 0
+    assert "only on Redis" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("app", ["redis"], indirect=True)
+def test_a_flattened_queue_has_the_same_tasks_and_no_lanes(app):
+    plain, synced, posts = send(app, "plain", "acme", 2), send(app, "sync", "acme", 600), send(app, "post", "acme", 3)
+    app.tasks["sync"].apply_async(["acme"], countdown=3600)
+
+    assert main(["queues", "flatten", "celery", "--yes"], app=app) == 0
+
+    assert app.operations.queues.lanes("celery") == []
+    with closing(app.make_broker()) as broker:
+        broker.open()
+        taken = [one.message for _ in range(3) for one in broker.take(["celery"], 500, 0)]
+        (delayed,) = broker.peek("celery", 5, "delayed")
+    assert not any(message.lane for message in (*taken, delayed.message))
+    assert len(taken) == 605
+    for ids in (plain, synced, posts):
+        assert [message.id for message in taken if message.id in ids] == ids

@@ -44,8 +44,8 @@ Examples:
   celeriac -A proj queues resume mail
 
 \b
-ready    waiting for a worker
-delayed  not due yet, or held back by a limit
+ready    waiting for a worker, or in a lane for a limit or its turn
+delayed  not due yet, or held back by a limit on a broker without lanes
 claimed  held by a worker; running once it has started
 failed   raised an exception and is kept; see `celeriac failures`
 dead     given up; `dead` shows the reason, `celeriac retry` runs it again
@@ -302,6 +302,16 @@ def delete(invocation: Invocation, /, queue: str, **params: Any) -> int:
     """Delete ready and delayed tasks of QUEUE. They and the rest of their workflows become REVOKED."""
     action = _open_queue(invocation, queue).queues.deleting(queue, _waiting_selection(params))
     return run_bulk(action, BulkWords("Delete", "Deleted", "task"), params, must_confirm=not params["ids"])
+
+
+@queues.command(cls=CliCommand)
+@click.argument("queue")
+@bulk_options
+@click.pass_obj
+def flatten(invocation: Invocation, /, queue: str, **params: Any) -> int:
+    """On Redis, take the tasks of QUEUE out of their lanes, so that Celery's workers and older ones see them."""
+    action = _open_queue(invocation, queue).queues.flattening(queue)
+    return run_bulk(action, BulkWords("Flatten", "Flattened", "task"), params)
 
 
 @queues.command("run-now", cls=CliCommand)

@@ -33,7 +33,8 @@ class Change(NamedTuple):
     rewrite: Callable[[ScannedMessage], Message | Literal["keep", "delete"]]
     """Returns the message that replaces this one, in the queue that it names. It may be called twice for a message."""
     makes_ready: bool = False
-    """Whether the replacement is due now. Otherwise it keeps the due time, and must name another queue."""
+    """Whether the replacement is due now. Otherwise it keeps the due time, and must name another queue.
+    On Redis, it may stay in its queue if it leaves its lane."""
 
 
 class QueueMeasure(NamedTuple):
