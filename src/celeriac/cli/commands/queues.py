@@ -310,7 +310,10 @@ def delete(invocation: Invocation, /, queue: str, **params: Any) -> int:
 @click.pass_obj
 def flatten(invocation: Invocation, /, queue: str, **params: Any) -> int:
     """On Redis, take the tasks of QUEUE out of their lanes, so that Celery's workers and older ones see them."""
-    action = _open_queue(invocation, queue).queues.flattening(queue)
+    try:
+        action = _open_queue(invocation, queue).queues.flattening(queue)
+    except NotImplementedError as exc:
+        raise CommandError(f"Nothing was changed: {exc}.", "Let the lanes drain instead.", EXIT_UNAVAILABLE) from exc
     return run_bulk(action, BulkWords("Flatten", "Flattened", "task"), params)
 
 

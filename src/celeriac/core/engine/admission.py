@@ -87,7 +87,8 @@ def _sweep(state: EngineState, t: float) -> None:
         first_deferred = min(limiter.deferred.values(), default=(limiter.tickets, t))[0]
         limiter.front = min(first_deferred, first_held.get(limiter, first_deferred))
         is_used = limiter.deferred or limiter.asked or limiter.is_skipped or limiter in first_held or limiter in running
-        if not is_used and limiter.closed_until <= t:
+        # One whose lanes have just reopened is about to receive their messages.
+        if not is_used and limiter.closed_until <= t - (_SWEEP_S if limiter.lanes else 0.0):
             del state.limits.limiters[name]
             state.limits.refilling.discard(limiter)
 

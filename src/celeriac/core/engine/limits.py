@@ -163,13 +163,12 @@ def _request_permits(
         state.limits.wake_at = min(state.limits.wake_at, at)
     else:
         idle = _idle_slots(pool) - taken
-        if _is_rare(limits):
-            limiter.is_contended = False
-        if limiter.is_contended:
+        if limiter.is_contended and not _is_rare(limits):
             limiter.asked = min(wanted, max(1, idle)) if limits.concurrency_max else wanted
         elif idle > 0:
             limiter.asked, limiter.keeps_slots_until = min(wanted, idle), t + _ANSWER_WAIT_S
         else:
+            limiter.is_contended = False
             _await_slot(state, pool, wanted, now, out)
             return 0
         interval_s = limits.interval_s if limits.is_global else 0.0
