@@ -80,7 +80,7 @@ export const queues = {
     ];
     return [
       card(null, h("div.dense", table(columns, page.depths, (depth) => depth.queue))),
-      h("p.faint", "Delayed tasks wait for their ETA, a retry or a limit. Claimed tasks are held by a worker, and running once they have started."),
+      h("p.faint", "Ready tasks wait for a worker, a limit or their turn, and delayed ones for their ETA or a retry. Claimed tasks are held by a worker, and running once they have started."),
     ];
   },
 };
