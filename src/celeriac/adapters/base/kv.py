@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from typing import Any
 
 from celeriac.adapters.base.errors import StoreRejected
@@ -28,6 +29,12 @@ def check_entry(key: Any, value: Any, ttl_s: float | None) -> None:
     if not isinstance(value, bytes):
         raise StoreRejected(f"the value of {key!r} is {type(value).__name__}; encode it to bytes")
     check_ttl(key, ttl_s)
+
+
+def check_entries(entries: Iterable[tuple[str, bytes]], ttl_s: float) -> None:
+    """Check each (key, value) entry as `check_entry` does."""
+    for key, value in entries:
+        check_entry(key, value, ttl_s)
 
 
 def check_swap(key: Any, new: Any, ttl_s: float | None) -> None:

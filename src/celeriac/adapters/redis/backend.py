@@ -237,6 +237,16 @@ class RedisBackend:
         self._check_open()
         return self._store.kv.add_if_absent(key, value, ttl_s)
 
+    def set_many(self, entries: Sequence[tuple[str, bytes]], ttl_s: float) -> None:
+        """Set the value and lifetime of each key, in one round trip."""
+        self._check_open()
+        self._store.kv.set_many(entries, ttl_s)
+
+    def add_many(self, entries: Sequence[tuple[str, bytes]], ttl_s: float) -> Sequence[bool]:
+        """Set each key that does not exist, and return whether each one was set."""
+        self._check_open()
+        return self._store.kv.add_many(entries, ttl_s)
+
     def incr(self, key: str, by: int, ttl_s: float | None) -> int:
         """Add `by` to the integer at `key` and return the sum. `ttl_s` applies only when the key is created."""
         self._check_open()

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from celeriac.adapters.base.errors import StoreRejected
-from celeriac.adapters.base.kv import add_to_counter, check_entry, check_key, check_swap, check_ttl
+from celeriac.adapters.base.kv import add_to_counter, check_entries, check_entry, check_key, check_swap, check_ttl
 from celeriac.adapters.redis.client.errors import check_replies
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
@@ -68,6 +68,22 @@ class RedisKv:
         """Set `key` only if it does not exist, and return whether it was set."""
         check_entry(key, value, ttl_s)
         return self.compare_and_set(key, None, value, ttl_s)
+
+    def set_many(self, entries: Sequence[tuple[str, bytes]], ttl_s: float) -> None:
+        """Set the value and lifetime of each key, in one round trip."""
+        check_entries(entries, ttl_s)
+        expiry = _expiry_arguments(ttl_s)
+        if entries:
+            check_replies(self._shared.run([set_command(self._key(key), value, *expiry) for key, value in entries]))
+
+    def add_many(self, entries: Sequence[tuple[str, bytes]], ttl_s: float) -> list[bool]:
+        """Set each key that does not exist, and return whether each one was set."""
+        check_entries(entries, ttl_s)
+        added: list[int] = []
+        for some in batched(entries, _CHUNK):
+            args: list[bytes | int] = [milliseconds(ttl_s), self._key("\0"), *(value for _, value in some)]
+            added += self._shared.eval(script("add_many"), [self._key(key) for key, _ in some], args)
+        return list(map(bool, added))
 
     def incr(self, key: str, by: int, ttl_s: float | None) -> int:
         """Add `by` to the integer at `key` and return the sum. `ttl_s` applies only when the key is created."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from celeriac.adapters.base.kv import check_entry, check_key, check_swap, check_ttl
+from celeriac.adapters.base.kv import check_entries, check_entry, check_key, check_swap, check_ttl
 from celeriac.adapters.sqlite import chords, kv, results, sorted_keys
 from celeriac.adapters.sqlite.store import get_sqlite_store
 from celeriac.model.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult
@@ -165,6 +165,18 @@ class SqliteBackend:
         self._check_open()
         check_entry(key, value, ttl_s)
         return self._store.main.write(kv.compare_and_set, key, None, value, ttl_s)
+
+    def set_many(self, entries: Sequence[tuple[str, bytes]], ttl_s: float) -> None:
+        """Set the value and lifetime of each key, in one transaction."""
+        self._check_open()
+        check_entries(entries, ttl_s)
+        self._store.main.write(kv.put_many, entries, ttl_s)
+
+    def add_many(self, entries: Sequence[tuple[str, bytes]], ttl_s: float) -> Sequence[bool]:
+        """Set each key that does not exist, in one transaction, and return whether each one was set."""
+        self._check_open()
+        check_entries(entries, ttl_s)
+        return self._store.main.write(kv.add_many, entries, ttl_s)
 
     def incr(self, key: str, by: int, ttl_s: float | None) -> int:
         """Add `by` to the counter at `key` and return the new value. Only the first increment sets the lifetime."""

@@ -69,6 +69,17 @@ def _put(conn: sqlite3.Connection, key: str, value: bytes, ttl_s: float | None, 
     conn.execute(_DELETE_EXPIRED, now)
 
 
+def put_many(conn: sqlite3.Connection, entries: Iterable[tuple[str, bytes]], ttl_s: float) -> None:
+    """Set the value and lifetime of each key."""
+    for key, value in entries:
+        put(conn, key, value, ttl_s)
+
+
+def add_many(conn: sqlite3.Connection, entries: Iterable[tuple[str, bytes]], ttl_s: float) -> list[bool]:
+    """Set each key that does not exist, and return whether each one was set."""
+    return [compare_and_set(conn, key, None, value, ttl_s) for key, value in entries]
+
+
 def delete_many(conn: sqlite3.Connection, keys: Iterable[str]) -> None:
     """Delete `keys`."""
     conn.executemany("delete from kv where key=?", [(key,) for key in keys])

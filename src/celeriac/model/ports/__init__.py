@@ -33,7 +33,7 @@ from celeriac.model.ports.leases import (
     SupportsSweep,
 )
 from celeriac.model.ports.serializer import Serializer
-from celeriac.model.ports.stores import AtomicKvStore, BlobStore, KeyRange, KvStore, SortedStore
+from celeriac.model.ports.stores import AtomicKvStore, BatchKvStore, BlobStore, KeyRange, KvStore, SortedStore
 from celeriac.model.ports.topology import SupportsBindingList, SupportsTopology
 from celeriac.model.ports.transactions import (
     ImplicitTransactions,
@@ -48,6 +48,7 @@ __all__ = [
     "Backend",
     "Backlog",
     "BatchChordStore",
+    "BatchKvStore",
     "BlobStore",
     "Broker",
     "BrokerAdmin",

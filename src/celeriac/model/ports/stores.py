@@ -111,6 +111,23 @@ class AtomicKvStore(KvStore, Protocol):
 
 
 @runtime_checkable
+class BatchKvStore(Protocol):
+    """An `AtomicKvStore` that writes many keys in one round trip. Optional.
+
+    Each method has the effect of one call for each (key, value) entry, in order. A key may occur more than once. A call
+    that raised may have written any of the entries.
+    """
+
+    def set_many(self, entries: Sequence[tuple[str, bytes]], ttl_s: float) -> None:
+        """Store each entry as `KvStore.set` does."""
+        ...
+
+    def add_many(self, entries: Sequence[tuple[str, bytes]], ttl_s: float) -> Sequence[bool]:
+        """Store each entry as `AtomicKvStore.add_if_absent` does, and return whether each one was set."""
+        ...
+
+
+@runtime_checkable
 class SortedStore(Protocol):
     """Entries in the bytewise order of their keys, apart from those of `KvStore`. They do not expire. Thread-safe.
 

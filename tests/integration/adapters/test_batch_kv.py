@@ -1,0 +1,53 @@
+"""The batch methods of the key-value stores have the effect of one call for each entry."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+import pytest
+
+from celeriac.adapters.redis.backend import RedisBackend
+from celeriac.adapters.sqlite.backend import SqliteBackend
+from celeriac.model.errors import BackendRejected
+from support.waiting import eventually
+
+
+@pytest.fixture(params=["redis", "sqlite"])
+def store(request, tmp_path):
+    if request.param == "redis":
+        made = RedisBackend(request.getfixturevalue("redis_url"), {})
+    else:
+        made = SqliteBackend(f"sqlite:///{tmp_path}/state.db", {})
+    made.open()
+    with closing(made):
+        yield made
+
+
+def test_entries_are_written_in_order(store):
+    store.set_many([], 60)
+    assert store.add_many([], 60) == []
+    store.set_many([("a", b"1"), ("b", b""), ("a", b"2")], 60)
+    assert store.add_many([("a", b"3"), ("c", b"4"), ("b", b"5"), ("c", b"6")], 60) == [False, True, False, False]
+    assert store.get_many(["a", "b", "c"]) == [b"2", b"", b"4"]
+    assert store.add_many([(str(number % 1100), b"") for number in range(1200)], 60) == [True] * 1100 + [False] * 100
+
+
+def test_entries_expire_and_an_existing_key_keeps_its_lifetime(store):
+    store.set("kept", b"1", 600)
+    store.set_many([("set", b"2")], 0.05)
+    store.add_many([("kept", b"3"), ("added", b"4")], 0.05)
+    eventually(lambda: store.get_many(["kept", "set", "added"]) == [b"1", None, None])
+
+
+@pytest.mark.parametrize("method", ["set_many", "add_many"])
+def test_an_invalid_key_is_rejected(store, method):
+    with pytest.raises(BackendRejected):
+        getattr(store, method)([("a", b"1"), ("", b"2")], 60)
+
+
+def test_a_full_redis_still_adds_keys(make_redis):
+    server = make_redis()
+    with closing(RedisBackend(server.url(), {})) as store, closing(server.client()) as client:
+        store.open()
+        client.config_set("maxmemory", 1)
+        assert store.add_many([("a", b"1"), ("b", b"2")], 60) == [True, True]
