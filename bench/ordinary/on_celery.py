@@ -15,6 +15,7 @@ app.conf.task_track_started = "BENCH_TRACK_STARTED" in os.environ
 app.conf.worker_lease_s = 60  # Celeriac only: the benchmark pauses its workers, on a busy machine for seconds
 if STORE.startswith("amqp"):
     app.conf.broker_transport_options = {"confirm_publish": True}
+    app.conf.broker_heartbeat = 60  # a paused worker must keep its connection, or its tasks count as redelivered
 counter = Counter(os.environ["BENCH_COUNTER"])
 
 
