@@ -224,28 +224,38 @@ class AmqpBroker:
 
     # ---------------------------------------------------------------- Broker
 
+    @shielded
     def publish(self, messages: Sequence[Message]) -> None:
         """Publish `messages` and wait until the server has confirmed all of them."""
-        self._publish(messages, None)
-
-    def publish_follow_ups(self, receipt: Receipt, messages: Sequence[Message]) -> None:
-        """Publish the follow-ups of a delivery, marked so that duplicates are recognised."""
-        self._publish(messages, receipt)
+        self._check_open()
+        self._copies.publish(messages)
+        self._note_published(messages)
 
     @shielded
-    def _publish(self, messages: Sequence[Message], parent: Receipt | None) -> None:
-        """Publish `messages`. Follow-ups of a `parent` delivery are skipped if that delivery is no longer held."""
+    def publish_follow_ups(self, follow_ups: Sequence[tuple[Receipt, list[Message]]]) -> None:
+        """Publish the follow-ups of deliveries, marked so that duplicates are recognised, and empty their lists.
+
+        A publish that fails leaves its messages in doubt, and they are sent again. Deliveries therefore share a publish
+        only if a state store discards the duplicates, and only at the first attempt.
+        """
         self._check_open()
-        if not messages:
-            return
-        if parent is None:
-            self._copies.publish(messages)
-        else:
+        with self._table.lock:
+            found = [self._table.find(receipt) for receipt, _ in follow_ups]
+        is_shared = self.state.has_store and all(held is None or held.lineage is None for held in found)
+        for some in [follow_ups] if is_shared else [[one] for one in follow_ups]:
+            parents: list[tuple[UnackedDelivery, list[Message]]] = []
             with self._table.lock:
-                held = self._table.find(parent)
-            if held is None:
-                return
-            self._copies.publish(messages, self._copies.follow_up_marks(held, messages))
+                for receipt, messages in some:
+                    held = self._table.find(receipt)
+                    if held is None:
+                        messages.clear()
+                    else:
+                        parents.append((held, messages))
+            published = [message for _, messages in parents for message in messages]
+            self._copies.publish_follow_ups(parents)
+            self._note_published(published)
+
+    def _note_published(self, messages: Sequence[Message]) -> None:
         for message in messages:
             if message.queue not in self._known:
                 self._known[message.queue] = None

@@ -15,14 +15,14 @@ Of a message whose outcome is not known, there is always one that will not be dr
 names its token. Where nothing is known of a base, a copy is run: twice rather than never.
 
 Follow-ups (the next step of a chain, callbacks, a retry) are published before their parent is acknowledged, so a parent that
-runs again publishes them again. Their root derives from the parent (`Deduplicator.lineage`) and is the same each time, which
+runs again publishes them again. Their root derives from the parent (`Deduplicator.lineages`) and is the same each time, which
 makes them copies of one generation: the first that is claimed is run.
 """
 
 from __future__ import annotations
 
 import re
-import uuid
+import secrets
 from collections import defaultdict
 from collections.abc import Sequence
 from hashlib import sha256
@@ -76,6 +76,17 @@ class CopyClaim(NamedTuple):
     def value(self) -> bytes:
         """Return the stored format."""
         return f"{self.generation}:{self.nonce}:{self.token}".encode("ascii")
+
+
+class Parent(NamedTuple):
+    """A delivery whose follow-ups are about to be published."""
+
+    message: Message
+    copy: str
+    follows: bool
+    """Whether it is a follow-up itself."""
+    is_repeat: bool
+    """Whether an earlier run may have published follow-ups."""
 
 
 def parse_copy_id(text: str) -> CopyId:
@@ -142,8 +153,11 @@ class Deduplicator:
         store = self._store
         if store is None:
             return [True] * len(pairs)
+        wanted = [(_key(store, message, copy), copy) for message, copy in _parse_pairs(pairs)]
+        # The common case: no claim is recorded.
+        added = store.add_many([(key, self._claim(copy).value()) for key, copy in wanted], _KEEP_S)
         with store.session() as kv:
-            return [self._try_claim(kv, _key(store, message, copy), copy) for message, copy in _parse_pairs(pairs)]
+            return [is_added or self._claim_again(kv, *one) for is_added, one in zip(added, wanted, strict=True)]
 
     def copies(self, pairs: Sequence[tuple[Message, str]]) -> list[str | None]:
         """Claim (message, copy id) pairs and return the id for a new copy of each.
@@ -157,32 +171,34 @@ class Deduplicator:
         with store.session() as kv:
             return [self._claim_for_copy(kv, _key(store, message, copy), copy) for message, copy in _parse_pairs(pairs)]
 
-    def lineage(self, message: Message, text: str, *, follows: bool, is_repeat: bool) -> str:
-        """Return what identifies a message as the parent of follow-ups, the same for all its runs; empty without a store.
+    def lineages(self, parents: Sequence[Parent]) -> list[str]:
+        """Return what identifies each parent of follow-ups, the same for all its runs; empty without a store.
 
         A message that `follows` from a task has a unique root. Any other may be sent again on purpose, or revived, and
         then its follow-ups must run again: so its first run stores a new token, which repeated runs read.
         """
         store = self._store
         if store is None:
-            return ""
-        copy = parse_copy_id(text)
-        key = _key(store, message, copy)
-        token = b""
-        if not follows:
-            token = _nonce().encode("ascii")
-            with store.session() as kv:
-                if not is_repeat:
-                    kv.set(f"{key}:lineage", token, _KEEP_S)
-                elif not kv.add_if_absent(f"{key}:lineage", token, _KEEP_S):
-                    token = kv.get_many([f"{key}:lineage"])[0] or token
-        return sha256(key.encode("utf-8", "surrogatepass") + token).hexdigest()[:_LINEAGE_CHARS]
+            return [""] * len(parents)
+        lineages: list[str] = []
+        new_tokens: list[tuple[str, bytes]] = []
+        for message, text, follows, is_repeat in parents:
+            key = _key(store, message, parse_copy_id(text))
+            token = b"" if follows else _nonce().encode("ascii")
+            if token and is_repeat:
+                with store.session() as kv:
+                    if not kv.add_if_absent(f"{key}:lineage", token, _KEEP_S):
+                        token = kv.get_many([f"{key}:lineage"])[0] or token
+            elif token:
+                new_tokens.append((f"{key}:lineage", token))
+            lineages.append(sha256(key.encode("utf-8", "surrogatepass") + token).hexdigest()[:_LINEAGE_CHARS])
+        if new_tokens:
+            store.set_many(new_tokens, _KEEP_S)
+        return lineages
 
-    def _try_claim(self, kv: AtomicKvStore, key: str, copy: CopyId) -> bool:
+    def _claim_again(self, kv: AtomicKvStore, key: str, copy: CopyId) -> bool:
+        """Claim a copy of a message that already has a claim, if the rules allow it."""
         claim = self._claim(copy)
-        # The common case: no claim is recorded.
-        if kv.add_if_absent(key, claim.value(), _KEEP_S):
-            return True
         for _ in range(_TRIES_MAX):
             value, recorded = _load_claim(kv, key)
             if not should_run(recorded, copy):
@@ -242,4 +258,4 @@ def _load_claim(kv: AtomicKvStore, key: str) -> tuple[bytes | None, CopyClaim | 
 
 
 def _nonce() -> str:
-    return uuid.uuid4().hex[:_NONCE_CHARS]
+    return secrets.token_hex(_NONCE_CHARS // 2)

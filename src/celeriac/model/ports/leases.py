@@ -90,10 +90,14 @@ class SupportsRedeliveryGuard(Protocol):
         """Wait until the server has received every acknowledgement, or the connection is lost. Never raises."""
         ...
 
-    def publish_follow_ups(self, receipt: Receipt, messages: Sequence[Message]) -> None:
-        """Publish the messages that follow from a delivery, marked so that those of a repeated run are recognised.
+    def publish_follow_ups(self, follow_ups: Sequence[tuple[Receipt, list[Message]]]) -> None:
+        """Publish the messages that follow from deliveries, marked so that those of a repeated run are recognised.
 
-        Publishes nothing if the receipt is stale. Raises as `Broker.publish`.
+        Publishes nothing for a stale receipt. Raises as `Broker.publish`.
+
+        Args:
+            follow_ups: Each delivery with its messages. The call empties the lists. If it raises, they keep what has to
+                be published again.
         """
         ...
 

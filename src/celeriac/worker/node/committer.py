@@ -119,8 +119,8 @@ class Committer:
         self.chords = PendingHeaderResults(store, report) if isinstance(store, BatchChordStore) else None
         self.claims = facts.claims_in_settle
         self.pushes = facts.lease == "connection"
-        self._published: dict[int, tuple[Settlement, Sequence[Message]]] = {}
-        """By `id()`, uncommitted settlements with published follow-ups, and those that a retry has yet to publish."""
+        self._published: dict[int, tuple[Settlement, list[Message]]] = {}
+        """By `id()`, uncommitted settlements with follow-ups, and those of them that have yet to be published."""
 
     def commit(self, settlements: Sequence[Settlement], claim: Claim | None) -> Commit:
         """Commit the settlements, then delete the keys that they no longer need, and failures that no longer fit.
@@ -186,18 +186,8 @@ class Committer:
                 if one.receipt in lost:
                     self._published.pop(id(one), None)
             settlements = [one for one in settlements if one.receipt not in lost]
-        for settlement in () if self._sends_with_ack else settlements:
-            if messages := self._unpublished(settlement):
-                try:
-                    if self._deduplicating is None or settlement.receipt is None:
-                        self._broker.publish(messages)
-                    else:
-                        self._deduplicating.publish_follow_ups(settlement.receipt, messages)
-                except BrokerRejected as exc:
-                    if exc.refused is not None:
-                        self._published[id(settlement)] = settlement, [messages[at] for at in exc.refused]
-                    raise
-                self._published[id(settlement)] = settlement, ()
+        if not self._sends_with_ack:
+            self._publish_follow_ups(settlements)
         self._write([record for settlement in settlements for record in settlement.records])
         if self._sends_with_ack:
             bare = [
@@ -211,6 +201,28 @@ class Committer:
         for settlement in settlements:
             self._published.pop(id(settlement), None)
         return SettleResult((*lost, *settled.stale), settled.deliveries) if lost else settled
+
+    def _publish_follow_ups(self, settlements: Sequence[Settlement]) -> None:
+        """Publish the follow-ups that no earlier attempt has published, and keep track of those that an error leaves."""
+        guarded: list[tuple[Receipt, list[Message]]] = []
+        for one in settlements:
+            if not one.follow_ups:
+                continue
+            _, messages = self._published.setdefault(id(one), (one, list(one.follow_ups)))
+            if not messages:
+                continue
+            if self._deduplicating is not None and one.receipt is not None:
+                guarded.append((one.receipt, messages))
+                continue
+            try:
+                self._broker.publish(tuple(messages))
+            except BrokerRejected as exc:
+                if exc.refused is not None:
+                    messages[:] = [messages[at] for at in exc.refused]
+                raise
+            messages.clear()
+        if guarded and self._deduplicating is not None:
+            self._deduplicating.publish_follow_ups(guarded)
 
     def _write(self, records: Sequence[Record]) -> None:
         if records and self._backend is not None:

@@ -58,6 +58,8 @@ class Nacked(StoreUnavailable):
     """The messages at the positions `nacked` were refused by their queues."""
 
     nacked: Sequence[int] = ()
+    unsent: Sequence[int] = ()
+    """The positions of those, and of the messages that were routed to no queue. The rest of the call was stored."""
 
 
 class _Batch:
@@ -354,7 +356,7 @@ def _nacked_error(peer: str, batch: _Batch) -> StoreUnavailable:
         f"{peer} did not accept {len(batch.nacked)} of {len(batch.items)} messages ({destination}): the queue is full "
         "(max-length with reject-publish), or the node that hosts it is unavailable; try again later"
     )
-    made.nacked = tuple(batch.nacked)
+    made.nacked, made.unsent = tuple(batch.nacked), (*batch.nacked, *batch.returned)
     made.maybe_sent = made.maybe_done = len(batch.nacked) + len(batch.returned) < len(batch.items)
     return made
 

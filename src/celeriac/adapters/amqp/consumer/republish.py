@@ -13,11 +13,11 @@ from itertools import repeat
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Outgoing, Unroutable
+from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Nacked, Outgoing, Unroutable
 from celeriac.adapters.amqp.consumer.dispatch import EARLY_S, front_queue_name
 from celeriac.adapters.amqp.consumer.unacked import UnackedDelivery
 from celeriac.adapters.amqp.dead_letters import DeadLetterInfo, DeadLetterQueues, dead_copy
-from celeriac.adapters.amqp.dedupe import Deduplicator, follow_copies
+from celeriac.adapters.amqp.dedupe import Deduplicator, Parent, follow_copies
 from celeriac.adapters.amqp.header_limit import fit_headers
 from celeriac.adapters.amqp.messages.marks import DeliveryMarks
 from celeriac.adapters.amqp.messages.tasks import amqp_priority, copy_properties, encode_message
@@ -68,7 +68,7 @@ class Republisher:
         self._dead = dead
         self._dead_keep_s = dead_keep_s
 
-    def publish(self, messages: Sequence[Message], marks: Sequence[DeliveryMarks] | None = None) -> None:
+    def publish(self, messages: Sequence[Message], marks: Sequence[DeliveryMarks | None] = ()) -> None:
         """Publish new messages, each with its `marks` if given.
 
         Raises:
@@ -86,21 +86,45 @@ class Republisher:
         items = list(map(_encode_outgoing, messages, routes, marks or repeat(None)))
         self._send(items, messages, now)
 
-    def follow_up_marks(self, parent: UnackedDelivery, messages: Sequence[Message]) -> list[DeliveryMarks] | None:
-        """Return the marks of a delivery's follow-up messages, or None if they need none.
+    def publish_follow_ups(self, parents: Sequence[tuple[UnackedDelivery, list[Message]]]) -> None:
+        """Publish the follow-ups of deliveries together, and remove from each list what need not be published again.
+
+        Raises as `publish`.
+        """
+        marks = self._follow_up_marks(parents)
+        try:
+            self.publish([message for _, messages in parents for message in messages], marks)
+        except (Unroutable, Nacked) as exc:
+            unsent, first = set(exc.unsent), 0
+            for _, messages in parents:
+                left = [message for at, message in enumerate(messages, first) if at in unsent]
+                first += len(messages)
+                # After a nack, all follow-ups of the parent are repeated, because their copy ids depend on each other.
+                if not left or isinstance(exc, Unroutable):
+                    messages[:] = left
+            raise
+        for _, messages in parents:
+            messages.clear()
+
+    def _follow_up_marks(self, parents: Sequence[tuple[UnackedDelivery, list[Message]]]) -> list[DeliveryMarks | None]:
+        """Return the marks of each follow-up, or None for one that needs none.
 
         With a state store, every run of the parent gives them the same copy ids, and only one message per id is run.
         Without one, messages that may have been published before are marked as possible repeats. Raises
         StoreUnavailable.
         """
-        is_repeat = parent.lineage is not None or _may_have_published(parent.history)
-        if parent.lineage is None:
-            parent.lineage = self._deduplicator.lineage(
-                *parent.identity, follows=parent.marks.follows, is_repeat=is_repeat
-            )
-        if parent.lineage:
-            return [DeliveryMarks(copy=copy, follows=True) for copy in follow_copies(parent.lineage, messages)]
-        return [DeliveryMarks(history=after(0, Cause.SENT_TWICE))] * len(messages) if is_repeat else None
+        repeats = [held.lineage is not None or _may_have_published(held.history) for held, _ in parents]
+        new = [(held, is_repeat) for (held, _), is_repeat in zip(parents, repeats, strict=True) if held.lineage is None]
+        asked = [Parent(*held.identity, held.marks.follows, is_repeat) for held, is_repeat in new]
+        for (held, _), lineage in zip(new, self._deduplicator.lineages(asked), strict=True):
+            held.lineage = lineage
+        marks: list[DeliveryMarks | None] = []
+        for (held, messages), is_repeat in zip(parents, repeats, strict=True):
+            if held.lineage:
+                marks += [DeliveryMarks(copy=copy, follows=True) for copy in follow_copies(held.lineage, messages)]
+            else:
+                marks += [DeliveryMarks(history=after(0, Cause.SENT_TWICE)) if is_repeat else None] * len(messages)
+        return marks
 
     def _send(self, items: Sequence[Outgoing], messages: Sequence[Message], now: float) -> None:
         """Publish `items`. Redeclare the queues of unroutable ones and retry those once."""
@@ -120,6 +144,9 @@ class Republisher:
                 positions = [exc.unsent[at] for at in second.unsent]
                 raise Unroutable(str(second), second.code, second.reason, positions) from exc
             except StoreUnavailable as second:
+                if isinstance(second, Nacked):
+                    second.nacked = [exc.unsent[at] for at in second.nacked]
+                    second.unsent = [exc.unsent[at] for at in second.unsent]
                 # The rest of the batch is already stored.
                 second.maybe_sent = second.maybe_sent or len(again) < len(items)
                 raise

@@ -1,0 +1,199 @@
+"""The follow-ups of one commit share a publish on RabbitMQ, and a fault neither loses nor doubles any of them."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from celeriac.adapters.memory.backend import MemoryBackend
+from celeriac.adapters.redis.backend import RedisBackend
+from celeriac.adapters.sqlite.backend import SqliteBackend
+from celeriac.model.entities import Entities, Exchange, Queue
+from celeriac.model.errors import BackendUnavailable, BrokerUnavailable
+from celeriac.model.message import Ack, Message, Settlement
+from celeriac.worker.node.committer import Committer
+from support.waiting import eventually
+
+PARENTS = 6
+CHILDREN = [f"child-{number}" for number in range(PARENTS)]
+WAIT_S = 20.0
+
+
+def message(name, queue, **fields):
+    return Message(name, "t", queue, b"{}", b"[]", **fields)
+
+
+def committer_of(broker):
+    return Committer(broker, None, lambda action, text, **_: None)
+
+
+def take(broker, queue, is_enough):
+    taken = []
+
+    def has_enough():
+        taken.extend(broker.take([queue], 100, 0.1))
+        return is_enough([each.message.id for each in taken])
+
+    eventually(has_enough, WAIT_S)
+    return taken
+
+
+def finish_parents(broker, *, send=True, more=()):
+    """Return a settlement for each parent, with one follow-up. The third also has those in `more`."""
+    if send:
+        broker.publish([message(str(number), "q") for number in range(PARENTS)])
+    return [
+        Settlement(
+            each.receipt,
+            Ack(),
+            follow_ups=(message(f"child-{each.message.id}", "next"), *(more if each.message.id == "2" else ())),
+        )
+        for each in take(broker, "q", lambda ids: len(ids) == PARENTS)
+    ]
+
+
+def runs(broker):
+    """Count the follow-ups that a worker would run."""
+    broker.publish([message("last", "next")])
+    # Follow-ups wait for their claims, so the last message may overtake them.
+    taken = take(broker, "next", lambda ids: "last" in ids)
+    while more := broker.take(["next"], 100, 0.0):
+        taken += more
+    return Counter(each.message.id for each in taken if each.message.id != "last")
+
+
+def stored(vhost):
+    """Count the follow-ups on the server, duplicates included."""
+    return Counter(each.properties["correlation_id"] for each in vhost.look("next"))
+
+
+def record_publishes(broker, monkeypatch):
+    sizes, publish = [], broker.publisher.publish
+    monkeypatch.setattr(broker.publisher, "publish", lambda items: (sizes.append(len(items)), publish(items)))
+    return sizes
+
+
+@pytest.fixture(params=["redis", "sqlite", "memory"])
+def make_state(request, tmp_path):
+    """Open the same state store again. The one in memory has no batch methods."""
+    if request.param == "redis":
+        url = request.getfixturevalue("redis_url")
+        return lambda: RedisBackend(url, {})
+    if request.param == "sqlite":
+        return lambda: SqliteBackend(f"sqlite:///{tmp_path}/state.db", {})
+    return lambda: MemoryBackend(f"memory://{tmp_path.name}", {})
+
+
+@pytest.fixture
+def state(tmp_path):
+    return SqliteBackend(f"sqlite:///{tmp_path}/state.db", {})
+
+
+def test_a_batch_is_one_publish_and_its_follow_ups_run_once_if_the_parents_run_again(
+    rabbit_vhost, make_state, open_broker, monkeypatch
+):
+    first = open_broker(rabbit_vhost.url(), state=make_state())
+    settlements = finish_parents(first)
+    sizes = record_publishes(first, monkeypatch)
+    first.publish_follow_ups([(one.receipt, list(one.follow_ups)) for one in settlements])
+    assert sizes == [PARENTS]
+    first.close()
+
+    second = open_broker(rabbit_vhost.url(), state=make_state())
+    committer_of(second).commit(finish_parents(second, send=False), None)
+    assert stored(rabbit_vhost) == Counter(CHILDREN * 2)
+    assert runs(second) == Counter(CHILDREN)
+
+
+def test_parents_that_are_sent_again_on_purpose_have_their_follow_ups_run_again(rabbit_url, make_state, open_broker):
+    for _ in range(2):
+        broker = open_broker(rabbit_url, state=make_state())
+        committer_of(broker).commit(finish_parents(broker), None)
+        broker.close()
+    assert runs(open_broker(rabbit_url, state=make_state())) == Counter(CHILDREN * 2)
+
+
+@pytest.mark.parametrize("has_store", [True, False])
+def test_a_lost_confirm_doubles_no_follow_up_with_a_state_store_and_those_of_one_parent_without(
+    rabbit_vhost, state, open_broker, monkeypatch, has_store
+):
+    broker = open_broker(rabbit_vhost.url(), state=state if has_store else None)
+    settlements, committer, publish = finish_parents(broker), committer_of(broker), broker.publisher.publish
+
+    def lose_confirm(items):
+        publish(items)
+        raise BrokerUnavailable("the connection was lost")
+
+    with monkeypatch.context() as patch, pytest.raises(BrokerUnavailable):
+        patch.setattr(broker.publisher, "publish", lose_confirm)
+        committer.commit(settlements, None)
+    assert not committer.commit(settlements, None).settled.stale
+    assert runs(broker) == Counter(CHILDREN if has_store else [*CHILDREN, "child-0"])
+
+
+def test_a_full_queue_does_not_make_other_parents_publish_again(rabbit_vhost, state, open_broker):
+    rabbit_vhost.declare("full", x_max_length=1, x_overflow="reject-publish")
+    broker = open_broker(rabbit_vhost.url(), state=state)
+    broker.publish([message("filler", "full")])
+    settlements, committer = finish_parents(broker, more=[message("late", "full")]), committer_of(broker)
+    for _ in range(2):
+        with pytest.raises(BrokerUnavailable, match="full"):
+            committer.commit(settlements, None)
+    assert len(broker.held("q")) == PARENTS
+    rabbit_vhost.take("full")
+    committer.commit(settlements, None)
+    assert not broker.held("q")
+    assert [each.properties["correlation_id"] for each in rabbit_vhost.take("full")] == ["late"]
+    assert stored(rabbit_vhost) == Counter([*CHILDREN, "child-2", "child-2"])
+    assert runs(broker) == Counter(CHILDREN)
+
+
+def test_a_full_queue_that_is_found_while_a_deleted_one_is_declared_again_loses_nothing(
+    rabbit_vhost, state, open_broker
+):
+    full = Queue("full", queue_arguments={"x-max-length": 0, "x-overflow": "reject-publish"})
+    broker = open_broker(rabbit_vhost.url(), state=state, entities=Entities((full,)))
+    settlements = finish_parents(broker, more=[message("late", "full")])
+    broker.publish_topology.declare_for_publishing(["full"])
+    rabbit_vhost.delete("full")
+    follow_ups = [(one.receipt, list(one.follow_ups)) for one in settlements]
+    with pytest.raises(BrokerUnavailable, match="full"):
+        broker.publish_follow_ups(follow_ups)
+    assert [each.id for _, left in follow_ups for each in left] == ["child-2", "late"]
+
+
+@pytest.mark.parametrize("fault", ["no binding", "closed channel", "invalid priority"])
+def test_a_refused_follow_up_fails_only_its_own_parent(rabbit_vhost, state, open_broker, fault):
+    bound = Queue("bound", Exchange("shop", "topic"), routing_key="bound", max_priority=5)
+    broker = open_broker(rabbit_vhost.url(), state=state, entities=Entities((bound,)))
+    refused = {
+        "no binding": message("refused", "bound", exchange="shop", routing_key="other"),
+        "closed channel": message("refused", "bound", properties=b'{"user_id":"another"}'),
+        "invalid priority": message("refused", "bound", priority=200),
+    }[fault]
+    assert not committer_of(broker).commit(finish_parents(broker, more=[refused]), None).left
+    assert [letter.message.id for letter in broker.dead("q", 10)] == ["2"]
+    assert not broker.held("q")
+    if fault == "closed channel":
+        # The server does not say which messages it had stored, and the refused parent's are sent again without marks.
+        assert runs(broker) | Counter(["child-2"] * 2) == Counter([*CHILDREN, "child-2"])
+    else:
+        assert stored(rabbit_vhost) == Counter(CHILDREN)
+
+
+def test_nothing_is_published_until_the_state_store_has_the_batch(rabbit_vhost, state, open_broker, monkeypatch):
+    rabbit_vhost.declare("next")
+    broker = open_broker(rabbit_vhost.url(), state=state)
+    settlements, committer, set_many = finish_parents(broker), committer_of(broker), state.set_many
+
+    def write_half(entries, ttl_s):
+        set_many(entries[: PARENTS // 2], ttl_s)
+        raise BackendUnavailable("the connection was lost")
+
+    with monkeypatch.context() as patch, pytest.raises(BrokerUnavailable):
+        patch.setattr(state, "set_many", write_half)
+        committer.commit(settlements, None)
+    assert not stored(rabbit_vhost)
+    committer.commit(settlements, None)
+    assert runs(broker) == Counter(CHILDREN)
