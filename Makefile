@@ -59,7 +59,7 @@ setup: $(STAMP) ## make .venv and install the project with its tools
 
 FOLDER ?=
 .PHONY: demo
-demo: $(STAMP) ## a real job: digest, count and name the language of every file below FOLDER (default: Python's own)
+demo: $(STAMP) ## a real job: digest, count, classify and parse the files below FOLDER (default: Python's own)
 	$(PY) examples/demo.py $(if $(FOLDER),'$(FOLDER)')
 
 .PHONY: console

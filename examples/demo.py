@@ -1,7 +1,8 @@
 """A real job on real files: `make demo`, or `python examples/demo.py [FOLDER]`.
 
 For every file below a folder (Python's standard library unless you name another) a task computes digest, line and
-word counts and language; all of them are one group. While two or more worker processes are at it, one of them is killed with SIGKILL. The
+word counts and language, and parses Python source to count its functions. The files are sent in chunks, because most
+are too small for a message of their own. While two or more worker processes are at it, one is killed with SIGKILL. The
 summary is checked against a plain sequential run: nothing lost, nothing counted twice. Exit code 0 says so.
 """
 
@@ -9,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import hashlib
+import math
 import os
 import signal
 import stat
@@ -33,7 +35,7 @@ HERE = Path(__file__).resolve().parent
 KILL_AT = 0.3
 """The child is killed when this share of the files is done."""
 LANGUAGES_SHOWN = 12
-PROGRESS_STEP = 20
+FILES_PER_CHUNK = 20
 STOP_S = 20.0
 """How long the worker may take to stop before it is killed: its own grace is shorter."""
 ASK_S = 20.0
@@ -55,8 +57,8 @@ class Run:
 
     answers: list[Answer] = field(default_factory=list)
     ends: int = 0
-    """So many runs have come to their end, as the worker counts them. One too many cannot hide one that is missing: each file
-    has its own answer."""
+    """So many chunks have come to their end, as the worker counts them. One too many cannot hide one that is missing: each
+    file has its own answer."""
     seconds: float = 0.0
     killed: int | None = None
 
@@ -113,41 +115,34 @@ def stop_worker(worker: subprocess.Popen[bytes]) -> None:
         worker.wait(timeout=STOP_S)
 
 
-def answer_of(result: Any, worker: subprocess.Popen[bytes], ends_at: float) -> Answer:
-    """Wait for one result, as long as the worker lives and time is left."""
+def answers_of(result: Any, worker: subprocess.Popen[bytes], ends_at: float) -> list[Answer]:
+    """Wait for the result of one chunk, as long as the worker lives and time is left."""
     while True:
         try:
-            answer: Answer = result.get(timeout=1.0)
+            answers: list[Answer] = result.get(timeout=1.0)
         except result.TimeoutError:
             if worker.poll() is not None:
                 raise DemoError(f"the worker ended with exit code {worker.returncode}") from None
             if time.monotonic() > ends_at:
                 raise DemoError("the workers did not finish in time") from None
         else:
-            return answer
+            return answers
 
 
 def run_with_workers(paths: Sequence[str], worker: subprocess.Popen[bytes], ends_at: float) -> Run:
-    """Send one group with a task per file, and collect the answers; kill a worker process on the way."""
+    """Send the files in chunks, and collect the answers; kill a worker process on the way."""
     from survey import survey
-
-    from celeriac import group
 
     run = Run()
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
     began = time.monotonic()
     with Progress(*columns, console=console, refresh_per_second=5) as progress:
         bar = progress.add_task("surveying", total=len(paths))
-        results = group(survey.s(path) for path in paths).delay()
-        for path, result in zip(paths, results, strict=True):
-            answer = answer_of(result, worker, ends_at)
-            if answer["path"] != path:
-                raise DemoError(f"asked about {path}, answered about {answer['path']}")
-            run.answers.append(answer)
-            if len(run.answers) % PROGRESS_STEP == 0 or len(run.answers) == len(paths):
-                progress.update(bar, completed=len(run.answers))
+        for result in survey.chunks(zip(paths), FILES_PER_CHUNK).delay():
+            run.answers += answers_of(result, worker, ends_at)
+            progress.update(bar, completed=len(run.answers))
             if run.killed is None and len(run.answers) >= KILL_AT * len(paths):
-                run.killed = kill(answer["pid"], worker)
+                run.killed = kill(run.answers[-1]["pid"], worker)
                 progress.update(bar, description=f"process {run.killed} killed; surveying")
     run.seconds = time.monotonic() - began
     run.ends = count_ends()
@@ -155,13 +150,13 @@ def run_with_workers(paths: Sequence[str], worker: subprocess.Popen[bytes], ends
 
 
 def count_ends() -> int:
-    """How many surveys have come to their end, as the worker counts them: one for each file, if none was counted twice."""
-    from survey import app, survey
+    """How many chunks have come to their end, as the worker counts them."""
+    from survey import app
 
     nodes = app.control.inspect(timeout=ASK_S).stats()
     if not nodes:
         raise DemoError("the worker does not say what it has done")
-    return sum(stats["total"].get(survey.name, 0) for stats in nodes.values())
+    return sum(stats["total"].get("celery.starmap", 0) for stats in nodes.values())
 
 
 def kill(pid: int, worker: subprocess.Popen[bytes]) -> int:
@@ -176,7 +171,15 @@ def digest_of(surveys: Sequence[Survey]) -> str:
     """One digest over everything that was found out, in the order of the files."""
     digest = hashlib.sha256()
     for one in surveys:
-        values = (one["path"], one["sha256"], one["bytes"], one["lines"], one["words"], one["language"])
+        values = (
+            one["path"],
+            one["sha256"],
+            one["bytes"],
+            one["lines"],
+            one["words"],
+            one["functions"],
+            one["language"],
+        )
         digest.update(repr(values).encode())
     return digest.hexdigest()
 
@@ -185,16 +188,16 @@ def table_of(surveys: Sequence[Survey]) -> Table:
     """Totals by language, the largest first."""
     totals: dict[str, list[int]] = {}
     for one in surveys:
-        row = totals.setdefault(one["language"], [0, 0, 0, 0])
-        for place, value in enumerate((1, one["lines"], one["words"], one["bytes"])):
+        row = totals.setdefault(one["language"], [0] * 5)
+        for place, value in enumerate((1, one["lines"], one["words"], one["functions"], one["bytes"])):
             row[place] += value
     rows = sorted(totals.items(), key=lambda item: (-item[1][0], item[0]))
     shown, rest = rows[:LANGUAGES_SHOWN], rows[LANGUAGES_SHOWN:]
     if rest:
-        shown.append((f"{len(rest)} others", [sum(row[place] for _, row in rest) for place in range(4)]))
+        shown.append((f"{len(rest)} others", [sum(row[place] for _, row in rest) for place in range(5)]))
     table = Table(show_footer=True)
     table.add_column("language", footer="all")
-    for place, title in enumerate(("files", "lines", "words", "bytes")):
+    for place, title in enumerate(("files", "lines", "words", "functions", "bytes")):
         footer = f"{sum(row[place] for _, row in rows):,}"
         table.add_column(title, footer=footer, justify="right")
     for language, row in shown:
@@ -210,15 +213,16 @@ def report(paths: Sequence[str], run: Run) -> bool:
     plain = [survey_file(path) for path in paths]
     plain_s = time.monotonic() - began
     same = digest_of(run.answers) == digest_of(plain)
+    chunks = math.ceil(len(paths) / FILES_PER_CHUNK)
     processes = len({answer["pid"] for answer in run.answers})
     console.print(table_of(run.answers))
     console.print(f"{len(paths):,} files in {run.seconds:.2f} s: [bold]{len(paths) / run.seconds:,.0f} files/s[/bold]")
     console.print(f"{processes} processes took part; process {run.killed} was killed with SIGKILL on the way")
     console.print(f"a plain loop in one process took {plain_s:.2f} s")
-    console.print(f"lost: {max(0, len(paths) - run.ends)}, counted twice: {max(0, run.ends - len(paths))}")
+    console.print(f"{chunks:,} chunks; lost: {max(0, chunks - run.ends)}, counted twice: {max(0, run.ends - chunks)}")
     verdict = "[green]equal[/green]" if same else "[red]DIFFERENT[/red]"
     console.print(f"compared with the plain loop, file by file: {verdict} (sha256 {digest_of(plain)[:16]}...)")
-    return same and run.ends == len(paths)
+    return same and run.ends == chunks
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -6,8 +6,10 @@ of the very same code.
 
 from __future__ import annotations
 
+import ast
 import hashlib
 import os
+import warnings
 from pathlib import Path
 from typing import TypedDict
 
@@ -16,7 +18,7 @@ from celeriac import Celeriac
 app = Celeriac("survey", broker=os.environ.get("SURVEY_STORE", "sqlite:///survey.db"))
 
 CHUNK_BYTES = 1 << 20
-"""Files are read in pieces, so that a large one costs no memory."""
+"""Files are read in pieces, so that a large one costs no memory. Only a file of one piece is parsed."""
 
 BY_SUFFIX = {
     ".py": "Python",
@@ -105,6 +107,7 @@ class Survey(TypedDict):
     bytes: int
     lines: int
     words: int
+    functions: int
     language: str
 
 
@@ -131,8 +134,19 @@ def language_of(path: str, head: bytes) -> str:
     return "Binary" if b"\0" in head else "Text"
 
 
+def functions_in(source: bytes) -> int:
+    """Parse Python source and count its functions and methods. Invalid source has none."""
+    try:
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # they are about the surveyed file
+            tree = ast.parse(source)
+    except (SyntaxError, ValueError, RecursionError, MemoryError):
+        return 0
+    return sum(isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef)) for node in ast.walk(tree))
+
+
 def survey_file(path: str) -> Survey:
-    """Read a file once: digest, line and word counts, language. One that cannot be read is reported as such."""
+    """Read a file once: digest, counts and language. One that cannot be read is reported as such."""
     digest = hashlib.sha256()
     size = lines = words = 0
     head = b""
@@ -141,7 +155,7 @@ def survey_file(path: str) -> Survey:
         with Path(path).open("rb", buffering=0) as file:
             while chunk := file.read(CHUNK_BYTES):
                 if size == 0:
-                    head = chunk[:512]
+                    head = chunk
                 digest.update(chunk)
                 size += len(chunk)
                 lines += chunk.count(b"\n")
@@ -149,14 +163,17 @@ def survey_file(path: str) -> Survey:
                 words += len(chunk.split()) - (in_word and not chunk[:1].isspace())
                 in_word = not chunk[-1:].isspace()
     except OSError as exc:
-        return Survey(path=path, sha256="", bytes=0, lines=0, words=0, language=f"Unreadable ({exc.strerror})")
+        language = f"Unreadable ({exc.strerror})"
+        return Survey(path=path, sha256="", bytes=0, lines=0, words=0, functions=0, language=language)
+    language = language_of(path, head[:512])
     return Survey(
         path=path,
         sha256=digest.hexdigest(),
         bytes=size,
         lines=lines,
         words=words,
-        language=language_of(path, head),
+        functions=functions_in(head) if language == "Python" and size == len(head) else 0,
+        language=language,
     )
 
 

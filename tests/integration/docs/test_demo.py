@@ -50,7 +50,9 @@ sys.path.insert(0, {folder!r})
 import demo, survey
 answer = survey.Answer(pid=1, **survey.survey_file({file!r}))
 assert demo.report([{file!r}], demo.Run(answers=[answer], seconds=1.0, killed=1, ends=1))
-assert not demo.report([{file!r}], demo.Run(answers=[answer | {{"lines": 2}}], seconds=1.0, killed=1, ends=1))
+assert answer["functions"] == 2
+for wrong in ({{"lines": 3}}, {{"functions": 3}}, {{"path": "other"}}):
+    assert not demo.report([{file!r}], demo.Run(answers=[answer | wrong], seconds=1.0, killed=1, ends=1))
 assert not demo.report([{file!r}], demo.Run(answers=[answer], seconds=1.0, killed=1, ends=2))
 assert not demo.report([{file!r}], demo.Run(answers=[answer], seconds=1.0, killed=1, ends=0))
 assert not demo.report([{file!r}], demo.Run(answers=[], seconds=1.0))
@@ -59,7 +61,7 @@ assert not demo.report([{file!r}], demo.Run(answers=[], seconds=1.0))
 
 def test_a_difference_from_the_plain_loop_is_noticed(tmp_path: Path):
     file = tmp_path / "a.py"
-    file.write_text("one\n")
+    file.write_text("def one():\n    async def two(): ...\n")
     # In a process of its own: importing the demo's tasks makes their app the current one.
     code = CHECK.format(folder=str(DEMO.parent), file=str(file))
     environment = {**os.environ, "PYTHONPATH": str(ROOT / "src")}
