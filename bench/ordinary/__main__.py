@@ -20,7 +20,16 @@ from bench.rabbit_server import RabbitServer, rabbit_server
 from bench.redis_server import ROOT, BenchError
 from bench.systems import peer_versions, peers_python
 
-COUNTS = {"order": 3000, "chain": 1500, "large": 150, "empty": 8000, "chord": 1500, "trip": 400}
+COUNTS = {
+    "order": 3000,
+    "chain": 1500,
+    "large": 150,
+    "nested": 150,
+    "rows": 150,
+    "empty": 8000,
+    "chord": 1500,
+    "trip": 400,
+}
 """The units of each workload per round."""
 _PEER_SHARE = 0.15
 """The other systems are slower, so they get this share of the units, except in the chord."""

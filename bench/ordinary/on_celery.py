@@ -7,7 +7,7 @@ from typing import Any
 
 from celery import Celery, chain, chord
 
-from bench.ordinary.work import DOCUMENT, HEADERS, ORDER, STORE, Counter, receipt_for
+from bench.ordinary.work import DOCUMENT, HEADERS, ORDER, ROWS, STORE, Counter, article, receipt_for
 
 app = Celery("ordinary", broker=STORE, backend=os.environ.get("BENCH_RESULTS", STORE))
 app.conf.task_routes = {"order": {"queue": "orders"}}
@@ -50,6 +50,8 @@ CALLS = {
     "order": lambda: order.apply_async((ORDER,), expires=3600, headers=HEADERS),
     "chain": lambda: chain(add.s(1, 2), add.s(3), add.s(4)).apply_async(),
     "large": lambda: length.delay(DOCUMENT),
+    "nested": lambda: length.delay(article()),
+    "rows": lambda: length.delay(ROWS),
     "empty": empty.delay,
     "chord": lambda parts: chord(add.s(n, 1) for n in range(parts))(length.s()).get(timeout=300),
     "trip": lambda: empty.delay().get(timeout=30),

@@ -19,8 +19,17 @@ ORDER: dict[str, Any] = {
     "lines": [{"sku": f"SKU-{n:05}", "quantity": n % 3 + 1, "price": Decimal("19.99") + n} for n in range(12)],
 }
 DOCUMENT = ('<p class="line">The quick brown fox jumps over the lazy dog, 0123456789.</p>\n' * 4000)[: 256 * 1024]
+ROWS = [
+    {"id": n, "name": f"Zoë Müller {n}", "city": "Kraków", "score": n / 8, "paid": n % 2 == 0 or None}
+    for n in range(3200)
+]
 HEADERS = {"tenant": "acme", "trace_id": "4bf92f3577b34da6a3ce929d0e0e4736"}
 _SLOTS = 509
+
+
+def article() -> dict[str, Any]:
+    """Return 256 KB of non-ASCII text inside a mapping. The text is new each time, because a string caches its UTF-8."""
+    return {"id": 7, "page": {"title": "Café", "html": DOCUMENT + "é"}}
 
 
 def receipt_for(order: dict[str, Any]) -> dict[str, Any]:

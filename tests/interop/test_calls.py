@@ -38,6 +38,10 @@ def test_values_of_types_that_json_does_not_have_arrive_as_these_types(client: C
     assert seen["same"], seen["back"]
 
 
+def test_large_arguments_arrive_with_the_same_values(client: Client) -> None:
+    assert client.play("large_values") == []
+
+
 def test_a_task_retries_until_it_is_done(client: Client) -> None:
     assert client.call("flaky", 3) == 3
 

@@ -37,7 +37,7 @@ from celeriac.wire.plans import MARK
 from celeriac.wire.saferepr import saferepr
 from celeriac.wire.serialization.compression import compress, decompress
 from celeriac.wire.serialization.encryption import ENCRYPTED
-from celeriac.wire.serialization.json import LONG_TEXT_CHARS, TYPE_MARK, decode, encode_text
+from celeriac.wire.serialization.json import TYPE_MARK, decode, encode_bytes, encode_text
 from celeriac.wire.serialization.serializers import ACCEPT_DEFAULT, JSON, by_content_type, load_body, serializer_named
 from celeriac.wire.serialization.signed_headers import SIGNED_HEADERS_KEY, check_signed_headers, encode_signed_headers
 from celeriac.wire.serialization.signing import SIGNED, SignedSerializer
@@ -203,17 +203,15 @@ def _encode_json_body(call: Call) -> bytes:
         end = NO_LINKS if call.chord is None else _chord_links(call)
         if end is not None and not args and not kwargs:
             return b"[[], {}" + end
-    has_long_text, has_only_ints = False, not kwargs
-    for argument in (*args, *kwargs.values()) if kwargs else args:
-        if type(argument) is not int or argument.bit_length() > 64:
-            has_only_ints = False
-            if type(argument) is str and len(argument) >= LONG_TEXT_CHARS:
-                has_long_text = True
     if end is None:
-        return encode_text((args, kwargs, links_of(call)), has_long_text).encode("ascii")
-    if has_only_ints:  # such as ids, which Python prints as JSON does
-        return b"[%r, {}%b" % (list(args), end)
-    return encode_text((args, kwargs), has_long_text)[:-1].encode("ascii") + end
+        return encode_bytes((args, kwargs, links_of(call)))
+    if not kwargs:
+        for argument in args:
+            if type(argument) is not int or argument.bit_length() > 64:
+                break
+        else:  # only integers, such as ids, which Python prints as JSON does
+            return b"[%r, {}%b" % (list(args), end)
+    return b"".join((memoryview(encode_bytes((args, kwargs)))[:-1], end))
 
 
 def _encode_body(call: Call, serializer: Serializer) -> bytes:

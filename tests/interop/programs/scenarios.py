@@ -137,6 +137,16 @@ def typed_values(side):
     return {"there": there, "same": back == values, "back": [repr(value) for value in back]}
 
 
+def large_values(side):
+    """The large values that do not come back from a worker as they do from JSON with Celery's typed values."""
+    text, rows = "Ünïcødé 🥕\n" * 3000, [{"name": f"Zoë {n}", "score": n / 7, "id": 2**70 + n} for n in range(500)]
+    odd = [dt.date(2026, 2, 3), decimal.Decimal("12.340"), uuid.UUID(int=1), b"\xff", float("nan"), float("-inf")]
+    cases = [({"a": [text]},) * 2, (rows, rows), ([text, odd],) * 2, ([rows, odd],) * 2, ([text, "\ud800"],) * 2]
+    cases.append(([text, {1: 1e16, None: 2}], [text, {"1": 1e16, "null": 2}]))
+    back = [_task(side, "same").delay(sent).get(timeout=WITHIN_S) for sent, _ in cases]
+    return [index for index, (_, expected) in enumerate(cases) if repr(back[index]) != repr(expected)]
+
+
 def eta(side, seconds):
     """How much later than asked for it ran."""
     due = time.time() + seconds

@@ -14,14 +14,15 @@ from celeriac.model.call import Call
 from celeriac.model.errors import EncodeError
 from celeriac.wire.envelope import decode_envelope, encode_envelope
 from celeriac.wire.protocol2 import NO_LINKS, decode_head, decode_request, encode_call
-from celeriac.wire.serialization.json import LONG_TEXT_CHARS, decode, encode_text
+from celeriac.wire.serialization.json import LARGE_BYTES, decode, encode_text
 
 
 @pytest.mark.parametrize("part", ["".join(map(chr, range(127))), "\x7f", "é", "\ud800"], ids=ascii)
-def test_long_text_is_encoded_as_by_the_standard_library(part):
-    args, kwargs = ("a" * LONG_TEXT_CHARS + part, part), {"key": [part]}
+def test_long_text_is_read_as_that_of_the_standard_library(part):
+    args, kwargs = ("a" * LARGE_BYTES + part, part), {"key": [part]}
     body = encode_call(Call(id="1", task="t", queue="q", args=args, kwargs=kwargs)).body
-    assert body == json.dumps((args, kwargs))[:-1].encode() + NO_LINKS
+    assert body.endswith(NO_LINKS)
+    assert json.loads(body) == json.loads(json.dumps((args, kwargs))[:-1].encode() + NO_LINKS)
 
 
 def test_a_mapping_that_looks_like_a_typed_value_is_refused_beside_real_ones():

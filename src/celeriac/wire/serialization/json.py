@@ -10,11 +10,13 @@ import base64
 import json
 import os
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from datetime import date, datetime, time
 from decimal import Decimal
 from functools import partial
+from itertools import chain
 from json import encoder as json_encoder
+from math import isfinite
 from operator import attrgetter
 from typing import Any
 
@@ -165,15 +167,6 @@ def _default(markers: list[str], written: list[str], value: Any) -> Any:
 
 _make_c_encoder = getattr(json_encoder, "c_make_encoder", None)
 _escape = json_encoder.encode_basestring_ascii
-_encode_fast = msgspec.json.Encoder().encode
-LONG_TEXT_CHARS = 16_384
-
-
-def escape_long(text: str) -> str:
-    """Quote a string exactly as the standard encoder does. It is five times faster on long text, and slower on short."""
-    if len(text) >= LONG_TEXT_CHARS and type(text) is str and text.isascii() and "\x7f" not in text:
-        return _encode_fast(text).decode("ascii")
-    return _escape(text)
 
 
 def _try_encoding(value: Any) -> str:
@@ -181,8 +174,8 @@ def _try_encoding(value: Any) -> str:
     return json.JSONEncoder(default=partial(_default, [], []), check_circular=False).encode(value)
 
 
-def encode_text(value: Any, has_long_text: bool = False) -> str:
-    """Encode a value as ASCII JSON with Celery's separators. `has_long_text` changes only the speed.
+def encode_text(value: Any) -> str:
+    """Encode a value as ASCII JSON with Celery's separators.
 
     Raises:
         EncodeError: An element cannot be encoded. The message gives its path.
@@ -195,8 +188,7 @@ def encode_text(value: Any, has_long_text: bool = False) -> str:
         if _make_c_encoder is None:  # an interpreter without the C accelerator
             text = json.JSONEncoder(default=default, check_circular=False).encode(value)
         else:
-            escape = escape_long if has_long_text else _escape
-            text = "".join(_make_c_encoder(None, default, escape, None, ": ", ", ", False, False, True)(value, 0))
+            text = "".join(_make_c_encoder(None, default, _escape, None, ": ", ", ", False, False, True)(value, 0))
     except Exception as exc:  # hooks are user code and may raise anything
         raise EncodeError(describe_encode_error(value, exc, _try_encoding, "JSON")) from exc
     if text.count(_TYPE_MARK_TEXT) != len(markers):
@@ -206,6 +198,76 @@ def encode_text(value: Any, has_long_text: bool = False) -> str:
     parts = [""] * (2 * len(written) + 1)
     parts[::2], parts[1::2] = text.split(_QUOTED_PLACEHOLDER), written
     return "".join(parts)
+
+
+LARGE_BYTES = 16_384
+"""Smaller values are written byte for byte as Celery writes them."""
+_BYTES_PER_ITEM_MIN = 512
+"""A value with fewer bytes for each item is not worth a copy in Python: the standard encoder is faster."""
+_PLAIN_SCALARS = frozenset({str, int, bool, type(None)})
+_ARRAYS = frozenset({list, tuple})
+_PLAIN = _PLAIN_SCALARS | _ARRAYS | {dict, float}
+_encode_fast = msgspec.json.Encoder(enc_hook=lambda _: None).encode
+"""Many times faster than the standard encoder, but correct only for plain data: see `_inspect`."""
+
+
+def encode_bytes(value: Any) -> bytes:
+    """Encode a value as UTF-8 JSON. It means the same as `encode_text`, but a large value may lack spaces and escapes.
+
+    Raises:
+        EncodeError: An element cannot be encoded. The message gives its path.
+    """
+    try:
+        data = _encode_fast(value)
+        if len(data) >= LARGE_BYTES:
+            items_max = len(data) // _BYTES_PER_ITEM_MIN
+            is_plain, items = _inspect(value, items_max)
+            if is_plain:
+                return data
+            if items <= items_max:
+                return _encode_fast(_as_plain(value))
+    except Exception:  # noqa: BLE001, S110 - such as a lone surrogate; the standard encoder writes it or names the element
+        pass
+    return encode_text(value).encode("ascii")
+
+
+def _inspect(value: Any, items_max: int) -> tuple[bool, int]:
+    """Return whether a value without cycles is plain, and its number of items. Unless it is plain, stop above `items_max`.
+
+    Plain data has exactly the types of JSON, finite floats and plain keys. Each level is checked as a whole, so that
+    most loops run in C.
+    """
+    level, items, is_plain = [value], 0, True
+    while level:
+        kinds = {*map(type, level)}
+        items += len(level)
+        is_plain = is_plain and kinds <= _PLAIN
+        if not is_plain and items > items_max:
+            break
+        dicts = [item for item in level if type(item) is dict] if dict in kinds else []
+        if dicts and items > items_max and not _PLAIN.issuperset(map(type, dicts[0].values())):
+            return False, items  # rows are usually alike, so the first one saves collecting the others
+        arrays = [] if kinds.isdisjoint(_ARRAYS) else [item for item in level if type(item) in _ARRAYS]
+        floats = [item for item in level if type(item) is float] if float in kinds else []
+        is_plain = is_plain and isfinite(sum(floats)) and _are_plain_keys(set().union(*dicts))
+        level = [*chain.from_iterable(map(dict.values, dicts)), *chain.from_iterable(arrays)]
+    return is_plain, items
+
+
+def _are_plain_keys(keys: Collection[Any]) -> bool:
+    return _TYPE not in keys and {*map(type, keys)} <= {str}
+
+
+def _as_plain(value: Any) -> Any:
+    """Return a copy in which each part that is not plain is finished JSON from the standard encoder."""
+    cls = type(value)
+    if cls in _PLAIN_SCALARS:
+        return value
+    if cls in _ARRAYS:
+        return [*map(_as_plain, value)]
+    if cls is dict and _are_plain_keys(value):
+        return {key: _as_plain(item) for key, item in value.items()}
+    return msgspec.Raw(encode_text(value))
 
 
 def _refuse_lookalikes(value: Any) -> None:
