@@ -6,12 +6,13 @@ import signal
 from contextlib import closing
 
 import pytest
+import sqlalchemy as sa
 
 from celeriac import Celeriac, chord
 from celeriac.adapters.sql import atomic
 from celeriac.exceptions import BrokerUnavailable
 from celeriac.model.atomic import AtomicCall
-from celeriac.model.message import Receipt
+from celeriac.model.message import Receipt, Record
 from integration.atomic.bank import Bank, signal_all
 from support.databases import WAIT_S, variants
 from support.servers.sql import sql
@@ -48,11 +49,13 @@ def make_bank(request, tmp_path):
 def applies(bank, during):
     if during in ONLY_POSTGRESQL:
         return bank.is_postgresql
+    if during == "deadlock":
+        return not bank.is_postgresql
     return during != ("session" if bank.is_django else "bad callback")
 
 
 def test_a_transfer_commits_once_whatever_happens_to_its_run(bank):
-    repeated = ("kill", "cut", "cut and go on", "lose commit", "conflict", "defer conflict")
+    repeated = ("kill", "cut", "cut and go on", "lose commit", "conflict", "defer conflict", "deadlock")
     repeated += ("autoretry", "retry", "retry quietly", "requeue")
     once = ("", "lose reply", "savepoint", "session", "call", "bad callback")
     for during in filter(lambda each: applies(bank, each), repeated + once):
@@ -178,6 +181,76 @@ def test_a_delivery_ends_the_session_of_an_earlier_one(bank):
     current.rollback()
     (bank.folder / f"{result.id}.go").touch()
     assert (result.get(WAIT_S), bank.take_effects(), bank.runs(result)) == (5, 1, 2)
+
+
+def claimed_call(bank):
+    """Return the call of a message that the test has claimed, in a queue without a worker."""
+    result = bank.transfer().apply_async(queue="unserved")
+    (delivery,) = bank.app.producer.broker().take(["unserved"], 1, WAIT_S)
+    return AtomicCall("transfer", result.id, delivery.receipt)
+
+
+@pytest.mark.parametrize("kind", variants("mariadb", "mysql", "pgbouncer"))
+def test_a_session_that_has_gone_on_to_other_work_is_not_ended(make_bank, kind):
+    bank = make_bank(kind)
+    broker, first, second = bank.app.producer.broker(), claimed_call(bank), claimed_call(bank)
+    db, transaction = broker.database, broker.task_transaction()
+    transaction.begin(first)
+    outdated = db.read(atomic.sessions_running, db, [first.receipt.key])
+    transaction.rollback()
+    transaction = broker.task_transaction()
+    transaction.begin(second)
+    current = db.read(atomic.sessions_running, db, [second.receipt.key])
+    atomic.end_sessions(db, dict(zip(outdated, current.values(), strict=True)))
+    assert transaction.connection.scalar(sa.text("SELECT 1")) == 1
+    atomic.end_sessions(db, current)
+    eventually(lambda: not db.read(atomic.sessions_running, db, [second.receipt.key]), WAIT_S)
+    transaction.rollback()
+
+
+def test_an_ordinary_user_ends_its_session_also_after_it_has_assumed_a_role(make_bank):
+    bank = make_bank("postgres")
+    call, owner = claimed_call(bank), f"owner_{sa.make_url(bank.url).database}"
+    sql(bank.url, f"CREATE ROLE {owner} IN ROLE pg_read_all_data, pg_write_all_data")
+    sql(bank.url, f"CREATE ROLE login_{owner} LOGIN IN ROLE {owner}")
+    url = f"{bank.url.replace('//test@', f'//login_{owner}@')}?options=-crole%3D{owner}"
+    with closing(Celeriac(broker=url, set_as_current=False)) as app:
+        earlier, later = (app.producer.broker().task_transaction() for _ in range(2))
+        earlier.begin(call)
+        assert later.begin(call) is None
+        later.rollback()
+        earlier.rollback()
+
+
+def test_a_run_on_postgresql_needs_no_second_connection_and_locks_no_table_of_the_broker(make_bank):
+    bank = make_bank("postgres")
+    broker, call, others = bank.app.producer.broker(), claimed_call(bank), []
+    transaction = broker.task_transaction()
+    transaction.begin(call)
+    transaction.rollback()
+    sa.event.listen(broker.database.check_open(), "before_cursor_execute", lambda *each: others.append(each[2]))
+    transaction = broker.task_transaction()
+    transaction.begin(call)
+    sql(bank.url, "DO $$ BEGIN LOCK celeriac_message, celeriac_completion NOWAIT; END $$")
+    transaction.record(Record(call.task_id, "SUCCESS", b"1", content_type="application/json"))
+    transaction.commit()
+    assert (broker.task_transaction().begin(call).payload, others) == (b"1", [])
+
+
+@pytest.mark.proof
+def test_nothing_is_sent_after_a_pooled_connection_of_django_was_closed(make_bank):
+    pytest.importorskip("psycopg_pool", reason="Django's pool needs psycopg-pool")
+    bank = make_bank("django-postgres")
+    bank.python("-c", CLOSES_POOLED)
+    assert not sql(bank.url, "SELECT 1 FROM celeriac_message")
+
+
+CLOSES_POOLED = """
+import atomic_jobs, django
+atomic_jobs.DATABASES["default"].update(CONN_MAX_AGE=0, OPTIONS={"pool": True})
+django.setup()
+assert atomic_jobs.transfer.apply((0, 1, 5), {"during": "close"}).failed()
+"""
 
 
 def test_a_repeated_run_keeps_its_turn_in_an_ordered_lane(bank):

@@ -12,7 +12,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
 from celeriac import Celeriac, Task
-from celeriac.exceptions import Ignore, Reject
+from celeriac.exceptions import BrokerRejected, Ignore, Reject
 
 IS_DJANGO = "SITE_DATABASE" in os.environ
 if IS_DJANGO:
@@ -93,6 +93,19 @@ def in_savepoint(task):
         run(task, "SELECT nothing FROM nowhere")
 
 
+def deadlock_in_savepoint(task):
+    """Do what InnoDB does to the loser of a deadlock."""
+    with transaction.atomic() if IS_DJANGO else task.connection.begin_nested():
+        run(task, "ROLLBACK")
+        run(task, "SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1213")
+
+
+def close_and_send(task):
+    (connection if IS_DJANGO else task.connection).close()
+    with suppress(BrokerRejected):
+        book.delay("never")
+
+
 def in_session(task):
     with Session(task.connection) as session:
         session.execute(sa.text("SELECT 1"))
@@ -128,7 +141,8 @@ ACTIONS = {
     "replace": lambda task: task.replace(echo.s(1)),
     "commit": lambda task: transaction.commit() if IS_DJANGO else task.connection.commit(),
     "rollback": lambda task: transaction.set_rollback(True) if IS_DJANGO else task.connection.rollback(),
-    "close": lambda task: (connection if IS_DJANGO else task.connection).close(),
+    "close": close_and_send,
+    "deadlock": deadlock_in_savepoint,
     "swallow": swallow,
     "savepoint": in_savepoint,
     "session": in_session,

@@ -5,7 +5,8 @@ may try. That of the message is taken from an earlier delivery by ending its ses
 frozen worker has locked. The sweep does that too, because the tasks that wait for those rows may fill all slots.
 That of the call makes a second message with the same id wait in its queue.
 
-The record and the claim are read on the broker's own connection, so that the answer is current at any isolation level.
+The record and the claim must be read as they are now. PostgreSQL's ``READ COMMITTED`` allows that in the transaction, so
+tasks that fill a proxy's pool do not wait for one more connection. Otherwise they are read on the broker's own connection.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from __future__ import annotations
 import hashlib
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -23,8 +24,8 @@ from sqlalchemy import event
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
 from celeriac.adapters.sql.database import Database, delete_some
 from celeriac.adapters.sql.dialects import MYSQL, NOW, POSTGRESQL, is_aborted_by_conflict
-from celeriac.adapters.sql.messages import in_state, m
-from celeriac.adapters.sql.schema import CLAIMED, completion
+from celeriac.adapters.sql.messages import m
+from celeriac.adapters.sql.schema import CLAIMED, completion, message
 from celeriac.adapters.sql.transactions import CallerTransactions
 from celeriac.model.atomic import AtomicCall
 from celeriac.model.errors import CeleriacError, TransactionBroken
@@ -38,18 +39,26 @@ KEEP_S = 86400.0
 _TAKEOVER_S = 5.0
 """How long a run waits for the session of an earlier one to end."""
 
-_LOCK = {POSTGRESQL: "SELECT pg_try_advisory_xact_lock(%s)", MYSQL: "SELECT get_lock(concat('celeriac', %s), 0)"}
-_HOLDERS_ON_POSTGRESQL = (
-    "SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND granted AND objsubid = 1 AND "
-    "database = (SELECT oid FROM pg_database WHERE datname = current_database()) AND "
-    "((classid::bigint << 32) | objid::bigint) IN ({})"
+_LOCK = {
+    POSTGRESQL: "SELECT pg_try_advisory_xact_lock(%s), current_setting('transaction_isolation') = 'read committed'",
+    MYSQL: "SELECT get_lock(concat('celeriac', %s), 0), false",
+}
+"""Each returns whether it has taken the lock, and whether the transaction can read the claim and the record."""
+_HELD_ON_POSTGRESQL = (
+    "(SELECT pid, (classid::bigint << 32) | objid::bigint AS id FROM pg_locks WHERE locktype = 'advisory' AND granted "
+    "AND objsubid = 1 AND database = (SELECT oid FROM pg_database WHERE datname = current_database())) AS held"
 )
-_END_SESSION = {POSTGRESQL: "SELECT pg_terminate_backend({:d})", MYSQL: "KILL {:d}"}
+_END_SESSION = {
+    # The right to end a session is that of the user who has logged in, and not of a role that it has assumed.
+    POSTGRESQL: "SELECT set_config('role', 'none', true), pg_terminate_backend(pid) "  # noqa: S608 - constants
+    f"FROM {_HELD_ON_POSTGRESQL} WHERE pid = {{session:d}} AND id = {{lock:d}}",
+    MYSQL: "KILL if(is_used_lock('celeriac{lock:d}') = {session:d}, {session:d}, 0)",
+}
+"""Each spares a session that has given up the lock, because a pool may have handed it to someone else."""
 _UNLOCK_ON_MYSQL = "DO release_lock(concat('celeriac', %s)), release_lock(concat('celeriac', %s))"
 
-_IS_HELD = sa.exists().where(m.id == sa.bindparam("key"), m.attempt == sa.bindparam("number"), in_state(CLAIMED))
-_HELD = sa.select(_IS_HELD)
-_COMPLETION = sa.select(completion.c.content_type, completion.c.data).where(completion.c.name == sa.bindparam("name"))
+_HELD = f"SELECT 1 FROM {{}} WHERE id = %s AND attempt = %s AND state = {CLAIMED}"  # noqa: S608 - a constant
+_COMPLETION = "SELECT content_type, data FROM {} WHERE name = %s"
 BROKEN = (
     "the body of an atomic task has ended its transaction, or gone on after a database error; leave commit, rollback and "
     "close to the worker, and put statements that may fail into a savepoint"
@@ -62,22 +71,24 @@ def delete_expired(conn: sa.Connection) -> int:
     return delete_some(conn, completion.c.name, completion.c.expires_at < NOW, ~has_message)
 
 
-def sessions_running(conn: sa.Connection, db: Database, keys: Sequence[int | str]) -> list[int]:
-    """Return the database sessions in which the atomic tasks of these messages are running."""
+def sessions_running(conn: sa.Connection, db: Database, keys: Sequence[int | str]) -> dict[int, int]:
+    """Return the database sessions in which the atomic tasks of these messages are running, by the messages' locks."""
     locks = [_lock_of(db, key) for key in keys]
     if locks and db.family == POSTGRESQL:
-        return list(conn.exec_driver_sql(_HOLDERS_ON_POSTGRESQL.format(", ".join(map(str, locks)))).scalars())
+        query = f"SELECT id, pid FROM {_HELD_ON_POSTGRESQL} WHERE id IN ({', '.join(map(str, locks))})"  # noqa: S608 - numbers
+        return {row.id: row.pid for row in conn.exec_driver_sql(query)}
     if locks and db.family == MYSQL:
         holders = conn.execute(sa.select(*(sa.func.is_used_lock(f"celeriac{lock}") for lock in locks))).one()
-        return [holder for holder in holders if holder is not None]
-    return []
+        return {lock: holder for lock, holder in zip(locks, holders, strict=True) if holder is not None}
+    return {}
 
 
-def end_sessions(db: Database, sessions: Sequence[int]) -> None:
+def end_sessions(db: Database, sessions: Mapping[int, int]) -> None:
     """End sessions, which rolls their transactions back. A run that is kept waiting by one reports a failure of this."""
-    for session in sessions:
+    for lock, session in sessions.items():
         with suppress(*STORE_ERRORS):  # it has ended by itself, or belongs to another user
-            db.execute(lambda conn, statement: conn.exec_driver_sql(statement), _END_SESSION[db.family].format(session))
+            statement = _END_SESSION[db.family].format(lock=lock, session=session)
+            db.execute(lambda conn, statement: conn.exec_driver_sql(statement), statement)
 
 
 def _digest(*parts: object) -> bytes:
@@ -106,7 +117,7 @@ class SqlTaskTransaction(ABC):
         self._savepoint = f"SAVEPOINT celeriac_{id(self)}"
         """It can be released only if the transaction has neither ended nor failed since it began."""
         self._locks: list[int] = []
-        self._is_open = self._is_lost = self._is_stale = False
+        self._is_open = self._is_lost = self._is_stale = self._reads_current = False
 
     @abstractmethod
     def _open(self) -> None:
@@ -114,7 +125,7 @@ class SqlTaskTransaction(ABC):
 
     @abstractmethod
     def _query(self, statement: str, parameters: Sequence[Any] = ()) -> Any:
-        """Run a statement and return the first value of its answer, if it has one."""
+        """Run a statement and return the first row of its answer, if it has one."""
 
     @abstractmethod
     def _commit(self) -> None:
@@ -133,10 +144,14 @@ class SqlTaskTransaction(ABC):
         """Begin the transaction, unless `call` has a completion record; then return that."""
         found, self._call = None, call
         try:
+            if call is not None:
+                self._callers.name_of(completion)  # the first lookup needs the broker's connection
             self._open()
             self._is_open = True
-            if call is None or (found := self._take_over(call)) is None:
+            if call is None:
                 self._query(self._savepoint)
+            else:
+                found = self._take_over(call)
         except Exception as exc:
             self.rollback()
             if isinstance(exc, CeleriacError):
@@ -147,28 +162,39 @@ class SqlTaskTransaction(ABC):
         return found
 
     def _take_over(self, call: AtomicCall) -> Record | None:
-        """Take both locks, and return the completion record. Raises StoreUnavailable if this run must not start."""
+        """Take the locks, set the savepoint, and return the record. Raises StoreUnavailable if this run must not start."""
         db, self._name = self._db, _digest(call.task, call.task_id).hex()
         call_lock, message_lock = self._locks = [_lock_of(db, self._name), _lock_of(db, call.receipt.key)]
         backoff, deadline = Backoff(0.005, 0.2), time.monotonic() + _TAKEOVER_S
-        while not self._query(_LOCK[db.family], (message_lock,)):
+        while not self._query(_LOCK[db.family], (message_lock,))[0]:
             sessions = db.read(sessions_running, db, [call.receipt.key])
             self._require_held(call)  # after the lookup, so that none of them can be that of a later delivery
             if time.monotonic() > deadline:
-                raise StoreUnavailable(f"the sessions {sessions} of an earlier run cannot be ended; end them by hand")
+                raise StoreUnavailable(
+                    f"the session {[*sessions.values()]} of an earlier run cannot be ended; end it by hand"
+                )
             end_sessions(db, sessions)
             time.sleep(backoff.next_delay())
-        if not self._query(_LOCK[db.family], (call_lock,)):
+        is_locked, self._reads_current = self._query(_LOCK[db.family], (call_lock,))
+        if not is_locked:
             raise StoreUnavailable("another message with the same task id is being run")
+        self._query(self._savepoint)
         self._require_held(call)
-        row = db.read(lambda conn: conn.execute(_COMPLETION, {"name": self._name}).first())
-        return None if row is None else Record(call.task_id, SUCCESS, bytes(row.data), content_type=row.content_type)
+        row = self._read(_COMPLETION, completion, self._name)
+        if self._reads_current:  # unlocks the tables, or a migration would wait for the body and block the queue
+            self._query(f"ROLLBACK TO {self._savepoint}")
+        return None if row is None else Record(call.task_id, SUCCESS, bytes(row[1]), content_type=row[0])
+
+    def _read(self, query: str, table: sa.Table, *parameters: object) -> Any:
+        """Return the first row of a query on one of the broker's tables, as it is now."""
+        query = query.format(self._callers.name_of(table))
+        if self._reads_current:
+            return self._query(query, parameters)
+        return self._db.read(lambda conn: conn.exec_driver_sql(query, parameters).first())
 
     def _require_held(self, call: AtomicCall) -> None:
         self._is_stale = True  # also if that cannot be found out
-        if not self._db.read(
-            lambda conn: conn.scalar(_HELD, {"key": call.receipt.key, "number": call.receipt.attempt})
-        ):
+        if self._read(_HELD, message, call.receipt.key, call.receipt.attempt) is None:
             raise StoreUnavailable("its message is no longer claimed by this worker")
         self._is_stale = False
 
@@ -244,7 +270,7 @@ class AlchemyTransaction(SqlTaskTransaction):
 
     def _query(self, statement: str, parameters: Sequence[Any] = ()) -> Any:
         result = self.connection.exec_driver_sql(statement, tuple(parameters))
-        return result.scalar() if result.returns_rows else None
+        return result.first() if result.returns_rows else None
 
     def _commit(self) -> None:
         if not self._transaction.is_active:

@@ -414,7 +414,7 @@ class SqlBroker:
             is_claimed = self._bounds.is_claimed()
             has_lost, has_ended = db.read(leases.needs_sweep, is_claimed, timeout=timeout)
         may_recover = has_lost and self._outages.leases_may_end()
-        count, sessions = db.write(leases.recover, db, is_claimed, timeout=timeout) if may_recover else (0, [])
+        count, sessions = db.write(leases.recover, db, is_claimed, timeout=timeout) if may_recover else (0, {})
         end_sessions(db, sessions)
         if has_ended:
             db.write(leases.expire_cancellations, timeout=timeout)

@@ -232,7 +232,8 @@ def is_aborted_by_conflict(exc: BaseException) -> bool:
     for _ in range(_CAUSES_MAX):
         if link is None or (isinstance(code := _code(link), (int, str)) and code in _CONFLICTS):
             break
-        link = link.__cause__
+        # MySQL's deadlock also ends the savepoints, so it may be hidden by the error of rolling back to one.
+        link = link.__cause__ or link.__context__
     else:
         return False
     return link is not None

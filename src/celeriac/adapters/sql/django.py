@@ -107,6 +107,10 @@ class DjangoBroker(SqlBroker):
         return _DjangoTaskTransaction(self.database, self._callers, self.alias)
 
     def _publish_joined(self, messages: Sequence[Message]) -> None:
+        if connections[self.alias].closed_in_transaction:
+            raise StoreRejected(
+                "Django's connection was closed inside atomic(), so nothing sent there can be committed"
+            )
         with _atomic(self.alias):  # a savepoint, so that a failed send leaves the transaction usable
             self.publish_in(connections[self.alias].connection, messages)
 
@@ -135,7 +139,7 @@ class _DjangoTaskTransaction(SqlTaskTransaction):
     def _query(self, statement: str, parameters: Sequence[Any] = ()) -> Any:
         with self._django.cursor() as cursor:
             cursor.execute(statement, parameters or None)
-            return cursor.fetchone()[0] if cursor.description else None
+            return cursor.fetchone() if cursor.description else None
 
     def _commit(self) -> None:
         django = self._django
@@ -294,7 +298,8 @@ def _set_up_engine(alias: str, given: Mapping[str, Any], engine: sa.Engine) -> N
 
 def _innermost_block(alias: str) -> object:
     connection = connections[alias]
-    if connection.connection is None or connection.autocommit:
+    # A pooled connection that was closed inside a block is None, and what is sent there must still not be committed.
+    if (connection.connection is None and not connection.in_atomic_block) or connection.autocommit:
         return None
     # Without `atomic()`, the caller may commit or roll back at any time.
     return (connection, len(connection.atomic_blocks)) if connection.in_atomic_block else object()

@@ -60,7 +60,7 @@ def needs_sweep(conn: sa.Connection, is_claimed: IsClaimed) -> tuple[bool, bool]
     return bool(has_lost), bool(has_ended)
 
 
-def recover(conn: sa.Connection, db: Database, is_claimed: IsClaimed) -> tuple[int, list[int]]:
+def recover(conn: sa.Connection, db: Database, is_claimed: IsClaimed) -> tuple[int, dict[int, int]]:
     """Requeue one batch of the claims of dead owners. Only running tasks count a crash.
 
     Returns:
