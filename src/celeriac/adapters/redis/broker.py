@@ -9,7 +9,7 @@ from __future__ import annotations
 import secrets
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -214,8 +214,8 @@ class RedisBroker:
             got = self._step((), queues, limit).deliveries
             if listener is not None:
                 listener.note_poll(was_futile=not got)
-        elif listener is not None:
-            listener.poll_soon()  # this call may be the answer to a wakeup for another list
+        if listens and listener is not None:
+            listener.repeat_wakeups()
         if not got and self._claims.owner.held:
             # An owner with an expired lease gets nothing until a sweep has reclaimed its messages.
             self._janitor.sweep_if_due()
@@ -250,13 +250,13 @@ class RedisBroker:
         return self._leases.extend(receipts, lease_s)
 
     def _step(self, settlements: Sequence[Settlement], queues: Sequence[str], limit: int) -> SettleResult:
-        claims = self._claims
         now = time.time()
         if len(queues) > 1:
             self._turn += 1
             queues = rotated(queues, self._turn)
-        settled = claims.step(settlements, ClaimDemand(queues, limit))
-        if limit > len(settled.deliveries):
+        is_partial = limit > 0 and self._listener is not None and not self._listener.begin_claim(queues)
+        settled = self._claims.step(settlements, ClaimDemand(queues, limit))
+        if limit > len(settled.deliveries) and not is_partial:
             # Every message that was due has been claimed. Future due times are kept.
             self._publisher.forget_due(now)
         self._flush_pending_work()
@@ -343,11 +343,9 @@ class RedisBroker:
     def _wake_waiters(self) -> None:
         """Wake every waiter on this broker and make it poll."""
         with self._lock:
-            waiting = list(self._waiting)
-        for listener in waiting:
+            waiting = [*self._waiting, self._listener]
+        for listener in filter(None, waiting):
             listener.request_poll()
-        if self._listener is not None:
-            self._listener.request_poll()
 
     # ---------------------------------------------------------------- SupportsWakeup
 
@@ -381,6 +379,10 @@ class RedisBroker:
             self._arm(listener)
         return is_requested or bool(self._buffered)
 
+    def woken_queues(self) -> Collection[str]:
+        """Return the queues that have had a wakeup, or whose messages are buffered."""
+        return {*(self._listener.woken if self._listener else ()), *(one.message.queue for one in self._buffered)}
+
     def rearm(self) -> None:
         """Block again on the lists that have delivered. See `celeriac.model.ports.SupportsRearm`."""
         self._caller_rearms = True
@@ -401,10 +403,8 @@ class RedisBroker:
     def _arm(self, listener: RedisQueueListener) -> None:
         left = self._demand - len(self._buffered)
         if listener.is_listening and left > 0:
-            try:
+            with suppress(*STORE_ERRORS):  # the caller polls instead, and gets the error then
                 listener.arm(left)
-            except STORE_ERRORS:
-                return  # the caller polls instead, and gets the error then
 
     def _fetch(self) -> None:
         listener = self._listener

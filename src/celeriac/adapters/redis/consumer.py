@@ -1,7 +1,7 @@
 """Waiting for messages without polling, using one blocked connection per list.
 
 Each connection sends two commands in one write: a BLMOVE from the list into an inbox, and a step that claims the inbox
-along with any other ready messages. The reply that wakes a node therefore already contains the claimed message.
+along with other ready messages. The reply that wakes a node therefore already contains the claimed message.
 
 Lists beyond the limit on blocking connections use pub/sub wakeups instead. Celeriac producers publish a list's name
 when they push to it. Celery producers do not, so these lists are also polled. On a server that refuses CLIENT UNBLOCK,
@@ -13,7 +13,7 @@ Lanes always use wakeups, on one channel per queue, because no connection can bl
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from math import inf
 from typing import Any
@@ -44,17 +44,23 @@ _NO_UNBLOCK = "%s does not allow CLIENT UNBLOCK, so this process waits for wakeu
 
 
 class RedisWakeupSubscriber:
-    """A subscription to the wakeups for a set of lists, and for the lanes of some queues. Not thread-safe."""
+    """A subscription to the wakeups for a set of lists, and for the lanes of some queues. Not thread-safe.
+
+    Args:
+        lists: The queue of each list.
+    """
 
     def __init__(
-        self, shared: SharedRedisConnection, keys: RedisKeys, lists: Collection[str], queues: Sequence[str]
+        self, shared: SharedRedisConnection, keys: RedisKeys, lists: Mapping[str, str], queues: Sequence[str]
     ) -> None:
         self._shared = shared
         self._keys = keys
-        self._lists = frozenset(each.encode() for each in lists)
+        self._lists = {name.encode(): queue for name, queue in lists.items()}
         self._queues = queues
         self._channels = [f"{keys.wakeup_channel}:{queue}" for queue in queues] + [keys.wakeup_channel] * bool(lists)
         self._register_at = 0.0 if lists else inf
+        self.woken: set[str] = set()
+        """The queues that have had a wakeup. The caller removes those from which it claims."""
         self.has_seen_lanes = False
         self.is_lane_ready = False
         """Set by a wakeup for a lane, and reset by the caller."""
@@ -105,6 +111,7 @@ class RedisWakeupSubscriber:
             self._is_wakeup(reply)
             if self._is_refused:
                 return True
+        self.woken.clear()
         missed = self.was_notified()
         keys = [self._keys.lanes(queue)[0] for queue in self._queues]
         self.has_seen_lanes |= bool(self._shared.call("EXISTS", *keys, timeout_s=timeout_s))
@@ -145,12 +152,19 @@ class RedisWakeupSubscriber:
                 raise error
             self._is_refused = True
             log.warning(_NO_WAKEUPS, error, extra={"action": "no_wakeups"})
+            self.woken.update(self._queues)
             return True
         if reply[0] == b"message" and not reply[2]:
             self.has_seen_lanes = self.is_lane_ready = True
-            return False
-        # The wakeups that were sent before the subscription began are lost, so its confirmation counts as one.
-        return reply[0] == b"subscribe" or (reply[0] == b"message" and reply[2] in self._lists)
+            self.woken.add(reply[1].decode().removeprefix(f"{self._keys.wakeup_channel}:"))
+        elif reply[0] == b"message" and reply[2] in self._lists:
+            self.woken.add(self._lists[reply[2]])
+            return True
+        elif reply[0] == b"subscribe" and reply[1] == self._channels[-1].encode():
+            # The wakeups that were sent before the subscription began are lost, so its confirmation counts as one.
+            self.woken.update(self._queues)
+            return True
+        return False
 
 
 _BLOCK_S = 90
@@ -217,7 +231,8 @@ class RedisQueueListener:
             at: _ListWaiter(shared.address, claims.new_slot(), step, queue)
             for at, (step, queue) in enumerate(lists[:blocking_max])
         }
-        polled = [keys.list_of(queue, step) for step, queue in lists[blocking_max:]]
+        self._blocked_queues = self._queues[:blocking_max]
+        polled = {keys.list_of(queue, step): queue for step, queue in lists[blocking_max:]}
         self._wakeup = RedisWakeupSubscriber(shared, keys, polled, self._queues)
         self._poll = new_poller()
         self._pipe = Wakeup()
@@ -239,14 +254,25 @@ class RedisQueueListener:
 
     def request_poll(self) -> None:
         """Wake the waiting thread and make it poll the queues. Thread-safe."""
+        self.woken.update(self._queues)
         self.poll_requested = True
         self.wake()
 
-    def poll_soon(self) -> None:
-        """Make the next `needs_poll` return True if any list is polled. With lanes, request a poll now."""
-        self._polled_at = -inf
-        if self._wakeup.has_seen_lanes:
-            self.request_poll()
+    @property
+    def woken(self) -> set[str]:
+        """The queues that have had a wakeup or are due for a poll."""
+        return self._wakeup.woken
+
+    def begin_claim(self, queues: Sequence[str]) -> bool:
+        """Record that the caller claims from `queues` now. Return False if that leaves out queues that it listens on."""
+        self.woken.difference_update(queues)
+        return not self.is_listening or len(queues) >= len(self.queues)
+
+    def repeat_wakeups(self) -> None:
+        """Wake the waiting thread again if its claim has left out a queue that had a wakeup."""
+        if self.woken:
+            self.poll_requested = True
+            self.wake()
 
     def note_poll(self, *, was_futile: bool) -> None:
         """Record that the caller has polled, which answers the wakeups for lanes."""
@@ -307,7 +333,7 @@ class RedisQueueListener:
         if not self._claims.can_unblock:
             self._reset_connections()
             self._waiters = {}
-            lists = [name for queue in self._queues for name in self._keys.lists_of(queue)]
+            lists = {name: queue for queue in self._queues for name in self._keys.lists_of(queue)}
             self._wakeup = RedisWakeupSubscriber(self._shared, self._keys, lists, self._queues)
 
     def _note_unblock(self, reply: Any) -> None:
@@ -327,7 +353,7 @@ class RedisQueueListener:
             self._prepare(waiter)
         owner = claims.owner
         self._turn += 1
-        queues = rotated(self._queues, self._turn)
+        queues = rotated(self._blocked_queues, self._turn)
         waiter.owner, waiter.queues = owner, queues
         waiter.number = claims.new_number()
         step, queue = waiter.inbox
@@ -450,6 +476,7 @@ class RedisQueueListener:
         polls = self._wakeup.needs_polls or any(waiter.is_paused for waiter in self._waiters.values())
         if polls and now - self._polled_at > (_POLL_S if self._waiters else _POLL_ALL_S):
             self._polled_at = now
+            self.woken.update(self._queues)
             for waiter in self._waiters.values():
                 waiter.is_paused = False
             return True

@@ -6,7 +6,7 @@ import itertools
 import math
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -156,6 +156,8 @@ class SqlBroker:
         """The claimed messages of ordered lanes."""
         self._wakeup: Wakeup | None = None
         self._listening: Callback | None = None
+        self._woken: set[str] = set()
+        """The queues that have had a notification since they were last named in a claim."""
 
     @property
     def facts(self) -> BrokerFacts:
@@ -230,12 +232,14 @@ class SqlBroker:
 
     def _callback(self, queues: Sequence[str], wake: Callable[[], None]) -> Callback:
         """Return a callback for the listener that calls `wake` when a consumer of `queues` should look."""
-        payloads = {None, NEW_DELAY, *map(queue_payload, queues)}
+        woken: dict[str | None, Sequence[str]] = {queue_payload(queue): (queue,) for queue in queues}
+        woken |= {None: queues, NEW_DELAY: ()}
 
         def on_notification(payload: str | None) -> None:
             if payload == NEW_DELAY:
                 self._check_due_at = -math.inf
-            if payload in payloads:
+            if payload in woken:
+                self._woken.update(woken[payload])
                 wake()
 
         return on_notification
@@ -274,6 +278,8 @@ class SqlBroker:
             self._ordered.pop(receipt, None)
 
     def _rotated(self, claim: Claim) -> Claim:
+        """Return a claim in the order in which it is about to be made."""
+        self._woken.difference_update(claim.queues)
         return Claim(rotated(claim.queues, next(self._turn)), claim.limit)
 
     def _promote_if_due(self) -> None:
@@ -445,6 +451,10 @@ class SqlBroker:
     def drain_wakeups(self) -> bool:
         """Drain the descriptor and return whether a notification was pending."""
         return self._wakeup is not None and self._wakeup.drain()
+
+    def woken_queues(self) -> Collection[str]:
+        """Return the queues that have had a notification since they were last named in a claim."""
+        return self._woken.copy()
 
     def has_changed(self) -> bool:
         """Return True once per polling interval, also while listening: `publish_in` sends no notification."""

@@ -140,11 +140,27 @@ def _next_ready(queue: Any, *states: int) -> sa.Select[Any]:
     return sa.select(m.id).where(is_ready, m.queue == queue, ~is_paused).order_by(m.state, m.precedence, POSITION)
 
 
-@lru_cache(maxsize=16)
-def _first_ready(queues: tuple[str, ...], *states: int) -> sa.Select[Any]:
-    return sa.select(*(_next_ready(sa.literal(queue), *states).limit(1).scalar_subquery() for queue in queues))
+@lru_cache(maxsize=64)
+def _first_ready(count: int, *states: int) -> sa.Select[Any]:
+    """Return the first ready message of each of the queues ``q0``, ``q1`` and so on."""
+    queues = (sa.bindparam(f"q{at}", type_=sa.String) for at in range(count))
+    return sa.select(*(_next_ready(queue, *states).limit(1).scalar_subquery() for queue in queues))
 
 
+def _filled_queues(state: int) -> sa.Select[Any]:
+    """Return the names of up to ``limit`` queues with messages in this state, with one index lookup for each."""
+    first = (
+        sa.select(m.queue).where(in_state(state), m.queue.is_not(None)).order_by(m.queue).limit(sa.literal_column("1"))
+    )
+    found = sa.select(first.scalar_subquery().label("queue")).cte(f"filled_{state - IN_LANE}", recursive=True)
+    following = first.where(m.queue > found.c.queue).correlate(found).scalar_subquery()
+    found = found.union_all(sa.select(following).where(found.c.queue.is_not(None)))
+    names = sa.select(found.c.queue).where(found.c.queue.is_not(None)).limit(sa.bindparam("limit", type_=sa.Integer))
+    return sa.select(names.subquery())
+
+
+_FILLED_QUEUES = sa.union_all(_filled_queues(IN_LANE), _filled_queues(READY))
+_FEW_QUEUES = 8
 _FIRST_IN_LANE = sa.select(m.id).where(in_state(IN_LANE), m.queue == sa.bindparam("source"), m.lane.is_not(None))
 _LANES = sa.select(
     _FIRST_IN_LANE.order_by(m.precedence, m.lane).limit(sa.literal_column("1")).scalar_subquery().label("in_lane")
@@ -242,10 +258,16 @@ class Messages:
     def ready_queues(self, conn: sa.Connection, queues: tuple[str, ...]) -> tuple[str, ...]:
         """Return those of `queues` from which a message can be claimed, with one statement for a thousand queues."""
         spans = self.bounds.spans_of(queues)
+        if self.claims_in_one_statement and not spans and len(queues) > _FEW_QUEUES:
+            # Usually far fewer queues have messages than a consumer has queues.
+            filled = conn.scalars(_FILLED_QUEUES, {"limit": len(queues)}).all()
+            if len(filled) < len(queues):
+                queues = tuple(filter(set(filled).__contains__, queues))
         ready, states = (self.bounds.ready_queues(conn, spans), (IN_LANE,)) if spans else (set(), (IN_LANE, READY))
-        statements = (_first_ready(tuple(some), *states) for some in batched(queues, BATCH_ROWS))
-        found = [key for statement in statements for key in conn.execute(statement).one()]
-        return tuple(queue for queue, key in zip(queues, found, strict=True) if key is not None or queue in ready)
+        for some in batched(queues, BATCH_ROWS):
+            found = conn.execute(_first_ready(len(some), *states), {f"q{at}": each for at, each in enumerate(some)})
+            ready.update(queue for queue, key in zip(some, found.one(), strict=True) if key is not None)
+        return tuple(filter(ready.__contains__, queues))
 
     def claim(self, conn: sa.Connection, owner: str, lease_s: float, claim: Claim) -> list[Delivery]:
         """Claim messages from the queues in their given order, in the caller's transaction."""

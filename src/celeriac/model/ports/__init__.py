@@ -41,7 +41,7 @@ from celeriac.model.ports.transactions import (
     SupportsTransactions,
     TaskTransaction,
 )
-from celeriac.model.ports.wakeups import SupportsRearm, SupportsWakeup
+from celeriac.model.ports.wakeups import SupportsNamedWakeups, SupportsRearm, SupportsWakeup
 
 __all__ = [
     "AtomicKvStore",
@@ -73,6 +73,7 @@ __all__ = [
     "SupportsFencing",
     "SupportsLanes",
     "SupportsLiveness",
+    "SupportsNamedWakeups",
     "SupportsNotices",
     "SupportsParkedHint",
     "SupportsRearm",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Protocol, runtime_checkable
 
 
@@ -46,6 +46,19 @@ class SupportsWakeup(Protocol):
 
     def wake_listener(self, queue: str) -> None:
         """Wake another listener of `queue`, because it has messages that this listener cannot take."""
+        ...
+
+
+@runtime_checkable
+class SupportsNamedWakeups(Protocol):
+    """A `SupportsWakeup` broker that knows which queues its wakeups were for. Optional."""
+
+    def woken_queues(self) -> Collection[str]:
+        """Return the queues that have had a wakeup since they were last named in a claim. Never raises.
+
+        A caller that has found all of its queues empty may claim from these alone, until `has_changed` returns True or
+        a delayed message is due.
+        """
         ...
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import selectors
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from math import inf
 from typing import Protocol, Union
@@ -28,6 +28,7 @@ from celeriac.model.message import (
 )
 from celeriac.model.ports import (
     Clock,
+    SupportsNamedWakeups,
     SupportsRearm,
     SupportsRedeliveryGuard,
     SupportsWakeup,
@@ -73,6 +74,8 @@ _SMALL_BODY_BYTES = 1024
 """Takes of bodies up to this size are limited only by the node's demand."""
 _POLL_S = 0.05
 """Seconds between polls for messages whose producers could not send a wakeup."""
+_FEW_QUEUES = 8
+"""A claim from this many queues costs little more than a claim from one."""
 _NO_WAKEUP = (
     f"wakeups are unavailable, so the worker polls for new tasks every {_POLL_S * 1000:.0f} ms: "
     "wakeups need one open file per queue (see ulimit -Hn) and a private directory below $XDG_RUNTIME_DIR or /tmp"
@@ -98,6 +101,7 @@ class BrokerConsumer:
         self._broker = broker
         self._redelivery_guard = broker if isinstance(broker, SupportsRedeliveryGuard) else None
         self.rearming = broker if isinstance(broker, SupportsRearm) else None
+        self._named = broker if isinstance(broker, SupportsNamedWakeups) else None
         self._committer = committer
         self.chords = committer.chords
         self._claims_in_commit = committer.claims
@@ -117,6 +121,10 @@ class BrokerConsumer:
         """The number of messages that fit in `_TAKE_BYTES`, judging by the last take."""
         self._drained = False
         """True if the last take returned less than requested, so that only a wakeup or a change justifies another."""
+        self._is_woken = False
+        """True after a wakeup that justifies a take from some queues only."""
+        self._recent: Collection[str] = ()
+        """The queues of the last wakeups. A commit claims from them, which spares the next task there a wakeup."""
         self._poll_at = self._delivered_at = 0.0
         self._backoff = Backoff(_RETRY_FIRST_S, _RETRY_MAX_S)
         self._retry_at = 0.0
@@ -211,7 +219,7 @@ class BrokerConsumer:
         """Handle a readable wakeup descriptor."""
         if not self._broker.drain_wakeups():
             return
-        self._drained = False
+        self._is_woken = self._drained = self._drained and self._named is not None and len(self._queues) > _FEW_QUEUES
         self.due_at = self._retry_at
         if not self._want:
             # This node has no demand, so pass the wakeup on to another consumer.
@@ -221,10 +229,7 @@ class BrokerConsumer:
                 self._broker.wake_listener(queue)
 
     def step(self) -> list[ConsumerEvent]:
-        """Commit pending settlements, take the wanted messages, and return the resulting events.
-
-        If the broker is unavailable, schedule a retry instead of raising.
-        """
+        """Commit pending settlements, take the wanted messages, and return the events. An outage schedules a retry."""
         now = self._clock.monotonic()
         if now < self.due_at:
             return []
@@ -236,7 +241,8 @@ class BrokerConsumer:
         commit: Commit | None = None
         try:
             is_idle = self._drained and (now < self._poll_at or not self._is_worth_a_take(now))
-            if not pending and (not limit or is_idle):
+            queues = self._likely_queues() if is_idle and (pending or self._is_woken) else self._queues
+            if not pending and (not limit or (is_idle and not self._is_woken)):
                 self.due_at = min(self._poll_at if limit else inf, self._rejected_retry_at)
                 return []
             # A separate take comes later, so that its failure cannot hide a successful commit.
@@ -244,7 +250,7 @@ class BrokerConsumer:
             if pending:
                 if self.chords is not None and self.chords.is_due:
                     self.chords.before_commit(pending)
-                commit = self._committer.commit(pending, Claim(self._queues, limit) if claims else None)
+                commit = self._committer.commit(pending, Claim(queues, limit) if claims else None)
                 deliveries, stale = commit.settled.deliveries, commit.settled.stale
         except UNAVAILABLE_ERRORS as exc:
             self._back_off(now, exc)
@@ -256,27 +262,26 @@ class BrokerConsumer:
             self._pending = []
             if commit.error is not None and self._keep_uncommitted(commit, commit.error, now):
                 return events
-        if limit and not (claims and pending) and not is_idle:
+        if limit and not (claims and pending) and (self._is_woken or not is_idle):
             claims = True
             try:
                 if self._listens_first and not self._listening:
                     self._listens_first = False
                     self._listen(True)
-                deliveries = self._broker.take(self._queues, limit, 0.0)
+                deliveries = self._broker.take(queues, limit, 0.0)
             except UNAVAILABLE_ERRORS as exc:
                 self._back_off(now, exc)
                 return events
         if self._retry_at:
             self._end_outage()
         if deliveries and (self._take_max < sys.maxsize or len(deliveries[-1].message.body) > _SMALL_BODY_BYTES):
-            self._size_next_take(deliveries)
-            limit = min(limit, self._take_max)  # a broker may end a take early for its size
+            limit = min(limit, self._size_next_take(deliveries))  # a broker may end a take early for its size
         if claims and len(deliveries) < limit:
             # The queues are empty, so wait for a wakeup. Poll once more for messages published before `listen`.
-            self._drained = self._listening
+            self._drained, self._is_woken = self._listening, False
             if not self._listening:
                 self._listen(True)
-            self._poll_at = now + _POLL_S
+            self._poll_at = now + _POLL_S if queues is self._queues else self._poll_at  # wakeups must not put it off
         if deliveries:
             self._want, self._drained, self._delivered_at = 0, self._drained and len(deliveries) < limit, now
             events.append(Arrived(tuple(deliveries)))
@@ -284,11 +289,21 @@ class BrokerConsumer:
         self.due_at = min(due_at, self._rejected_retry_at)
         return events
 
-    def _size_next_take(self, deliveries: Sequence[Delivery]) -> None:
+    def _likely_queues(self) -> tuple[str, ...]:
+        """Return the queues that may have messages, given that all were empty and that no poll is due."""
+        if self._named is None or len(self._queues) <= _FEW_QUEUES:
+            return self._queues
+        follow_ups = (message.queue for one in self._pending for message in one.follow_ups)
+        self._recent = self._named.woken_queues() or self._recent
+        likely = {*self._recent, *follow_ups}
+        return tuple(filter(likely.__contains__, self._queues)) or self._queues[:1]
+
+    def _size_next_take(self, deliveries: Sequence[Delivery]) -> int:
         if not self._committer.pushes:  # pushed messages have already been transferred
             body_bytes = sum([len(one.message.body) for one in deliveries], 1)
             is_small = body_bytes <= _SMALL_BODY_BYTES * len(deliveries)
             self._take_max = sys.maxsize if is_small else 1 + _TAKE_BYTES * len(deliveries) // body_bytes
+        return self._take_max
 
     def _confirmed(self, commit: Commit | None, stale: tuple[Receipt, ...]) -> Committed:
         """Return which acknowledgements of at-most-once tasks are committed, so that these may start."""
@@ -356,6 +371,8 @@ class BrokerConsumer:
         if text != self._logged_error:
             self._logged_error = text
             self._report("broker_away", f"the broker does not answer, trying again: {text}")
+        if self._is_woken:  # the failed claim may have used up the names of the queues
+            self._drained = False
         self.due_at = self._retry_at = now + self._backoff.next_delay()
 
     def _end_outage(self) -> None:

@@ -1,0 +1,191 @@
+"""What one task costs the server as workers and queues are added.
+
+Usage: python bench/fleet.py redis|postgres [queues|workers|24|200|idle]...
+
+- queues: one worker on 500 queues, against one queue.
+- workers: 24 idle workers on five queues, against one worker.
+- 24, 200: the same for so many consumers in one process, without the rest of a worker, results or regular polls.
+- idle: the statements that one idle worker sends to PostgreSQL.
+
+Tasks go to the last queue, one at a time, and each result is awaited. The figures are medians of the server's CPU time:
+in total, and net of what the same fleet costs while it is idle for as long. Linux only.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import os
+import re
+import selectors
+import signal
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[1]
+sys.path[:0] = [str(ROOT), str(ROOT / "tests")]
+
+from celeriac import Celeriac  # noqa: E402 - after the path
+from celeriac.model.clock import ManualClock  # noqa: E402
+from celeriac.model.message import Ack, Settlement  # noqa: E402
+from celeriac.worker.node.committer import Committer  # noqa: E402
+from celeriac.worker.node.consumer import BrokerConsumer  # noqa: E402
+from support.servers.redis import RedisServer  # noqa: E402
+from support.servers.sql import PostgresServer, sql  # noqa: E402
+
+ROUNDS, ROUND_S = 3, 1.5
+
+
+def make_app(url):
+    made = Celeriac(broker=url)
+    made.task(name="empty", shared=False)(lambda: None)
+    return made
+
+
+if "BENCH_STORE" in os.environ:
+    app = make_app(os.environ["BENCH_STORE"])
+
+
+@contextlib.contextmanager
+def running_server(kind):
+    """Yield a server and a function that returns the URL of an empty store."""
+    if kind == "postgres":
+        with PostgresServer() as server:
+            sql(server.root, "ALTER SYSTEM SET max_connections = 700")
+            server.stop()
+            server.start()
+            yield server, server.new_database
+        return
+    with tempfile.TemporaryDirectory() as folder:
+        server = RedisServer(Path(folder) / "redis")
+        server.start()
+        try:
+            yield server, lambda: server.client().flushall() and server.url()
+        finally:
+            server.stop()
+
+
+def cpu_s(pid):
+    """Return the CPU time of a process and of its living children."""
+    total_ns = 0
+    for each in (pid, *Path(f"/proc/{pid}/task/{pid}/children").read_text().split()):
+        with contextlib.suppress(OSError):  # it has just ended
+            total_ns += int(Path(f"/proc/{each}/schedstat").read_text().split()[0])
+    return total_ns / 1e9
+
+
+@contextlib.contextmanager
+def workers(made, count, queues):
+    command = [sys.executable, "-m", "celeriac", "-A", "bench.fleet", "worker", "-c", "2", "-Q", ",".join(queues)]
+    env = {**os.environ, "BENCH_STORE": made.conf.broker_url, "PYTHONPATH": str(ROOT)}
+    quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL, "start_new_session": True}
+    started = [subprocess.Popen([*command, "-n", f"w{number}@bench"], env=env, **quiet) for number in range(count)]
+    try:
+        deadline = time.monotonic() + 120
+        while len(made.control.ping(timeout=2, limit=count)) < count:
+            assert time.monotonic() < deadline, "the workers did not start"
+        yield lambda: made.tasks["empty"].apply_async(queue=queues[-1]).get(timeout=30)
+    finally:
+        for each in started:
+            os.killpg(each.pid, signal.SIGKILL)
+            each.wait()
+
+
+@contextlib.contextmanager
+def consumers(made, count, queues):
+    clock, everyone = ManualClock(), selectors.DefaultSelector()
+
+    def run(consumer):
+        delivered = 0
+        while consumer.due_at <= clock.monotonic():
+            for event in consumer.step():
+                consumer.settle([Settlement(each.receipt, Ack()) for each in event.deliveries], ())
+                consumer.want(4)
+                delivered += len(event.deliveries)
+        if consumer.rearming is not None:
+            consumer.rearming.rearm()
+        return delivered
+
+    def run_one():
+        made.tasks["empty"].apply_async(queue=queues[-1])
+        delivered = 0
+        while (ready := everyone.select(0.002 if delivered else 1)) or not delivered:
+            for key, _ in ready:
+                key.data.on_wakeup()
+                delivered += run(key.data)
+            if not ready:
+                clock.advance(1)
+                delivered += sum(run(key.data) for key in everyone.get_map().values())
+
+    with everyone, contextlib.ExitStack() as stack:
+        for _ in range(count):
+            broker = stack.enter_context(contextlib.closing(made.make_broker()))
+            broker.open()
+            selector = stack.enter_context(selectors.DefaultSelector())
+            consumer = BrokerConsumer(broker, Committer(broker, None, print), tuple(queues), selector, clock, print)
+            consumer.want(4)
+            run(consumer)
+            everyone.register(selector, selectors.EVENT_READ, consumer)
+        yield run_one
+
+
+def cost_us(server, url, fleet, count, queue_count):
+    """Return the server's CPU time per task: in total, and net of the idle fleet's."""
+    rounds, pid = [], server.pid
+    with make_app(url) as made, fleet(made, count, [f"q{number}" for number in range(queue_count)]) as run_one:
+        for _ in range(10):
+            run_one()
+        for _ in range(ROUNDS):
+            before_s, began_at, tasks = cpu_s(pid), time.monotonic(), 0
+            while time.monotonic() - began_at < ROUND_S:
+                run_one()
+                tasks += 1
+            after_s = cpu_s(pid)
+            time.sleep(time.monotonic() - began_at)
+            busy_s, idle_s = after_s - before_s, cpu_s(pid) - after_s
+            rounds.append((busy_s / tasks * 1e6, (busy_s - idle_s) / tasks * 1e6))
+    return [statistics.median(each) for each in zip(*rounds, strict=True)]
+
+
+def idle(server, url):
+    watched_s = 10
+    sql(server.root, f"ALTER DATABASE {url.rpartition('/')[2]} SET log_statement = 'all'")
+    with make_app(url) as made, workers(made, 1, ["q0"]):
+        time.sleep(10)
+        before = len(server.log.read_text())
+        time.sleep(watched_s)
+        statements = re.findall(r"LOG:  (?:statement|execute \S+): (.*(?:\n\t.*)*)", server.log.read_text()[before:])
+    print(f"postgres: an idle worker sends {len(statements) / watched_s:.1f} statements a second")
+    for text, count in collections.Counter(" ".join(each.split())[:90] for each in statements).most_common():
+        print(f"  {count / watched_s:4.1f}  {text}")
+
+
+FIGURES = {
+    "queues": (workers, (1, 1), (1, 500)),
+    "workers": (workers, (1, 5), (24, 5)),
+    "24": (consumers, (1, 5), (24, 5)),
+    "200": (consumers, (1, 5), (200, 5)),
+}
+
+
+def main(kind, *figures):
+    with running_server(kind) as (server, new_store):
+        for figure in figures or FIGURES:
+            if figure == "idle":
+                idle(server, new_store())
+                continue
+            fleet, *sizes = FIGURES[figure]
+            (few, few_net), (many, many_net) = (cost_us(server, new_store(), fleet, *size) for size in sizes)
+            print(
+                f"{kind}: {figure}: {many:,.0f} / {few:,.0f} us = {many / few:.2f}; "
+                f"net of idling {many_net:,.0f} / {few_net:,.0f} us = {many_net / few_net:.2f}",
+                flush=True,
+            )
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
