@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import sys
+from base64 import urlsafe_b64encode
 from dataclasses import dataclass
 from datetime import datetime, timezone
 from decimal import Decimal
 from uuid import UUID
 
 import pytest
-from cryptography.fernet import Fernet
 from msgspec.structs import replace
 
 from celeriac import Celeriac, chain, chord, durable, group, uuid
@@ -23,7 +23,8 @@ from celeriac.wire.serialization.encryption import ENCRYPTED
 from support.waiting import SCALE, eventually
 
 SECRET = "4242-planted-9797"
-KEY, OTHER = Fernet.generate_key(), Fernet.generate_key().decode()
+# Fixed, because they are part of the ids of tests, which parallel runs compare.
+KEY, OTHER = urlsafe_b64encode(b"1" * 32), urlsafe_b64encode(b"2" * 32).decode()
 ON = {"task_serializer": "encrypted", "result_serializer": "encrypted", "accept_content": ["encrypted"]}
 SOME = {"accept_content": ["json", "encrypted"]}
 WAIT_S = 20 * SCALE
