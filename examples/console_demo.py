@@ -45,7 +45,7 @@ def cause_incidents(fixed_file: Path) -> None:
     members = [service.price.s(order, "acme", str(fixed_file if order == 3 else HERE)) for order in (1, 2, 3)]
     (chord(members, service.invoice.s()) | service.notify.s()).delay().get(timeout=120, propagate=False)
     deadline = time.monotonic() + 120
-    while service.app.operations.queues.get("files").claimed and time.monotonic() < deadline:
+    while service.app.operations.queues.get("files").failed <= 5020 and time.monotonic() < deadline:
         time.sleep(0.1)  # a worker may still hold tasks that were sent before the chord
     fixed_file.touch()
 
