@@ -176,6 +176,7 @@ COMPARED = set(Call.__struct_fields__) - {
     "root_id",
     "argsrepr",
     "kwargsrepr",
+    "ordered",  # only the message has it
 }
 
 
@@ -186,6 +187,7 @@ def test_a_call_comes_back_from_its_message_as_it_was(call):
     for name in COMPARED:
         expected = getattr(call, name)
         assert getattr(request, name) == (list(expected) if isinstance(expected, tuple) else expected), name
+    assert (message.lane, message.ordered) == (call.lane, call.ordered)
     assert request.root_id == head.root_id == (call.root_id or call.id)
     assert (request.eta, request.expires) == (call.eta, call.expires)
     for name in ("argsrepr", "kwargsrepr"):

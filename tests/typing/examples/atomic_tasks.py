@@ -15,4 +15,5 @@ app = Celeriac("typing")
 @app.task(bind=True, atomic=True)
 def transfer(self: Task[Any, Any], amount: int) -> int:
     assert_type(self.connection, Connection)
+    self.connection.exec_driver_sql(amount)  # E: [arg-type]
     return amount
