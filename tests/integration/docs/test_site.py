@@ -26,8 +26,17 @@ def site() -> SimpleNamespace:
     return SimpleNamespace(pages=hooks["pages"](), navigation=hooks["navigation"]())
 
 
+def _paths(entries: list[dict]) -> list[str]:
+    values = [value for entry in entries for value in entry.values()]
+    return [path for value in values for path in ([value] if isinstance(value, str) else _paths(value))]
+
+
+def test_the_home_page_is_the_readme(site):
+    assert _LINK.sub("", site.pages["index.md"]) == _LINK.sub("", (ROOT / "README.md").read_text(encoding="utf-8"))
+
+
 def test_the_navigation_has_every_guide_and_reference_once(site):
-    listed = [path for tab in site.navigation[1:] for entries in tab.values() for e in entries for path in e.values()]
+    listed = _paths(site.navigation)
     assert len(listed) == len(set(listed))
     assert {path for path in site.pages if path.startswith(("guides/", "reference/"))} <= set(listed) <= set(site.pages)
 
