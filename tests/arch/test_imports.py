@@ -14,6 +14,7 @@ CLIENT_SIDE = ("utils", "settings", "_state", "security", "client", "result", "c
 
 LAYERS = (
     {"model"},
+    {"system"},
     {"runtime", "core", "wire"},
     {"logs"},
     {"execution"},

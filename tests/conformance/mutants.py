@@ -13,7 +13,7 @@ from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.adapters.sqlite.broker import SqliteBroker
 from celeriac.model.message import Receipt, Release, Settlement, SettleResult
-from celeriac.runtime.system import anonymous_file
+from celeriac.system.files import anonymous_file
 
 MUTANTS = []
 

@@ -23,7 +23,7 @@ from billiard.util import set_pdeathsig as _set_pdeathsig
 from celeriac.cli.failure import EXIT_CANNOT_CREATE as EX_CANTCREAT
 from celeriac.cli.failure import EXIT_FAILED as EX_FAILURE
 from celeriac.cli.failure import EXIT_UNAVAILABLE as EX_UNAVAILABLE
-from celeriac.runtime.system import is_running
+from celeriac.system.processes import is_running
 from celery.local import try_import
 
 EX_OK, EX_USAGE = os.EX_OK, os.EX_USAGE

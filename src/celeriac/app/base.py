@@ -85,7 +85,6 @@ from celeriac.result.diagnosis import warn_if_stuck
 from celeriac.result.groups import BoundGroupResult
 from celeriac.result.remote_tracebacks import attach_frames
 from celeriac.runtime.dispatch import Signal
-from celeriac.runtime.fork import after_fork_each
 from celeriac.runtime.signals import import_modules
 from celeriac.security import enable_signing
 from celeriac.settings import Settings
@@ -99,6 +98,7 @@ from celeriac.settings.adapters import (
     result_formats,
 )
 from celeriac.settings.sources import read_source, resolve
+from celeriac.system.fork import after_fork_each
 from celeriac.wire.arguments import with_pydantic_validation
 from celeriac.wire.records import ResultMeta, decode_record
 

@@ -25,8 +25,8 @@ from celeriac.execution.batches import BODY_SCOPES
 from celeriac.model.context import get_current_run, is_batch_item
 from celeriac.runtime import signals
 from celeriac.runtime.django_tests import is_testing
-from celeriac.runtime.fork import WORKER_FORK_HOOKS
-from celeriac.runtime.system import has_green_threads
+from celeriac.system.fork import WORKER_FORK_HOOKS
+from celeriac.system.processes import has_green_threads
 
 log = logging.getLogger("celeriac.worker")
 

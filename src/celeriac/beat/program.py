@@ -18,11 +18,19 @@ from celeriac.beat.service import Service, scheduler_class
 from celeriac.logs.setup import LogOptions, file_pattern_in, setup_logs
 from celeriac.model.urls import mask_url
 from celeriac.runtime.backoff import Backoff
-from celeriac.runtime.process import exit_status, fork, has_terminal, ignore_signal, run_and_exit, try_reap
 from celeriac.runtime.restart import restart_process
-from celeriac.runtime.system import die_with_parent, name_process
 from celeriac.settings.adapters import broker_url
 from celeriac.settings.logs import log_options
+from celeriac.system.processes import (
+    die_with_parent,
+    exit_status,
+    fork,
+    has_terminal,
+    ignore_signal,
+    name_process,
+    run_and_exit,
+    try_reap,
+)
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac

@@ -7,7 +7,7 @@ import os
 import sys
 
 from celeriac.chaos.tasks import CONFIG_VARIABLE, make_app
-from celeriac.runtime.system import die_with_parent
+from celeriac.system.processes import die_with_parent
 
 _CHILD_COMMAND = "worker-child"
 """Appears in the command line of a child started by exec, whose parent is the worker's main process."""

@@ -12,7 +12,7 @@ import click
 
 from celeriac.cli.failure import EXIT_CANNOT_CREATE, CommandError
 from celeriac.runtime.restart import is_restarting
-from celeriac.runtime.system import is_running
+from celeriac.system.processes import is_running
 from celeriac.worker.launcher import public_pid
 
 _PID_DIGITS_MAX = 9

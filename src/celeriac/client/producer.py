@@ -24,8 +24,8 @@ from celeriac.model.facts import BrokerFacts
 from celeriac.model.message import Message
 from celeriac.model.ports import Broker, ImplicitTransactions, SupportsTransactions
 from celeriac.model.shield import shield
-from celeriac.runtime.fork import after_fork, after_fork_each
-from celeriac.runtime.system import retain_heap
+from celeriac.system.fork import after_fork, after_fork_each
+from celeriac.system.processes import retain_heap
 
 if TYPE_CHECKING:
     from celeriac.client.async_producer import AsyncProducer

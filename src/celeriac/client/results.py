@@ -36,7 +36,7 @@ from celeriac.model.ports import (
     SupportsWait,
 )
 from celeriac.model.states import READY_STATES
-from celeriac.runtime.fork import after_fork_each
+from celeriac.system.fork import after_fork_each
 
 _PAUSE_S_MIN = 0.002
 _PAUSE_S_MAX = 0.1

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from celeriac.client.opening import OpenAttempts
 from celeriac.model.ports import StateBackend
-from celeriac.runtime.fork import after_fork_each
+from celeriac.system.fork import after_fork_each
 
 
 class StateConnection:

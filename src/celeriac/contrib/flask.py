@@ -15,8 +15,8 @@ from celeriac.app.base import Celeriac
 from celeriac.app.integration import Integration
 from celeriac.model.context import Context
 from celeriac.model.errors import ImproperlyConfigured
-from celeriac.runtime.fork import WORKER_FORK_HOOKS
 from celeriac.settings.sources import read_source
+from celeriac.system.fork import WORKER_FORK_HOOKS
 
 __all__ = ["init_app"]
 

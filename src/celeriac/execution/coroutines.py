@@ -21,9 +21,8 @@ from celeriac.execution.coroutine_interrupts import (
 from celeriac.model.context import get_current_run, get_worker_run
 from celeriac.model.shield import Guard
 from celeriac.runtime.event_loop import CLEANUP_S, close_loop, process_loop, running_loop
-from celeriac.runtime.fork import after_fork
-from celeriac.runtime.process import exit_forked_task
-from celeriac.runtime.system import has_green_threads
+from celeriac.system.fork import after_fork
+from celeriac.system.processes import exit_forked_task, has_green_threads
 
 if TYPE_CHECKING:
     import asyncio

@@ -30,7 +30,7 @@ from celeriac.pools.executor import WAKE_INTERVAL_S, JobRunner, ThreadExecutor
 from celeriac.pools.hosts import SOFT_SIGNAL, ChildLimits, Sockets, error_of, pack_done, remove_jobs
 from celeriac.pools.slots import SlotRange, SlotRegistry
 from celeriac.runtime.event_loop import process_loop
-from celeriac.runtime.fork import after_fork
+from celeriac.system.fork import after_fork
 from celeriac.wire.ipc import InterruptFrame, JobFrame, ReadyFrame, RecordFrame, ReturnedFrame
 
 

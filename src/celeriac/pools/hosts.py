@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from celeriac.model.errors import SoftTimeLimitExceeded, Terminated, TimeLimitExceeded, WorkerTerminate
 from celeriac.model.message import Bury
 from celeriac.model.run import JobResult
-from celeriac.runtime.system import resident_bytes
+from celeriac.system.processes import resident_bytes
 from celeriac.wire.ipc import (
     DoneFrame,
     FrameReader,

@@ -28,7 +28,9 @@ import msgspec
 
 from celeriac.model.inspection import LOG_BYTES_MAX, TaskStack
 from celeriac.runtime.patching import start_native_thread
-from celeriac.runtime.system import anonymous_file, signal_thread, wait_readable
+from celeriac.system.files import anonymous_file
+from celeriac.system.processes import signal_thread
+from celeriac.system.sockets import wait_readable
 
 _DUMP_SIGNAL = getattr(signal, "SIGRTMAX", 0) and signal.SIGRTMAX - 3
 """A signal that applications do not use, or 0 where there is none."""

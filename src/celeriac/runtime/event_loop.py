@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
-from celeriac.runtime.fork import after_fork
+from celeriac.system.fork import after_fork
 
 if TYPE_CHECKING:
     import asyncio

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.extras import install_advice
 from celeriac.model.policy import GREEN_POOLS
-from celeriac.runtime.fork import before_worker_fork
+from celeriac.system.fork import before_worker_fork
 
 log = logging.getLogger("celeriac.worker")
 

@@ -18,7 +18,7 @@ from pathlib import Path
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.extras import install_advice
 from celeriac.runtime.restart import request_restart
-from celeriac.runtime.system import anonymous_file
+from celeriac.system.files import anonymous_file
 
 log = logging.getLogger("celeriac.worker")
 

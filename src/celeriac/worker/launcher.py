@@ -16,10 +16,19 @@ import msgspec
 from msgspec import Struct
 
 from celeriac.runtime.patching import patch_suspended
-from celeriac.runtime.process import exit_now, exit_status, has_terminal, kill_group, send_signal
 from celeriac.runtime.restart import export_to_restart, restart_process
-from celeriac.runtime.system import adopt_orphans, die_with_parent, is_running, name_process, wait_readable
-from celeriac.runtime.wakeup import Wakeup
+from celeriac.system.processes import (
+    adopt_orphans,
+    die_with_parent,
+    exit_now,
+    exit_status,
+    has_terminal,
+    is_running,
+    kill_group,
+    name_process,
+    send_signal,
+)
+from celeriac.system.sockets import Wakeup, wait_readable
 from celeriac.worker.ipc import (
     ForwardedSignal,
     MainExited,

@@ -16,8 +16,8 @@ from typing import Protocol
 from celeriac.pools.hosts import SOFT_SIGNAL
 from celeriac.pools.slot_table import SlotTable
 from celeriac.pools.spawner import ABANDON
-from celeriac.runtime.process import send_signal
-from celeriac.runtime.system import is_running, wait_readable
+from celeriac.system.processes import is_running, send_signal
+from celeriac.system.sockets import wait_readable
 from celeriac.worker.ipc import (
     AttachMain,
     ChildExited,

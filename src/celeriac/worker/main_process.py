@@ -25,10 +25,19 @@ from celeriac.pools.hosts import Sockets
 from celeriac.pools.pool import facts_of, records_of
 from celeriac.pools.prefork import SlotRef
 from celeriac.runtime.patching import patch_suspended
-from celeriac.runtime.process import exit_now, fork, log_fatal_error, reap_orphans, run_and_exit
 from celeriac.runtime.restart import begin_restart, can_restart, export_to_restart, restart_process
 from celeriac.runtime.signals import worker_ready, worker_shutdown, worker_shutting_down
-from celeriac.runtime.system import adopts_orphans, die_with_parent, kill_group_with_writer, prefer_for_oom
+from celeriac.system.processes import (
+    adopts_orphans,
+    die_with_parent,
+    exit_now,
+    fork,
+    kill_group_with_writer,
+    log_fatal_error,
+    prefer_for_oom,
+    reap_orphans,
+    run_and_exit,
+)
 from celeriac.worker.child.main import map_slot_table, serve_in_main
 from celeriac.worker.ipc import (
     AttachMain,

@@ -9,8 +9,8 @@ from collections import Counter, defaultdict
 from contextlib import suppress
 
 from celeriac.model.errors import ImproperlyConfigured
-from celeriac.runtime.process import has_terminal
 from celeriac.runtime.restart import can_restart
+from celeriac.system.processes import has_terminal
 from celeriac.worker.process import STOP_SIGNALS
 
 log = logging.getLogger("celeriac.worker")

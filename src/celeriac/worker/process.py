@@ -14,7 +14,7 @@ from functools import cache
 from typing import Any
 
 from celeriac.model.errors import ImproperlyConfigured
-from celeriac.runtime.system import thread_count
+from celeriac.system.processes import thread_count
 
 _DESCRIPTORS_NODE = 48
 """Open files that a node needs apart from children and wakeups: about thirty, plus a margin."""

@@ -14,7 +14,7 @@ from celeriac.model.run import Runnable
 from celeriac.runtime.patching import patch_late, patch_suspended
 from celeriac.runtime.restart import export_to_restart, remember_launch, restart_process
 from celeriac.runtime.signals import worker_process_init
-from celeriac.runtime.system import listening_descriptors, name_process
+from celeriac.system.processes import listening_descriptors, name_process
 from celeriac.worker.autoreload import Reloader
 from celeriac.worker.config import WorkerConfig, with_pools_of
 from celeriac.worker.ipc import WorkerEnded

@@ -26,22 +26,23 @@ from celeriac.pools.hosts import Sockets
 from celeriac.pools.slot_table import SlotTable
 from celeriac.pools.spawner import ABANDON
 from celeriac.runtime.backoff import Backoff
-from celeriac.runtime.fork import before_worker_fork
 from celeriac.runtime.patching import fork_patched
-from celeriac.runtime.process import (
+from celeriac.runtime.signals import worker_before_create_process
+from celeriac.system.fork import before_worker_fork
+from celeriac.system.processes import (
+    adopts_orphans,
     describe_error,
     exit_now,
     exit_status,
     fork,
     ignore_signal,
     kill_group,
+    kill_group_with_writer,
     reap_orphans,
     run_and_exit,
     send_signal,
     try_reap,
 )
-from celeriac.runtime.signals import worker_before_create_process
-from celeriac.runtime.system import adopts_orphans, kill_group_with_writer
 from celeriac.worker.child.main import ChildPosition, ChildSpec, exec_child, map_slot_table, run_child
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.ipc import (

@@ -17,7 +17,8 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac.exceptions import TimeLimitExceeded, WorkerLostError
-from celeriac.runtime.system import is_running, read_proc
+from celeriac.system.posix.proc import read_proc
+from celeriac.system.processes import is_running
 from support.paths import APPS
 from support.waiting import SCALE, eventually
 from support.workers import Worker, is_alive, lines, name_of

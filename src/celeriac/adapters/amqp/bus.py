@@ -46,7 +46,7 @@ from celeriac.model.entities import NAME_BYTES_MAX
 from celeriac.model.ids import random_id
 from celeriac.model.ports import Subscription
 from celeriac.model.shield import shielded
-from celeriac.runtime.fork import after_fork_each
+from celeriac.system.fork import after_fork_each
 
 TOPICS_EXCHANGE = "celeriac.topics"
 """The exchange for topics that Celery does not have."""

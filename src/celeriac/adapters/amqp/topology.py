@@ -24,7 +24,7 @@ from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected
 from celeriac.model.entities import Entities, Exchange
 from celeriac.model.errors import CeleriacWarning
 from celeriac.model.message import Message
-from celeriac.runtime.fork import after_fork_each
+from celeriac.system.fork import after_fork_each
 
 log = logging.getLogger("celeriac.amqp")
 

@@ -12,7 +12,7 @@ from celeriac.adapters.base.options import DEFAULT_CONNECT_TIMEOUT_S, parse_seco
 from celeriac.adapters.base.tls import tls_error
 from celeriac.model.errors import CeleriacError
 from celeriac.model.urls import mask_url
-from celeriac.runtime.fork import after_fork_each
+from celeriac.system.fork import after_fork_each
 
 
 class BaseAdapter:

@@ -21,9 +21,8 @@ from celeriac.adapters.base.watch import WatchState
 from celeriac.model.message import Record
 from celeriac.model.shield import shield
 from celeriac.model.states import READY_STATES, SUCCESS
-from celeriac.runtime.fork import after_fork_each
-from celeriac.runtime.system import wait_readable
-from celeriac.runtime.wakeup import Wakeup
+from celeriac.system.fork import after_fork_each
+from celeriac.system.sockets import Wakeup, wait_readable
 
 _SLEEP_S_MAX = 1.0
 """The longest single sleep of a waiter that is not the reader."""

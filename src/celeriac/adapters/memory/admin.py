@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from celeriac.adapters.memory.store import CancelFlag, MemoryStore, StoredMessage
 from celeriac.model.message import DeadLetter, Depth, MessageState, PeekedMessage
 from celeriac.model.ports.lanes import Lane
-from celeriac.runtime.wakeup import Wakeup
+from celeriac.system.sockets import Wakeup
 
 
 def depth(store: MemoryStore, queues: Sequence[str]) -> list[Depth]:

@@ -25,7 +25,7 @@ from celeriac.model.message import (
 from celeriac.model.ports import FailureStore, Subscription
 from celeriac.model.ports.lanes import Lane
 from celeriac.model.urls import parse_url
-from celeriac.runtime.wakeup import Wakeup
+from celeriac.system.sockets import Wakeup
 
 
 class MemoryBroker:

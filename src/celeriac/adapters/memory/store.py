@@ -36,8 +36,8 @@ from celeriac.model.message import (
     SettleResult,
 )
 from celeriac.model.ports import Clock
-from celeriac.runtime.fork import after_fork
-from celeriac.runtime.wakeup import Wakeup
+from celeriac.system.fork import after_fork
+from celeriac.system.sockets import Wakeup
 
 # A blocked consumer checks again after this long without a wakeup, because tests may move the clock.
 _POLL_INTERVAL_S = 0.25

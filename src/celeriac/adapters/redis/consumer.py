@@ -32,8 +32,7 @@ from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.adapters.redis.step import EMPTY, LOST, ClaimDemand, Inbox, RedisLeaseOwner, parse_step_reply
 from celeriac.model.message import Delivery
 from celeriac.runtime.batches import batched
-from celeriac.runtime.system import READABLE, new_poller
-from celeriac.runtime.wakeup import Wakeup
+from celeriac.system.sockets import READABLE, Wakeup, new_poller
 
 _REGISTRATION_TTL_S = 30
 """Seconds for which producers keep sending wakeups after the last registration."""

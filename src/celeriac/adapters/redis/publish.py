@@ -20,7 +20,7 @@ from celeriac.adapters.redis.exchanges import RedisExchanges
 from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.adapters.redis.lanes import with_lane
 from celeriac.model.message import Message
-from celeriac.runtime.fork import after_fork_each
+from celeriac.system.fork import after_fork_each
 from celeriac.wire.envelope import encode_envelope, priority_step
 
 _MARKER_EXTRA_S = 10

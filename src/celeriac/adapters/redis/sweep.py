@@ -29,7 +29,7 @@ from celeriac.adapters.redis.diagnostics import log_bad_keys, log_sweep_failure
 from celeriac.adapters.redis.exchanges import RedisBindings
 from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.model.errors import BrokerRejected
-from celeriac.runtime.fork import after_fork_each
+from celeriac.system.fork import after_fork_each
 from celeriac.wire.envelope import priority_step
 
 _MUTEX_MS = 30_000

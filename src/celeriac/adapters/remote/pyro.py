@@ -17,7 +17,7 @@ from Pyro5 import api, errors, serializers  # pyright: ignore[reportMissingImpor
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.remote.calls import Address
 from celeriac.adapters.remote.client import RemoteBackend, RemoteBroker, RemoteStore
-from celeriac.runtime.system import wait_readable
+from celeriac.system.sockets import wait_readable
 
 _PORT = 9090
 _NAME = "celeriac"

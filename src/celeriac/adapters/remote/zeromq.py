@@ -20,7 +20,7 @@ from zmq.utils.monitor import recv_monitor_message  # pyright: ignore[reportMiss
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.remote.calls import Address
 from celeriac.adapters.remote.client import RemoteBackend, RemoteBroker, RemoteStore
-from celeriac.runtime.wakeup import Wakeup
+from celeriac.system.sockets import Wakeup
 
 _PORT = 5555
 _THREADS_MAX = 2000

@@ -25,7 +25,7 @@ from celeriac.model.ids import random_id
 from celeriac.model.message import Record
 from celeriac.model.ports import KeyRange, ResultWatch
 from celeriac.model.states import READY_STATES
-from celeriac.runtime.fork import after_fork_each
+from celeriac.system.fork import after_fork_each
 
 T = TypeVar("T")
 

@@ -28,7 +28,7 @@ from celeriac.adapters.sql.database import Database, Row
 from celeriac.adapters.sql.deadlines import Timeout
 from celeriac.adapters.sql.dialects import NOW, POSTGRESQL
 from celeriac.adapters.sql.schema import CLAIMED, DELAYED, POSITION, READY, message, paused_queue
-from celeriac.runtime.fork import after_fork_each
+from celeriac.system.fork import after_fork_each
 
 log = logging.getLogger("celeriac.sql")
 

@@ -65,8 +65,8 @@ from celeriac.model.message import (
 )
 from celeriac.model.ports import FailureStore, Subscription, TaskTransaction
 from celeriac.model.ports.lanes import Lane
-from celeriac.runtime.fork import after_fork_each
-from celeriac.runtime.wakeup import Wakeup
+from celeriac.system.fork import after_fork_each
+from celeriac.system.sockets import Wakeup
 
 _DAY_S = 86400.0
 _CLEAN_EACH_S = 30.0

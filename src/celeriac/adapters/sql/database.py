@@ -26,8 +26,8 @@ from celeriac.adapters.sql.tls import DatabaseTls
 from celeriac.model.extras import install_advice
 from celeriac.model.shield import shielded
 from celeriac.runtime.background import run_within
-from celeriac.runtime.fork import after_fork_each
-from celeriac.runtime.system import wait_readable
+from celeriac.system.fork import after_fork_each
+from celeriac.system.sockets import wait_readable
 
 T = TypeVar("T")
 Row = dict[str, Any]

@@ -15,7 +15,7 @@ from contextlib import closing, suppress
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
-from celeriac.runtime.system import transferred_bytes
+from celeriac.system.sockets import transferred_bytes
 
 _CHECK_S = 0.25
 _IDLE_CHECKS_MAX = 8

@@ -12,9 +12,8 @@ from celeriac.adapters.base.options import parse_seconds_option
 from celeriac.adapters.sql.database import Database, is_direct
 from celeriac.adapters.sql.deadlines import WatchedCall
 from celeriac.runtime.backoff import Backoff
-from celeriac.runtime.fork import after_fork_each
-from celeriac.runtime.system import wait_readable
-from celeriac.runtime.wakeup import Wakeup
+from celeriac.system.fork import after_fork_each
+from celeriac.system.sockets import Wakeup, wait_readable
 
 log = logging.getLogger("celeriac.sql")
 

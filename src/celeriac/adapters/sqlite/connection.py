@@ -25,7 +25,7 @@ from celeriac.adapters.sqlite.schema import MIGRATIONS, MigrationStep, check_ver
 from celeriac.model.shield import shield
 from celeriac.model.urls import mask_url, parse_url
 from celeriac.runtime.backoff import Backoff
-from celeriac.runtime.system import read_proc
+from celeriac.system.posix.proc import read_proc
 
 # The sleep grows from a fraction of a typical transaction to an interval that costs almost no CPU.
 _FIRST_SLEEP_S = 0.00005

@@ -19,7 +19,8 @@ from typing import NamedTuple
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.sqlite.aging import StarvationGuard
 from celeriac.adapters.sqlite.lanes import LaneTurns
-from celeriac.runtime.system import is_range_locked, lock_range, read_proc
+from celeriac.system.files import is_range_locked, lock_range
+from celeriac.system.posix.proc import read_proc
 
 # Regions are aligned to this size, a multiple of every page size in use, so that they can be memory-mapped.
 UNIT_BYTES = 64 * 1024

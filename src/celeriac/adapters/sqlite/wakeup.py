@@ -19,7 +19,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from celeriac.runtime.system import READABLE_EXCLUSIVE, new_poller
+from celeriac.system.sockets import READABLE_EXCLUSIVE, new_poller
 
 # A Unix socket path is limited to 108 bytes; this leaves space for the part that is appended.
 _BASE_CHARS_MAX = 40

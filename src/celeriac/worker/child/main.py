@@ -46,8 +46,7 @@ from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
 from celeriac.pools.slots import SlotRange
 from celeriac.pools.spawner import SHUTDOWN_SIGNAL
 from celeriac.pools.threads import ThreadsHost
-from celeriac.runtime.process import ignore_signal
-from celeriac.runtime.system import die_with_parent, name_process, prefer_for_oom
+from celeriac.system.processes import die_with_parent, ignore_signal, name_process, prefer_for_oom
 from celeriac.wire.ipc import JobFrame
 from celeriac.worker.child.env import ProcessEnv
 from celeriac.worker.child.execute import JobSlot

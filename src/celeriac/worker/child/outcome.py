@@ -50,8 +50,8 @@ from celeriac.model.message import Ack, Bury, ErrorSummary, Message, Record, Rel
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.result_handle import ResultHandle, tuple_if_handle
 from celeriac.model.run import JobResult, Outcome, OutcomeSummary
-from celeriac.runtime.fork import after_fork
-from celeriac.runtime.process import exit_forked_task
+from celeriac.system.fork import after_fork
+from celeriac.system.processes import exit_forked_task
 from celeriac.wire.exceptions import format_exception, shown_error
 from celeriac.wire.protocol2 import encode_call
 from celeriac.wire.records import ExtendedFields, RecordHead, encode_state, encode_success

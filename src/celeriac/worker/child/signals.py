@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 from celeriac.runtime.event_loop import process_loop
 from celeriac.runtime.signals import worker_process_init, worker_process_shutdown
-from celeriac.runtime.system import has_green_threads
+from celeriac.system.processes import has_green_threads
 from celeriac.worker.agents import flush_agents
 
 

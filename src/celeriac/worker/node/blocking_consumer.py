@@ -14,7 +14,7 @@ from collections.abc import Sequence
 
 from celeriac.model.message import Delivery, Release, Settlement
 from celeriac.model.ports import Broker, Clock
-from celeriac.runtime.wakeup import Wakeup
+from celeriac.system.sockets import Wakeup
 from celeriac.worker.node.committer import UNAVAILABLE_ERRORS, Committer, ErrorReporter
 from celeriac.worker.node.consumer import BrokerConsumer, ConsumerEvent
 

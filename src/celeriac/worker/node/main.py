@@ -17,7 +17,8 @@ from celeriac.model.ports import Broker
 from celeriac.model.run import Runnable
 from celeriac.pools.pool import HostedPool, records_needed
 from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
-from celeriac.runtime.system import anonymous_file, die_with_parent, name_process
+from celeriac.system.files import anonymous_file
+from celeriac.system.processes import die_with_parent, name_process
 from celeriac.worker.child.main import map_slot_table
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.ipc import SupervisorSpawner

@@ -24,7 +24,7 @@ from celeriac.model.ports import Broker, Clock, Subscription, SupportsLiveness, 
 from celeriac.model.process_signals import signal_number
 from celeriac.runtime.backoff import Backoff
 from celeriac.runtime.throttle import LogOnce
-from celeriac.runtime.wakeup import Wakeup
+from celeriac.system.sockets import Wakeup
 from celeriac.worker.control.responder import ControlRequest
 from celeriac.worker.control.revoked import StampsRevoked
 from celeriac.worker.node.committer import UNAVAILABLE_ERRORS

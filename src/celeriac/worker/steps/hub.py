@@ -22,9 +22,9 @@ from functools import partial
 from typing import Any
 
 from celeriac.runtime.dispatch import Signal
-from celeriac.runtime.process import exit_code_of
 from celeriac.runtime.throttle import LogThrottle
-from celeriac.runtime.wakeup import Wakeup
+from celeriac.system.processes import exit_code_of
+from celeriac.system.sockets import Wakeup
 
 log = logging.getLogger("celeriac.worker")
 

@@ -177,7 +177,7 @@ def test_the_statements_of_a_task_are_compiled_once(postgres_server, opened):
 
 def test_a_query_at_import_leaves_no_thread_that_keeps_a_worker_from_forking(postgres_server):
     program = (
-        "import sys, threading; from celeriac import Celeriac; from celeriac.runtime.fork import before_worker_fork;"
+        "import sys, threading; from celeriac import Celeriac; from celeriac.system.fork import before_worker_fork;"
         "app = Celeriac(broker=sys.argv[1]); app.send_task('add').state; before_worker_fork();"
         "assert threading.active_count() == 1, threading.enumerate()"
     )

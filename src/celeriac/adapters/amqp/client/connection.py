@@ -23,8 +23,7 @@ from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.codec.errors import ProtocolError
 from celeriac.adapters.amqp.codec.frames import FRAME_MAX_DEFAULT, Event, FrameParser, Method
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
-from celeriac.runtime.system import READABLE, new_poller
-from celeriac.runtime.wakeup import Wakeup
+from celeriac.system.sockets import READABLE, Wakeup, new_poller
 
 
 class ConnectionWakeup:

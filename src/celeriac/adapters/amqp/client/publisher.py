@@ -24,7 +24,7 @@ from celeriac.adapters.amqp.codec.frames import BasicReturn, PublisherConfirm
 from celeriac.adapters.amqp.codec.publishing import publish_frames
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
 from celeriac.model.shield import shielded
-from celeriac.runtime.fork import after_fork, after_fork_each
+from celeriac.system.fork import after_fork, after_fork_each
 
 # Unconfirmed messages per call: enough to keep the broker busy, few enough to limit the doubt after a connection loss.
 _WINDOW = 1024

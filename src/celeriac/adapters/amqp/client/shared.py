@@ -28,7 +28,7 @@ from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.codec.frames import Method
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
 from celeriac.model.shield import shielded
-from celeriac.runtime.fork import after_fork_each
+from celeriac.system.fork import after_fork_each
 
 # A server that is silent for this many heartbeat intervals is considered dead.
 _SILENT_INTERVALS = 2.0

@@ -33,8 +33,8 @@ from celeriac.model.message import Record
 from celeriac.model.shield import shielded
 from celeriac.model.states import SUCCESS
 from celeriac.runtime.backoff import Backoff
-from celeriac.runtime.system import wait_readable
 from celeriac.runtime.throttle import LogThrottle
+from celeriac.system.sockets import wait_readable
 from celeriac.wire.records import RecordHead, encode_failure
 from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
 

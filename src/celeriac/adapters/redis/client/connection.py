@@ -20,7 +20,7 @@ from celeriac.adapters.redis.client.transport import (
     pack,
 )
 from celeriac.adapters.redis.client.url import RedisAddress
-from celeriac.runtime.fork import after_fork_each
+from celeriac.system.fork import after_fork_each
 
 MIN_VERSION = (6, 2)
 """The oldest Redis version that supports every command Celeriac uses."""

@@ -16,7 +16,7 @@ from celeriac.adapters.redis.client.scripts import Script, script_by_sha
 from celeriac.adapters.redis.client.transport import Argument, Command, pack
 from celeriac.adapters.redis.client.url import RedisAddress
 from celeriac.model.shield import shield
-from celeriac.runtime.fork import after_fork_each
+from celeriac.system.fork import after_fork_each
 
 # A connection used this recently is assumed alive, because checking costs as much as a small command.
 _TRUST_S = 0.02

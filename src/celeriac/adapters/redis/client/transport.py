@@ -16,7 +16,7 @@ from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, Sto
 from celeriac.adapters.base.tls import TlsOptions, handshake_error, tls_error
 from celeriac.adapters.redis.client import resp
 from celeriac.adapters.redis.client.errors import ServerError, connection_error, translate_error
-from celeriac.runtime.system import wait_readable
+from celeriac.system.sockets import wait_readable
 
 Argument = bytes | str | int | float
 Command = Sequence[Argument]

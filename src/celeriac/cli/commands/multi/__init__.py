@@ -24,7 +24,7 @@ from celeriac.cli.invocation import Invocation
 from celeriac.cli.pidfile import running_pid
 from celeriac.logs.setup import file_name_of
 from celeriac.model.process_signals import signal_number
-from celeriac.runtime.system import is_running
+from celeriac.system.processes import is_running
 
 _EPILOG = """
 \b

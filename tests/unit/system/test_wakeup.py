@@ -9,7 +9,7 @@ from unittest import mock
 
 import pytest
 
-from celeriac.runtime.wakeup import Wakeup
+from celeriac.system.sockets import Wakeup
 
 
 @pytest.fixture

@@ -1,9 +1,25 @@
-"""A pipe with which one thread wakes another that is polling file descriptors."""
+"""Waiting for descriptors.
+
+| Linux | Elsewhere |
+|---|---|
+| epoll | a thread that waits in `poll` |
+| the byte counters of a TCP socket | none, so a long transfer looks like silence |
+"""
 
 from __future__ import annotations
 
 import errno
 import os
+import select
+import struct
+from contextlib import suppress
+from typing import Any
+
+from celeriac.system.posix.proc import IS_LINUX
+
+_IPPROTO_TCP = 6
+_TCP_INFO = 11
+_TCP_INFO_BYTES = struct.Struct("120xQQ")  # tcpi_bytes_acked, tcpi_bytes_received
 
 _READ_BYTES = 4096
 _EXPECTED = frozenset({errno.EAGAIN, errno.EBADF, errno.EPIPE})
@@ -48,3 +64,33 @@ class Wakeup:
         if read_fd >= 0:
             os.close(read_fd)
             os.close(write_fd)
+
+
+def transferred_bytes(sock: Any) -> int:
+    """Return the bytes that a TCP socket has delivered and received, or 0 if the system does not count them."""
+    if IS_LINUX:
+        with suppress(OSError, struct.error):
+            return sum(_TCP_INFO_BYTES.unpack(sock.getsockopt(_IPPROTO_TCP, _TCP_INFO, _TCP_INFO_BYTES.size)))
+    return 0
+
+
+def wait_readable(fds: list[int], timeout_s: float) -> list[int]:
+    """Wait for descriptors, and return those that are readable or closed."""
+    if not hasattr(select, "poll"):  # eventlet removes it
+        try:
+            return select.select(fds, [], [], timeout_s)[0]
+        except OSError:
+            return [fd for fd in fds if identity(fd) is None]
+    waiter = select.poll()
+    for fd in fds:
+        waiter.register(fd, select.POLLIN)
+    return [fd for fd, _ in waiter.poll(timeout_s * 1000)]
+
+
+def identity(fd: int) -> tuple[int, int] | None:
+    """Return a value that changes when a descriptor's number is reused, or None if it is closed."""
+    try:
+        stat = os.fstat(fd)
+    except OSError:
+        return None
+    return stat.st_dev, stat.st_ino

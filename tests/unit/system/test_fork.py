@@ -7,7 +7,7 @@ import sys
 
 PROGRAM = """
 import os
-from celeriac.runtime.fork import after_fork, after_fork_each
+from celeriac.system.fork import after_fork, after_fork_each
 
 calls = []
 

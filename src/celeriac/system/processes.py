@@ -1,0 +1,101 @@
+"""Starting, ending and observing processes."""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+import threading
+from collections.abc import Callable
+from functools import cache
+from types import BuiltinFunctionType, FrameType
+from typing import NoReturn
+
+if sys.platform == "win32":
+    from celeriac.system.windows import processes as _side
+else:
+    from celeriac.system.posix import processes as _side
+
+adopt_orphans = _side.adopt_orphans
+adopts_orphans = _side.adopts_orphans
+describe_error = _side.describe_error
+die_with_parent = _side.die_with_parent
+exit_status = _side.exit_status
+fork = _side.fork
+has_terminal = _side.has_terminal
+is_running = _side.is_running
+kill_group = _side.kill_group
+kill_group_with_writer = _side.kill_group_with_writer
+listening_descriptors = _side.listening_descriptors
+name_process = _side.name_process
+prefer_for_oom = _side.prefer_for_oom
+reap_orphans = _side.reap_orphans
+resident_bytes = _side.resident_bytes
+send_signal = _side.send_signal
+signal_thread = _side.signal_thread
+thread_count = _side.thread_count
+try_reap = _side.try_reap
+
+log = logging.getLogger("celeriac.worker")
+
+
+def run_and_exit(body: Callable[[], int]) -> NoReturn:
+    """Run `body` in a forked process, and exit with the code that it returns."""
+    code = os.EX_SOFTWARE
+    try:
+        code = body()
+    except SystemExit as exc:
+        code = exit_code_of(exc)
+    except BaseException as exc:  # noqa: BLE001 - logged, and the process ends
+        log_fatal_error(exc)
+    finally:
+        exit_now(code)
+
+
+def log_fatal_error(error: BaseException) -> None:
+    """Log that this process ends because of `error`."""
+    text = "the process is exiting because of an error: %s"
+    log.critical(text, describe_error(error), exc_info=error, extra={"action": "process_failed"})
+
+
+def exit_code_of(request: SystemExit) -> int:
+    """Return the code with which the interpreter would exit."""
+    return request.code if isinstance(request.code, int) else int(request.code is not None)
+
+
+def ignore_signal(_signum: int, _frame: FrameType | None) -> None:
+    """Do nothing. Unlike SIG_IGN, a handler is not inherited by the programs that user code starts."""
+
+
+def exit_now(code: int) -> NoReturn:
+    """Flush the standard streams and end this process, without running its exit handlers."""
+    try:
+        sys.stdout.flush()
+        sys.stderr.flush()
+    finally:
+        os._exit(code)
+
+
+def exit_forked_task(raised: BaseException | None) -> NoReturn:
+    """Exit a process that a task forked, with the exit code that corresponds to `raised`."""
+    code = 0
+    if isinstance(raised, SystemExit):
+        code = exit_code_of(raised)
+    elif isinstance(raised, (MemoryError, KeyboardInterrupt)):
+        code = 1
+    exit_now(code)
+
+
+@cache
+def retain_heap() -> None:
+    """Let the C allocator reuse the buffers of large messages, at the cost of up to 8 MB of unused memory.
+
+    glibc returns freed memory to the kernel above twice the size of the largest block that was ever freed. Page faults
+    would then cost more than encoding the message. The block here is never touched, and other allocators ignore it.
+    """
+    bytes(4 << 20)
+
+
+def has_green_threads() -> bool:
+    """Return whether the threads of this process are greenlets, because gevent's or eventlet's patch is in effect."""
+    return not isinstance(threading.get_ident, BuiltinFunctionType)

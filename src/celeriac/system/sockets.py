@@ -1,0 +1,121 @@
+"""Waiting for sockets, and waking a thread that waits."""
+
+from __future__ import annotations
+
+import select
+import sys
+import threading
+import time
+from typing import Protocol
+
+if sys.platform == "win32":
+    from celeriac.system.windows import sockets as _side
+else:
+    from celeriac.system.posix import sockets as _side
+
+Wakeup = _side.Wakeup
+transferred_bytes = _side.transferred_bytes
+wait_readable = _side.wait_readable
+
+READABLE = 1
+"""The event mask for `Poller.register`."""
+READABLE_EXCLUSIVE = READABLE | 1 << 28
+"""Like `READABLE`, but Linux wakes only one of the processes that wait."""
+
+
+class Poller(Protocol):
+    """A set of descriptors that has a descriptor of its own, as `select.epoll` has. Closed descriptors leave it."""
+
+    @property
+    def closed(self) -> bool:
+        """Whether `close` was called."""
+        ...
+
+    def fileno(self) -> int:
+        """Return a descriptor that is readable while one of the set is, and possibly a moment longer."""
+        ...
+
+    def register(self, fd: int, eventmask: int, /) -> None:
+        """Add a descriptor. `eventmask` is `READABLE` or `READABLE_EXCLUSIVE`."""
+        ...
+
+    def unregister(self, fd: int, /) -> None:
+        """Remove a descriptor."""
+        ...
+
+    def poll(self, timeout: float, maxevents: int = ..., /) -> list[tuple[int, int]]:
+        """Wait up to `timeout` seconds, and return ``(descriptor, events)`` for the readable descriptors."""
+        ...
+
+    def close(self) -> None:
+        """Release the set. Idempotent."""
+        ...
+
+
+def new_poller() -> Poller:
+    """Return an empty `Poller`."""
+    return select.epoll() if hasattr(select, "epoll") else _ThreadPoller()
+
+
+class _ThreadPoller:
+    """A `Poller` for systems without epoll. Once `fileno` was called, a thread keeps that descriptor up to date."""
+
+    _IDLE_S = 1.0
+    _RECHECK_FIRST_S = 0.0002
+    _RECHECK_MAX_S = 0.01
+
+    def __init__(self) -> None:
+        self.closed = False
+        self._members: dict[int, tuple[int, int] | None] = {}
+        """The identity of each member's file, which tells whether its number has been reused."""
+        self._ready = Wakeup()
+        self._changed = Wakeup()
+        self._is_watching = False
+
+    def fileno(self) -> int:
+        if not self._is_watching:
+            self._is_watching = True
+            threading.Thread(target=self._watch, name="poller", daemon=True).start()
+        return self._ready.fileno()
+
+    def register(self, fd: int, _eventmask: int, /) -> None:
+        self._members[fd] = _side.identity(fd)
+        self._changed.notify()
+
+    def unregister(self, fd: int, /) -> None:
+        self._members.pop(fd, None)
+        self._changed.notify()
+
+    def poll(self, timeout: float, _maxevents: int = -1, /) -> list[tuple[int, int]]:
+        if self.closed:
+            raise ValueError("the poller is closed")
+        return [(fd, READABLE) for fd in self._wait(timeout, [])]
+
+    def close(self) -> None:
+        self.closed = True
+        self._changed.notify()
+        self._changed.close()
+        self._ready.close()
+
+    def _wait(self, timeout_s: float, others: list[int]) -> list[int]:
+        members = self._members.copy()
+        found: list[int] = []
+        for fd in wait_readable([*members, *others], timeout_s):
+            if fd in members and _side.identity(fd) == members[fd]:
+                found.append(fd)
+            elif fd in members and self._members.get(fd) == members[fd]:
+                self._members.pop(fd, None)  # it was closed
+        return found
+
+    def _watch(self) -> None:
+        while (changed := self._changed.fileno()) >= 0:
+            self._changed.drain()
+            if not self._wait(self._IDLE_S, [changed]):
+                continue
+            self._ready.notify()
+            # No system call waits until a descriptor has been read.
+            pause_s = self._RECHECK_FIRST_S
+            while not self.closed and self._wait(0.0, []):
+                time.sleep(pause_s)
+                pause_s = min(2 * pause_s, self._RECHECK_MAX_S)
+            self._ready.drain()
