@@ -170,7 +170,7 @@ bench: $(STAMP) ## figures, side by side with Celery on Redis in the same run (Q
 
 .PHONY: bench-ordinary
 bench-ordinary: $(STAMP) ## ordinary workloads beside other task queues; rewrites the tables of docs/guides/performance.md
-	$(PY) -m bench.ordinary --store redis --store sqlite --store rabbitmq --publish
+	$(PY) -m bench.ordinary --store redis --store sqlite --store postgres --store rabbitmq --publish
 
 .PHONY: clean
 clean: ## remove what was built and cached, the environments too

@@ -40,6 +40,12 @@ def cpu_s(pid: int) -> float:
     return 0.0
 
 
+def tree_cpu_s(root: int) -> float:
+    """CPU time of a process and its descendants, including the children that it has reaped."""
+    fields = Path(f"/proc/{root}/stat").read_text(errors="replace").rpartition(")")[2].split()
+    return sum(map(cpu_s, tree(root))) + (int(fields[13]) + int(fields[14])) / os.sysconf("SC_CLK_TCK")
+
+
 def _rollup_kb(pid: int, field: str) -> int:
     with contextlib.suppress(OSError):
         for line in Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines():

@@ -21,7 +21,7 @@ from bench.stamp import Stamp
 PEERS_VENV = ROOT / ".venvs" / "peers"
 PEERS = (
     *("celery[redis]", "dramatiq[redis,rabbitmq]", "taskiq", "taskiq-redis", "taskiq-aio-pika", "saq[hiredis]"),
-    *("hiredis", "uvloop", "pika", "amqp", "gevent", "huey"),
+    *("hiredis", "uvloop", "pika", "amqp", "gevent", "huey", "procrastinate", "psycopg[binary]"),
 )
 CLIENT_S = 900.0
 """No client command takes longer."""
@@ -237,7 +237,7 @@ def peer_versions(names: Sequence[str]) -> dict[str, str]:
 def peers_python() -> str:
     """Return the interpreter of the peers' environment, which is installed on first use."""
     python = PEERS_VENV / "bin" / "python"
-    if not (PEERS_VENV / ".installed-4").exists():
+    if not (PEERS_VENV / ".installed-5").exists():
         print(f"installing the peers into {PEERS_VENV}", file=sys.stderr)
         steps = (
             [sys.executable, "-m", "venv", str(PEERS_VENV)],
@@ -247,5 +247,5 @@ def peers_python() -> str:
             done = subprocess.run(step, capture_output=True, text=True, timeout=600, check=False)
             if done.returncode:
                 raise BenchError(f"the peers cannot be installed: {done.stderr.strip()[-400:]}")
-        (PEERS_VENV / ".installed-4").touch()
+        (PEERS_VENV / ".installed-5").touch()
     return str(python)

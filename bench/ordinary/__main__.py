@@ -15,7 +15,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from bench.ordinary import report
-from bench.ordinary.measure import WORKERS, Cost, System, demo_ratio
+from bench.ordinary.measure import PEERS, WORKERS, Cost, System, demo_ratio
 from bench.rabbit_server import RabbitServer, rabbit_server
 from bench.redis_server import ROOT, BenchError
 from bench.systems import peer_versions, peers_python
@@ -24,6 +24,7 @@ COUNTS = {
     "order": 3000,
     "chain": 1500,
     "large": 150,
+    "blob": 150,
     "nested": 150,
     "rows": 150,
     "empty": 8000,
@@ -40,9 +41,11 @@ _POLLING_TRIPS = 5
 def parse() -> argparse.Namespace:
     """Return the command line's options."""
     parser = argparse.ArgumentParser(prog="python -m bench.ordinary", description=__doc__)
-    parser.add_argument("--store", action="append", choices=("redis", "sqlite", "rabbitmq"), help="default: redis")
+    parser.add_argument("--store", action="append", choices=PEERS, help="default: redis")
     parser.add_argument("--only", action="append", choices=(*COUNTS, "demo"), help="default: all workloads")
-    parser.add_argument("--peer", action="append", choices=(*WORKERS, "none"), help="default: all, on Redis only")
+    parser.add_argument(
+        "--peer", action="append", choices=(*WORKERS, "none"), help="default: all that run on the store"
+    )
     parser.add_argument("--baseline", default="none", help="a commit to compare with, which the tables then show too")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--publish", action="store_true", help=f"write the results to {report.PAGE.name}")
@@ -51,7 +54,7 @@ def parse() -> argparse.Namespace:
 
 def take(options: argparse.Namespace, trees: dict[str, Path], store: str, folder: Path) -> report.Medians:
     """Start all systems on a store, measure them in turns, and return the medians."""
-    peers = [name for name in options.peer or WORKERS if name != "none" and store == "redis"]
+    peers = [name for name in PEERS[store] if name in (options.peer or WORKERS)]
     costs: dict[str, dict[str, list[Cost]]] = defaultdict(lambda: defaultdict(list))
     with ExitStack() as stack:
         server: str | RabbitServer = stack.enter_context(rabbit_server(folder)) if store == "rabbitmq" else store
@@ -60,7 +63,8 @@ def take(options: argparse.Namespace, trees: dict[str, Path], store: str, folder
             for name, source in trees.items()
         }
         for name, version in peer_versions(peers).items():
-            systems[f"{name.title()} {version}"] = System(stack, folder / name, name, peers_python(), None, server)
+            peer = System(stack, folder / f"{store}-{name}", name, peers_python(), None, server)
+            systems[f"{name.title()} {version}"] = peer
         for system in systems.values():
             system.warm_up()
         for number in range(options.rounds):
@@ -86,7 +90,14 @@ def take(options: argparse.Namespace, trees: dict[str, Path], store: str, folder
 def main() -> None:
     """Run the benchmark."""
     options, load = parse(), os.getloadavg()[0]
-    sections: dict[str, str] = {}
+    machine = f"{os.cpu_count()} cores ({platform.machine()}), Python {platform.python_version()}"
+
+    def show(section: str, text: str) -> None:
+        noted = f"{text}\n\nMedians on {machine}. The load average before the run was {load:.1f}."
+        print(f"\n{section}\n{noted}", flush=True)
+        if options.publish:
+            report.publish(section, noted)
+
     with tempfile.TemporaryDirectory(prefix="celeriac-bench-") as name:
         folder, trees = Path(name), {report.OURS: ROOT}
         folder.chmod(0o755)  # RabbitMQ may run as another user
@@ -97,20 +108,14 @@ def main() -> None:
             trees[options.baseline] = folder
         for store in [] if options.only == ["demo"] else options.store or ["redis"]:
             medians = take(options, trees, store, folder)
-            sections[store] = report.table(medians, options.baseline)
+            show(store, report.table(medians, options.baseline))
             if options.publish and store == "redis":
                 report.CHART.write_text(report.chart(medians))
         if not options.only or "demo" in options.only:
             rounds = [[demo_ratio(source) for source in trees.values()] for _ in range(min(3, options.rounds))]
             ratios = zip(trees, map(statistics.median, zip(*rounds, strict=True)), strict=True)
             shown = ", ".join(f"{tree} {ratio:.2f}" for tree, ratio in ratios)
-            sections["demo"] = f"The demo's time as a multiple of the plain loop's: {shown}."
-    machine = f"{os.cpu_count()} cores ({platform.machine()}), Python {platform.python_version()}"
-    for section, text in sections.items():
-        noted = f"{text}\n\nMedians on {machine}. The load average before the run was {load:.1f}."
-        print(f"\n{section}\n{noted}")
-        if options.publish:
-            report.publish(section, noted)
+            show("demo", f"The demo's time as a multiple of the plain loop's: {shown}.")
 
 
 if __name__ == "__main__":

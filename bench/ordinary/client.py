@@ -15,6 +15,8 @@ async def main() -> None:
     is_async = hasattr(system, "startup")
     if is_async:
         await system.startup()
+    elif hasattr(system, "prepare"):
+        system.prepare()
     print(json.dumps(list(system.CALLS)), flush=True)
     for line in sys.stdin:
         name, times, arguments = json.loads(line)

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from bench.ordinary.work import Counter
-from bench.processes import cpu_s, tree
+from bench.processes import cpu_s, tree, tree_cpu_s
 from bench.rabbit_server import RabbitServer
 from bench.redis_server import ROOT, BenchError, redis_server
 
@@ -30,7 +30,15 @@ WORKERS = {
     "taskiq": ("-m taskiq worker bench.ordinary.on_taskiq:broker --workers 2 --log-level WARNING",),
     "dramatiq": ("-m dramatiq bench.ordinary.on_dramatiq --processes 2",),
     "huey": ("-m huey.bin.huey_consumer bench.ordinary.on_huey.huey -w 2 -k process -q",),
+    "procrastinate": ("-m bench.ordinary.on_procrastinate",) * 2,
 }
+PEERS = {
+    "redis": ("celery", "taskiq", "dramatiq", "huey"),
+    "sqlite": (),
+    "postgres": ("procrastinate",),
+    "rabbitmq": ("celery",),
+}
+"""The libraries that run beside Celeriac on each store."""
 _WAIT_S = 45.0
 _COMMIT_S = 0.02
 """Time for the outcomes of the last tasks to be stored, before the CPU time is read."""
@@ -49,7 +57,7 @@ class System:
     Args:
         library: A key of `WORKERS`.
         source: For Celeriac, the tree to run.
-        store: "redis", "sqlite", or a RabbitMQ server. With RabbitMQ, results are in Redis.
+        store: "redis", "sqlite", "postgres", or a RabbitMQ server. With RabbitMQ, results are in Redis.
     """
 
     def __init__(
@@ -65,6 +73,13 @@ class System:
         self._servers: list[int] = []
         if self._database:
             self._env["BENCH_STORE"] = f"sqlite:///{self._database}"
+        elif store == "postgres":
+            sys.path.append(str(ROOT / "tests"))
+            from support.servers.sql import PostgresServer  # only this store needs the tools of the tests
+
+            postgres = stack.enter_context(PostgresServer(durable=True))
+            self._env["BENCH_STORE"] = postgres.new_database()
+            self._servers.append(postgres.pid)
         else:
             redis = stack.enter_context(redis_server(folder))
             self._env["BENCH_STORE"] = self._env["BENCH_RESULTS"] = redis.url
@@ -72,10 +87,10 @@ class System:
         if isinstance(store, RabbitServer):
             store.use_host(folder.name)
             self._env["BENCH_STORE"] = store.url
-            self._servers += tree(store.pid)
-        self._workers = [self._start(words) for words in WORKERS[library]]
+            self._servers.append(store.pid)
         self._client = self._start(f"-m bench.ordinary.client bench.ordinary.on_{library}", subprocess.PIPE)
         self.calls: Sequence[str] = self._answer()
+        self._workers = [self._start(words) for words in WORKERS[library]]
         self._pids: list[int] = []
 
     def _start(self, words: str, pipe: int | None = None) -> subprocess.Popen[bytes]:
@@ -110,7 +125,7 @@ class System:
             time.sleep(0.002)
 
     def _cpu_s(self) -> float:
-        return sum(map(cpu_s, (*self._pids, *self._servers, self._client.pid)))
+        return sum(map(cpu_s, (*self._pids, self._client.pid))) + sum(map(tree_cpu_s, self._servers))
 
     def warm_up(self) -> None:
         """Wait until the workers run tasks."""

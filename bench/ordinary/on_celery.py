@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 from typing import Any
 
@@ -9,7 +10,8 @@ from celery import Celery, chain, chord
 
 from bench.ordinary.work import DOCUMENT, HEADERS, ORDER, ROWS, STORE, Counter, article, receipt_for
 
-app = Celery("ordinary", broker=STORE, backend=os.environ.get("BENCH_RESULTS", STORE))
+RESULTS = os.environ.get("BENCH_RESULTS", STORE)
+app = Celery("ordinary", broker=STORE, backend=RESULTS)
 app.conf.task_routes = {"order": {"queue": "orders"}}
 app.conf.task_track_started = "BENCH_TRACK_STARTED" in os.environ
 app.conf.worker_lease_s = 60  # Celeriac only: the benchmark pauses its workers, on a busy machine for seconds
@@ -56,3 +58,11 @@ CALLS = {
     "chord": lambda parts: chord(add.s(n, 1) for n in range(parts))(length.s()).get(timeout=300),
     "trip": lambda: empty.delay().get(timeout=30),
 }
+
+if "task_blob_store" in app.conf and RESULTS.startswith("redis"):  # Celeriac only
+    app.conf.task_blob_store = RESULTS  # for reading; only the second app sends blobs
+    offloading = Celery("offloading", broker=STORE, backend=RESULTS, set_as_current=False)
+    offloading.conf.update(task_blob_store=RESULTS, task_blob_bytes_min=100_000)
+    offloading.conf.broker_transport_options = app.conf.broker_transport_options
+    serial = itertools.count()  # equal bodies would share one blob
+    CALLS["blob"] = lambda: offloading.tasks["length"].delay([next(serial), DOCUMENT])

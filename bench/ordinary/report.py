@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 
 from bench.ordinary.measure import Cost
-from bench.redis_server import ROOT
+from bench.redis_server import ROOT, BenchError
 
 PAGE = ROOT / "docs/guides/performance.md"
 CHART = ROOT / "docs/images/performance.svg"
@@ -18,6 +18,8 @@ ROWS = {
     "chain run": "Run a chain of three",
     "large send": "Send 256 KB",
     "large run": "Run 256 KB",
+    "blob send": "Send 256 KB with a blob store",
+    "blob run": "Run 256 KB with a blob store",
     "nested send": "Send 256 KB of nested text",
     "nested run": "Run 256 KB of nested text",
     "rows send": "Send 256 KB of rows",
@@ -34,7 +36,7 @@ _BAR_PX, _LEFT_PX, _WIDTH_PX = 13, 170, 470
 
 
 def table(medians: Medians, baseline: str) -> str:
-    """Return a table of wall-clock and CPU microseconds, with the gain over the baseline."""
+    """Return a table of wall-clock and CPU microseconds, with the gain over the baseline's default settings."""
     has_baseline = baseline in medians
     lines = [["Wall-clock µs (CPU µs)", *medians, *[f"Gain over {baseline}"] * has_baseline]]
     lines.append(["---", *["---:"] * (len(lines[0]) - 1)])
@@ -43,7 +45,7 @@ def table(medians: Medians, baseline: str) -> str:
             costs = [system.get(row) for system in medians.values()]
             cells = [title, *("-" if cost is None else f"{cost.wall:,.0f} ({cost.cpu:,.0f})" for cost in costs)]
             if has_baseline:
-                old, new = medians[baseline].get(row), medians[OURS][row]
+                old, new = medians[baseline].get(row.replace("blob", "large")), medians[OURS][row]
                 cells.append("-" if old is None else f"{old.wall / new.wall:.2f} ({old.cpu / new.cpu:.2f})")
             lines.append(cells)
     return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
@@ -73,4 +75,7 @@ def chart(medians: Medians) -> str:
 def publish(section: str, text: str) -> None:
     """Replace the text between the page's markers for `section`."""
     marked = re.compile(f"(?<=<!-- {section} -->\n).*?(?=<!-- end -->)", re.DOTALL)
-    PAGE.write_text(marked.sub(lambda _: f"\n{text}\n\n", PAGE.read_text(), count=1))
+    page, found = marked.subn(lambda _: f"\n{text}\n\n", PAGE.read_text(), count=1)
+    if not found:
+        raise BenchError(f"{PAGE.name} needs the lines <!-- {section} --> and <!-- end -->")
+    PAGE.write_text(page)
