@@ -4,29 +4,33 @@ from __future__ import annotations
 
 
 def install_advice(extra: str) -> str:
-    """Return ``run: COMMAND``, where the command adds an extra from the source that Celeriac was installed from."""
+    """Return ``run: COMMAND``, where the command adds an extra from the source that Celeriac was installed from.
+
+    The command never asks an index for the name ``celeriac``, which may be somebody else's package there.
+    """
     import shlex  # all are imported lazily: only errors need them
     import sys
     from importlib import metadata
 
     python = shlex.quote(sys.executable)
     pip = f"{python} -m pip install" if any(metadata.distributions(name="pip")) else f"uv pip install --python {python}"
-    return f"run: {pip} {shlex.join(_requirement(extra))}"
+    if wanted := _from_origin(extra) or _packages_of(extra):
+        return f"run: {pip} {shlex.join(wanted)}"
+    return f"run: {pip} '.[{extra}]'  # in your clone of Celeriac"
 
 
-def _requirement(extra: str) -> list[str]:
+def _from_origin(extra: str) -> list[str]:
     import json
     from importlib import metadata
     from pathlib import Path
     from urllib.parse import unquote, urlsplit
 
-    named = f"celeriac[{extra}]"
     try:
         # Installers write this file unless the package came from an index (PEP 610).
         origin = json.loads(metadata.distribution("celeriac").read_text("direct_url.json") or "")
         url = urlsplit(origin["url"])
     except (metadata.PackageNotFoundError, ValueError, KeyError):
-        return [named]
+        return []
     folder = origin.get("subdirectory", "")
     if vcs := origin.get("vcs_info"):
         source = f"{vcs['vcs']}+{origin['url']}@{vcs['commit_id']}"
@@ -35,5 +39,17 @@ def _requirement(extra: str) -> list[str]:
     elif (path := Path(unquote(url.path), folder)).exists():
         return ["-e", f"{path}[{extra}]"] if origin.get("dir_info", {}).get("editable") else [f"{path}[{extra}]"]
     else:
-        return [named]  # the installed package satisfies the name, so only its dependencies are fetched
-    return [f"{named} @ {source}{f'#subdirectory={folder}' if folder else ''}"]
+        return []
+    return [f"celeriac[{extra}] @ {source}{f'#subdirectory={folder}' if folder else ''}"]
+
+
+def _packages_of(extra: str) -> list[str]:
+    import re
+    from importlib import metadata
+
+    try:
+        declared = metadata.requires("celeriac") or []
+    except metadata.PackageNotFoundError:
+        return []
+    marker = re.compile(rf"extra == ['\"]({extra.replace(',', '|')})['\"]")
+    return [line.partition(";")[0] for line in declared if marker.search(line)]
