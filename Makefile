@@ -83,6 +83,24 @@ DOCS_PORT ?= 8000
 docs-serve: docs ## build the site and serve it on this machine; its search needs a server
 	$(PY) -m http.server --bind 127.0.0.1 --directory '$(SITE)' $(DOCS_PORT)
 
+# ---------------------------------------------------------------- distributions
+
+$(VENV)/.dist-installed: $(STAMP)
+	.ci/install $(VENV) 'build>=1.2' 'twine>=6' uv
+	@touch $@
+
+# Each wheel is built from its sdist, which shows that the sdist is complete.
+.PHONY: dist
+dist: $(VENV)/.dist-installed ## build and check the wheels and sdists of Celeriac and of the shim, in dist/
+	rm -rf dist
+	$(PY) -m build --outdir dist .
+	$(PY) -m build --outdir dist shim
+	$(PY) -m twine check --strict dist/*
+
+.PHONY: test-dist
+test-dist: dist ## install the wheel in a clean environment and use it; resolve every extra
+	$(PYTEST) tests/release
+
 # ---------------------------------------------------------------- checks
 
 .PHONY: format
@@ -153,6 +171,10 @@ adapter-table: adapter-venvs ## rewrite the tables of docs/guides/other-systems.
 .PHONY: interpreters
 interpreters: $(STAMP) ## unit tests and a real worker under every other Python from 3.10 on
 	.ci/interpreters
+
+.PHONY: test-lowest
+test-lowest: $(STAMP) ## the same under Python 3.10, with the lowest declared version of each core dependency
+	LOWEST=1 .ci/interpreters 3.10
 
 # Without a minimum wait, the time limits in ordinary tests judge promptness too.
 .PHONY: proof

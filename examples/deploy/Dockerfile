@@ -1,9 +1,11 @@
-# Put this file beside your package "proj" and a requirements.txt that includes Celeriac.
+# Put this file beside your package "proj", a requirements.txt, and a folder "vendor" with the wheel from `make dist`.
+# Name the wheel in requirements.txt by its path, as in ./vendor/celeriac-0.1.0-py3-none-any.whl[redis]
 FROM python:3.13-slim
 
 RUN useradd --create-home --uid 1000 proj
 WORKDIR /home/proj
 COPY requirements.txt .
+COPY vendor vendor
 RUN pip install --no-cache-dir -r requirements.txt
 COPY proj proj
 USER 1000
