@@ -11,6 +11,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from support.proof_only import is_proof_only
+from support.proof_size import IS_QUICK, quick_sample
 
 # Fixtures; each makes its servers when a test first asks for one.
 from support.servers.fixtures import (
@@ -83,12 +84,16 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Choose the tests that share a process under ``--dist loadgroup``, so that what is costly starts only once."""
     for item in items:
         if is_proof_only(item.nodeid):
             item.add_marker(pytest.mark.proof)
         item.add_marker(pytest.mark.xdist_group(_group_of(item)))
+    if IS_QUICK:
+        kept = quick_sample(items)
+        config.hook.pytest_deselected(items=[item for item in items if item not in kept])
+        items[:] = [item for item in items if item in kept]
 
 
 def pytest_collection() -> None:

@@ -5,10 +5,11 @@ import pytest
 from celeriac.testing.conformance.histories import EXAMPLES_VARIABLE
 from celeriac.testing.conformance.mutation import run_test
 from conformance import test_memory, test_sqlite
+from support.proof_size import sized
 
 pytestmark = [pytest.mark.proof, pytest.mark.timeout(1800)]
 
-ROUNDS = 50
+ROUNDS = sized(50, 3)
 
 
 @pytest.mark.parametrize(
@@ -23,7 +24,7 @@ ROUNDS = 50
     ],
 )
 def test_thousands_of_random_histories_agree_with_the_reference(suite, examples, monkeypatch):
-    monkeypatch.setenv(EXAMPLES_VARIABLE, str(examples))
+    monkeypatch.setenv(EXAMPLES_VARIABLE, str(sized(examples)))
     outcome = run_test(suite, "test_random_histories_agree_with_the_reference")
     assert outcome.kind == "passed", outcome.why
 

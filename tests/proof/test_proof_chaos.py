@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from celeriac.chaos.runner import ChaosPlan, as_json, run
-from proof.test_proof_workers import sized
+from support.proof_size import sized
 from support.waiting import SCALE
 
 pytestmark = [pytest.mark.proof, pytest.mark.timeout(3600)]

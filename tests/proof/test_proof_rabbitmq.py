@@ -8,7 +8,7 @@ import pytest
 
 from celeriac.chaos.runner import ChaosPlan, as_json, run
 from celeriac.testing.proxy import FaultyProxy
-from proof.test_proof_workers import sized
+from support.proof_size import sized
 from support.scenarios import (
     clients,
     clusters,

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from celeriac.testing.proxy import FaultyProxy
-from proof.test_proof_workers import sized
+from support.proof_size import sized
 from support.scenarios import leaks, network_faults
 from support.scenarios.network_faults import proxy
 from support.scenarios.stage import Stage, on_redis

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from proof.test_proof_workers import sized
+from support.proof_size import sized
 from support.scenarios import concurrency, memory
 from support.scenarios.stage import Stage
 

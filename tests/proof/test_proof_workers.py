@@ -2,24 +2,16 @@
 
 from __future__ import annotations
 
-import os
 import random
 
 import pytest
 
+from support.proof_size import SIZE, sized
 from support.scenarios import clients, dead_letters, faults, footprint, kills, leases, promptness, shutdown
 from support.scenarios.stage import Stage, on_all_stores
 from support.waiting import SCALE
 
 pytestmark = [pytest.mark.proof, pytest.mark.timeout(3600)]
-
-SIZE = float(os.environ.get("CELERIAC_PROOF_SIZE", "1"))
-"""A part of the full size, to see that these forms work: 0.01 runs all in minutes."""
-
-
-def sized(count: float, least: int = 1) -> int:
-    """A count at the size asked for."""
-    return max(least, int(count * SIZE))
 
 
 @on_all_stores

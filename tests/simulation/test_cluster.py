@@ -7,6 +7,7 @@ import pytest
 from simulation.seeds import FAILED
 from simulation.simulator.cluster import simulate
 from simulation.simulator.plan import MIXED_FROM
+from support.proof_size import sized
 
 CHUNK = 100
 """Seeds per test: so many that the tests can be spread, so few that a failure names its neighbourhood."""
@@ -41,13 +42,13 @@ def test_a_cluster_of_several_pools_does_so_too(first):
 @pytest.mark.proof
 @pytest.mark.parametrize("first", range(MIXED_FROM + 10_000, MIXED_FROM + 20_000, 250))
 def test_ten_thousand_clusters_of_several_pools_lose_nothing(first):
-    assert_rules_hold(range(first, first + 250))
+    assert_rules_hold(range(first, first + sized(250, 50)))
 
 
 @pytest.mark.proof
 @pytest.mark.parametrize("first", range(10_000, 30_000, 500))
 def test_twenty_thousand_clusters_lose_nothing(first):
-    assert_rules_hold(range(first, first + 500))
+    assert_rules_hold(range(first, first + sized(500, 100)))
 
 
 def test_a_seed_always_gives_the_same_run():
