@@ -51,7 +51,9 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
       - run: python -m pip install -e ".[test]"
-      - run: python -m pytest -q tests/unit
+      - run: python -m pytest -q tests/portable
+      - if: runner.os == 'Windows'
+        run: python -m pytest -q tests/unit
 
   distributions:
     runs-on: ubuntu-24.04
