@@ -5,7 +5,7 @@ held briefly and then returned without penalty to its position in the queue, whe
 node can therefore reach as many messages past those of a full pool as it may hold.
 
 A budget limits the rate. The node never requests more messages than it could set aside, and starts to search past a
-full pool only when the budget is full.
+full pool only when the budget is full. It does not search while the full pools take messages faster than that.
 """
 
 from __future__ import annotations
@@ -20,6 +20,9 @@ from celeriac.model.message import Release
 
 _REST_S = 0.2
 """The minimum pause between setting a message aside and the next search, so that other nodes can take it."""
+_POSTPONE_MIN_S = 0.05
+"""The first part of a postponement has no effect, so a pool that takes few messages never delays a search."""
+_POSTPONE_MAX_S = 0.5
 _ALONE_AFTER_MAX_S = 10.0
 """The maximum redelivery delay of a task that must run in isolation and found no child."""
 
@@ -59,6 +62,15 @@ def limit_request(state: EngineState, now: Now, total: int, least: int, surplus:
         return 0
     # Most messages may be for the full pool, so the capacity of the other pools is not the limit here.
     return max(0, int(budget))
+
+
+def postpone_search(state: EngineState, now: Now, taken: float) -> None:
+    """Postpone the next search after every full pool has just been refilled with at least `taken` messages.
+
+    The queue has advanced by that much, which a search would have needed part of its budget for.
+    """
+    saved_s = taken / (state.policy.deferrals_per_s_max / 2)
+    state.rest_at = min(max(state.rest_at, now.monotonic - _POSTPONE_MIN_S) + saved_s, now.monotonic + _POSTPONE_MAX_S)
 
 
 def expected_capacity(pool: PoolState, now: Now) -> int:
@@ -101,7 +113,7 @@ def _release(state: EngineState, job: InFlightJob, now: Now, out: StepOutput, *,
     elif state.mixed:
         # Jobs that lost their capacity also end up here. A negative budget would block searches for a long time.
         state.deferral_budget = max(0.0, refill_budget(state, now) - 1)
-        state.rest_at = now.monotonic + _REST_S
+        state.rest_at = max(state.rest_at, now.monotonic + _REST_S)
     if job.is_failure_path:
         settle_without_child(out, job, pause_s)
     elif pause_s and not job.acked:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from celeriac.core.engine.deferral import expected_capacity, limit_request
+from math import inf
+
+from celeriac.core.engine.deferral import expected_capacity, limit_request, postpone_search
 from celeriac.core.engine.effects import RequestMessages
 from celeriac.core.engine.events import Now
 from celeriac.core.engine.state import EngineState, StepOutput
@@ -20,6 +22,7 @@ def request_messages(state: EngineState, now: Now, out: StepOutput) -> None:
     """
     total = idle_slots = surplus = 0
     least = state.policy.batch_max
+    refilled = inf
     has_demand = False
     for pool in () if state.stopping else state.pools.values():
         if pool.dormant and pool.policy.is_for_batches:
@@ -54,9 +57,13 @@ def request_messages(state: EngineState, now: Now, out: StepOutput) -> None:
         else:
             least = 0
             surplus -= capacity
+            refilled = min(refilled, pool.capacity)
+        pool.capacity = capacity
         if idle > 0:
             idle_slots += idle
     if state.mixed:
+        if 0 < refilled < inf:
+            postpone_search(state, now, refilled)
         total = limit_request(state, now, total, least, surplus, has_demand=has_demand)
         # The budget refills continuously, so the request would otherwise be enlarged at every step.
         idle_slots //= 2

@@ -221,6 +221,7 @@ class PoolState:
     __slots__ = (
         "alone",
         "backlog",
+        "capacity",
         "dormant",
         "hosts",
         "is_reserved",
@@ -262,6 +263,8 @@ class PoolState:
         """Claimed jobs that are not in any child. Usually empty."""
         self.suspects: deque[InFlightJob] = deque()
         """The backlog of jobs that must run in a process of their own."""
+        self.capacity = 0
+        """How many more jobs fitted at the last request for messages."""
         self.limited_ready = 0
         """The number of limited jobs that need an idle slot now. No job is prefetched into a child meanwhile."""
         self.is_reserved = False

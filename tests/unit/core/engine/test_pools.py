@@ -256,6 +256,21 @@ def test_a_look_past_a_full_pool_goes_on_while_the_budget_lasts(node):
     assert asked == [256, 256, 256, 256]
 
 
+@pytest.mark.parametrize(("refilled", "searches"), [(20, False), (1, True)])
+def test_a_node_searches_only_past_a_pool_that_takes_messages_slowly(driver, refilled, searches):
+    node = driver(pools=BOTH, deferrals_per_s_max=200)
+    node.up(1, 2)
+    node.up(3, slots=20)
+    running, asked = [*node.deliver(*["await"] * 20)], []
+    for _ in range(30):
+        for _ in range(refilled):
+            node.finished(running.pop(0), 3)
+        running += node.deliver(*["await"] * refilled)
+        node.tick(0.1)
+        asked.append(node.state.asked)
+    assert any(asked) is searches
+
+
 def test_a_node_that_waits_for_its_budget_does_not_wake_for_it_once_it_stops(driver):
     node = driver(pools=BOTH, deferrals_per_s_max=40)
     node.up(1, 2)
