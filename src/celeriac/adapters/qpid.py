@@ -7,7 +7,6 @@ protocol engine itself. The engine is not thread-safe: its objects are used, and
 from __future__ import annotations
 
 import itertools
-import select
 import socket
 import ssl
 import threading
@@ -28,6 +27,7 @@ from celeriac.adapters.base.queues import QueueItem, Received, Traits
 from celeriac.adapters.base.tls import TlsOptions, parse_tls_options
 from celeriac.model.urls import Url, parse_urls
 from celeriac.runtime.batches import batched
+from celeriac.system.sockets import wait_readable
 
 _TRAITS = Traits(
     "qpid",
@@ -114,10 +114,9 @@ class _Connection:
             self._fail(StoreUnavailable(f"the connection to the AMQP 1.0 server was lost: {exc}"))
 
     def _read(self) -> None:
-        poller = select.poll()
-        poller.register(self._socket, select.POLLIN)
+        fd = self._socket.fileno()
         while self.error is None:
-            is_readable = poller.poll(_TICK_S * 1000)
+            is_readable = wait_readable([fd], _TICK_S)
             with self._changed:
                 try:
                     self._advance(bool(is_readable))

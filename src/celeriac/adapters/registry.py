@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib
-import os
 import threading
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -18,6 +17,7 @@ from celeriac.model.errors import BackendMisconfigured, BrokerMisconfigured, Imp
 from celeriac.model.extras import install_advice
 from celeriac.model.ports import Backend, BlobStore, Broker, Clock
 from celeriac.model.urls import mask_url, parse_url
+from celeriac.system.fork import around_fork
 
 BROKER_GROUP = "celeriac.brokers"
 BACKEND_GROUP = "celeriac.backends"
@@ -164,10 +164,10 @@ def may_keep_failures(url: str) -> bool:
 _importing = threading.RLock()
 # A fork during an import would leave the module locked in the child forever, so a fork waits for the import.
 # The hooks look the lock up each time, because eventlet's monkey patching replaces it.
-os.register_at_fork(
+around_fork(
     before=lambda: _importing.acquire(),  # noqa: PLW0108
-    after_in_parent=lambda: _importing.release(),  # noqa: PLW0108
-    after_in_child=lambda: _importing.release(),  # noqa: PLW0108
+    in_parent=lambda: _importing.release(),  # noqa: PLW0108
+    in_child=lambda: _importing.release(),  # noqa: PLW0108
 )
 
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 import itertools
 import math
 import socket
-import struct
 import threading
 import time
 from collections import defaultdict
@@ -28,6 +27,7 @@ from celeriac.adapters.base.options import parse_seconds_option
 from celeriac.adapters.base.queues import QueueItem, Received, Traits
 from celeriac.adapters.base.tls import FILE_NAMES, TlsOptions, parse_tls_options
 from celeriac.model.urls import Url, parse_urls
+from celeriac.system.sockets import pack_timeout
 
 _TRAITS = Traits(
     "stomp",
@@ -122,7 +122,7 @@ class _Connection:
             raise StoreMisconfigured(f"broker_url: stomp:// needs ActiveMQ Classic, but the server is {self._server!r}")
         sock = client.transport.socket
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("ll", math.ceil(self._timeout_s), 0))
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, pack_timeout(math.ceil(self._timeout_s)))
         threading.Thread(target=self._close_idle_slots, name="celeriac-stomp", daemon=True).start()
 
     def close(self) -> None:

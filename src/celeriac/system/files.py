@@ -1,4 +1,4 @@
-"""File locks and files without a name."""
+"""File locks, files without a name, and files that other processes have open."""
 
 from __future__ import annotations
 
@@ -9,6 +9,18 @@ if sys.platform == "win32":
 else:
     from celeriac.system.posix import files as _side
 
+lock_file = _side.lock_file
+"""Lock or unlock a whole file as `fcntl.flock` does. The lock belongs to the open file, and does not prevent I/O."""
+SHARED, EXCLUSIVE, UNLOCK = _side.SHARED, _side.EXCLUSIVE, _side.UNLOCK
+"""The modes of `lock_file`."""
+TRY_SHARED, TRY_EXCLUSIVE = _side.TRY_SHARED, _side.TRY_EXCLUSIVE
+"""The modes of `lock_file` that raise `BlockingIOError` instead of waiting."""
+
+read_at, write_at = _side.read_at, _side.write_at
+"""Read and write at an offset, as `os.pread` and `os.pwrite` do."""
+
 anonymous_file = _side.anonymous_file
-lock_range = _side.lock_range
 is_range_locked = _side.is_range_locked
+lock_range = _side.lock_range
+open_or_create = _side.open_or_create
+retry_if_in_use = _side.retry_if_in_use

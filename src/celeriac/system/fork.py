@@ -25,6 +25,12 @@ def after_fork(hook: Callable[[], object]) -> None:
         os.register_at_fork(after_in_child=hook)
 
 
+def around_fork(before: Callable[[], object], in_parent: Callable[[], object], in_child: Callable[[], object]) -> None:
+    """Call `before` ahead of every fork, and one of the other hooks after it."""
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(before=before, after_in_parent=in_parent, after_in_child=in_child)
+
+
 def after_fork_each(reset: Callable[[_T], object]) -> WeakSet[_T]:
     """Reset the live instances of a class in every forked child. Call this once, at module level.
 

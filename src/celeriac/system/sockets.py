@@ -6,7 +6,8 @@ import select
 import sys
 import threading
 import time
-from typing import Protocol
+from contextlib import suppress
+from typing import Any, Protocol
 
 if sys.platform == "win32":
     from celeriac.system.windows import sockets as _side
@@ -14,13 +15,34 @@ else:
     from celeriac.system.posix import sockets as _side
 
 Wakeup = _side.Wakeup
+connect_unix = _side.connect_unix
+identity = _side.identity
+pack_timeout = _side.pack_timeout
+shut_down = _side.shut_down
 transferred_bytes = _side.transferred_bytes
 wait_readable = _side.wait_readable
+wait_writable = _side.wait_writable
+
+DONT_WAIT = _side.DONT_WAIT
+"""The flag with which one read from a blocking socket does not block, or 0 if the system has none."""
 
 READABLE = 1
 """The event mask for `Poller.register`."""
 READABLE_EXCLUSIVE = READABLE | 1 << 28
 """Like `READABLE`, but Linux wakes only one of the processes that wait."""
+
+_KEEPALIVE = (("TCP_KEEPIDLE", 10), ("TCP_KEEPINTVL", 5), ("TCP_KEEPCNT", 3))
+
+
+def tune_tcp(sock: Any) -> None:
+    """Make a socket send at once, and detect a vanished peer after about 25 seconds, even if it only reads."""
+    import socket
+
+    with suppress(OSError, AttributeError):  # an unusual network stack is still usable without these options
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for name, value in _KEEPALIVE:
+            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
 class Poller(Protocol):
@@ -66,7 +88,7 @@ class _ThreadPoller:
 
     def __init__(self) -> None:
         self.closed = False
-        self._members: dict[int, tuple[int, int] | None] = {}
+        self._members: dict[int, object] = {}
         """The identity of each member's file, which tells whether its number has been reused."""
         self._ready = Wakeup()
         self._changed = Wakeup()
@@ -79,7 +101,7 @@ class _ThreadPoller:
         return self._ready.fileno()
 
     def register(self, fd: int, _eventmask: int, /) -> None:
-        self._members[fd] = _side.identity(fd)
+        self._members[fd] = identity(fd)
         self._changed.notify()
 
     def unregister(self, fd: int, /) -> None:
@@ -101,7 +123,7 @@ class _ThreadPoller:
         members = self._members.copy()
         found: list[int] = []
         for fd in wait_readable([*members, *others], timeout_s):
-            if fd in members and _side.identity(fd) == members[fd]:
+            if fd in members and identity(fd) == members[fd]:
                 found.append(fd)
             elif fd in members and self._members.get(fd) == members[fd]:
                 self._members.pop(fd, None)  # it was closed

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import secrets
 from collections.abc import Iterator
@@ -11,6 +10,13 @@ from pathlib import Path
 
 from celeriac.model.errors import BackendUnavailable
 from celeriac.model.ports import Clock
+from celeriac.system.files import (
+    SHARED,
+    TRY_EXCLUSIVE,
+    lock_file,
+    open_or_create,
+    retry_if_in_use,
+)
 
 _NO_EXPIRY = 2.0**33
 """A timestamp later than any expiry that every file system can still store."""
@@ -46,8 +52,8 @@ class BlobFolder:
                 os.utime(new, (now, until))
                 # Excludes `_sweep`, which could otherwise remove a file that is replaced just after it was found
                 # expired.
-                with self._locked(fcntl.LOCK_SH):
-                    new.replace(self._folder / key)
+                with self._locked(SHARED):
+                    retry_if_in_use(lambda: new.replace(self._folder / key))
             except BaseException:
                 new.unlink(missing_ok=True)
                 raise
@@ -57,7 +63,7 @@ class BlobFolder:
         with self._translate_errors():
             self._sweep()
             try:
-                with (self._folder / key).open("rb") as file:
+                with retry_if_in_use(lambda: (self._folder / key).open("rb")) as file:
                     return file.read() if os.fstat(file.fileno()).st_mtime > self._clock.wall() else None
             except FileNotFoundError:
                 return None
@@ -67,20 +73,20 @@ class BlobFolder:
         if self._swept_at is not None and self._clock.monotonic() - self._swept_at < _SWEEP_S:
             return
         self._swept_at = self._clock.monotonic()
-        with suppress(BlockingIOError, FileNotFoundError), self._locked(fcntl.LOCK_EX | fcntl.LOCK_NB):
+        with suppress(BlockingIOError, FileNotFoundError), self._locked(TRY_EXCLUSIVE):
             now = self._clock.wall()
             for entry in os.scandir(self._folder):
                 late_s = _UNFINISHED_S if entry.name.startswith(_UNFINISHED) else 0.0
                 if entry.name != _LOCK and entry.is_file() and entry.stat().st_mtime + late_s <= now:
-                    with suppress(FileNotFoundError):
+                    with suppress(FileNotFoundError, PermissionError):  # on Windows, a reader prevents it
                         os.unlink(entry.path)  # noqa: PTH108 - a path from scandir
 
     @contextmanager
     def _locked(self, how: int) -> Iterator[None]:
         """Hold the directory's lock, which the kernel releases if the process dies."""
-        file = os.open(self._folder / _LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
+        file = open_or_create(self._folder / _LOCK)
         try:
-            fcntl.flock(file, how)
+            lock_file(file, how)
             yield
         finally:
             os.close(file)

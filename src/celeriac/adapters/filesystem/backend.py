@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import time
 import zlib
@@ -18,6 +17,12 @@ from celeriac.model.errors import CeleriacError
 from celeriac.model.facts import BackendFacts
 from celeriac.model.urls import parse_url
 from celeriac.runtime.backoff import Backoff
+from celeriac.system.files import (
+    TRY_EXCLUSIVE,
+    UNLOCK,
+    lock_file,
+    retry_if_in_use,
+)
 
 _LOCKS = 32
 _LOCK_WAIT_S = 10.0
@@ -49,7 +54,7 @@ class FileBackend(AtomicKeyValueBackend):
 
     def _get(self, key: str) -> Stored | None:
         try:
-            with (self._folder / key).open("rb") as file:
+            with retry_if_in_use(lambda: (self._folder / key).open("rb")) as file:
                 value, written_at = file.read(), os.fstat(file.fileno()).st_mtime
         except FileNotFoundError:
             return None
@@ -71,7 +76,7 @@ class FileBackend(AtomicKeyValueBackend):
 
     def _delete(self, key: str) -> None:
         with self._locked(key):
-            (self._folder / key).unlink(missing_ok=True)
+            retry_if_in_use(lambda: (self._folder / key).unlink(missing_ok=True))
 
     def _keys(self, prefix: str) -> Iterable[str]:
         return [name for name in os.listdir(self._folder) if name.startswith(prefix)]
@@ -82,7 +87,7 @@ class FileBackend(AtomicKeyValueBackend):
         with (self._locks / str(zlib.crc32(key.encode()) % _LOCKS)).open("ab") as file:
             while True:
                 try:
-                    fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    lock_file(file.fileno(), TRY_EXCLUSIVE)
                     break
                 except BlockingIOError:
                     if time.monotonic() > deadline:
@@ -91,4 +96,4 @@ class FileBackend(AtomicKeyValueBackend):
             try:
                 yield
             finally:
-                fcntl.flock(file, fcntl.LOCK_UN)  # closing is not enough if a fork has copied the descriptor
+                lock_file(file.fileno(), UNLOCK)  # closing is not enough if a fork has copied the descriptor

@@ -7,7 +7,6 @@ ends at the time in the new name, or at the file's modification time if that is 
 
 from __future__ import annotations
 
-import fcntl
 import os
 import re
 import shutil
@@ -26,6 +25,10 @@ from celeriac.adapters.filesystem.backend import FileBackend
 from celeriac.adapters.filesystem.files import classify, write_atomically
 from celeriac.model.errors import CeleriacError
 from celeriac.model.urls import parse_url
+from celeriac.system.files import (
+    TRY_SHARED,
+    lock_file,
+)
 
 _TRAITS = document_traits("filesystem", "process", poll_s=0.1)
 _NAME = re.compile(r"[^.]+\.(?P<queue>.+)\.msg")
@@ -114,7 +117,7 @@ class FileBroker(DocumentBroker):
         with path.open("rb") as opened:
             if path.name.startswith(f"{entry.stem}."):  # Celery writes in place, under a lock
                 try:
-                    fcntl.flock(opened, fcntl.LOCK_SH | fcntl.LOCK_NB)
+                    lock_file(opened.fileno(), TRY_SHARED)
                 except BlockingIOError:
                     return []
             data = opened.read()

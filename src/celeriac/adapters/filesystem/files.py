@@ -8,6 +8,7 @@ from pathlib import Path
 
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.model.errors import CeleriacError
+from celeriac.system.files import retry_if_in_use
 
 _MISCONFIGURED = frozenset({errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR, errno.EEXIST})
 
@@ -17,7 +18,7 @@ def write_atomically(path: Path, data: bytes) -> None:
     temporary = path.with_name(f".celeriac-{uuid.uuid4().hex}")
     try:
         temporary.write_bytes(data)
-        temporary.replace(path)
+        retry_if_in_use(lambda: temporary.replace(path))
     except BaseException:
         temporary.unlink(missing_ok=True)
         raise

@@ -10,7 +10,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import socket
 import threading
 import time
 import weakref
@@ -28,6 +27,7 @@ from celeriac.adapters.redis.client.transport import NOTHING
 from celeriac.adapters.redis.client.url import RedisAddress
 from celeriac.adapters.redis.keys import BINDINGS_TTL_MS, RedisKeys, escape_glob
 from celeriac.model.ports import Subscription
+from celeriac.system.sockets import shut_down
 from celeriac.wire.envelope_parts import parse_envelope_lenient
 
 _REPLIES = re.compile(r"(reply\.[^/]+\.pidbox)/(.+)", re.DOTALL)
@@ -182,8 +182,8 @@ class _Subscription(ABC):
 
     def _wake(self) -> None:
         """Interrupt the reading thread by shutting down its socket."""
-        with suppress(OSError, StoreUnavailable), socket.socket(fileno=os.dup(self._conn.fileno())) as copy:
-            copy.shutdown(socket.SHUT_RDWR)
+        with suppress(OSError, StoreUnavailable):
+            shut_down(self._conn.fileno())
 
 
 class _Channels(_Subscription):

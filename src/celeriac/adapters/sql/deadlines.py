@@ -7,15 +7,13 @@ connection.
 
 from __future__ import annotations
 
-import os
-import socket
 import threading
 import time
-from contextlib import closing, suppress
+from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
-from celeriac.system.sockets import transferred_bytes
+from celeriac.system.sockets import identity, shut_down, transferred_bytes
 
 _CHECK_S = 0.25
 _IDLE_CHECKS_MAX = 8
@@ -38,10 +36,10 @@ BULK = Timeout(600.0)
 
 
 class SocketId(NamedTuple):
-    """A driver's socket. The inode tells it from a file that got the same descriptor after the driver closed it."""
+    """A driver's socket. The identity tells it from a file that got the same descriptor after the driver closed it."""
 
     descriptor: int
-    inode: int
+    identity: object
 
 
 class WatchedCall:
@@ -68,15 +66,15 @@ class WatchedCall:
         """Count the time since the last check, and end the connection if the limit is reached."""
         # A late check counts as a short one: this process was suspended, which says nothing about the server.
         self.silent_s, self.seen_at = self.limit_s - self.left_s, time.monotonic()
-        if (known := self.socket) is None:
+        if (known := self.socket) is None or identity(known.descriptor) != known.identity:
             return
-        with suppress(OSError), closing(socket.SocketType(fileno=_duplicate(known))) as sock:
-            before, self.seen_bytes = self.seen_bytes, transferred_bytes(sock)
-            if before not in {None, self.seen_bytes}:
-                self.silent_s = 0.0
-            elif self.silent_s >= self.limit_s:
-                self.is_expired = True
-                sock.shutdown(socket.SHUT_RDWR)
+        before, self.seen_bytes = self.seen_bytes, transferred_bytes(known.descriptor)
+        if before not in {None, self.seen_bytes}:
+            self.silent_s = 0.0
+        elif self.silent_s >= self.limit_s:
+            self.is_expired = True
+            with suppress(OSError):
+                shut_down(known.descriptor)
 
 
 current_call: ContextVar[WatchedCall | None] = ContextVar("celeriac_sql_call", default=None)
@@ -140,10 +138,4 @@ class Watchdog:
 def socket_of(connection: Any) -> SocketId | None:
     """Return the socket of a driver's idle connection, or None if the driver does not tell."""
     owner = getattr(connection, "_sock", connection)  # PyMySQL has no fileno of its own
-    return SocketId(descriptor := owner.fileno(), os.fstat(descriptor).st_ino) if hasattr(owner, "fileno") else None
-
-
-def _duplicate(known: SocketId) -> int:
-    if os.fstat(known.descriptor).st_ino != known.inode:
-        raise ConnectionError("the driver has closed the socket")
-    return os.dup(known.descriptor)
+    return SocketId(descriptor := owner.fileno(), identity(descriptor)) if hasattr(owner, "fileno") else None

@@ -19,7 +19,7 @@ from celeriac.adapters.sqlite.failures import SqliteFailures
 from celeriac.adapters.sqlite.leases import UNIT_BYTES, SqliteLeaseOwner
 from celeriac.adapters.sqlite.store import get_sqlite_store
 from celeriac.adapters.sqlite.sweep import SqliteSweeper
-from celeriac.adapters.sqlite.wakeup import FifoListener, queue_fifo_name
+from celeriac.adapters.sqlite.wakeup import queue_fifo_name
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.facts import BrokerFacts
 from celeriac.model.message import (
@@ -36,6 +36,7 @@ from celeriac.model.message import (
 )
 from celeriac.model.ports import FailureStore, Subscription
 from celeriac.model.ports.lanes import Lane
+from celeriac.system.notifications import ChannelListener
 
 _DAY_S = 86400.0
 
@@ -56,7 +57,7 @@ class SqliteBroker:
         self._sweeper = SqliteSweeper(
             self._store, float(options.get("dead_expires_s", DEFAULT_DEAD_EXPIRES_S)), lease_s
         )
-        self._listener: FifoListener | None = None
+        self._listener: ChannelListener | None = None
         self._seen_version = (-1, -1)
         self._notified = False
         self._facts = BrokerFacts(

@@ -8,9 +8,7 @@ SQLite itself.
 
 from __future__ import annotations
 
-import fcntl
 import os
-import re
 import sqlite3
 import threading
 import time
@@ -25,7 +23,13 @@ from celeriac.adapters.sqlite.schema import MIGRATIONS, MigrationStep, check_ver
 from celeriac.model.shield import shield
 from celeriac.model.urls import mask_url, parse_url
 from celeriac.runtime.backoff import Backoff
-from celeriac.system.posix.proc import read_proc
+from celeriac.system.files import (
+    TRY_EXCLUSIVE,
+    UNLOCK,
+    lock_file,
+    open_or_create,
+)
+from celeriac.system.machine import network_file_system
 
 # The sleep grows from a fraction of a typical transaction to an interval that costs almost no CPU.
 _FIRST_SLEEP_S = 0.00005
@@ -44,7 +48,7 @@ class WriterLock:
         if self.fd >= 0:
             return
         try:
-            self.fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
+            self.fd = open_or_create(self._path)
         except OSError as exc:
             raise StoreMisconfigured(
                 f"cannot open {self._path!r}: {exc.strerror}; the directory and this file must be writable"
@@ -55,7 +59,7 @@ class WriterLock:
         backoff = Backoff(_FIRST_SLEEP_S, _LONGEST_SLEEP_S)
         while True:
             try:
-                fcntl.flock(self.fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                lock_file(self.fd, TRY_EXCLUSIVE)
             except BlockingIOError:
                 if time.monotonic() >= deadline:
                     raise StoreUnavailable(
@@ -67,7 +71,7 @@ class WriterLock:
 
     def leave(self) -> None:
         """Release the lock."""
-        fcntl.flock(self.fd, fcntl.LOCK_UN)
+        lock_file(self.fd, UNLOCK)
 
     def close(self) -> None:
         """Close the lock file. Idempotent."""
@@ -146,7 +150,7 @@ class SqliteConnection:
             try:
                 # From here on, an asynchronous exception at any point leaves neither a lock nor a transaction behind.
                 try:
-                    fcntl.flock(self._writer_lock.fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    lock_file(self._writer_lock.fd, TRY_EXCLUSIVE)
                 except BlockingIOError:
                     self._wait(now, self._writer_lock.acquire, deadline)
                 try:
@@ -163,7 +167,7 @@ class SqliteConnection:
                         conn.execute("rollback")
                 raise
             finally:
-                fcntl.flock(self._writer_lock.fd, fcntl.LOCK_UN)
+                lock_file(self._writer_lock.fd, UNLOCK)
         except (sqlite3.Error, OverflowError, UnicodeError, OSError) as exc:
             if isinstance(exc, sqlite3.OperationalError):
                 self.stalled_at = time.monotonic()
@@ -368,36 +372,6 @@ def _execute_with_retry(
             return
 
 
-# On these file systems, locks and shared memory are not coherent between machines. SQLite's WAL needs both.
-_NETWORK = frozenset(
-    {
-        "9p",
-        "afs",
-        "beegfs",
-        "ceph",
-        "cifs",
-        "coda",
-        "fuse.ceph",
-        "fuse.gcsfuse",
-        "fuse.glusterfs",
-        "fuse.rclone",
-        "fuse.s3fs",
-        "fuse.sshfs",
-        "glusterfs",
-        "gpfs",
-        "lustre",
-        "ncpfs",
-        "nfs",
-        "nfs4",
-        "orangefs",
-        "smb3",
-        "smbfs",
-        "vboxsf",
-    }
-)
-_ESCAPED = re.compile(r"\\([0-7]{3})")
-
-
 def database_path(url: str, base_dir: str = "") -> str:
     """Return the absolute path of a ``sqlite:///`` URL, from `base_dir` if it is relative. Raises StoreMisconfigured."""
     parsed = parse_url(url)
@@ -418,28 +392,8 @@ def check_location(path: str) -> None:
         raise StoreMisconfigured(f"the directory {str(folder)!r} of the database does not exist; create it")
     if Path(path).is_dir():
         raise StoreMisconfigured(f"{path!r} is a directory; the URL must name a file in it")
-    mounts = read_proc("self/mountinfo")
-    if mounts is None:
-        return  # the check is not possible
-    kind = file_system_of(path, mounts)
-    if kind in _NETWORK:
+    if kind := network_file_system(path):
         raise StoreMisconfigured(
             f"{path!r} is on a network file system ({kind}), where SQLite loses data; "
             "move the database to a local disk, or use a broker with a server"
         )
-
-
-def file_system_of(path: str, mountinfo: str) -> str:
-    """Return the type of the file system that contains `path`, given the text of ``/proc/self/mountinfo``."""
-    best, kind = -1, ""
-    for line in mountinfo.splitlines():
-        left, _, right = line.partition(" - ")
-        fields = left.split()
-        if len(fields) < 5 or not right:
-            continue
-        point = _ESCAPED.sub(lambda match: chr(int(match.group(1), 8)), fields[4])
-        inside = path == point or path.startswith(point.rstrip("/") + "/")
-        # Of several mounts at the same point, the last one is visible.
-        if inside and len(point) >= best:
-            best, kind = len(point), right.split()[0]
-    return kind

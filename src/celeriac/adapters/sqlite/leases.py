@@ -7,11 +7,9 @@ the slot table, which records the message that each of the owner's children is r
 
 from __future__ import annotations
 
-import fcntl
 import os
 import sqlite3
 import struct
-import time
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -19,18 +17,23 @@ from typing import NamedTuple
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.sqlite.aging import StarvationGuard
 from celeriac.adapters.sqlite.lanes import LaneTurns
-from celeriac.system.files import is_range_locked, lock_range
-from celeriac.system.posix.proc import read_proc
+from celeriac.system import machine
+from celeriac.system.files import (
+    TRY_EXCLUSIVE,
+    is_range_locked,
+    lock_file,
+    lock_range,
+    open_or_create,
+    read_at,
+    write_at,
+)
 
 # Regions are aligned to this size, a multiple of every page size in use, so that they can be memory-mapped.
 UNIT_BYTES = 64 * 1024
 _RECORD_BYTES = 64
 _UNITS_MAX = 1 << 20
-_NO_BOOT_ID = "unknown"
 
-BOOT_ID = (read_proc("sys/kernel/random/boot_id") or _NO_BOOT_ID).strip()
-"""An id that changes at every boot of the machine."""
-_LEASE_CLOCK = time.CLOCK_REALTIME if BOOT_ID == _NO_BOOT_ID else time.CLOCK_MONOTONIC
+BOOT_ID = machine.BOOT_ID
 
 
 def lease_now() -> float:
@@ -40,13 +43,13 @@ def lease_now() -> float:
     is suspended, when no process could renew a lease. A system that cannot tell one boot from the next uses the wall
     clock instead.
     """
-    return time.clock_gettime(_LEASE_CLOCK)
+    return machine.now()
 
 
 def open_nodes(path: str) -> int:
     """Open the nodes file of the database at `path`; the new descriptor owns its locks. Raises StoreUnavailable."""
     try:
-        return os.open(f"{path}-nodes", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
+        return open_or_create(f"{path}-nodes")
     except OSError as exc:
         raise StoreUnavailable(
             f"cannot open '{path}-nodes': {exc.strerror}; the file and its directory must exist and be writable"
@@ -56,7 +59,7 @@ def open_nodes(path: str) -> int:
 def lock_sweeper(fd: int) -> bool:
     """Try to take the sweeper lock, which is held until `fd` is closed."""
     try:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        lock_file(fd, TRY_EXCLUSIVE)
     except BlockingIOError:
         return False
     return True
@@ -115,7 +118,7 @@ class SqliteLeaseOwner:
             try:
                 region = self._free_region(conn, lock_fd, units)
                 # Write real zeros: with a sparse region, a full disk would kill the child that writes its slot.
-                os.pwrite(lock_fd, bytes(units * UNIT_BYTES), region * UNIT_BYTES)
+                write_at(lock_fd, bytes(units * UNIT_BYTES), region * UNIT_BYTES)
                 self._slot_table_fd = open_nodes(self._path)
             except BaseException:
                 os.close(lock_fd)
@@ -207,7 +210,7 @@ def find_lost_owners(conn: sqlite3.Connection, fd: int, path: str) -> list[LostO
 
 def running_keys(fd: int, region: int, units: int) -> set[int]:
     """Return the keys of the messages that a region's slot table shows as running."""
-    data = os.pread(fd, units * UNIT_BYTES, region * UNIT_BYTES)
+    data = read_at(fd, units * UNIT_BYTES, region * UNIT_BYTES)
     keys = {struct.unpack_from("=Q", data, at)[0] for at in range(0, len(data) - 7, _RECORD_BYTES)}
     keys.discard(0)
     return keys

@@ -21,6 +21,7 @@ from celeriac.model.message import Record
 from celeriac.model.shield import shield
 from celeriac.model.states import PROPAGATE_STATES, READY_STATES, SUCCESS
 from celeriac.runtime.backoff import Backoff, PollPacer
+from celeriac.system.notifications import DATAGRAMS_ARE_PRIVATE, datagram_receiver, datagram_sender
 
 # A datagram must fit the sender's socket buffer. The waiter reads larger results from the database.
 _DATAGRAM_BYTES_MAX = 32 * 1024
@@ -88,12 +89,12 @@ class DatagramSender:
             return
         with self._lock:
             if self._socket is None:
-                self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+                self._socket = datagram_sender()
             for address, its_records in by_address.items():
                 # The name comes from a message, so it must not be able to escape the directory.
                 if _ADDRESS.fullmatch(address):
                     try:
-                        for data in _datagrams(its_records, all_stored):
+                        for data in _datagrams(its_records, all_stored and DATAGRAMS_ARE_PRIVATE):
                             self._socket.sendto(data, f"{self._folder}/r-{address}")
                     except OSError:
                         continue  # no listener, or its buffer is full; the database has the result
@@ -250,7 +251,8 @@ class SqliteResultListener:
         except OSError:
             return  # timed out or closed meanwhile; the caller polls the database
         with suppress(msgspec.MsgspecError, UnicodeDecodeError):
-            self._dispatch(_without_failures(_decode(data)))
+            datagram = _decode(data)
+            self._dispatch(_without_failures(datagram) if DATAGRAMS_ARE_PRIVATE else ResultDatagram([], datagram.ids))
 
     # ---------------------------------------------------------------- watches
 
@@ -288,18 +290,9 @@ class SqliteResultListener:
             if self._folder is None or self._socket is not None:
                 return
             path = f"{self._folder}/r-{address}"
-            receiver = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-            try:
-                with suppress(FileNotFoundError):
-                    Path(path).unlink()
-                receiver.bind(path)
-                wakeup_socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
-            except BaseException as exc:
-                receiver.close()
-                if not isinstance(exc, OSError):
-                    raise
-                return  # without a socket, waiters poll the database
-            self._socket, self._wakeup_socket, self._path = receiver, wakeup_socket, path
+            with suppress(OSError):  # without a socket, waiters poll the database
+                self._wakeup_socket = self._wakeup_socket or datagram_sender()
+                self._socket, self._path = datagram_receiver(path), path
 
     def close(self) -> None:
         """Remove the socket. Waiters continue by polling. Idempotent."""

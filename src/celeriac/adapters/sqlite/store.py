@@ -7,7 +7,6 @@ one store per file and handles forks.
 
 from __future__ import annotations
 
-import os
 import sqlite3
 import threading
 import time
@@ -38,7 +37,7 @@ from celeriac.adapters.sqlite.messages import (
 from celeriac.adapters.sqlite.results import read_records, write_records
 from celeriac.adapters.sqlite.settle import SettleTransaction
 from celeriac.adapters.sqlite.wakeup import (
-    FifoWakeups,
+    SqliteWakeups,
     clean_runtime_dir,
     queue_fifo_name,
     runtime_dir,
@@ -46,6 +45,7 @@ from celeriac.adapters.sqlite.wakeup import (
 )
 from celeriac.model.ids import random_id
 from celeriac.model.message import Claim, Delivery, Message, Receipt, Record, Settlement, SettleResult
+from celeriac.system.fork import around_fork
 
 # Maximum number of messages in a group commit, so that no thread waits for a huge transaction.
 _GROUP_COMMIT_MAX = 4096
@@ -75,7 +75,7 @@ class SqliteStore:
         self.main = SqliteConnection(path, timeout_s, durable)
         self.renewal = SqliteConnection(path, timeout_s, durable)
         self.folder = runtime_dir(path)
-        self.wakeups = FifoWakeups(self.folder, path)
+        self.wakeups = SqliteWakeups(self.folder, path)
         self.result_sender = DatagramSender(self.folder)
         self.result_listener = SqliteResultListener(self.folder, self.read_records)
         self.queues = QueueIds(self.main)
@@ -386,5 +386,4 @@ def _after_in_child() -> None:
         store.after_fork_in_child(random_id())
 
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(before=_before_fork, after_in_parent=_after_in_parent, after_in_child=_after_in_child)
+around_fork(_before_fork, _after_in_parent, _after_in_child)

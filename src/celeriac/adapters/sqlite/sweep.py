@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import os
-import socket
 import sqlite3
 import time
 from collections.abc import Iterable
@@ -29,6 +28,7 @@ from celeriac.adapters.sqlite.results import expire_results
 from celeriac.adapters.sqlite.store import SqliteStore
 from celeriac.adapters.sqlite.wakeup import queue_fifo_name, remove_orphaned_dirs
 from celeriac.model.history import Cause
+from celeriac.system.notifications import is_bound
 
 # Rows of each kind removed per transaction, few enough not to keep workers from the writer lock.
 _EXPIRE_MAX = 500
@@ -169,7 +169,7 @@ class SqliteSweeper:
         alive = self._store.main.read(lambda conn: {oid for (oid,) in conn.execute("select oid from ear").fetchall()})
         with suppress(OSError):
             for path in Path(folder).iterdir():
-                is_stale = (path.name.startswith("r-") and not _is_bound(path)) or (
+                is_stale = (path.name.startswith("r-") and not is_bound(str(path))) or (
                     path.name.startswith("e-") and path.name[2:] not in alive and _age_s(path) > _CLEAN_EACH_S
                 )
                 if is_stale:
@@ -208,18 +208,6 @@ def _return_claims(conn: sqlite3.Connection, node: int, running: set[int]) -> in
     )
     conn.execute("delete from claimed where node=?", (node,))
     return len(keys)
-
-
-def _is_bound(path: Path) -> bool:
-    """Return whether a process is still bound to a socket file."""
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as probe:
-        try:
-            probe.connect(str(path))
-        except ConnectionRefusedError:
-            return False
-        except OSError:
-            return True
-    return True
 
 
 def _age_s(path: Path) -> float:

@@ -11,6 +11,8 @@ from __future__ import annotations
 import fcntl
 import os
 import struct
+from collections.abc import Callable
+from typing import TypeVar
 
 from celeriac.system.posix.proc import IS_LINUX
 
@@ -20,6 +22,22 @@ _F_OFD_SETLK = 37
 _FLOCK = struct.Struct("hhqqi4x")
 
 _SHARED_MEMORY = "/dev/shm"  # noqa: S108 - only for files without a name
+
+_T = TypeVar("_T")
+
+lock_file, read_at, write_at = fcntl.flock, os.pread, os.pwrite
+SHARED, EXCLUSIVE, UNLOCK = fcntl.LOCK_SH, fcntl.LOCK_EX, fcntl.LOCK_UN
+TRY_SHARED, TRY_EXCLUSIVE = SHARED | fcntl.LOCK_NB, EXCLUSIVE | fcntl.LOCK_NB
+
+
+def open_or_create(path: str | os.PathLike[str], mode: int = 0o666, *, follow_symlinks: bool = True) -> int:
+    """Open a file for reading and writing bytes, creating it if needed, and return its descriptor."""
+    return os.open(path, os.O_RDWR | os.O_CREAT | (0 if follow_symlinks else os.O_NOFOLLOW), mode)
+
+
+def retry_if_in_use(action: Callable[[], _T]) -> _T:
+    """Call `action`, which opens, replaces or removes a file that other processes may have open for a moment."""
+    return action()
 
 
 def anonymous_file(name: str) -> int:

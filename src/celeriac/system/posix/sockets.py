@@ -8,14 +8,20 @@
 
 from __future__ import annotations
 
+import _socket  # green pools replace the class in `socket`, which is also slow to import
 import errno
 import os
 import select
 import struct
-from contextlib import suppress
-from typing import Any
+from contextlib import closing, suppress
+from typing import TYPE_CHECKING
 
 from celeriac.system.posix.proc import IS_LINUX
+
+if TYPE_CHECKING:
+    import socket
+
+DONT_WAIT = _socket.MSG_DONTWAIT
 
 _IPPROTO_TCP = 6
 _TCP_INFO = 11
@@ -66,10 +72,10 @@ class Wakeup:
             os.close(write_fd)
 
 
-def transferred_bytes(sock: Any) -> int:
+def transferred_bytes(fd: int) -> int:
     """Return the bytes that a TCP socket has delivered and received, or 0 if the system does not count them."""
     if IS_LINUX:
-        with suppress(OSError, struct.error):
+        with suppress(OSError, struct.error), closing(_socket.socket(fileno=os.dup(fd))) as sock:
             return sum(_TCP_INFO_BYTES.unpack(sock.getsockopt(_IPPROTO_TCP, _TCP_INFO, _TCP_INFO_BYTES.size)))
     return 0
 
@@ -87,7 +93,41 @@ def wait_readable(fds: list[int], timeout_s: float) -> list[int]:
     return [fd for fd, _ in waiter.poll(timeout_s * 1000)]
 
 
-def identity(fd: int) -> tuple[int, int] | None:
+def wait_writable(fd: int, timeout_s: float) -> bool:
+    """Wait for a descriptor, and return whether it is writable or has failed."""
+    if not hasattr(select, "poll"):
+        return bool(select.select([], [fd], [], timeout_s)[1])
+    waiter = select.poll()
+    waiter.register(fd, select.POLLOUT)
+    return bool(waiter.poll(timeout_s * 1000))
+
+
+def shut_down(fd: int) -> None:
+    """End a socket's connection but keep its descriptor, so that a thread that waits for it wakes up."""
+    with closing(_socket.socket(fileno=os.dup(fd))) as sock:
+        sock.shutdown(_socket.SHUT_RDWR)
+
+
+def pack_timeout(timeout_s: float) -> bytes:
+    """Return the value for the options SO_RCVTIMEO and SO_SNDTIMEO."""
+    return struct.pack("ll", int(timeout_s), int(timeout_s % 1 * 1_000_000))
+
+
+def connect_unix(path: str, timeout_s: float | None) -> socket.socket:
+    """Return a connection to a Unix socket."""
+    import socket
+
+    sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    try:
+        sock.settimeout(timeout_s)
+        sock.connect(path)
+    except BaseException:
+        sock.close()
+        raise
+    return sock
+
+
+def identity(fd: int) -> object:
     """Return a value that changes when a descriptor's number is reused, or None if it is closed."""
     try:
         stat = os.fstat(fd)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import functools
 import importlib
-import os
 import struct
 import sys
 import time
@@ -22,6 +21,9 @@ from celeriac.model.errors import CeleriacError
 from celeriac.model.message import Ack, Message, Receipt, Record, Release, Settlement
 from celeriac.model.ports import SupportsReplyQueue
 from celeriac.pools.slot_table import RECORD_BYTES
+from celeriac.system.files import (
+    write_at,
+)
 from celeriac.testing.conformance.chords import loops
 from celeriac.testing.conformance.kv import loops as kv_loops
 
@@ -119,7 +121,7 @@ class _CommandHandler:
         if self._slot_table_fd is None:
             raise CeleriacError("this client has no slot table: send it the register_owner command first")
         offset = int(getattr(self._adapter, "slot_table_offset", 0)) + RECORD_BYTES * slot
-        os.pwrite(self._slot_table_fd, struct.pack("=Q", key), offset)
+        write_at(self._slot_table_fd, struct.pack("=Q", key), offset)
 
     def _churn(self, queues: Sequence[str], idle_s: float) -> list[tuple[str, int]]:
         """Take and acknowledge until the queues are idle for `idle_s`. Return the acknowledged (id, attempt) pairs."""

@@ -16,7 +16,7 @@ import pytest
 
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.adapters.sqlite.broker import SqliteBroker
-from celeriac.adapters.sqlite.wakeup import FifoWakeups, remove_orphaned_dirs, runtime_dir
+from celeriac.adapters.sqlite.wakeup import SqliteWakeups, remove_orphaned_dirs, runtime_dir
 from celeriac.model.message import Ack, Claim, Message, Record, Settlement
 from support.waiting import SCALE, eventually
 
@@ -159,7 +159,7 @@ def test_who_takes_less_than_there_is_wakes_the_next_listener(
 
 
 def test_a_wakeup_whose_file_was_cleaned_away_is_found_again(tmp_path: Path) -> None:
-    notifier, listener = FifoWakeups(str(tmp_path), "x.db"), FifoWakeups(str(tmp_path), "x.db")
+    notifier, listener = SqliteWakeups(str(tmp_path), "x.db"), SqliteWakeups(str(tmp_path), "x.db")
     first = listener.listen(["b"])
     assert first is not None
     notifier.notify("b")

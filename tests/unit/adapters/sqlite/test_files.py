@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 
 from celeriac.adapters.base.errors import StoreMisconfigured
-from celeriac.adapters.sqlite import connection
-from celeriac.adapters.sqlite.connection import check_location, database_path, file_system_of
+from celeriac.adapters.sqlite.connection import check_location, database_path
+from celeriac.system.posix import machine
+from celeriac.system.posix.machine import file_system_of
 
 MOUNTS = """\
 22 1 254:0 / / rw,relatime shared:1 - ext4 /dev/vda rw
@@ -36,7 +37,7 @@ def test_the_file_system_is_that_of_the_innermost_topmost_mount(path: str, kind:
 
 
 def test_a_network_file_system_is_refused_by_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connection, "_NETWORK", frozenset({file_system_of(str(tmp_path), _own_mounts())}))
+    monkeypatch.setattr(machine, "_NETWORK", frozenset({file_system_of(str(tmp_path), _own_mounts())}))
     with pytest.raises(StoreMisconfigured, match=r"network file system \(\w+\)"):
         check_location(str(tmp_path / "x.db"))
 

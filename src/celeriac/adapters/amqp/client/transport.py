@@ -5,7 +5,6 @@ One thread may read while another writes. Over TLS they take a common lock, beca
 
 from __future__ import annotations
 
-import select
 import socket
 import ssl
 import threading
@@ -14,10 +13,9 @@ from contextlib import nullcontext, suppress
 
 from celeriac.adapters.amqp.client.errors import connection_error
 from celeriac.adapters.base.tls import TlsOptions, handshake_error
+from celeriac.system.sockets import tune_tcp, wait_readable, wait_writable
 
 CHUNK_BYTES = 1 << 18
-# Detects a vanished peer after about 25 seconds of silence, even on a connection that only receives.
-_KEEPALIVE = (("TCP_KEEPIDLE", 10), ("TCP_KEEPINTVL", 5), ("TCP_KEEPCNT", 3))
 _WANTS = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
@@ -37,7 +35,7 @@ class AmqpSocket:
             raise connection_error(
                 f"{self.peer} cannot be reached: {str(exc) or type(exc).__name__}", maybe_done=False
             ) from exc
-        _tune(sock)
+        tune_tcp(sock)
         try:
             if tls and context:
                 sock = context.wrap_socket(sock, server_hostname=tls.server_hostname or target[0])
@@ -61,7 +59,7 @@ class AmqpSocket:
         """Return the available bytes, or None if none arrive within `wait_s`. Raises OSError, or EOFError at end of
         stream.
         """
-        if wait_s > 0 and not _wait(self.fd, wait_s):
+        if wait_s > 0 and not wait_readable([self.fd], wait_s):
             return None
         try:
             with self._tls_lock:
@@ -92,7 +90,10 @@ class AmqpSocket:
             deadline = deadline or now + timeout_s
             if now >= deadline:
                 raise TimeoutError
-            _wait(self.fd, deadline - now, for_writing)
+            if for_writing:
+                wait_writable(self.fd, deadline - now)
+            else:
+                wait_readable([self.fd], deadline - now)
 
     def shut(self) -> None:
         """Shut down the connection but keep the descriptor, so that blocked readers and writers wake up."""
@@ -113,21 +114,3 @@ class AmqpSocket:
         if self._sock is None:
             raise EOFError
         return self._sock
-
-
-def _wait(fd: int, wait_s: float, for_writing: bool = False) -> bool:
-    """Return whether the descriptor became ready or failed within `wait_s` seconds."""
-    if not hasattr(select, "poll"):  # eventlet removes it
-        reading, writing = ([], [fd]) if for_writing else ([fd], [])
-        return any(select.select(reading, writing, (), wait_s))
-    poll = select.poll()
-    poll.register(fd, select.POLLOUT if for_writing else select.POLLIN)
-    return bool(poll.poll(wait_s * 1000.0))
-
-
-def _tune(sock: socket.socket) -> None:
-    with suppress(OSError, AttributeError):  # an unusual network stack is still usable without these options
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for name, value in _KEEPALIVE:
-            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

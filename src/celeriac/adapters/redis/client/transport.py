@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import socket
 import ssl
-import struct
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -16,7 +15,7 @@ from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, Sto
 from celeriac.adapters.base.tls import TlsOptions, handshake_error, tls_error
 from celeriac.adapters.redis.client import resp
 from celeriac.adapters.redis.client.errors import ServerError, connection_error, translate_error
-from celeriac.system.sockets import wait_readable
+from celeriac.system.sockets import DONT_WAIT, connect_unix, pack_timeout, tune_tcp, wait_readable
 
 Argument = bytes | str | int | float
 Command = Sequence[Argument]
@@ -35,14 +34,11 @@ NOTHING: Final = _Nothing.NOTHING
 _CHUNK_BYTES = 1 << 18
 _LARGE_BYTES = 1 << 14
 """hiredis copies an argument several times while it packs a command, which is slow from about this size."""
-# Detects a silently vanished peer after about 25 seconds, even on a connection that only reads.
-_KEEPALIVE = (("TCP_KEEPIDLE", 10), ("TCP_KEEPINTVL", 5), ("TCP_KEEPCNT", 3))
 _ENDED = (EOFError, ConnectionError)
 # The kernel treats a timeout of 0 as "no timeout".
 _SHORTEST_S = 0.001
 # A nearby server replies faster than a sleeping core wakes up, so busy-poll this long before blocking. When replies
 # arrive in time, that costs no more CPU than sleeping. When they do not, it backs off to every 64th exchange.
-_DONT_WAIT = int(socket.MSG_DONTWAIT)
 _SPIN_NS = 60_000
 _SPIN_MISSES_MAX = 6
 _SLOWEST_BYTES_PER_S = 1_000_000
@@ -139,7 +135,7 @@ class RedisTransport:
                 raise handshake_error(exc, self.where) from exc
             raise
         # Kernel timeouts save a system call per read. Monkey-patched and TLS sockets need Python's timeouts.
-        self._kernel_timeouts = type(sock) is socket.socket and socket.socket.__module__ == "socket"
+        self._kernel_timeouts = bool(DONT_WAIT) and type(sock) is socket.socket and socket.socket.__module__ == "socket"
         self._spins = self._kernel_timeouts and _CORES > 1
         self._spin_pause = self._spin_misses = 0
         self._wait_s = 0.0
@@ -268,7 +264,7 @@ class RedisTransport:
         if sock is None:
             raise EOFError
         chunk = self._chunk
-        flags = _DONT_WAIT if self._kernel_timeouts and timeout_s <= 0 else 0
+        flags = DONT_WAIT if self._kernel_timeouts and timeout_s <= 0 else 0
         if not flags and timeout_s != self._wait_s:
             self._set_timeout(timeout_s)
         size = sock.recv_into(chunk, _CHUNK_BYTES, flags)
@@ -287,7 +283,7 @@ class RedisTransport:
         until_ns = time.monotonic_ns() + _SPIN_NS
         while True:
             try:
-                size = receive(chunk, _CHUNK_BYTES, _DONT_WAIT)
+                size = receive(chunk, _CHUNK_BYTES, DONT_WAIT)
             except BlockingIOError:
                 if time.monotonic_ns() < until_ns:
                     continue
@@ -305,8 +301,7 @@ class RedisTransport:
         if not self._kernel_timeouts:
             sock.settimeout(timeout_s if timeout_s > 0 else 0.0)
         elif timeout_s > 0:
-            whole = max(timeout_s, _SHORTEST_S)
-            packed = struct.pack("ll", int(whole), int(whole % 1 * 1_000_000))
+            packed = pack_timeout(max(timeout_s, _SHORTEST_S))
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, packed)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, packed)
         else:
@@ -356,20 +351,9 @@ def _as_protocol_error(reply: Any) -> ServerError | None:
 
 def _create_socket(target: tuple[str, int] | str, timeout_s: float) -> socket.socket:
     if isinstance(target, str):
-        sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        try:
-            sock.settimeout(timeout_s)
-            sock.connect(target)
-        except BaseException:
-            sock.close()
-            raise
-        return sock
+        return connect_unix(target, timeout_s)
     sock = socket.create_connection(target, timeout_s)
-    with suppress(OSError, AttributeError):  # without these options the socket is slower but still usable
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for name, value in _KEEPALIVE:
-            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+    tune_tcp(sock)
     return sock
 
 

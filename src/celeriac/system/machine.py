@@ -1,0 +1,17 @@
+"""Facts about this machine."""
+
+from __future__ import annotations
+
+import sys
+
+if sys.platform == "win32":
+    from celeriac.system.windows import machine as _side
+else:
+    from celeriac.system.posix import machine as _side
+
+BOOT_ID = _side.BOOT_ID
+"""An id that changes at every boot of the machine, or "unknown"."""
+now = _side.now
+"""Return seconds on a clock that all processes share. It is monotonic, or the wall clock if `BOOT_ID` is unknown."""
+
+network_file_system = _side.network_file_system

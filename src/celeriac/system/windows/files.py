@@ -1,0 +1,119 @@
+"""File locks and files without a name.
+
+Locks are mandatory on Windows: other processes can neither read nor write a locked range. They are therefore placed far
+beyond the end of the file. `msvcrt.locking` has no shared locks, and depends on the file position.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import msvcrt
+import os
+import sys
+import time
+from collections.abc import Callable
+from ctypes import wintypes
+from typing import Any, TypeVar
+
+assert sys.platform == "win32"
+
+_T = TypeVar("_T")
+
+# The flags of LockFileEx.
+SHARED, TRY_SHARED, EXCLUSIVE, TRY_EXCLUSIVE = range(4)
+UNLOCK = -1
+
+_WHOLE_FILE_AT = 1 << 62
+_RANGES_AT = _WHOLE_FILE_AT + 1
+_ERROR_LOCK_VIOLATION = 33
+_ERROR_HANDLE_EOF = 38
+_IN_USE_MAX_S = 2.0
+"""Other processes of ours hold a file for milliseconds, and a virus scanner for longer."""
+_IN_USE_PAUSE_S = 0.005
+
+_kernel32 = ctypes.WinDLL("kernel32", use_last_error=True)
+
+
+class _Overlapped(ctypes.Structure):
+    _fields_ = (("internal", ctypes.c_void_p * 2), ("offset", ctypes.c_uint64), ("event", wintypes.HANDLE))
+
+
+def _call_at(function: Any, fd: int, offset: int, *args: object) -> int:
+    """Call a function that takes a file's handle first and a position last. Return its error code, or 0."""
+    handle = wintypes.HANDLE(msvcrt.get_osfhandle(fd))
+    return 0 if function(handle, *args, ctypes.byref(_Overlapped(offset=offset))) else ctypes.get_last_error()
+
+
+def _lock(fd: int, mode: int, offset: int, count: int) -> bool:
+    """Change the lock on `count` bytes. Return False if another lock is in the way."""
+    if mode == UNLOCK:
+        _call_at(_kernel32.UnlockFileEx, fd, offset, 0, count, 0)  # as with flock, it need not be held
+        return True
+    error = _call_at(_kernel32.LockFileEx, fd, offset, mode, 0, count, 0)
+    if error not in {0, _ERROR_LOCK_VIOLATION}:
+        raise ctypes.WinError(error)
+    return not error
+
+
+def lock_file(fd: int, mode: int, /) -> None:
+    """Lock or unlock a whole file."""
+    if not _lock(fd, mode, _WHOLE_FILE_AT, 1):
+        raise BlockingIOError(errno.EAGAIN, "the file is locked")
+
+
+def lock_range(fd: int, _path: str, units: range, _unit_bytes: int) -> list[int] | None:
+    """Lock a range of a file until `fd` is closed. Return None if a part of it is already locked."""
+    return [] if _lock(fd, TRY_EXCLUSIVE, _RANGES_AT + units.start, len(units)) else None
+
+
+def is_range_locked(fd: int, _path: str, units: range, _unit_bytes: int) -> bool:
+    """Return whether `lock_range` has locked this range through another descriptor."""
+    if not _lock(fd, TRY_SHARED, _RANGES_AT + units.start, len(units)):
+        return True
+    _lock(fd, UNLOCK, _RANGES_AT + units.start, len(units))
+    return False
+
+
+def read_at(fd: int, size: int, offset: int, /) -> bytes:
+    """Read up to `size` bytes at an offset."""
+    buffer, count = ctypes.create_string_buffer(size), wintypes.DWORD()
+    error = _call_at(_kernel32.ReadFile, fd, offset, buffer, size, ctypes.byref(count))
+    if error not in {0, _ERROR_HANDLE_EOF}:
+        raise ctypes.WinError(error)
+    return buffer.raw[: count.value]
+
+
+def write_at(fd: int, data: bytes, offset: int, /) -> int:
+    """Write at an offset, and return the number of bytes written."""
+    count = wintypes.DWORD()
+    if error := _call_at(_kernel32.WriteFile, fd, offset, data, len(data), ctypes.byref(count)):
+        raise ctypes.WinError(error)
+    return count.value
+
+
+def open_or_create(path: str | os.PathLike[str], mode: int = 0o666, *, follow_symlinks: bool = True) -> int:
+    """Open a file for reading and writing bytes, creating it if needed, and return its descriptor."""
+    if not follow_symlinks and os.path.islink(path):  # noqa: PTH114 - pathlib is slow to import
+        raise OSError(errno.ELOOP, "the file is a symbolic link", os.fspath(path))
+    return os.open(path, os.O_RDWR | os.O_CREAT | os.O_BINARY, mode)
+
+
+def anonymous_file(name: str) -> int:
+    """Return the descriptor of an empty file that is deleted when its last handle is closed."""
+    import tempfile
+
+    with tempfile.TemporaryFile(prefix=name) as file:
+        return os.dup(file.fileno())
+
+
+def retry_if_in_use(action: Callable[[], _T]) -> _T:
+    """Call `action` until it is no longer denied. An open file cannot be replaced or removed, nor the reverse."""
+    deadline = time.monotonic() + _IN_USE_MAX_S
+    while True:
+        try:
+            return action()
+        except PermissionError:
+            if time.monotonic() >= deadline:
+                raise
+        time.sleep(_IN_USE_PAUSE_S)
