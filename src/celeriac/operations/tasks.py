@@ -28,7 +28,6 @@ from celeriac.model.ids import created_at, is_cut_off, one_or_many
 from celeriac.model.inspection import TaskStack
 from celeriac.model.message import Depth, Record
 from celeriac.model.ports import Broker, BrokerAdmin, Bus
-from celeriac.model.process_signals import signal_number
 from celeriac.model.progress import Progress
 from celeriac.model.states import FAILURE, PENDING, READY_STATES, REVOKED, SUSPENDED
 from celeriac.operations.connections import Connections
@@ -45,6 +44,7 @@ from celeriac.operations.workers import ActiveTask
 from celeriac.operations.workflows import WorkflowOperations
 from celeriac.result.backend import make_record_head
 from celeriac.result.diagnosis import Explainer, Reason, steps_after
+from celeriac.system.signals import signal_number
 from celeriac.wire.records import encode_failure
 from celeriac.wire.saferepr import saferepr
 from celeriac.wire.serialization.serializers import RUNS_CODE

@@ -20,11 +20,11 @@ from msgspec import Struct
 from celeriac.model.errors import DecodeError
 from celeriac.model.facts import PoolFacts
 from celeriac.model.policy import GREEN_POOLS, ISOLATED_CHILDREN_MAX, InterruptKind, PoolPolicy
-from celeriac.model.process_signals import signal_number
 from celeriac.pools.hosts import SOFT_SIGNAL
 from celeriac.pools.inspection import InspectedChild
 from celeriac.pools.slot_table import SlotTable
 from celeriac.pools.spawner import ABANDON, SHUTDOWN_SIGNAL, Exited, Spawned, Spawner
+from celeriac.system.signals import signal_number
 from celeriac.wire.ipc import (
     ExitFrame,
     FrameReader,

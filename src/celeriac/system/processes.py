@@ -16,10 +16,16 @@ if sys.platform == "win32":
 else:
     from celeriac.system.posix import processes as _side
 
+CAN_FORK = hasattr(os, "fork")
+"""Whether `fork` works, and a program can replace itself. Without it, a worker starts its processes with `spawn`."""
+
 adopt_orphans = _side.adopt_orphans
 adopts_orphans = _side.adopts_orphans
 describe_error = _side.describe_error
+descriptor_shortage = _side.descriptor_shortage
 die_with_parent = _side.die_with_parent
+exit_code = _side.exit_code
+exit_spawned = _side.exit_spawned
 exit_status = _side.exit_status
 fork = _side.fork
 has_terminal = _side.has_terminal
@@ -28,11 +34,16 @@ kill_group = _side.kill_group
 kill_group_with_writer = _side.kill_group_with_writer
 listening_descriptors = _side.listening_descriptors
 name_process = _side.name_process
+parent_descriptor = _side.parent_descriptor
 prefer_for_oom = _side.prefer_for_oom
+raise_descriptor_limit = _side.raise_descriptor_limit
+reap = _side.reap
 reap_orphans = _side.reap_orphans
 resident_bytes = _side.resident_bytes
+resource_usage = _side.resource_usage
 send_signal = _side.send_signal
 signal_thread = _side.signal_thread
+spawn = _side.spawn
 thread_count = _side.thread_count
 try_reap = _side.try_reap
 

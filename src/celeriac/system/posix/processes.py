@@ -17,10 +17,10 @@ import sys
 import threading
 import time
 import warnings
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from functools import cache
-from typing import Any
+from typing import Any, NoReturn
 
 from celeriac.system.fork import before_worker_fork
 from celeriac.system.posix.proc import IS_LINUX, read_proc
@@ -45,6 +45,34 @@ def fork() -> int:
         return os.fork()
 
 
+def spawn(arguments: Sequence[str]) -> tuple[int, int]:
+    """Start Python with these arguments, and return its process id and the descriptor of a socket to it.
+
+    The process gets the other end from `parent_descriptor`. It leads a group, which Ctrl-C does not reach.
+    """
+    import socket
+
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        actions = [(os.POSIX_SPAWN_DUP2, theirs.fileno(), 0)]
+        pid = os.posix_spawn(sys.executable, [sys.executable, *arguments], os.environ, file_actions=actions)
+        return pid, ours.detach()
+
+
+def parent_descriptor() -> int:
+    """In a process that `spawn` has started, return the socket to its parent. Call it once."""
+    os.setsid()
+    fd = os.dup(0)
+    with open(os.devnull, "rb") as null:  # noqa: PTH123 - pathlib is slow to import
+        os.dup2(null.fileno(), 0)
+    return fd
+
+
+def exit_spawned(code: int) -> NoReturn:
+    """End a process that `spawn` has started."""
+    os._exit(code)
+
+
 def try_reap(pid: int) -> int | None:
     """Reap a child process and return its wait status: None if it is still running, and 0 if it is unknown."""
     if not pid:
@@ -54,6 +82,15 @@ def try_reap(pid: int) -> int | None:
     except ChildProcessError:
         return 0
     return status if done else None
+
+
+def reap(pid: int) -> None:
+    """Wait until a child process has ended, and reap it."""
+    with suppress(ChildProcessError):
+        os.waitpid(pid, 0)
+
+
+exit_code = os.waitstatus_to_exitcode
 
 
 def exit_status(wait_status: int) -> str:
@@ -230,3 +267,27 @@ def resident_bytes() -> int:
         return int(sizes.split()[1]) * resource.getpagesize()
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     return peak if sys.platform == "darwin" else peak * 1024
+
+
+def resource_usage() -> dict[str, float]:
+    """Return the fields of getrusage(2), less ``ru_``."""
+    used = resource.getrusage(resource.RUSAGE_SELF)
+    return {name.removeprefix("ru_"): getattr(used, name) for name in dir(used) if name.startswith("ru_")}
+
+
+def descriptor_shortage(needed: int) -> str | None:
+    """Return the limit that keeps a process from having this many descriptors, or None."""
+    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if most == resource.RLIM_INFINITY or most >= needed:
+        return None
+    return (
+        f"a process may have {most} open files here (RLIMIT_NOFILE; "
+        "raise the hard limit with `ulimit -Hn`, or LimitNOFILE= of a service)"
+    )
+
+
+def raise_descriptor_limit() -> None:
+    """Raise the soft limit on open files to the hard limit. Child sockets and queue wakeups each take one."""
+    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with suppress(OSError, ValueError):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))

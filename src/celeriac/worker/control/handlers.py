@@ -25,11 +25,11 @@ from celeriac.model.errors import CeleriacError
 from celeriac.model.inspection import decode_log
 from celeriac.model.message import Head, Message
 from celeriac.model.ports import Backend, Broker, BrokerAdmin, SupportsTopology
-from celeriac.model.process_signals import signal_number
 from celeriac.model.run import Runnable
 from celeriac.model.states import REVOKED
 from celeriac.pools.inspection import InspectedChild
 from celeriac.runtime.recent import RecentSet
+from celeriac.system.signals import signal_number
 from celeriac.wire.protocol2 import decode_head, decode_request
 from celeriac.wire.serialization.encryption import ENCRYPTED
 from celeriac.worker.autoreload import Reloader

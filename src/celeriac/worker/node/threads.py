@@ -21,9 +21,9 @@ from celeriac.core.engine.events import LeaseLost, TasksCancelled
 from celeriac.model.errors import SchemaTooNew
 from celeriac.model.message import Receipt
 from celeriac.model.ports import Broker, Clock, Subscription, SupportsLiveness, SupportsRunTracking, SupportsSweep
-from celeriac.model.process_signals import signal_number
 from celeriac.runtime.backoff import Backoff
 from celeriac.runtime.throttle import LogOnce
+from celeriac.system.signals import signal_number
 from celeriac.system.sockets import Wakeup
 from celeriac.worker.control.responder import ControlRequest
 from celeriac.worker.control.revoked import StampsRevoked

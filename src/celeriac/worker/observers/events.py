@@ -10,9 +10,9 @@ from celeriac.execution.failures import exception_of
 from celeriac.model.history import Cause
 from celeriac.model.iso import utc_iso
 from celeriac.model.message import Bury, Delivery, Head, Release
-from celeriac.model.process_signals import signal_number
 from celeriac.model.run import OutcomeSummary
 from celeriac.model.states import FAILURE, RETRY, REVOKED, SUCCESS
+from celeriac.system.signals import signal_number
 from celeriac.wire.ipc import DoneFrame
 from celeriac.wire.saferepr import saferepr
 from celeriac.worker.events.emitter import EventEmitter

@@ -18,10 +18,10 @@ from celeriac.core.engine.effects import FinalState
 from celeriac.execution.failures import exception_of
 from celeriac.model.errors import ImproperlyConfigured, TaskError
 from celeriac.model.message import Delivery, Head
-from celeriac.model.process_signals import signal_number
 from celeriac.model.run import ExceptionInfo, OutcomeSummary, Runnable
 from celeriac.model.states import FAILURE, RETRY, REVOKED, SUCCESS
 from celeriac.runtime.signals import task_received, task_rejected, task_revoked, task_unknown
+from celeriac.system.signals import signal_number
 from celeriac.wire.ipc import DoneFrame
 from celeriac.wire.records import decode_record
 from celeriac.worker.config import WorkerConfig

@@ -23,8 +23,8 @@ from celeriac.cli.failure import EXIT_CANNOT_CREATE, EXIT_FAILED, EXIT_NO_PERMIS
 from celeriac.cli.invocation import Invocation
 from celeriac.cli.pidfile import running_pid
 from celeriac.logs.setup import file_name_of
-from celeriac.model.process_signals import signal_number
 from celeriac.system.processes import is_running
+from celeriac.system.signals import signal_number
 
 _EPILOG = """
 \b

@@ -1,0 +1,59 @@
+"""Signals, as the kernel provides them."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import threading
+from collections.abc import Collection
+
+set_handler = signal.signal
+signal_main_thread = signal.pthread_kill
+valid_signals = signal.valid_signals
+
+
+def report_signals(sock: socket.socket | None) -> None:
+    """Have the number of each handled signal written to a socket that does not block, or stop that."""
+    signal.set_wakeup_fd(-1 if sock is None else sock.fileno(), warn_on_full_buffer=False)
+
+
+def die_of(signum: int) -> None:
+    """End this process as if it had no handler for the signal."""
+    signal.signal(signum, signal.SIG_DFL)
+    signal.raise_signal(signum)
+
+
+def block(*signums: int) -> None:
+    """Keep these signals pending until `unblock`."""
+    signal.pthread_sigmask(signal.SIG_BLOCK, signums)
+
+
+def unblock(*signums: int) -> None:
+    """Undo `block`."""
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, signums)
+
+
+def block_all_but(signum: int) -> None:
+    """Leave all other signals to the other threads of this process."""
+    signal.pthread_sigmask(signal.SIG_SETMASK, signal.valid_signals() - {signum})
+
+
+def reset_in_forks(signums: Collection[int]) -> None:
+    """Remove Celeriac's handlers of these signals in each process that is forked from now on."""
+    forking = threading.local()
+
+    def before() -> None:
+        # Python would discard a signal that reaches the new process before its handlers are reset.
+        forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, signums)
+
+    def restore() -> None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, forking.mask)
+
+    def reset() -> None:
+        for signum in signums:
+            if str(getattr(signal.getsignal(signum), "__module__", "")).startswith("celeriac."):
+                signal.signal(signum, signal.default_int_handler if signum == signal.SIGINT else signal.SIG_DFL)
+        restore()
+
+    os.register_at_fork(before=before, after_in_parent=restore, after_in_child=reset)

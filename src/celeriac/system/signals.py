@@ -1,0 +1,37 @@
+"""Handling signals. `celeriac.system.processes.send_signal` sends them."""
+
+from __future__ import annotations
+
+import sys
+
+if sys.platform == "win32":
+    from celeriac.system.windows import signals as _side
+    from celeriac.system.windows.signals import Signals as Signals  # noqa: PLC0414 - a type, so it is not assigned
+else:
+    from signal import Signals as Signals  # noqa: PLC0414 - as above
+
+    from celeriac.system.posix import signals as _side
+
+block = _side.block
+block_all_but = _side.block_all_but
+die_of = _side.die_of
+report_signals = _side.report_signals
+reset_in_forks = _side.reset_in_forks
+set_handler = _side.set_handler
+signal_main_thread = _side.signal_main_thread
+unblock = _side.unblock
+
+
+def signal_number(name: str | int) -> int:
+    """Return the number of a signal that is given by name ("TERM", "SIGTERM") or number (15, "15").
+
+    Raises:
+        ValueError: This system has no such signal.
+    """
+    text = str(name).upper()
+    for known in _side.valid_signals():
+        # Real-time signals have a number only.
+        known_name: str = getattr(known, "name", "")
+        if text in {str(int(known)), known_name, known_name.removeprefix("SIG")} - {""}:
+            return int(known)
+    raise ValueError(f"{name!r} is not a signal of this system; give a name such as SIGTERM, or its number")
