@@ -109,11 +109,14 @@ class ResultListener:
                 if subscription.follows:
                     calls.append((subscription, record))
         if self._thread is None:
-            self._thread = threading.Thread(target=self._run, name="celeriac-results", daemon=True)
-            self._thread.start()
+            self._start_locked()
         elif new and self._watch is not None:
             self._watch.add(new)
         return calls
+
+    def _start_locked(self) -> None:
+        self._thread = threading.Thread(target=self._run, name="celeriac-results", daemon=True)
+        self._thread.start()
 
     def drop(self, subscriptions: Sequence[ResultSubscription]) -> None:
         """Remove subscriptions. Those that have received a final record are already removed."""

@@ -79,6 +79,8 @@ class _Child(Struct, eq=False):
     """The context variables that its jobs share, as those of a prefork child do."""
     running: int = 0
     """Sequence number of the running job, or 0 if idle."""
+    waits: int = 0
+    """The number of results that the running job waits for."""
     began_at: float = 0.0
     start_reported: bool = False
     """Whether the engine has received the start event of the running job."""
@@ -178,6 +180,11 @@ class SandboxNode:
         if events:
             self._apply_effects(step(self._state, events, self._now()))
         return bool(events) or any(map(self._run_batch, tuple(self._children.values())))
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a task is running that does not wait for a result."""
+        return any(child.running and not child.waits for child in self._children.values())
 
     def next_at(self) -> float | None:
         """Return the monotonic time of the next timer or due message, or None if there is none."""
@@ -298,11 +305,15 @@ class SandboxNode:
     def _waiting(self, child: _Child) -> Iterator[None]:
         """Free the child's slot while its job waits for another task."""
         seq = child.running
-        self._events += [*self._started_events(), ev.JobWaiting(child.id, seq)]
+        child.waits += 1
+        if child.waits == 1:
+            self._events += [*self._started_events(), ev.JobWaiting(child.id, seq)]
         try:
             yield
         finally:
-            self._events.append(ev.JobResumed(child.id, seq))
+            child.waits -= 1
+            if not child.waits:
+                self._events.append(ev.JobResumed(child.id, seq))
 
     # ------------------------------------------------------------ effects
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import sys
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -31,6 +30,7 @@ from celeriac.model.run import Runnable
 from celeriac.model.states import FAILURE
 from celeriac.operations import Operations
 from celeriac.result import AsyncResult
+from celeriac.runtime.event_loop import running_loop
 from celeriac.runtime.signals import task_failure
 from celeriac.settings.serializers import accepted_content
 from celeriac.testing.clock import SandboxClock
@@ -121,6 +121,8 @@ class Sandbox:
         self._store.on_messages = self._record_sent
         self._crashes = CrashInjector()
         self._lock = threading.RLock()
+        self._helper = threading.local()
+        """Has the attribute `lock` on the threads of `_call_exclusively`."""
         self._depth = 0
         """The number of task bodies in progress. They nest when a task waits for another."""
         self._broker: MemoryBroker | None = None
@@ -185,7 +187,7 @@ class Sandbox:
         undo.close()
         self._crashes.clear()
         if self._node is not None:
-            self._call_outside_loop(self._node.close)
+            self._call_exclusively(self._node.close)
         discard_memory_store(self._store.name)
         if error is None:
             self._raise_failure()
@@ -203,20 +205,19 @@ class Sandbox:
         Raises:
             RuntimeError: Tasks are still ready after 10,000 runs.
         """
-        return self._call_outside_loop(self._drain)
+        return self._call_exclusively(self._drain)
 
     def _drain(self) -> list[SandboxRun]:
-        with self._lock:
-            first = len(self.ran)
-            while self._turn():
-                if len(self.ran) - first > _RUNS_MAX:
-                    raise RuntimeError(
-                        f"more than {_RUNS_MAX} runs in one drain; the last was {self.ran[-1].task}. If it sends itself "
-                        "on every run, give that call a countdown and use advance()"
-                    )
-            if not self._depth:
-                self._raise_failure()
-            return self.ran[first:]
+        first = len(self.ran)
+        while self._turn():
+            if len(self.ran) - first > _RUNS_MAX:
+                raise RuntimeError(
+                    f"more than {_RUNS_MAX} runs in one drain; the last was {self.ran[-1].task}. If it sends itself "
+                    "on every run, give that call a countdown and use advance()"
+                )
+        if not self._depth:
+            self._raise_failure()
+        return self.ran[first:]
 
     def advance(self, duration: Duration) -> list[SandboxRun]:
         """Advance the virtual clock, running each delayed or periodic task at the time when it becomes due.
@@ -230,23 +231,22 @@ class Sandbox:
             The runs, in order.
         """
         seconds = seconds_of(duration)
-        return self._call_outside_loop(lambda: self._advance(seconds))
+        return self._call_exclusively(lambda: self._advance(seconds))
 
     def _advance(self, seconds: float) -> list[SandboxRun]:
-        with self._lock:
-            first = len(self.ran)
-            until = self.clock.monotonic() + seconds
-            while True:
-                self._send_periodic()
-                self._drain()
-                if self._depth:
-                    self._worker_node().raise_pending_interrupt()
-                at = min(self._send_periodic(), self._next_at() or inf)  # a task may have changed a schedule
-                if at > until + _SOON_S:
-                    break
-                self.clock.move_to(at)
-            self.clock.move_to(until)
-            return self.ran[first:]
+        first = len(self.ran)
+        until = self.clock.monotonic() + seconds
+        while True:
+            self._send_periodic()
+            self._drain()
+            if self._depth:
+                self._worker_node().raise_pending_interrupt()
+            at = min(self._send_periodic(), self._next_at() or inf)  # a task may have changed a schedule
+            if at > until + _SOON_S:
+                break
+            self.clock.move_to(at)
+        self.clock.move_to(until)
+        return self.ran[first:]
 
     def crash_at(
         self,
@@ -354,47 +354,49 @@ class Sandbox:
         Raises:
             RuntimeError: The wait has no timeout and no message is left that could end it.
         """
-        return self._call_outside_loop(lambda: self._run_until(poll, wait_s, mode))
+        found = self._call_exclusively(lambda: self._run_until(poll, wait_s, mode))
+        if not found and wait_s > 0 and mode is WaitMode.SHARED:
+            time.sleep(_OTHERS_S)
+        return found
 
     def _run_until(self, poll: Callable[[], Sequence[T]], wait_s: float, mode: WaitMode) -> Sequence[T]:
-        with self._lock:
-            ends_at, failed_before = self.clock.monotonic() + wait_s, len(self._failures)
-            while True:
-                found = poll()
-                self._forget_received(found, failed_before)
-                if found or wait_s <= 0:
-                    return found
-                if self._turn():
-                    continue
-                idle_s = self.clock.monotonic() - self._worker_node().only_timers_since
-                at = None if mode is WaitMode.NO_TIMEOUT and idle_s > _ENDLESS_S else self._next_at()
-                if at is not None and (at <= ends_at or mode is not WaitMode.TIMEOUT):
-                    self.clock.move_to(at)
-                    continue
-                if at is None and mode is WaitMode.NO_TIMEOUT:
-                    raise RuntimeError(
-                        "this wait would never end: no message is left that could produce the result. Check sandbox.sent, "
-                        "sandbox.ran and sandbox.dead(), or give the wait a timeout"
-                    )
-                if mode is not WaitMode.SHARED:
-                    self.clock.move_to(ends_at)
-                    return ()
-                break
-        time.sleep(_OTHERS_S)
-        return ()
+        ends_at, failed_before = self.clock.monotonic() + wait_s, len(self._failures)
+        while True:
+            found = poll()
+            self._forget_received(found, failed_before)
+            if found or wait_s <= 0:
+                return found
+            if self._turn():
+                continue
+            if mode is WaitMode.SHARED and self._worker_node().is_busy:
+                return ()  # a coroutine has not released its slot yet, so no time passes
+            idle_s = self.clock.monotonic() - self._worker_node().only_timers_since
+            at = None if mode is WaitMode.NO_TIMEOUT and idle_s > _ENDLESS_S else self._next_at()
+            if at is not None and (at <= ends_at or mode is not WaitMode.TIMEOUT):
+                self.clock.move_to(at)
+                continue
+            if at is None and mode is WaitMode.NO_TIMEOUT:
+                raise RuntimeError(
+                    "this wait would never end: no message is left that could produce the result. Check sandbox.sent, "
+                    "sandbox.ran and sandbox.dead(), or give the wait a timeout"
+                )
+            if mode is not WaitMode.SHARED:
+                self.clock.move_to(ends_at)
+            return ()
 
     # ------------------------------------------------------------ internals
 
-    def _call_outside_loop(self, call: Callable[[], R]) -> R:
-        """Return `call()`, running it on another thread if this thread has a running event loop.
+    def _call_exclusively(self, call: Callable[[], R]) -> R:
+        """Return `call()`, made under the sandbox's lock, and on another thread if this thread has a running event loop.
 
-        Tasks may need their own event loops, and a thread can run only one at a time.
+        Tasks may need their own event loops, and a thread can run only one at a time. The other thread acts for the
+        holder of the lock, so it gets a lock of its own.
         """
-        asyncio = sys.modules.get("asyncio")
-        if asyncio is None or asyncio._get_running_loop() is None:  # noqa: SLF001 - the public function raises
-            return call()
-        with ThreadPoolExecutor(1) as pool:
-            return pool.submit(copy_context().run, call).result()
+        with getattr(self._helper, "lock", self._lock):
+            if running_loop() is None:
+                return call()
+            with ThreadPoolExecutor(1, initializer=lambda: setattr(self._helper, "lock", threading.RLock())) as pool:
+                return pool.submit(copy_context().run, call).result()
 
     def _send_periodic(self) -> float:
         """Send the periodic tasks that are due. Return the monotonic time at which to do so again, or infinity."""
@@ -475,8 +477,7 @@ class Sandbox:
         if topic == control_topic(channel.name):
             revoked = cancelled_by(decode_request(data, channel.accept))
             if isinstance(revoked, StampsRevoked):
-                with self._lock:
-                    self._worker_node().revoke_stamps(revoked)
+                self._call_exclusively(lambda: self._worker_node().revoke_stamps(revoked))
 
     def _worker_node(self) -> SandboxNode:
         if self._undo is None:

@@ -2,16 +2,24 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import closing, contextmanager
 from contextvars import ContextVar
 from enum import Enum
-from typing import Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from weakref import WeakKeyDictionary
 
 from celeriac.adapters.memory.backend import MemoryBackend
+from celeriac.client.listener import ResultListener
 from celeriac.client.results import ResultConsumer
+from celeriac.model.context import get_worker_run
 from celeriac.model.message import Record
 from celeriac.model.ports import ResultWatch
+from celeriac.runtime.event_loop import running_loop
+
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
 
 T = TypeVar("T")
 
@@ -35,8 +43,46 @@ class SandboxDriver(Protocol):
         ...
 
 
+class _LoopListener(ResultListener):
+    """The listener of a coroutine task. It waits on the task's event loop, because only that thread may run the sandbox."""
+
+    def _start_locked(self) -> None:
+        self._thread, self._watch = threading.current_thread(), self._open_watch()
+        self._watch.add(list(self._subscriptions))
+        self._poll_soon(self._watch)
+
+    def _poll_soon(self, watch: ResultWatch) -> None:
+        loop = running_loop()
+        assert loop is not None
+        loop.call_soon(self._poll, watch)
+
+    def _poll(self, watch: ResultWatch) -> None:
+        try:
+            goes_on = self._dispatch_once(watch)
+        except BaseException as exc:  # noqa: BLE001 - raised again where it is waited for
+            self._fail(exc)
+            goes_on = True  # the next poll finds no subscription, and ends
+        if goes_on:
+            self._poll_soon(watch)
+        else:
+            watch.close()
+
+
 class SandboxResultConsumer(ResultConsumer):
     """Result consumer that waits on the sandbox's clock and records whether each wait has a timeout."""
+
+    @property
+    def listener(self) -> ResultListener:
+        """The listener for callers that cannot block. Each event loop that runs tasks has its own."""
+        loop = running_loop()
+        if loop is None or get_worker_run() is None:
+            return self._listener
+        return self._loop_listeners.setdefault(loop, _LoopListener(self.watch))
+
+    @listener.setter
+    def listener(self, listener: ResultListener) -> None:  # pyright: ignore[reportIncompatibleVariableOverride]
+        self._listener = listener
+        self._loop_listeners: WeakKeyDictionary[AbstractEventLoop, ResultListener] = WeakKeyDictionary()
 
     def wait(self, task_id: str, timeout_s: float | None, *args: Any, **kwargs: Any) -> Record | None:
         """Return the final record of a task, or None after `timeout_s`."""

@@ -117,6 +117,41 @@ def test_coroutines_run_and_may_be_awaited(app, sandbox):
     assert asyncio.run(test()) == (6, 2)
 
 
+@pytest.mark.parametrize("is_awaited", [False, True], ids=["get", "await"])
+@pytest.mark.parametrize(
+    ("how", "value", "elapsed_s"),
+    [
+        ("await", 1, 0),
+        ("countdown", 1, 60),
+        ("gather", [0, 1], 0),
+        ("group", [0, 1], 0),
+        ("nested", 1, 0),
+        ("advance", None, 60),
+    ],
+)
+def test_a_coroutine_task_may_wait(app, sandbox, is_awaited, how, value, elapsed_s):
+    @app.task
+    def echo(value):
+        return value
+
+    @app.task(time_limit=3600)
+    async def outer(how):
+        if how == "gather":
+            return await asyncio.gather(*[echo.delay(number).aget() for number in range(2)])
+        if how == "group":
+            return await group(echo.s(number) for number in range(2)).delay()
+        if how == "nested":
+            return await outer.delay("await")
+        if how == "advance":
+            sandbox.advance(60)
+            return None
+        return await (await echo.aapply_async((1,), countdown=60 if how == "countdown" else None))
+
+    result = outer.delay(how)
+    assert (asyncio.run(result.aget()) if is_awaited else result.get()) == value
+    assert sandbox.clock.monotonic() == pytest.approx(elapsed_s, abs=1)
+
+
 def test_a_coroutine_may_wait_for_what_another_one_sends_later(app, sandbox):
     @app.task
     def echo(value):
