@@ -70,6 +70,8 @@ def _convert(source: Path) -> tuple[str, list[Path]]:
 
     text = _CODE_OR_LINK.sub(relink, _markdown(source))
     text = _GENERATED.sub(lambda match: {"settings": settings_reference, "commands": cli_reference}[match[1]](), text)
+    # GitHub renders Markdown inside an HTML table by itself. Python-Markdown needs an attribute on each element.
+    text = re.sub(r"<(table|tr|td)>", r'<\1 markdown="block">', text) if source in _RENAMED else text
     # GitHub needs a bar in a table escaped even inside a code span. Python-Markdown would show the backslash.
     text = re.sub(r"(?m)^\|.*", lambda row: re.sub(r"`[^`]*`", lambda code: code[0].replace(r"\|", "|"), row[0]), text)
     return text, targets

@@ -33,7 +33,7 @@ _FILE = re.compile(r"# (\w+\.py)\n")
 _PROJECT_FILE = re.compile(r"# (\w+/\w+\.py)\n")
 _APP = re.compile(r'app = (Celer|\w+\.extensions\["celery"\])')
 _PRINTS = re.compile(r"^\s*print\(.*\)\s+# (.+)$", re.MULTILINE)
-_SHOWN = re.compile(r"^\$ python \w+\.py\n(.+?)(?=^[$`])", re.MULTILINE | re.DOTALL)
+_SHOWN = re.compile(r"^\$ python (\w+\.py)\n(.+?)(?=^[$`])", re.MULTILINE | re.DOTALL)
 _LINK = re.compile(r"\]\(([^)#\s]*)(?:#([^)]*))?\)")
 _HEADING = re.compile(r"^#+ (.+)$", re.MULTILINE)
 
@@ -142,16 +142,16 @@ def test_the_programs_of_a_page_run_and_print_what_it_says(path: Path, tmp_path:
             if address in text:
                 text = text.replace(address, request.getfixturevalue(fixture))  # noqa: PLW2901 - the same text
         (tmp_path / name).write_text(text)
-    main = next((name for name, text in page.modules.items() if "__main__" in text), None)
     assert page.app_module
     is_sandboxed = "<!-- examples: sandbox -->" in path.read_text(encoding="utf-8")
     (tmp_path / "program.py").write_text(page.program)
     with nullcontext() if is_sandboxed else _worker(page.app_module, tmp_path):
-        # A page without a program of its own has one in its module.
-        name, source = ("program.py", page.program) if page.program else (str(main), page.modules[str(main)])
-        printed = _run([sys.executable, name], tmp_path).splitlines()
-        shown = "".join(_SHOWN.findall(path.read_text(encoding="utf-8"))).splitlines()
-        assert printed == (_PRINTS.findall(source) if page.program else shown)
+        shown = _SHOWN.findall(path.read_text(encoding="utf-8"))
+        assert shown or page.program
+        for name, output in shown:
+            assert _run([sys.executable, name], tmp_path) == output
+        if page.program:
+            assert _run([sys.executable, "program.py"], tmp_path).splitlines() == _PRINTS.findall(page.program)
         for command in page.commands:
             words = shlex.split(command)
             if words[0] == "celeriac" and "worker" not in words:
@@ -176,6 +176,43 @@ def test_the_tutorial_can_be_pasted_into_a_python_shell(tmp_path: Path):
     assert 'File "<stdin>"' not in done.stderr, done.stderr
     expected = _PRINTS.findall(page.program)
     assert [line for line in done.stdout.splitlines() if line in expected] == expected
+
+
+_README_PROMISES = """
+import sqlalchemy
+
+database = sqlalchemy.create_engine(app.conf.broker_url.replace("postgresql:", "postgresql+psycopg:"))
+with database.begin() as connection:
+    connection.execute(text("CREATE TABLE credit (n int)"))
+charges = []
+charge = charges.append
+with Sandbox(app) as sandbox:
+    sandbox.crash_at("after_record", fulfil)
+    fulfil.delay(7)
+    sandbox.crash_at("after_body", add_credit)
+    add_credit.delay(5)
+    sandbox.advance("1 hour")
+    with database.begin() as connection:
+        assert (charges, connection.scalars(text("SELECT n FROM credit")).all()) == ([7], [5])
+    assert double.delay(4).get() == 8
+
+    *_, small = [export.delay(tenant, 1) for tenant in "aaab"]
+    assert sandbox.drain()[1].id == small.id
+    calls = [post.delay(1, 5), *(call_api.delay(customer, "/") for customer in "aab")]
+    sandbox.advance(1)
+    assert [call.ready() for call in calls] == [True, True, False, True]
+    calls = [reindex.delay("home", 1), reindex.delay("home", 2), store.delay({}), store.delay({})]
+    sandbox.advance(10)
+    assert [call.state for call in calls] == ["REVOKED", "SUCCESS", "SUCCESS", "SUCCESS"]
+"""
+
+
+def test_the_examples_of_the_readme_do_what_it_says(tmp_path: Path, postgres_url: str, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("CELERY_BROKER_URL", postgres_url)
+    page = _read(ROOT / "README.md")
+    (tmp_path / "hello.py").write_text(page.modules["hello.py"])
+    (tmp_path / "program.py").write_text(page.program + _README_PROMISES)
+    _run([sys.executable, "program.py"], tmp_path)
 
 
 _SIGN_UP = """
@@ -208,7 +245,11 @@ def test_the_django_guide_works_in_a_new_project(tmp_path: Path):
 
 
 def test_the_guides_install_extras_from_a_clone():
-    assert not [path.name for path in PAGES if re.search(r"(`|install '?)celeriac\[", path.read_text(encoding="utf-8"))]
+    assert not [
+        path.name
+        for path in PAGES
+        if re.search(r"`celeriac\[|(install|add) ['\"]?celeriac(?![\w-])", path.read_text(encoding="utf-8"))
+    ]
 
 
 @pytest.mark.parametrize("path", [*PAGES, *ROOT.glob("*.md")], ids=lambda path: path.stem)

@@ -32,7 +32,8 @@ def _paths(entries: list[dict]) -> list[str]:
 
 
 def test_the_home_page_is_the_readme(site):
-    assert _LINK.sub("", site.pages["index.md"]) == _LINK.sub("", (ROOT / "README.md").read_text(encoding="utf-8"))
+    home = site.pages["index.md"].replace(' markdown="block"', "")
+    assert _LINK.sub("", home) == _LINK.sub("", (ROOT / "README.md").read_text(encoding="utf-8"))
 
 
 def test_the_navigation_has_every_guide_and_reference_once(site):
