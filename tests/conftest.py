@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import signal
+import sys
 import zlib
 
 import pytest
@@ -89,6 +90,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         if is_proof_only(item.nodeid):
             item.add_marker(pytest.mark.proof)
+        if sys.platform == "win32" and (posix := item.get_closest_marker("posix")):
+            item.add_marker(pytest.mark.skip(reason=f"not on Windows: {posix.args[0]}"))
         item.add_marker(pytest.mark.xdist_group(_group_of(item)))
     if IS_QUICK:
         kept = quick_sample(items)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import shutil
 import signal
@@ -18,6 +17,7 @@ from typing import Any
 import pytest
 
 from celeriac import AsyncResult, Celeriac
+from celeriac.system.files import TRY_EXCLUSIVE, lock_file
 from support.paths import APPS
 from support.waiting import SCALE, eventually
 
@@ -73,7 +73,7 @@ def stop_between_writes(pid: int, folder: Path) -> None:
             return True
         gate = os.open(folder / "celeriac.db-gate", os.O_RDWR)
         try:
-            fcntl.flock(gate, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock_file(gate, TRY_EXCLUSIVE)
         except BlockingIOError:
             os.kill(pid, signal.SIGCONT)
             return False

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import atexit
 import errno
-import grp
 import os
 import platform
-import pwd
 import signal
 import sys
 from collections.abc import Generator, Iterable, Mapping, Sequence
@@ -23,12 +21,13 @@ from billiard.util import set_pdeathsig as _set_pdeathsig
 from celeriac.cli.failure import EXIT_CANNOT_CREATE as EX_CANTCREAT
 from celeriac.cli.failure import EXIT_FAILED as EX_FAILURE
 from celeriac.cli.failure import EXIT_UNAVAILABLE as EX_UNAVAILABLE
+from celeriac.system import daemons
 from celeriac.system.processes import is_running
 from celery.local import try_import
 
-EX_OK, EX_USAGE = os.EX_OK, os.EX_USAGE
+EX_OK, EX_USAGE = 0, 64
 SYSTEM = platform.system()
-IS_WINDOWS, IS_macOS = False, SYSTEM == "Darwin"
+IS_WINDOWS, IS_macOS = SYSTEM == "Windows", SYSTEM == "Darwin"
 SIGNAMES = set(signal.Signals.__members__)
 SIGMAP = {number: number.name for number in signal.Signals}
 PIDFILE_FLAGS, PIDFILE_MODE = os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o644
@@ -199,12 +198,12 @@ def set_pdeathsig(name: str) -> None:
 
 def parse_uid(uid: str | int) -> int:
     """Return the id of a user, given by name or number. Raises KeyError for an unknown name."""
-    return int(uid) if str(uid).isdecimal() else pwd.getpwnam(str(uid)).pw_uid
+    return int(uid) if str(uid).isdecimal() else daemons.user_id(str(uid))
 
 
 def parse_gid(gid: str | int) -> int:
     """Return the id of a group, given by name or number. Raises KeyError for an unknown name."""
-    return int(gid) if str(gid).isdecimal() else grp.getgrnam(str(gid)).gr_gid
+    return int(gid) if str(gid).isdecimal() else daemons.group_id(str(gid))
 
 
 def setuid(uid: str | int) -> None:
@@ -217,11 +216,15 @@ def setgid(gid: str | int) -> None:
     os.setgid(parse_gid(gid))
 
 
-setgroups = os.setgroups
+def setgroups(groups: Sequence[int]) -> None:
+    """Replace the supplementary groups."""
+    os.setgroups(groups)
 
 
 def initgroups(uid: int, gid: int) -> None:
     """Take a user's supplementary groups, and `gid`."""
+    import pwd  # Windows has none
+
     os.initgroups(pwd.getpwuid(uid).pw_name, gid)
 
 

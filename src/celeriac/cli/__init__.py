@@ -26,9 +26,11 @@ def main(argv: Sequence[str] | None = None, *, prog_name: str = PROGRAM, app: Ce
         app: An app to use instead of ``-A``, for programs that start their own worker.
     """
     from celeriac.cli.streams import open_missing_streams
+    from celeriac.system.terminal import prepare_streams
 
     # This must come first: a file or socket opened earlier would get the descriptor of a missing stream.
     open_missing_streams()
+    prepare_streams()
     _patch_for_pool(sys.argv[1:] if argv is None else argv)
     from celeriac.cli.program import run
 

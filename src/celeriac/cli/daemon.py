@@ -2,22 +2,29 @@
 
 from __future__ import annotations
 
-import grp
 import os
-import pwd
 import shutil
+import socket
 import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from celeriac.cli.failure import EXIT_CANNOT_CREATE, EXIT_FAILED, EXIT_NO_PERMISSION, EXIT_USAGE, CommandError
+from celeriac.cli.failure import (
+    EXIT_CANNOT_CREATE,
+    EXIT_NO_PERMISSION,
+    EXIT_USAGE,
+    CommandError,
+    require_fork,
+)
 from celeriac.cli.invocation import Invocation, load_app, notice
 from celeriac.cli.node_name import node_name
 from celeriac.cli.pidfile import create_pidfile
 from celeriac.logs.setup import file_name_of
 from celeriac.runtime.restart import was_restarted
+from celeriac.system import daemons
+from celeriac.system.files import open_for_appending
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
@@ -77,17 +84,19 @@ def daemonize(
         CommandError: An option cannot be applied.
     """
     if params["detach"] and not was_restarted():
+        require_fork("--detach", "start it in a terminal of its own, or with a service manager")
         _switch_interpreter(params["executable"])
         if not os.environ.get("C_FAKEFORK"):
-            _detach()
+            _Detaching.started_fd = daemons.detach()
     app = load(invocation)
     for name in _FROM_SETTINGS:
         if params.get(name) in (None, ""):
             params[name] = app.conf[f"{program}_{name}"]
     if params["umask"] not in (None, ""):
+        require_fork("--umask", "set the permissions of the folder, which new files inherit")
         os.umask(_umask_of(params["umask"]))
     change_user(params["uid"], params["gid"])
-    node = node_name(params.get("hostname"), os.uname().nodename)
+    node = node_name(params.get("hostname"), socket.gethostname())
     if params["pidfile"]:
         create_pidfile(app.conf.resolve_path(file_name_of(str(params["pidfile"]), node, 0)))
     if _Detaching.started_fd >= 0:
@@ -127,30 +136,12 @@ def _switch_interpreter(executable: str | None) -> None:
     path = shutil.which(executable)
     if path is None:
         raise CommandError(f"--executable {executable}: no such program.", "Name a Python interpreter.", EXIT_USAGE)
-    os.execve(path, [path, *sys.orig_argv[1:]], {**os.environ, _EXECUTED: "1"})  # noqa: S606 - the user's choice
-
-
-def _detach() -> None:
-    """Continue in a new session. The original process exits once the new one has started or failed."""
-    sys.stdout.flush()
-    sys.stderr.flush()
-    reader, writer = os.pipe()
-    pid = os.fork()
-    if pid == 0:
-        os.close(reader)
-        os.setsid()
-        _Detaching.started_fd = writer
-        return
-    os.close(writer)
-    if os.read(reader, 1):
-        os._exit(0)
-    code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-    os._exit(code if code > 0 else EXIT_FAILED)
+    daemons.execute(path, [path, *sys.orig_argv[1:]], {**os.environ, _EXECUTED: "1"})
 
 
 def _open_log(path: str) -> int:
     try:
-        return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOCTTY, 0o666)
+        return open_for_appending(path)
     except OSError as exc:
         hint = "Choose a file in a directory that exists and that this user may write to."
         raise CommandError(f"--logfile {path}: {exc.strerror}.", hint, EXIT_CANNOT_CREATE) from exc
@@ -173,13 +164,13 @@ def user_and_group(user: str | int | None, group: str | int | None) -> tuple[int
     Raises:
         CommandError: A name is unknown, or a user without an account was given no group.
     """
-    uid = _id_of("--uid", user, lambda name: pwd.getpwnam(name).pw_uid)
-    gid = _id_of("--gid", group, lambda name: grp.getgrnam(name).gr_gid)
+    uid = _id_of("--uid", user, daemons.user_id)
+    gid = _id_of("--gid", group, daemons.group_id)
     if uid >= 0 and gid < 0:
         try:
-            gid = pwd.getpwuid(uid).pw_gid
+            gid = daemons.primary_group(uid)
         except KeyError:
-            if uid != os.geteuid():
+            if uid != daemons.own_ids()[0]:
                 message = f"--uid {uid}: this user has no account, and so no group."
                 raise CommandError(message, "Also pass --gid.", EXIT_USAGE) from None
     return uid, gid
@@ -188,6 +179,7 @@ def user_and_group(user: str | int | None, group: str | int | None) -> tuple[int
 def _id_of(option: str, value: str | int | None, look_up: Callable[[str], int]) -> int:
     if value is None or value == "":
         return -1
+    require_fork(option, "start it as that user, for example with a service manager")
     try:
         return int(value) if str(value).isdecimal() else look_up(str(value))
     except KeyError:
@@ -197,17 +189,10 @@ def _id_of(option: str, value: str | int | None, look_up: Callable[[str], int]) 
 def change_user(user: str | int | None, group: str | int | None) -> None:
     """Change the real, effective and saved ids, and replace root's supplementary groups with the user's."""
     uid, gid = user_and_group(user, group)
-    if uid in (-1, os.geteuid()) and gid in (-1, os.getegid()):
+    if max(uid, gid) < 0 or (uid in (-1, daemons.own_ids()[0]) and gid in (-1, daemons.own_ids()[1])):
         return
     try:
-        if uid >= 0 and os.geteuid() == 0:
-            try:
-                os.initgroups(pwd.getpwuid(uid).pw_name, gid)
-            except KeyError:
-                os.setgroups([gid])
-        os.setgid(gid)
-        if uid >= 0:
-            os.setuid(uid)
+        daemons.change_ids(uid, gid)
     except (OSError, OverflowError) as exc:
         message = f"--uid and --gid: cannot change to user {uid} and group {gid}: {exc}."
         raise CommandError(message, "Start as root, or as that user.", EXIT_NO_PERMISSION) from exc

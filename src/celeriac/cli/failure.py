@@ -23,6 +23,8 @@ from celeriac.model.errors import (
     SchemaTooNew,
     UnknownOption,
 )
+from celeriac.system.machine import SYSTEM_NAME
+from celeriac.system.processes import CAN_FORK
 
 # Exit codes above 2 follow sysexits.h, which init systems understand.
 EXIT_FAILED = 1
@@ -105,3 +107,9 @@ def to_command_error(error: CeleriacError) -> CommandError:
             is_either = kind is BrokerMisconfigured and isinstance(error, BackendMisconfigured)
             return CommandError(text, _EITHER_URL if is_either else hint, exit_code)
     return CommandError(f"{type(error).__name__}: {text}")
+
+
+def require_fork(feature: str, instead: str) -> None:
+    """Refuse a feature that needs POSIX processes on a system without them, and say what to do `instead`."""
+    if not CAN_FORK:
+        raise CommandError(f"{feature} is not available on {SYSTEM_NAME}; {instead}.", exit_code=EXIT_USAGE)

@@ -76,8 +76,8 @@ def find_app(path: str) -> Celeriac:
 
 
 def _check_form(path: str) -> None:
-    if path.endswith(".py") or os.sep in path:
-        module = path.removesuffix(".py").strip("./").replace(os.sep, ".")
+    if path.endswith(".py") or "/" in path or os.sep in path:
+        module = path.removesuffix(".py").replace(os.sep, "/").strip("./").replace("/", ".")
         raise AppNotFound("this is a file name, not a module name", f"Use the module name: -A {module}")
     if not all(path.partition(":")[0].split(".")):
         raise AppNotFound("this is not a valid module name", "Name the module that contains your app: -A proj")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import atexit
-import fcntl
 import os
 from contextlib import suppress
 from pathlib import Path
@@ -12,6 +11,7 @@ import click
 
 from celeriac.cli.failure import EXIT_CANNOT_CREATE, CommandError
 from celeriac.runtime.restart import is_restarting
+from celeriac.system.files import EXCLUSIVE, lock_file, open_or_create
 from celeriac.system.processes import is_running
 from celeriac.worker.launcher import public_pid
 
@@ -49,8 +49,9 @@ def create_pidfile(name: str) -> None:
     """
     path, own_pid = Path(name).absolute(), public_pid()
     try:
-        with os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o644), "r+", errors="replace") as file:
-            fcntl.flock(file, fcntl.LOCK_EX)  # of two programs that start at once, the second sees the first one's id
+        with os.fdopen(open_or_create(path, 0o644, follow_symlinks=False), "r+", errors="replace") as file:
+            # Of two programs that start at once, the second sees the first one's id.
+            lock_file(file.fileno(), EXCLUSIVE)
             text = file.read()
             pid = _pid_in(text)
             if text.strip() and not pid:

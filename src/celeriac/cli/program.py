@@ -262,8 +262,13 @@ def run(argv: Sequence[str] | None, *, prog_name: str, app: Celeriac | None = No
     """Run the CLI and return its exit code. A `DeferredRun` returned by a command runs after click has finished."""
     try:
         with _notices():
+            # Given no arguments, click would expand wildcards and variables in them on Windows, even in quoted ones.
             answer = click.Group.main(
-                program, args=None if argv is None else list(argv), prog_name=prog_name, standalone_mode=False, obj=app
+                program,
+                args=list(sys.argv[1:] if argv is None else argv),
+                prog_name=prog_name,
+                standalone_mode=False,
+                obj=app,
             )
             if isinstance(answer, DeferredRun):
                 answer = answer.run()

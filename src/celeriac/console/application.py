@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import importlib
 import logging
+import mimetypes
 import pkgutil
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
@@ -50,6 +51,9 @@ def console_app(app: Celeriac, *, access: Access | None = None) -> Starlette:
         app: The app whose broker, stores and workers are shown. Its task modules are imported.
         access: Who may use the console, and whether it is read-only. By default, only clients on this machine.
     """
+    # Programs change these types in the registry of Windows, and a browser refuses a module that is plain text.
+    mimetypes.add_type("text/javascript", ".js")
+    mimetypes.add_type("text/css", ".css")
     app.load_tasks()
     cluster = Cluster(app)
 

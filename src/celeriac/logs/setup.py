@@ -25,6 +25,7 @@ from celeriac.logs.redirect import RedirectedStream, original_stream
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.runtime import logger_names
 from celeriac.runtime.signals import after_setup_logger, after_setup_task_logger, setup_logging
+from celeriac.system.files import open_for_appending
 
 PACKAGE_LOGGER = "celeriac"
 LEVELS: Mapping[str, int] = {
@@ -165,6 +166,9 @@ class _Terminal(_Stream):
 class _LogFile(WatchedFileHandler):
     """A file handler that reopens its file after rotation."""
 
+    def _open(self) -> io.TextIOWrapper:
+        return os.fdopen(open_for_appending(self.baseFilename), "a", encoding=self.encoding, errors=self.errors)
+
     def switch_to(self, path: str) -> None:
         """Write to another file from now on. The handler itself stays, with its formatter and filters."""
         if os.path.abspath(path) != self.baseFilename:  # noqa: PTH100 - as `logging` does
@@ -185,7 +189,7 @@ def _own_stderr() -> TextIO:
     """Return a duplicate of standard error, so that logging survives a task closing `sys.stderr`."""
     stderr = original_stream(sys.stderr)
     try:
-        raw = io.BufferedWriter(io.FileIO(os.dup(stderr.fileno()), "w"))
+        raw = os.fdopen(os.dup(stderr.fileno()), "wb")  # unlike FileIO, this converts for a Windows console
         return _OwnStream(raw, encoding="utf-8", errors="backslashreplace", line_buffering=True)
     except (OSError, ValueError, AttributeError):  # stderr is captured or missing
         return stderr

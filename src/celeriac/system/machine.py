@@ -9,6 +9,8 @@ if sys.platform == "win32":
 else:
     from celeriac.system.posix import machine as _side
 
+SYSTEM_NAME = _side.SYSTEM_NAME
+"""Such as "Linux" or "Windows", for messages."""
 BOOT_ID = _side.BOOT_ID
 """An id that changes at every boot of the machine, or "unknown"."""
 now = _side.now

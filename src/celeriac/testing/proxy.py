@@ -21,6 +21,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Literal
 
+from celeriac.system.sockets import connect_unix
+
 Direction = Literal["both", "to_server", "to_client"]
 
 _CHUNK_BYTES = 1 << 16
@@ -394,11 +396,4 @@ class FaultyProxy:
 def _connect(target: tuple[str, int] | str) -> socket.socket:
     if isinstance(target, tuple):
         return socket.create_connection(target, _CONNECT_S)
-    made = socket.socket(socket.AF_UNIX)
-    try:
-        made.settimeout(_CONNECT_S)
-        made.connect(target)
-    except OSError:
-        made.close()
-        raise
-    return made
+    return connect_unix(target, _CONNECT_S)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import subprocess
@@ -12,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from celeriac.system.files import EXCLUSIVE, lock_file
 from support.servers.rabbit import START_S, Rabbit, RabbitServer, program
 
 _LOOK_S = 0.5
@@ -92,7 +92,7 @@ def _is_used(folder: Path) -> bool:
 @contextmanager
 def _locked(folder: Path) -> Iterator[None]:
     with (folder / "lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+        lock_file(lock.fileno(), EXCLUSIVE)
         yield
 
 

@@ -23,6 +23,7 @@ from celeriac.app.decorators import check_task_options
 from celeriac.app.task import TaskBase
 from celeriac.settings.adapters import backend_url
 from celeriac.settings.sources import read_source, resolve
+from celeriac.system.machine import SYSTEM_NAME
 from celery._attributes import derived, positional
 from celery.app._bound_results import bound_class
 from celery.loaders import get_loader_cls
@@ -64,8 +65,8 @@ class Celery(celeriac.Celeriac):
     """
 
     instead: ClassVar[Mapping[str, str]] = {}
-    IS_WINDOWS, IS_macOS = False, sys.platform == "darwin"
-    SYSTEM = os.uname().sysname
+    IS_WINDOWS, IS_macOS = SYSTEM_NAME == "Windows", SYSTEM_NAME == "Darwin"
+    SYSTEM = SYSTEM_NAME
     __class_getitem__: Any = classmethod(GenericAlias)
 
     amqp_cls: Any = _DEFAULT_AMQP

@@ -10,7 +10,7 @@ AUTO_CONCURRENCY = "auto"
 
 def load_average() -> tuple[float, ...]:
     """Return the load over 1, 5 and 15 minutes, to two decimal places."""
-    return tuple(round(load, 2) for load in os.getloadavg())
+    return tuple(round(load, 2) for load in os.getloadavg()) if hasattr(os, "getloadavg") else (0.0, 0.0, 0.0)
 
 
 def available_cpu_count() -> int:

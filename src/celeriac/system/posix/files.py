@@ -35,6 +35,11 @@ def open_or_create(path: str | os.PathLike[str], mode: int = 0o666, *, follow_sy
     return os.open(path, os.O_RDWR | os.O_CREAT | (0 if follow_symlinks else os.O_NOFOLLOW), mode)
 
 
+def open_for_appending(path: str) -> int:
+    """Open or create a file that several processes append to and that may be renamed, and return its descriptor."""
+    return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOCTTY, 0o666)
+
+
 def retry_if_in_use(action: Callable[[], _T]) -> _T:
     """Call `action`, which opens, replaces or removes a file that other processes may have open for a moment."""
     return action()

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import re
 import time
 from functools import partial
 
 from celeriac.system.posix.proc import read_proc
 
+SYSTEM_NAME = os.uname().sysname
 BOOT_ID = (read_proc("sys/kernel/random/boot_id") or "unknown").strip()
 now = partial(time.clock_gettime, time.CLOCK_REALTIME if BOOT_ID == "unknown" else time.CLOCK_MONOTONIC)
 

@@ -26,6 +26,9 @@ UNLOCK = -1
 
 _WHOLE_FILE_AT = 1 << 62
 _RANGES_AT = _WHOLE_FILE_AT + 1
+_APPEND_ONLY = 0x120194  # FILE_GENERIC_WRITE without FILE_WRITE_DATA, with FILE_READ_ATTRIBUTES
+_SHARE_ALL = 7
+_OPEN_ALWAYS = 4
 _ERROR_LOCK_VIOLATION = 33
 _ERROR_HANDLE_EOF = 38
 _IN_USE_MAX_S = 2.0
@@ -33,6 +36,7 @@ _IN_USE_MAX_S = 2.0
 _IN_USE_PAUSE_S = 0.005
 
 _kernel32 = ctypes.WinDLL("kernel32", use_last_error=True)
+_kernel32.CreateFileW.restype = wintypes.HANDLE
 
 
 class _Overlapped(ctypes.Structure):
@@ -97,6 +101,15 @@ def open_or_create(path: str | os.PathLike[str], mode: int = 0o666, *, follow_sy
     if not follow_symlinks and os.path.islink(path):  # noqa: PTH114 - pathlib is slow to import
         raise OSError(errno.ELOOP, "the file is a symbolic link", os.fspath(path))
     return os.open(path, os.O_RDWR | os.O_CREAT | os.O_BINARY, mode)
+
+
+def open_for_appending(path: str) -> int:
+    """Open or create a file that several processes append to and that may be renamed, and return its descriptor."""
+    # O_APPEND seeks and then writes, so two processes would overwrite each other's lines.
+    handle = _kernel32.CreateFileW(path, _APPEND_ONLY, _SHARE_ALL, None, _OPEN_ALWAYS, 0, None)
+    if handle == wintypes.HANDLE(-1).value:
+        raise ctypes.WinError(ctypes.get_last_error())
+    return msvcrt.open_osfhandle(handle, os.O_WRONLY | os.O_NOINHERIT)
 
 
 def anonymous_file(name: str) -> int:

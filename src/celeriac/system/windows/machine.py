@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 
+SYSTEM_NAME = "Windows"
 BOOT_ID = "unknown"
 now = time.time
 

@@ -6,7 +6,6 @@ A module defines ``SERVER``, and its name is the server's name. This package nee
 from __future__ import annotations
 
 import atexit
-import fcntl
 import functools
 import importlib
 import os
@@ -25,6 +24,7 @@ from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Literal
 
+from celeriac.system.files import EXCLUSIVE, lock_file
 from support.servers.ports import free_port
 
 HOME = Path(os.environ.get("CELERIAC_SERVERS_DIR") or Path(__file__).parents[4] / ".venvs" / "servers")
@@ -93,7 +93,7 @@ def install(name: str) -> None:
     wanted, prefix = server(name), HOME / name
     HOME.mkdir(parents=True, exist_ok=True)
     with (HOME / f"{name}.lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+        lock_file(lock.fileno(), EXCLUSIVE)
         if is_installed(name):
             return
         commands: list[list[object]] = []

@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import os
 import re
-import select
 import sys
-import termios
 import threading
-import tty
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from celeriac.events.state import State, Task
 from celeriac.model.errors import CeleriacError
+from celeriac.system.terminal import keyboard
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
@@ -126,24 +123,18 @@ def reading_keys(on_key: Callable[[str], object]) -> Generator[None]:
     if not sys.stdin.isatty():
         yield
         return
-    fd, stopping = sys.stdin.fileno(), threading.Event()
+    stopping = threading.Event()
+    with keyboard() as read_typed:
 
-    def read() -> None:
-        while not stopping.is_set():
-            if select.select([fd], [], [], _STOP_POLL_S)[0]:
-                data = os.read(fd, 1024)
-                if not data:
-                    return
-                for key in _KEY.findall(data.decode(errors="ignore")):
+        def read() -> None:
+            while not stopping.is_set() and (typed := read_typed(_STOP_POLL_S)) is not None:
+                for key in _KEY.findall(typed):
                     on_key(key)
 
-    mode = termios.tcgetattr(fd)
-    tty.setcbreak(fd)  # keeps Ctrl-C working
-    thread = threading.Thread(target=read, name="keys", daemon=True)
-    thread.start()
-    try:
-        yield
-    finally:
-        stopping.set()
-        termios.tcsetattr(fd, termios.TCSANOW, mode)
-        thread.join(10 * _STOP_POLL_S)
+        thread = threading.Thread(target=read, name="keys", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            stopping.set()
+            thread.join(10 * _STOP_POLL_S)

@@ -19,10 +19,18 @@ from celeriac.cli.command import CliCommand, check_command
 from celeriac.cli.commands.multi.arguments import MultiNode, parse_nodes
 from celeriac.cli.commands.worker import worker
 from celeriac.cli.daemon import user_and_group
-from celeriac.cli.failure import EXIT_CANNOT_CREATE, EXIT_FAILED, EXIT_NO_PERMISSION, EXIT_USAGE, CommandError
+from celeriac.cli.failure import (
+    EXIT_CANNOT_CREATE,
+    EXIT_FAILED,
+    EXIT_NO_PERMISSION,
+    EXIT_USAGE,
+    CommandError,
+    require_fork,
+)
 from celeriac.cli.invocation import Invocation
 from celeriac.cli.pidfile import running_pid
 from celeriac.logs.setup import file_name_of
+from celeriac.system.daemons import change_owner
 from celeriac.system.processes import is_running
 from celeriac.system.signals import signal_number
 
@@ -64,6 +72,7 @@ class _MultiCommand(CliCommand):
 @click.pass_context
 def multi(ctx: click.Context, /, words: tuple[str, ...]) -> int:
     """Start and stop several workers in the background."""
+    require_fork("multi", "start each worker in a terminal of its own, or with a service manager")
     action, *rest = [word for word in words if word not in _OWN_FLAGS] or ["help"]
     if action.startswith("-"):
         raise CommandError(f"{action} must come after the action.", "Write `multi start w1 -c 2`.", EXIT_USAGE)
@@ -174,7 +183,7 @@ def _make_directories(node: MultiNode) -> None:
             owner = user_and_group(node.user, node.group)
             try:
                 folder.mkdir(parents=True)
-                os.chown(folder, *owner)
+                change_owner(folder, *owner)
             except OSError as exc:
                 hint = "Create it, or choose other paths with --pidfile and --logfile."
                 raise CommandError(f"Cannot create {folder}: {exc.strerror}.", hint, EXIT_CANNOT_CREATE) from exc

@@ -1,0 +1,19 @@
+"""Detaching a process, and changing its user. These work only where `CAN_FORK` is true."""
+
+from __future__ import annotations
+
+import sys
+
+if sys.platform == "win32":
+    from celeriac.system.windows import daemons as _side
+else:
+    from celeriac.system.posix import daemons as _side
+
+change_ids = _side.change_ids
+change_owner = _side.change_owner
+detach = _side.detach
+execute = _side.execute
+group_id = _side.group_id
+own_ids = _side.own_ids
+primary_group = _side.primary_group
+user_id = _side.user_id

@@ -1,0 +1,63 @@
+"""Detaching a process, and changing its user."""
+
+from __future__ import annotations
+
+import grp
+import os
+import pwd
+import sys
+
+change_owner, execute = os.chown, os.execve
+
+
+def detach() -> int:
+    """Continue in a new session. The original process exits once the new one has started or failed.
+
+    Returns:
+        A pipe. Writing to it lets the original process exit with 0.
+    """
+    sys.stdout.flush()
+    sys.stderr.flush()
+    reader, writer = os.pipe()
+    pid = os.fork()
+    if pid == 0:
+        os.close(reader)
+        os.setsid()
+        return writer
+    os.close(writer)
+    if os.read(reader, 1):
+        os._exit(0)
+    code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+    os._exit(max(code, 1))
+
+
+def user_id(name: str) -> int:
+    """Return a user's id. Raises KeyError."""
+    return pwd.getpwnam(name).pw_uid
+
+
+def group_id(name: str) -> int:
+    """Return a group's id. Raises KeyError."""
+    return grp.getgrnam(name).gr_gid
+
+
+def primary_group(uid: int) -> int:
+    """Return the id of a user's group. Raises KeyError."""
+    return pwd.getpwuid(uid).pw_gid
+
+
+def own_ids() -> tuple[int, int]:
+    """Return this process's effective user and group."""
+    return os.geteuid(), os.getegid()
+
+
+def change_ids(uid: int, gid: int) -> None:
+    """Change the real, effective and saved ids, and replace root's supplementary groups. A `uid` of -1 keeps the user."""
+    if uid >= 0 and os.geteuid() == 0:
+        try:
+            os.initgroups(pwd.getpwuid(uid).pw_name, gid)
+        except KeyError:
+            os.setgroups([gid])
+    os.setgid(gid)
+    if uid >= 0:
+        os.setuid(uid)

@@ -1,0 +1,13 @@
+"""The standard streams and the keyboard."""
+
+from __future__ import annotations
+
+import sys
+
+if sys.platform == "win32":
+    from celeriac.system.windows import terminal as _side
+else:
+    from celeriac.system.posix import terminal as _side
+
+keyboard = _side.keyboard
+prepare_streams = _side.prepare_streams

@@ -1,0 +1,13 @@
+"""On Windows, a service manager starts a program in the background and chooses its user."""
+
+from __future__ import annotations
+
+import errno
+from typing import Any
+
+
+def _refuse(*_arguments: object) -> Any:
+    raise OSError(errno.ENOSYS, "not available on Windows")
+
+
+change_ids = change_owner = detach = execute = group_id = own_ids = primary_group = user_id = _refuse
