@@ -30,7 +30,7 @@ UNIT := tests/arch tests/unit tests/property tests/golden tests/typing $(ON_MEMO
 FIRST := tests/adapters/ tests/integration/adapters/amqp/ tests/interop/ tests/conformance/ tests/shim/ \
 	tests/integration/cli/ tests/integration/docs/ tests/integration/chaos/ tests/integration/worker/
 FOLDERS := $(filter-out tests/integration/adapters/,$(wildcard tests/integration/[a-z]*/ tests/integration/adapters/[a-z]*/))
-INTEGRATION := $(FIRST) $(filter-out $(FIRST),$(FOLDERS)) tests/simulation/ \
+INTEGRATION := $(FIRST) $(filter-out $(FIRST),$(FOLDERS)) tests/simulation/ tests/portable/ \
 	--ignore $(ON_MEMORY)
 # Compiles the test modules once, instead of in every test process. The run that follows reports any error.
 compile = $(PYTEST) --collect-only $(1) >/dev/null || true
@@ -146,6 +146,12 @@ test: $(STAMP) ## check and integration: what CI runs
 test-console: $(STAMP) ## the web console in the Chromium that is on the PATH (SCREENSHOTS=folder keeps pictures)
 	.ci/install $(VENV) -r tests/browser/requirements.txt
 	$(PYTEST) -m proof tests/browser
+
+.PHONY: test-windows
+test-windows: $(STAMP) servers ## the unit tests and the portable tests on Python for Windows, under Wine; needs micromamba
+	scripts/wine install
+	scripts/wine -m pytest -q -n $(JOBS) --dist loadfile tests/unit
+	$(PY) scripts/test-windows -q -m '' tests/portable
 
 .PHONY: adapter-venvs
 adapter-venvs: $(STAMP)
