@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 import sys
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from types import FrameType
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -22,6 +23,7 @@ from celeriac.runtime.restart import restart_process
 from celeriac.settings.adapters import broker_url
 from celeriac.settings.logs import log_options
 from celeriac.system.processes import (
+    CAN_FORK,
     die_with_parent,
     exit_status,
     fork,
@@ -29,8 +31,10 @@ from celeriac.system.processes import (
     ignore_signal,
     name_process,
     run_and_exit,
+    send_signal,
     try_reap,
 )
+from celeriac.system.signals import Signals, set_alarm, set_handler, unblock
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
@@ -65,10 +69,10 @@ class Beat:
         After SIGHUP this does not return: the process runs its command line again, unless its terminal was closed.
         """
         get = self._options.get
-        node = get("hostname") or f"celerybeat@{os.uname().nodename}"
+        node = get("hostname") or f"celerybeat@{socket.gethostname()}"
         had_terminal = has_terminal()
-        received = stop_on_signals(self.service, signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGHUP])  # a restart blocks it
+        received = stop_on_signals(self.service, Signals.SIGTERM, Signals.SIGINT, Signals.SIGHUP)
+        unblock(Signals.SIGHUP)  # a restart blocks it
         self.app.load_schedule()  # first, because task modules connect to the logging signals
         logfile = file_pattern_in(self.app.conf.resolve_path(), get("logfile"))
         setup_logs(log_options(self.app.conf, level=get("loglevel"), file=logfile, hostname=node))
@@ -86,8 +90,8 @@ class Beat:
             if not received:
                 raise
         finally:
-            signal.alarm(0)
-        if set(received) == {signal.SIGHUP} and (not had_terminal or has_terminal()):
+            set_alarm(0)
+        if set(received) == {Signals.SIGHUP} and CAN_FORK and (not had_terminal or has_terminal()):
             logger.warning("The scheduler restarts after SIGHUP", extra={"action": "restart"})
             restart_process(runs_exit_handlers=True)
 
@@ -116,12 +120,12 @@ def stop_on_signals(service: Service, *signums: int) -> list[int]:
         received.append(signum)
         if len(received) > 1:
             _exit(signum, frame)
-        signal.signal(signal.SIGALRM, _exit)
-        signal.alarm(_INTERRUPT_AFTER_S)
+        set_handler(Signals.SIGALRM, _exit)
+        set_alarm(_INTERRUPT_AFTER_S)
         service.stop()
 
     for signum in signums:
-        signal.signal(signum, stop)
+        set_handler(signum, stop)
     return received
 
 
@@ -132,7 +136,7 @@ def _exit(_signum: int, _frame: FrameType | None) -> NoReturn:
 class EmbeddedBeat:
     """A scheduler beside a worker. It has a process of its own, which is restarted if it dies.
 
-    With a broker that exists only in this process, it runs on a thread. The arguments are those of `Service`.
+    With a broker that exists only in this process, or on a system without fork, it runs on a thread. The arguments are those of `Service`.
 
     Raises:
         ImproperlyConfigured: The scheduler's class cannot be imported, or the app's time zone is unknown.
@@ -146,7 +150,7 @@ class EmbeddedBeat:
     @contextmanager
     def running(self, logs: LogOptions) -> Iterator[None]:
         """Run the scheduler during the block. Enter it in the worker's main process, before that has connections."""
-        if self.service.app.make_broker().facts.shared:
+        if CAN_FORK and self.service.app.make_broker().facts.shared:
             worker_pid, pid = os.getpid(), fork()
             if pid == 0:
                 run_and_exit(lambda: _supervise(self.service, logs, worker_pid))
@@ -166,9 +170,9 @@ def _supervise(service: Service, logs: LogOptions, worker_pid: int) -> int:
     name_process("celeriac-beats")
     setup_logs(logs)
     # A terminal sends these to the whole group. The worker decides when the scheduler stops.
-    for signum in (signal.SIGINT, signal.SIGQUIT, signal.SIGHUP):
-        signal.signal(signum, ignore_signal)
-    signal.signal(signal.SIGTERM, _exit)
+    for signum in (Signals.SIGINT, Signals.SIGQUIT, Signals.SIGHUP):
+        set_handler(signum, ignore_signal)
+    set_handler(Signals.SIGTERM, _exit)
     backoff, own_pid = Backoff(_RESTART_FIRST_S, _RESTART_MAX_S), os.getpid()
     while True:
         started_at, pid = time.monotonic(), fork()
@@ -177,7 +181,7 @@ def _supervise(service: Service, logs: LogOptions, worker_pid: int) -> int:
         try:
             status = os.waitpid(pid, 0)[1]
         except SystemExit:
-            signal.signal(signal.SIGTERM, signal.SIG_IGN)
+            set_handler(Signals.SIGTERM, signal.SIG_IGN)
             _terminate(pid)
             raise
         logger.error("The scheduler ended (%s); restarting it", exit_status(status), extra={"action": "beat.died"})
@@ -189,17 +193,16 @@ def _supervise(service: Service, logs: LogOptions, worker_pid: int) -> int:
 def _run_embedded(service: Service, parent_pid: int) -> int:
     die_with_parent(parent_pid)
     name_process("celeriac-beat")
-    stop_on_signals(service, signal.SIGTERM)
+    stop_on_signals(service, Signals.SIGTERM)
     service.start(embedded_process=True)
     return 0
 
 
 def _terminate(pid: int) -> None:
     """Ask a child process to stop and wait for it. Kill it if it takes too long."""
-    with suppress(ProcessLookupError, ChildProcessError):
-        os.kill(pid, signal.SIGTERM)
-        deadline = time.monotonic() + _KILL_AFTER_S
-        while try_reap(pid) is None:
-            if time.monotonic() > deadline:
-                os.kill(pid, signal.SIGKILL)
-            time.sleep(_REAP_S)
+    send_signal(pid, Signals.SIGTERM)
+    deadline = time.monotonic() + _KILL_AFTER_S
+    while try_reap(pid) is None:
+        if time.monotonic() > deadline:
+            send_signal(pid, Signals.SIGKILL)
+        time.sleep(_REAP_S)

@@ -17,6 +17,7 @@ block_all_but = _side.block_all_but
 die_of = _side.die_of
 report_signals = _side.report_signals
 reset_in_forks = _side.reset_in_forks
+set_alarm = _side.set_alarm
 set_handler = _side.set_handler
 signal_main_thread = _side.signal_main_thread
 unblock = _side.unblock

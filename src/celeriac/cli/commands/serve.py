@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import logging
-import resource
-import signal
-from contextlib import suppress
 from pathlib import Path
 
 import click
@@ -15,6 +12,8 @@ from celeriac.cli.command import CliCommand, DeferredRun
 from celeriac.cli.failure import EXIT_CONFIG, EXIT_UNAVAILABLE, CommandError
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.urls import mask_url
+from celeriac.system.processes import raise_descriptor_limit
+from celeriac.system.signals import Signals, set_handler
 
 _EPILOG = """
 \b
@@ -42,9 +41,7 @@ Set CELERY_SERVE_URL instead of URL to keep the password out of the process list
 def serve(url: str, directory: Path, any_name: bool) -> DeferredRun:
     """Serve queues and results from a SQLite file at a zeromq:// or pyro:// URL."""
     logging.basicConfig(format="[%(asctime)s: %(levelname)s] %(message)s")
-    with suppress(ValueError, OSError):  # each client needs several descriptors
-        hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    raise_descriptor_limit()  # each client needs several
     try:
         server = open_server(url, directory, any_name)
     except ImproperlyConfigured as exc:
@@ -55,8 +52,8 @@ def serve(url: str, directory: Path, any_name: bool) -> DeferredRun:
 
     def run() -> int:
         received: list[int] = []
-        for number in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(number, lambda number, _: received.append(number))
+        for number in (Signals.SIGTERM, Signals.SIGINT):
+            set_handler(number, lambda number, _: received.append(number))
         file = directory.absolute() / f"{'*' if any_name else server.address.store}.db"
         click.echo(f"Serving {file} at {server.address.location}.")
         server.run(lambda: not received)

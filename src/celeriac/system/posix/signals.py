@@ -8,6 +8,7 @@ import socket
 import threading
 from collections.abc import Collection
 
+set_alarm = signal.alarm
 set_handler = signal.signal
 signal_main_thread = signal.pthread_kill
 valid_signals = signal.valid_signals

@@ -13,6 +13,7 @@ import os
 import signal
 import socket
 import sys
+import threading
 import time
 from collections import deque
 from collections.abc import Iterable
@@ -57,6 +58,7 @@ _CLOSE_WAIT_S = 30.0
 
 _handlers: dict[int, Any] = {}
 _pending: deque[int] = deque()
+_alarms: list[threading.Timer] = []
 _reports: list[socket.socket] = []
 
 
@@ -72,6 +74,16 @@ def set_handler(signum: int, handler: Any) -> None:
         _handlers[Signals.SIGINT] = previous
     _handlers[signum] = handler
     _start_listening()
+
+
+def set_alarm(seconds: int) -> None:
+    """Have SIGALRM sent to this process after a time, in place of an earlier alarm. 0 only cancels that."""
+    while _alarms:
+        _alarms.pop().cancel()
+    if seconds:
+        _alarms.append(alarm := threading.Timer(seconds, post, (os.getpid(), Signals.SIGALRM)))
+        alarm.daemon = True
+        alarm.start()
 
 
 def report_signals(sock: socket.socket | None) -> None:

@@ -17,6 +17,7 @@ from celeriac.cli.invocation import Invocation
 from celeriac.cli.params import LEVEL
 from celeriac.events.messages import Event
 from celeriac.logs.setup import LogOptions, setup_logs
+from celeriac.system.signals import Signals, set_handler
 from celeriac.wire.serialization.serializers import JSON
 
 if TYPE_CHECKING:
@@ -70,7 +71,7 @@ def events(invocation: Invocation, /, **params: Any) -> DeferredRun:
 def _watch(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> int:
     app.events.bus()  # report a misconfigured broker now instead of retrying
     if params["pidfile"] or params["detach"]:
-        signal.signal(signal.SIGTERM, signal.default_int_handler)  # exit normally, which removes the pid file
+        set_handler(Signals.SIGTERM, signal.default_int_handler)  # exit normally, which removes the pid file
     try:
         if params["camera"]:
             _run_camera(app, params)

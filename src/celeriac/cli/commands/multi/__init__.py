@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import os
 import shlex
-import signal
 import socket
 import subprocess
 import sys
@@ -31,8 +29,8 @@ from celeriac.cli.invocation import Invocation
 from celeriac.cli.pidfile import running_pid
 from celeriac.logs.setup import file_name_of
 from celeriac.system.daemons import change_owner
-from celeriac.system.processes import is_running
-from celeriac.system.signals import signal_number
+from celeriac.system.processes import is_running, send_signal
+from celeriac.system.signals import Signals, signal_number
 
 _EPILOG = """
 \b
@@ -81,7 +79,7 @@ def multi(ctx: click.Context, /, words: tuple[str, ...]) -> int:
         click.echo(ctx.get_help())
         return 0
     subject = rest.pop(0) if action in ("get", "expand") and rest else ""
-    signum = _pop_signal(rest) if action in _STOPPING else signal.SIGKILL
+    signum = _pop_signal(rest) if action in _STOPPING else Signals.SIGKILL
     flags = [name for option in worker.params if getattr(option, "is_flag", False) for name in option.opts]
     nodes = parse_nodes(rest, socket.gethostname(), flags)
     cluster = _Cluster(ctx, words)
@@ -118,7 +116,7 @@ def _pop_signal(words: list[str]) -> int:
                 signum = signal_number(word[1:])
                 words.remove(word)
                 return signum
-    return signal.SIGTERM
+    return Signals.SIGTERM
 
 
 class _Cluster:
@@ -161,11 +159,9 @@ class _Cluster:
             if not pid:
                 self.say(f"> {name}: DOWN")
                 continue
-            self.say(f"\t> {name}: {signal.Signals(signum).name.removeprefix('SIG')} -> {pid}")
+            self.say(f"\t> {name}: {Signals(signum).name.removeprefix('SIG')} -> {pid}")
             try:
-                os.kill(pid, signum)
-            except ProcessLookupError:
-                continue
+                send_signal(pid, signum)
             except PermissionError as exc:
                 hint = "Run this as the user of the worker."
                 raise CommandError(f"{name} (process {pid}): {exc.strerror}.", hint, EXIT_NO_PERMISSION) from exc
