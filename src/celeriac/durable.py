@@ -165,7 +165,7 @@ async def aloop(
                     run.pause_if_due(own_steps=1)
             finally:
                 if inspect.isasyncgen(items.iterator):
-                    await items.iterator.aclose()
+                    await items.iterator.aclose()  # pyright: ignore[reportGeneralTypeIssues] - narrowed to Never
             record(None)
             await run_in_thread(run.save)
     run.value_of(name, None)

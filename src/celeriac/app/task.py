@@ -143,7 +143,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
                 value = self._enclosed(partial(self.run, *args, **kwargs))
             if self.durable and type(value) is CoroutineType:  # its steps have to find this task
                 return cast("C", awaited_in(Run(self, run.context), cast("Any", value)))
-            return value
+            return value  # pyright: ignore[reportReturnType] - the test of its type above has widened it
         except vars(self).get("_autoretry_for", ()) as exc:
             again = self._retry_automatically(exc)  # raises `exc`, unless a test has replaced `retry`
             if again is exc:

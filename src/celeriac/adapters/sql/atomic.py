@@ -245,7 +245,7 @@ class SqlTaskTransaction(ABC):
 class AlchemyTransaction(SqlTaskTransaction):
     """A transaction on a SQLAlchemy connection from the pool `tasks`, or a savepoint on the connection `outer`."""
 
-    connection: sa.Connection
+    connection: sa.Connection  # pyright: ignore[reportIncompatibleVariableOverride] - only `_open` assigns it
 
     def __init__(self, db: Database, callers: CallerTransactions, tasks: Database, outer: sa.Connection | None) -> None:
         super().__init__(db, callers)

@@ -73,7 +73,7 @@ def largest_lanes(conn: sa.Connection, queue: str, limit: int) -> list[Lane]:
     sizes = Counter(name for names in found for name in names)
     if _COUNTED_MAX in map(len, found):
         low, high = conn.execute(sa.select(sa.func.min(m.id), sa.func.max(m.id))).one()
-        span = 0 if low is None else high - low + 1
+        low, span = (0, 0) if low is None else (low, high - low + 1)
         sample = sa.select(m.lane, m.queue, m.state).where(m.id.in_([low + at for at in spread(span, BATCH_ROWS)]))
         hits = Counter(row.lane for row in conn.execute(sample) if row.queue == queue and row.state in _WAITING)
         # One hit says little about a lane's length.

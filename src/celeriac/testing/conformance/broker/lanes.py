@@ -378,7 +378,8 @@ class BrokerLaneTests(BrokerTestBase):
         self.ordered("a0", "a1")
         (held,) = self.only("a0")
         other: Any = self.open_broker()
-        wakeup_fd = other.listen(["q"]) if isinstance(other, SupportsWakeup) else None
+        listens = bool(isinstance(other, SupportsWakeup))  # `bool` keeps type checkers from narrowing `other`
+        wakeup_fd = other.listen(["q"]) if listens else None
         self.needs(wakeup_fd is not None, "has no wakeup descriptor")
         assert wakeup_fd is not None
 
