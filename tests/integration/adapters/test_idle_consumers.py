@@ -7,12 +7,15 @@ import time
 from contextlib import ExitStack, closing
 
 import pytest
+import sqlalchemy as sa
 
 from celeriac.adapters.redis.broker import RedisBroker
+from celeriac.adapters.sql import schema
 from celeriac.adapters.sql.broker import SqlBroker
-from celeriac.model.clock import SystemClock
+from celeriac.model.clock import ManualClock, SystemClock
+from celeriac.model.errors import SchemaTooNew
 from celeriac.model.ids import random_id
-from celeriac.model.message import Ack, Message, Settlement
+from celeriac.model.message import Ack, Bury, Message, Settlement
 from celeriac.worker.node.committer import Committer
 from celeriac.worker.node.consumer import BrokerConsumer
 from support.waiting import eventually
@@ -27,9 +30,10 @@ def message(queue, **fields):
 class Node:
     """A broker with a worker's consumer, which the test runs step by step."""
 
-    def __init__(self, broker, queues, selector):
-        self.broker, self.selector, self.got = broker, selector, []
-        self.consumer = BrokerConsumer(broker, Committer(broker, None, print), queues, selector, SystemClock(), print)
+    def __init__(self, broker, queues, selector, clock):
+        self.broker, self.selector, self.clock, self.got = broker, selector, clock, []
+        self.consumer = BrokerConsumer(broker, Committer(broker, None, print), queues, selector, clock, print)
+        self.demand = 4
         self.consumer.want(4)
         self.run()
         self.run()
@@ -39,7 +43,7 @@ class Node:
             self.consumer.on_wakeup()
         for event in self.consumer.step():
             self.got += event.deliveries
-            self.consumer.want(4)
+            self.consumer.want(self.demand)
         if self.consumer.rearming is not None:
             self.consumer.rearming.rearm()
 
@@ -53,14 +57,15 @@ class Store:
         self.kind, self.url, self._stack = kind, url, stack
         self.sender = self.open()
 
-    def open(self):
+    def open(self, **options):
         adapter = RedisBroker if self.kind == "redis" else SqlBroker
-        broker = self._stack.enter_context(closing(adapter(self.url, {"lease_s": 600})))
+        broker = self._stack.enter_context(closing(adapter(self.url, {"lease_s": 600, **options})))
         broker.open()
         return broker
 
-    def node(self, queues):
-        return Node(self.open(), queues, self._stack.enter_context(selectors.DefaultSelector()))
+    def node(self, queues, clock=None):
+        selector = self._stack.enter_context(selectors.DefaultSelector())
+        return Node(self.open(), queues, selector, clock or SystemClock())
 
     def send(self, queue, **fields):
         self.sender.publish([sent := message(queue, **fields)])
@@ -133,3 +138,180 @@ def test_the_filled_queues_of_other_consumers_hide_nothing(store, others):
     store.sender.publish([message(f"other{number}") for number in range(others)])
     sent = [store.send("q5"), store.send("q39", lane="fair:a")]
     assert {each.message.id for each in store.open().take(MANY, 4, 0)} == {each.id for each in sent}
+
+
+# ---------------------------------------------------------------- the rotation
+
+FIVE = MANY[:5]
+"""On Redis, no connection blocks on the last of them."""
+
+
+def deliver(store, nodes, count=1, queue="q4", **fields):
+    """Send messages in one batch, and run the nodes until they have all of them. Return the nodes that got any."""
+    store.sender.publish(batch := [message(queue, **fields) for _ in range(count)])
+    ids = {each.id for each in batch}
+
+    def takers():
+        for node in nodes:
+            node.run()
+        found = [node for node in nodes for each in node.got if each.message.id in ids]
+        return len(found) == count and found
+
+    return set(eventually(takers))
+
+
+def is_member(store, node):
+    if store.kind == "redis":
+        return node.broker._listener._wakeup._is_member
+    return node.broker._wakeups._rotation.is_listed
+
+
+@pytest.fixture
+def fleet(store, monkeypatch):
+    """Five nodes in a rotation. Their clocks stand still, so they make no polls."""
+    monkeypatch.setattr("celeriac.adapters.redis.wakeups._JOIN_EACH_S", 0)
+    nodes = [store.node(FIVE, ManualClock()) for _ in range(5)]
+
+    def have_joined():
+        deliver(store, sorted(nodes, key=lambda node: not is_member(store, node)))
+        nodes.append(nodes.pop(0))
+        return all(is_member(store, node) for node in nodes)
+
+    eventually(have_joined)
+    return nodes
+
+
+def test_idle_consumers_take_turns_and_few_claim_for_a_message(store, fleet, monkeypatch):
+    claims, take = [], type(store.sender).take
+    monkeypatch.setattr(type(store.sender), "take", lambda *args: (claims.append(1), take(*args))[1])
+    takers = set().union(*(deliver(store, fleet) for _ in range(20)))
+    assert takers == set(fleet)
+    assert len(claims) < 3 * 20
+
+
+def test_a_burst_fills_every_consumer_without_a_poll(store, fleet):
+    for node in fleet:
+        node.demand = 0
+    assert deliver(store, fleet, count=4 * len(fleet)) == set(fleet)
+
+
+WITHDRAWALS = {
+    "stops": lambda node: (node.consumer.want(0), node.consumer.close()),
+    "has no demand": lambda node: node.consumer.want(0),
+    "fills up with its next message": lambda node: setattr(node, "demand", 0),
+    "changes its queues": lambda node: node.consumer.take_from(("other",)),
+}
+
+
+@pytest.mark.parametrize("reason", WITHDRAWALS)
+def test_no_message_waits_for_a_poll_when_all_consumers_but_one_withdraw(store, fleet, reason):
+    for node in fleet[1:]:
+        WITHDRAWALS[reason](node)
+    for _ in range(2 * len(fleet)):
+        deliver(store, fleet)
+
+
+def test_no_message_waits_for_a_consumer_that_skips_its_lane_or_lacks_its_queue(store, fleet):
+    for node in fleet[1:]:
+        node.broker.skip_lanes(frozenset({"fair:a"}))
+        node.consumer.take_again()
+    other = store.node((*FIVE, "own"), ManualClock())
+    store.sender = store.open()  # a sender remembers for a moment which lists need wakeups
+    for _ in fleet:
+        assert deliver(store, fleet, lane="fair:a") == {fleet[0]}
+        deliver(store, [*fleet, other])
+        assert deliver(store, [*fleet, other], queue="own") == {other}
+
+
+def test_a_poll_ends_the_turns_of_frozen_consumers(store, fleet, monkeypatch):
+    monkeypatch.setattr("celeriac.adapters.redis.consumer._POLL_S", 0.01)
+    monkeypatch.setattr("celeriac.adapters.sql.wakeups._ANSWER_S", 0)
+    alive = fleet[0]
+    for _ in range(2 * len(fleet)):
+        sent = store.send("q4")
+        eventually(lambda sent=sent: (alive.clock.advance(2), probe_now(store, alive), alive.has(sent))[-1])
+        if store.kind == "postgres" and not is_member(store, alive):
+            break
+    for _ in fleet:
+        deliver(store, [alive])  # without a poll
+
+
+# ---------------------------------------------------------------- quiet consumers on PostgreSQL
+
+
+def probe_now(store, node):
+    if store.kind == "postgres":
+        node.broker._wakeups._probe_at = 0
+
+
+@pytest.fixture
+def quiet(store, monkeypatch):
+    """A node that has made its last probe, unless the test asks for another."""
+    monkeypatch.setattr("celeriac.adapters.sql.wakeups.PROBE_EACH_S", 100)
+    node = store.node(FIVE)
+    eventually(lambda: (node.run(), node.broker.idle_s())[-1])
+    return node
+
+
+on_postgres = pytest.mark.parametrize("store", ["postgres"], indirect=True)
+
+
+@on_postgres
+def test_a_quiet_consumer_sends_no_statements(store, quiet):
+    broker, statements = quiet.broker, []
+    broker.sweep()
+    subscription = broker.subscribe(["topic"])
+    subscription.receive(0)
+    sa.event.listen(broker.database.pool.engine, "before_cursor_execute", lambda *args: statements.append(args[2]))
+    for _ in range(7):
+        assert not subscription.receive(0.1)
+        assert not any((broker.has_changed(), broker.next_due_at(FIVE), broker.may_have_parked()))
+        assert not any((broker.extend((), 600), broker.sweep()))
+    assert len(statements) <= 2, statements  # a slow machine may reach the subscription's own poll
+
+
+@on_postgres
+@pytest.mark.parametrize("kind", ["delayed", "in a transaction", "resumed"])
+def test_a_quiet_consumer_needs_no_probe_for_a_message(store, quiet, kind):
+    sent = message("q4", eta_at=time.time() + 0.2 if kind == "delayed" else None)
+    if kind == "in a transaction":
+        with store.sender.database.pool.engine.connect() as conn:
+            conn.exec_driver_sql("BEGIN")
+            store.sender.publish_in(conn, [sent])
+            eventually(lambda: not quiet.broker.idle_s())
+            assert not quiet.has(sent)
+            conn.exec_driver_sql("COMMIT")
+    else:
+        store.sender.pause("q4", kind == "resumed")
+        store.sender.publish([sent])
+        if kind == "resumed":
+            store.sender.pause("q4", False)
+    eventually(lambda: quiet.has(sent))
+    quiet.broker.settle([Settlement(quiet.got[0].receipt, Ack())])
+    later = store.node(FIVE).broker
+    later.has_changed()
+    assert bool(later.idle_s()) == (kind != "in a transaction")
+
+
+@on_postgres
+@pytest.mark.parametrize("kind", ["ending lease", "unannounced message", "parked message", "newer schema"])
+def test_a_probe_finds_what_no_notification_announces(store, quiet, kind):
+    broker, other = quiet.broker, store.open(lease_s=50)
+    other._notice.renew_at = float("inf")  # as in an earlier release
+    with other.database.pool.engine.begin() as conn:
+        other.publish_in(conn, [message("q4" if kind == "unannounced message" else "elsewhere")])
+        if kind == "newer schema":
+            conn.execute(schema.versions.update().values(version=1000))
+    if kind in {"ending lease", "parked message"}:
+        (taken,) = other.take(["elsewhere"], 1, 0)
+        if kind == "parked message":
+            other.settle([Settlement(taken.receipt, Bury("unknown", parked=True))])
+    assert broker.idle_s()
+    probe_now(store, quiet)
+    broker.has_changed()
+    assert broker.may_have_parked()
+    assert bool(broker.idle_s()) == (kind == "parked message")
+    if kind == "newer schema":
+        broker.sql_tables._usable_until["broker"] = 0
+        with pytest.raises(SchemaTooNew):
+            broker.sweep()

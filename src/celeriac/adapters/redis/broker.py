@@ -251,11 +251,13 @@ class RedisBroker:
 
     def _step(self, settlements: Sequence[Settlement], queues: Sequence[str], limit: int) -> SettleResult:
         now = time.time()
-        if len(queues) > 1:
-            self._turn += 1
-            queues = rotated(queues, self._turn)
-        is_partial = limit > 0 and self._listener is not None and not self._listener.begin_claim(queues)
+        self._turn += 1
+        queues = rotated(queues, self._turn) if len(queues) > 1 else queues
+        listener = self._listener if limit > 0 else None
+        is_partial = listener is not None and not listener.begin_claim(queues)
         settled = self._claims.step(settlements, ClaimDemand(queues, limit))
+        if listener is not None:
+            listener.end_claim(len(settled.deliveries), limit)
         if limit > len(settled.deliveries) and not is_partial:
             # Every message that was due has been claimed. Future due times are kept.
             self._publisher.forget_due(now)
@@ -304,8 +306,7 @@ class RedisBroker:
         return got[:limit]
 
     def _wait_timeout(self, queues: Sequence[str], left_s: float) -> float:
-        due_at = self._publisher.next_due_at(queues)
-        if due_at is not None:
+        if (due_at := self._publisher.next_due_at(queues)) is not None:
             left_s = min(left_s, max(0.0, due_at - time.time()))
         return min(left_s, _SWEEP_S)
 
@@ -367,8 +368,7 @@ class RedisBroker:
 
     def drain_wakeups(self) -> bool:
         """Buffer the messages that have arrived, and return whether the caller should call `take`."""
-        listener = self._listener
-        if listener is None:
+        if (listener := self._listener) is None:
             return False
         before = len(self._buffered)
         self._fetch()
@@ -382,6 +382,10 @@ class RedisBroker:
     def woken_queues(self) -> Collection[str]:
         """Return the queues that have had a wakeup, or whose messages are buffered."""
         return {*(self._listener.woken if self._listener else ()), *(one.message.queue for one in self._buffered)}
+
+    def idle_s(self) -> float:
+        """Return for how many seconds nothing can change without a wakeup."""
+        return 0.0 if self._listener is None else self._listener.idle_s()
 
     def rearm(self) -> None:
         """Block again on the lists that have delivered. See `celeriac.model.ports.SupportsRearm`."""
@@ -401,14 +405,12 @@ class RedisBroker:
             listener.wake()
 
     def _arm(self, listener: RedisQueueListener) -> None:
-        left = self._demand - len(self._buffered)
-        if listener.is_listening and left > 0:
+        if listener.is_listening and (left := self._demand - len(self._buffered)) > 0:
             with suppress(*STORE_ERRORS):  # the caller polls instead, and gets the error then
                 listener.arm(left)
 
     def _fetch(self) -> None:
-        listener = self._listener
-        if listener is not None and (got := listener.drain()):
+        if self._listener is not None and (got := self._listener.drain()):
             with self._lock:
                 self._buffered += got
 
@@ -416,8 +418,7 @@ class RedisBroker:
         """Return whether it is time to poll even though the descriptor is not readable."""
         if self._listener is not None and self._listener.is_listening:
             return self._listener.needs_poll() or self._claims.has_pending_work
-        now = time.monotonic()
-        if now - self._polled_at < _POLL_S:
+        if (now := time.monotonic()) - self._polled_at < _POLL_S:
             return False
         self._polled_at = now
         return True

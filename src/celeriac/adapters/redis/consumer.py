@@ -13,9 +13,8 @@ Lanes always use wakeups, on one channel per queue, because no connection can bl
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from math import inf
 from typing import Any
 
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
@@ -27,145 +26,14 @@ from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import NOTHING
 from celeriac.adapters.redis.client.url import RedisAddress
-from celeriac.adapters.redis.diagnostics import log, log_refused_write
+from celeriac.adapters.redis.diagnostics import log
 from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.adapters.redis.step import EMPTY, LOST, ClaimDemand, Inbox, RedisLeaseOwner, parse_step_reply
+from celeriac.adapters.redis.wakeups import RedisWakeupSubscriber
 from celeriac.model.message import Delivery
-from celeriac.runtime.batches import batched
 from celeriac.system.sockets import READABLE, Wakeup, new_poller
 
-_REGISTRATION_TTL_S = 30
-"""Seconds for which producers keep sending wakeups after the last registration."""
-_REGISTER_EACH_S = 10.0
-_LISTS_PER_COMMAND = 500
-_NO_WAKEUPS = "cannot subscribe to wakeups, so lanes and queues without a blocking connection are only polled: %s"
 _NO_UNBLOCK = "%s does not allow CLIENT UNBLOCK, so this process waits for wakeups and polls its queues every %g s"
-
-
-class RedisWakeupSubscriber:
-    """A subscription to the wakeups for a set of lists, and for the lanes of some queues. Not thread-safe.
-
-    Args:
-        lists: The queue of each list.
-    """
-
-    def __init__(
-        self, shared: SharedRedisConnection, keys: RedisKeys, lists: Mapping[str, str], queues: Sequence[str]
-    ) -> None:
-        self._shared = shared
-        self._keys = keys
-        self._lists = {name.encode(): queue for name, queue in lists.items()}
-        self._queues = queues
-        self._channels = [f"{keys.wakeup_channel}:{queue}" for queue in queues] + [keys.wakeup_channel] * bool(lists)
-        self._register_at = 0.0 if lists else inf
-        self.woken: set[str] = set()
-        """The queues that have had a wakeup. The caller removes those from which it claims."""
-        self.has_seen_lanes = False
-        self.is_lane_ready = False
-        """Set by a wakeup for a lane, and reset by the caller."""
-        self._is_subscribed = False
-        self._is_refused = False
-        """Whether the server refused the subscription, so that the lists are only polled."""
-        self.conn = RedisConnection(shared.address, "celeriac-bell")
-
-    @property
-    def is_current(self) -> bool:
-        """Whether `subscribe` has nothing to do."""
-        return self._is_refused or (self._is_subscribed and time.monotonic() < self._register_at)
-
-    @property
-    def needs_polls(self) -> bool:
-        """Whether messages can arrive without a wakeup."""
-        return self._is_refused or bool(self._lists)
-
-    def subscribe(self) -> bool:
-        """Register the lists for wakeups and subscribe. Return True if a new connection was opened.
-
-        Raises a store error.
-        """
-        if self.is_current:
-            return False
-        is_new = not self.conn.is_open
-        if self._lists and (is_new or time.monotonic() >= self._register_at):
-            self._register()
-        if is_new:
-            self.conn.connect()
-        if is_new or not self._is_subscribed:
-            self.conn.send((("SUBSCRIBE", *self._channels),))
-            self._is_subscribed = True
-        return is_new
-
-    def confirm(self, timeout_s: float) -> bool:
-        """Wait for a new connection's subscription, and return whether a wakeup for a lane may have been missed.
-
-        That spares a consumer without lanes the poll that a confirmation causes otherwise. Raises a store error.
-        """
-        if self._lists:
-            return False
-        for _ in self._channels:
-            reply = self.conn.receive(timeout_s)
-            if reply is NOTHING:
-                self.close()
-                raise StoreUnavailable(f"{self.conn.where} did not confirm a subscription in time")
-            self._is_wakeup(reply)
-            if self._is_refused:
-                return True
-        self.woken.clear()
-        missed = self.was_notified()
-        keys = [self._keys.lanes(queue)[0] for queue in self._queues]
-        self.has_seen_lanes |= bool(self._shared.call("EXISTS", *keys, timeout_s=timeout_s))
-        return missed or self.has_seen_lanes
-
-    def _register(self) -> None:
-        keys, lists = self._keys, list(self._lists)
-        adds = [keys.even_when_full("SADD", keys.listed, *some) for some in batched(lists, _LISTS_PER_COMMAND)]
-        # The lifetime is set in a script too, because a script that the server must load first runs after other commands.
-        for reply in self._shared.run((*adds, keys.even_when_full("EXPIRE", keys.listed, _REGISTRATION_TTL_S))):
-            log_refused_write(self._shared.conn, keys.listed, reply)
-        self._register_at = time.monotonic() + _REGISTER_EACH_S
-
-    def unsubscribe(self) -> None:
-        """Stop the wakeups, but keep the connection for the next `subscribe`. A silent subscription stays."""
-        if self._is_subscribed and (self._lists or self.has_seen_lanes):
-            self._is_subscribed = False
-            with suppress(StoreUnavailable):  # `subscribe` reconnects
-                self.conn.send((("UNSUBSCRIBE",),))
-
-    def close(self) -> None:
-        """Close the connection. Idempotent."""
-        self._is_subscribed = False
-        self.conn.close()
-
-    def was_notified(self) -> bool:
-        """Return whether one of the lists may have a new message, without blocking. Raises `StoreUnavailable`."""
-        notified = False
-        while not self._is_refused and (reply := self.conn.receive(0.0)) is not NOTHING:
-            notified = self._is_wakeup(reply) or notified
-        return notified
-
-    def _is_wakeup(self, reply: Any) -> bool:
-        if isinstance(reply, ServerError):
-            self.close()
-            error = self.conn.translate_error(reply)
-            if isinstance(error, StoreUnavailable):
-                raise error
-            self._is_refused = True
-            log.warning(_NO_WAKEUPS, error, extra={"action": "no_wakeups"})
-            self.woken.update(self._queues)
-            return True
-        if reply[0] == b"message" and not reply[2]:
-            self.has_seen_lanes = self.is_lane_ready = True
-            self.woken.add(reply[1].decode().removeprefix(f"{self._keys.wakeup_channel}:"))
-        elif reply[0] == b"message" and reply[2] in self._lists:
-            self.woken.add(self._lists[reply[2]])
-            return True
-        elif reply[0] == b"subscribe" and reply[1] == self._channels[-1].encode():
-            # The wakeups that were sent before the subscription began are lost, so its confirmation counts as one.
-            self.woken.update(self._queues)
-            return True
-        return False
-
-
 _BLOCK_S = 90
 _OVERRUN_S = 3.0
 """A BLMOVE that overruns its timeout by this much indicates a dead connection."""
@@ -243,6 +111,7 @@ class RedisQueueListener:
         self._turn = 0
         self._calm_until = 0.0
         self._polled_at = time.monotonic()
+        self._is_polling = False
         self.is_listening = False
         self.poll_requested = False
         """Set by `request_poll` and by wakeups, and reset by the caller."""
@@ -266,6 +135,12 @@ class RedisQueueListener:
         """Record that the caller claims from `queues` now. Return False if that leaves out queues that it listens on."""
         self.woken.difference_update(queues)
         return not self.is_listening or len(queues) >= len(self.queues)
+
+    def end_claim(self, count: int, limit: int) -> None:
+        """Record how many messages the claim has returned, which decides who receives the next wakeups."""
+        if self.is_listening and self._wakeup.note_claim(count, limit, is_poll=self._is_polling):
+            self.wake()  # `drain` rotates, after the messages have been dispatched
+        self._is_polling = False
 
     def repeat_wakeups(self) -> None:
         """Wake the waiting thread again if its claim has left out a queue that had a wakeup."""
@@ -394,6 +269,7 @@ class RedisQueueListener:
     def drain(self) -> list[Delivery]:
         """Return the claimed messages that have arrived, without blocking."""
         got: list[Delivery] = []
+        self._wakeup.rotate()
         for fd, _ in self._poll.poll(0, len(self._by_fd) + 2):
             if fd == self._wake_fd:
                 self._pipe.drain()
@@ -474,12 +350,20 @@ class RedisQueueListener:
                     return True
         polls = self._wakeup.needs_polls or any(waiter.is_paused for waiter in self._waiters.values())
         if polls and now - self._polled_at > (_POLL_S if self._waiters else _POLL_ALL_S):
-            self._polled_at = now
+            self._polled_at, self._is_polling = now, True
             self.woken.update(self._queues)
             for waiter in self._waiters.values():
                 waiter.is_paused = False
             return True
         return False
+
+    def idle_s(self) -> float:
+        """Return for how many seconds the caller need not call `needs_poll`."""
+        if not self.is_listening or self._wakeup.is_lane_ready or self._seen_error_epoch != self._claims.error_epoch:
+            return 0.0
+        interval_s = _POLL_S if self._waiters else _POLL_ALL_S
+        left_s = self._polled_at + interval_s - time.monotonic()
+        return left_s if left_s > 0 else interval_s
 
     # ---------------------------------------------------------------- stopping
 

@@ -17,6 +17,7 @@ broker.
 - ``count``: the counter for the hex digits in ``due``.
 - ``sent:<client>``: the number of a publisher's last batch. Expires after some seconds.
 - ``listed`` (set, expiring): lists that a consumer polls. A producer that pushes to one publishes a wakeup.
+- ``rotation:<digest of lists>`` (zset, expiring): idle consumers of those lists; see ``rotate_consumers.lua``.
 - ``paused`` (set): paused queues.
 - ``cancelled`` (zset): task id -> server time at which the cancellation expires.
 - ``letters`` and related keys: dead and parked letters, described in ``dead_letters.lua``.

@@ -33,6 +33,8 @@ from celeriac.system.fork import after_fork_each
 log = logging.getLogger("celeriac.sql")
 
 CHECK_EACH_S = 0.5
+_IDLE_CHECK_S = 15.0
+"""A consumer that neither polls nor gets messages checks this much later."""
 _CHECK_EACH_CLAIMS = 1000
 """A busy consumer checks sooner, because it leaves more rows behind."""
 FULL_SURVEY_EACH_S = 300.0
@@ -173,10 +175,16 @@ class ScanBounds:
         """Return the queues from which a message can be claimed, given the parameters of `spans_of`."""
         return set(conn.scalars(self._text(_READY_QUEUES), spans))
 
-    def refresh_if_due(self, timeout: Timeout | None = None) -> None:
+    @property
+    def is_surveying(self) -> bool:
+        """Whether there is an old snapshot, so that scans need bounds."""
+        return self._survey is not None
+
+    def refresh_if_due(self, timeout: Timeout | None = None, *, is_idle: bool = False) -> None:
         """Look for an old snapshot, and survey the table if there is one. Most calls do nothing."""
         now = time.monotonic()
-        is_due = now >= self._check_at or self.claims >= self._check_at_claims
+        may_wait = is_idle and self._survey is None and self.claims == self._claims_at_mark
+        is_due = now >= self._check_at + may_wait * _IDLE_CHECK_S or self.claims >= self._check_at_claims
         if not is_due or not self._lock.acquire(blocking=False):
             return
         try:

@@ -6,7 +6,7 @@ import itertools
 import math
 import threading
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -30,7 +30,7 @@ from celeriac.adapters.sql.database import BATCH_ROWS, ENGINE_OPTIONS, Database,
 from celeriac.adapters.sql.deadlines import BULK, Timeout
 from celeriac.adapters.sql.dialects import MYSQL, ORACLE, POSTGRESQL, STALL_S
 from celeriac.adapters.sql.failures import SqlFailures
-from celeriac.adapters.sql.listener import Callback, Listener
+from celeriac.adapters.sql.listener import Listener
 from celeriac.adapters.sql.messages import (
     CHANNEL,
     NEW_DELAY,
@@ -47,6 +47,7 @@ from celeriac.adapters.sql.messages import (
 from celeriac.adapters.sql.results import Results
 from celeriac.adapters.sql.single_ack import SingleAck, is_single_ack
 from celeriac.adapters.sql.transactions import CallerTransactions
+from celeriac.adapters.sql.wakeups import SqlWakeups, TransactionNotice
 from celeriac.model.facts import BrokerFacts
 from celeriac.model.ids import random_id
 from celeriac.model.message import (
@@ -66,12 +67,11 @@ from celeriac.model.message import (
 from celeriac.model.ports import FailureStore, Subscription, TaskTransaction
 from celeriac.model.ports.lanes import Lane
 from celeriac.system.fork import after_fork_each
-from celeriac.system.sockets import Wakeup
 
 _DAY_S = 86400.0
-_CLEAN_EACH_S = 30.0
+_CLEAN_EACH_S = 60.0
 _DUE_CHECK_S = 0.5
-"""The longest time between two lookups of the next delayed message."""
+"""The longest time between two lookups of the next delayed message, unless the consumer is quiet."""
 _LOCKED_RETRY_S = 0.01
 _RENEWAL_TIMEOUT_MIN_S = 2.0
 _SLOWEST_ROWS_PER_S = 2000
@@ -106,10 +106,8 @@ class SqlBroker:
             theirs, their_options = backend_database(backend["url"], backend["options"])
             self._results = Results(db, their_options) if theirs.store_id == db.store_id else None
         self._may_create = options.get("create_tables", True)
-        components, unversioned = (
-            (schema.BROKER, schema.RESULTS, schema.HISTORY),
-            self._results and self._results.tables,
-        )
+        components = (schema.BROKER, schema.RESULTS, schema.HISTORY)
+        unversioned = self._results and self._results.tables
         self.sql_tables = schema.Tables(db, self._may_create, components, unversioned or ())
         self._lease_s = parse_seconds_option(options, ("lease_s",), DEFAULT_LEASE_S)
         # A silent connection must leave the thread that renews the lease enough time to try another.
@@ -120,7 +118,7 @@ class SqlBroker:
         self._messages = Messages(db)
         self._bounds, self._lanes = self._messages.bounds, self._messages.lanes
         self._listener = Listener(db, lambda: CHANNEL, options)
-        self._callers = CallerTransactions(db)
+        self._callers, self._notice = CallerTransactions(db), TransactionNotice(db)
         self._for_tasks = Database(url, {**options, "for_tasks": True})
         self._write_once = db.execute if db.family == POSTGRESQL else db.write
         """Runs a body that is a single statement on PostgreSQL."""
@@ -128,7 +126,7 @@ class SqlBroker:
         self._due_at: dict[tuple[str, ...], float | None] | None = None
         """The answers of `next_due_at` since the last lookup of delayed messages, or None if it found none."""
         self._turn = itertools.count()
-        self._check_due_at = self._clean_at = self._poll_at = -math.inf
+        self._check_due_at = self._checked_due_at = self._clean_at = self._poll_at = -math.inf
         self.become_new_owner()
         _brokers.add(self)
         self._facts = BrokerFacts(
@@ -154,10 +152,7 @@ class SqlBroker:
         self._held: set[Receipt] = set()
         self._ordered: dict[Receipt, Message] = {}
         """The claimed messages of ordered lanes."""
-        self._wakeup: Wakeup | None = None
-        self._listening: Callback | None = None
-        self._woken: set[str] = set()
-        """The queues that have had a notification since they were last named in a claim."""
+        self._wakeups = SqlWakeups(self.database, self._listener, self._on_delay, self._lease_s, self._lease_timeout)
 
     @property
     def facts(self) -> BrokerFacts:
@@ -183,13 +178,11 @@ class SqlBroker:
 
     def close(self) -> None:
         """Close all connections. Claims remain until their lease expires. Idempotent."""
+        self.listen(())
         self.database.close()
         self._for_tasks.close()
-        self.listen(())
         self._listener.close()
-        wakeup, self._wakeup = self._wakeup, None
-        if wakeup is not None:
-            wakeup.close()
+        self._wakeups.close()
 
     def publish(self, messages: Sequence[Message]) -> None:
         """Store all of `messages` in one transaction, or none. After an error with `maybe_sent`, either may be true."""
@@ -207,6 +200,7 @@ class SqlBroker:
     def publish_in(self, transaction: Any, messages: Sequence[Message]) -> None:
         """Store `messages` in the caller's transaction: a SQLAlchemy session or connection, or a DB-API connection."""
         self._callers.publish(transaction, rows_of(messages))
+        self._notice.renew_if_due()
 
     def task_transaction(self, outer: TaskTransaction | None = None) -> TaskTransaction:
         """Return the transaction of an atomic task, which has a connection of its own."""
@@ -218,31 +212,29 @@ class SqlBroker:
         """Claim up to `limit` messages. Return as soon as there is one, or nothing after about `wait_s`."""
         claim = Claim(tuple(queues), limit)
         if wait_s <= 0:
-            return self._take_once(claim)
+            deliveries = self._take_once(claim)
+            self._end_claim(deliveries, claim)
+            return deliveries
         deadline, notified = time.monotonic() + wait_s, threading.Event()
-        on_notification = self._callback(queues, notified.set)
+        payloads = {None, NEW_DELAY, *map(queue_payload, queues)}
+
+        def on_notification(payload: str | None) -> None:
+            if payload == NEW_DELAY:
+                self._on_delay()
+            if payload in payloads:
+                notified.set()
+
         self._listener.add(on_notification)
         try:
             while not (deliveries := self._take_once(claim)) and (now := time.monotonic()) < deadline:
-                notified.wait(min(deadline - now, self._check_due_at - now, self._listener.interval_s))
+                notified.wait(min(deadline - now, self._check_due_at - now, _DUE_CHECK_S, self._listener.interval_s))
                 notified.clear()
             return deliveries
         finally:
             self._listener.remove(on_notification)
 
-    def _callback(self, queues: Sequence[str], wake: Callable[[], None]) -> Callback:
-        """Return a callback for the listener that calls `wake` when a consumer of `queues` should look."""
-        woken: dict[str | None, Sequence[str]] = {queue_payload(queue): (queue,) for queue in queues}
-        woken |= {None: queues, NEW_DELAY: ()}
-
-        def on_notification(payload: str | None) -> None:
-            if payload == NEW_DELAY:
-                self._check_due_at = -math.inf
-            if payload in woken:
-                self._woken.update(woken[payload])
-                wake()
-
-        return on_notification
+    def _on_delay(self) -> None:
+        self._check_due_at = -math.inf
 
     def _take_once(self, claim: Claim) -> Sequence[Delivery]:
         self._promote_if_due()
@@ -262,6 +254,10 @@ class SqlBroker:
         self._hold(deliveries)
         return deliveries
 
+    def _end_claim(self, deliveries: Sequence[Delivery], claim: Claim) -> None:
+        has_lanes, skips_lanes = not self._has_no_lanes(claim), bool(self._lanes.skipped)
+        self._wakeups.end_claim(len(deliveries), claim.limit, has_lanes=has_lanes, skips_lanes=skips_lanes)
+
     def _has_no_lanes(self, claim: Claim | None) -> bool:
         return claim is None or self._lanes.queues.isdisjoint(claim.queues)
 
@@ -279,16 +275,16 @@ class SqlBroker:
 
     def _rotated(self, claim: Claim) -> Claim:
         """Return a claim in the order in which it is about to be made."""
-        self._woken.difference_update(claim.queues)
+        self._wakeups.woken.difference_update(claim.queues)
         return Claim(rotated(claim.queues, next(self._turn)), claim.limit)
 
     def _promote_if_due(self) -> None:
         """Make the delayed messages of all queues ready if they are due. Most calls do nothing."""
-        self._bounds.refresh_if_due()
-        now = time.monotonic()
-        if now < self._check_due_at:
+        now, is_quiet = time.monotonic(), self._wakeups.is_quiet
+        self._bounds.refresh_if_due(is_idle=is_quiet)
+        if now < self._check_due_at and (is_quiet or now < self._checked_due_at + _DUE_CHECK_S):
             return
-        self._check_due_at = now + _DUE_CHECK_S
+        self._check_due_at, self._checked_due_at = math.inf, now
         due_s = self.database.read(next_due_s, self._bounds.due_from)
         self._due_at = None if due_s is None else {}
         if due_s is not None and due_s <= 0:
@@ -327,6 +323,8 @@ class SqlBroker:
         if claims_later and then_take is not None:
             with suppress(*STORE_ERRORS):  # the settlement is committed, and the next claim reports the error
                 settled = SettleResult(settled.stale, tuple(self._take_once(then_take)))
+        if claim is not None:
+            self._end_claim(settled.deliveries, claim)
         if any(row["due_at"] for rows in follow_ups for row in rows) or (
             not only_acks and any(isinstance(each.verdict, Release) and each.verdict.after_s for each in settlements)
         ):
@@ -399,6 +397,8 @@ class SqlBroker:
     def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
         """Renew the lease on all of this broker's claims and return the receipts that it no longer holds."""
         self.database.pool.limit_to_worker()
+        if not receipts and not self._held and self._wakeups.is_quiet:
+            return ()  # a new claim is valid for one lease period by itself
         arguments = (self._owner, lease_s, self._held, self._bounds.is_claimed(each.key for each in receipts))
         with self._outages.request():
             held = self.database.write(leases.renew, *arguments, timeout=self._lease_timeout)
@@ -413,12 +413,15 @@ class SqlBroker:
 
     def sweep(self) -> int:
         """Requeue the claims of dead owners and delete expired rows. Return the number of messages requeued."""
-        db, now, timeout = self.database, time.monotonic(), self._lease_timeout
+        db, now, timeout, is_quiet = self.database, time.monotonic(), self._lease_timeout, self._wakeups.is_quiet
         with self._outages.request():
-            self.sql_tables.require(schema.BROKER, timeout)
-            self._bounds.refresh_if_due(timeout)
+            if not is_quiet:
+                self.sql_tables.require(schema.BROKER, timeout)
+            self._bounds.refresh_if_due(timeout, is_idle=is_quiet)
             is_claimed = self._bounds.is_claimed()
-            has_lost, has_ended = db.read(leases.needs_sweep, is_claimed, timeout=timeout)
+            has_lost, has_ended = (
+                (False, False) if is_quiet else db.read(leases.needs_sweep, is_claimed, timeout=timeout)
+            )
         may_recover = has_lost and self._outages.leases_may_end()
         count, sessions = db.write(leases.recover, db, is_claimed, timeout=timeout) if may_recover else (0, {})
         end_sessions(db, sessions)
@@ -435,34 +438,35 @@ class SqlBroker:
 
     def listen(self, queues: Sequence[str]) -> int | None:
         """Return a descriptor that is readable after a publish to `queues`, or None if there are no notifications."""
-        if self._listening is not None:
-            self._listener.remove(self._listening)
-            self._listening = None
-        if not queues:
-            return None
-        self.database.check_open()
-        if not self._listener.start():
-            return None
-        self._wakeup = self._wakeup or Wakeup()
-        self._listening = self._callback(queues, self._wakeup.notify)
-        self._listener.add(self._listening)
-        return self._wakeup.fileno()
+        return self._wakeups.listen(queues)
 
     def drain_wakeups(self) -> bool:
         """Drain the descriptor and return whether a notification was pending."""
-        return self._wakeup is not None and self._wakeup.drain()
+        return self._wakeups.drain()
 
     def woken_queues(self) -> Collection[str]:
         """Return the queues that have had a notification since they were last named in a claim."""
-        return self._woken.copy()
+        return self._wakeups.woken.copy()
 
     def has_changed(self) -> bool:
-        """Return True once per polling interval, also while listening: `publish_in` sends no notification."""
+        """Return True once per polling interval or, while notifications suffice, if a probe finds a ready message."""
+        is_ready = False
+        if self._wakeups.is_probe_due and not self._bounds.is_surveying:
+            with self._outages.request():
+                is_ready = self._wakeups.probe()
         now = time.monotonic()
-        if now < self._poll_at:
-            return False
-        self._poll_at = now + self._listener.interval_s
-        return True
+        is_due = self._poll_at == -math.inf if self._wakeups.is_quiet else now >= self._poll_at
+        if is_ready or is_due:
+            self._poll_at = now + self._listener.interval_s
+        return is_ready or is_due
+
+    def idle_s(self) -> float:
+        """Return for how many seconds nothing needs attention without a notification."""
+        return self._wakeups.idle_s
+
+    def may_have_parked(self) -> bool:
+        """Return False if a recent probe saw no parked messages."""
+        return self._wakeups.saw_parked or not self._wakeups.is_quiet
 
     def next_due_at(self, queues: Sequence[str]) -> float | None:
         """Return when the next delayed message of `queues` is due. Most calls answer from memory."""
@@ -475,9 +479,8 @@ class SqlBroker:
         return known[key]
 
     def wake_listener(self, queue: str) -> None:
-        """Wake this broker's own listener. All others have received the same notification."""
-        if self._listening is not None:
-            self._listening(queue_payload(queue))
+        """Wake this broker's own listener. The others have received the same notification, or that it has left."""
+        self._wakeups.wake(queue)
 
     # ---------------------------------------------------------------- SupportsLanes
 

@@ -6,6 +6,7 @@ nobody subscribes, and a transaction that commits late cannot be skipped, as it 
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Sequence
@@ -73,6 +74,7 @@ class SqlSubscription:
         self._topics = set(topics)
         self._payloads = tuple(_PAYLOAD + topic.removesuffix("*") for topic in topics)
         self._notified = threading.Event()
+        self._poll_at = self._renew_at = -math.inf
         self._is_closed = False
         self._renew()
         listener.add(self._on_notification)
@@ -82,7 +84,11 @@ class SqlSubscription:
             self._notified.set()
 
     def _renew(self) -> None:
-        self._db.write(self._register)
+        mine = subscription.update().where(subscription.c.subscriber == self._id).values(expires_at=NOW + _KEEP_S)
+        if self._renew_at == -math.inf or self._db.execute(lambda conn: conn.execute(mine).rowcount) < len(
+            self._topics
+        ):
+            self._db.write(self._register)
         self._renew_at = time.monotonic() + _KEEP_S / 3
 
     def _register(self, conn: sa.Connection) -> None:
@@ -95,16 +101,24 @@ class SqlSubscription:
         """Return new (topic, data) pairs in publishing order, or nothing after about `wait_s` or when closed."""
         deadline = time.monotonic() + wait_s
         while True:
+            is_due = self._notified.is_set() or time.monotonic() >= self._poll_at or wait_s <= 0
             self._notified.clear()
             if self._is_closed:
                 return ()
             if time.monotonic() >= self._renew_at:
                 self._renew()
-            found = self._db.read(self._take)
+            found = self._poll() if is_due else ()
             left_s = deadline - time.monotonic()
             if found or left_s <= 0:
                 return found
-            self._notified.wait(min(left_s, self._listener.poll_s))
+            self._notified.wait(min(left_s, self._poll_at - time.monotonic()))
+
+    def _poll(self) -> list[tuple[str, bytes]]:
+        self._poll_at = -math.inf  # after an error or a full batch, no notification announces the rest
+        pause_s, found = self._listener.poll_s, self._db.read(self._take)
+        if len(found) < BATCH_ROWS:
+            self._poll_at = time.monotonic() + pause_s
+        return found
 
     def _take(self, conn: sa.Connection) -> list[tuple[str, bytes]]:
         rows = conn.execute(_RECEIVE, {"me": self._id}).all()

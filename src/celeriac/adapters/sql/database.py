@@ -46,6 +46,9 @@ _PING_AFTER_S = 2.0
 """A connection that was idle for longer is tested before use, because the server may have closed it."""
 _DISCARD_PLANS = "DO $$ BEGIN DISCARD PLANS; END $$"
 """At the plain statement, Pgpool-II forgets the session's prepared statements and then ends the session."""
+_FEW_CALLS = 10
+_RARE_PLANS_S = 10.0
+"""A connection keeps its plans for this long, instead of `_PING_AFTER_S`, while few calls have used them."""
 _PREPARE_AFTER_RUNS = 5
 _LARGE_BYTES = 1 << 18
 _SKIPS_ROLLBACK = "skip_autocommit_rollback" in inspect.signature(DefaultDialect.__init__).parameters
@@ -159,6 +162,7 @@ class Database:
         if "poolclass" not in given:
             # SQLAlchemy 1.4 has no pool for SQLite by default.
             given = {"poolclass": sa.pool.QueuePool, "pool_timeout": self._timeout_s, **given}
+            given.setdefault("pool_use_lifo", True)  # a connection that is used again and again needs no test
         if self.schema:
             given["execution_options"] = {"schema_translate_map": {None: self.schema}}
         return given
@@ -414,11 +418,12 @@ def _ping_if_idle(conn: sa.Connection, call: WatchedCall) -> None:
     now, info = time.monotonic(), conn.info
     used_at, info["used_at"] = info.get("used_at", now), now
     # A plan that was made for an empty queue is slow on a long one. Discarding the plans also serves as the ping.
-    has_old_plans = now - info.get("planned_at", now) > _PING_AFTER_S
+    info["calls"] = calls = info.get("calls", 0) + 1
+    has_old_plans = now - info.get("planned_at", now) > (_PING_AFTER_S if calls >= _FEW_CALLS else _RARE_PLANS_S)
     if has_old_plans or now - used_at > _PING_AFTER_S or (call.socket and wait_readable([call.socket.descriptor], 0)):
         call.limit_s /= 2  # the other half is for a new connection
         if has_old_plans:
-            info["planned_at"] = now
+            info["planned_at"], info["calls"] = now, 0
             conn.exec_driver_sql(_DISCARD_PLANS)
         else:
             conn.execute(sa.select(1))

@@ -6,6 +6,7 @@ Both have their own connections. Django's connection is used only inside its tra
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, nullcontext, suppress
@@ -87,7 +88,8 @@ class DjangoBroker(SqlBroker):
         super().__init__(*_translate(url, {**options, "result_backend": backend}))
         # Another id, because results are committed with acknowledgements only if both URLs are django://.
         self._facts = replace(self._facts, store_id=f"django+{self._facts.store_id}")
-        self._listener.is_possible &= not is_testing()
+        if is_testing():
+            self._listener.is_possible, self._notice.renew_at = False, math.inf
 
     def _prepare(self) -> None:
         if not self._may_create:

@@ -23,7 +23,8 @@ Callback = Callable[[str | None], None]
 _START_S = 2.0
 _STOP_S = 1.0
 _POLL_S = 0.1
-_POLL_WHILE_LISTENING_S = 1.0
+_POLL_WHILE_LISTENING_S = 5.0
+_CHECK_POOL_S = 1.0
 
 
 class Listener:
@@ -139,7 +140,7 @@ class Listener:
             backoff.reset()
             self._dispatch(None)
             self._has_tried.set()
-            while stop.fileno() not in wait_readable([stop.fileno(), conn.fileno()], _POLL_WHILE_LISTENING_S):
+            while stop.fileno() not in wait_readable([stop.fileno(), conn.fileno()], _CHECK_POOL_S):
                 # This connection sends nothing, so it cannot tell that its server is silent or no longer the primary.
                 if pool.generation != generation:
                     raise ConnectionError("the other connections were given up")

@@ -51,13 +51,20 @@ class SupportsWakeup(Protocol):
 
 @runtime_checkable
 class SupportsNamedWakeups(Protocol):
-    """A `SupportsWakeup` broker that knows which queues its wakeups were for. Optional."""
+    """A `SupportsWakeup` broker that knows which queues its wakeups were for, and when it needs a poll. Optional."""
 
     def woken_queues(self) -> Collection[str]:
         """Return the queues that have had a wakeup since they were last named in a claim. Never raises.
 
         A caller that has found all of its queues empty may claim from these alone, until `has_changed` returns True or
         a delayed message is due.
+        """
+        ...
+
+    def idle_s(self) -> float:
+        """Return for how many seconds after `has_changed` has returned False the caller need not ask again. Never raises.
+
+        The caller asks sooner after a wakeup, a claim or a commit. Less than its usual interval has no effect.
         """
         ...
 

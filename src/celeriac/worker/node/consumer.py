@@ -126,6 +126,8 @@ class BrokerConsumer:
         self._recent: Collection[str] = ()
         """The queues of the last wakeups. A commit claims from them, which spares the next task there a wakeup."""
         self._poll_at = self._delivered_at = 0.0
+        self._is_resting = False
+        """True if the next poll is further away than usual."""
         self._backoff = Backoff(_RETRY_FIRST_S, _RETRY_MAX_S)
         self._retry_at = 0.0
         self._logged_error = self._logged_rejection = ""
@@ -179,6 +181,8 @@ class BrokerConsumer:
 
     def settle(self, settlements: Sequence[Settlement], confirm: Sequence[Receipt]) -> None:
         """Queue settlements for the next step. The receipts in `confirm` are reported once they are committed."""
+        if self._is_resting:
+            self._end_rest()
         self._pending += settlements
         self._confirm.update(confirm)
         self.due_at = self._retry_at
@@ -217,6 +221,8 @@ class BrokerConsumer:
 
     def on_wakeup(self) -> None:
         """Handle a readable wakeup descriptor."""
+        if self._is_resting:
+            self._end_rest()
         if not self._broker.drain_wakeups():
             return
         self._is_woken = self._drained = self._drained and self._named is not None and len(self._queues) > _FEW_QUEUES
@@ -336,10 +342,17 @@ class BrokerConsumer:
         wall = self._clock.wall()
         if changed or (due_at is not None and due_at <= wall):
             return True
-        self._poll_at = now + _POLL_S
+        pause_s = _POLL_S if self._named is None else max(_POLL_S, self._named.idle_s())
+        self._poll_at, self._is_resting = now + pause_s, pause_s > _POLL_S
         if due_at is not None:
             self._poll_at = min(self._poll_at, now + max(0.0, due_at - wall))
         return False
+
+    def _end_rest(self) -> None:
+        """Poll at the usual interval again, because a wakeup or a commit may bring a new due time."""
+        self._is_resting = False
+        self._poll_at = min(self._poll_at, self._clock.monotonic() + _POLL_S)
+        self.due_at = max(self._retry_at, min(self.due_at, self._poll_at))
 
     def _listen(self, on: bool) -> None:
         self._listening = on

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from celeriac import Celeriac
-from celeriac.adapters.redis import consumer
+from celeriac.adapters.redis import wakeups
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Ack, Message, Settlement
 from support.servers.ports import free_port
@@ -136,7 +136,7 @@ def test_a_consumer_without_channels_polls_and_subscribes_once(make_redis, open_
 
 
 def test_an_idle_consumer_keeps_its_lists_registered_for_wakeups(open_broker, outside, monkeypatch):
-    monkeypatch.setattr(consumer, "_REGISTER_EACH_S", 0.05)
+    monkeypatch.setattr(wakeups, "_REGISTER_EACH_S", 0.05)
     taker = open_broker(blocking_connections=0)
     subscribe(taker, ["q"])
     wakeup = taker.listen(["q"])

@@ -1,0 +1,226 @@
+"""Wakeups by pub/sub, for lanes and for the lists on which no connection blocks.
+
+Consumers of the same lists take turns to receive the wakeups for them, while the others stand by and only poll. A
+consumer joins that rotation after a wakeup for which another was faster. Each delivery ends its turn, and the next one
+begins with a claim. The rotation only spares requests: no message depends on it.
+"""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from hashlib import sha256
+from math import inf
+from typing import Any, Literal
+
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
+from celeriac.adapters.redis.client.connection import RedisConnection
+from celeriac.adapters.redis.client.errors import ServerError
+from celeriac.adapters.redis.client.scripts import script
+from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.client.transport import NOTHING
+from celeriac.adapters.redis.diagnostics import log, log_refused_write
+from celeriac.adapters.redis.keys import RedisKeys
+from celeriac.runtime.batches import batched
+
+_Action = Literal["join", "pass", "skip", "leave"]
+
+_JOIN_EACH_S = 1.0
+"""How often a consumer tries to stand by while the rotation does not let it."""
+_MEMBERS_MIN = 3
+_QUEUES_PER_MEMBER = 10
+"""A turn begins with a claim from all queues, so consumers with more queues need a larger rotation to gain from it."""
+_ROTATION_TIMEOUT_S = 2.0
+_REGISTRATION_TTL_S = 30
+"""Seconds for which producers keep sending wakeups after the last registration."""
+_REGISTER_EACH_S = 10.0
+_LISTS_PER_COMMAND = 500
+_NO_WAKEUPS = "cannot subscribe to wakeups, so lanes and queues without a blocking connection are only polled: %s"
+
+
+class RedisWakeupSubscriber:
+    """A subscription to the wakeups for a set of lists, and for the lanes of some queues. Not thread-safe.
+
+    Args:
+        lists: The queue of each list.
+    """
+
+    def __init__(
+        self, shared: SharedRedisConnection, keys: RedisKeys, lists: Mapping[str, str], queues: Sequence[str]
+    ) -> None:
+        self._shared = shared
+        self._keys = keys
+        self._lists = {name.encode(): queue for name, queue in lists.items()}
+        self._queues = queues
+        self._channels = [f"{keys.wakeup_channel}:{queue}" for queue in queues]
+        self._own_channel = f"{keys.wakeup_channel}:{keys.own_prefix}{secrets.token_hex(8)}".encode()
+        if lists:
+            self._channels += (self._own_channel.decode(), keys.wakeup_channel)
+        self._rotation = f"{keys.own_prefix}rotation:{sha256(repr(sorted(lists)).encode()).hexdigest()[:16]}"
+        self._is_member = self._is_standing_by = self._was_list_named = False
+        self._join_at = 0.0
+        self._action: _Action | None = None
+        """What the last claim means for the rotation."""
+        self._register_at = 0.0 if lists else inf
+        self.woken: set[str] = set()
+        """The queues that have had a wakeup. The caller removes those from which it claims."""
+        self.has_seen_lanes = False
+        self.is_lane_ready = False
+        """Set by a wakeup for a lane, and reset by the caller."""
+        self._is_subscribed = False
+        self._is_refused = False
+        """Whether the server refused the subscription, so that the lists are only polled."""
+        self.conn = RedisConnection(shared.address, "celeriac-bell")
+
+    @property
+    def is_current(self) -> bool:
+        """Whether `subscribe` has nothing to do."""
+        return self._is_refused or (self._is_subscribed and time.monotonic() < self._register_at)
+
+    @property
+    def needs_polls(self) -> bool:
+        """Whether messages can arrive without a wakeup."""
+        return self._is_refused or bool(self._lists)
+
+    def subscribe(self) -> bool:
+        """Register the lists for wakeups and subscribe. Return True if a new connection was opened.
+
+        Raises a store error.
+        """
+        if self.is_current:
+            return False
+        is_new = not self.conn.is_open
+        if self._lists and (is_new or time.monotonic() >= self._register_at):
+            self._register()
+        if is_new:
+            self.conn.connect()
+        if is_new or not self._is_subscribed:
+            self.conn.send((("SUBSCRIBE", *self._channels),))
+            self._is_subscribed, self._is_standing_by = True, False
+        return is_new
+
+    def confirm(self, timeout_s: float) -> bool:
+        """Wait for a new connection's subscription, and return whether a wakeup for a lane may have been missed.
+
+        That spares a consumer without lanes the poll that a confirmation causes otherwise. Raises a store error.
+        """
+        if self._lists:
+            return False
+        for _ in self._channels:
+            reply = self.conn.receive(timeout_s)
+            if reply is NOTHING:
+                self.close()
+                raise StoreUnavailable(f"{self.conn.where} did not confirm a subscription in time")
+            self._is_wakeup(reply)
+            if self._is_refused:
+                return True
+        self.woken.clear()
+        missed = self.was_notified()
+        keys = [self._keys.lanes(queue)[0] for queue in self._queues]
+        self.has_seen_lanes |= bool(self._shared.call("EXISTS", *keys, timeout_s=timeout_s))
+        return missed or self.has_seen_lanes
+
+    def _register(self) -> None:
+        keys, lists = self._keys, list(self._lists)
+        adds = [keys.even_when_full("SADD", keys.listed, *some) for some in batched(lists, _LISTS_PER_COMMAND)]
+        # The lifetime is set in a script too, because a script that the server must load first runs after other commands.
+        for reply in self._shared.run((*adds, keys.even_when_full("EXPIRE", keys.listed, _REGISTRATION_TTL_S))):
+            log_refused_write(self._shared.conn, keys.listed, reply)
+        self._register_at = time.monotonic() + _REGISTER_EACH_S
+        if self._is_member:
+            self._action = self._action or "join"  # renews the rotation, or restores it on a server that has lost it
+
+    def note_claim(self, count: int, limit: int, *, is_poll: bool) -> bool:
+        """Record how many messages a claim has returned, and return whether `rotate` has something to do.
+
+        `is_poll` marks the regular claim, which no wakeup has caused.
+        """
+        was_named, self._was_list_named = self._was_list_named, False
+        if self._is_standing_by:
+            if count and is_poll:  # the consumer whose turn it is may be dead or frozen
+                self._action = "skip"
+        elif count and self._is_member:
+            self._action = "pass" if count < limit else "leave"
+        elif was_named and not count and time.monotonic() >= self._join_at:
+            self._action = self._action or "join"
+        return self._action is not None
+
+    def rotate(self) -> None:
+        """Join, advance or leave the rotation if the last claim calls for that. Never raises."""
+        action, self._action = self._action, None
+        if action is None or not self._is_subscribed:
+            return
+        self._is_member = action != "leave"
+        if not self._run_rotation(action):
+            self._join_at = time.monotonic() + _JOIN_EACH_S
+            if action == "pass":  # too few consumers are left
+                self._leave()
+        elif self._is_member and not self._is_standing_by:
+            self._is_standing_by = True
+            with suppress(StoreUnavailable):  # `subscribe` reconnects
+                self.conn.send((("UNSUBSCRIBE", self._keys.wakeup_channel),))
+
+    def _leave(self) -> None:
+        if self._is_member:
+            self._is_member = False
+            self._run_rotation("leave")
+
+    def _run_rotation(self, action: _Action) -> bool:
+        """Run ``rotate_consumers.lua``, and return whether this consumer may leave the wakeups to others."""
+        members_min = _MEMBERS_MIN + len(self._queues) // _QUEUES_PER_MEMBER
+        arguments = (self._own_channel, action, _REGISTRATION_TTL_S, members_min, secrets.randbits(16))
+        command = script("rotate_consumers").command([self._keys.own_prefix, self._rotation], arguments)
+        try:
+            return bool(self._shared.run((command,), _ROTATION_TIMEOUT_S)[0] == 1)
+        except STORE_ERRORS:
+            return False  # those that stand by also poll
+
+    def unsubscribe(self) -> None:
+        """Stop the wakeups, but keep the connection for the next `subscribe`. A silent subscription stays."""
+        if self._is_subscribed and (self._lists or self.has_seen_lanes):
+            self._is_subscribed = False
+            with suppress(StoreUnavailable):  # `subscribe` reconnects
+                self.conn.send((("UNSUBSCRIBE",),))
+        self._is_standing_by, self._action = False, None
+        self._leave()
+
+    def close(self) -> None:
+        """Close the connection. Idempotent."""
+        self._is_subscribed = self._is_standing_by = False
+        self.conn.close()
+
+    def was_notified(self) -> bool:
+        """Return whether one of the lists may have a new message, without blocking. Raises `StoreUnavailable`."""
+        notified = False
+        while not self._is_refused and (reply := self.conn.receive(0.0)) is not NOTHING:
+            notified = self._is_wakeup(reply) or notified
+        return notified
+
+    def _is_wakeup(self, reply: Any) -> bool:
+        if isinstance(reply, ServerError):
+            self.close()
+            error = self.conn.translate_error(reply)
+            if isinstance(error, StoreUnavailable):
+                raise error
+            self._is_refused = True
+            log.warning(_NO_WAKEUPS, error, extra={"action": "no_wakeups"})
+            self.woken.update(self._queues)
+            return True
+        if reply[0] == b"message" and not reply[2]:
+            self.has_seen_lanes = self.is_lane_ready = True
+            self.woken.add(reply[1].decode().removeprefix(f"{self._keys.wakeup_channel}:"))
+        elif reply[0] == b"message" and reply[1] == self._own_channel:
+            if self._is_standing_by:  # otherwise it has received every wakeup
+                self._is_standing_by, self._was_list_named = False, reply[2] == b"help"
+                self.conn.send((("SUBSCRIBE", self._keys.wakeup_channel),))
+        elif reply[0] == b"message" and reply[2] in self._lists:
+            self._was_list_named = True
+            self.woken.add(self._lists[reply[2]])
+            return True
+        elif reply[0] == b"subscribe" and reply[1] == self._channels[-1].encode():
+            # The wakeups that were sent before the subscription began are lost, so its confirmation counts as one.
+            self.woken.update(self._queues)
+            return True
+        return False

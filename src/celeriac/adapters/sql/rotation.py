@@ -1,0 +1,83 @@
+"""The rotation in which the idle consumers of the same queues answer PostgreSQL's notifications.
+
+All listeners receive the same notifications in the same order. A consumer that joins or leaves sends the list of members
+as one of them. From there on, each member counts the notifications for its queues and answers those that fall to it. A
+consumer that is not on the list answers all, so whoever is in doubt claims.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from hashlib import sha256
+from typing import Literal
+
+import sqlalchemy as sa
+
+from celeriac.adapters.sql.database import notify
+from celeriac.adapters.sql.dialects import NOW
+from celeriac.adapters.sql.messages import CHANNEL
+from celeriac.adapters.sql.schema import subscription
+from celeriac.model.ids import random_id
+
+Change = Literal["join", "leave", "reset"]
+
+KEEP_S = 60.0
+"""The lifetime of a member's row, unless it is renewed."""
+_MEMBERS_MAX = 800
+"""Their names must fit in a payload of 8,000 bytes."""
+_SUCCESSORS = 2
+"""How many members claim when one leaves. It may be full, and a burst then reaches all members in a few steps."""
+
+s = subscription.c
+
+
+class Rotation:
+    """One consumer's view of its rotation. The listener's thread calls `receive`, `forget` and `is_my_turn`."""
+
+    def __init__(self, queues: Iterable[str], schema: str | None) -> None:
+        digest = sha256(repr((schema, sorted(set(queues)))).encode()).hexdigest()
+        self.topic = f"rotation {digest[:16]}"
+        self._lock_key = int(digest[:15], 16)
+        self._name = random_id()[-8:]
+        self._members: Sequence[str] = ()
+        self._turn = 0
+        self.is_listed = False
+        """Whether the last list of members has this consumer, which then leaves notifications to the others."""
+
+    def receive(self, payload: str) -> bool:
+        """Adopt the list of members in a payload that begins with `topic`. Return whether this consumer must claim."""
+        change, *members = payload.removeprefix(self.topic).split()
+        was_listed, self.is_listed = self.is_listed, self._name in members
+        self._members, self._turn = members, 0
+        if not self.is_listed:
+            return was_listed and change != "join"
+        return change == "leave" and self._name in members[:_SUCCESSORS]
+
+    def forget(self) -> None:
+        """Answer every notification until the next list, because some may have been missed."""
+        self.is_listed = False
+
+    def is_my_turn(self) -> bool:
+        """Count a notification for one of the queues, and return whether this consumer answers it."""
+        self._turn += 1
+        return not self.is_listed or self._members[self._turn % len(self._members)] == self._name
+
+    def change(self, conn: sa.Connection, change: Change) -> None:
+        """Add this consumer, remove it, or remove everybody, and send the list of members. Needs a transaction."""
+        # Otherwise the list that is sent last could miss an earlier change.
+        conn.execute(sa.select(sa.func.pg_advisory_xact_lock(sa.cast(self._lock_key, sa.BigInteger))))
+        is_ours = s.topic == self.topic
+        conn.execute(
+            subscription.delete().where(is_ours, sa.true() if change == "reset" else s.subscriber == self._name)
+        )
+        if change == "join":
+            row = {"subscriber": self._name, "topic": self.topic, "is_prefix": 0, "expires_at": NOW + KEEP_S}
+            conn.execute(subscription.insert().values(row))
+        # In a new order each time, because the count starts again.
+        members = sa.select(s.subscriber).where(is_ours, s.expires_at > NOW).order_by(sa.func.random())
+        notify(conn, [(CHANNEL, " ".join((self.topic, change, *conn.scalars(members.limit(_MEMBERS_MAX)))))])
+
+    def renew(self, conn: sa.Connection) -> None:
+        """Keep this consumer on the lists that are sent within the next `KEEP_S` seconds."""
+        mine = subscription.update().where(s.topic == self.topic, s.subscriber == self._name)
+        conn.execute(mine.values(expires_at=NOW + KEEP_S))

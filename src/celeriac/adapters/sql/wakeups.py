@@ -1,0 +1,260 @@
+"""When an idle consumer claims: after the notifications that fall to it, and when a poll is due.
+
+While notifications arrive, one rare statement, the probe, asks whether anything needs attention without one. As long as
+nothing does, the consumer is *quiet*: it makes no polls, sweeps or lookups of delayed messages (see docs/adr/0059).
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+import sqlalchemy as sa
+from sqlalchemy.dialects import postgresql
+
+from celeriac.adapters.base.errors import STORE_ERRORS
+from celeriac.adapters.sql.database import Database, notify, put
+from celeriac.adapters.sql.deadlines import Timeout
+from celeriac.adapters.sql.dialects import NOW, POSTGRESQL, SECONDS
+from celeriac.adapters.sql.listener import Listener
+from celeriac.adapters.sql.messages import CHANNEL, NEW_DELAY, in_state, m, queue_payload
+from celeriac.adapters.sql.rotation import KEEP_S, Change, Rotation
+from celeriac.adapters.sql.schema import (
+    BROKER,
+    CLAIMED,
+    DELAYED,
+    HISTORY,
+    IN_LANE,
+    PARKED,
+    POSITION,
+    READY,
+    RESULTS,
+    cancellation,
+    lease,
+    paused_queue,
+    subscription,
+    versions,
+)
+from celeriac.system.sockets import Wakeup
+
+PROBE_EACH_S = 1.8
+"""Less than the time after which an idle connection is tested with a statement of its own."""
+_PROBE_LATE_S = 0.5
+"""A consumer is no longer quiet if its probe is this late, as when it has no demand."""
+_ANSWER_S = 0.25
+"""A message that is still ready this long after the last notification has not been announced, or not been answered."""
+_DISTRUST_S = 600.0
+"""For how long a consumer polls after it has found such a message."""
+_JOIN_EACH_S = 1.0
+_LOSSES = 2
+"""A consumer joins the rotation after so many claims in a row have answered a notification in vain."""
+_TRANSACTIONS = "transactions"
+"""The payload, and the row among the subscriptions, which say that messages arrive without notifications."""
+_TRANSACTIONS_S = 3900.0
+_ANNOUNCE_EACH_S = 300.0
+_ANNOUNCE_RETRY_S = 10.0
+_ANNOUNCE_TIMEOUT = Timeout(1.0)
+
+_SOON = NOW + sa.bindparam("soon_s", type_=SECONDS)
+_QUEUES = sa.func.unnest(sa.bindparam("queues", type_=postgresql.ARRAY(sa.Text))).table_valued("name").render_derived()
+
+
+def _has_any(state: int) -> sa.Exists:
+    """Return the condition that one of the queues, unless it is paused, has a message in this state."""
+    first = sa.select(m.id).where(in_state(state), m.queue == _QUEUES.c.name).order_by(m.precedence, POSITION)
+    is_paused = sa.exists().where(paused_queue.c.queue == _QUEUES.c.name)
+    has_one = first.limit(sa.literal_column("1")).scalar_subquery().is_not(None)
+    return sa.select(_QUEUES.c.name).where(has_one, ~is_paused).exists()
+
+
+_PROBE = sa.select(
+    _has_any(READY),
+    sa.or_(
+        _has_any(IN_LANE),
+        sa.exists().where(in_state(DELAYED), m.due_at < _SOON),
+        sa.exists().where(
+            in_state(CLAIMED),
+            m.due_at < _SOON,
+            ~sa.exists().where(lease.c.owner == m.owner, lease.c.expires_at > _SOON),
+        ),
+        sa.exists().where(cancellation.c.expires_at < _SOON),
+        sa.exists().where(subscription.c.subscriber == _TRANSACTIONS, subscription.c.expires_at > NOW),
+        sa.exists().where(
+            sa.or_(
+                *(
+                    (versions.c.component == c.name) & (versions.c.version > c.version)
+                    for c in (BROKER, RESULTS, HISTORY)
+                )
+            )
+        ),
+    ),
+    sa.exists().where(in_state(PARKED), m.due_at.is_not(None)),
+)
+"""Whether a message is ready, whether regular polls and sweeps are needed, and whether a message is parked."""
+
+
+class TransactionNotice:
+    """Tells consumers to poll, because messages that are sent in a caller's transaction come without a notification."""
+
+    def __init__(self, db: Database) -> None:
+        self._db = db
+        self.renew_at = -math.inf if db.family == POSTGRESQL else math.inf
+
+    def renew_if_due(self) -> None:
+        """Write the notice on a connection of our own. Most calls do nothing, and none raises."""
+        if (now := time.monotonic()) >= self.renew_at:
+            self.renew_at = now + _ANNOUNCE_RETRY_S
+            with suppress(*STORE_ERRORS):  # a probe finds the message
+                self._db.write(self._write, timeout=_ANNOUNCE_TIMEOUT)
+                self.renew_at = now + _ANNOUNCE_EACH_S
+
+    @staticmethod
+    def _write(conn: sa.Connection) -> None:
+        values = {"topic": _TRANSACTIONS + " ", "is_prefix": 0, "expires_at": NOW + _TRANSACTIONS_S}
+        put(conn, subscription.c.subscriber, _TRANSACTIONS, **values)
+        notify(conn, [(CHANNEL, _TRANSACTIONS)])
+
+
+class SqlWakeups:
+    """The wakeups of one consumer. The listener's thread adds them while another thread claims.
+
+    Args:
+        on_delay: Called when a delayed message may have been added.
+        timeout: For the statements of this object.
+    """
+
+    def __init__(
+        self, db: Database, listener: Listener, on_delay: Callable[[], None], lease_s: float, timeout: Timeout
+    ) -> None:
+        self._db, self._listener, self._on_delay, self._timeout = db, listener, on_delay, timeout
+        self._probe_each_s = min(PROBE_EACH_S, lease_s / 3)
+        self._pipe: Wakeup | None = None
+        self._queues: dict[str, str] = {}
+        """By their payloads, the queues on which the consumer listens."""
+        self._rotation = Rotation((), None)
+        self._has_joined = self._was_notified = False
+        self._losses = 0
+        self._join_at = self._renew_at = self._probe_at = self._notified_at = -math.inf
+        self._quiet_until = self._polls_until = -math.inf
+        self.woken: set[str] = set()
+        """The queues that have had a wakeup since they were last named in a claim."""
+        self.saw_parked = True
+
+    def listen(self, queues: Sequence[str]) -> int | None:
+        """Implement `SupportsWakeup.listen`."""
+        self._listener.remove(self._on_notification)
+        self._queues, self._quiet_until = {}, -math.inf
+        self._leave()
+        if not queues:
+            return None
+        self._db.check_open()
+        if not self._listener.start():
+            return None
+        self._pipe = self._pipe or Wakeup()
+        self._queues = {queue_payload(queue): queue for queue in queues}
+        self._rotation = Rotation(queues, self._db.schema)
+        self._listener.add(self._on_notification)
+        return self._pipe.fileno()
+
+    def close(self) -> None:
+        """Close the descriptor. Call `listen` without queues first."""
+        pipe, self._pipe = self._pipe, None
+        if pipe is not None:
+            pipe.close()
+
+    def drain(self) -> bool:
+        """Drain the descriptor and return whether a wakeup was pending."""
+        return self._pipe is not None and self._pipe.drain()
+
+    def wake(self, *queues: str) -> None:
+        """Make the consumer claim from these queues."""
+        if self._queues and (pipe := self._pipe) is not None:
+            self.woken.update(queues)
+            pipe.notify()
+
+    def _on_notification(self, payload: str | None) -> None:
+        queues, rotation = self._queues, self._rotation
+        if payload is None:
+            rotation.forget()
+            self._on_delay()
+            self.wake(*queues.values())
+        elif payload in queues:
+            self._notified_at = time.monotonic()
+            if rotation.is_my_turn():
+                self._was_notified = True
+                self.wake(queues[payload])
+        elif payload == NEW_DELAY:
+            self._on_delay()
+            self.wake()
+        elif payload == _TRANSACTIONS:
+            self._poll_for(2 * (self._probe_each_s + _PROBE_LATE_S))  # until a probe has seen the row
+            self.wake()
+        elif payload.startswith(rotation.topic):
+            self._notified_at = time.monotonic()
+            if rotation.receive(payload):
+                self.wake(*queues.values())
+
+    # ---------------------------------------------------------------- the rotation
+
+    def end_claim(self, count: int, limit: int, *, has_lanes: bool, skips_lanes: bool) -> None:
+        """Join or leave the rotation, given how many messages a claim has returned. Never raises."""
+        now, was_notified, self._was_notified = time.monotonic(), self._was_notified, False
+        if has_lanes and (count or was_notified):  # a claim from lanes can miss what another has locked
+            self._poll_for(self._probe_each_s)
+        self._losses = 0 if count else self._losses + was_notified
+        if count >= limit or skips_lanes:
+            self._leave()
+        elif self._losses >= _LOSSES and self._queues and not self._rotation.is_listed and now >= self._join_at:
+            self._has_joined, self._join_at, self._renew_at = True, now + _JOIN_EACH_S, now + KEEP_S / 2
+            self._change("join")
+
+    def _leave(self) -> None:
+        """Leave the rotation, which makes other members claim what this one does not. Never raises."""
+        if self._has_joined:
+            self._has_joined = False
+            self._change("leave")
+
+    def _change(self, change: Change) -> None:
+        with suppress(*STORE_ERRORS):  # a probe finds the message whose notification nobody has answered
+            self._db.write(self._rotation.change, change, timeout=self._timeout)
+
+    # ---------------------------------------------------------------- the probe
+
+    @property
+    def is_quiet(self) -> bool:
+        """Whether a notification or the next probe will show everything that needs attention. Thread-safe."""
+        return self._polls_until <= time.monotonic() < self._quiet_until and self._listener.is_listening
+
+    @property
+    def idle_s(self) -> float:
+        """The seconds until the next probe, or 0 unless the consumer is quiet."""
+        return self._probe_at - time.monotonic() if self.is_quiet else 0.0
+
+    @property
+    def is_probe_due(self) -> bool:
+        """Whether it is time to call `probe`."""
+        return time.monotonic() >= self._probe_at and bool(self._queues) and self._listener.is_listening
+
+    def probe(self) -> bool:
+        """Decide whether the consumer is quiet, and return whether a message is ready. Raises a store error."""
+        now = time.monotonic()
+        self._probe_at = now + self._probe_each_s
+        values = {"queues": list(self._queues.values()), "soon_s": self._probe_each_s + _PROBE_LATE_S}
+        is_ready, needs_polls, self.saw_parked = self._db.read(
+            lambda conn: conn.execute(_PROBE, values).one(), timeout=self._timeout
+        )
+        self._quiet_until = -math.inf if needs_polls else self._probe_at + _PROBE_LATE_S
+        if is_ready and now - self._notified_at > _ANSWER_S and self.is_quiet:
+            # A member is dead or frozen, the listener's connection is silent, or the sender is of an earlier release.
+            self._poll_for(_DISTRUST_S)
+            if self._rotation.is_listed:
+                self._change("reset")
+        elif self._has_joined and now >= self._renew_at:
+            self._renew_at = now + KEEP_S / 2
+            self._db.execute(self._rotation.renew, timeout=self._timeout)
+        return bool(is_ready)
+
+    def _poll_for(self, seconds: float) -> None:
+        self._polls_until = max(self._polls_until, time.monotonic() + seconds)
