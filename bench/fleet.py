@@ -5,7 +5,8 @@ Usage: python bench/fleet.py redis|postgres [queues|workers|24|200|idle]...
 - queues: one worker on 500 queues, against one queue.
 - workers: 24 idle workers on five queues, against one worker.
 - 24, 200: the same for so many consumers in one process, without the rest of a worker, results or regular polls.
-- idle: the statements that one idle worker sends to PostgreSQL.
+- idle: the CPU time, wakeups and connections of one idle worker, and the statements that it sends to PostgreSQL. On Redis, also
+  Celery's, if `make peers` has installed it.
 
 Tasks go to the last queue, one at a time, and each result is awaited. The figures are medians of the server's CPU time:
 in total, and net of what the same fleet costs while it is idle for as long. Linux only.
@@ -38,6 +39,8 @@ from support.servers.redis import RedisServer  # noqa: E402
 from support.servers.sql import PostgresServer, sql  # noqa: E402
 
 ROUNDS, ROUND_S = 3, 1.5
+SETTLE_S, IDLE_S = 30, 60  # past the first checks after the start, and one period of the cleanups
+CELERY = ROOT / ".venvs/celery/bin/python"
 
 
 def make_app(url):
@@ -69,13 +72,20 @@ def running_server(kind):
             server.stop()
 
 
-def cpu_s(pid):
-    """Return the CPU time of a process and of its living children."""
-    total_ns = 0
-    for each in (pid, *Path(f"/proc/{pid}/task/{pid}/children").read_text().split()):
+def used(pid):
+    """Return the CPU time and the number of wakeups of a process and of its living descendants, with their threads."""
+    total_s = wakeups = 0
+    for thread in Path(f"/proc/{pid}/task").glob("*"):
         with contextlib.suppress(OSError):  # it has just ended
-            total_ns += int(Path(f"/proc/{each}/schedstat").read_text().split()[0])
-    return total_ns / 1e9
+            sleeps = re.search(r"^voluntary_ctxt_switches:\s*(\d+)", (thread / "status").read_text(), re.MULTILINE)
+            own = int((thread / "schedstat").read_text().split()[0]) / 1e9, int(sleeps[1])
+            for each_s, count in (own, *map(used, (thread / "children").read_text().split())):
+                total_s, wakeups = total_s + each_s, wakeups + count
+    return total_s, wakeups
+
+
+def cpu_s(pid):
+    return used(pid)[0]
 
 
 @contextlib.contextmanager
@@ -137,7 +147,7 @@ def cost_us(server, url, fleet, count, queue_count):
     """Return the server's CPU time per task: in total, and net of the idle fleet's."""
     rounds, pid = [], server.pid
     with make_app(url) as made, fleet(made, count, [f"q{number}" for number in range(queue_count)]) as run_one:
-        for _ in range(10):
+        for _ in range(10 + count):
             run_one()
         for _ in range(ROUNDS):
             before_s, began_at, tasks = cpu_s(pid), time.monotonic(), 0
@@ -151,17 +161,47 @@ def cost_us(server, url, fleet, count, queue_count):
     return [statistics.median(each) for each in zip(*rounds, strict=True)]
 
 
+def idle_cost(name, command, server, url):
+    """Print what a worker with two children costs while it is idle. Return the part of the server's log from that time."""
+    env = {**os.environ, "BENCH_STORE": url, "PYTHONPATH": str(ROOT)}
+    quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL, "start_new_session": True}
+    worker = subprocess.Popen([*command, "worker", "-c", "2"], env=env, **quiet)
+    try:
+        time.sleep(SETTLE_S)
+        logged = len(server.log.read_text()) if isinstance(server, PostgresServer) else 0
+        (before_s, before), server_s = used(worker.pid), cpu_s(server.pid)
+        time.sleep(IDLE_S)
+        (after_s, after), server_s = used(worker.pid), cpu_s(server.pid) - server_s
+        assert worker.poll() is None, "the worker has exited"
+        if logged:
+            connections = len(sql(url, "SELECT 1 FROM pg_stat_activity WHERE datname = current_database()")) - 1
+        else:
+            connections = server.client().info("clients")["connected_clients"] - 1
+        print(
+            f"{name}: an idle worker uses {(after_s - before_s) / IDLE_S * 1e3:.2f} ms of CPU a second, wakes "
+            f"{(after - before) / IDLE_S:.1f} times a second and has {connections} connections; "
+            f"the server uses {server_s / IDLE_S * 1e3:.2f} ms",
+            flush=True,
+        )
+        return server.log.read_text()[logged:] if logged else ""
+    finally:
+        os.killpg(worker.pid, signal.SIGKILL)
+        worker.wait()
+
+
 def idle(server, url):
-    watched_s = 10
+    ours = [sys.executable, "-m", "celeriac", "-A", "bench.fleet"]
+    if not isinstance(server, PostgresServer):
+        idle_cost("redis", ours, server, url)
+        if CELERY.exists():
+            idle_cost("redis, Celery", [CELERY, "-m", "celery", "-b", url, "--result-backend", url], server, url)
+        return
     sql(server.root, f"ALTER DATABASE {url.rpartition('/')[2]} SET log_statement = 'all'")
-    with make_app(url) as made, workers(made, 1, ["q0"]):
-        time.sleep(10)
-        before = len(server.log.read_text())
-        time.sleep(watched_s)
-        statements = re.findall(r"LOG:  (?:statement|execute \S+): (.*(?:\n\t.*)*)", server.log.read_text()[before:])
-    print(f"postgres: an idle worker sends {len(statements) / watched_s:.1f} statements a second")
-    for text, count in collections.Counter(" ".join(each.split())[:90] for each in statements).most_common():
-        print(f"  {count / watched_s:4.1f}  {text}")
+    log = idle_cost("postgres", ours, server, url)
+    statements = re.findall(r"LOG:  (?:statement|execute \S+): (.*(?:\n\t.*)*)", log)
+    print(f"postgres: an idle worker sends {len(statements) / IDLE_S:.2f} statements a second")
+    for text, count in collections.Counter(" ".join(each.split())[:90] for each in statements).most_common(8):
+        print(f"  {count / IDLE_S:5.2f}  {text}")
 
 
 FIGURES = {
