@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import sys
 from pathlib import Path
 
@@ -13,6 +12,7 @@ from celeriac.app.base import Celeriac
 from celeriac.cli.failure import EXIT_SOFTWARE, EXIT_USAGE, CommandError
 from celeriac.cli.user_options import apply_user_options
 from celeriac.model.errors import CeleriacError
+from celeriac.model.shell import quote
 
 
 class Invocation(Struct, frozen=True):
@@ -134,5 +134,5 @@ def suggest_command(arguments: str) -> str:
     invocation = root.obj
     parts = [root.command_path]
     if isinstance(invocation, Invocation) and invocation.app_path and invocation.app_source == "-A":
-        parts += ["-A", shlex.quote(invocation.app_path)]
+        parts += ["-A", quote(invocation.app_path)]
     return " ".join([*parts, arguments])

@@ -2,28 +2,30 @@
 
 from __future__ import annotations
 
+from celeriac.model.shell import quote
+
 
 def install_advice(extra: str) -> str:
     """Return ``run: COMMAND``, where the command adds an extra from the source that Celeriac was installed from.
 
     The command never asks an index for the name ``celeriac``, which may be somebody else's package there.
     """
-    import shlex  # all are imported lazily: only errors need them
-    import sys
+    import sys  # both are imported lazily: only errors need them
     from importlib import metadata
 
-    python = shlex.quote(sys.executable)
+    python = quote(sys.executable)
     pip = f"{python} -m pip install" if any(metadata.distributions(name="pip")) else f"uv pip install --python {python}"
     if wanted := _from_origin(extra) or _packages_of(extra):
-        return f"run: {pip} {shlex.join(wanted)}"
-    return f"run: {pip} '.[{extra}]'  # in your clone of Celeriac"
+        return f"run: {pip} {' '.join(map(quote, wanted))}"
+    return f'run: {pip} ".[{extra}]"  # in your clone of Celeriac'
 
 
 def _from_origin(extra: str) -> list[str]:
     import json
     from importlib import metadata
     from pathlib import Path
-    from urllib.parse import unquote, urlsplit
+    from urllib.parse import urlsplit
+    from urllib.request import url2pathname
 
     try:
         # Installers write this file unless the package came from an index (PEP 610).
@@ -36,7 +38,7 @@ def _from_origin(extra: str) -> list[str]:
         source = f"{vcs['vcs']}+{origin['url']}@{vcs['commit_id']}"
     elif url.scheme != "file":
         source = origin["url"]
-    elif (path := Path(unquote(url.path), folder)).exists():
+    elif (path := Path(url2pathname(url.path), folder)).exists():
         return ["-e", f"{path}[{extra}]"] if origin.get("dir_info", {}).get("editable") else [f"{path}[{extra}]"]
     else:
         return []

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import sys
 import time
 from collections.abc import Sequence
@@ -18,6 +17,7 @@ from celeriac.cli.failure import EXIT_UNAVAILABLE, CommandError
 from celeriac.cli.invocation import Invocation, load_app, suggest_command
 from celeriac.cli.output import as_data
 from celeriac.cli.output.text import counted
+from celeriac.model.shell import quote
 from celeriac.operations import DeadLetterFilter, Depth, NotFound, Operations, WaitingFilter
 
 if TYPE_CHECKING:
@@ -239,7 +239,7 @@ def search(invocation: Invocation, /, queue: str, limit: int, **params: Any) -> 
         click.echo("No matching tasks.")
     if page.cursor is not None:
         why = "" if len(page.tasks) == limit else f"Only {page.examined:,} tasks were searched; --whole searches all. "
-        click.echo(f"{why}For the next page, add: --cursor {shlex.quote(page.cursor)}", err=True)
+        click.echo(f"{why}For the next page, add: --cursor {quote(page.cursor)}", err=True)
     return 0
 
 

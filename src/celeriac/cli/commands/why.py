@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from contextlib import closing
 
 import click
@@ -13,6 +12,7 @@ from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, load_tasks, suggest_command
 from celeriac.cli.output import as_data
 from celeriac.cli.output.task import echo_lines, running_lines, suggest_stack, suggest_workflow
+from celeriac.model.shell import quote
 
 _EPILOG = """
 \b
@@ -63,7 +63,7 @@ def why(invocation: Invocation, /, task_id: str, wants_json: bool) -> int:
     else:
         click.echo(reason.sentence)
         if is_kept:
-            click.echo(f"Retry it with: {suggest_command(f'retry {shlex.quote(task_id)}')}", err=True)
+            click.echo(f"Retry it with: {suggest_command(f'retry {quote(task_id)}')}", err=True)
         elif running is not None:
             echo_lines(running_lines(running, sent_at, _LOG_LINES_MAX))
             suggest_stack(task_id)
@@ -72,6 +72,6 @@ def why(invocation: Invocation, /, task_id: str, wants_json: bool) -> int:
         elif reason.message is not None and reason.kind in _REMEDIES:
             introduction, command = _REMEDIES[reason.kind]
             named_id = reason.first_id or reason.message.id
-            command = command.format(queue=shlex.quote(reason.message.queue), id=shlex.quote(named_id))
+            command = command.format(queue=quote(reason.message.queue), id=quote(named_id))
             click.echo(f"{introduction}: {suggest_command(command)}", err=True)
     return EXIT_FAILED if reason.kind in {"not_found", "not_searched"} else 0

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import time
 from contextlib import closing
 from functools import partial
@@ -18,6 +17,7 @@ from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, suggest_command
 from celeriac.cli.output import as_data
 from celeriac.cli.output.text import counted, one_line
+from celeriac.model.shell import quote
 from celeriac.model.states import PENDING
 from celeriac.operations import FailedStep, WorkflowGraph, WorkflowPage
 from celeriac.operations.workflow_graph import count_states, state_word
@@ -121,7 +121,7 @@ def _show_graph(invocation: Invocation, graph: WorkflowGraph) -> None:
             fg="red",
             color=invocation.color,
         )
-    if kept := [shlex.quote(step.id) for step in graph.failed if step.can_retry]:
+    if kept := [quote(step.id) for step in graph.failed if step.can_retry]:
         click.echo(f"Retry with: {suggest_command('retry ' + ' '.join(kept))}")
 
 

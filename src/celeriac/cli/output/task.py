@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
@@ -15,6 +14,7 @@ from celeriac.cli.invocation import suggest_command
 from celeriac.cli.output.tables import format_duration
 from celeriac.cli.output.text import counted
 from celeriac.logs.format import on_one_line
+from celeriac.model.shell import quote
 
 if TYPE_CHECKING:
     from celeriac.operations import CurrentRun, JournalView, LogLine, TaskAttempt, TaskDetails, TaskStack
@@ -31,12 +31,12 @@ def echo_lines(lines: Iterable[str]) -> None:
 
 def suggest_stack(task_id: str) -> None:
     """Print the command that shows the stack of a running task."""
-    click.echo(f"See where it is with: {suggest_command(f'inspect stack {shlex.quote(task_id)}')}", err=True)
+    click.echo(f"See where it is with: {suggest_command(f'inspect stack {quote(task_id)}')}", err=True)
 
 
 def suggest_workflow(task_id: str) -> None:
     """Print the command that shows the workflow of a task."""
-    click.echo(f"Show the workflow with: {suggest_command(f'workflows {shlex.quote(task_id)}')}", err=True)
+    click.echo(f"Show the workflow with: {suggest_command(f'workflows {quote(task_id)}')}", err=True)
 
 
 def task_to_dict(task: TaskDetails) -> dict[str, Any]:
