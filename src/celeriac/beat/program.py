@@ -145,7 +145,9 @@ class EmbeddedBeat:
     def __init__(self, app: Celeriac, schedule_filename: str | None = None, scheduler_cls: Any = None) -> None:
         app.now()  # raises for an unknown time zone, for which the scheduler's process would be restarted without end
         cls = scheduler_class(scheduler_cls or app.conf["beat_scheduler"])
-        self.service = Service(app, None, schedule_filename, cls)
+        self._new_service = partial(Service, app, None, schedule_filename, cls)
+        self.service = self._new_service()
+        self._stopping = threading.Event()
 
     @contextmanager
     def running(self, logs: LogOptions) -> Iterator[None]:
@@ -156,12 +158,28 @@ class EmbeddedBeat:
                 run_and_exit(lambda: _supervise(self.service, logs, worker_pid))
             stop = partial(_terminate, pid)
         else:
-            threading.Thread(target=self.service.start, args=(True,), name="beat", daemon=True).start()
-            stop = partial(self.service.stop, wait=True)
+            threading.Thread(target=self._run_on_thread, name="beat", daemon=True).start()
+            stop = self._stop_thread
         try:
             yield
         finally:
             stop()
+
+    def _run_on_thread(self) -> None:
+        """Run the scheduler, and a new one whenever it fails."""
+        backoff = Backoff(_RESTART_FIRST_S, _RESTART_MAX_S)
+        while not self._stopping.is_set():
+            try:
+                self.service.start(embedded_process=True)
+                return
+            except Exception:  # noqa: BLE001 - logged, and the scheduler restarts
+                logger.exception("The scheduler failed; restarting it", extra={"action": "beat.died"})
+            if not self._stopping.wait(backoff.next_delay()):
+                self.service = self._new_service()
+
+    def _stop_thread(self) -> None:
+        self._stopping.set()
+        self.service.stop(wait=True)
 
 
 def _supervise(service: Service, logs: LogOptions, worker_pid: int) -> int:
