@@ -20,8 +20,10 @@ read_at, write_at = _side.read_at, _side.write_at
 """Read and write at an offset, as `os.pread` and `os.pwrite` do."""
 
 anonymous_file = _side.anonymous_file
+descriptor_count = _side.descriptor_count
 is_range_locked = _side.is_range_locked
 lock_range = _side.lock_range
 open_for_appending = _side.open_for_appending
 open_or_create = _side.open_or_create
 retry_if_in_use = _side.retry_if_in_use
+wait_for_pipe = _side.wait_for_pipe

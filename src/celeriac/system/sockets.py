@@ -23,7 +23,7 @@ transferred_bytes = _side.transferred_bytes
 wait_readable = _side.wait_readable
 wait_writable = _side.wait_writable
 
-DONT_WAIT = _side.DONT_WAIT
+NATIVE_DONT_WAIT = _side.NATIVE_DONT_WAIT
 """The flag with which one read from a blocking socket does not block, or 0 if the system has none."""
 
 READABLE = 1

@@ -26,7 +26,7 @@ _CLEAN_MAX = 1000
 def runtime_dir(path: str) -> str | None:
     """Return this user's private directory for the database at `path`, creating it if needed; None if unavailable."""
     user_dir = user_runtime_dir()
-    database_dir = f"{user_dir}/{hashlib.sha256(os.fsencode(path)).hexdigest()[:16]}"
+    database_dir = f"{user_dir}/{hashlib.sha256(os.fsencode(os.path.normcase(path))).hexdigest()[:16]}"
     try:
         for folder in (user_dir, database_dir):
             with suppress(FileExistsError):

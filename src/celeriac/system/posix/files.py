@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import select
 import struct
 from collections.abc import Callable
 from typing import TypeVar
@@ -102,3 +103,13 @@ def is_range_locked(fd: int, path: str, units: range, unit_bytes: int) -> bool:
 
 def _range_lock(units: range, unit_bytes: int) -> bytes:
     return _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, units.start * unit_bytes, len(units) * unit_bytes, 0)
+
+
+def wait_for_pipe(fd: int, timeout_s: float) -> bool:
+    """Wait for a pipe, and return whether it has data or has ended."""
+    return bool(select.select([fd], [], [], timeout_s)[0])
+
+
+def descriptor_count() -> int:
+    """Return the number of this process's open descriptors."""
+    return len(os.listdir("/dev/fd"))

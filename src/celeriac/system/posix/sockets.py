@@ -21,7 +21,7 @@ from celeriac.system.posix.proc import IS_LINUX
 if TYPE_CHECKING:
     import socket
 
-DONT_WAIT = _socket.MSG_DONTWAIT
+NATIVE_DONT_WAIT = _socket.MSG_DONTWAIT
 
 _IPPROTO_TCP = 6
 _TCP_INFO = 11
@@ -104,8 +104,11 @@ def wait_writable(fd: int, timeout_s: float) -> bool:
 
 def shut_down(fd: int) -> None:
     """End a socket's connection but keep its descriptor, so that a thread that waits for it wakes up."""
-    with closing(_socket.socket(fileno=os.dup(fd))) as sock:
+    sock = _socket.socket(fileno=fd)  # not a duplicate, which would fail when descriptors have run out
+    try:
         sock.shutdown(_socket.SHUT_RDWR)
+    finally:
+        sock.detach()
 
 
 def pack_timeout(timeout_s: float) -> bytes:

@@ -33,7 +33,7 @@ _ERROR_LOCK_VIOLATION = 33
 _ERROR_HANDLE_EOF = 38
 _IN_USE_MAX_S = 2.0
 """Other processes of ours hold a file for milliseconds, and a virus scanner for longer."""
-_IN_USE_PAUSE_S = 0.005
+_PAUSE_S = 0.005
 
 _kernel32 = ctypes.WinDLL("kernel32", use_last_error=True)
 _kernel32.CreateFileW.restype = wintypes.HANDLE
@@ -129,4 +129,19 @@ def retry_if_in_use(action: Callable[[], _T]) -> _T:
         except PermissionError:
             if time.monotonic() >= deadline:
                 raise
-        time.sleep(_IN_USE_PAUSE_S)
+        time.sleep(_PAUSE_S)
+
+
+def wait_for_pipe(fd: int, timeout_s: float) -> bool:
+    """Wait for a pipe, and return whether it has data or has ended."""
+    deadline, handle, count = time.monotonic() + timeout_s, wintypes.HANDLE(msvcrt.get_osfhandle(fd)), wintypes.DWORD()
+    while _kernel32.PeekNamedPipe(handle, None, 0, None, ctypes.byref(count), None) and not count.value:
+        if time.monotonic() >= deadline:
+            return False
+        time.sleep(_PAUSE_S)
+    return True
+
+
+def descriptor_count() -> int:
+    """Return 0. The number of handles would include those that the system opens and closes at any time."""
+    return 0

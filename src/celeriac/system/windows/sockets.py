@@ -13,7 +13,7 @@ from contextlib import suppress
 
 assert sys.platform == "win32"
 
-DONT_WAIT = 0
+NATIVE_DONT_WAIT = 0
 
 _READ_BYTES = 4096
 _ADDRESS_BYTES = 128
@@ -23,6 +23,9 @@ _SLICE_S = 0.2
 # A socket object made from a driver's number would own the socket, and could change its blocking mode.
 _winsock = ctypes.WinDLL("ws2_32", use_last_error=True)
 _kernel32 = ctypes.WinDLL("kernel32")
+
+_shut_down: dict[int, object] = {}
+"""The identity of each socket that was shut down. `select` does not report one until its peer reacts."""
 
 
 class Wakeup:
@@ -89,16 +92,23 @@ def wait_writable(fd: int, timeout_s: float) -> bool:
 
 def _select(reading: list[int], writing: list[int], timeout_s: float) -> list[int]:
     deadline = time.monotonic() + timeout_s
+    fds = reading + writing
     while True:
+        if ended := [fd for fd in fds if fd in _shut_down and _has_ended(fd)]:
+            return ended
         try:
             readable, writable, failed = select.select(reading, writing, writing, max(0.0, min(timeout_s, _SLICE_S)))
         except OSError as exc:
             if exc.errno is None:  # from a signal handler
                 raise
-            return [fd for fd in reading + writing if identity(fd) is None]
+            return [fd for fd in fds if _has_ended(fd)]
         if readable or writable or failed or timeout_s <= _SLICE_S:
             return readable or writable or failed
         timeout_s = deadline - time.monotonic()
+
+
+def _has_ended(fd: int) -> bool:
+    return identity(fd) in {None, _shut_down.get(fd)}
 
 
 def identity(fd: int) -> object:
@@ -109,6 +119,7 @@ def identity(fd: int) -> object:
 
 def shut_down(fd: int) -> None:
     """End a socket's connection but keep its number, so that a thread that waits for it wakes up."""
+    _shut_down[fd] = identity(fd)
     error = _winsock.shutdown(ctypes.c_void_p(fd), socket.SHUT_RDWR) and ctypes.get_last_error()
     _kernel32.CancelIoEx(ctypes.c_void_p(fd), None)  # a call in progress would go on until the peer reacts
     if error:

@@ -6,7 +6,6 @@ Hooks are plain attributes and methods, and tests take no fixtures, so a suite c
 
 from __future__ import annotations
 
-import os
 import tempfile
 import threading
 from collections.abc import Callable, Mapping, Sequence
@@ -16,6 +15,7 @@ from typing import Any, ClassVar
 
 import pytest
 
+from celeriac.system.files import descriptor_count
 from celeriac.testing.conformance.client_program import AdapterSpec
 from celeriac.testing.conformance.clients import ClientProcess, adapter_path, scale, wait_limit_s, wait_until
 
@@ -137,4 +137,4 @@ class StoreTestBase:
 
 def held_resources() -> tuple[int, int]:
     """Return the number of open file descriptors and the number of running threads."""
-    return len(os.listdir("/proc/self/fd")), threading.active_count()
+    return descriptor_count(), threading.active_count()

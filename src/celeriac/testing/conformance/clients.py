@@ -7,7 +7,6 @@ request until it is closed, suspended or killed.
 from __future__ import annotations
 
 import os
-import select
 import subprocess
 import sys
 import threading
@@ -19,6 +18,7 @@ from typing import Any, Generic, TypeVar, Union
 import msgspec
 
 from celeriac.model.message import Delivery, Depth, Receipt, Record, SettleResult
+from celeriac.system.files import wait_for_pipe
 from celeriac.testing.conformance.client_program import HEADER, AdapterSpec, ClientReply
 
 T = TypeVar("T")
@@ -258,7 +258,7 @@ class ClientProcess:
         descriptor = self._process.stdout.fileno()
         while len(self._buffer) < count:
             left_s = deadline - time.monotonic()
-            if left_s <= 0 or not select.select([descriptor], [], [], left_s)[0]:
+            if left_s <= 0 or not wait_for_pipe(descriptor, left_s):
                 raise AssertionError(f"process {self.pid} did not answer {command!r} in time")
             chunk = os.read(descriptor, 1 << 16)
             if not chunk:

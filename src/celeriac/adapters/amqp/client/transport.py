@@ -13,7 +13,7 @@ from contextlib import nullcontext, suppress
 
 from celeriac.adapters.amqp.client.errors import connection_error
 from celeriac.adapters.base.tls import TlsOptions, handshake_error
-from celeriac.system.sockets import tune_tcp, wait_readable, wait_writable
+from celeriac.system.sockets import shut_down, tune_tcp, wait_readable, wait_writable
 
 CHUNK_BYTES = 1 << 18
 _WANTS = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
@@ -100,8 +100,7 @@ class AmqpSocket:
         sock = self._sock
         if sock is not None:
             with suppress(OSError):
-                # Bypass the TLS socket's own method, which would talk to the peer.
-                socket.socket.shutdown(sock, socket.SHUT_RDWR)
+                shut_down(sock.fileno())  # the TLS socket's own method would talk to the peer
 
     def close(self) -> None:
         """Close the descriptor. Idempotent. Sends nothing to the server, so it is safe in a forked child."""

@@ -15,7 +15,7 @@ from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, Sto
 from celeriac.adapters.base.tls import TlsOptions, handshake_error, tls_error
 from celeriac.adapters.redis.client import resp
 from celeriac.adapters.redis.client.errors import ServerError, connection_error, translate_error
-from celeriac.system.sockets import DONT_WAIT, connect_unix, pack_timeout, tune_tcp, wait_readable
+from celeriac.system.sockets import NATIVE_DONT_WAIT, connect_unix, pack_timeout, tune_tcp, wait_readable
 
 Argument = bytes | str | int | float
 Command = Sequence[Argument]
@@ -135,7 +135,9 @@ class RedisTransport:
                 raise handshake_error(exc, self.where) from exc
             raise
         # Kernel timeouts save a system call per read. Monkey-patched and TLS sockets need Python's timeouts.
-        self._kernel_timeouts = bool(DONT_WAIT) and type(sock) is socket.socket and socket.socket.__module__ == "socket"
+        self._kernel_timeouts = (
+            bool(NATIVE_DONT_WAIT) and type(sock) is socket.socket and socket.socket.__module__ == "socket"
+        )
         self._spins = self._kernel_timeouts and _CORES > 1
         self._spin_pause = self._spin_misses = 0
         self._wait_s = 0.0
@@ -264,7 +266,7 @@ class RedisTransport:
         if sock is None:
             raise EOFError
         chunk = self._chunk
-        flags = DONT_WAIT if self._kernel_timeouts and timeout_s <= 0 else 0
+        flags = NATIVE_DONT_WAIT if self._kernel_timeouts and timeout_s <= 0 else 0
         if not flags and timeout_s != self._wait_s:
             self._set_timeout(timeout_s)
         size = sock.recv_into(chunk, _CHUNK_BYTES, flags)
@@ -283,7 +285,7 @@ class RedisTransport:
         until_ns = time.monotonic_ns() + _SPIN_NS
         while True:
             try:
-                size = receive(chunk, _CHUNK_BYTES, DONT_WAIT)
+                size = receive(chunk, _CHUNK_BYTES, NATIVE_DONT_WAIT)
             except BlockingIOError:
                 if time.monotonic_ns() < until_ns:
                     continue

@@ -3,7 +3,6 @@
 
 from __future__ import annotations
 
-import signal
 import time
 from collections.abc import Sequence
 from functools import partial
@@ -13,6 +12,8 @@ import pytest
 from celeriac.model.message import Ack, Delivery, Settlement
 from celeriac.model.ports import SupportsLiveness, SupportsRunTracking
 from celeriac.pools.slot_table import RECORD_BYTES
+from celeriac.system.processes import CAN_FORK
+from celeriac.system.signals import signal_number
 from celeriac.testing.conformance.base import prompt_s
 from celeriac.testing.conformance.broker.base import LONG_LEASE_S, PROMPT_S, SHORT_LEASE_S, BrokerTestBase, ids_of
 from celeriac.testing.conformance.clients import ClientProcess, growing_durations, scale, wait_until
@@ -83,13 +84,14 @@ class BrokerCrashTests(BrokerTestBase):
 
     def test_a_process_that_hung_past_its_lease_learns_that_it_lost_its_claims(self) -> None:
         self.needs(self.facts.shared and self.facts.lease == "timed", "has no timed leases")
+        self.needs(CAN_FORK, "cannot be stopped with a signal on this system")
         client = self.client(SHORT_LEASE_S * scale()).ready()
         (held,) = self._claimed_by(client, "a")
-        client.signal(signal.SIGSTOP)
+        client.signal(signal_number("STOP"))
         try:
             (ours,) = self._returned(1, SHORT_LEASE_S * scale() + _RETURN_S * scale())
         finally:
-            client.signal(signal.SIGCONT)
+            client.signal(signal_number("CONT"))
         assert client.call("extend", [held.receipt], 30.0) == [held.receipt]
         assert list(client.call("settle", [Settlement(held.receipt, Ack())]).stale) == [held.receipt]
         assert not self.settle(ours.receipt).stale, "the stale settlement ended the new claim"

@@ -3,7 +3,6 @@
 
 from __future__ import annotations
 
-import select
 import threading
 import time
 from collections import Counter
@@ -17,6 +16,7 @@ from msgspec.structs import replace
 from celeriac.model.message import LANE_CHARS_MAX, Ack, Bury, Claim, Delivery, Message, Release, Settlement, Verdict
 from celeriac.model.ports import Broker, SupportsBacklog, SupportsFailures, SupportsLanes, SupportsWakeup
 from celeriac.model.ports.backlog import Change
+from celeriac.system.sockets import wait_readable
 from celeriac.testing.conformance.base import prompt_s
 from celeriac.testing.conformance.broker.base import LONG_WAIT_S, NEVER_S, SHORT_LEASE_S, BrokerTestBase, ids_of
 from celeriac.testing.conformance.clients import BackgroundCall, scale, wait_until
@@ -386,7 +386,7 @@ class BrokerLaneTests(BrokerTestBase):
         def is_quiet() -> bool:
             other.drain_wakeups()
             assert not other.take(["q"], 1, 0.0)
-            return not select.select([wakeup_fd], [], [], 0.1)[0]
+            return not wait_readable([wakeup_fd], 0.1)
 
         other.skip_lanes(frozenset("b"))
         self.fair("b0")
@@ -394,7 +394,7 @@ class BrokerLaneTests(BrokerTestBase):
         due_at = other.next_due_at(["q"])
         assert due_at is None or due_at > time.time(), "a listener would poll without a pause"
         self.settle(held.receipt)
-        assert select.select([wakeup_fd], [], [], prompt_s())[0]
+        assert wait_readable([wakeup_fd], prompt_s())
 
     def test_concurrent_consumers_never_overlap_in_a_lane_or_leave_one_asleep(self) -> None:
         lanes, each = "abcde", self.sized(20)

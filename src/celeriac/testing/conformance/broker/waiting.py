@@ -3,7 +3,6 @@
 
 from __future__ import annotations
 
-import select
 import time
 from collections.abc import Callable
 
@@ -12,6 +11,7 @@ import pytest
 from celeriac.model.errors import OperationalError
 from celeriac.model.message import Bury, Release, Settlement
 from celeriac.model.ports import SupportsWakeup
+from celeriac.system.sockets import wait_readable
 from celeriac.testing.conformance.base import prompt_s
 from celeriac.testing.conformance.broker.base import LONG_WAIT_S, NEVER_S, BrokerTestBase, ids_of
 from celeriac.testing.conformance.clients import BackgroundCall, scale, wait_until
@@ -225,6 +225,4 @@ class BrokerWaitTests(BrokerTestBase):
 
 
 def _readable(descriptor: int, bound_s: float) -> bool:
-    poller = select.poll()
-    poller.register(descriptor, select.POLLIN)
-    return bool(poller.poll(bound_s * 1000))
+    return bool(wait_readable([descriptor], bound_s))
