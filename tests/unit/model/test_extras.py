@@ -46,7 +46,7 @@ def test_the_advice_names_the_source_of_the_installation(origin, expected, tmp_p
 
 def test_without_an_installation_the_advice_is_to_install_from_a_clone(monkeypatch):
     monkeypatch.setattr(sys, "path", [])
-    assert install_advice("web").endswith(" '.[web]'  # in your clone of Celeriac")
+    assert install_advice("web").endswith(' ".[web]"  # in your clone of Celeriac')
 
 
 @pytest.mark.parametrize(("scheme", "extra"), [("postgresql", "postgresql"), ("sqla+mariadb+pymysql", "mysql")])
@@ -55,4 +55,4 @@ def test_a_sql_broker_names_the_extra_that_has_its_driver(scheme, extra, tmp_pat
     command = [sys.executable, "-c", program, "-b", f"{scheme}://nobody.invalid/shop", "queues"]
     last = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False).stderr.splitlines()[-1]
     assert last.startswith("Next:  To install it, run: ")
-    assert last.endswith(f"[{extra}]'")
+    assert last.endswith(f'[{extra}]"')
