@@ -39,7 +39,7 @@ RUN_INTEGRATION := $(PYTEST) -n $(INTEGRATION_JOBS) --dist loadgroup --no-loadsc
 
 .PHONY: help
 help: ## this list
-	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  \1\t/' | expand -t 16
+	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  \1\t/' | expand -t 18
 
 # ---------------------------------------------------------------- setting up
 
