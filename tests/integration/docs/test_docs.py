@@ -158,11 +158,12 @@ def test_the_programs_of_a_page_run_and_print_what_it_says(path: Path, tmp_path:
                 _run([sys.executable, "-m", *words], tmp_path)
 
 
-def test_the_tutorial_can_be_pasted_into_a_python_shell(tmp_path: Path):
-    page = _read(ROOT / "docs/guides/tutorial.md")
+@pytest.mark.parametrize("path", ["README.md", "docs/guides/tutorial.md"])
+def test_a_page_for_newcomers_can_be_pasted_into_a_python_shell(path: str, tmp_path: Path):
+    page = _read(ROOT / path)
     for name, text in page.modules.items():
         (tmp_path / name).write_text(text)
-    with _worker("library", tmp_path):
+    with _worker(str(page.app_module), tmp_path):
         done = subprocess.run(
             [sys.executable, "-i", "-q"],
             input=page.pasted,
