@@ -76,9 +76,9 @@ def test_a_method_whose_library_is_absent_names_the_extra(name, content_type, mo
         raise ModuleNotFoundError(module)
 
     monkeypatch.setattr(importlib, "import_module", absent)
-    with pytest.raises(EncodeError, match=rf"pip install .*\[{name}\]'"):
+    with pytest.raises(EncodeError, match=rf'pip install .*\[{name}\]"'):
         compress(DATA, name)
-    with pytest.raises(DecodeError, match=rf"pip install .*\[{name}\]'"):
+    with pytest.raises(DecodeError, match=rf'pip install .*\[{name}\]"'):
         decompress(DATA, content_type)
 
 

@@ -196,9 +196,9 @@ def test_yaml_is_safe_in_both_directions():
 
 def test_yaml_without_its_library_says_what_to_install(monkeypatch):
     monkeypatch.setitem(sys.modules, "yaml", None)
-    with pytest.raises(EncodeError, match=r"pip install .*\[yaml\]'"):
+    with pytest.raises(EncodeError, match=r'pip install .*\[yaml\]"'):
         SERIALIZERS["yaml"].dumps(1)
-    with pytest.raises(DecodeError, match=r"pip install .*\[yaml\]'"):
+    with pytest.raises(DecodeError, match=r'pip install .*\[yaml\]"'):
         SERIALIZERS["yaml"].loads(b"1")
 
 
