@@ -41,6 +41,7 @@ class RedirectedStream(io.TextIOBase):
         self._logger = logger
         self._level = level
         self._pending = _Pending()
+        self._is_used = False
 
     @property
     def encoding(self) -> str:  # type: ignore[override]
@@ -71,7 +72,7 @@ class RedirectedStream(io.TextIOBase):
 
     def write(self, text: str, /) -> int:
         """Log the lines that `text` completes, and buffer the rest until a newline or `flush`."""
-        pending = self._pending
+        pending, self._is_used = self._pending, True
         if pending.logging:
             with suppress(OSError, ValueError, AttributeError):
                 self.original.write(text)
@@ -89,6 +90,8 @@ class RedirectedStream(io.TextIOBase):
 
     def flush(self) -> None:
         """Log the buffered partial line."""
+        if not self._is_used:  # green pools flush after each task, and a greenlet's first use of `_pending` is costly
+            return
         pending = self._pending
         try:
             text = pending.text
