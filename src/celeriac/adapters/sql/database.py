@@ -318,15 +318,16 @@ class BulkInsert:
         finish: Callable[[postgresql.Insert], postgresql.Insert] = lambda statement: statement,
     ) -> None:
         self._columns = columns
-        self._one: sa.Executable = table.insert().inline()
+        self._one: sa.Insert = table.insert().inline()
         self._many: sa.Executable | None = None
+        self._compiled: dict[object, tuple[str, Row, Sequence[str] | None]] = {}
         if family == POSTGRESQL:
             types = {name: _array_item(table.c[name]) for name in columns}
             arrays = [sa.bindparam(f"{name}_", type_=postgresql.ARRAY(kind)) for name, kind in types.items()]
             source = sa.func.unnest(*arrays).table_valued(*columns).render_derived()
-            values = {name: column_parameter(table.c[name]) for name in columns}
+            row = sa.select(*(column_parameter(table.c[name]) for name in columns)).select_from(_NOTIFY_ONE)
             insert = postgresql.insert(table).inline()
-            self._one = _NOTIFY_ONE.add_cte(finish(insert.values(values)).cte())
+            self._one = finish(insert.from_select(columns, row))
             self._many = _NOTIFY.add_cte(finish(insert.from_select(columns, sa.select(source))).cte())
 
     def __call__(
@@ -338,10 +339,20 @@ class BulkInsert:
         elif len(rows) == len(notifications) == 1:  # arrays would cost more than the row
             values = {f"{name}_": rows[0][name] for name in self._columns}
             channel, payload = notifications[0]
-            conn.execute(self._one, values | {"channel": channel, "payload": payload} | parameters)
+            self._insert_one(conn, values | {"channel": channel, "payload": payload} | parameters)
         else:
             values = {f"{name}_": [row[name] for row in rows] for name in self._columns}
             conn.execute(self._many, values | _lists(notifications) | parameters)
+
+    def _insert_one(self, conn: sa.Connection, values: Row) -> None:
+        """Run the statement for one row as text, because SQLAlchemy's work on each call is a sixth of a send."""
+        if conn.dialect not in self._compiled:
+            schemas = conn.get_execution_options().get("schema_translate_map")
+            made: Any = self._one.compile(conn, schema_translate_map=schemas, render_schema_translate=bool(schemas))
+            self._compiled[conn.dialect] = (made.string, made.params, made.positiontup if made.positional else None)
+        text, constants, order = self._compiled[conn.dialect]
+        values = constants | values
+        conn.exec_driver_sql(text, values if order is None else tuple(map(values.get, order)))
 
 
 def column_parameter(column: sa.Column[Any]) -> sa.BindParameter[Any]:
@@ -349,9 +360,7 @@ def column_parameter(column: sa.Column[Any]) -> sa.BindParameter[Any]:
     return sa.bindparam(f"{column.name}_", type_=_array_item(column))
 
 
-_NOTIFY_ONE = sa.select(
-    sa.func.pg_notify(sa.bindparam("channel", type_=sa.Text), sa.bindparam("payload", type_=sa.Text))
-)
+_NOTIFY_ONE = sa.func.pg_notify(sa.bindparam("channel", type_=sa.Text), sa.bindparam("payload", type_=sa.Text))
 _NOTIFY = sa.select(
     sa.func.pg_notify(
         sa.func.unnest(sa.bindparam("channels", type_=postgresql.ARRAY(sa.Text))),
