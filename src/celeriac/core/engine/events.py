@@ -14,6 +14,8 @@ class Now(Struct, frozen=True, gc=False):
 
     monotonic: float
     wall: float
+    busy_s: float = 0.0
+    """For how long the node did not read from its children before these events, mostly because of a commit."""
 
 
 class Arrival(Struct, frozen=True, gc=False):

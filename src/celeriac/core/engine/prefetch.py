@@ -6,14 +6,16 @@ from itertools import islice
 from math import inf
 
 from celeriac.core.engine.dispatch import queued_jobs, recall
-from celeriac.core.engine.events import Now
-from celeriac.core.engine.state import EPSILON_S, ChildState, EngineState, StepOutput
+from celeriac.core.engine.events import JobFinished, Now
+from celeriac.core.engine.state import EPSILON_S, ChildState, EngineState, InFlightJob, StepOutput
 
 _SLOWER = 0.5
 _FASTER = 0.25
 """The weight of the newest batch in the average. A slowdown counts more, because it delays the queued jobs."""
 _WAIT_FACTOR_MAX = 2.0
 """A job that is queued in a child for this multiple of `reserve_s` shows that the estimate was wrong."""
+_BYTES_PER_S = 20_000_000
+"""The speed that is assumed for arguments and results, so that a slow broker does not fill the node with large ones."""
 
 
 def first_depth(state: EngineState, child: ChildState) -> int:
@@ -24,19 +26,29 @@ def first_depth(state: EngineState, child: ChildState) -> int:
     return multiplier * child.slots if multiplier > 0 else max(child.slots, state.policy.depth_max)
 
 
+def least_time_s(job: InFlightJob, event: JobFinished) -> float:
+    """Return the time of a finished job as far as it is known without the node's clock."""
+    size = len(job.arrival.delivery.message.body) + sum(len(record.payload) for record in event.records)
+    return event.runtime_s + (size + sum(len(each.body) for each in event.follow_ups)) / _BYTES_PER_S
+
+
 def update_prefetch(state: EngineState, now: Now) -> None:
     """Update the average job time and the prefetch depth of the children that finished jobs in this step."""
     t = now.monotonic
     policy = state.policy
     for child in state.learning:
-        sample = max(0.0, t - child.progress_at) / child.done
+        elapsed_s = max(0.0, t - child.progress_at)
+        if now.busy_s > policy.overrun_s:
+            # If a slow commit counted as the jobs' time, the slowest brokers would get the smallest batches.
+            elapsed_s = min(elapsed_s, max(elapsed_s - now.busy_s, child.done_s / min(child.slots, child.done)))
+        sample = elapsed_s / child.done
         average = child.avg_s
         if average is None:
             average = sample
         else:
             average += (sample - average) * (_SLOWER if sample > average else _FASTER)
         child.avg_s = average
-        child.done = 0
+        child.done, child.done_s = 0, 0.0
         child.blocked = False
         child.progress_at = t
         if not state.pinned:

@@ -22,6 +22,7 @@ from celeriac.core.engine.events import (
 )
 from celeriac.core.engine.interrupts import enforce_hard_limit, interrupt_job, limits_of, mark_started, terminate
 from celeriac.core.engine.pool_size import retire_spare, swap_with_spare
+from celeriac.core.engine.prefetch import least_time_s
 from celeriac.core.engine.settle import (
     final_verdict,
     finish_interrupted,
@@ -67,6 +68,8 @@ def on_finished(state: EngineState, event: JobFinished, now: Now, out: StepOutpu
         if not child.done:
             state.learning.append(child)
         child.done += 1
+        if now.busy_s > state.policy.overrun_s:
+            child.done_s += least_time_s(job, event)
         child.proven = True
         if job.started_at is not None:
             child.seen -= 1

@@ -138,6 +138,7 @@ class ChildState:
         "check_at",
         "depth",
         "done",
+        "done_s",
         "failures",
         "has_idle_alarm",
         "id",
@@ -195,6 +196,8 @@ class ChildState:
         """The number of jobs that were seen to start."""
         self.done = 0
         """The number of jobs that finished in this step."""
+        self.done_s = 0.0
+        """The least time that those jobs took. It is kept only after a slow commit, which hides their real time."""
         self.avg_s: float | None = None
         """The moving average of seconds per job while the child had work."""
         self.depth = 1

@@ -155,6 +155,7 @@ class Node:
             now = clock.monotonic()
             ends_at = now if events else min(consumer.due_at, now + _WAIT_MAX_S, state.wake_at or inf)
             ready = pool.selector.select(max(0.0, ends_at - now))
+            busy_s = now - context.moved_at
             context.moved_at = now = clock.monotonic()
             before = len(events)
             if (watching := [each for each in observers.all if each.watches_tasks]) != observers.watching:
@@ -174,7 +175,7 @@ class Node:
                 self._write_records()
             for _ in range(_STEPS_MAX):
                 if events:
-                    self._apply(step(state, events, ev.Now(clock.monotonic(), clock.wall())))
+                    self._apply(step(state, events, ev.Now(clock.monotonic(), clock.wall(), busy_s)))
                     events = []
                 if context.exit_code is not None:
                     return

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from celeriac.core.engine.effects import RecallJobs, RequestMessages, RunJobs, Settle
-from celeriac.core.engine.events import Confirmed, Delivered, JobFinished, JobsReturned, LeaseLost, TasksCancelled
-from celeriac.core.engine.step import wake_at
-from celeriac.model.message import Ack, Receipt, Release
+from celeriac.core.engine.events import Confirmed, Delivered, JobFinished, JobsReturned, LeaseLost, Now, TasksCancelled
+from celeriac.core.engine.step import step, wake_at
+from celeriac.model.message import Ack, Receipt, Record, Release
 from celeriac.model.states import REVOKED
 
 
@@ -64,6 +64,21 @@ def test_the_reserve_is_about_a_tenth_of_a_second_of_work(driver):
     node = driver()
     node.up()
     assert 8 <= len(reserve(node, 0.01)) <= 10
+
+
+@pytest.mark.parametrize(
+    ("each_s", "result_bytes", "depth"), [(0.0001, 0, 512), (0.009, 0, 11), (0.0001, 1_000_000, 1), (0.5, 0, 1)]
+)
+def test_a_slow_commit_does_not_count_as_the_time_of_small_and_short_jobs(driver, each_s, result_bytes, depth):
+    node = driver()
+    node.up()
+    records = (Record("id", "SUCCESS", bytes(result_bytes)),)
+    for _ in range(12):
+        jobs = node.deliver(*["late"] * node.asked())
+        node.t += max(0.3, each_s)
+        finished = [JobFinished(1, job.seq, "SUCCESS", Ack(), each_s, records) for job in jobs]
+        node.effects = step(node.state, finished, Now(node.t, node.t, busy_s=0.3))
+    assert node.state.children[1].depth == depth
 
 
 def test_the_reserve_is_bounded_by_depth_and_batch(driver):
