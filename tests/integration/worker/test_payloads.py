@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,8 @@ import pytest
 from msgspec.structs import replace
 
 from celeriac import Celeriac, chain, chord
+from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.client.url import RedisAddress
 from celeriac.client.blobs import make_blobs
 from celeriac.exceptions import ChordError, DecodeError
 from celeriac.model.blobs import BLOB
@@ -29,6 +32,9 @@ from support.workers import Worker
 pytestmark = [pytest.mark.timeout(180)]
 
 PROGRAM = """
+import time
+from pathlib import Path
+
 from celeriac import Celeriac
 
 app = Celeriac("payload_jobs", set_as_current=False, **{settings!r})
@@ -45,6 +51,18 @@ def same(value):
 def again(self, value):
     if self.request.retries == 0:
         raise self.retry(countdown=0)
+    return value
+
+
+@app.task(bind=True, name="t.troubled")
+def troubled(self, value, folder):
+    if self.request.retries == 0:
+        raise self.retry(countdown=0)
+    if not Path(folder, "running").exists():
+        Path(folder, "running").touch()
+        time.sleep(600)
+    if not Path(folder, "repaired").exists():
+        raise LookupError("not repaired")
     return value
 """
 
@@ -178,6 +196,28 @@ def test_large_arguments_and_results_go_by_way_of_their_own_store(
     with pytest.raises(DecodeError, match="cannot be found"):
         app.AsyncResult("late").get(timeout=10)
     assert app.send_task("t.same", ["small"]).get(timeout=10) == "small"
+
+
+def test_a_blob_outlasts_a_retry_a_killed_worker_and_a_kept_failure_and_then_expires(
+    make_site: Callable[..., Site], redis_url: str, tmp_path: Path
+) -> None:
+    blobs = {"task_blob_bytes_min": 50_000, "task_blob_store": redis_url, "task_blob_expires_s": 900}
+    settings = {"broker": f"sqlite:///{tmp_path}/celeriac.db", "result_expires": 900, "worker_lease_s": 2, **blobs}
+    site, large = make_site(**settings), "é" * 60_000
+    result = site.app.send_task("t.troubled", [large, str(tmp_path)])
+    eventually((tmp_path / "running").exists)
+    site.worker.kill_all()
+    make_site(**settings)
+    failures = site.app.operations.failures
+    eventually(lambda: failures.find(result.id), 30)
+    (tmp_path / "repaired").touch()
+    assert failures.retry(result.id).count == 1
+    eventually(result.successful, 30)
+    assert result.get(timeout=10) == large
+    with closing(SharedRedisConnection(RedisAddress.parse(redis_url, {}))) as server:
+        lifetimes_s = [server.call("TTL", key) for key in server.call("KEYS", "*celeriac-blob-*")]
+    assert len(lifetimes_s) >= 2  # the arguments and the result
+    assert all(0 < each <= 1800 for each in lifetimes_s)
 
 
 def test_what_a_stranger_signs_is_a_dead_letter(make_site: Callable[..., Site], tmp_path: Path) -> None:
