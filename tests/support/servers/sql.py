@@ -19,7 +19,11 @@ from support.servers.process import Process, needs
 from support.servers.tls import Authority
 
 _NOBODY = 65534
-_AS_NOBODY = ["setpriv", f"--reuid={_NOBODY}", f"--regid={_NOBODY}", "--clear-groups"] if os.getuid() == 0 else []
+_AS_NOBODY = (
+    ["setpriv", f"--reuid={_NOBODY}", f"--regid={_NOBODY}", "--clear-groups"]
+    if hasattr(os, "getuid") and os.getuid() == 0
+    else []
+)
 """These servers refuse to run as root."""
 
 

@@ -231,7 +231,10 @@ class Database:
                     result = self._attempt(pool, call, body, args, mode)
                     self._grown_s.pop(kind, None)
                     return result
-                except (sa_exc.SQLAlchemyError, ValueError, TimeoutError) as exc:
+                except (sa_exc.SQLAlchemyError, ValueError, OSError) as exc:
+                    # On Windows, the wait for a socket that the watchdog has shut down raises OSError.
+                    if isinstance(exc, OSError) and not (call.is_expired or isinstance(exc, TimeoutError)):
+                        raise
                     is_lost = call.is_expired or call.is_lost
                     maybe_done = is_lost and call.is_committing
                     if must_reconnect := is_lost or dialects.needs_new_connection(exc):
@@ -270,7 +273,7 @@ class Database:
                 return result
             except BaseException as exc:
                 call.is_lost = dialects.is_lost_connection(self.family, exc)
-                if in_transaction and not call.is_lost:
+                if in_transaction and not (call.is_lost or call.is_expired):
                     _roll_back(conn)
                 raise
             finally:
