@@ -8,8 +8,7 @@ import pytest
 
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.sqlite.connection import check_location, database_path
-from celeriac.system.posix import machine
-from celeriac.system.posix.machine import file_system_of
+from celeriac.system.windows.machine import network_file_system
 
 MOUNTS = """\
 22 1 254:0 / / rw,relatime shared:1 - ext4 /dev/vda rw
@@ -21,6 +20,7 @@ MOUNTS = """\
 """
 
 
+@pytest.mark.posix("reads a table of mounts")
 @pytest.mark.parametrize(
     ("path", "kind"),
     [
@@ -33,11 +33,24 @@ MOUNTS = """\
     ],
 )
 def test_the_file_system_is_that_of_the_innermost_topmost_mount(path: str, kind: str) -> None:
+    from celeriac.system.posix.machine import file_system_of
+
     assert file_system_of(path, MOUNTS) == kind
 
 
+@pytest.mark.parametrize(
+    ("path", "is_share"),
+    [(r"C:\x.db", False), (r"\\?\C:\x.db", False), (r"\\host\disk\x.db", True), (r"\\?\UNC\host\disk\x.db", True)],
+)
+def test_on_windows_a_unc_path_is_on_a_share(path: str, is_share: bool) -> None:
+    assert bool(network_file_system(path)) == is_share
+
+
+@pytest.mark.posix("reads a table of mounts")
 def test_a_network_file_system_is_refused_by_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(machine, "_NETWORK", frozenset({file_system_of(str(tmp_path), _own_mounts())}))
+    from celeriac.system.posix import machine
+
+    monkeypatch.setattr(machine, "_NETWORK", frozenset({machine.file_system_of(str(tmp_path), _own_mounts())}))
     with pytest.raises(StoreMisconfigured, match=r"network file system \(\w+\)"):
         check_location(str(tmp_path / "x.db"))
 
@@ -46,7 +59,10 @@ def _own_mounts() -> str:
     return Path("/proc/self/mountinfo").read_text(encoding="utf-8")
 
 
+@pytest.mark.posix("reads a table of mounts")
 def test_a_local_place_is_fine(tmp_path: Path) -> None:
+    from celeriac.system.posix.machine import file_system_of
+
     assert file_system_of(str(tmp_path), _own_mounts()) not in {"", "nfs"}
     check_location(str(tmp_path / "x.db"))
 
@@ -54,7 +70,8 @@ def test_a_local_place_is_fine(tmp_path: Path) -> None:
 def test_three_slashes_are_relative_and_four_absolute(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     assert database_path("sqlite:///rel.db") == str(tmp_path.resolve() / "rel.db")
-    assert database_path("sqlite:////var/lib/x.db") == "/var/lib/x.db"
+    absolute = tmp_path.resolve() / "lib" / "x.db"  # on Windows, a drive letter takes the place of the fourth slash
+    assert database_path(f"sqlite:///{absolute}") == database_path(f"sqlite:///{absolute.as_posix()}") == str(absolute)
 
 
 @pytest.mark.parametrize("url", ["sqlite://", "sqlite", "sqlite:///", "sqlite:///:memory:"])
