@@ -107,7 +107,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
             return process
 
         for words in WORKERS:
-            start("worker", *words, output=subprocess.DEVNULL)
+            # One task hangs on purpose, and would hold its worker for the whole grace period.
+            start("worker", *words, "--grace=1", output=subprocess.DEVNULL)
         console = start("console", "--port", options.port)
         with suppress(KeyboardInterrupt):
             cause_incidents(Path(folder, "fixed"))
