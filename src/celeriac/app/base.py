@@ -459,7 +459,8 @@ class Celeriac(MissingAttributeHints):
 
     def gen_task_name(self, name: str, module: str) -> str:
         """Return the default task name ``<module>.<name>``, with the app's `main` replacing ``__main__``."""
-        return f"{self.main if module == '__main__' and self.main else module}.{name}"
+        is_main = module in {"__main__", "__mp_main__"}  # the second in a spawned process
+        return f"{(self.main or '__main__') if is_main else module}.{name}"
 
     # Finding tasks
 

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import os
-import signal
 import socket
+import sys
 import threading
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from msgspec.structs import replace
 
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.runtime.signals import celeryd_after_setup, celeryd_init, worker_init
+from celeriac.system.processes import exit_now, send_signal
+from celeriac.system.signals import (
+    Signals,
+)
 from celeriac.worker.agents import warn_of_unconnected_agents
 from celeriac.worker.steps.controller import WorkController
 
@@ -25,6 +29,8 @@ if TYPE_CHECKING:
 
 _USUAL_OPTIONS = ("concurrency", "pool", "queues", "exclude_queues", "loglevel", "logfile", "prefetch_multiplier")
 """Keys that the `options` of `celeryd_init` always has."""
+_UNGUARDED = 'The processes of the worker import this program again. Start the worker under: if __name__ == "__main__":'
+_EXIT_CONFIG = 78
 
 
 class AppWorker(WorkController):
@@ -40,21 +46,27 @@ class AppWorker(WorkController):
             `schedule_filename`.
     """
 
+    _is_forbidden: ClassVar[bool] = False
+    """True while a spawned process imports the program, which must then not start another worker."""
+    exitcode: int | None = None
+    """The worker's exit code, or None until it has stopped."""
+    beat: EmbeddedBeat | None = None
+    _embedded: EmbeddedWorker | None = None
+    _stop_signal: Signals | None = None
+    """The last request to stop, which a worker that is still starting on another thread must not miss."""
+
     def __init__(self, app: Celeriac, include: Iterable[str] | str = (), **options: Any) -> None:
+        if self._is_forbidden:
+            sys.stderr.write(f"{_UNGUARDED}\n")
+            exit_now(_EXIT_CONFIG)  # an exception could be caught, by the command line too
         hostname = options.get("hostname") or f"celery@{socket.gethostname()}"
         super().__init__(app, hostname, {**dict.fromkeys(_USUAL_OPTIONS), **options})
-        self.exitcode: int | None = None
-        """The worker's exit code, or None until it has stopped."""
-        self._embedded: EmbeddedWorker | None = None
-        self._stop_signal: signal.Signals | None = None
-        """The last request to stop, which a worker that is still starting on another thread must not miss."""
         self.on_before_init(**options)
         if include:
             self.setup_includes(include)
         app.load_tasks()  # task modules connect receivers too
         celeryd_init.send(self.hostname, instance=self, conf=app.conf, options=self.options)
         beat, filename, scheduler = (options.pop(name, None) for name in ("beat", "schedule_filename", "scheduler"))
-        self.beat: EmbeddedBeat | None = None
         if beat:
             from celeriac.beat.program import EmbeddedBeat  # imported lazily: rarely needed
 
@@ -63,6 +75,13 @@ class AppWorker(WorkController):
         self.config = app.worker_config(**{name: value for name, value in options.items() if name not in own})
         worker_init.send(self)
         self.on_after_init(**options)
+
+    @classmethod
+    def _restore(cls, app: Celeriac, hostname: str, options: dict[str, Any]) -> AppWorker:
+        """Return the worker for a spawned node. The main process has sent the signals and called the hooks."""
+        worker = cls.__new__(cls)
+        WorkController.__init__(worker, app, hostname, options)
+        return worker
 
     def on_before_init(self, **options: Any) -> None:
         """Hook for subclasses: called before the task modules are imported."""
@@ -133,15 +152,15 @@ class AppWorker(WorkController):
     def stop(self) -> None:
         """Start a warm shutdown, as SIGTERM does. Running tasks get a grace period; reserved tasks are requeued."""
         if self.node is None:
-            self._request_stop(signal.SIGTERM)
+            self._request_stop(Signals.SIGTERM)
         else:
             self.node.end_worker()
 
     def terminate(self) -> None:
         """Start a cold shutdown, as SIGQUIT does. Running tasks are interrupted and requeued."""
-        self._request_stop(signal.SIGQUIT)
+        self._request_stop(Signals.SIGQUIT)
 
-    def _request_stop(self, signum: signal.Signals) -> None:
+    def _request_stop(self, signum: Signals) -> None:
         from celeriac.worker.main_signals import request_warm_stop
 
         self._stop_signal = signum
@@ -149,7 +168,7 @@ class AppWorker(WorkController):
             return
         if self._embedded is not None:
             self._embedded.signal(signum.name)
-        elif self.main_pid and signum == signal.SIGTERM:
+        elif self.main_pid and signum == Signals.SIGTERM:
             request_warm_stop(self.main_pid)
         elif self.main_pid:
-            os.kill(self.main_pid, signum)
+            send_signal(self.main_pid, signum)

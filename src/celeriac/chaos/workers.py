@@ -6,7 +6,6 @@ import json
 import os
 import random
 import re
-import signal
 import subprocess
 import sys
 import time
@@ -20,6 +19,9 @@ from msgspec import Struct
 
 from celeriac.chaos.tasks import CONFIG_VARIABLE, Workload
 from celeriac.chaos.verdict import KillKind, ProcessKill
+from celeriac.system.signals import (
+    Signals,
+)
 
 WORKER_APP = "celeriac.chaos.app"
 COMMAND = (sys.executable, "-m", "celeriac")
@@ -177,7 +179,7 @@ class ChaosCluster:
         # Take the time before the kill, so that recovery times are never underestimated.
         kill = ProcessKill(time.monotonic(), kind, pid, main)
         with suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGKILL)
+            os.kill(pid, Signals.SIGKILL)
             self.kills.append(kill)
             return kill
         return None
@@ -186,7 +188,7 @@ class ChaosCluster:
         """Stop all workers with SIGTERM, kill any remaining processes, and return how many had to be killed."""
         for worker in self._workers:
             if worker.poll() is None:
-                worker.send_signal(signal.SIGTERM)
+                worker.send_signal(Signals.SIGTERM)
         deadline = time.monotonic() + _END_S
         left = 0
         for worker in self._workers:
@@ -218,7 +220,7 @@ class ChaosCluster:
             empty = 0 if pids else empty + 1
             for pid in pids:
                 with suppress(ProcessLookupError):
-                    os.kill(pid, signal.SIGKILL)
+                    os.kill(pid, Signals.SIGKILL)
             time.sleep(_POLL_S)
 
     def _all(self) -> list[int]:

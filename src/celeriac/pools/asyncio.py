@@ -10,7 +10,6 @@ import asyncio
 import contextvars
 import logging
 import os
-import signal
 import sys
 import threading
 import time
@@ -30,7 +29,12 @@ from celeriac.pools.executor import WAKE_INTERVAL_S, JobRunner, ThreadExecutor
 from celeriac.pools.hosts import SOFT_SIGNAL, ChildLimits, Sockets, error_of, pack_done, remove_jobs
 from celeriac.pools.slots import SlotRange, SlotRegistry
 from celeriac.runtime.event_loop import process_loop
+from celeriac.system.channels import add_reader
 from celeriac.system.fork import after_fork
+from celeriac.system.signals import (
+    set_handler,
+    signal_main_thread,
+)
 from celeriac.wire.ipc import InterruptFrame, JobFrame, ReadyFrame, RecordFrame, ReturnedFrame
 
 
@@ -96,6 +100,7 @@ class AsyncioHost:
     """A host that runs jobs on an event loop until it is told to exit."""
 
     _loop: asyncio.AbstractEventLoop
+    _remove_reader: Callable[[], object]
 
     def __init__(self, sockets: Sockets, slot_range: SlotRange, factory: RunnerFactory, limits: ChildLimits) -> None:
         renew_asgiref_executor()
@@ -134,11 +139,11 @@ class AsyncioHost:
         track_thread_calls(loop)
         sys.setswitchinterval(_SWITCH_S)
         loop.set_exception_handler(_log_loop_error)
-        signal.signal(SOFT_SIGNAL, self._on_signal)
+        set_handler(SOFT_SIGNAL, self._on_signal)
         after_fork(self._forked)
         channel.listen(self, self._registry.fail)
         channel.send_frame(ReadyFrame(os.getpid()))
-        loop.add_reader(channel.data.fileno(), self._readable)
+        self._remove_reader = add_reader(loop, channel.data, self._readable)
         self._run_loop()
         if self._registry.failure is not None or not self._registry.is_leaving:
             loop.close()  # so that shutdown code cannot resume the unfinished jobs, which will run elsewhere
@@ -205,7 +210,7 @@ class AsyncioHost:
         ]
         now = time.monotonic()
         if any(now - pending.at >= _BLOCKED_S for pending in self._interrupts):
-            signal.pthread_kill(self._thread, SOFT_SIGNAL)
+            signal_main_thread(self._thread, SOFT_SIGNAL)
         return _BLOCKED_S if self._interrupts else wait_s
 
     # Interrupts, on the loop's thread.
@@ -245,7 +250,7 @@ class AsyncioHost:
             self._wake_threads_locked()
             self._begin_locked()
         if not is_on:
-            self._loop.remove_reader(self._channel.data.fileno())
+            self._remove_reader()
             self.recall(None)
             self._end()
 

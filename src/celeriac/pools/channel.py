@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import errno
-import select
 import socket
 import threading
 from collections.abc import Callable
 from typing import Protocol
 
 from celeriac.pools.hosts import Sockets, control_frames
+from celeriac.system.channels import RECEIVE_NOW, poller_of
 from celeriac.wire.ipc import (
     ExitFrame,
     FrameReader,
@@ -93,7 +93,7 @@ class NodeChannel:
         Raises OSError if the socket was closed in this process.
         """
         try:
-            data = self.data.recv(self._reader.wanted, socket.MSG_DONTWAIT)
+            data = self.data.recv(self._reader.wanted, RECEIVE_NOW)
         except (BlockingIOError, InterruptedError):
             return []
         except OSError as exc:
@@ -106,9 +106,8 @@ class NodeChannel:
 
     def waiter(self, sock: socket.socket) -> Callable[[float | None], object]:
         """Return a function that waits for a number of seconds, or without limit, and is true if `sock` is readable."""
-        poller = select.poll()
-        poller.register(sock, select.POLLIN)
-        return lambda timeout_s: poller.poll(None if timeout_s is None else max(1, round(timeout_s * 1000)))
+        poll = poller_of(sock)
+        return lambda timeout_s: poll(None if timeout_s is None else max(1, round(timeout_s * 1000)))
 
     def wake(self) -> None:
         """Shut down the data socket for reading, which wakes any thread that waits on it."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 import _socket
 import importlib
 import select
-import signal
 import socket
 import sys
 import threading
@@ -30,6 +29,10 @@ from celeriac.pools.executor import MakeRunner, perform_elsewhere
 from celeriac.pools.hosts import SOFT_SIGNAL, ChildLimits, Performer, Sockets, error_of
 from celeriac.pools.slots import SlotRange
 from celeriac.pools.threads import ThreadsHost
+from celeriac.system.channels import RECEIVE_NOW
+from celeriac.system.signals import (
+    set_handler,
+)
 from celeriac.wire.ipc import FrameReader, InterruptFrame, JobFrame
 
 _PEEK_BYTES = 65536
@@ -106,7 +109,7 @@ class _GreenChannel(NodeChannel):
     def peek_control(self) -> list[Any]:
         """Return the control frames that have arrived, and leave them for the control greenlet."""
         with suppress(OSError, DecodeError):
-            data = self._control.recv(_PEEK_BYTES, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+            data = self._control.recv(_PEEK_BYTES, socket.MSG_PEEK | RECEIVE_NOW)
             return FrameReader(from_child=False).feed(data)
         return []
 
@@ -129,7 +132,7 @@ class GreenHost(ThreadsHost):
         self._executor.isolate = partial(_in_new_greenlet, importlib.import_module(pool).spawn)
         self._raised: set[InterruptFrame] = set()
         """Interrupts that the signal handler has delivered and the control greenlet has not read yet."""
-        signal.signal(SOFT_SIGNAL, self._on_signal)
+        set_handler(SOFT_SIGNAL, self._on_signal)
 
     def _connect(self, sockets: Sockets) -> NodeChannel:
         return self._green_channel

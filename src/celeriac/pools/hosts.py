@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import signal
 import socket
 import time
 from collections import deque
@@ -16,6 +15,9 @@ from celeriac.model.errors import SoftTimeLimitExceeded, Terminated, TimeLimitEx
 from celeriac.model.message import Bury
 from celeriac.model.run import JobResult
 from celeriac.system.processes import resident_bytes
+from celeriac.system.signals import (
+    Signals,
+)
 from celeriac.wire.ipc import (
     DoneFrame,
     FrameReader,
@@ -27,7 +29,7 @@ from celeriac.wire.ipc import (
 )
 
 _CATCH_UP_POLL_S = 0.001
-SOFT_SIGNAL = signal.SIGUSR1
+SOFT_SIGNAL = Signals.SIGUSR1
 """The signal that makes a child check whether its current job has a soft interrupt pending."""
 
 Performer = Callable[[JobFrame], JobResult]

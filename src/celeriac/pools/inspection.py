@@ -11,16 +11,13 @@ Before a child reports that it is ready, it sends the node two descriptors throu
 from __future__ import annotations
 
 import _socket
-import faulthandler
 import mmap
 import os
-import signal
 import socket
 import struct
 import threading
 import time
 import weakref
-from array import array
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 
@@ -28,12 +25,16 @@ import msgspec
 
 from celeriac.model.inspection import LOG_BYTES_MAX, TaskStack
 from celeriac.runtime.patching import start_native_thread
-from celeriac.system.files import anonymous_file
+from celeriac.system.channels import borrowed, descriptor_pair, receive_message, send_message
+from celeriac.system.files import anonymous_file, read_at
 from celeriac.system.processes import signal_thread
+from celeriac.system.signals import (
+    DUMP_SIGNAL,
+    block_all_but,
+    dump_stacks_on_signal,
+)
 from celeriac.system.sockets import wait_readable
 
-_DUMP_SIGNAL = getattr(signal, "SIGRTMAX", 0) and signal.SIGRTMAX - 3
-"""A signal that applications do not use, or 0 where there is none."""
 _NUMBER = struct.Struct("Q")
 """The header of the file, which is the native id of the answering thread. Also the number of areas, and a request."""
 _AREA_HEAD = struct.Struct("QQ")
@@ -56,13 +57,20 @@ class Inspector:
 
     Args:
         control: The control socket to the node.
+        node_pid: The node's process id, which is needed where there is no fork.
         areas: The most slots that the child can have.
         stack_of: Returns the stack of the job with a number. It is called on a native thread, and must not wait.
         owns_process: False if the child is a thread of a program whose signals must be left alone.
     """
 
     def __init__(
-        self, control: socket.socket, areas: int, stack_of: Callable[[int], TaskStack], *, owns_process: bool
+        self,
+        control: socket.socket,
+        node_pid: int,
+        areas: int,
+        stack_of: Callable[[int], TaskStack],
+        *,
+        owns_process: bool,
     ) -> None:
         self._areas, self._stack_of, self._pid = areas, stack_of, os.getpid()
         with ExitStack() as undo, ExitStack() as sent:
@@ -71,19 +79,16 @@ class Inspector:
             os.ftruncate(self._fd, _offset_of(areas))
             self._memory = mmap.mmap(self._fd, _offset_of(areas))
             # Not the sockets of gevent or eventlet, which belong to one thread.
-            self._sock, theirs = _socket.socketpair()
+            ours, theirs = descriptor_pair()
+            sent.callback(socket.close, theirs)
+            self._sock = _socket.socket(fileno=ours)
             undo.callback(self._sock.close)
-            sent.callback(theirs.close)
             self._sock.setblocking(True)
-            # A new socket object applies the default timeout, which the app may have set, to the descriptor.
-            sent.callback(os.set_blocking, control.fileno(), os.get_blocking(control.fileno()))
-            sender = _socket.socket(fileno=control.fileno())
-            sent.callback(sender.detach)
-            descriptors = array("i", (self._fd, theirs.fileno()))
-            sender.sendmsg([_NUMBER.pack(areas)], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, descriptors)])
-            self._dumps = bool(owns_process and _DUMP_SIGNAL)
+            with borrowed(control) as sender:
+                send_message(sender, _NUMBER.pack(areas), [theirs], [self._fd], node_pid)
+            self._dumps = bool(owns_process and DUMP_SIGNAL)
             if self._dumps:
-                faulthandler.register(_DUMP_SIGNAL, self._fd)
+                dump_stacks_on_signal(self._fd)
             start_native_thread(self._serve)
             undo.pop_all()
 
@@ -95,7 +100,7 @@ class Inspector:
 
     def _serve(self) -> None:
         # A time limit's signal must reach the thread that it has to wake.
-        signal.pthread_sigmask(signal.SIG_SETMASK, signal.valid_signals() - {_DUMP_SIGNAL})
+        block_all_but(DUMP_SIGNAL)
         if self._dumps:
             _NUMBER.pack_into(self._memory, 0, threading.get_native_id())
         with suppress(OSError):  # the node has disconnected
@@ -127,26 +132,25 @@ class InspectedChild:
     def receive(cls, control: socket.socket, pid: int) -> InspectedChild | None:
         """Take over what a child has sent on its control socket, or return None if it has sent nothing."""
         try:
-            data, descriptors, _, _ = socket.recv_fds(control, _NUMBER.size, 2)
-        except OSError:
+            received = receive_message(control)
+        except EOFError:
             return None
-        for fd in descriptors:
-            os.set_inheritable(fd, False)
+        data, descriptors = received or (b"", [])
         if len(data) == _NUMBER.size and len(descriptors) == 2:
-            return cls(pid, _NUMBER.unpack(data)[0], descriptors[0], descriptors[1])
-        for fd in descriptors:
-            os.close(fd)
+            return cls(pid, _NUMBER.unpack(data)[0], descriptors[1], descriptors[0])
+        for fd in descriptors:  # the node had no room for both
+            socket.close(fd)
         return None
 
     def logs(self, seqs: frozenset[int]) -> dict[int, bytes]:
         """Return `LogTail.data` of those of the jobs that have logged. Thread-safe, and never waits."""
         found: dict[int, bytes] = {}
         for at in map(_offset_of, range(self._areas if seqs else 0)):
-            if _NUMBER.unpack(os.pread(self._fd, _NUMBER.size, at))[0] not in seqs:
+            if _NUMBER.unpack(read_at(self._fd, _NUMBER.size, at))[0] not in seqs:
                 continue
             area = b""
             for _ in range(_READS_MAX):  # until the child has not written in between
-                before, area = area, os.pread(self._fd, _AREA_BYTES, at)
+                before, area = area, read_at(self._fd, _AREA_BYTES, at)
                 if area == before:
                     break
             seq, length = _AREA_HEAD.unpack_from(area)
@@ -188,14 +192,14 @@ class InspectedChild:
         end = _offset_of(self._areas)
         os.ftruncate(self._fd, end)
         os.lseek(self._fd, end, os.SEEK_SET)  # the child shares this position
-        (thread,) = _NUMBER.unpack(os.pread(self._fd, _NUMBER.size, 0))
+        (thread,) = _NUMBER.unpack(read_at(self._fd, _NUMBER.size, 0))
         # To that thread alone: in the task's thread, a signal would end a system call early.
-        if not (thread and signal_thread(self._pid, thread, _DUMP_SIGNAL)):
+        if not (thread and signal_thread(self._pid, thread, DUMP_SIGNAL)):
             return None
         dump = b""
         for _ in range(_DUMP_POLLS_MAX):
             time.sleep(_DUMP_POLL_S)
-            before, dump = dump, os.pread(self._fd, _DUMP_BYTES_MAX, end)
+            before, dump = dump, read_at(self._fd, _DUMP_BYTES_MAX, end)
             if dump and dump == before:
                 break
         return dump.decode("ascii", "replace") or None

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import itertools
 import selectors
-import signal
 import socket
 import time
 from collections import deque
@@ -24,7 +23,10 @@ from celeriac.pools.hosts import SOFT_SIGNAL
 from celeriac.pools.inspection import InspectedChild
 from celeriac.pools.slot_table import SlotTable
 from celeriac.pools.spawner import ABANDON, SHUTDOWN_SIGNAL, Exited, Spawned, Spawner
-from celeriac.system.signals import signal_number
+from celeriac.system.signals import (
+    Signals,
+    signal_number,
+)
 from celeriac.wire.ipc import (
     ExitFrame,
     FrameReader,
@@ -270,7 +272,7 @@ class HostedPool:
         child_slots = self._child_slots.get(child)
         if child_slots is None:
             return
-        signum = signal.SIGKILL if how == "hard" and not child_slots.facts.kills else _signal_of(signal_name)
+        signum = Signals.SIGKILL if how == "hard" and not child_slots.facts.kills else _signal_of(signal_name)
         if how == "shutdown" and not child_slots.facts.kills:
             signum = SHUTDOWN_SIGNAL
         if not child_slots.facts.by_signal:
@@ -290,7 +292,7 @@ class HostedPool:
         child_slots = self._child_slots.get(child)
         if child_slots is not None:
             is_process = child_slots.facts.kills or not child_slots.facts.by_signal
-            self.spawner.kill(child_slots.index, signal.SIGKILL if is_process else ABANDON)
+            self.spawner.kill(child_slots.index, Signals.SIGKILL if is_process else ABANDON)
 
     def writable(self, child: int) -> None:
         """Flush buffered data to a child whose socket has become writable."""
@@ -451,4 +453,4 @@ def _signal_of(name: str) -> int:
         return signal_number(name)
     except ValueError:
         # The name comes from a client on another platform, which still wants the task terminated.
-        return signal.SIGTERM
+        return Signals.SIGTERM

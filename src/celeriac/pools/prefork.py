@@ -7,8 +7,6 @@ while the main thread runs a task. One lock guards the job queue, so a job is ei
 from __future__ import annotations
 
 import os
-import select
-import signal
 import socket
 import threading
 import time
@@ -24,6 +22,10 @@ from celeriac.model.message import Record
 from celeriac.pools.blocked_jobs import BlockedJobs, BlockedScope
 from celeriac.pools.hosts import SOFT_SIGNAL, ChildLimits, Performer, Sockets, control_frames, pack_failure, remove_jobs
 from celeriac.pools.slot_table import SlotTable
+from celeriac.system.channels import RECEIVE_NOW, poller_of
+from celeriac.system.signals import (
+    set_handler,
+)
 from celeriac.wire.ipc import (
     DoneFrame,
     ExitFrame,
@@ -87,13 +89,12 @@ class PreforkHost:
         """Held while `_part` is unsent."""
         self._count = 0
         self._waits = BlockedJobs(lambda seq: self._send(WaitingFrame(seq)), lambda seq: self._send(ResumedFrame(seq)))
-        self._poller = select.poll()
-        self._poller.register(self._data, select.POLLIN)
+        self._poll = poller_of(self._data)
 
     def serve(self, *, soft_signal: bool = True) -> None:
         """Run jobs until the node requests an exit or closes the socket, or a child limit is reached."""
         if soft_signal:
-            signal.signal(SOFT_SIGNAL, self._on_soft_signal)
+            set_handler(SOFT_SIGNAL, self._on_soft_signal)
         listener = threading.Thread(target=self._listen, name="recalls", daemon=True)
         listener.start()
         self._send(ReadyFrame(self._pid))
@@ -128,12 +129,12 @@ class PreforkHost:
                 # No job is queued, so mark the slot as idle.
                 is_idle = True
                 self._slot_table.clear(self._record)
-            self._poller.poll(_WAIT_MS)
+            self._poll(_WAIT_MS)
 
     def _receive(self) -> bool:
         """Queue the jobs that the node has sent. Return False if it has disconnected. Requires the lock."""
         try:
-            data = self._data.recv(self._reader.wanted, socket.MSG_DONTWAIT)
+            data = self._data.recv(self._reader.wanted, RECEIVE_NOW)
         except (BlockingIOError, InterruptedError):
             return True
         except OSError:

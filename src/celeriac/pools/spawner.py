@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-import signal
 import socket
 from collections.abc import Sequence
 from typing import Protocol, Union
 
 from msgspec import Struct
 
+from celeriac.system.signals import (
+    Signals,
+)
+
 ABANDON = -1
 """A pseudo-signal for `Spawner.kill`: report a child that has no process of its own as exited, and abandon it."""
-SHUTDOWN_SIGNAL = signal.SIGQUIT
+SHUTDOWN_SIGNAL = Signals.SIGQUIT
 """Stands for a shutdown where an interrupt is given as a signal number but the task's process does not get it."""
 
 

@@ -22,6 +22,7 @@ from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.extras import install_advice
 from celeriac.model.policy import GREEN_POOLS
 from celeriac.system.fork import before_worker_fork
+from celeriac.system.processes import CAN_FORK
 
 log = logging.getLogger("celeriac.worker")
 
@@ -107,8 +108,15 @@ def start_native_thread(target: Callable[[], None]) -> None:
     start(target, ())
 
 
+def require_green_pools(pool: str) -> None:
+    """Raise ImproperlyConfigured on a system where a worker cannot run green pools."""
+    if not CAN_FORK:
+        raise ImproperlyConfigured(f"the {pool} pool does not work on this system; use -P threads or -P asyncio")
+
+
 def patch(pool: str) -> None:
     """Patch the standard library for a green pool. Idempotent. Raises ImproperlyConfigured if the library is missing."""
+    require_green_pools(pool)
     if is_patched(pool):
         return
     try:

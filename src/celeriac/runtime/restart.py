@@ -5,12 +5,17 @@ from __future__ import annotations
 import atexit
 import logging
 import os
-import signal
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import ClassVar, NoReturn
+
+from celeriac.system.processes import EXIT_OS_ERROR, send_signal
+from celeriac.system.signals import (
+    Signals,
+    block,
+)
 
 log = logging.getLogger("celeriac.worker")
 
@@ -79,7 +84,7 @@ def request_restart(main_pid: int) -> None:
     Args:
         main_pid: The id of the worker's main process.
     """
-    os.kill(main_pid, signal.SIGHUP)
+    send_signal(main_pid, Signals.SIGHUP)
 
 
 def restart_process(*, runs_exit_handlers: bool = False) -> NoReturn:
@@ -93,7 +98,7 @@ def restart_process(*, runs_exit_handlers: bool = False) -> NoReturn:
     """
     remember_launch()
     begin_restart()
-    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])
+    block(Signals.SIGHUP)
     if runs_exit_handlers:
         atexit._run_exitfuncs()  # noqa: SLF001 - there is no public equivalent
     for stream in (sys.stdout, sys.stderr, sys.__stdout__):
@@ -110,4 +115,4 @@ def restart_process(*, runs_exit_handlers: bool = False) -> NoReturn:
         os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], environment)  # noqa: S606 - our own command
     except OSError:
         log.critical("this process cannot restart and is exiting", exc_info=True, extra={"action": "restart_failed"})
-        os._exit(os.EX_OSERR)
+        os._exit(EXIT_OS_ERROR)

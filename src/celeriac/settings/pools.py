@@ -13,6 +13,8 @@ from celeriac.core.options import nearest
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.policy import GREEN_POOLS, MAIN_POOLS, PoolPolicy
 from celeriac.model.tolerance import refuse_or_warn
+from celeriac.runtime.patching import require_green_pools
+from celeriac.system.processes import CAN_FORK
 
 if TYPE_CHECKING:
     from celeriac.settings import Settings
@@ -149,7 +151,7 @@ class PoolSelection:
                     f"{option} {slots}: must be from 1 to {_SLOTS_MAX}; for more, start more workers"
                 )
         default = self._pool(names[0], most)
-        default = replace(default, size_min=least, in_main=default.name in MAIN_POOLS)
+        default = replace(default, size_min=least, in_main=CAN_FORK and default.name in MAIN_POOLS)
         if autoscale and default.name == "solo":
             raise ImproperlyConfigured("--autoscale: the solo pool runs one task at a time; choose another with -P")
         self.pools = (default, *(self._pool(name) for name in names[1:]))
@@ -163,9 +165,11 @@ class PoolSelection:
     def _pool(self, name: str, size: int = 0) -> PoolPolicy:
         """Return the policy for a pool's name or class path. A `size` of 0 selects the configured concurrency."""
         if name == "solo":
-            return PoolPolicy("solo", kills=False)
+            return PoolPolicy("solo", kills=not CAN_FORK)  # without fork, it is a child like that of prefork
         if name == "prefork":
             return PoolPolicy("prefork", children=size or self.slots)
+        if name in GREEN_POOLS:
+            require_green_pools(name)
         if name in _ALIASES:
             slots = size or (self.async_slots if name == "asyncio" else self.slots)
             return PoolPolicy(name, slots=slots, kills=False, class_path=_EVENTLET_CLASS if name == "eventlet" else "")

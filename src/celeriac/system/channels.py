@@ -12,10 +12,11 @@ if sys.platform == "win32":
 else:
     from celeriac.system.posix import channels as _side
 
-DONT_WAIT = _side.DONT_WAIT
+RECEIVE_NOW = _side.RECEIVE_NOW
 """The flag with which `recv` does not block. Like `poller_of` and ``shutdown(SHUT_RD)``, it needs a socket from
 `socket_pair` or `open_socket`."""
 add_reader = _side.add_reader
+borrowed = _side.borrowed
 descriptor_pair = _side.descriptor_pair
 open_socket = _side.open_socket
 poller_of = _side.poller_of

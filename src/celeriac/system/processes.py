@@ -25,10 +25,10 @@ describe_error = _side.describe_error
 descriptor_shortage = _side.descriptor_shortage
 die_with_parent = _side.die_with_parent
 exit_code = _side.exit_code
-exit_spawned = _side.exit_spawned
 exit_status = _side.exit_status
 fork = _side.fork
 has_terminal = _side.has_terminal
+is_root = _side.is_root
 is_running = _side.is_running
 kill_group = _side.kill_group
 kill_group_with_writer = _side.kill_group_with_writer
@@ -47,12 +47,15 @@ spawn = _side.spawn
 thread_count = _side.thread_count
 try_reap = _side.try_reap
 
+EXIT_UNAVAILABLE, EXIT_SOFTWARE, EXIT_OS_ERROR = 69, 70, 71
+"""Exit codes from sysexits.h."""
+
 log = logging.getLogger("celeriac.worker")
 
 
-def run_and_exit(body: Callable[[], int]) -> NoReturn:
-    """Run `body` in a forked process, and exit with the code that it returns."""
-    code = os.EX_SOFTWARE
+def run_and_exit(body: Callable[[], int], *, is_spawned: bool = False) -> NoReturn:
+    """Run `body` in a forked or spawned process, and exit with the code that it returns."""
+    code = EXIT_SOFTWARE
     try:
         code = body()
     except SystemExit as exc:
@@ -60,7 +63,7 @@ def run_and_exit(body: Callable[[], int]) -> NoReturn:
     except BaseException as exc:  # noqa: BLE001 - logged, and the process ends
         log_fatal_error(exc)
     finally:
-        exit_now(code)
+        exit_now(code, is_spawned=is_spawned)
 
 
 def log_fatal_error(error: BaseException) -> None:
@@ -78,13 +81,13 @@ def ignore_signal(_signum: int, _frame: FrameType | None) -> None:
     """Do nothing. Unlike SIG_IGN, a handler is not inherited by the programs that user code starts."""
 
 
-def exit_now(code: int) -> NoReturn:
+def exit_now(code: int, *, is_spawned: bool = False) -> NoReturn:
     """Flush the standard streams and end this process, without running its exit handlers."""
     try:
         sys.stdout.flush()
         sys.stderr.flush()
     finally:
-        os._exit(code)
+        (_side.exit_spawned if is_spawned else os._exit)(code)
 
 
 def exit_forked_task(raised: BaseException | None) -> NoReturn:

@@ -12,9 +12,12 @@ else:
 
     from celeriac.system.posix import signals as _side
 
+DUMP_SIGNAL = _side.DUMP_SIGNAL
+"""A signal that applications do not use, or 0 where there is none."""
 block = _side.block
 block_all_but = _side.block_all_but
 die_of = _side.die_of
+dump_stacks_on_signal = _side.dump_stacks_on_signal
 report_signals = _side.report_signals
 reset_in_forks = _side.reset_in_forks
 set_alarm = _side.set_alarm

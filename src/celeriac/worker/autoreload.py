@@ -18,7 +18,8 @@ from pathlib import Path
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.extras import install_advice
 from celeriac.runtime.restart import request_restart
-from celeriac.system.files import anonymous_file
+from celeriac.system.files import anonymous_file, read_at
+from celeriac.system.processes import CAN_FORK
 
 log = logging.getLogger("celeriac.worker")
 
@@ -31,7 +32,11 @@ _WAKE_MS = 500
 
 
 def require_watchfiles() -> None:
-    """Raise ImproperlyConfigured unless the library that ``--autoreload`` needs is installed."""
+    """Raise ImproperlyConfigured unless the library that ``--autoreload`` needs is installed, and a worker can restart."""
+    if not CAN_FORK:
+        raise ImproperlyConfigured(
+            '--autoreload does not work on this system; use: watchfiles --filter python "celeriac -A proj worker"'
+        )
     if importlib.util.find_spec("watchfiles") is None:
         raise ImproperlyConfigured(f"--autoreload needs the watchfiles package; {install_advice('autoreload')}")
 
@@ -64,6 +69,8 @@ class Reloader:
 
     def restart(self, modules: Sequence[str]) -> None:
         """Restart the worker, which then also imports `modules`. Raises ValueError if a source file is invalid."""
+        if not CAN_FORK:
+            raise ValueError("a worker cannot restart itself on this system; stop it and start it again")
         changed = _changed_since(_loaded_files(), self._loaded_at)
         for error in filter(None, map(_syntax_error, changed)):
             raise ValueError(f"not restarted, because of a syntax error: {error}")
@@ -75,7 +82,7 @@ class Reloader:
         """Return the variables that pass the requested modules to the next run of the program."""
         if self._modules_fd < 0:
             return {}
-        return {_MODULES_VARIABLE: os.pread(self._modules_fd, os.fstat(self._modules_fd).st_size, 0).decode()}
+        return {_MODULES_VARIABLE: read_at(self._modules_fd, os.fstat(self._modules_fd).st_size, 0).decode()}
 
     def watch(self, stopping: threading.Event) -> None:
         """Restart the worker after the next change of its source. Blocks until then, or until `stopping` is set."""

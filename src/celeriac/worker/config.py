@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from celeriac.logs.setup import LogOptions, file_pattern_in
 from celeriac.model.hidden import HiddenArguments
 from celeriac.model.logical_clock import LogicalClock
-from celeriac.model.policy import GREEN_POOLS, EnginePolicy, PoolPolicy, TaskPolicy
+from celeriac.model.policy import GREEN_POOLS, MAIN_POOLS, EnginePolicy, PoolPolicy, TaskPolicy
 from celeriac.model.ports import Backend, Broker, StateBackend
 from celeriac.model.run import ResultPolicy, Runnable
 
@@ -132,6 +132,11 @@ class WorkerConfig(Struct, frozen=True):
     def runs_in_main(self) -> bool:
         """True if the main process runs the tasks of the default pool."""
         return self.policy.pools[0].in_main
+
+    @property
+    def can_embed(self) -> bool:
+        """True if the node may share the process of the tasks, as a store in memory requires."""
+        return self.policy.pools[0].name in MAIN_POOLS and not self.green_pool
 
     @property
     def is_solo(self) -> bool:

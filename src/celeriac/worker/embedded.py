@@ -31,6 +31,7 @@ from celeriac.pools.prefork import PreforkHost, SlotRef
 from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
 from celeriac.pools.spawner import ABANDON, Exited, Signalled, Spawned, SpawnerEvent
 from celeriac.runtime.signals import task_received
+from celeriac.system.channels import socket_pair
 from celeriac.worker.child.execute import JobSlot
 from celeriac.worker.child.inspection import start_inspector
 from celeriac.worker.child.main import error_of_signal, make_env
@@ -109,8 +110,8 @@ class _ThreadSpawner:
 
     def spawn(self, child: int, pool: str, record: int) -> None:
         """Start a child thread."""
-        data_ours, data_theirs = socket.socketpair()
-        control_ours, control_theirs = socket.socketpair()
+        data_ours, data_theirs = socket_pair()
+        control_ours, control_theirs = socket_pair()
         thread = self._threads[child] = _Thread(data_theirs)
         self._mail.post(Spawned(child, os.getpid(), data_ours, control_ours))
         sockets = Sockets(data_theirs, control_theirs)
@@ -148,7 +149,7 @@ class _ThreadSpawner:
         status = "left"
         thread.guard = shield.mine = ThreadGuard()
         env = make_env(self._config, self._tasks, self._slot_table.is_stopping)
-        start_inspector(env, sockets, SlotRef(self._slot_table, record), owns_process=False)
+        start_inspector(env, sockets, SlotRef(self._slot_table, record), os.getpid(), owns_process=False)
         capture_logs()
         thread.job_slot = job_slot = JobSlot(self._tasks, env, thread.guard)
         config = self._config

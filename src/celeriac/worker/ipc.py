@@ -1,15 +1,13 @@
 """Messages between the processes of a worker that are not about single tasks.
 
-Each message is a length and a msgpack value on a stream socket, with descriptors as ancillary data. The supervisor
-forks, signals and reaps processes, and the node schedules the work.
+Each message is a msgpack value on a stream socket, and may carry descriptors. The supervisor
+starts, signals and reaps processes, and the node schedules the work.
 """
 
 from __future__ import annotations
 
 import _socket
-import os
 import socket
-from array import array
 from collections.abc import Callable, Sequence
 from typing import Any, Generic, TypeVar, Union
 
@@ -17,9 +15,8 @@ import msgspec
 from msgspec import Struct
 
 from celeriac.pools.spawner import Exited, Signalled, Spawned, SpawnerEvent
+from celeriac.system.channels import receive_message, send_message
 
-_LENGTH_BYTES = 4
-_DESCRIPTORS_MAX = 3
 _Incoming = TypeVar("_Incoming")
 
 
@@ -83,6 +80,13 @@ class SignalReceived(_Message, frozen=True):
     """A notice to the node that a shutdown signal arrived."""
 
     name: str
+
+
+class StartProcess(_Message, frozen=True):
+    """The first message to a spawned process. That to a child has its data, control and slot table descriptors."""
+
+    launch: bytes
+    """An encoded `celeriac.worker.spawning.Launch`."""
 
 
 # Only for a worker whose main process runs tasks.
@@ -157,23 +161,21 @@ FromRendezvous = Union[AttachMain, ForwardedSignal, MainExited]
 ToLauncher = Union[Supervising, ReplaceMain, WorkerEnded]
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(Union[FromNode, ToNode, FromMain, ToMain, FromRendezvous, ToLauncher]).decode
-
-
-def descriptor_pair() -> tuple[int, int]:
-    """Return the descriptors of two connected stream sockets."""
-    first, second = _socket.socketpair()
-    return first.detach(), second.detach()
+_decode = msgspec.msgpack.Decoder(
+    Union[StartProcess, FromNode, ToNode, FromMain, ToMain, FromRendezvous, ToLauncher]
+).decode
 
 
 class ProcessChannel(Generic[_Incoming]):
     """One end of a connection between two processes. It owns the descriptor `fd`.
 
     A message is small and is written with one call, so threads, signal handlers and several processes may all send. The
-    socket is not one of gevent or eventlet, which could switch greenlets within that call.
+    socket is not one of gevent or eventlet, which could switch greenlets within that call. Where there is no fork,
+    descriptors can be sent only with the `peer_pid`.
     """
 
-    def __init__(self, fd: int) -> None:
+    def __init__(self, fd: int, peer_pid: int = 0) -> None:
+        self._peer_pid = peer_pid
         self._sock = _socket.socket(fileno=fd)
         self._sock.setblocking(True)
 
@@ -187,33 +189,23 @@ class ProcessChannel(Generic[_Incoming]):
         Raises:
             EOFError: The other end is closed.
         """
-        descriptors = array("i")
-        try:
-            space = socket.CMSG_LEN(_DESCRIPTORS_MAX * descriptors.itemsize)
-            length, ancillary, _, _ = self._sock.recvmsg(_LENGTH_BYTES, space, socket.MSG_DONTWAIT)
-            body = self._sock.recv(int.from_bytes(length, "big"), socket.MSG_WAITALL) if length else b""
-        except BlockingIOError:
+        received = receive_message(self._sock)
+        if received is None:
             return None
-        except OSError as exc:
-            raise EOFError from exc
-        if not body:
-            raise EOFError
-        for _, _, data in ancillary:
-            descriptors.frombytes(data)
-        for fd in descriptors:
-            os.set_inheritable(fd, False)
-        message: Any = _decode(body)
-        return message, list(descriptors)
+        message: Any = _decode(received[0])
+        return message, received[1]
 
-    def send(self, message: _Message, descriptors: Sequence[int] = ()) -> bool:
-        """Send a message. Return False if the other end is closed."""
-        body = _encode(message)
-        ancillary = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array("i", descriptors))] if descriptors else []
+    def send(self, message: _Message, sockets: Sequence[int] = (), files: Sequence[int] = ()) -> bool:
+        """Send a message with the descriptors of sockets and files. Return False if the other end is closed."""
         try:
-            self._sock.sendmsg([len(body).to_bytes(_LENGTH_BYTES, "big") + body], ancillary)
+            send_message(self._sock, _encode(message), sockets, files, self._peer_pid)
         except OSError:
             return False
         return True
+
+    def detach(self) -> int:
+        """Give up the descriptor, and return it."""
+        return self._sock.detach()
 
     def close(self) -> None:
         """Close the socket. Idempotent."""
@@ -227,8 +219,8 @@ class SupervisorSpawner:
         on_call: Called with the descriptor of each `NodeCall`. It must not block.
     """
 
-    def __init__(self, fd: int, on_call: Callable[[int], object]) -> None:
-        self._channel = ProcessChannel[ToNode](fd)
+    def __init__(self, fd: int, supervisor_pid: int, on_call: Callable[[int], object]) -> None:
+        self._channel = ProcessChannel[ToNode](fd, supervisor_pid)
         self._on_call = on_call
 
     def fileno(self) -> int:
@@ -271,6 +263,6 @@ class SupervisorSpawner:
         """Have the main process send `worker_shutting_down`."""
         self._send(ShuttingDown(sig, how, exitcode))
 
-    def _send(self, message: FromNode, descriptors: Sequence[int] = ()) -> None:
-        if not self._channel.send(message, descriptors):
+    def _send(self, message: FromNode, files: Sequence[int] = ()) -> None:
+        if not self._channel.send(message, files=files):
             raise EOFError

@@ -7,7 +7,6 @@ the app, and decides nothing: it passes signals and exits to the supervisor, and
 from __future__ import annotations
 
 import os
-import posix
 import signal
 from contextlib import suppress
 from typing import NoReturn
@@ -17,6 +16,7 @@ from msgspec import Struct
 
 from celeriac.runtime.patching import patch_suspended
 from celeriac.runtime.restart import export_to_restart, restart_process
+from celeriac.system.channels import descriptor_pair
 from celeriac.system.processes import (
     adopt_orphans,
     die_with_parent,
@@ -28,6 +28,10 @@ from celeriac.system.processes import (
     name_process,
     send_signal,
 )
+from celeriac.system.signals import (
+    Signals,
+    set_handler,
+)
 from celeriac.system.sockets import Wakeup, wait_readable
 from celeriac.worker.ipc import (
     ForwardedSignal,
@@ -37,13 +41,12 @@ from celeriac.worker.ipc import (
     Supervising,
     ToLauncher,
     WorkerEnded,
-    descriptor_pair,
 )
 from celeriac.worker.process import STOP_SIGNALS
 
 _VARIABLE = "CELERIAC_RENDEZVOUS"
 _POLL_S = 1.0
-_FORWARDED = (*STOP_SIGNALS, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+_FORWARDED = (*STOP_SIGNALS, Signals.SIGHUP, Signals.SIGUSR1, Signals.SIGUSR2)
 
 
 class Rendezvous(Struct, frozen=True):
@@ -88,6 +91,8 @@ def fork_launcher(green_pool: str | None) -> None:
     """
     rendezvous = find_rendezvous()
     if rendezvous is None:
+        import posix
+
         client_fd, server_fd = descriptor_pair()
         lifeline_fd, writer_fd = os.pipe()
         rendezvous = Rendezvous(0, client_fd, server_fd, os.getpid(), lifeline_fd)
@@ -119,9 +124,9 @@ class _Launcher:
     def run(self) -> NoReturn:
         name_process("celeriac-launch")
         adopt_orphans()  # the supervisor outlives the process that forked it
-        signal.signal(signal.SIGCHLD, lambda *_: self._wakeup.notify())
+        set_handler(Signals.SIGCHLD, lambda *_: self._wakeup.notify())
         for signum in _FORWARDED:
-            signal.signal(signum, lambda signum, _frame: self._on_signal(signum))
+            set_handler(signum, lambda signum, _frame: self._on_signal(signum))
         signal.pthread_sigmask(signal.SIG_UNBLOCK, _FORWARDED)
         while True:
             self._wakeup.drain()
@@ -131,7 +136,7 @@ class _Launcher:
             if not self._main_pid and (self._ended is not None or not self._supervisor_pid):
                 self._exit()
             if self._supervisor_pid and self._ended is None and not (is_supervised or is_running(self._supervisor_pid)):
-                send_signal(self._main_pid, signal.SIGKILL)
+                send_signal(self._main_pid, Signals.SIGKILL)
                 exit_now(1)
             wait_readable(self._watched, _POLL_S)
 
@@ -139,14 +144,14 @@ class _Launcher:
         if self._ended is not None:
             if signum in STOP_SIGNALS:  # only exit handlers or threads of the app can be holding it up
                 self._ended = msgspec.structs.replace(self._ended, restart_environment=None)
-                send_signal(self._main_pid, signal.SIGKILL)
+                send_signal(self._main_pid, Signals.SIGKILL)
             return
-        if signum != signal.SIGUSR2:
+        if signum != Signals.SIGUSR2:
             self._channel.send(ForwardedSignal(signum))
         # The main process may still be importing the app, or have a handler of the app's own. A terminal has sent it
         # Ctrl-C already, and a second KeyboardInterrupt would end the import with a traceback.
-        is_duplicate = signum == signal.SIGINT and not self._supervisor_pid and has_terminal()
-        if signum != signal.SIGUSR1 and not is_duplicate:
+        is_duplicate = signum == Signals.SIGINT and not self._supervisor_pid and has_terminal()
+        if signum != Signals.SIGUSR1 and not is_duplicate:
             send_signal(self._main_pid, signum)
 
     def _read(self) -> None:
@@ -184,8 +189,8 @@ class _Launcher:
             if self._main_pid == 0:
                 os.setsid()  # programs that the import starts must not pile up
                 for signum in _FORWARDED:
-                    signal.signal(signum, signal.SIG_DFL)
-                signal.pthread_sigmask(signal.SIG_SETMASK, {*mask, signal.SIGHUP})
+                    set_handler(signum, signal.SIG_DFL)
+                signal.pthread_sigmask(signal.SIG_SETMASK, {*mask, Signals.SIGHUP})
                 keep_rendezvous(msgspec.structs.replace(self._rendezvous, pid=os.getpid()))
                 restart_process()
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import os
 import selectors
-import signal
 import time
 from collections import deque
 from collections.abc import Sequence
@@ -16,7 +15,11 @@ from typing import Protocol
 from celeriac.pools.hosts import SOFT_SIGNAL
 from celeriac.pools.slot_table import SlotTable
 from celeriac.pools.spawner import ABANDON
+from celeriac.system.channels import descriptor_pair
 from celeriac.system.processes import is_running, send_signal
+from celeriac.system.signals import (
+    Signals,
+)
 from celeriac.system.sockets import wait_readable
 from celeriac.worker.ipc import (
     AttachMain,
@@ -37,7 +40,6 @@ from celeriac.worker.ipc import (
     Supervising,
     ToNode,
     WorkerEnded,
-    descriptor_pair,
 )
 from celeriac.worker.launcher import Rendezvous
 
@@ -115,7 +117,7 @@ class MainChild:
 
     def signal(self, child: int, signum: int) -> None:
         """Interrupt or kill a child, if the main process stands for it."""
-        kills = signum == (ABANDON if self._pool == "solo" else signal.SIGKILL)
+        kills = signum == (ABANDON if self._pool == "solo" else Signals.SIGKILL)
         for request in [request for request in self._requests if request.child == child and kills]:
             self._requests.remove(request)
             self._owner.notify_node(ChildExited(child, 0, "was not needed"))
@@ -158,7 +160,7 @@ class MainChild:
         if time.monotonic() > self._kill_at:
             self._kill_at = inf
             log.error("the main process did not end in time; killing it", extra={"action": "main_overdue"})
-            send_signal(self.pid, signal.SIGKILL)
+            send_signal(self.pid, Signals.SIGKILL)
         # A process that the app has forked can keep the socket open.
         if self._is_lost or (not self._is_abandoned and is_running(self._public_pid)):
             return True
@@ -176,7 +178,7 @@ class MainChild:
             with suppress(EOFError):
                 while wait_readable([self._channel.fileno()], max(0.0, until - time.monotonic())):
                     self._channel.receive()
-                send_signal(self.pid, signal.SIGKILL)  # a task holds the GIL
+                send_signal(self.pid, Signals.SIGKILL)  # a task holds the GIL
 
     def close(self) -> None:
         """Close the sockets, in a process that the supervisor has forked."""
@@ -207,7 +209,7 @@ class MainChild:
             return
         self._is_ending = True
         if self._has_launcher and not self._is_stopping:
-            send_signal(self.pid, signal.SIGKILL)
+            send_signal(self.pid, Signals.SIGKILL)
             return
         if self._channel is not None:
             self._channel.send(QuitMain())
@@ -231,7 +233,7 @@ class MainChild:
                 # This process and the node may hold what the import needs: the first import's memory, locks or devices.
                 text = "no new main process could start in %d attempts; restarting the whole worker"
                 log.error(text, _FAILED_STARTS_MAX, extra={"action": "main_cannot_start"})
-                self._owner.on_signal(signal.SIGHUP, "supervisor")
+                self._owner.on_signal(Signals.SIGHUP, "supervisor")
         self._report_exit(status)
         self.pid, self._kill_at, self._is_ending, self._is_expected = 0, inf, False, not self._has_launcher
         self._serve_next()
@@ -242,7 +244,7 @@ class MainChild:
         self._owner.selector.unregister(self._rendezvous)
         self._on_process_ended("the main process died")
         self._is_lost, self._is_stopping, self._is_expected = True, True, False
-        self._owner.on_signal(signal.SIGQUIT, "supervisor")
+        self._owner.on_signal(Signals.SIGQUIT, "supervisor")
 
     def _disconnect(self) -> None:
         if self._channel is not None:

@@ -10,7 +10,6 @@ import atexit
 import logging
 import os
 import queue
-import signal
 import socket
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -27,6 +26,7 @@ from celeriac.pools.prefork import SlotRef
 from celeriac.runtime.patching import patch_suspended
 from celeriac.runtime.restart import begin_restart, can_restart, export_to_restart, restart_process
 from celeriac.runtime.signals import worker_ready, worker_shutdown, worker_shutting_down
+from celeriac.system.channels import descriptor_pair
 from celeriac.system.processes import (
     adopts_orphans,
     die_with_parent,
@@ -35,8 +35,13 @@ from celeriac.system.processes import (
     kill_group_with_writer,
     log_fatal_error,
     prefer_for_oom,
+    raise_descriptor_limit,
     reap_orphans,
     run_and_exit,
+)
+from celeriac.system.signals import (
+    Signals,
+    set_handler,
 )
 from celeriac.worker.child.main import map_slot_table, serve_in_main
 from celeriac.worker.ipc import (
@@ -51,11 +56,10 @@ from celeriac.worker.ipc import (
     ShuttingDown,
     ToMain,
     WorkerEnded,
-    descriptor_pair,
 )
 from celeriac.worker.launcher import Rendezvous, find_rendezvous, keep_rendezvous
 from celeriac.worker.main_signals import MainSignals, warm_stop_signal
-from celeriac.worker.process import raise_descriptor_limit, release_descriptors, reset_signals_in_forks
+from celeriac.worker.process import release_descriptors, reset_signals_in_forks
 from celeriac.worker.stacks import CHILD_STACKS_SIGNAL, log_stacks
 from celeriac.worker.steps.controller import NodeAccess, WorkController
 from celeriac.worker.steps.remote import RemoteNode
@@ -143,8 +147,8 @@ class _MainProcess:
         raise_descriptor_limit()
         prefer_for_oom()
         for signum in self._signals.handled:
-            signal.signal(signum, self._forward)
-        signal.signal(signal.SIGUSR1, log_stacks)
+            set_handler(signum, self._forward)
+        set_handler(Signals.SIGUSR1, log_stacks)
         self._signals.unblock()
         reset_signals_in_forks()
         if self._rendezvous.launcher_pid:
@@ -153,10 +157,10 @@ class _MainProcess:
             with suppress(PermissionError):  # it is a group leader already
                 os.setsid()
             kill_group_with_writer(self._rendezvous.lifeline_fd)
-            signal.signal(CHILD_STACKS_SIGNAL, log_stacks)  # only now, because a terminal sends it too
+            set_handler(CHILD_STACKS_SIGNAL, log_stacks)  # only now, because a terminal sends it too
 
     def _forward(self, signum: int, _frame: FrameType | None) -> None:
-        self._is_restart_cancelled |= signum != signal.SIGHUP  # the supervisor may have ended already
+        self._is_restart_cancelled |= signum != Signals.SIGHUP  # the supervisor may have ended already
         self._channel.send(ForwardedSignal(signum))
 
     def _serve(self, message: ServePool, descriptors: list[int]) -> None:

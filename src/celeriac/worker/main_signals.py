@@ -10,12 +10,18 @@ from contextlib import suppress
 
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.runtime.restart import can_restart
-from celeriac.system.processes import has_terminal
+from celeriac.system.processes import CAN_FORK, has_terminal, send_signal
+from celeriac.system.signals import (
+    Signals,
+    block,
+    set_handler,
+    unblock,
+)
 from celeriac.worker.process import STOP_SIGNALS
 
 log = logging.getLogger("celeriac.worker")
 
-_WARM_STOP = signal.SIGVTALRM
+_WARM_STOP = Signals.SIGVTALRM
 """What the worker sends itself for a warm shutdown when ``REMAP_SIGTERM`` has changed the meaning of SIGTERM."""
 
 
@@ -25,12 +31,12 @@ def _is_term_remapped() -> bool:
 
 def warm_stop_signal() -> int:
     """Return the signal that starts a warm shutdown."""
-    return _WARM_STOP if _is_term_remapped() else signal.SIGTERM
+    return _WARM_STOP if _is_term_remapped() else Signals.SIGTERM
 
 
 def request_warm_stop(main_pid: int) -> None:
     """Ask the worker with this main process to finish its running tasks and exit with code 0."""
-    os.kill(main_pid, warm_stop_signal())
+    send_signal(main_pid, warm_stop_signal())
 
 
 class MainSignals:
@@ -49,7 +55,7 @@ class MainSignals:
         if remap not in (None, "", "SIGTERM", "SIGQUIT"):
             raise ImproperlyConfigured(f"REMAP_SIGTERM is {remap!r}; set it to SIGQUIT, or unset it")
         self._is_remapped = _is_term_remapped()
-        self.handled = (*STOP_SIGNALS, signal.SIGHUP, *([_WARM_STOP] if self._is_remapped else []))
+        self.handled = (*STOP_SIGNALS, Signals.SIGHUP, *([_WARM_STOP] if self._is_remapped else []))
         """The signals to pass to `translate`."""
         self._had_terminal = has_terminal()
         self._counts: defaultdict[int, Counter[str]] = defaultdict(Counter)
@@ -71,17 +77,20 @@ class MainSignals:
         counts[source] += 1
         if any(count >= counts[source] for other, count in counts.items() if other != source):
             return None
-        if signum == signal.SIGHUP:
-            if self._is_stopping:
+        if signum == Signals.SIGHUP:
+            if not CAN_FORK:
+                text = "a worker cannot restart itself on this system; stop it and start it again"
+                log.error(text, extra={"action": "restart_failed"})
+            if self._is_stopping or not CAN_FORK:
                 return None
             self._is_stopping = self._wants_restart = True
             if self.restarts:
                 log.warning("the worker restarts when its running tasks have finished", extra={"action": "restart"})
             return "SIGTERM"
-        name = signal.Signals(signum).name
+        name = Signals(signum).name
         if signum == _WARM_STOP:
             name = "SIGTERM"
-        elif signum == signal.SIGTERM and self._is_remapped:
+        elif signum == Signals.SIGTERM and self._is_remapped:
             name = "SIGQUIT"
         if self._prints_stages:
             is_cold = name == "SIGQUIT" or (self._is_stopping and not self._wants_restart)
@@ -93,7 +102,7 @@ class MainSignals:
 
     def unblock(self) -> None:
         """Let a SIGHUP through that arrived during startup. Call this after installing the handlers."""
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGHUP])
+        unblock(Signals.SIGHUP)
 
     def release(self) -> None:
         """Remove the handlers after the shutdown.
@@ -101,7 +110,7 @@ class MainSignals:
         Before an exit, a late signal must not change the exit code. Before a restart, it must still end the process.
         """
         if self._wants_restart:
-            signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])
+            block(Signals.SIGHUP)
         for signum in self.handled:
-            is_fatal = self._wants_restart and signum != signal.SIGHUP
-            signal.signal(signum, signal.SIG_DFL if is_fatal else signal.SIG_IGN)
+            is_fatal = self._wants_restart and signum != Signals.SIGHUP
+            set_handler(signum, signal.SIG_DFL if is_fatal else signal.SIG_IGN)

@@ -4,24 +4,25 @@ from __future__ import annotations
 
 import importlib
 import os
-import resource
-import signal
 import sys
 import threading
 from collections.abc import Collection
-from contextlib import suppress
 from functools import cache
 from typing import Any
 
 from celeriac.model.errors import ImproperlyConfigured
-from celeriac.system.processes import thread_count
+from celeriac.system.processes import descriptor_shortage, thread_count
+from celeriac.system.signals import (
+    Signals,
+    reset_in_forks,
+)
 
 _DESCRIPTORS_NODE = 48
 """Open files that a node needs apart from children and wakeups: about thirty, plus a margin."""
 _DESCRIPTORS_CHILD = 4
 
 
-STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)
+STOP_SIGNALS = (Signals.SIGTERM, Signals.SIGINT, Signals.SIGQUIT)
 
 
 def adopt_multiprocessing(name: str, index: int | None = None) -> None:
@@ -55,12 +56,8 @@ def thread_names() -> list[str]:
 def require_descriptors(children: int) -> None:
     """Raise ImproperlyConfigured if the limit on open files is too low for a node with this many children."""
     needed = _DESCRIPTORS_NODE + _DESCRIPTORS_CHILD * children
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if most != resource.RLIM_INFINITY and most < needed:
-        raise ImproperlyConfigured(
-            f"a process may have {most} open files here (RLIMIT_NOFILE), and a worker of {children} slots needs {needed}: "
-            "raise the hard limit (`ulimit -Hn`, LimitNOFILE= of a service), or give fewer slots with -c"
-        )
+    if limit := descriptor_shortage(needed):
+        raise ImproperlyConfigured(f"{limit}, and a worker of {children} slots needs {needed}; give fewer with -c")
 
 
 @cache
@@ -70,23 +67,9 @@ def reset_signals_in_forks() -> None:
     With the worker's handlers they would survive `multiprocessing.Process.terminate`, which `Pool.__exit__` waits for.
     Handlers that a task has installed are kept.
     """
-    signals = (*STOP_SIGNALS, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH, signal.SIGVTALRM)
-    forking = threading.local()
-
-    def block() -> None:
-        # Python would discard a signal that reaches the new process before its handlers are reset.
-        forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, signals)
-
-    def unblock() -> None:
-        signal.pthread_sigmask(signal.SIG_SETMASK, forking.mask)
-
-    def reset() -> None:
-        for signum in signals:
-            if str(getattr(signal.getsignal(signum), "__module__", "")).startswith("celeriac."):
-                signal.signal(signum, signal.default_int_handler if signum == signal.SIGINT else signal.SIG_DFL)
-        unblock()
-
-    os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=reset)
+    reset_in_forks(
+        (*STOP_SIGNALS, Signals.SIGHUP, Signals.SIGUSR1, Signals.SIGUSR2, Signals.SIGWINCH, Signals.SIGVTALRM)
+    )
 
 
 def release_descriptors(descriptors: Collection[int]) -> None:
@@ -95,10 +78,3 @@ def release_descriptors(descriptors: Collection[int]) -> None:
     for fd in descriptors:
         os.dup2(null, fd, inheritable=False)
     os.close(null)
-
-
-def raise_descriptor_limit() -> None:
-    """Raise the soft limit on open files to the hard limit. Child sockets and queue wakeups each take one."""
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with suppress(OSError, ValueError):
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))

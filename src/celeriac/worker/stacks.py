@@ -6,7 +6,6 @@ import linecache
 import logging
 import os
 import re
-import signal
 import sys
 import threading
 import traceback
@@ -18,10 +17,13 @@ from msgspec.structs import replace
 
 from celeriac.model.inspection import PACKAGE_DIR, Stack, StackFrame, TaskStack
 from celeriac.pools.inspection import InspectedChild
+from celeriac.system.signals import (
+    Signals,
+)
 
 log = logging.getLogger("celeriac.worker")
 
-CHILD_STACKS_SIGNAL = signal.SIGWINCH
+CHILD_STACKS_SIGNAL = Signals.SIGWINCH
 """Makes a child log its stacks. SIGUSR1 is its soft time limit; this one is ignored by a child that is still starting."""
 STACKS_MAX = 10
 _FRAMES_MAX = 100

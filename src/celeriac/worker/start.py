@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import signal
 import time
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
@@ -14,7 +13,11 @@ from celeriac.model.run import Runnable
 from celeriac.runtime.patching import patch_late, patch_suspended
 from celeriac.runtime.restart import export_to_restart, remember_launch, restart_process
 from celeriac.runtime.signals import worker_process_init
-from celeriac.system.processes import listening_descriptors, name_process
+from celeriac.system.processes import CAN_FORK, listening_descriptors, name_process
+from celeriac.system.signals import (
+    Signals,
+    set_handler,
+)
 from celeriac.worker.autoreload import Reloader
 from celeriac.worker.config import WorkerConfig, with_pools_of
 from celeriac.worker.ipc import WorkerEnded
@@ -47,7 +50,7 @@ def run_worker(
     if os.environ.get("CELERY_RDBSIG"):
         from celeriac.worker.debugger import set_trace
 
-        signal.signal(signal.SIGUSR2, lambda _signum, frame: set_trace(frame))  # forked processes inherit it
+        set_handler(Signals.SIGUSR2, lambda _signum, frame: set_trace(frame))  # forked processes inherit it
     require_descriptors(sum(pool.children for pool in config.policy.pools))
     setup_logs(config.log_options("MainProcess"))
     if after_logging is not None:
@@ -65,6 +68,13 @@ def run_worker(
     if _has_store_in_memory(worker, config):
         with beside:
             code = _run_embedded(worker, config, signals)
+    elif not CAN_FORK:
+        from celeriac.worker.spawning import ProcessStarter
+
+        worker.config = config  # the node creates the steps
+        supervisor = Supervisor(worker, tasks, signals, execs=False, starter=ProcessStarter(worker))
+        with beside:
+            code = supervisor.run()
     else:
         listening = listening_descriptors()  # not those of steps, which the node needs
         worker.create_steps(config, tasks)
@@ -107,7 +117,7 @@ def _supervise(
 
 def _has_store_in_memory(worker: WorkController, config: WorkerConfig) -> bool:
     """Return whether the tasks and the node must share this process, because a store exists only in its memory."""
-    if not config.runs_in_main or config.green_pool:
+    if not config.can_embed:
         return False
     backend = worker.app.make_backend() if config.is_solo else None
     return not (worker.app.make_broker().facts.shared and (backend is None or backend.facts.shared))
@@ -124,7 +134,7 @@ def _run_embedded(worker: WorkController, config: WorkerConfig, signals: MainSig
             embedded.signal(name)
 
     for signum in signals.handled:
-        signal.signal(signum, on_signal)
+        set_handler(signum, on_signal)
     signals.unblock()
     reset_signals_in_forks()
     announce_ready(config)

@@ -3,6 +3,7 @@
 It has no threads and no connections, so forking it is cheap and safe. It forks the node and the children that the node
 requests, reaps them, reports exits and signals to the node, and replaces a node that dies. Its behavior never depends
 on the contents of a queue. It is the worker's main process, unless that runs tasks (`celeriac.worker.main_process`).
+Where there is no fork, `celeriac.worker.spawning` starts the processes for it.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
 from math import inf
-from typing import NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 from celeriac.model.policy import GREEN_POOLS
 from celeriac.model.run import Runnable
@@ -28,20 +29,30 @@ from celeriac.pools.spawner import ABANDON
 from celeriac.runtime.backoff import Backoff
 from celeriac.runtime.patching import fork_patched
 from celeriac.runtime.signals import worker_before_create_process
+from celeriac.system.channels import descriptor_pair
 from celeriac.system.fork import before_worker_fork
 from celeriac.system.processes import (
+    EXIT_OS_ERROR,
+    EXIT_UNAVAILABLE,
     adopts_orphans,
     describe_error,
+    exit_code,
     exit_now,
     exit_status,
     fork,
     ignore_signal,
     kill_group,
     kill_group_with_writer,
+    reap,
     reap_orphans,
     run_and_exit,
     send_signal,
     try_reap,
+)
+from celeriac.system.signals import (
+    Signals,
+    report_signals,
+    set_handler,
 )
 from celeriac.worker.child.main import ChildPosition, ChildSpec, exec_child, map_slot_table, run_child
 from celeriac.worker.config import WorkerConfig
@@ -56,7 +67,6 @@ from celeriac.worker.ipc import (
     SignalReceived,
     SpawnRequest,
     ToNode,
-    descriptor_pair,
 )
 from celeriac.worker.launcher import Rendezvous
 from celeriac.worker.log import announce_ready
@@ -66,6 +76,9 @@ from celeriac.worker.node.main import EXIT_FATAL, EXIT_GIVEN_UP, node_main
 from celeriac.worker.process import thread_names
 from celeriac.worker.stacks import CHILD_STACKS_SIGNAL, log_stacks
 from celeriac.worker.steps.controller import WorkController
+
+if TYPE_CHECKING:
+    from celeriac.worker.spawning import ProcessStarter
 
 log = logging.getLogger("celeriac.worker")
 
@@ -79,7 +92,7 @@ _EXIT_MARGIN_S = 5.0
 _STARTING_S = 1.0
 """Seconds that a node which is not ready yet may run after a stop signal. It may be about to become ready."""
 _REAP_S = 1.0
-_DELIBERATE_EXITS = (0, 1, os.EX_UNAVAILABLE)
+_DELIBERATE_EXITS = (0, 1, EXIT_UNAVAILABLE)
 """Node exit codes that end the worker. Other codes end it only if no node has been ready yet: a worker that was running
 keeps restarting its node until an operator fixes the problem.
 """
@@ -108,6 +121,7 @@ class Supervisor:
     Args:
         execs: Whether children are started by exec.
         rendezvous: The way to the main process, if that is another process.
+        starter: Starts the node and the children where they cannot be forked.
     """
 
     def __init__(
@@ -118,6 +132,7 @@ class Supervisor:
         *,
         execs: bool,
         rendezvous: Rendezvous | None = None,
+        starter: ProcessStarter | None = None,
     ) -> None:
         self._signals = signals
         self._worker = worker
@@ -129,6 +144,7 @@ class Supervisor:
         self.slot_table: SlotTable | None = None
         self.slot_table_at = (-1, 0, 0)
         self._execs = execs
+        self._starter = starter
         self._node_pid = 0
         self._node_exit: int | None = None
         self._channel: ProcessChannel[FromNode] | None = None
@@ -159,7 +175,7 @@ class Supervisor:
                 if self._start_node():
                     self._watch()
                 elif not self._announced:
-                    return os.EX_OSERR
+                    return EXIT_OS_ERROR
                 if self._node_exit is not None:
                     return self._node_exit
                 self._pause(time.monotonic() - started)
@@ -170,7 +186,7 @@ class Supervisor:
             os.close(self._lifeline_writer)
             self._read_signals()  # a shutdown signal still cancels a restart
             self._signals.release()
-            signal.set_wakeup_fd(-1)
+            report_signals(None)
 
     def notify_node(self, message: ToNode, descriptors: Sequence[int] = ()) -> None:
         """Send a message to the node. Errors are ignored, because a dead node is detected when it is reaped."""
@@ -180,50 +196,55 @@ class Supervisor:
     # Processes.
 
     def _start_node(self) -> bool:
-        """Fork a node. If that fails, log the error and return False."""
+        """Start a node. If that fails, log the error and return False."""
         self._node_exit, self._node_ready = None, False
         try:
-            ours, theirs = descriptor_pair()
-            pid = fork()
+            self._node_pid, self._channel = self._fork_node() if self._starter is None else self._starter.start_node()
         except OSError as exc:
             log.critical("cannot start the node: %s", describe_error(exc), extra={"action": "node_not_started"})
             return False
+        self.selector.register(self._channel, selectors.EVENT_READ, self._read_requests)
+        return True
+
+    def _fork_node(self) -> tuple[int, ProcessChannel[FromNode]]:
+        ours, theirs = descriptor_pair()
+        pid = fork()
         if pid == 0:
             os.close(ours)
             self._run_forked(lambda: node_main(self._worker, self._tasks, theirs, self._pid), is_node=True)
         os.close(theirs)
-        self._node_pid = pid
-        self._channel = ProcessChannel(ours)
-        self.selector.register(self._channel, selectors.EVENT_READ, self._read_requests)
-        return True
+        return pid, ProcessChannel(ours)
 
     def _start_child(self, message: SpawnRequest) -> None:
-        """Fork a child. A failure is reported to the node as an exit, and the node retries with backoff."""
+        """Start a child. A failure is reported to the node as an exit, and the node retries with backoff."""
         if self.slot_table is None or (self.main is not None and self.main.start(message)):
             return
-        child = message.child
+        child, position = message.child, ChildPosition(message.child, message.pool, message.record, self._node_pid)
         worker_before_create_process.send(message.pool)
         try:
             with contextlib.ExitStack() as sockets:
-                data = [sockets.enter_context(sock) for sock in socket.socketpair()]
-                control = [sockets.enter_context(sock) for sock in socket.socketpair()]
-                pid = fork_patched(message.pool) if message.pool in GREEN_POOLS else fork()
-                if pid == 0:
-                    self._run_child(message, data, control, self.slot_table)
+                if self._starter is None:
+                    data = [sockets.enter_context(sock) for sock in socket.socketpair()]
+                    control = [sockets.enter_context(sock) for sock in socket.socketpair()]
+                    pid = fork_patched(message.pool) if message.pool in GREEN_POOLS else fork()
+                    if pid == 0:
+                        self._run_child(position, data, control, self.slot_table)
+                    for_node = [data[0], control[0]]
+                else:
+                    pid, *for_node = self._starter.start_child(position, self.slot_table_at)
                 self._children[child] = pid
-                self.notify_node(ChildSpawned(child, pid), [data[0].fileno(), control[0].fileno()])
+                self.notify_node(ChildSpawned(child, pid), [sockets.enter_context(sock).fileno() for sock in for_node])
         except OSError as exc:
             log.warning("cannot start a child: %s", describe_error(exc), extra={"action": "child_not_started"})
             self.notify_node(ChildExited(child, 0, f"could not be started: {describe_error(exc)}"))
 
     def _run_child(
         self,
-        message: SpawnRequest,
+        position: ChildPosition,
         data: Sequence[socket.socket],
         control: Sequence[socket.socket],
         slot_table: SlotTable,
     ) -> NoReturn:
-        position = ChildPosition(message.child, message.pool, message.record)
         # The child's process group will hold the programs that its tasks start. It is a session too, because a terminal
         # stops the background groups of its own session when they use it.
         os.setsid()
@@ -244,11 +265,11 @@ class Supervisor:
         """Drop the supervisor's signal handlers and sockets in a forked process, then run `body` and exit."""
 
         def run() -> int:
-            signal.set_wakeup_fd(-1)
+            report_signals(None)
             # The node learns of shutdown signals through messages.
             for signum in () if is_node else self._signals.handled:
-                signal.signal(signum, signal.SIG_DFL)
-            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+                set_handler(signum, signal.SIG_DFL)
+            set_handler(Signals.SIGCHLD, signal.SIG_DFL)
             os.close(self._lifeline_writer)
             self.selector.close()
             if self._channel is not None:
@@ -269,7 +290,7 @@ class Supervisor:
             if time.monotonic() > self._stopping_at:
                 if self._node_ready:
                     log.error("the node did not end in time; killing it", extra={"action": "node_overdue"})
-                send_signal(self._node_pid, signal.SIGKILL)
+                send_signal(self._node_pid, Signals.SIGKILL)
                 self._stopping_at = inf
 
     def _wait(self, timeout_s: float) -> None:
@@ -305,7 +326,7 @@ class Supervisor:
             pid = self._children.get(message.child)
             if pid is not None:
                 with contextlib.suppress(OSError):
-                    os.kill(pid, signal.SIGKILL if message.signum == ABANDON else message.signum)
+                    send_signal(pid, Signals.SIGKILL if message.signum == ABANDON else message.signum)
             elif self.main is not None:
                 self.main.signal(message.child, message.signum)
         elif isinstance(message, ShuttingDown):
@@ -315,7 +336,7 @@ class Supervisor:
             if self.slot_table is not None:
                 self.slot_table.close()
             self.slot_table = map_slot_table(descriptors[0], message.offset, message.size)
-            if self._execs or self.main is not None:
+            if self._execs or self.main is not None or self._starter is not None:
                 if self.slot_table_at[0] >= 0:
                     os.close(self.slot_table_at[0])
                 self.slot_table_at = (os.dup(descriptors[0]), message.offset, message.size)
@@ -348,7 +369,7 @@ class Supervisor:
         # Do this first: children must not keep running without their node.
         self._kill_children()
         self._disconnect()
-        code = os.waitstatus_to_exitcode(status)
+        code = exit_code(status)
         # During a shutdown, user code may have chosen the code.
         is_deliberate = code in _DELIBERATE_EXITS or (self._stops > 0 and code not in _GIVEN_UP)
         if code >= 0 and (is_deliberate or not self._announced):
@@ -370,12 +391,13 @@ class Supervisor:
         if self.main is not None:
             self.main.on_node_ended()
         for pid in self._children.values():
-            send_signal(pid, signal.SIGKILL)
+            send_signal(pid, Signals.SIGKILL)
             kill_group(pid)
         for pid in self._children.values():
-            with contextlib.suppress(ChildProcessError):
-                os.waitpid(pid, 0)
+            reap(pid)
         self._children.clear()
+        if self._starter is not None:
+            self._starter.close()
 
     def _pause(self, lived_s: float) -> None:
         """Wait out the restart backoff, or until a stop signal arrives."""
@@ -394,9 +416,9 @@ class Supervisor:
         self._wakeup, self._wakeup_write = socket.socketpair()
         for sock in (self._wakeup, self._wakeup_write):
             sock.setblocking(False)
-        signal.set_wakeup_fd(self._wakeup_write.fileno(), warn_on_full_buffer=False)
-        for signum in (*self._signals.handled, signal.SIGCHLD, signal.SIGUSR1):
-            signal.signal(signum, ignore_signal)  # it is read from the socket
+        report_signals(self._wakeup_write)
+        for signum in (*self._signals.handled, Signals.SIGCHLD, Signals.SIGUSR1):
+            set_handler(signum, ignore_signal)  # it is read from the socket
         self._signals.unblock()
         self.selector.register(self._wakeup, selectors.EVENT_READ, self._read_signals)
 
@@ -407,14 +429,14 @@ class Supervisor:
 
     def on_signal(self, signum: int, source: str) -> None:
         """Handle a signal that the process named `source` has received."""
-        if signum == signal.SIGUSR1:
+        if signum == Signals.SIGUSR1:
             self._log_all_stacks()
         elif signum in self._signals.handled and (name := self._signals.translate(signum, source)):
             self._forward(name)
 
     def _log_all_stacks(self) -> None:
         log_stacks()
-        send_signal(self._node_pid, signal.SIGUSR1)
+        send_signal(self._node_pid, Signals.SIGUSR1)
         for pid in (*self._children.values(), 0 if self.main is None else self.main.pid):
             send_signal(pid, CHILD_STACKS_SIGNAL)
 

@@ -7,14 +7,15 @@ import os
 import select
 import socket
 from array import array
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
-DONT_WAIT = socket.MSG_DONTWAIT
+RECEIVE_NOW = socket.MSG_DONTWAIT
 _LENGTH_BYTES = 4
 _DESCRIPTORS_MAX = 3
 
@@ -33,6 +34,19 @@ def descriptor_pair() -> tuple[int, int]:
 def open_socket(fd: int) -> socket.socket:
     """Return the socket for a descriptor, which it then owns."""
     return socket.socket(fileno=fd)
+
+
+@contextmanager
+def borrowed(sock: socket.socket) -> Iterator[_socket.socket]:
+    """Yield a socket of the same descriptor that is not one of gevent or eventlet."""
+    # A new socket object applies the default timeout, which the app may have set, to the descriptor.
+    is_blocking = os.get_blocking(sock.fileno())
+    native = _socket.socket(fileno=sock.fileno())
+    try:
+        yield native
+    finally:
+        native.detach()
+        os.set_blocking(sock.fileno(), is_blocking)
 
 
 def poller_of(sock: socket.socket) -> Callable[[int | None], object]:

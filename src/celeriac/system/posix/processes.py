@@ -151,6 +151,11 @@ def _libc() -> Any:
     return ctypes.CDLL(None, use_errno=True)
 
 
+def is_root() -> bool:
+    """Return whether this process runs as the superuser."""
+    return os.geteuid() == 0
+
+
 def is_running(pid: int) -> bool:
     """Return whether a process exists. Without /proc, one that has ended counts until its parent has reaped it."""
     try:

@@ -7,11 +7,17 @@ import signal
 import socket
 import threading
 from collections.abc import Collection
+from typing import Any
 
 set_alarm = signal.alarm
-set_handler = signal.signal
+DUMP_SIGNAL: int = getattr(signal, "SIGRTMAX", 0) and signal.SIGRTMAX - 3
 signal_main_thread = signal.pthread_kill
 valid_signals = signal.valid_signals
+
+
+def set_handler(signum: int, handler: Any) -> None:
+    """Set a signal's handler with `signal.signal`, which gevent replaces while its patch is in effect."""
+    signal.signal(signum, handler)
 
 
 def report_signals(sock: socket.socket | None) -> None:
@@ -23,6 +29,13 @@ def die_of(signum: int) -> None:
     """End this process as if it had no handler for the signal."""
     signal.signal(signum, signal.SIG_DFL)
     signal.raise_signal(signum)
+
+
+def dump_stacks_on_signal(fd: int) -> None:
+    """Have `DUMP_SIGNAL` write the stacks of all threads to a file, even while one of them holds the GIL."""
+    import faulthandler
+
+    faulthandler.register(DUMP_SIGNAL, fd)
 
 
 def block(*signums: int) -> None:

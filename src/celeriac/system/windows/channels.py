@@ -11,7 +11,7 @@ import socket
 import sys
 import threading
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 assert sys.platform == "win32"
 
-DONT_WAIT = 1 << 30
+RECEIVE_NOW = 1 << 30
 _LENGTH_BYTES = 4
 _REST_WAIT_S = 10.0
 """The rest of a message follows its beginning at once."""
@@ -32,17 +32,17 @@ _decode = msgspec.msgpack.Decoder(tuple[bytes, list[bytes], list[int]]).decode
 
 
 class _Socket(socket.socket):
-    """A socket that has `DONT_WAIT`, and whose shutdown for reading wakes its reader and resets no connection."""
+    """A socket that has `RECEIVE_NOW`, and whose shutdown for reading wakes its reader and resets no connection."""
 
     _has_ended = False
     _ended: Wakeup | None = None
 
     def recv(self, size: int, flags: int = 0, /) -> bytes:
-        if flags & DONT_WAIT and not select.select([self], [], [], 0)[0]:
+        if flags & RECEIVE_NOW and not select.select([self], [], [], 0)[0]:
             if self._has_ended:
                 return b""
             raise BlockingIOError
-        return super().recv(size, flags & ~DONT_WAIT)
+        return super().recv(size, flags & ~RECEIVE_NOW)
 
     def shutdown(self, _how: int, /) -> None:
         self._has_ended = True
@@ -83,6 +83,11 @@ def open_socket(fd: int) -> socket.socket:
     sock = _Socket(fileno=fd)
     sock.setblocking(True)  # the app may have set a default timeout
     return sock
+
+
+def borrowed(sock: socket.socket) -> AbstractContextManager[_socket.socket]:
+    """Yield the socket itself, because there are no green pools."""
+    return nullcontext(sock)
 
 
 def poller_of(sock: socket.socket) -> Callable[[int | None], object]:

@@ -212,9 +212,11 @@ def signal_thread(_pid: int, _native_id: int, _signum: int) -> bool:
     return False
 
 
-def adopts_orphans() -> bool:
-    """Return False."""
+def _never() -> bool:
     return False
+
+
+adopts_orphans = is_root = _never
 
 
 def listening_descriptors() -> list[int]:

@@ -46,6 +46,7 @@ class Signals(IntEnum):
     SIGWINCH = 28
 
 
+DUMP_SIGNAL = 0
 SIGNALLED = 0x2000_0100
 """Added to a signal's number, this is the exit code of a process that the signal has ended."""
 IGNORED_BY_DEFAULT = (Signals.SIGCHLD, Signals.SIGWINCH)
@@ -113,10 +114,10 @@ def die_of(signum: int) -> None:
 
 
 def block(*_signums: int) -> None:
-    """Do nothing: there is no signal mask."""
+    """Do nothing: there is no signal mask, and no `DUMP_SIGNAL`."""
 
 
-unblock = block_all_but = block
+unblock = block_all_but = dump_stacks_on_signal = block
 
 
 def reset_in_forks(_signums: Iterable[int]) -> None:

@@ -21,11 +21,13 @@ from celeriac.worker.stacks import STACKS_MAX, make_stack
 log = logging.getLogger("celeriac.worker")
 
 
-def start_inspector(env: ProcessEnv, sockets: Sockets, slot_ref: SlotRef, *, owns_process: bool = True) -> None:
+def start_inspector(
+    env: ProcessEnv, sockets: Sockets, slot_ref: SlotRef, node_pid: int = 0, *, owns_process: bool = True
+) -> None:
     """Let the node read the log lines and stacks of this child's jobs. Call it before the child reports as ready."""
     areas = len(slot_ref.slot_table.assigned(slot_ref.record))
     try:
-        env.inspector = Inspector(sockets.control, areas, partial(_stack_of, env), owns_process=owns_process)
+        env.inspector = Inspector(sockets.control, node_pid, areas, partial(_stack_of, env), owns_process=owns_process)
     except (OSError, RuntimeError) as exc:
         text = "the log lines and stacks of this child's running tasks cannot be shown: %s"
         log.warning(text, exc, extra={"action": "inspection_unavailable"})

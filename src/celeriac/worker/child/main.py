@@ -11,7 +11,6 @@ import mmap
 import os
 import pkgutil
 import signal
-import socket
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -46,7 +45,13 @@ from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
 from celeriac.pools.slots import SlotRange
 from celeriac.pools.spawner import SHUTDOWN_SIGNAL
 from celeriac.pools.threads import ThreadsHost
-from celeriac.system.processes import die_with_parent, ignore_signal, name_process, prefer_for_oom
+from celeriac.system.channels import open_socket
+from celeriac.system.processes import EXIT_OS_ERROR, die_with_parent, ignore_signal, name_process, prefer_for_oom
+from celeriac.system.signals import (
+    Signals,
+    die_of,
+    set_handler,
+)
 from celeriac.wire.ipc import JobFrame
 from celeriac.worker.child.env import ProcessEnv
 from celeriac.worker.child.execute import JobSlot
@@ -57,7 +62,7 @@ from celeriac.worker.log import name_in_log
 from celeriac.worker.process import STOP_SIGNALS, adopt_multiprocessing, reset_signals_in_forks
 from celeriac.worker.stacks import CHILD_STACKS_SIGNAL, log_stacks
 
-_ENDING_SIGNALS = (*STOP_SIGNALS, signal.SIGHUP)
+_ENDING_SIGNALS = (*STOP_SIGNALS, Signals.SIGHUP)
 _BATCH_GC_THRESHOLD = 50_000
 """With the default of 700 allocations, examining the waiting items takes a fifth of a batch pool's time."""
 
@@ -81,7 +86,7 @@ def make_env(
 
 def map_slot_table(fd: int, offset: int, size: int) -> SlotTable:
     """Map the slot table of all children from shared memory."""
-    return SlotTable(mmap.mmap(fd, size, mmap.MAP_SHARED, offset=offset), size // RECORD_BYTES)
+    return SlotTable(mmap.mmap(fd, size, offset=offset), size // RECORD_BYTES)
 
 
 class ChildPosition(Struct, frozen=True):
@@ -92,6 +97,7 @@ class ChildPosition(Struct, frozen=True):
     pool: str
     record: int
     """The index of its first record in the slot table."""
+    node_pid: int = 0
 
 
 def run_child(
@@ -108,13 +114,13 @@ def run_child(
     die_with_parent(parent_pid)
     name_process(f"celeriac-{position.index + 1}")
     prefer_for_oom()
-    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    signal.signal(CHILD_STACKS_SIGNAL, log_stacks)
+    set_handler(Signals.SIGCHLD, signal.SIG_DFL)
+    set_handler(CHILD_STACKS_SIGNAL, log_stacks)
     reset_signals_in_forks()
     adopt_multiprocessing(name, position.index)
     limits = ChildLimits(config.tasks_per_child_max, config.memory_per_child_max_kib)
     env = make_env(config, tasks, slot_table.is_stopping)
-    start_inspector(env, sockets, SlotRef(slot_table, position.record))
+    start_inspector(env, sockets, SlotRef(slot_table, position.record), position.node_pid)
     policy = next(pool for pool in config.policy.pools if pool.name == position.pool)
     if facts_of(policy).by_signal:
         with _custom_pool(policy, tasks) as custom:
@@ -123,7 +129,7 @@ def run_child(
     # Time limits and terminations arrive as control frames. Signals that a service manager sends to all
     # processes are handled by the main process.
     for signum in (*_ENDING_SIGNALS, SOFT_SIGNAL):
-        signal.signal(signum, ignore_signal)
+        set_handler(signum, ignore_signal)
     _serve_slots(sockets, SlotRef(slot_table, position.record), tasks, env, limits, policy)
 
 
@@ -154,7 +160,7 @@ def serve_in_main(
         elif host.is_asked_to_stop():
             slot.break_in(error_of_signal(signum))
 
-    signal.signal(SOFT_SIGNAL, on_signal)
+    set_handler(SOFT_SIGNAL, on_signal)
     with process_signals(config.hostname):
         on_start()
         capture_logs(lambda: slot.run)
@@ -168,7 +174,7 @@ def error_of_signal(signum: int) -> BaseException:
         return SoftTimeLimitExceeded()
     if signum == SHUTDOWN_SIGNAL:
         return WorkerTerminate()
-    return TimeLimitExceeded() if signum == signal.SIGKILL else Terminated(signum)
+    return TimeLimitExceeded() if signum == Signals.SIGKILL else Terminated(signum)
 
 
 def _no_waiting() -> NoReturn:
@@ -263,15 +269,14 @@ def _serve_prefork(
             slot.break_in(_Terminating(signum))
 
     for signum in _ENDING_SIGNALS:
-        signal.signal(signum, on_end)
+        set_handler(signum, on_end)
     try:
         with process_signals(env.run_environment.hostname):
             capture_logs(lambda: slot.run)
             host.serve()
     except _Terminating as terminating:
         # The node concludes the task when it learns of this death, and the main process kills the task's subprocesses.
-        signal.signal(terminating.signum, signal.SIG_DFL)
-        signal.raise_signal(terminating.signum)
+        die_of(terminating.signum)
 
 
 def _coroutines_of(tasks: Mapping[str, Runnable]) -> frozenset[str]:
@@ -288,7 +293,7 @@ _ENVIRONMENT = "CELERIAC_CHILD"
 
 
 class ChildSpec(Struct, frozen=True):
-    """The position and file descriptors of a child started by exec."""
+    """The position and file descriptors of a child that was not forked."""
 
     position: ChildPosition
     parent_pid: int
@@ -316,7 +321,7 @@ def exec_child(config: WorkerConfig, spec: ChildSpec) -> NoReturn:
             argv += ["--workdir", config.workdir]
         os.execve(sys.executable, [*argv, "worker-child", "--pool", spec.position.pool], environment)  # noqa: S606 - our own program
     finally:
-        os._exit(os.EX_OSERR)
+        os._exit(EXIT_OS_ERROR)
 
 
 def run_exec_child(worker_app: WorkerApp, key_rings: Iterable[str] = ()) -> int:
@@ -327,11 +332,15 @@ def run_exec_child(worker_app: WorkerApp, key_rings: Iterable[str] = ()) -> int:
     if not text:
         raise ImproperlyConfigured("worker-child is started by a worker, never by hand; use: celeriac worker")
     payload = msgspec.json.decode(text, type=_ExecPayload)
-    spec, results = payload.spec, payload.config.results
-    config = replace(payload.config, results=replace(results, accept=(*results.accept, *key_rings)))
+    return run_new_child(worker_app, payload.spec, payload.config, key_rings)
+
+
+def run_new_child(worker_app: WorkerApp, spec: ChildSpec, config: WorkerConfig, key_rings: Iterable[str]) -> int:
+    """Run a child in an interpreter that has imported the app itself, and return its exit code."""
+    config = replace(config, results=replace(config.results, accept=(*config.results.accept, *key_rings)))
     tasks = worker_app.load_tasks()  # first, because task modules may connect to the logging signals
     slot_table = map_slot_table(spec.slot_table_fd, spec.slot_table_offset, spec.slot_table_bytes)
     os.close(spec.slot_table_fd)
-    sockets = Sockets(socket.socket(fileno=spec.data_fd), socket.socket(fileno=spec.control_fd))
+    sockets = Sockets(open_socket(spec.data_fd), open_socket(spec.control_fd))
     run_child(spec.position, spec.parent_pid, sockets, slot_table, tasks, config)
     return 0

@@ -29,6 +29,7 @@ from celeriac.model.run import Runnable
 from celeriac.model.states import REVOKED
 from celeriac.pools.inspection import InspectedChild
 from celeriac.runtime.recent import RecentSet
+from celeriac.system.processes import resource_usage
 from celeriac.system.signals import signal_number
 from celeriac.wire.protocol2 import decode_head, decode_request
 from celeriac.wire.serialization.encryption import ENCRYPTED
@@ -47,7 +48,6 @@ from celeriac.worker.control.snapshot import (
     registered_lines,
     scheduled_info,
     task_info,
-    usage,
 )
 from celeriac.worker.control.state_file import StateFile
 from celeriac.worker.memory import MemoryUse
@@ -255,7 +255,7 @@ class CommandHandlers:
             "broker": broker_facts(facts.name, facts.store_id),
             "prefetch_count": snapshot.prefetch_count,
             "queues": list(self.queues),
-            "rusage": usage(),
+            "rusage": resource_usage(),
         }
         if self._scaling is not None:
             stats["pool"]["max-concurrency"] += self._scaling.growth

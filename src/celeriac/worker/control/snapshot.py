@@ -6,7 +6,6 @@ The node's thread only copies references, in `take_snapshot`. Replies are format
 from __future__ import annotations
 
 import os
-import resource
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime, timezone
 from itertools import islice
@@ -202,12 +201,6 @@ def broker_facts(name: str, store_id: str) -> dict[str, Any]:
         "alternates": [],
         **dict.fromkeys(_NULL_BROKER_FIELDS),
     }
-
-
-def usage() -> dict[str, float]:
-    """Return the resource usage of the node process."""
-    used = resource.getrusage(resource.RUSAGE_SELF)
-    return {name.removeprefix("ru_"): getattr(used, name) for name in dir(used) if name.startswith("ru_")}
 
 
 def queue_record(queue: Queue) -> dict[str, Any]:

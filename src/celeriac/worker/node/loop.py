@@ -9,7 +9,6 @@ reported to the observers (`celeriac.worker.observers.base`).
 from __future__ import annotations
 
 import logging
-import os
 import selectors
 import time
 from collections.abc import Sequence
@@ -31,6 +30,7 @@ from celeriac.model.errors import SchemaTooNew
 from celeriac.model.message import Ack, Bury, Delivery, Receipt, Record, Settlement, history_of
 from celeriac.model.ports import SupportsFailures, SupportsLanes
 from celeriac.pools.spawner import Exited, Spawned
+from celeriac.system.processes import EXIT_UNAVAILABLE
 from celeriac.wire.ipc import (
     DoneFrame,
     FromChild,
@@ -213,7 +213,7 @@ class Node:
         if not self._stops.begin():
             return []
         log.critical("%s", reason, extra={"action": action})
-        return [self._announce_stop("SIGTERM", StopRequested(self._config.grace_s, os.EX_UNAVAILABLE))]
+        return [self._announce_stop("SIGTERM", StopRequested(self._config.grace_s, EXIT_UNAVAILABLE))]
 
     def _announce_stop(self, signal_name: str, request: StopRequested) -> StopRequested:
         self._pool.announce_shutdown()

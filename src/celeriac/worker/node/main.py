@@ -6,7 +6,6 @@ import gc
 import logging
 import os
 import selectors
-import signal
 from collections.abc import Mapping
 from contextlib import ExitStack
 from functools import partial
@@ -18,7 +17,11 @@ from celeriac.model.run import Runnable
 from celeriac.pools.pool import HostedPool, records_needed
 from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
 from celeriac.system.files import anonymous_file
-from celeriac.system.processes import die_with_parent, name_process
+from celeriac.system.processes import EXIT_UNAVAILABLE, die_with_parent, name_process, raise_descriptor_limit
+from celeriac.system.signals import (
+    Signals,
+    set_handler,
+)
 from celeriac.worker.child.main import map_slot_table
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.ipc import SupervisorSpawner
@@ -27,7 +30,7 @@ from celeriac.worker.node.build import NodeHost, build_node
 from celeriac.worker.node.startup import (
     slot_table_descriptor,
 )
-from celeriac.worker.process import adopt_multiprocessing, raise_descriptor_limit, reset_signals_in_forks
+from celeriac.worker.process import adopt_multiprocessing, reset_signals_in_forks
 from celeriac.worker.stacks import log_stacks
 from celeriac.worker.steps.controller import WorkController
 from celeriac.worker.steps.remote import answer_call
@@ -45,17 +48,17 @@ _GC_THRESHOLD = 20_000
 
 
 def node_main(worker: WorkController, tasks: Mapping[str, Runnable], fd: int, parent_pid: int) -> int:
-    """Set up the forked process as the node, whose requests the supervisor answers on `fd`. Return its exit code."""
+    """Set up a new process as the node, whose requests the supervisor answers on `fd`. Return its exit code."""
     die_with_parent(parent_pid)
     name_process("celeriac-node")
     raise_descriptor_limit()
     config = worker.config
     setup_logs(config.log_options("Node"))
-    signal.signal(signal.SIGUSR1, log_stacks)
+    set_handler(Signals.SIGUSR1, log_stacks)
     reset_signals_in_forks()
     adopt_multiprocessing("Node")
     gc.set_threshold(_GC_THRESHOLD)
-    spawner = SupervisorSpawner(fd, lambda call_fd: worker.hub.call_soon(answer_call, worker.node, call_fd))
+    spawner = SupervisorSpawner(fd, parent_pid, lambda call_fd: worker.hub.call_soon(answer_call, worker.node, call_fd))
     host = NodeHost(
         partial(_make_pool, config, spawner),
         {name: task.policy for name, task in tasks.items()},
@@ -68,11 +71,11 @@ def node_main(worker: WorkController, tasks: Mapping[str, Runnable], fd: int, pa
             node = stack.enter_context(build_node(worker, tasks, host))
         except ImproperlyConfigured as exc:
             log.critical("%s", exc, extra={"action": "misconfigured"})
-            return os.EX_UNAVAILABLE if isinstance(exc, SchemaTooNew) else EXIT_FATAL
+            return EXIT_UNAVAILABLE if isinstance(exc, SchemaTooNew) else EXIT_FATAL
         except OperationalError as exc:
             text = "%s; giving up (see broker_connection_retry_on_startup and broker_connection_max_retries)"
             log.critical(text, exc, extra={"action": "broker_away"})
-            return os.EX_UNAVAILABLE
+            return EXIT_UNAVAILABLE
         spawner.ready()
         code = node.run()
     return code if worker.hub.exit_code is None else worker.hub.exit_code

@@ -11,10 +11,11 @@ from msgspec.structs import replace
 from celeriac.model.run import Runnable
 from celeriac.model.unsupported import MissingAttributeHints
 from celeriac.runtime.signals import heartbeat_sent
+from celeriac.system.processes import resource_usage
 from celeriac.worker.autoreload import Reloader
 from celeriac.worker.autoscale import Autoscaler, PoolScaling, PoolSize
 from celeriac.worker.config import WorkerApp, WorkerConfig
-from celeriac.worker.control.snapshot import HeldTask, NodeSnapshot, usage
+from celeriac.worker.control.snapshot import HeldTask, NodeSnapshot
 from celeriac.worker.request import Request
 from celeriac.worker.steps.blueprint import Blueprint, built_in_name, requirements_of
 from celeriac.worker.steps.hub import Hub
@@ -47,7 +48,7 @@ class NodeAccess(Protocol):
 
 
 class WorkController(MissingAttributeHints):
-    """The worker, as worker bootsteps get it. It is created in the main process, and the node inherits a copy.
+    """The worker, as worker bootsteps get it. It is created in the main process, and the node has a copy.
 
     Steps may set attributes of their own on it.
 
@@ -142,7 +143,7 @@ class WorkController(MissingAttributeHints):
 
     def rusage(self) -> dict[str, Any]:
         """Return the resource usage of this process, with the field names of getrusage(2) less ``ru_``."""
-        return usage()
+        return resource_usage()
 
     def on_consumer_ready(self, consumer: WorkerConsumer) -> None:
         """Hook for subclasses: called just before `worker_ready` is sent."""

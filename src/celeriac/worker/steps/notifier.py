@@ -7,7 +7,6 @@ code.
 from __future__ import annotations
 
 import pkgutil
-import signal
 import time
 from collections import OrderedDict
 from collections.abc import Mapping
@@ -21,7 +20,10 @@ from celeriac.model.message import Delivery, Head
 from celeriac.model.run import ExceptionInfo, OutcomeSummary, Runnable
 from celeriac.model.states import FAILURE, RETRY, REVOKED, SUCCESS
 from celeriac.runtime.signals import task_received, task_rejected, task_revoked, task_unknown
-from celeriac.system.signals import signal_number
+from celeriac.system.signals import (
+    Signals,
+    signal_number,
+)
 from celeriac.wire.ipc import DoneFrame
 from celeriac.wire.records import decode_record
 from celeriac.worker.config import WorkerConfig
@@ -143,9 +145,9 @@ class TaskNotifier:
             request.on_failure(ExceptionInfo(error, f"{type(error).__name__}: {error}\n"))
             return
         terminated, name = "terminated" in final.args, self._terminated_by.pop(head.id, "SIGTERM")
-        signum = signal.SIGTERM
+        signum = Signals.SIGTERM
         with suppress(ValueError):  # an unknown signal from another client falls back to SIGTERM
-            signum = signal.Signals(signal_number(name))
+            signum = Signals(signal_number(name))
         task_revoked.send(
             request.task,
             request=request.context,

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib
 import os
-import signal
 import socket
 import sys
 import time
@@ -39,6 +38,8 @@ from celeriac.runtime.patching import maybe_patch_concurrency, patch_suspended
 from celeriac.runtime.restart import remember_launch, was_restarted
 from celeriac.settings.adapters import backend_url, broker_url, database_file
 from celeriac.settings.pools import parse_pool_names
+from celeriac.system.processes import CAN_FORK, is_root
+from celeriac.system.signals import Signals, block, set_handler
 from celeriac.wire.serialization.serializers import RUNS_CODE
 from celeriac.worker.config import UNREACHABLE, UNREACHABLE_HINT, WorkerConfig, with_pools_of
 from celeriac.worker.launcher import fork_launcher
@@ -166,9 +167,9 @@ def _celery_options(command: Any) -> Any:
 def worker(invocation: Invocation, /, **params: Any) -> DeferredRun:
     """Start a worker that runs tasks from the queues."""
     # This handler applies until the worker installs its own.
-    signal.signal(signal.SIGTERM, _exit_during_startup)
+    set_handler(Signals.SIGTERM, _exit_during_startup)
     _check_celery_options(invocation, params)
-    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])  # until the worker can restart
+    block(Signals.SIGHUP)  # until the worker can restart
     extra = read_settings(params["settings"])
     maybe_patch_concurrency(["--pool", params["pool"] or ""])  # the pool may come from the environment
     params["loaded_at"] = time.time()
@@ -184,7 +185,8 @@ def worker(invocation: Invocation, /, **params: Any) -> DeferredRun:
 
 def _load_app(pool: object, invocation: Invocation) -> Celeriac:
     """Load the app. If this process is going to run the tasks, first leave a launcher behind as its parent."""
-    if pool and not is_app_imported(invocation) and (names := parse_pool_names(str(pool)))[0] in MAIN_POOLS:
+    may_launch = CAN_FORK and pool and not is_app_imported(invocation)
+    if may_launch and (names := parse_pool_names(str(pool)))[0] in MAIN_POOLS:
         fork_launcher(next((name for name in names if name in GREEN_POOLS), None))
     return load_app(invocation)
 
@@ -250,7 +252,7 @@ def _run(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> int:
 def _check_root(config: WorkerConfig) -> None:
     # Applications written for Celery also set the variable in its module.
     is_forced = os.environ.get("C_FORCE_ROOT") or getattr(sys.modules.get("celery.platforms"), "C_FORCE_ROOT", False)
-    if os.geteuid() == 0 and RUNS_CODE.intersection(config.results.accept) and not is_forced:
+    if is_root() and RUNS_CODE.intersection(config.results.accept) and not is_forced:
         message = "accept_content includes pickle, so anyone who can send a message could run code as root."
         raise CommandError(message, "Run as another user, for example with --uid, or set C_FORCE_ROOT=1.", EXIT_CONFIG)
 
@@ -271,7 +273,7 @@ def _banner(
         answer = probe.answer()
     finally:
         probe.end()
-    if not answer.shared and config.runs_in_main and not config.green_pool:
+    if not answer.shared and config.can_embed:
         notice(
             invocation, "The broker works only inside one process, so no other program can send tasks to this worker."
         )

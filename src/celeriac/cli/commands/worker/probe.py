@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 import select
-import signal
 import threading
 import traceback
 from collections.abc import Sequence
@@ -22,6 +21,10 @@ from celeriac.client.unique import purge_queue
 from celeriac.model.errors import BackendUnavailable, BrokerUnavailable, CeleriacError, LoginRefused
 from celeriac.model.facts import Durability
 from celeriac.model.ports import BrokerAdmin
+from celeriac.system.processes import CAN_FORK
+from celeriac.system.signals import (
+    Signals,
+)
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
@@ -71,8 +74,8 @@ class Probe:
 
     def _begin(self) -> None:
         self._pid = 0
-        if threading.active_count() > 1:
-            # Importing the app started threads, and a forked child could deadlock on their locks.
+        if not CAN_FORK or threading.active_count() > 1:
+            # If importing the app has started threads, a forked child could deadlock on their locks.
             return
         self._reader, writer = os.pipe()
         self._pid = os.fork()
@@ -132,7 +135,7 @@ class Probe:
         os.close(self._reader)
         self._reader = -1
         with suppress(ProcessLookupError):
-            os.kill(self._pid, signal.SIGKILL)
+            os.kill(self._pid, Signals.SIGKILL)
         _, status = os.waitpid(self._pid, 0)
         return status
 

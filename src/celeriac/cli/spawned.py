@@ -1,0 +1,88 @@
+"""The entry point of a worker's node or child where there is no fork. `celeriac.worker.spawning` starts it."""
+
+from __future__ import annotations
+
+import marshal
+import os
+import pickle
+from contextlib import suppress
+from multiprocessing.spawn import prepare
+from typing import TYPE_CHECKING, Any, NoReturn
+
+import msgspec
+
+from celeriac.app.worker import AppWorker
+from celeriac.cli.failure import CommandError, to_command_error
+from celeriac.cli.invocation import Invocation, import_app, load_tasks
+from celeriac.model.errors import CeleriacError
+from celeriac.settings.serializers import key_ring_names
+from celeriac.system.processes import ignore_signal, parent_descriptor, run_and_exit
+from celeriac.system.signals import Signals, set_handler
+from celeriac.system.sockets import wait_readable
+from celeriac.worker.autoreload import Reloader
+from celeriac.worker.child.main import ChildSpec, run_new_child
+from celeriac.worker.ipc import ProcessChannel, StartProcess
+from celeriac.worker.node.main import EXIT_FATAL, node_main
+from celeriac.worker.process import STOP_SIGNALS
+from celeriac.worker.spawning import Launch
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
+
+_LAUNCH_WAIT_S = 60.0
+
+
+def main() -> NoReturn:
+    """Run this process in the role that its parent names, and exit."""
+    run_and_exit(_run, is_spawned=True)
+
+
+def _run() -> int:
+    channel = ProcessChannel[StartProcess](parent_descriptor())
+    for signum in (*STOP_SIGNALS, Signals.SIGHUP):
+        set_handler(signum, ignore_signal)  # they may be sent to all processes, and the supervisor decides
+    wait_readable([channel.fileno()], _LAUNCH_WAIT_S)
+    received = channel.receive()
+    assert received is not None
+    launch = msgspec.msgpack.decode(received[0].launch, type=Launch)
+    try:
+        app = _import_app(launch)
+        if launch.child is None:
+            return node_main(_make_worker(app, launch), app.load_tasks(), channel.detach(), launch.parent_pid)
+    except (CommandError, CeleriacError) as exc:
+        (exc if isinstance(exc, CommandError) else to_command_error(exc)).show()
+        return EXIT_FATAL
+    position, table = launch.child
+    data_fd, control_fd, table_fd = received[1]
+    spec = ChildSpec(position, launch.parent_pid, data_fd, control_fd, table_fd, table.offset, table.size)
+    return run_new_child(app, spec, launch.config, key_ring_names(app.conf))
+
+
+def _import_app(launch: Launch) -> Celeriac:
+    if launch.config.workdir:
+        os.chdir(launch.config.workdir)
+    AppWorker._is_forbidden = True  # noqa: SLF001 - not for applications
+    prepare(launch.program)
+    app = import_app(Invocation(launch.app_path, app_source="the worker's app", quiet=True))
+    own = app.conf.without_defaults()
+    for name, encoded in launch.settings.items():
+        value = marshal.loads(encoded)  # noqa: S302 - from the parent process
+        if name not in own or own[name] != value:
+            app.conf[name] = value
+    load_tasks(app)
+    AppWorker._is_forbidden = False  # noqa: SLF001 - as above
+    return app
+
+
+def _make_worker(app: Celeriac, launch: Launch) -> AppWorker:
+    """Return the node's counterpart of the supervisor's worker. Only this one has the bootsteps."""
+    options: dict[str, Any] = {}
+    for name, encoded in launch.options.items():
+        with suppress(AttributeError):  # a class that only the main program's own run defines
+            options[name] = pickle.loads(encoded)
+    config = launch.config
+    worker: AppWorker = options.pop("", AppWorker)._restore(app, config.hostname, options)  # noqa: SLF001 - as above
+    worker.main_pid = launch.parent_pid
+    worker.reloader = Reloader(config.workdir, config.loaded_at)
+    worker.create_steps(config, app.load_tasks())
+    return worker
