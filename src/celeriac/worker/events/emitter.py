@@ -21,6 +21,7 @@ from celeriac.model.errors import OperationalError
 from celeriac.model.logical_clock import LogicalClock
 from celeriac.model.ports import Bus, Clock
 from celeriac.runtime.throttle import LogOnce
+from celeriac.system.machine import SYSTEM_NAME
 from celeriac.worker.config import EventOptions
 
 log = logging.getLogger("celeriac.worker")
@@ -87,7 +88,7 @@ class EventEmitter:
         self._bus = bus
         self._time = time_of
         self._origin = Origin(hostname, os.getpid())
-        self._software = {"sw_ident": "celeriac", "sw_ver": options.version, "sw_sys": os.uname().sysname}
+        self._software = {"sw_ident": "celeriac", "sw_ver": options.version, "sw_sys": SYSTEM_NAME}
         self._notes: deque[PendingEvent] = deque()
         self._outbox: deque[tuple[str, bytes, int]] = deque()
         """The (topic, payload, event count) of messages that are not yet published."""

@@ -1,0 +1,297 @@
+"""A real worker keeps its guarantees on every system, whether it forks its processes or spawns them."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from celeriac import AsyncResult, Celeriac
+from celeriac.exceptions import TaskRevokedError, TimeLimitExceeded, WorkerLostError
+from celeriac.system.processes import is_running, send_signal
+from celeriac.system.signals import Signals
+from celeriac.testing.worker import start_worker
+from support.paths import APPS
+from support.waiting import SCALE, eventually, limit_s
+from support.workers import lines
+
+IS_WINDOWS = sys.platform == "win32"
+WAIT_S = limit_s(20 * SCALE)
+COMMAND = ("-m", "celeriac", "-A", "portable_jobs", "worker", "-l", "info")
+NO_FORK = "import os\ndel os.fork\n"
+
+# Elsewhere, tests/integration covers these, and one case covers the code that spawns.
+costly = pytest.mark.usefixtures() if IS_WINDOWS else pytest.mark.proof
+every_pool_and_store = pytest.mark.parametrize(
+    ("pool", "store_url"),
+    [
+        pytest.param(pool, store, marks=costly)
+        for pool in ("prefork", "threads", "asyncio", "solo")
+        for store in ("sqlite", "redis")
+    ],
+    indirect=["store_url"],
+)
+
+
+class Site:
+    """A folder with the tasks of `portable_jobs`, their client, and workers."""
+
+    def __init__(self, folder: Path, url: str) -> None:
+        self.folder = folder
+        shutil.copy(APPS / "portable_jobs.py", folder)
+        self.app = Celeriac("client", broker=url, backend=url, set_as_current=False)
+        self.environment = {**os.environ, "CELERY_BROKER_URL": url, "CELERY_RESULT_BACKEND": url}
+        self.workers: list[subprocess.Popen[bytes]] = []
+        self.waits_with = "wait"
+
+    def without_fork(self) -> None:
+        (self.folder / "site").mkdir()
+        (self.folder / "site" / "sitecustomize.py").write_text("" if IS_WINDOWS else NO_FORK)
+        paths = [str(self.folder / "site"), *filter(None, [os.environ.get("PYTHONPATH")])]
+        self.environment["PYTHONPATH"] = os.pathsep.join(paths)
+
+    def launch(self, *arguments: str) -> subprocess.Popen[bytes]:
+        # With a console or a session of its own, Ctrl-C does not reach the tests.
+        apart: Any = {"creationflags": subprocess.CREATE_NO_WINDOW} if IS_WINDOWS else {"start_new_session": True}
+        with (self.folder / f"worker-{len(self.workers)}.log").open("wb") as log:
+            streams: Any = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
+            command = [sys.executable, *arguments]
+            self.workers.append(subprocess.Popen(command, cwd=self.folder, env=self.environment, **streams, **apart))
+        return self.workers[-1]
+
+    def start(self, *options: str, command: Sequence[str] = COMMAND) -> subprocess.Popen[bytes]:
+        worker = self.launch(*command, *options)
+        eventually(lambda: " ready" in self.output() or worker.poll() is not None, 30)
+        assert worker.poll() is None
+        return worker
+
+    def start_pool(self, pool: str) -> subprocess.Popen[bytes]:
+        self.waits_with = "wait_async" if pool == "asyncio" else "wait"
+        return self.start("-P", pool, "-c", "1" if pool == "solo" else "2", "--", f"worker_lease_s={2 * SCALE}")
+
+    def output(self) -> str:
+        return (self.folder / f"worker-{len(self.workers) - 1}.log").read_text(errors="replace")
+
+    def send(self, task: str, *args: Any, **options: Any) -> AsyncResult[Any]:
+        return self.app.send_task(f"portable_jobs.{self.waits_with if task == 'wait' else task}", args, **options)
+
+    def pids(self, name: str, count: int = 1) -> list[int]:
+        """Wait until the file has this many lines, and return the process ids in the last of them."""
+        eventually(lambda: len(lines(self.folder / name)) >= count, 30, f"line {count} of {name}")
+        return [int(word) for word in lines(self.folder / name)[count - 1].split()]
+
+    def release(self, name: str) -> None:
+        (self.folder / f"{name}.go").touch()
+
+
+@pytest.fixture
+def site(tmp_path: Path, store_url: str) -> Iterator[Site]:
+    made = Site(tmp_path, store_url)
+    yield made
+    for worker in made.workers:
+        worker.kill()
+        worker.wait()
+    made.app.close()
+    for log in sorted(tmp_path.glob("worker-*.log")):
+        sys.stdout.write(log.read_text(errors="replace"))
+
+
+def kill(pid: int) -> None:
+    """Do what ``kill -9`` or ``taskkill /F`` does."""
+    with suppress(ProcessLookupError):
+        os.kill(pid, 1 if IS_WINDOWS else signal.SIGKILL)
+
+
+def assert_all_end(pids: Sequence[int]) -> None:
+    eventually(lambda: not any(map(is_running, pids)), what=f"the end of {pids}")
+
+
+def check_endings(site: Site, pool: str) -> None:
+    large = "x" * 3_000_000
+    assert site.send("echo", large).get(timeout=WAIT_S) == large
+    # On a thread, the exception is raised when the call returns.
+    step_s = 0.02 if pool == "threads" else 600
+    assert site.send("wait", "soft", False, step_s, soft_time_limit=0.5 * SCALE).get(timeout=WAIT_S) == "soft limit"
+
+    result = site.send("wait", "terminated")
+    site.pids("terminated")
+    stack = site.app.operations.tasks.stack(result.id, timeout_s=WAIT_S)
+    assert site.waits_with in [frame.function for frame in stack.stacks[0].frames]
+    site.app.control.revoke(result.id, terminate=True)
+    with pytest.raises(TaskRevokedError):
+        result.get(timeout=WAIT_S)
+    eventually((site.folder / "terminated.finally").exists)
+
+    with pytest.raises(TimeLimitExceeded):
+        site.send("hold_gil", time_limit=0.5).get(timeout=WAIT_S)
+    assert site.send("echo", 1).get(timeout=WAIT_S) == 1
+
+
+@every_pool_and_store
+def test_limits_and_terminate_end_a_task_and_a_shutdown_lets_one_finish(site: Site, pool: str) -> None:
+    worker = site.start_pool(pool)
+    check_endings(site, pool)
+    result = site.send("wait", "last")
+    pids = site.pids("last") + site.pids("nodes")
+    site.app.control.shutdown()
+    eventually(lambda: "warm shutdown" in site.output())
+    site.release("last")
+    assert worker.wait(WAIT_S) == 0
+    assert result.get(timeout=WAIT_S) == "done"
+    assert_all_end(pids)
+
+
+@every_pool_and_store
+def test_a_killed_child_node_or_worker_loses_no_task_and_leaves_no_process(site: Site, pool: str) -> None:
+    worker = site.start_pool(pool)
+    for victim in ("child", "node", "worker"):
+        result = site.send("wait", victim, True)
+        child, program = site.pids(victim)
+        node, supervisor = map(int, lines(site.folder / "nodes")[-1].split())
+        kill({"child": child, "node": node, "worker": supervisor}[victim])
+        assert_all_end([child, program, *([] if victim == "child" else [node])])
+        if victim == "worker":
+            worker.wait(WAIT_S)
+            site.start_pool(pool)
+        site.pids(victim, 2)
+        site.release(victim)
+        assert result.get(timeout=WAIT_S) == "done"
+        assert len(lines(site.folder / victim)) == 2
+
+
+def test_a_worker_without_fork_runs_and_ends_tasks_and_replaces_its_node(site: Site) -> None:
+    site.without_fork()
+    worker = site.start("-c", "1", "--", "task_default_priority=3")
+    assert site.send("setting", "task_default_priority").get(timeout=WAIT_S) == 3
+    result = site.send("wait", "task", soft_time_limit=600)
+    pids = site.pids("task")
+    stack = site.app.operations.tasks.stack(result.id, timeout_s=WAIT_S)
+    assert "wait" in [frame.function for frame in stack.stacks[0].frames]
+    node, supervisor = site.pids("nodes")
+    kill(node)
+    pids += site.pids("task", 2)
+    send_signal(supervisor, Signals.SIGTERM)
+    eventually(lambda: "warm shutdown" in site.output())
+    site.release("task")
+    assert worker.wait(WAIT_S) == 0
+    assert result.get(timeout=WAIT_S) == "done"
+    assert_all_end(pids)
+
+
+@costly
+@pytest.mark.parametrize(("key", "exit_code"), [("Ctrl-C", 1), *([("Ctrl-Break", 0)] if IS_WINDOWS else [])])
+def test_a_key_stops_the_worker_after_its_running_task(site: Site, key: str, exit_code: int) -> None:
+    worker = site.start("-c", "2")
+    result = site.send("wait", "task")
+    site.pids("task")
+    if IS_WINDOWS:
+        site.send("press_key", int(key == "Ctrl-Break"))
+    else:
+        os.killpg(worker.pid, signal.SIGINT)
+    eventually(lambda: "warm shutdown" in site.output())
+    site.release("task")
+    assert worker.wait(WAIT_S) == exit_code
+    assert result.get(timeout=WAIT_S) == "done"
+    assert len(lines(site.folder / "task")) == 1
+
+
+@costly
+def test_the_outcomes_of_a_child_that_exits_are_kept(site: Site) -> None:
+    site.without_fork()
+    names = [f"run-{number}" for number in range(30)]
+    results = [site.send("run_once", name) for name in names]
+    crashed = site.send("exit_process")
+    site.start("-c", "1", "--max-tasks-per-child", "20", "--", "task_crash_limit=1")
+    with pytest.raises(WorkerLostError, match="exit code 3"):
+        crashed.get(timeout=WAIT_S)
+    for result in results:
+        result.get(timeout=WAIT_S)
+    runs = [lines(site.folder / name) for name in names]
+    assert [len(each) for each in runs] == [1] * len(names)
+    assert len({each[0] for each in runs}) == 2
+
+
+PROGRAM = """
+from celeriac import Celeriac
+
+app = Celeriac("program")
+
+@app.task
+def greet():
+    return app.conf.greeting
+
+if {condition}:
+    app.conf.greeting = "hello"
+    raise SystemExit({start})
+"""
+
+
+@costly
+@pytest.mark.parametrize(
+    "start", ["app.worker_main(['worker', '-c1', '-linfo'])", "app.Worker(loglevel='INFO').start()"]
+)
+def test_a_program_starts_a_worker_for_its_own_tasks_and_settings(site: Site, start: str) -> None:
+    site.without_fork()
+    (site.folder / "program.py").write_text(PROGRAM.format(condition="__name__ == '__main__'", start=start))
+    site.start(command=["program.py"])
+    assert site.app.send_task("program.greet").get(timeout=WAIT_S) == "hello"
+
+
+@costly
+@pytest.mark.parametrize(
+    ("arguments", "advice"),
+    [
+        ((*COMMAND, "-P", "gevent"), "use -P threads or -P asyncio"),
+        ((*COMMAND, "--", "worker_pool=eventlet"), "use -P threads or -P asyncio"),
+        ((*COMMAND, "--autoreload"), "use: watchfiles"),
+        (("unguarded.py",), 'under: if __name__ == "__main__":'),
+        (("-c", "import celeriac; exit(celeriac.Celeriac('x').worker_main(['worker']))"), "top level of a module"),
+        *([((*COMMAND, "-c", "400"), "give fewer with -c")] if IS_WINDOWS else []),
+    ],
+    ids=["gevent", "eventlet", "autoreload", "unguarded", "unnamed", *(["concurrency"] if IS_WINDOWS else [])],
+)
+def test_what_needs_fork_is_refused_with_advice(site: Site, arguments: tuple[str, ...], advice: str) -> None:
+    site.without_fork()
+    (site.folder / "unguarded.py").write_text(PROGRAM.format(condition="True", start="app.worker_main(['worker'])"))
+    assert site.launch(*arguments).wait(WAIT_S) == 78
+    assert advice in site.output()
+    assert "Traceback" not in site.output()
+
+
+@costly
+def test_a_worker_without_fork_sends_periodic_tasks_and_refuses_to_restart(site: Site) -> None:
+    site.without_fork()
+    schedule = {"often": {"task": "portable_jobs.run_once", "schedule": 0.2, "args": ["ticks"]}}
+    with (site.folder / "portable_jobs.py").open("a") as file:
+        file.write(f"app.conf.update(beat_schedule={schedule}, worker_pool_restarts=True)\n")
+    worker = site.start("-c", "1", "-B")
+    site.pids("ticks", 2)
+    replies = site.app.control.broadcast("pool_restart", reply=True, limit=1, timeout=WAIT_S)
+    assert "stop it and start it again" in str(replies)
+    site.app.control.shutdown()
+    assert worker.wait(WAIT_S) == 0
+
+
+@costly
+@pytest.mark.parametrize("store_url", ["sqlite", "redis"], indirect=True)
+def test_an_embedded_worker_runs_tasks_and_enforces_limits(store_url: str) -> None:
+    app = Celeriac("embedded", broker=store_url, backend=store_url, set_as_current=False)
+
+    @app.task(name="spin")
+    def spin(forever: bool) -> int:
+        while forever:
+            pass
+        return 1
+
+    with app, start_worker(app, concurrency=2):
+        with pytest.raises(TimeLimitExceeded):
+            spin.apply_async((True,), time_limit=0.2).get(timeout=WAIT_S)
+        assert spin.delay(False).get(timeout=WAIT_S) == 1
