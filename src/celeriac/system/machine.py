@@ -17,3 +17,4 @@ now = _side.now
 """Return seconds on a clock that all processes share. It is monotonic, or the wall clock if `BOOT_ID` is unknown."""
 
 network_file_system = _side.network_file_system
+load_average = _side.load_average

@@ -141,7 +141,8 @@ class SqliteLeaseOwner:
             found, held = Path(f"{self._path}-nodes").stat(), os.fstat(self._lock_fd)
         except OSError:
             return True
-        return (found.st_ino, found.st_dev) == (held.st_ino, held.st_dev)
+        # The number is 0 where the system cannot tell it, as for a file that another process has mapped.
+        return not found.st_ino or (found.st_ino, found.st_dev) == (held.st_ino, held.st_dev)
 
     def _free_region(self, conn: sqlite3.Connection, lock_fd: int, units: int) -> int:
         start = 0

@@ -63,3 +63,6 @@ def file_system_of(path: str, mountinfo: str) -> str:
         if inside and len(point) >= best:
             best, kind = len(point), right.split()[0]
     return kind
+
+
+load_average = os.getloadavg

@@ -21,7 +21,7 @@ from celeriac.model.errors import OperationalError
 from celeriac.model.logical_clock import LogicalClock
 from celeriac.model.ports import Bus, Clock
 from celeriac.runtime.throttle import LogOnce
-from celeriac.system.machine import SYSTEM_NAME
+from celeriac.system.machine import SYSTEM_NAME, load_average
 from celeriac.worker.config import EventOptions
 
 log = logging.getLogger("celeriac.worker")
@@ -201,7 +201,7 @@ class EventEmitter:
         with suppress(RuntimeError):  # the node may change its state during the count
             fields["active"], fields["processed"] = self._count_tasks()
         with suppress(OSError):
-            fields["loadavg"] = [round(load, 2) for load in os.getloadavg()]
+            fields["loadavg"] = [round(load, 2) for load in load_average()]
         self._enqueue_single(kind, {**fields, **self._software})
 
     def _enqueue_single(self, kind: str, fields: Mapping[str, Any]) -> None:
