@@ -29,7 +29,7 @@ COMMAND = ("-m", "celeriac", "-A", "portable_jobs", "worker", "-l", "info")
 NO_FORK = "import os\ndel os.fork\n"
 
 # Elsewhere, tests/integration covers these, and one case covers the code that spawns.
-costly = pytest.mark.usefixtures() if IS_WINDOWS else pytest.mark.proof
+costly = pytest.mark.timeout(600) if IS_WINDOWS else pytest.mark.proof
 every_pool_and_store = pytest.mark.parametrize(
     ("pool", "store_url"),
     [
