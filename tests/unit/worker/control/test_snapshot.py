@@ -11,6 +11,7 @@ from celeriac.core.engine.step import new_state, start, step
 from celeriac.model.entities import Exchange, Queue
 from celeriac.model.message import Delivery, Head, Message, Receipt
 from celeriac.model.policy import EnginePolicy, PoolPolicy, TaskPolicy
+from celeriac.system.processes import resource_usage
 from celeriac.worker.control.snapshot import (
     SHOWN_MAX,
     NodeSnapshot,
@@ -20,7 +21,6 @@ from celeriac.worker.control.snapshot import (
     queue_record,
     take_snapshot,
     task_info,
-    usage,
 )
 from support.paths import VECTORS
 
@@ -133,11 +133,11 @@ def test_the_broker_and_the_pool_have_all_that_celery_tells_of_them():
     told = json.loads((VECTORS / "control-stats.redis.json").read_text())["decoded"]["replies"][0]["body"]
     (stats,) = told.values()
     assert stats["broker"].keys() == broker_facts("redis", "").keys()
-    assert stats["rusage"].keys() == usage().keys()
+    assert stats["rusage"].keys() == resource_usage().keys()
     told = json.loads((VECTORS / "control-active_queues.redis.json").read_text())["decoded"]["replies"][0]["body"]
     ((record,),) = told.values()
     assert record == queue_record(Queue("celery", Exchange("celery"), "celery"))
 
 
 def test_usage_has_the_kernels_names():
-    assert {"utime", "stime", "maxrss", "minflt", "nvcsw"} <= set(usage())
+    assert {"utime", "stime", "maxrss", "minflt", "nvcsw"} <= set(resource_usage())
