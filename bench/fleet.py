@@ -173,6 +173,7 @@ def idle_cost(name, command, server, url):
         time.sleep(IDLE_S)
         (after_s, after), server_s = used(worker.pid), cpu_s(server.pid) - server_s
         assert worker.poll() is None, "the worker has exited"
+        log = server.log.read_text()[logged:] if logged else ""
         if logged:
             connections = len(sql(url, "SELECT 1 FROM pg_stat_activity WHERE datname = current_database()")) - 1
         else:
@@ -183,7 +184,7 @@ def idle_cost(name, command, server, url):
             f"the server uses {server_s / IDLE_S * 1e3:.2f} ms",
             flush=True,
         )
-        return server.log.read_text()[logged:] if logged else ""
+        return log
     finally:
         os.killpg(worker.pid, signal.SIGKILL)
         worker.wait()

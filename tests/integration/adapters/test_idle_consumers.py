@@ -140,6 +140,13 @@ def test_the_filled_queues_of_other_consumers_hide_nothing(store, others):
     assert {each.message.id for each in store.open().take(MANY, 4, 0)} == {each.id for each in sent}
 
 
+def test_an_idle_consumer_sleeps_long_until_a_delayed_message_arrives(store):
+    node = store.node(("q",), clock := ManualClock(wall=time.time()))
+    eventually(lambda: (clock.advance(2), node.run(), node.consumer.due_at > clock.monotonic() + 0.5)[-1])
+    store.send("q", eta_at=time.time() + 3600)
+    eventually(lambda: (node.run(), node.consumer.due_at < clock.monotonic() + 0.1)[-1])
+
+
 # ---------------------------------------------------------------- the rotation
 
 FIVE = MANY[:5]

@@ -556,7 +556,7 @@ class RedisBroker:
         """
         self._check_open()
         self._exchanges.renew()
-        return self._janitor.sweep()
+        return self._janitor.sweep(is_idle=self.idle_s() > 0 and self._claims.is_idle)
 
     def may_have_parked(self) -> bool:
         """Return False if the last sweep saw no parked messages, so that the caller can skip querying them."""

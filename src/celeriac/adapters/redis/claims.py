@@ -223,6 +223,11 @@ class RedisClaims:
         return [*map(str, list(self.owner.held)), *parking]
 
     @property
+    def is_idle(self) -> bool:
+        """Whether the owner has a lease, and no claims or pending work."""
+        return self.owner.is_registered and not self.owner.held and not self.has_pending_work
+
+    @property
     def has_pending_work(self) -> bool:
         """Whether a step is needed regardless of demand, to park messages, return them or recover a lost reply."""
         return bool(self._parking or self._lost or self._unprocessed or self._unconfirmed is not None)

@@ -57,7 +57,7 @@ class RedisLeases:
         now = time.monotonic()
         must_check = self._must_check(now)
         # A check for unknown claims must not request the idle lease, because the script may then return early.
-        is_idle = not held and owner.is_registered and not claims.has_pending_work and not must_check
+        is_idle = claims.is_idle and not must_check
         if is_idle and now < self._idle_until:
             # If this connection is dead, the blocked connections are too.
             if now - self._maintenance.answered_at >= self._alive_s:

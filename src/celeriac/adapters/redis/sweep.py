@@ -232,6 +232,7 @@ class RedisJanitor:
         self._takeover_at = self._swept_at = self._dead_letters_at = 0.0
         self._batches = _BATCHES_MAX
         self._ends_at = 0.0
+        self._may_skip = False
         self.is_janitor = False
         """Whether this process was the janitor at the last sweep."""
         self.saw_parked = True
@@ -242,9 +243,14 @@ class RedisJanitor:
         """Leave the role to the parent, and replace the lock, which one of its threads may hold."""
         self._busy, self.is_janitor = threading.Lock(), False
 
-    def sweep(self) -> int:
-        """Run maintenance unless another process is the janitor. Return the number of messages requeued."""
-        if time.monotonic() < self._takeover_at or not self._busy.acquire(blocking=False):
+    def sweep(self, *, is_idle: bool = False) -> int:
+        """Run maintenance unless another process is the janitor. Return the number of messages requeued.
+
+        `is_idle` means that the caller has a lease, holds nothing and waits for messages. If it is the only consumer,
+        it has no other lease or due time to watch, and every second call does nothing.
+        """
+        self._may_skip, is_skipped = False, is_idle and self._may_skip
+        if is_skipped or time.monotonic() < self._takeover_at or not self._busy.acquire(blocking=False):
             return 0
         try:
             self._swept_at = time.monotonic()
@@ -284,6 +290,7 @@ class RedisJanitor:
             self._takeover_at = time.monotonic() + pause_s
             return None
         overdue, cancelled, replies, dead, gone, bad_keys = response[4:]
+        self._may_skip = response[1] == 1 and not any((response[3], *response[4:])) and self._outage_s > _TERM_S
         if bad_keys:
             log_bad_keys(bad_keys)
         return _Work(overdue, cancelled, replies, _names(dead), _names(gone))

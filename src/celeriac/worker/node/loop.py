@@ -149,6 +149,8 @@ class Node:
         while True:
             if consumer.rearming is not None:
                 consumer.rearming.rearm()
+            if self._services.renewer.is_resting and self._held:
+                self._services.renewer.wake()
             if pause_s := gathering.pause_s(gathered, pool.is_congested, clock.monotonic() - context.moved_at):
                 pool.is_congested = False
                 time.sleep(pause_s)

@@ -38,7 +38,8 @@ _SWEEP_S = 0.5
 _UNPARK_MAX_S = 5.0
 _REPORT_S = 0.25
 """Seconds between reports of running jobs, for stores that cannot read the slot table."""
-_RECEIVE_S = 1.0
+_RECEIVE_S = 5.0
+_RESUBSCRIBE_S = 1.0
 _LATE = (
     "a remote command arrived after its deadline and is ignored: either this node was suspended, or the sender's "
     "clock differs from this machine's"
@@ -112,7 +113,10 @@ class LeaseRenewer(threading.Thread):
         self._mailbox = mailbox
         self._clock = clock
         self._report = LogOnce(report)
-        self._stopping = threading.Event()
+        self._is_stopping = False
+        self._woken = threading.Event()
+        self.is_resting = False
+        """Whether the thread skips its reports because the node holds nothing. The node must then call `wake`."""
         self._liveness = broker if isinstance(broker, SupportsLiveness) else None
         self._sweeping = broker if isinstance(broker, SupportsSweep) else None
         self._tracking = broker if isinstance(broker, SupportsRunTracking) else None
@@ -130,8 +134,8 @@ class LeaseRenewer(threading.Thread):
 
     def _maintain(self) -> None:
         beat_s = self._lease_s / _RENEWALS_PER_LEASE
-        renew_at = 0.0
-        while not self._stopping.is_set():
+        renew_at, was_woken = 0.0, False
+        while not self._is_stopping:
             now = self._clock.monotonic()
             if now >= renew_at:
                 renew_at = now + (beat_s if self._renew() else min(beat_s / 4, 0.5))
@@ -140,12 +144,24 @@ class LeaseRenewer(threading.Thread):
             if self._sweeping is not None and now >= self._sweep_at:
                 self._sweep_at = now + _SWEEP_S
                 self._sweep(self._sweeping, now)
-            pause_s = _SWEEP_S if self._tracking is None else _REPORT_S
-            self._stopping.wait(max(0.01, min(pause_s, renew_at - self._clock.monotonic())))
+            # Not after a wakeup, or each short task would cause one. And before the look, so that no arrival is missed.
+            self.is_resting = self._tracking is not None and not was_woken
+            if self._node.held():
+                self.is_resting = False
+            pause_s = _SWEEP_S if self._tracking is None or self.is_resting else _REPORT_S
+            due_at = renew_at if self._sweeping is None else min(renew_at, self._sweep_at)
+            if was_woken := self._woken.wait(max(0.01, min(pause_s, due_at - self._clock.monotonic()))):
+                self._woken.clear()
+
+    def wake(self) -> None:
+        """End the thread's current pause."""
+        self.is_resting = False
+        self._woken.set()
 
     def stop(self) -> None:
         """Ask the thread to stop."""
-        self._stopping.set()
+        self._is_stopping = True
+        self.wake()
 
     def _renew(self) -> bool:
         if self._clock.monotonic() - self._node.moved_at() > max(_STALL_S, 5 * self._lease_s):
@@ -242,7 +258,7 @@ class ControlListener(threading.Thread):
                 self._report("control_unheard", f"cannot listen to the control topic, trying again: {exc}")
                 self._close(subscription)
                 subscription = None
-                self._stopping.wait(_RECEIVE_S)
+                self._stopping.wait(_RESUBSCRIBE_S)
         self._close(subscription)
 
     def stop(self) -> None:
