@@ -120,7 +120,7 @@ class SharedAmqpConnection(AmqpConnection):
             self._fatal_error = self._fatal_error or connection_error(
                 f"the connection to {self.peer} was closed by this process", maybe_done=False
             )
-            with suppress(*STORE_ERRORS):
+            with suppress(*STORE_ERRORS, RuntimeError):  # eventlet refuses to wait for the reply beside another waiter
                 self._write_raw(sock, methods.connection_close(), CLOSE_S)
                 deadline = time.monotonic() + CLOSE_S
                 while self._sock is sock and time.monotonic() < deadline:
