@@ -21,7 +21,14 @@ from support.waiting import SCALE, eventually
 
 _MARKER_S = 20.0
 """Longer than a publisher's marker lives."""
-_CONSTANT = ("_kombu.binding", "celeriac:1:queues", "celeriac:1:nodes", "celeriac:1:node:", "celeriac:1:janitor")
+_CONSTANT = (
+    "_kombu.binding",
+    "celeriac:1:queues",
+    "celeriac:1:nodes",
+    "celeriac:1:node:",
+    "celeriac:1:janitor",
+    "celeriac:1:kv:workers:",
+)
 """Keys of which there are as many as queues and workers."""
 
 

@@ -75,7 +75,7 @@ def the_node_stays_as_it_is(
         print(f"{name}: {samples[0][1]:.1f} MB, then {samples[-1][1]:.1f} MB: {slopes[name]:+.2f} MB per million tasks")
     # The same processes from the beginning to the end, or the samples tell nothing.
     assert (worker.node, worker.children) == (node, [child]), stage.logs()
-    assert stage.count("dead") == 0
+    assert not jobs.app.operations.dead_letters.list()  # the kept failures are not among them
     assert slopes["node"] < slope_mb_max, f"the node grows by {slopes['node']:.2f} MB per million tasks"
     return slopes["node"]
 
