@@ -38,7 +38,6 @@ def test_two_hundred_faults_of_network_and_server_lose_nothing_and_work_is_taken
 
 @pytest.mark.parametrize("how", ["killed", "stopped"])
 def test_work_goes_on_while_each_server_of_a_cluster_is_down_in_turn(stage: Stage, how: str):
-    """Fails at times on RabbitMQ 3.10, which may hold back delayed tasks after an election; the guide says so."""
     with cluster(stage.folder) as members:
         clusters.work_goes_on_without_each_server(stage, members, losses=sized(6, 3), kills=how == "killed", delay_s=3)
 

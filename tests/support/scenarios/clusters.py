@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+
+import pytest
 
 from celeriac.exceptions import OperationalError
 from celeriac.exceptions import TimeoutError as ResultTimeout
@@ -31,12 +33,23 @@ def work_goes_on_without_each_server(
     for number in range(2):
         stage.start("-c", "2", "-n", f"w{number}@here", settings=settings, environment=environment)
     confirmed: list[str] = []
+    delayed: set[str] = set()
+    may_hold_back = delay_s is not None and members[0].is_version_3()
+
+    def await_delayed(condition: Callable[[], bool], within_s: float) -> None:
+        try:
+            eventually(condition, within_s)
+        except pytest.fail.Exception:
+            if may_hold_back:
+                pytest.xfail("RabbitMQ 3 may hold back delayed tasks after an election; see docs/guides/rabbitmq.md")
+            raise
 
     def send() -> None:
         # Some are long enough to lie in a hold queue.
         run_s, countdown = (0.01 if len(confirmed) % 30 else 3.0), (None if len(confirmed) % 7 else delay_s)
         with suppress(OperationalError):
             confirmed.append(trace.apply_async((run_s,), countdown=countdown, retry=False, ignore_result=True).id)
+            delayed.update(confirmed[-1:] if countdown else ())
 
     def is_answered(countdown: float | None = None) -> bool:
         try:
@@ -63,7 +76,7 @@ def work_goes_on_without_each_server(
             lost_at = time.monotonic()
             eventually(is_answered, _RESUME_S)
             print(f"work went on after {time.monotonic() - lost_at:.1f} s")
-            eventually(lambda: is_answered(delay_s), _RESUME_S)
+            await_delayed(lambda: is_answered(delay_s), _RESUME_S)
             assert under_way.get(timeout=_RESUME_S * SCALE)
             eventually(are_heard, _RESUME_S)
             if number + 1 < losses:
@@ -74,5 +87,6 @@ def work_goes_on_without_each_server(
     def ended() -> set[str]:
         return {task_id for task_id, runs in stage.runs().items() if any(run.ended_at for run in runs)}
 
-    eventually(lambda: set(confirmed) <= ended(), 30)
+    eventually(lambda: set(confirmed) - delayed <= ended(), 30)
+    await_delayed(lambda: delayed <= ended(), 30)
     assert all(worker.process.poll() is None for worker in stage.workers)

@@ -75,6 +75,14 @@ class Rabbit:
             return False
         return True
 
+    def is_version_3(self) -> bool:
+        """Return whether this is RabbitMQ 3."""
+        # From its greeting: the overview of a server that has just started may be an error.
+        with socket.create_connection((HOST, self.port), timeout=_HTTP_S) as sock, sock.makefile("rb") as said:
+            sock.sendall(b"AMQP\0\0\x09\x01")
+            greeting = said.read(int.from_bytes(said.read(7)[3:], "big"))
+        return greeting.partition(b"\x07versionS")[2][4:].startswith(b"3.")
+
     def http(self, method: str, path: str, content: object = None, *, headers: Mapping[str, str] | None = None) -> Any:
         """What the management interface gives for a path behind ``/api/``, such as ``http("GET", "queues")``, or None.
 
@@ -188,12 +196,7 @@ class Vhost:
 
     def filled_in(self, arguments: Mapping[str, object]) -> dict[str, object]:
         """What a queue has that was declared with these: RabbitMQ 4 writes its type down."""
-        # From its greeting: the overview of a server that has just started may be an error.
-        with socket.create_connection((HOST, self.server.port), timeout=_HTTP_S) as sock, sock.makefile("rb") as said:
-            sock.sendall(b"AMQP\0\0\x09\x01")
-            greeting = said.read(int.from_bytes(said.read(7)[3:], "big"))
-        is_old = greeting.partition(b"\x07versionS")[2][4:].startswith(b"3.")
-        return dict(arguments) if is_old else {"x-queue-type": "classic", **arguments}
+        return dict(arguments) if self.server.is_version_3() else {"x-queue-type": "classic", **arguments}
 
     def bindings(self, queue: str) -> list[dict[str, Any]]:
         """All bindings of a queue: ``source``, ``routing_key``, ``arguments``."""
