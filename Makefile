@@ -185,12 +185,16 @@ test-lowest: $(STAMP) ## the same under Python 3.10, with the lowest declared ve
 # Without a minimum wait, the time limits in ordinary tests judge promptness too.
 .PHONY: proof
 proof: export CELERIAC_TEST_MIN_WAIT_S = 0
-proof: export HYPOTHESIS_PROFILE = proof
-proof: servers peers pyright ## random faults, clusters, soaks, promptness and other interpreters; takes hours
-	$(PYTEST) --timeout 3600 -m proof tests
-	$(RUN_UNIT) --timeout 3600
-	$(RUN_INTEGRATION) --timeout 3600 -n $(JOBS)
-	HYPOTHESIS_PROFILE=default .ci/interpreters
+proof: servers peers pyright ## random faults, clusters, soaks, promptness and other interpreters; takes hours (QUICK=1 for a sample)
+ifdef QUICK
+	CELERIAC_PROOF_QUICK=1 $(PYTEST) -n $(JOBS) --dist loadgroup -m '' tests --ignore tests/ecosystem --ignore tests/release
+	CELERIAC_PROOF_QUICK=1 .ci/interpreters 3.10
+else
+	HYPOTHESIS_PROFILE=proof $(PYTEST) --timeout 3600 -m proof tests
+	HYPOTHESIS_PROFILE=proof $(RUN_UNIT) --timeout 3600
+	HYPOTHESIS_PROFILE=proof $(RUN_INTEGRATION) --timeout 3600 -n $(JOBS)
+	.ci/interpreters
+endif
 
 .PHONY: bench
 bench: $(STAMP) ## figures, side by side with Celery on Redis in the same run (QUICK=1 for a short look)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+import re
 import zlib
 from collections import defaultdict
 from collections.abc import Sequence
@@ -16,6 +17,8 @@ SIZE = float(os.environ.get("CELERIAC_PROOF_SIZE", "0.01" if IS_QUICK else "1"))
 
 _PROOFS_PER_PICK = 50
 _ORDINARY_PER_PICK = 100
+_SELDOM_INSTALLED = re.compile(r"\[.*\b(mysql|psycopg2|postgres-pool)\b")
+"""Variants that are picked last, because they are skipped with the servers and drivers that `make` installs."""
 
 
 def sized(count: float, least: int = 1) -> int:
@@ -38,7 +41,11 @@ def quick_sample(items: Sequence[pytest.Item]) -> set[pytest.Item]:
             kinds[_function(item) if is_own_kind else item.parent.nodeid].append(item)
     kept = {item for item in ordinary if _rank(item) % _ORDINARY_PER_PICK == 0}
     for kind in kinds.values():
-        kept.update(sorted(kind, key=_rank)[: math.ceil(len(kind) / _PROOFS_PER_PICK)])
+        kept.update(
+            sorted(kind, key=lambda item: (bool(_SELDOM_INSTALLED.search(item.name)), _rank(item)))[
+                : math.ceil(len(kind) / _PROOFS_PER_PICK)
+            ]
+        )
     return kept
 
 
