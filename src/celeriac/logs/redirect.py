@@ -41,7 +41,8 @@ class RedirectedStream(io.TextIOBase):
         self._logger = logger
         self._level = level
         self._pending = _Pending()
-        self._is_used = False
+        self._unfinished: set[int] = set()
+        """An id for each thread whose `_pending` has text."""
 
     @property
     def encoding(self) -> str:  # type: ignore[override]
@@ -72,7 +73,7 @@ class RedirectedStream(io.TextIOBase):
 
     def write(self, text: str, /) -> int:
         """Log the lines that `text` completes, and buffer the rest until a newline or `flush`."""
-        pending, self._is_used = self._pending, True
+        pending = self._pending
         if pending.logging:
             with suppress(OSError, ValueError, AttributeError):
                 self.original.write(text)
@@ -84,13 +85,16 @@ class RedirectedStream(io.TextIOBase):
             lines.append(rest)
             rest = ""
         pending.text, pending.run = rest, peek_run() if rest else None
+        (self._unfinished.add if rest else self._unfinished.discard)(id(vars(pending)))
         for line in lines:
             self._log(line)
         return len(text)
 
     def flush(self) -> None:
         """Log the buffered partial line."""
-        if not self._is_used:  # green pools flush after each task, and a greenlet's first use of `_pending` is costly
+        if (
+            not self._unfinished
+        ):  # green pools flush after each task, and a greenlet's first use of `_pending` is costly
             return
         pending = self._pending
         try:
@@ -100,6 +104,7 @@ class RedirectedStream(io.TextIOBase):
         if text and not pending.logging:
             token = set_current_run(pending.run)
             pending.text, pending.run = "", None
+            self._unfinished.discard(id(vars(pending)))
             try:
                 self._log(text)
             finally:
