@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import os
 import sys
 import threading
 from collections.abc import Callable
@@ -16,7 +17,7 @@ from celeriac.model.errors import SoftTimeLimitExceeded
 from celeriac.model.shield import shield
 
 PACKAGE = Path(celeriac.__file__).parent
-ROOMS = (*(f"{PACKAGE}/{room}/" for room in ("adapters", "client", "runtime", "worker")), threading.__file__)
+ROOMS = (*(f"{PACKAGE / room}{os.sep}" for room in ("adapters", "client", "runtime", "worker")), threading.__file__)
 LINES_MAX = 3000
 WAIT_S = 10
 

@@ -136,6 +136,7 @@ def command(world, capsys, monkeypatch):
     time.tzset()
 
 
+@pytest.mark.posix("needs time.tzset")
 def test_the_command_line_manages_entries_and_shows_local_time(world, command):
     added = command("add", "report", "note", "--cron", "30 7 * * tue", "--timezone", "Europe/Berlin", "--queue", "slow")
     assert added == "Added report. Next run: Tue 2027-01-05 01:30:00 EST\n"

@@ -15,6 +15,8 @@ from celeriac.cli.commands.worker import worker
 from celeriac.cli.program import program
 from support.paths import ROOT
 
+pytestmark = pytest.mark.posix("multi is refused")
+
 EXAMPLES = ROOT / "examples" / "deploy"
 
 

@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.posix("needs fork")
+
 ASKED = """
 import os, signal, sys
 from celeriac import Celeriac

@@ -182,6 +182,7 @@ def test_a_queue_can_be_left_out(app: Celeriac):
     assert config(app, "-Q", "a,b,c", "-X", "b").queues == ("a", "c")
 
 
+@pytest.mark.posix("needs fork")
 def test_a_worker_of_an_app_that_was_handed_in_forks_its_children(app: Celeriac):
     assert config(app, invocation=Invocation(app=app)).start == "fork"
     assert config(app, invocation=Invocation(app_path="proj")).app_path == "proj"

@@ -124,6 +124,7 @@ def test_moments_may_be_text_as_in_a_signature_that_has_been_json(app, add, peek
         add.apply_async((1,), eta="tomorrow")
 
 
+@pytest.mark.posix("needs time.tzset")
 @pytest.mark.parametrize("settings", [{"timezone": "America/New_York"}, {"enable_utc": False}])
 def test_a_naive_eta_or_expiry_is_in_utc_and_reaches_the_task_as_given(app, add, peek, monkeypatch, settings):
     """As observed with Celery 5.7, whatever the zones of the app and the machine. Superset's reports rely on it."""

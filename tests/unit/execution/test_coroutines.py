@@ -47,6 +47,7 @@ def test_what_a_coroutine_left_on_the_loop_goes_on_during_the_next_one(runner):
     assert seen[1] == "background"
 
 
+@pytest.mark.posix("needs fork")
 def test_a_forked_copy_makes_a_loop_of_its_own(runner):
     loop = runner(loop_of_coroutine())
     pid = os.fork()

@@ -339,6 +339,7 @@ def test_the_stream_behind_is_at_hand(redirected):
     assert original_stream(behind) is behind
 
 
+@pytest.mark.posix("reads /proc")
 def test_setting_up_again_and_again_leaves_no_descriptor_open():
     code = SET_UP.replace("setup_logs(", "for _ in range(20): setup_logs(") + "print(len(os.listdir('/proc/self/fd')))"
     done = run_python(code, capture_output=True)

@@ -18,6 +18,8 @@ from celeriac.pools.spawner import Exited, Spawned
 from celeriac.wire import ipc
 from celeriac.wire.ipc import FrameReader, InterruptFrame, JobFrame, RecallFrame
 
+pytestmark = pytest.mark.posix("the test forks its children; tests/portable runs the pools")
+
 POOLS = (
     PoolPolicy("prefork"),
     PoolPolicy("threads", slots=8, kills=False),

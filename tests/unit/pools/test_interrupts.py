@@ -12,6 +12,8 @@ from celeriac.wire.ipc import DoneFrame
 from unit.pools.bodies import CAUGHT, INNER, WRITES, WRITTEN, board
 from unit.pools.conftest import CHILD, LIMIT_S, MODES, Mode
 
+pytestmark = pytest.mark.posix("the test forks its children; tests/portable runs the pools")
+
 ERRORS = {"soft": SoftTimeLimitExceeded, "hard": TimeLimitExceeded, "terminate": Terminated}
 
 

@@ -27,7 +27,7 @@ from celeriac.worker.child.main import run_child
 from unit.pools import conftest, test_interrupts, test_running
 from unit.pools.conftest import MODES, Hosting, Mode
 
-pytestmark = pytest.mark.proof
+pytestmark = [pytest.mark.proof, pytest.mark.posix("the test forks its children")]
 
 _BOUND_S = 2.0
 """What hangs under a fault has failed after this time."""

@@ -15,6 +15,8 @@ from celeriac.wire.ipc import DoneFrame, FrameReader, JobFrame, RecordFrame, Res
 from unit.pools.bodies import CLEANED, GO, HOOKS, LEFT, app, board
 from unit.pools.conftest import CHILD, MODES, Mode
 
+pytestmark = pytest.mark.posix("the test forks its children; tests/portable runs the pools")
+
 
 def test_every_job_runs_once_and_every_outcome_is_told_once(host, mode):
     hosting = host(mode)

@@ -5,6 +5,10 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
+pytestmark = pytest.mark.posix("needs fork")
+
 PROGRAM = """
 import os
 from celeriac.system.fork import after_fork, after_fork_each

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import os
-import select
 from contextlib import closing
 from unittest import mock
 
 import pytest
 
-from celeriac.system.sockets import Wakeup
+from celeriac.system.sockets import Wakeup, wait_readable
 
 
 @pytest.fixture
@@ -19,9 +18,7 @@ def wakeup():
 
 
 def is_readable(wakeup: Wakeup) -> bool:
-    poll = select.poll()
-    poll.register(wakeup, select.POLLIN)
-    return bool(poll.poll(0))
+    return bool(wait_readable([wakeup.fileno()], 0))
 
 
 def test_it_is_readable_from_notify_until_drain(wakeup):
@@ -34,6 +31,7 @@ def test_it_is_readable_from_notify_until_drain(wakeup):
     assert not wakeup.drain()
 
 
+@pytest.mark.posix("tests a pipe")
 def test_notify_does_not_block_on_a_full_pipe(wakeup):
     for _ in range(70_000):
         wakeup.notify()
@@ -51,6 +49,7 @@ def test_after_close_it_leaves_reused_descriptors_alone(wakeup):
         assert other.drain()
 
 
+@pytest.mark.posix("tests a pipe")
 @pytest.mark.parametrize(("method", "call"), [(Wakeup.notify, "writev"), (Wakeup.drain, "readv")])
 def test_a_timeout_raised_by_a_signal_handler_propagates(wakeup, method, call):
     with mock.patch.object(os, call, side_effect=TimeoutError), pytest.raises(TimeoutError):

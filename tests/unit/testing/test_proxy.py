@@ -11,6 +11,8 @@ import pytest
 from celeriac.testing.proxy import FaultyProxy
 from support.waiting import eventually
 
+pytestmark = pytest.mark.posix("Wine does not reset a connection that is closed without lingering")
+
 WAIT_S = 10.0
 
 

@@ -253,6 +253,7 @@ def test_a_point_in_time_is_as_far_ahead_as_it_was_when_a_busy_machine_computed_
     assert seen[1:] == [60]
 
 
+@pytest.mark.posix("needs time.tzset")
 def test_a_naive_point_in_time_is_in_utc_on_any_machine(app, sandbox, monkeypatch):
     work = app.task(name="work")(lambda: None)
     monkeypatch.setenv("TZ", "Asia/Tokyo")

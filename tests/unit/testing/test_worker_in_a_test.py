@@ -5,11 +5,14 @@ from __future__ import annotations
 import gc
 import os
 
+import pytest
+
 from celeriac import Celeriac
 from celeriac.testing import start_worker
 from support.waiting import eventually
 
 
+@pytest.mark.posix("reads /proc")
 def test_a_worker_that_has_ended_leaves_no_file_open():
     def files() -> int:
         gc.collect()

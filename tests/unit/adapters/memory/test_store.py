@@ -161,6 +161,7 @@ def test_a_closed_backend_says_so(backend: MemoryBackend) -> None:
         backend.read(["a"])
 
 
+@pytest.mark.posix("needs fork")
 def test_a_forked_child_starts_empty_with_free_locks(broker: MemoryBroker) -> None:
     broker.publish([message("a")])
     with broker._store.lock:

@@ -441,6 +441,7 @@ async def forever_computing():
         pass
 
 
+@pytest.mark.posix("needs an interval timer")
 @pytest.mark.parametrize("body", [forever, forever_awaiting, forever_computing])
 def test_a_soft_limit_breaks_into_the_body_which_fails(body, soft_limit, seat):
     soft_limit(seat)
@@ -450,6 +451,7 @@ def test_a_soft_limit_breaks_into_the_body_which_fails(body, soft_limit, seat):
     assert "on_failure" in task.hooks
 
 
+@pytest.mark.posix("needs an interval timer")
 def test_a_coroutine_may_clean_up_after_a_soft_limit_and_the_next_one_runs(soft_limit, seat):
     async def body():
         try:

@@ -191,6 +191,7 @@ def test_an_error_that_is_none_of_ours_does_not_end_the_taking(broker, link):
     assert got.message.id == "a"
 
 
+@pytest.mark.posix("needs a pipe that does not block")
 def test_an_event_that_is_left_too_late_is_written_nowhere():
     mailbox = EventQueue()
     mailbox.close()
