@@ -113,6 +113,7 @@ lint: $(STAMP) ## format, lint and types
 	$(VENV)/bin/ruff format --check --quiet . || { echo "run: make format"; exit 1; }
 	$(VENV)/bin/ruff check --quiet .
 	$(VENV)/bin/mypy
+	$(VENV)/bin/mypy --platform win32 --cache-dir .mypy_cache/win32 --exclude /posix/ src/celeriac/system
 
 .PHONY: pyright
 pyright: $(STAMP) ## a second opinion on the types; part of make proof

@@ -54,7 +54,7 @@ class _Socket(socket.socket):
             self._ended = Wakeup()
         timeout_s = None if timeout_ms is None else timeout_ms / 1000
         try:
-            return self._has_ended or select.select([self, self._ended], [], [], timeout_s)[0]
+            return self._has_ended or select.select([self.fileno(), self._ended.fileno()], [], [], timeout_s)[0]
         except (OSError, ValueError):  # it was closed, which a read reports
             return True
 
