@@ -118,9 +118,11 @@ class System:
         return self._answer()
 
     def _wait_for(self, count: int) -> None:
-        deadline = time.monotonic() + _WAIT_S
-        while self._counter.total() < count:
-            if time.monotonic() > deadline:
+        deadline, seen = 0.0, -1
+        while (total := self._counter.total()) < count:
+            if total > seen:  # a slow system is not a failed one
+                deadline, seen = time.monotonic() + _WAIT_S, total
+            elif time.monotonic() > deadline:
                 raise self._failure(f"{self._counter.total()} of {count} tasks ran")
             time.sleep(0.002)
 
