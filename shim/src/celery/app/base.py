@@ -13,11 +13,13 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 from functools import cached_property, partial
+from operator import attrgetter
 from types import GenericAlias
 from typing import Any, ClassVar
 from uuid import NAMESPACE_OID, uuid3
 
 import celeriac
+from celeriac._state import Forwarded
 from celeriac.adapters.table import backend_row
 from celeriac.app.decorators import check_task_options
 from celeriac.app.task import TaskBase
@@ -51,6 +53,15 @@ _shared: dict[tuple[int, Any], tuple[Callable[..., Any], dict[str, Any]]] = {}
 
 _CONNECTION = """hostname userid password virtual_host port ssl connect_timeout transport transport_options heartbeat
 login_method failover_strategy"""
+
+
+class _TaskProxy(PromiseProxy):
+    __doc__ = Forwarded("A task that is created on first use.")
+    __module__ = Forwarded(__name__)
+    __slots__ = ()
+
+    # `__getattr__` is reached through an exception, which costs a sixth of a send. Without a target, these raise one too.
+    delay, apply_async, s, si = (property(attrgetter(f"_found.{name}")) for name in ("delay", "apply_async", "s", "si"))
 
 
 class PendingConfiguration:
@@ -160,7 +171,7 @@ class Celery(celeriac.Celeriac):
             # A shared task is declared again each time that it is used.
             key = (id(function), options.get("name"))
             if key not in self._pending:
-                self._pending[key] = PromiseProxy(create)
+                self._pending[key] = _TaskProxy(create)
                 if shared and "schedule" not in options:
                     _shared[key] = (function, options)
             return self._pending[key]
