@@ -10,8 +10,8 @@ import msgspec
 from msgspec import UNSET
 
 from celeriac.model.blobs import BLOB
-from celeriac.model.call import Call, RequestFields
-from celeriac.model.canvas import NODES
+from celeriac.model.call import Call, Linked, RequestFields
+from celeriac.model.canvas import NODES, Leaf
 from celeriac.model.errors import DecodeError, EncodeError
 from celeriac.model.hidden import ALL_HIDDEN
 from celeriac.model.iso import format_iso
@@ -37,11 +37,11 @@ from celeriac.wire.plans import MARK
 from celeriac.wire.saferepr import saferepr
 from celeriac.wire.serialization.compression import compress, decompress
 from celeriac.wire.serialization.encryption import ENCRYPTED
-from celeriac.wire.serialization.json import TYPE_MARK, decode, encode_bytes, encode_text
+from celeriac.wire.serialization.json import TYPE_MARK, decode, encode_bytes, encode_simple, encode_text
 from celeriac.wire.serialization.serializers import ACCEPT_DEFAULT, JSON, by_content_type, load_body, serializer_named
 from celeriac.wire.serialization.signed_headers import SIGNED_HEADERS_KEY, check_signed_headers, encode_signed_headers
 from celeriac.wire.serialization.signing import SIGNED, SignedSerializer
-from celeriac.wire.signatures import plain, plain_list
+from celeriac.wire.signatures import KEYS, plain, plain_list
 
 NO_LINKS = b', {"callbacks": null, "errbacks": null, "chain": null, "chord": null}]'
 """The end of a JSON body whose call has no callbacks, as Celery writes it."""
@@ -57,6 +57,7 @@ _BODY_PARTS = ("args", "kwargs", "links")
 
 _LISTS = (tuple, list)
 
+_Step = msgspec.defstruct("_Step", KEYS, gc=False)
 _encode_fields = msgspec.json.Encoder().encode
 _decode_fields = msgspec.json.Decoder(HeaderFields).decode
 _decode_open_fields = msgspec.json.Decoder(OpenHeaderFields).decode
@@ -193,18 +194,33 @@ def _chord_links(call: Call) -> bytes | None:
     return encoded
 
 
+def _chain_links(chain: Sequence[Linked]) -> bytes | None:
+    """Return the end of the JSON body of a call that has only a chain, or None unless its steps hold only simple values."""
+    steps, values = [], list[Any]()
+    for step in chain:
+        if type(step) is not Leaf or step.links or step.errlinks or "it" in step.kwargs:
+            return None
+        values += (*step.args, *step.kwargs.values(), *step.options.values())
+        steps.append(_Step(step.task, step.args, step.kwargs, step.options, None, step.immutable))
+    data = encode_simple(steps, values)
+    return data and b', {"callbacks": null, "errbacks": null, "chain": %b, "chord": null}]' % data
+
+
 def _encode_json_body(call: Call) -> bytes:
     """Encode ``[args, kwargs, links]`` as JSON, reusing the encoding of links that are known."""
     args, kwargs = call.args, call.kwargs
     if type(args) not in _LISTS or type(kwargs) is not dict:
         return _encode_body(call, JSON)
     end = None
-    if call.callbacks is None and call.errbacks is None and call.chain is None:
-        end = NO_LINKS if call.chord is None else _chord_links(call)
-        if end is not None and not args and not kwargs:
-            return b"[[], {}" + end
+    if call.callbacks is None and call.errbacks is None:
+        if call.chain is None:
+            end = NO_LINKS if call.chord is None else _chord_links(call)
+        elif call.chord is None:
+            end = _chain_links(call.chain)
     if end is None:
         return encode_bytes((args, kwargs, links_of(call)))
+    if not args and not kwargs:
+        return b"[[], {}" + end
     if not kwargs:
         for argument in args:
             if type(argument) is not int or argument.bit_length() > 64:

@@ -16,6 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from celeriac.model.call import Call
+from celeriac.model.canvas import Leaf
 from celeriac.model.errors import ContentDisallowed, DecodeError, EncodeError
 from celeriac.model.message import Message
 from celeriac.wire import protocol1, protocol2
@@ -314,3 +315,29 @@ def test_a_bomb_in_the_body_is_refused(monkeypatch):
     bomb = protocol2.encode_call(call(args=("x" * 5000,), compression="zlib"))
     with pytest.raises(DecodeError, match="more than 1000 bytes"):
         protocol2.decode_request(bomb)
+
+
+STEPS = {
+    "simple": Leaf("t", (1, 'a"\\\n\0, :', None, True, 2**70), {"k": ""}, {"task_id": "i2"}, immutable=True),
+    "not ASCII": Leaf("t", ("é",)),
+    "surrogate": Leaf("t", (), {"k": "\ud800"}),
+    "floats": Leaf("t", (1e16, float("inf"))),
+    "typed": Leaf("t", (b"x",), {}, {"eta": datetime(2030, 1, 1)}),
+    "nested": Leaf("t", ([b"x"],)),
+    "not a dict": Leaf("t", (), UserDict(k=1)),
+    "callback": Leaf("t", links=(Leaf("u"),)),
+    "error callback": Leaf("t", errlinks=(Leaf("u"),)),
+    "map": Leaf("celery.map", (), {"it": "abc"}),
+}
+
+
+@pytest.mark.parametrize("args", [(), (2, 3), ("é", 1.5)], ids=["none", "integers", "others"])
+@pytest.mark.parametrize("step", STEPS.values(), ids=STEPS)
+def test_a_chain_is_written_as_the_standard_encoder_writes_it(step, args):
+    sent = call(args=args, chain=(Leaf("last"), step))
+    assert protocol2.encode_call(sent).body == SERIALIZERS["json"].dumps((args, {}, protocol2.links_of(sent)))
+
+
+def test_a_step_whose_arguments_look_like_a_typed_value_is_refused():
+    with pytest.raises(EncodeError, match="exactly the keys"):
+        protocol2.encode_call(call(chain=(Leaf("t", (), {"__type__": "a", "__value__": "b"}),)))

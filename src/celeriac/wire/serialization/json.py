@@ -10,7 +10,7 @@ import base64
 import json
 import os
 import uuid
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from datetime import date, datetime, time
 from decimal import Decimal
 from functools import partial
@@ -207,6 +207,7 @@ _BYTES_PER_ITEM_MIN = 512
 _PLAIN_SCALARS = frozenset({str, int, bool, type(None)})
 _ARRAYS = frozenset({list, tuple})
 _PLAIN = _PLAIN_SCALARS | _ARRAYS | {dict, float}
+_encode_strictly = msgspec.json.Encoder().encode
 _encode_fast = msgspec.json.Encoder(enc_hook=lambda _: None).encode
 """Many times faster than the standard encoder, but correct only for plain data: see `_inspect`."""
 
@@ -229,6 +230,20 @@ def encode_bytes(value: Any) -> bytes:
     except Exception:  # noqa: BLE001, S110 - such as a lone surrogate; the standard encoder writes it or names the element
         pass
     return encode_text(value).encode("ascii")
+
+
+def encode_simple(value: Any, items: Iterable[Any]) -> bytes | None:
+    """Return what `encode_text` would, in a third of the time, if `items` are only integers, ASCII text and constants.
+
+    `value` consists of `items` and of containers with string keys, which the caller has built.
+    """
+    if not _PLAIN_SCALARS.issuperset(map(type, items)):
+        return None
+    try:
+        data = _encode_strictly(value)
+    except (TypeError, ValueError):  # such as a lone surrogate
+        return None
+    return msgspec.json.format(data, indent=0) if data.isascii() and TYPE_MARK not in data else None
 
 
 def _inspect(value: Any, items_max: int) -> tuple[bool, int]:
