@@ -58,13 +58,13 @@ class ColorFormatter(logging.Formatter):
             second = self._second = (key, time.strftime(self.default_time_format, self.converter(at)))
         return second[1]
 
-    def info_line(self, message: str, process: str) -> str | None:
-        """Return what `format` gives for a message at level INFO now, or None unless the default format is in use."""
+    def info_prefix(self, process: str) -> str | None:
+        """Return what `format` puts before a message at level INFO now, or None unless the default format is in use."""
         if self._fmt != FORMAT or self.datefmt or not self.default_msec_format:
             return None
         seconds, millis = divmod(time.time_ns() // 1_000_000, 1000)
         at = self.default_msec_format % (self._date_and_time(seconds), millis)
-        return f"[{at}: {logging.getLevelName(logging.INFO)}/{process}] {message}"
+        return f"[{at}: {logging.getLevelName(logging.INFO)}/{process}] "
 
     def format(self, record: logging.LogRecord) -> str:
         """Format a record, in colour if enabled."""

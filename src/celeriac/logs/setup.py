@@ -233,10 +233,12 @@ _STANDARD_METHODS = [
     method if type(method) is FunctionType and method.__globals__ is vars(logging) else None
     for method in _hooked_methods()
 ]
+_WRITE_CHARS_MAX = 1024
+"""A pipe keeps a write of up to 4,096 bytes in one piece, so the lines of other processes cannot land inside it."""
 
 
-def write_info(logger: logging.Logger, action: str, message: str) -> bool:
-    """Write a line at level INFO without a `LogRecord`, which costs several times as much as the line itself.
+def write_info(logger: logging.Logger, action: str, *messages: str) -> bool:
+    """Write lines at level INFO without a `LogRecord`, which costs several times as much as a line itself.
 
     The caller checks that the level is enabled. A filter of `logger` that depends only on the level and the action says
     so with a method ``admits(level, action)``.
@@ -261,14 +263,21 @@ def write_info(logger: logging.Logger, action: str, message: str) -> bool:
     for each in logger.filters:
         if not hasattr(each, "admits") or not each.admits(logging.INFO, action):
             return False
-    line, lock = formatter.info_line(message, options.process), handler.lock
-    if line is None or lock is None or handler.stream is None:
+    prefix, lock = formatter.info_prefix(options.process), handler.lock
+    if prefix is None or lock is None or handler.stream is None:
         return False
     with lock:
         if type(handler) is _LogFile:
             handler.reopenIfNeeded()
-        handler.stream.write(line + handler.terminator)
-        handler.stream.flush()
+        text, stream = "", handler.stream
+        for message in messages:
+            if text and len(text) + len(prefix) + len(message) >= _WRITE_CHARS_MAX:
+                stream.write(text)
+                stream.flush()
+                text = ""
+            text += prefix + message + handler.terminator
+        stream.write(text)
+        stream.flush()
     return True
 
 

@@ -65,9 +65,17 @@ _REPEATS = {
 }
 
 
-def task_received(head: Head) -> None:
-    """Log that this node received a task message."""
-    if logger.isEnabledFor(logging.INFO):
+def task_received(*heads: Head) -> None:
+    """Log that this node received these task messages."""
+    if not heads or not logger.isEnabledFor(logging.INFO):
+        return
+    lines = [LOG_RECEIVED % {"name": on_one_line(one.shadow or one.task), "id": on_one_line(one.id)} for one in heads]
+    try:
+        if write_info(logger, "task.received", *lines):
+            return
+    except Exception:  # noqa: BLE001 - a log that cannot be written must not affect the tasks
+        return
+    for head in heads:
         name = head.shadow or head.task
         data = {"id": head.id, "name": name, "args": head.argsrepr, "kwargs": head.kwargsrepr, "eta": None}
         _write(logging.INFO, "task.received", LOG_RECEIVED, data)

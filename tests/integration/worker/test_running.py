@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 from collections.abc import Callable
 from datetime import datetime, timedelta, timezone
@@ -15,7 +16,7 @@ import pytest
 
 from celeriac.exceptions import MaxRetriesExceededError, TaskRevokedError, WorkerLostError
 from support.waiting import SCALE, eventually
-from support.workers import Worker, lines
+from support.workers import Worker, lines, running, sleeps, stands_still
 
 Start = Callable[..., Worker]
 
@@ -98,6 +99,42 @@ def test_the_end_of_a_tracked_task_is_not_overwritten_by_its_beginning(jobs: Mod
             result.get(timeout=10)
     slow = jobs.sleep.delay(60)
     eventually(lambda: slow.state == "STARTED")
+
+
+def test_started_is_not_written_when_the_outcome_arrives_with_it(
+    tmp_path: Path, redis_server: Any, redis_url: str
+) -> None:
+    with (
+        running(tmp_path, "-c", "1", "--", "task_track_started=true", url=redis_url) as (app, worker),
+        redis_server.client() as outside,
+    ):
+        assert app.send_task("process_jobs.add", (1, 1)).get(timeout=10) == 2
+        node, (child,) = worker.node, worker.children
+        os.kill(child, signal.SIGSTOP)
+        eventually(lambda: stands_still(child))
+        result = app.send_task("process_jobs.add", (2, 3))
+        eventually(lambda: f"{result.id}] received" in worker.output() and sleeps(node))
+        os.kill(node, signal.SIGSTOP)
+        eventually(lambda: stands_still(node))
+        os.kill(child, signal.SIGCONT)
+        eventually(lambda: f"{result.id}] succeeded" in worker.output() and sleeps(child))
+        with outside.pubsub(ignore_subscribe_messages=False) as states:
+            states.subscribe(f"celery-task-meta-{result.id}")
+            assert states.get_message(timeout=10)["type"] == "subscribe"
+            os.kill(node, signal.SIGCONT)
+            assert json.loads(states.get_message(timeout=10)["data"])["status"] == "SUCCESS"
+
+
+def test_each_task_of_a_backlog_is_logged_as_received_before_its_outcome(jobs: ModuleType, start: Start) -> None:
+    results = [jobs.add.delay(n, n) for n in range(100)]
+    worker = start()
+    for result in results:
+        result.get(timeout=10)
+    logged = re.findall(
+        r"^\[[^]]+: INFO/[^]]+\] Task jobs.add\[(.+)\] (received$|succeeded)", worker.output(), re.MULTILINE
+    )
+    for result in results:
+        assert [word for task_id, word in logged if task_id == result.id] == ["received", "succeeded"]
 
 
 def test_coroutine_tasks_run(jobs: ModuleType, start: Start) -> None:

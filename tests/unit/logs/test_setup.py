@@ -414,6 +414,18 @@ def test_a_line_is_the_same_with_and_without_a_record(logs, tmp_path):
     assert direct == usual == "[0000-00-00 00:00:00,000: INFO/Node] Task 000% received"
 
 
+def test_tasks_that_arrive_together_are_logged_in_few_writes_of_whole_lines(logs, tmp_path, monkeypatch):
+    logs(level="INFO", file=str(tmp_path / "log"))
+    ids, writes = [f"{number}\n{'𝄞' * 30}" for number in range(100)], []
+    monkeypatch.setattr(logging.root.handlers[0].stream, "write", writes.append)
+    task_received(*(Head(task_id, "proj.add") for task_id in ids))
+    assert [line.partition("] ")[2] for line in "".join(writes).splitlines()] == [
+        f"Task proj.add[{repr(task_id)[1:-1]}] received" for task_id in ids
+    ]
+    assert len(writes) < 20
+    assert all(text.endswith("\n") and len(text.encode()) <= 4096 for text in writes)
+
+
 @pytest.mark.parametrize("where", ["root handler", "handler", "filter", "handler filter", "factory", "patch"])
 def test_code_that_observes_records_sees_those_of_tasks(logs, tmp_path, monkeypatch, where):
     logs(level="INFO", file=str(tmp_path / "log"))

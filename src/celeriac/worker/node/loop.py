@@ -29,6 +29,7 @@ from celeriac.logs.errors import log_server_error
 from celeriac.model.errors import SchemaTooNew
 from celeriac.model.message import Ack, Bury, Delivery, Receipt, Record, Settlement, history_of
 from celeriac.model.ports import SupportsFailures, SupportsLanes
+from celeriac.model.states import STARTED
 from celeriac.pools.spawner import Exited, Spawned
 from celeriac.system.processes import EXIT_UNAVAILABLE
 from celeriac.wire.ipc import (
@@ -174,7 +175,7 @@ class Node:
                 self._services.permits.outage_at = now
             if self._records:
                 # Write these before the next commit, so that STARTED cannot overwrite a task's final state.
-                self._write_records()
+                self._write_records(events)
             for _ in range(_STEPS_MAX):
                 if events:
                     self._apply(step(state, events, ev.Now(clock.monotonic(), clock.wall(), busy_s)))
@@ -359,6 +360,8 @@ class Node:
             arrivals.append(arrival)
             if observers.watching:
                 observers.received(delivery, arrival.head)
+        if observers.watching:
+            observers.tell(observers.watching, "before_dispatch")
         return ev.Delivered(tuple(arrivals))
 
     # Effects.
@@ -450,10 +453,15 @@ class Node:
             self._held.pop(receipt, None)
         return ev.Confirmed(committed.done, committed.stale)
 
-    def _write_records(self) -> None:
-        """Write STARTED and later intermediate states. They are informational, so a failure is only logged."""
-        records, self._records = self._records, []
-        if self._context.backend is None:
+    def _write_records(self, events: Sequence[ev.Event]) -> None:
+        """Write STARTED and later intermediate states. They are informational, so a failure is only logged.
+
+        STARTED is left out if `events` already has the record that replaces it.
+        """
+        ended = {record.id for event in events if type(event) is ev.JobFinished for record in event.records}
+        records = [record for record in self._records if record.id not in ended or record.state != STARTED]
+        self._records = []
+        if self._context.backend is None or not records:
             return
         try:
             self._context.backend.write(records)

@@ -58,6 +58,9 @@ class NodeObserver:
     def on_received(self, delivery: Delivery, head: Head | None) -> None:
         """A message has arrived, other than one that this node gave back unstarted. `head` is None if it is malformed."""
 
+    def before_dispatch(self) -> None:
+        """The messages that have arrived together are all reported, and none of them has started yet."""
+
     def on_started(self, job: InFlightJob, pid: int | None, at: float) -> None:
         """A job started at the monotonic time `at`, in the process `pid`, which is None if it has exited.
 

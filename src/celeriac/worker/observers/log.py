@@ -12,7 +12,15 @@ class ReceivedLogger(NodeObserver):
 
     needs_summary = False
 
+    def __init__(self) -> None:
+        self._heads: list[Head] = []
+
     def on_received(self, delivery: Delivery, head: Head | None) -> None:
-        """Log the task. The node logs a malformed message as an error."""
+        """Note the task. The node logs a malformed message as an error."""
         if head is not None:
-            task_received(head)
+            self._heads.append(head)
+
+    def before_dispatch(self) -> None:
+        """Log the tasks together, before a child can log an outcome."""
+        heads, self._heads = self._heads, []
+        task_received(*heads)
