@@ -46,7 +46,7 @@ _PROBE_LATE_S = 0.5
 _ANSWER_S = 0.25
 """A message that is still ready this long after the last notification has not been announced, or not been answered."""
 _DISTRUST_S = 600.0
-"""For how long a consumer polls after it has found such a message."""
+"""For how long a consumer polls after it has found a message that was not announced."""
 _JOIN_EACH_S = 1.0
 _LOSSES = 2
 """A consumer joins the rotation after so many claims in a row have answered a notification in vain."""
@@ -247,9 +247,9 @@ class SqlWakeups:
         )
         self._quiet_until = -math.inf if needs_polls else self._probe_at + _PROBE_LATE_S
         if is_ready and now - self._notified_at > _ANSWER_S and self.is_quiet:
-            # A member is dead or frozen, the listener's connection is silent, or the sender is of an earlier release.
-            self._poll_for(_DISTRUST_S)
-            if self._rotation.is_listed:
+            if now - self._notified_at > self._probe_each_s + _PROBE_LATE_S:
+                self._poll_for(_DISTRUST_S)  # the listener's connection is silent, or an earlier release has sent it
+            if self._rotation.is_listed:  # a member may be dead or frozen
                 self._change("reset")
         elif self._has_joined and now >= self._renew_at:
             self._renew_at = now + KEEP_S / 2
