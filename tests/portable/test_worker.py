@@ -8,7 +8,6 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -75,10 +74,12 @@ class Site:
 
     def start_pool(self, pool: str) -> subprocess.Popen[bytes]:
         self.waits_with = "wait_async" if pool == "asyncio" else "wait"
-        return self.start("-P", pool, "-c", "1" if pool == "solo" else "2", "--", f"worker_lease_s={2 * SCALE}")
+        return self.start(
+            "-P", pool, "-c", "1" if pool in {"solo", "prefork"} else "2", "--", f"worker_lease_s={2 * SCALE}"
+        )
 
     def output(self) -> str:
-        return (self.folder / f"worker-{len(self.workers) - 1}.log").read_text(errors="replace")
+        return (self.folder / f"worker-{len(self.workers) - 1}.log").read_text("utf-8", "replace")
 
     def send(self, task: str, *args: Any, **options: Any) -> AsyncResult[Any]:
         return self.app.send_task(f"portable_jobs.{self.waits_with if task == 'wait' else task}", args, **options)
@@ -101,13 +102,17 @@ def site(tmp_path: Path, store_url: str) -> Iterator[Site]:
         worker.wait()
     made.app.close()
     for log in sorted(tmp_path.glob("worker-*.log")):
-        sys.stdout.write(log.read_text(errors="replace"))
+        sys.stdout.write(log.read_text("utf-8", "replace"))
 
 
 def kill(pid: int) -> None:
     """Do what ``kill -9`` or ``taskkill /F`` does."""
-    with suppress(ProcessLookupError):
-        os.kill(pid, 1 if IS_WINDOWS else signal.SIGKILL)
+    if IS_WINDOWS:
+        import _winapi
+
+        _winapi.TerminateProcess(_winapi.OpenProcess(_winapi.PROCESS_ALL_ACCESS, False, pid), 1)
+    else:
+        os.kill(pid, signal.SIGKILL)
 
 
 def assert_all_end(pids: Sequence[int]) -> None:
@@ -189,11 +194,11 @@ def test_a_worker_without_fork_runs_and_ends_tasks_and_replaces_its_node(site: S
 @costly
 @pytest.mark.parametrize(("key", "exit_code"), [("Ctrl-C", 1), *([("Ctrl-Break", 0)] if IS_WINDOWS else [])])
 def test_a_key_stops_the_worker_after_its_running_task(site: Site, key: str, exit_code: int) -> None:
-    worker = site.start("-c", "2")
+    worker = site.start("-c", "1")
     result = site.send("wait", "task")
     site.pids("task")
     if IS_WINDOWS:
-        site.send("press_key", int(key == "Ctrl-Break"))
+        (site.folder / key).touch()
     else:
         os.killpg(worker.pid, signal.SIGINT)
     eventually(lambda: "warm shutdown" in site.output())
@@ -254,7 +259,7 @@ def test_a_program_starts_a_worker_for_its_own_tasks_and_settings(site: Site, st
         ((*COMMAND, "--autoreload"), "use: watchfiles"),
         (("unguarded.py",), 'under: if __name__ == "__main__":'),
         (("-c", "import celeriac; exit(celeriac.Celeriac('x').worker_main(['worker']))"), "top level of a module"),
-        *([((*COMMAND, "-c", "400"), "give fewer with -c")] if IS_WINDOWS else []),
+        *([((*COMMAND, "-c", "400"), "give fewer slots with -c")] if IS_WINDOWS else []),
     ],
     ids=["gevent", "eventlet", "autoreload", "unguarded", "unnamed", *(["concurrency"] if IS_WINDOWS else [])],
 )
@@ -264,6 +269,13 @@ def test_what_needs_fork_is_refused_with_advice(site: Site, arguments: tuple[str
     assert site.launch(*arguments).wait(WAIT_S) == 78
     assert advice in site.output()
     assert "Traceback" not in site.output()
+
+
+@costly
+def test_chaos_is_refused_without_fork(site: Site) -> None:
+    site.without_fork()
+    assert site.launch("-m", "celeriac", "chaos").wait(WAIT_S) == 1
+    assert "run it on Linux" in site.output()
 
 
 @costly

@@ -5,11 +5,13 @@ import ctypes
 import os
 import subprocess
 import sys
+import threading
 import time
 from pathlib import Path
 
 from celeriac import Celeriac, bootsteps
 from celeriac.exceptions import SoftTimeLimitExceeded
+from celeriac.signals import worker_init
 
 app = Celeriac("portable_jobs")
 
@@ -91,7 +93,14 @@ def exit_process():
     os._exit(3)
 
 
-@app.task
-def press_key(event):
-    """Send Ctrl-C (0) or Ctrl-Break (1) to all processes of the console, on Windows."""
-    assert ctypes.windll.kernel32.GenerateConsoleCtrlEvent(event, 0)
+def _press_keys():
+    """Send Ctrl-C or Ctrl-Break to all processes of the console, once there is a file of that name."""
+    while not (events := [event for event, key in enumerate(("Ctrl-C", "Ctrl-Break")) if Path(key).exists()]):
+        time.sleep(0.2)
+    ctypes.windll.kernel32.GenerateConsoleCtrlEvent(events[0], 0)
+
+
+@worker_init.connect
+def watch_keys(**_):
+    if sys.platform == "win32":
+        threading.Thread(target=_press_keys, daemon=True).start()
