@@ -19,6 +19,7 @@ from msgspec import Struct
 
 from celeriac.chaos.tasks import CONFIG_VARIABLE, Workload
 from celeriac.chaos.verdict import KillKind, ProcessKill
+from celeriac.system.processes import CAN_FORK
 from celeriac.system.signals import (
     Signals,
 )
@@ -74,8 +75,8 @@ class ChaosCluster:
     """
 
     def __init__(self, config: ChaosWorkerConfig, count: int) -> None:
-        if not Path("/proc/self/task").exists():
-            raise ChaosError("chaos needs /proc to find processes, and this system has none: run it on Linux")
+        if not (CAN_FORK and Path("/proc/self/task").exists()):
+            raise ChaosError("chaos needs fork, and /proc to find processes: run it on Linux")
         self._config = config
         self._environment = config.environment()
         self._workers: list[subprocess.Popen[bytes]] = []
