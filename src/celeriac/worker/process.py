@@ -17,11 +17,6 @@ from celeriac.system.signals import (
     reset_in_forks,
 )
 
-_DESCRIPTORS_NODE = 48
-"""Open files that a node needs apart from children and wakeups: about thirty, plus a margin."""
-_DESCRIPTORS_CHILD = 4
-
-
 STOP_SIGNALS = (Signals.SIGTERM, Signals.SIGINT, Signals.SIGQUIT)
 
 
@@ -54,10 +49,9 @@ def thread_names() -> list[str]:
 
 
 def require_descriptors(children: int) -> None:
-    """Raise ImproperlyConfigured if the limit on open files is too low for a node with this many children."""
-    needed = _DESCRIPTORS_NODE + _DESCRIPTORS_CHILD * children
-    if limit := descriptor_shortage(needed):
-        raise ImproperlyConfigured(f"{limit}, and a worker of {children} slots needs {needed}; give fewer with -c")
+    """Raise ImproperlyConfigured if a node cannot have the descriptors for this many children."""
+    if shortage := descriptor_shortage(children):
+        raise ImproperlyConfigured(f"{shortage}, or give fewer slots with -c")
 
 
 @cache

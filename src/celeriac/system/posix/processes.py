@@ -35,6 +35,9 @@ _F_SETSIG = 10
 _TGKILL = {"x86_64": 234, "aarch64": 131}
 _OOM_SCORE_CHILD = 300
 _PARENT_POLL_S = 0.2
+_DESCRIPTORS_NODE = 48
+"""Open files that a node needs apart from children and wakeups: about thirty, plus a margin."""
+_DESCRIPTORS_CHILD = 4
 
 
 def fork() -> int:
@@ -280,14 +283,15 @@ def resource_usage() -> dict[str, float]:
     return {name.removeprefix("ru_"): getattr(used, name) for name in dir(used) if name.startswith("ru_")}
 
 
-def descriptor_shortage(needed: int) -> str | None:
-    """Return the limit that keeps a process from having this many descriptors, or None."""
+def descriptor_shortage(children: int) -> str | None:
+    """Return why a node cannot have this many children and what to do about it, or None if it can."""
+    needed = _DESCRIPTORS_NODE + _DESCRIPTORS_CHILD * children
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     if most == resource.RLIM_INFINITY or most >= needed:
         return None
     return (
-        f"a process may have {most} open files here (RLIMIT_NOFILE; "
-        "raise the hard limit with `ulimit -Hn`, or LimitNOFILE= of a service)"
+        f"a process may have {most} open files here (RLIMIT_NOFILE), and a worker of {children} slots needs {needed}: "
+        "raise the hard limit (`ulimit -Hn`, LimitNOFILE= of a service)"
     )
 
 

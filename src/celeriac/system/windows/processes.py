@@ -22,7 +22,8 @@ assert sys.platform == "win32"
 
 _KILL = 9
 _PROCESS_TERMINATE = 1
-_SELECT_MAX = 512
+_CHILDREN_MAX = 200
+"""`select` takes 512 sockets. A child needs one, and a pool gets further children while its tasks wait for others."""
 _OWN_FAILURE = 0x2000_0001
 """Stands for the exit code 1, with which ``taskkill`` and the Task Manager end a process too."""
 
@@ -199,9 +200,11 @@ def resource_usage() -> dict[str, float]:
     return {"utime": times.user, "stime": times.system, "maxrss": getattr(memory, "peak_wset", memory.rss) // 1024}
 
 
-def descriptor_shortage(needed: int) -> str | None:
-    """Return the limit that keeps a process from waiting for this many descriptors, or None."""
-    return f"a process can wait for {_SELECT_MAX} sockets here" if needed > _SELECT_MAX else None
+def descriptor_shortage(children: int) -> str | None:
+    """Return why a node cannot have this many children and what to do about it, or None if it can."""
+    if children <= _CHILDREN_MAX:
+        return None
+    return f"a worker can have {_CHILDREN_MAX} processes on this system, not {children}: start more workers"
 
 
 thread_count = threading.active_count
