@@ -20,6 +20,7 @@ from celeriac.settings.adapters import backend_url, broker_url, failure_limits, 
 from celeriac.settings.logs import log_options
 from celeriac.settings.pools import PoolSelection, import_subclass
 from celeriac.settings.serializers import accepted_content, app_serializer, hidden_by_settings
+from celeriac.system.processes import CAN_FORK
 from celeriac.wire.serialization.compression import get_compression
 from celeriac.worker.autoscale import Autoscaler
 from celeriac.worker.config import EventOptions, HistoryOptions, ProbeOptions, WorkerConfig
@@ -70,6 +71,7 @@ def worker_config(
         prefetch_multiplier=_first(prefetch_multiplier, conf["worker_prefetch_multiplier"]),
         task_unknown=conf["task_unknown"],
         crash_limit=conf["task_crash_limit"],
+        starts_slowly=not CAN_FORK,
     )
     name = _hostname(hostname or f"celery@{socket.gethostname()}")
     fields: dict[str, Any] = {

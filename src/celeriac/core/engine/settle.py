@@ -136,7 +136,8 @@ def schedule_failure_path(
     would end the same way (`again`), after a timeout.
     """
     waits = job.head.linked and (job.acked or not again)
-    wait_s = MAIN_START_WAIT_S if state.pool_of(job.task).policy.in_main else FAILURE_PATH_WAIT_S
+    imports_app = state.policy.starts_slowly or state.pool_of(job.task).policy.in_main
+    wait_s = MAIN_START_WAIT_S if imports_app else FAILURE_PATH_WAIT_S
     failure_job = InFlightJob(
         state.take_seq(),
         job.arrival,

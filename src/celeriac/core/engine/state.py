@@ -31,7 +31,7 @@ RETIRE_WAIT_S = 5.0
 FAILURE_PATH_WAIT_S = 5.0
 """How long a failure path may wait for a child before the job is settled without it."""
 MAIN_START_WAIT_S = 120.0
-"""The same in a pool of the main process, whose replacement has to import the app."""
+"""The same if a replacement has to import the app: in a pool of the main process, and without fork."""
 FAILURE_PATH_TRIES_MAX = 3
 """How many children may die in the failure path of a linked task before only its final state is recorded."""
 ALONE_MAX = 4
