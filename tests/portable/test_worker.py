@@ -172,11 +172,11 @@ def test_a_killed_child_node_or_worker_loses_no_task_and_leaves_no_process(site:
         assert len(lines(site.folder / victim)) == 2
 
 
-def test_a_worker_without_fork_runs_and_ends_tasks_and_replaces_its_node(site: Site) -> None:
+def test_a_worker_without_fork_passes_on_its_settings_replaces_its_node_and_stops(site: Site) -> None:
     site.without_fork()
     worker = site.start("-c", "1", "--", "task_default_priority=3")
     assert site.send("setting", "task_default_priority").get(timeout=WAIT_S) == 3
-    result = site.send("wait", "task", soft_time_limit=600)
+    result = site.send("wait", "task")
     pids = site.pids("task")
     stack = site.app.operations.tasks.stack(result.id, timeout_s=WAIT_S)
     assert "wait" in [frame.function for frame in stack.stacks[0].frames]

@@ -5,20 +5,20 @@ from __future__ import annotations
 import marshal
 import os
 import pickle
+import warnings
 from contextlib import suppress
 from multiprocessing.spawn import prepare
 from typing import TYPE_CHECKING, Any, NoReturn
 
-import msgspec
-
 from celeriac.app.worker import AppWorker
 from celeriac.cli.failure import CommandError, to_command_error
 from celeriac.cli.invocation import Invocation, import_app, load_tasks
-from celeriac.model.errors import CeleriacError
+from celeriac.model.errors import CeleriacError, NoEffectWarning
 from celeriac.settings.serializers import key_ring_names
 from celeriac.system.processes import ignore_signal, parent_descriptor, run_and_exit
 from celeriac.system.signals import Signals, set_handler
 from celeriac.system.sockets import wait_readable
+from celeriac.system.terminal import prepare_streams
 from celeriac.worker.autoreload import Reloader
 from celeriac.worker.child.main import ChildSpec, run_new_child
 from celeriac.worker.ipc import ProcessChannel, StartProcess
@@ -38,13 +38,15 @@ def main() -> NoReturn:
 
 
 def _run() -> int:
+    prepare_streams()
+    warnings.simplefilter("ignore", NoEffectWarning)  # the main process has shown them
     channel = ProcessChannel[StartProcess](parent_descriptor())
     for signum in (*STOP_SIGNALS, Signals.SIGHUP):
         set_handler(signum, ignore_signal)  # they may be sent to all processes, and the supervisor decides
     wait_readable([channel.fileno()], _LAUNCH_WAIT_S)
     received = channel.receive()
     assert received is not None
-    launch = msgspec.msgpack.decode(received[0].launch, type=Launch)
+    launch: Launch = pickle.loads(received[0].launch)
     try:
         app = _import_app(launch)
         if launch.child is None:

@@ -86,7 +86,7 @@ class StartProcess(_Message, frozen=True):
     """The first message to a spawned process. That to a child has its data, control and slot table descriptors."""
 
     launch: bytes
-    """An encoded `celeriac.worker.spawning.Launch`."""
+    """A pickled `celeriac.worker.spawning.Launch`."""
 
 
 # Only for a worker whose main process runs tasks.

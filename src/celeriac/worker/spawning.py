@@ -17,8 +17,8 @@ from contextlib import ExitStack, suppress
 from multiprocessing.spawn import get_preparation_data
 from typing import Any
 
-import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.system.channels import socket_pair
@@ -71,7 +71,7 @@ class ProcessStarter:
     def start_node(self) -> tuple[int, ProcessChannel[FromNode]]:
         """Start a node, and return its process id and the channel to it."""
         pid, channel = _start("celeriac-node")
-        channel.send(StartProcess(msgspec.msgpack.encode(self._launch)))
+        channel.send(StartProcess(pickle.dumps(self._launch)))
         return pid, channel
 
     def start_child(
@@ -84,8 +84,8 @@ class ProcessStarter:
         data, control = ([kept.enter_context(sock) for sock in socket_pair()] for _ in range(2))
         pid, channel = _start(f"celeriac-{position.index + 1}")
         kept.callback(channel.close)
-        launch = msgspec.structs.replace(self._launch, child=(position, ShareSlotTable(offset, size)))
-        channel.send(StartProcess(msgspec.msgpack.encode(launch)), [data[1].fileno(), control[1].fileno()], [fd])
+        launch = replace(self._launch, child=(position, ShareSlotTable(offset, size)))
+        channel.send(StartProcess(pickle.dumps(launch)), [data[1].fileno(), control[1].fileno()], [fd])
         return pid, data[0], control[0]
 
     def close(self) -> None:
