@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from celeriac import AsyncResult, Celeriac
+from celeriac.core.engine.state import FAILURE_PATH_WAIT_S
 from celeriac.exceptions import TaskRevokedError, TimeLimitExceeded, WorkerLostError
 from celeriac.system.processes import is_running, send_signal
 from celeriac.system.signals import Signals
@@ -222,6 +223,17 @@ def test_the_outcomes_of_a_child_that_exits_are_kept(site: Site) -> None:
     runs = [lines(site.folder / name) for name in names]
     assert [len(each) for each in runs] == [1] * len(names)
     assert len({each[0] for each in runs}) == 2
+
+
+@costly
+def test_the_failure_hook_of_a_killed_task_waits_for_a_slow_import(site: Site) -> None:
+    site.without_fork()
+    site.start("-P", "solo")
+    site.send("echo", 1).get(timeout=WAIT_S)
+    with (site.folder / "portable_jobs.py").open("a") as file:
+        file.write(f"time.sleep({FAILURE_PATH_WAIT_S + 1})\n")
+    site.send("hold_gil", time_limit=0.5)
+    site.pids("failures")
 
 
 PROGRAM = """

@@ -79,7 +79,7 @@ async def wait_async(name, starts_program=False, step_s=0.02):
     return "done"
 
 
-@app.task
+@app.task(on_failure=lambda *_: note("failures", os.getpid()))
 def hold_gil():
     if sys.platform == "win32":
         ctypes.PyDLL("kernel32").Sleep(600_000)
@@ -97,7 +97,10 @@ def _press_keys():
     """Send Ctrl-C or Ctrl-Break to all processes of the console, once there is a file of that name."""
     while not (events := [event for event, key in enumerate(("Ctrl-C", "Ctrl-Break")) if Path(key).exists()]):
         time.sleep(0.2)
-    ctypes.windll.kernel32.GenerateConsoleCtrlEvent(events[0], 0)
+    if events[0] and hasattr(ctypes.windll.ntdll, "wine_get_version"):
+        ctypes.windll.kernelbase.CtrlRoutine(events[0])  # Wine sends no Ctrl-Break; this is what would receive it
+    else:
+        ctypes.windll.kernel32.GenerateConsoleCtrlEvent(events[0], 0)
 
 
 @worker_init.connect
