@@ -204,7 +204,9 @@ def make_blobs(conf: Settings) -> BlobOffloader:
 
     def open_store() -> BlobStore:
         if "://" not in location or location.startswith(_FOLDER):
-            return open_blob_folder(conf.resolve_path(location.removeprefix(_FOLDER)), clock)
+            path = location.removeprefix(_FOLDER)
+            has_drive = os.path.splitdrive(path[1:])[0].endswith(":")  # file:///C:/blobs
+            return open_blob_folder(conf.resolve_path(path[1:] if has_drive else path), clock)
         backend = make_store(conf, location)
         if backend is None or not isinstance(backend, KvStore):
             raise ImproperlyConfigured(

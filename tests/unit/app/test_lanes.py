@@ -272,7 +272,7 @@ def test_the_worker_moves_the_messages_of_other_senders_into_the_lane(app, stran
 
 
 def test_a_broker_without_lanes_refuses_an_order_and_warns_of_fair_shares(tmp_path):
-    with Celeriac(broker=f"filesystem://{tmp_path}", set_as_current=False) as app:
+    with Celeriac(broker=tmp_path.as_uri().replace("file", "filesystem", 1), set_as_current=False) as app:
         with pytest.warns(NoEffectWarning, match="no effect on the filesystem broker"):
             app.task(name="export", fair_by="account")(echo).delay(7)
         post = app.task(name="post", ordered_by="account")(echo)

@@ -213,7 +213,7 @@ def test_a_folder_that_cannot_be_used_is_unavailable(tmp_path, clock):
 
 
 def test_large_arguments_leave_the_client_as_references(tmp_path):
-    settings = {"task_blob_bytes_min": 1000, "task_blob_store": f"file://{tmp_path}"}
+    settings = {"task_blob_bytes_min": 1000, "task_blob_store": tmp_path.as_uri()}
     with Celeriac("large", broker="memory://large-arguments", set_as_current=False, **settings) as app:
         app.send_task("t", ["x" * 2000])
         with app.batch():

@@ -54,7 +54,7 @@ class FileBroker(DocumentBroker):
         parsed, base = parse_url(url), Path(options.get("base_dir") or Path.cwd())
         if parsed.host not in {None, "localhost"}:
             raise StoreMisconfigured("broker_url: write filesystem:///path, or filesystem:// and set data_folder_in")
-        both = f"/{parsed.path}" if parsed.path else None
+        both = Path("/", parsed.path) if parsed.path else None
         self._in = base / (options.get("data_folder_in") or both or "data_in")
         self._out = base / (options.get("data_folder_out") or both or "data_out")
         self._claimed = self._in / ".celeriac-claimed"

@@ -187,7 +187,7 @@ def broker_facts(name: str, store_id: str) -> dict[str, Any]:
     location = address.partition("://")[2]
     # The path of a store id is not percent-encoded, so only the server is parsed.
     server, _, path = location.partition("/")
-    url = parse_url(f"store://{server}")
+    url = parse_url(f"store://{'' if os.path.isabs(location) else server}")  # noqa: PTH117 - it may begin with a drive
     return {
         "transport": name,
         "hostname": url.host or None,
