@@ -82,7 +82,6 @@ def worker_config(
         **_pool_fields(conf, chosen),
         "start": start or conf["worker_start"],
         "workdir": conf.resolve_path(),
-        "lease_s": worker_lease_s(conf),
         "tasks_per_child_max": _first(max_tasks_per_child, conf["worker_max_tasks_per_child"]) or None,
         "memory_per_child_max_kib": _first(max_memory_per_child, conf["worker_max_memory_per_child"]) or None,
         "state_db": str(others.pop("statedb", None) or conf["worker_state_db"] or ""),
@@ -164,6 +163,7 @@ def _lifetime_fields(conf: Settings, grace_s: float | None) -> dict[str, Any]:
     return {
         "startup_outage_max_s": outage_s if _first(on_startup, retries) else 0.0,
         "outage_max_s": outage_s if retries else 0.0,
+        "lease_s": worker_lease_s(conf),
         "grace_s": _grace_s(conf, grace_s),
         "soft_grace_s": conf.seconds("worker_soft_shutdown_timeout") or 0.0,
     }
