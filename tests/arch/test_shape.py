@@ -47,6 +47,14 @@ SHARED_CLASS_NAMES = {
     },
     "Request": {"celeriac.control.messages", "celeriac.worker.request"},
     "Task": {"celeriac.app.task", "celeriac.events.task_state"},
+    **{
+        name: {f"celeriac.system.posix.{subject}", f"celeriac.system.windows.{subject}"}
+        for name, subject in {
+            "ChannelListener": "notifications",
+            "Notifier": "notifications",
+            "Wakeup": "sockets",
+        }.items()
+    },
 }
 """Class name -> the modules that may define it. Only for Celery's or Django's names, or one role in different technologies."""
 

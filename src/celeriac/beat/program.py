@@ -8,7 +8,7 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from types import FrameType
@@ -156,7 +156,7 @@ class EmbeddedBeat:
             worker_pid, pid = os.getpid(), fork()
             if pid == 0:
                 run_and_exit(lambda: _supervise(self.service, logs, worker_pid))
-            stop = partial(_terminate, pid)
+            stop: Callable[[], None] = partial(_terminate, pid)
         else:
             threading.Thread(target=self._run_on_thread, name="beat", daemon=True).start()
             stop = self._stop_thread
