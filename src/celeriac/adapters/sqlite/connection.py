@@ -234,7 +234,8 @@ class SqliteConnection:
                 found = Path(self.path).stat()
             except OSError:
                 found = None
-            if found is not None and (found.st_ino, found.st_dev) == self._file:
+            # Windows may report no number for a file that is in use, but does not let it be replaced either.
+            if found is not None and ((found.st_ino, found.st_dev) == self._file or 0 in (found.st_ino, self._file[0])):
                 if os.fstat(self._writer_lock.fd).st_size > len(self._migrations):
                     check_version(conn, self._migrations)
                 self._recheck_at = now + _RECHECK_S
