@@ -13,11 +13,12 @@ import sqlalchemy as sa
 
 from celeriac.testing.proxy import FaultyProxy
 from integration.atomic.bank import Bank, signal_all
+from support.proof_size import SIZE, sized
 from support.waiting import SCALE
 
 pytest.importorskip("django", reason="django:// needs Django")
 
-TRANSFERS = 10_000
+TRANSFERS = sized(10_000, 500)
 ACCOUNTS = 50
 LEASE_S = 2
 
@@ -50,7 +51,7 @@ def test_every_balance_is_exact(request, tmp_path, kind):
         url, ids = sa.make_url(bank.url), []
         while len(ids) < TRANSFERS:
             with bank.app.batch():
-                for _ in range(500):
+                for _ in range(min(500, TRANSFERS - len(ids))):
                     (source, target), amount = chance.sample(range(ACCOUNTS), 2), chance.randint(1, 10**6)
                     expected.update({source: -amount, target: amount})
                     ids.append(bank.app.send_task("move", (source, target, amount)).id)
@@ -79,5 +80,6 @@ def test_every_balance_is_exact(request, tmp_path, kind):
         log = "".join(worker.output() for worker in bank.workers)
         replays, rollbacks = log.count("has committed before"), log.count("did not complete")
         print(f"{dict(faults)}: {replays} runs found their record, and {rollbacks} were requeued")
-        assert replays
-        assert rollbacks
+        if SIZE >= 1:  # a few faults need not hit both moments
+            assert replays
+            assert rollbacks

@@ -28,6 +28,7 @@ from celeriac.worker.child.execute import perform
 from celeriac.worker.node.committer import Committer
 from support.databases import new_url
 from support.memory_app import plain_environment
+from support.proof_size import sized
 from support.waiting import eventually
 
 __all__ = ["plain_environment"]
@@ -419,7 +420,9 @@ def run_at_random(shop: Shop, seed: int, failing_share: float) -> tuple[Any, Cou
 
 
 @on_all_stores
-@pytest.mark.parametrize("seeds", [range(6), pytest.param(range(6, 150), marks=pytest.mark.proof)], ids=["few", "many"])
+@pytest.mark.parametrize(
+    "seeds", [range(6), pytest.param(range(6, sized(150, 12)), marks=pytest.mark.proof)], ids=["few", "many"]
+)
 def test_random_workflows_with_random_retries_end_as_an_undisturbed_run_does(shop, seeds):
     for seed in seeds:
         value, succeeded = run_at_random(shop, seed, 0.3)
