@@ -217,6 +217,10 @@ class _ChaosRun:
                 for ids in batched(self._ids, _READ) if self._plan.workload == "durable" else ():
                     app.state_store.open("chaos").delete_many([journal_key(each) for each in ids])
             self._audit_log.close()
+            # Otherwise the app's console would list the killed workers as lost.
+            for record in app.operations.workers.records() if self._plan.url else ():
+                if self._config.queue in record.queues:
+                    app.operations.workers.dismiss(record.name)
 
     def _kill_until_done(self, cluster: ChaosCluster, producer: _Producer) -> None:
         """Kill processes until all tasks are done or progress stops. Raises ChaosError, also if sending failed."""
