@@ -27,8 +27,8 @@ in_both_forms = pytest.mark.parametrize(
 def folder(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A working directory with the tasks in it; they are on SQLite, unless the test asks for another store."""
     store, _, form = getattr(request, "param", "sqlite").partition(" ")
-    if store == "redis":
-        monkeypatch.setenv("FLOWS_STORE", request.getfixturevalue("redis_url"))
+    if store in ("redis", "postgres"):
+        monkeypatch.setenv("FLOWS_STORE", request.getfixturevalue(f"{store}_url"))
     elif store == "rabbitmq":
         monkeypatch.setenv("FLOWS_STORE", request.getfixturevalue("rabbit_url"))
         monkeypatch.setenv("FLOWS_RESULTS", request.getfixturevalue("redis_url"))

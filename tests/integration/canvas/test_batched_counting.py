@@ -18,7 +18,8 @@ from celeriac.model.message import Ack, Receipt, Release, Settlement
 from celeriac.worker.node.chords import PendingHeaderResults
 from support.waiting import eventually
 from support.workers import lines
-from support.workflows import on_stores
+
+on_stores = pytest.mark.parametrize("folder", ["sqlite", "redis", "postgres"], indirect=True)
 
 
 def part(index: int) -> HeaderResult:

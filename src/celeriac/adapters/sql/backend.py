@@ -202,6 +202,10 @@ class SqlBackend:
         found = self._write(chords.add_result, part)
         return self.database.read(chords.read_results, part.group_id) if found is True else found or None
 
+    def add_results(self, parts: Sequence[HeaderResult]) -> Sequence[str]:
+        """Count header results of one chord. Return the ids of those that would complete it, without counting them."""
+        return self._write(chords.add_results, parts)
+
     def withdraw_failures(
         self, group_id: str, tasks: Mapping[str, int | None], dry_run: bool = False
     ) -> ChordFailures | None:

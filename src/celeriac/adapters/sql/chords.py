@@ -26,6 +26,7 @@ from celeriac.adapters.sql.database import BATCH_ROWS
 from celeriac.adapters.sql.dialects import NEVER, NOW, expiry
 from celeriac.adapters.sql.schema import chord, chord_part
 from celeriac.model.chords import KEEP_S_DEFAULT, ChordFailures, ChordHeader, CompletedHeader, HeaderResult
+from celeriac.runtime.batches import batched
 
 _ADDED, _RESULT, _FAILED, _HELD = range(4)
 """The values of ``is_result``. A row announces an added task, has a result, or marks that result as a failure. The hold
@@ -51,6 +52,9 @@ _LOCK = (
 _UPDATE = chord.update().where(chord.c.id == sa.bindparam("group_id"))
 _HAS_PART = sa.select(1).where(*(column == sa.bindparam(column.name) for column in chord_part.primary_key))
 _OF_CHORD = chord_part.c.chord_id == sa.bindparam("group_id")
+_KINDS = sa.select(chord_part.c.task_id, chord_part.c.is_result).where(
+    _OF_CHORD, chord_part.c.task_id.in_(sa.bindparam("ids", expanding=True))
+)
 _FAILURES = sa.select(chord_part.c.task_id).where(_OF_CHORD, chord_part.c.is_result == _FAILED)
 _IS_HOLD = _OF_CHORD & (chord_part.c.is_result == _HELD)
 _MARKED_KEEP_S = sa.func.coalesce(chord_part.c.place, sa.literal_column(str(int(KEEP_S_DEFAULT))))
@@ -103,6 +107,34 @@ def add_result(conn: sa.Connection, part: HeaderResult) -> bool | CompletedHeade
     return _hold(conn, part, state._replace(counted=counted))
 
 
+def add_results(conn: sa.Connection, parts: Sequence[HeaderResult]) -> list[str]:
+    """Count header results of one chord. Return the ids of those that would complete it, without counting them."""
+    group_id, by_id = parts[0].group_id, dict[str, HeaderResult]()
+    for part in parts:
+        by_id.setdefault(part.task_id, part)
+    state = _lock(conn, group_id)
+    if state.completed_by is not None:
+        return [state.completed_by] if state.completed_by in by_id else []
+    known = _rows_of(conn, group_id, [*by_id])
+    if failed := [task_id for task_id, kind in known if kind == _FAILED]:
+        state = _withdraw(conn, group_id, state, failed)
+        known = _rows_of(conn, group_id, [*by_id])
+    held = [task_id for task_id, kind in known if kind == _HELD]
+    new = [part for task_id, part in by_id.items() if (task_id, _RESULT) not in known and task_id not in held]
+    room = len(new) if state.expected is None else max(0, state.expected + state.added - state.counted - 1)
+    row = {"chord_id": group_id, "is_result": _RESULT}
+    if rows := [{**row, "task_id": part.task_id, "place": part.index, "entry": part.entry} for part in new[:room]]:
+        conn.execute(chord_part.insert(), rows)
+    _update(conn, group_id, state, parts[0].expires_s, counted=state.counted + len(rows))
+    return held + [part.task_id for part in new[room:]]
+
+
+def _rows_of(conn: sa.Connection, group_id: str, task_ids: Sequence[str]) -> set[tuple[str, int]]:
+    """Return the task id and the kind of each row that these tasks have in a chord."""
+    found = (conn.execute(_KINDS, {"group_id": group_id, "ids": ids}) for ids in batched(task_ids, BATCH_ROWS))
+    return {(task_id, kind) for rows in found for task_id, kind in rows}
+
+
 def _read_failed(conn: sa.Connection, group_id: str) -> CompletedHeader:
     return replace(read_results(conn, group_id), keep_s=float(conn.scalar(_KEEP_S, {"group_id": group_id}) or 0))
 
@@ -142,8 +174,7 @@ def withdraw_failures(
         return None
     if state.expected is None or state.completed_by is not None:
         return None
-    given = sa.select(columns.task_id, columns.is_result).where(_OF_CHORD, columns.task_id.in_(task_ids))
-    kinds = conn.execute(given, chord_id).all()
+    kinds = _rows_of(conn, group_id, task_ids)
     counted, failed = (frozenset(each for each, kind in kinds if kind == wanted) for wanted in (_RESULT, _FAILED))
     total = conn.scalar(sa.select(sa.func.count()).select_from(_FAILURES.subquery()), chord_id) or 0
     held_by = conn.scalar(sa.select(columns.task_id).where(_IS_HOLD), chord_id) if total else None
