@@ -57,7 +57,7 @@ def test_a_suite_does_not_load_hypothesis_before_a_test_needs_it(name):
 def test_without_pytest_a_suite_names_the_extra_to_install(name):
     done = run(f"import celeriac.testing.conformance.{name}", "pytest")
     assert "ImportError" in done.stderr
-    assert "[testing]'" in done.stderr
+    assert '[testing]"' in done.stderr
 
 
 def test_without_hypothesis_the_model_test_fails_and_names_the_extra_and_others_pass():
@@ -79,7 +79,7 @@ print(run_test(Mine, "test_nothing_replaces_a_success"))
     )
     model, other = done.stdout.splitlines()
     assert "failed" in model
-    assert "[testing]'" in model
+    assert '[testing]"' in model
     assert "passed" in other
 
 

@@ -69,4 +69,4 @@ app.backend.store_result("a", KeyError("k"), "FAILURE", "text")
 assert isinstance(app.AsyncResult("a").result, KeyError)
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
-    assert "[tblib]'" in done.stderr
+    assert '[tblib]"' in done.stderr
