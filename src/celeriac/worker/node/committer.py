@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Protocol
@@ -281,9 +282,14 @@ class Committer:
                 with suppress(BackendRejected):  # the store may refuse every record of this task
                     self._write(() if self._refusals is None else self._refusals.encode_failure(record, final))
         unsent: list[Message] = []
+        ids = Counter(message.id for message in settlement.follow_ups)
         for at, message in enumerate(messages):
             try:
-                self._broker.publish([message])
+                # The refused attempt may have stored it. Alone, it would pass for a copy of another with the same id.
+                if self._deduplicating is not None and settlement.receipt is not None and ids[message.id] == 1:
+                    self._deduplicating.publish_follow_ups([(settlement.receipt, [message])])
+                else:
+                    self._broker.publish([message])
             except BrokerRejected as exc:
                 unsent.append(message)
                 final = FinalState(FAILURE, "BrokerRejected", (f"the next task {message.task} cannot be sent: {exc}",))

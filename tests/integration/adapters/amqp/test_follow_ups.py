@@ -145,8 +145,36 @@ def test_a_full_queue_does_not_make_other_parents_publish_again(rabbit_vhost, st
     committer.commit(settlements, None)
     assert not broker.held("q")
     assert [each.properties["correlation_id"] for each in rabbit_vhost.take("full")] == ["late"]
-    assert stored(rabbit_vhost) == Counter([*CHILDREN, "child-2", "child-2"])
+    assert stored(rabbit_vhost) == Counter(CHILDREN)
     assert runs(broker) == Counter(CHILDREN)
+
+
+@pytest.mark.parametrize("has_store", [True, False])
+def test_more_follow_ups_than_a_queue_holds_each_arrive_once(rabbit_vhost, state, open_broker, has_store):
+    rabbit_vhost.declare("full", x_max_length=2, x_overflow="reject-publish")
+    broker = open_broker(rabbit_vhost.url(), state=state if has_store else None)
+    members = [message(f"member-{number}", "full") for number in range(5)]
+    settlements, committer, arrived = finish_parents(broker, more=members), committer_of(broker), []
+    for _ in range(2):
+        with pytest.raises(BrokerUnavailable, match="full"):
+            committer.commit(settlements, None)
+        arrived += rabbit_vhost.take("full")
+    committer.commit(settlements, None)
+    arrived += rabbit_vhost.take("full")
+    assert [each.properties["correlation_id"] for each in arrived] == [each.id for each in members]
+    assert runs(broker) == Counter(CHILDREN)
+
+
+def test_follow_ups_with_the_same_id_all_run_after_a_full_queue_has_refused_one(rabbit_vhost, state, open_broker):
+    rabbit_vhost.declare("full", x_max_length=2, x_overflow="reject-publish")
+    broker, other = (open_broker(rabbit_vhost.url(), state=state) for _ in range(2))
+    broker.publish([message("filler", "full")])
+    settlements, committer = finish_parents(broker, more=[message("twin", "full")] * 2), committer_of(broker)
+    with pytest.raises(BrokerUnavailable, match="full"):
+        committer.commit(settlements, None)
+    take(other, "full", lambda ids: ids == ["filler", "twin"])
+    committer.commit(settlements, None)
+    take(other, "full", lambda ids: ids == ["twin"])
 
 
 def test_a_full_queue_that_is_found_while_a_deleted_one_is_declared_again_loses_nothing(
@@ -160,24 +188,25 @@ def test_a_full_queue_that_is_found_while_a_deleted_one_is_declared_again_loses_
     follow_ups = [(one.receipt, list(one.follow_ups)) for one in settlements]
     with pytest.raises(BrokerUnavailable, match="full"):
         broker.publish_follow_ups(follow_ups)
-    assert [each.id for _, left in follow_ups for each in left] == ["child-2", "late"]
+    assert [each.id for _, left in follow_ups for each in left] == ["late"]
 
 
-@pytest.mark.parametrize("fault", ["no binding", "closed channel", "invalid priority"])
+@pytest.mark.parametrize("fault", ["no binding", "no exchange", "closed channel", "invalid priority"])
 def test_a_refused_follow_up_fails_only_its_own_parent(rabbit_vhost, state, open_broker, fault):
     bound = Queue("bound", Exchange("shop", "topic"), routing_key="bound", max_priority=5)
     broker = open_broker(rabbit_vhost.url(), state=state, entities=Entities((bound,)))
     refused = {
         "no binding": message("refused", "bound", exchange="shop", routing_key="other"),
+        "no exchange": message("refused", "bound", exchange="nowhere", routing_key="other"),
         "closed channel": message("refused", "bound", properties=b'{"user_id":"another"}'),
         "invalid priority": message("refused", "bound", priority=200),
     }[fault]
     assert not committer_of(broker).commit(finish_parents(broker, more=[refused]), None).left
     assert [letter.message.id for letter in broker.dead("q", 10)] == ["2"]
     assert not broker.held("q")
-    if fault == "closed channel":
-        # The server does not say which messages it had stored, and the refused parent's are sent again without marks.
-        assert runs(broker) | Counter(["child-2"] * 2) == Counter([*CHILDREN, "child-2"])
+    if fault in ("no exchange", "closed channel"):
+        # The server does not say which messages it had stored, so they are sent again.
+        assert runs(broker) == Counter(CHILDREN)
     else:
         assert stored(rabbit_vhost) == Counter(CHILDREN)
 

@@ -99,9 +99,11 @@ class Republisher:
             for _, messages in parents:
                 left = [message for at, message in enumerate(messages, first) if at in unsent]
                 first += len(messages)
-                # After a nack, all follow-ups of the parent are repeated, because their copy ids depend on each other.
-                if not left or isinstance(exc, Unroutable):
-                    messages[:] = left
+                if isinstance(exc, Nacked):
+                    # Follow-ups with the same task id are repeated together, because their copy ids number them.
+                    ids = {message.id for message in left}
+                    left = [message for message in messages if message.id in ids]
+                messages[:] = left
             raise
         for _, messages in parents:
             messages.clear()
