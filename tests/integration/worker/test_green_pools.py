@@ -186,7 +186,7 @@ def test_a_missing_library_is_refused_with_the_extra_to_install(tmp_path):
     command = [sys.executable, "-m", "celeriac", "-A", "green_jobs", "worker", "-P", "gevent"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=WAIT_S, check=False)
     assert done.returncode != 0
-    assert "[gevent]'" in done.stderr
+    assert '[gevent]"' in done.stderr
 
 
 @pytest.mark.parametrize(

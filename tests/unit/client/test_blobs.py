@@ -158,6 +158,7 @@ def test_a_folder_is_cleared_of_what_is_over_and_of_what_killed_writers_left(tmp
     assert names(tmp_path) == ["ever", "young"]
 
 
+@pytest.mark.posix("expects the status of a signal")
 def test_a_writer_that_is_killed_leaves_nothing_for_good(tmp_path):
     """And what it had written whole is there."""
     program = (

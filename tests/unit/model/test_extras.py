@@ -19,6 +19,7 @@ Requires-Dist: other; extra == 'webhooks'
 """
 
 
+@pytest.mark.posix("expects a POSIX shell and POSIX paths")
 @pytest.mark.parametrize(
     ("origin", "expected"),
     [
@@ -49,6 +50,7 @@ def test_without_an_installation_the_advice_is_to_install_from_a_clone(monkeypat
     assert install_advice("web").endswith(' ".[web]"  # in your clone of Celeriac')
 
 
+@pytest.mark.posix("expects a POSIX shell and POSIX paths")
 @pytest.mark.parametrize(("scheme", "extra"), [("postgresql", "postgresql"), ("sqla+mariadb+pymysql", "mysql")])
 def test_a_sql_broker_names_the_extra_that_has_its_driver(scheme, extra, tmp_path):
     program = "import sys; sys.modules['sqlalchemy'] = None; from celeriac.cli import main; main()"

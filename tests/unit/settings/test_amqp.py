@@ -51,6 +51,7 @@ def test_several_addresses_are_the_nodes_of_one_cluster(given):
     assert make_broker(settings).facts.store_id == "amqp://one:1,two:2/shop"
 
 
+@pytest.mark.posix("expects paths without a drive")
 def test_settings_say_how_a_connection_is_made():
     found = address_of(
         conf(

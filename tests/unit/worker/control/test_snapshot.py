@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable
 
+import pytest
+
 from celeriac.core.engine.events import Arrival, ChildReady, Delivered, Event, JobStarted, Now
 from celeriac.core.engine.state import EngineState
 from celeriac.core.engine.step import new_state, start, step
@@ -129,6 +131,7 @@ def test_the_broker_is_shown_without_its_password():
     assert broker_facts("odd", "")["transport"] == "odd"
 
 
+@pytest.mark.posix("expects every field of getrusage")
 def test_the_broker_and_the_pool_have_all_that_celery_tells_of_them():
     told = json.loads((VECTORS / "control-stats.redis.json").read_text())["decoded"]["replies"][0]["body"]
     (stats,) = told.values()
@@ -139,5 +142,6 @@ def test_the_broker_and_the_pool_have_all_that_celery_tells_of_them():
     assert record == queue_record(Queue("celery", Exchange("celery"), "celery"))
 
 
+@pytest.mark.posix("expects every field of getrusage")
 def test_usage_has_the_kernels_names():
     assert {"utime", "stime", "maxrss", "minflt", "nvcsw"} <= set(resource_usage())

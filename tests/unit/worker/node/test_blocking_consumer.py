@@ -127,6 +127,7 @@ def test_a_hungry_node_asks_rarely_while_nothing_comes(broker, link):
     assert broker.takes - before <= 3 * took_s / 0.5
 
 
+@pytest.mark.posix("the test waits on an empty selector")
 def test_what_came_when_the_demand_was_over_goes_back_unpenalised(broker, link):
     link.want(1)
     turn(link, lambda _: broker.takes >= 2)
@@ -139,6 +140,7 @@ def test_what_came_when_the_demand_was_over_goes_back_unpenalised(broker, link):
     assert (again.message.id, again.crashes, again.receipt.attempt) == ("a", 0, 2)
 
 
+@pytest.mark.posix("the test waits on an empty selector")
 def test_what_came_when_the_demand_was_over_is_there_if_it_comes_back_soon(broker, link):
     link.want(1)
     turn(link, lambda _: broker.takes >= 2)
