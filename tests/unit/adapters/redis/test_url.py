@@ -109,7 +109,6 @@ def test_tls_options_have_celerys_names_wherever_they_stand(value):
     assert (in_address.cert_reqs, in_address.check_hostname) == (ssl.CERT_OPTIONAL, False)
 
 
-@pytest.mark.posix("OpenSSL finds no source of entropy under Wine")
 def test_a_certificate_that_is_not_there_is_named():
     address = parse("rediss://box?ssl_ca_certs=/no/such/file")
 
