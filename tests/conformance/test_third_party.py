@@ -196,7 +196,7 @@ def test_a_scheme_whose_driver_is_an_extra_names_the_extra(tmp_path: Path):
         "try:\n    open_broker_class('mongodb://x', {})\nexcept Exception as exc:\n    print(exc)\n",
         tmp_path,
     )
-    assert "[mongodb]'" in found.stdout, found.stderr
+    assert '[mongodb]"' in found.stdout, found.stderr
 
 
 def test_an_adapter_that_cannot_be_loaded_names_its_distribution(site: Path, tmp_path: Path):
