@@ -110,6 +110,7 @@ def test_a_result_that_is_written_again_lives_anew(store: Store):
     assert store.ids() == ["a"]
 
 
+@pytest.mark.posix("the work is shorter than a step of the monotonic clock")
 def test_after_a_walk_for_little_it_rests_in_proportion_to_the_work(store: Store, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(results, "_PAUSE_FACTOR", 1e9)
     store.write("a", lifetime_s=1)
