@@ -13,11 +13,12 @@ from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.adapters.sql import schema
 from celeriac.adapters.sql.broker import SqlBroker
 from celeriac.model.clock import ManualClock, SystemClock
-from celeriac.model.errors import SchemaTooNew
+from celeriac.model.errors import CeleriacError, SchemaTooNew
 from celeriac.model.ids import random_id
 from celeriac.model.message import Ack, Bury, Message, Settlement
 from celeriac.worker.node.committer import Committer
 from celeriac.worker.node.consumer import BrokerConsumer
+from support.servers.sql import sql
 from support.waiting import eventually
 
 MANY = tuple(f"q{number}" for number in range(40))
@@ -322,3 +323,51 @@ def test_a_probe_finds_what_no_notification_announces(store, quiet, kind):
         broker.sql_tables._usable_until["broker"] = 0
         with pytest.raises(SchemaTooNew):
             broker.sweep()
+
+
+@on_postgres
+def test_a_consumer_that_freezes_while_it_leaves_the_rotation_holds_no_lock(store, fleet):
+    held, query = [], "SELECT pid FROM pg_locks JOIN pg_database d ON d.oid = database WHERE locktype = 'advisory'"
+    query += " AND datname = current_database()"
+    engine = fleet[0].broker.database.pool.engine
+    sa.event.listen(engine, "after_cursor_execute", lambda *_: held.append(sql(store.url, query)))
+    fleet[0].consumer.want(0)
+    assert held
+    assert not any(held)
+
+
+@on_postgres
+def test_a_dead_consumer_loses_its_turns_although_no_probe_finds_a_message(store, fleet):
+    alive, dead = (node.broker._wakeups for node in fleet[:2])
+    sql(store.url, "UPDATE celeriac_subscription SET expires_at = 0 WHERE subscriber = :it", it=dead._rotation._name)
+    alive._renew_at = 0
+    assert not alive.probe()
+    eventually(lambda: [is_member(store, node) for node in fleet] == [True, False, True, True, True])
+
+
+@on_postgres
+def test_a_consumer_that_revives_its_parked_task_claims_whoever_has_the_turn(store, fleet):
+    knowing, other = fleet[0], store.open()
+    for _ in fleet:
+        sent = store.send("q4")
+        (taken,) = other.take(["q4"], 1, 0)
+        other.settle([Settlement(taken.receipt, Bury("unknown", parked=True))])
+        knowing.run()
+        assert knowing.broker.revive(parked_tasks=["job"]) == 1
+        eventually(lambda sent=sent: knowing.has(sent))
+
+
+@on_postgres
+def test_a_subscription_remembers_a_notification_across_a_failed_renewal(store, monkeypatch):
+    monkeypatch.setattr("celeriac.adapters.sql.listener._POLL_WHILE_LISTENING_S", 600)
+    broker = store.node(FIVE).broker
+    subscription = broker.subscribe(["topic"])
+    subscription.receive(0)
+    store.sender.publish_topic("topic", b"ping")
+    eventually(subscription._notified.is_set)
+    subscription._renew_at = 0
+    sql(store.url, "ALTER TABLE celeriac_subscription RENAME TO away")
+    with pytest.raises(CeleriacError):
+        subscription.receive(0.01)
+    sql(store.url, "ALTER TABLE away RENAME TO celeriac_subscription")
+    assert subscription.receive(0.01) == [("topic", b"ping")]

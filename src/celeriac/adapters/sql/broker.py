@@ -534,7 +534,10 @@ class SqlBroker:
                 self._results.tasks.delete(conn, revived, keep_success=True)
             return len(revived)
 
-        return self.database.write(revive, timeout=BULK) if ids or tasks else 0
+        count = self.database.write(revive, timeout=BULK) if ids or tasks else 0
+        if tasks:  # the consumer whose turn it is may not know them
+            self._wakeups.wake_all()
+        return count
 
     def drop(self, ids: Sequence[str], *, until_at: float | None = None) -> int:
         """Delete dead letters permanently and return their number."""

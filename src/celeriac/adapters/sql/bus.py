@@ -101,13 +101,14 @@ class SqlSubscription:
         """Return new (topic, data) pairs in publishing order, or nothing after about `wait_s` or when closed."""
         deadline = time.monotonic() + wait_s
         while True:
-            is_due = self._notified.is_set() or time.monotonic() >= self._poll_at or wait_s <= 0
-            self._notified.clear()
+            if self._notified.is_set():
+                self._notified.clear()
+                self._poll_at = -math.inf
             if self._is_closed:
                 return ()
             if time.monotonic() >= self._renew_at:
                 self._renew()
-            found = self._poll() if is_due else ()
+            found = self._poll() if time.monotonic() >= self._poll_at or wait_s <= 0 else ()
             left_s = deadline - time.monotonic()
             if found or left_s <= 0:
                 return found

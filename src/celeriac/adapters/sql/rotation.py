@@ -13,7 +13,6 @@ from typing import Literal
 
 import sqlalchemy as sa
 
-from celeriac.adapters.sql.database import notify
 from celeriac.adapters.sql.dialects import NOW
 from celeriac.adapters.sql.messages import CHANNEL
 from celeriac.adapters.sql.schema import subscription
@@ -40,6 +39,7 @@ class Rotation:
         self._lock_key = int(digest[:15], 16)
         self._name = random_id()[-8:]
         self._members: Sequence[str] = ()
+        self._alive = sa.select(s.subscriber).where(s.topic == self.topic, s.expires_at > NOW)
         self._turn = 0
         self.is_listed = False
         """Whether the last list of members has this consumer, which then leaves notifications to the others."""
@@ -63,21 +63,34 @@ class Rotation:
         return not self.is_listed or self._members[self._turn % len(self._members)] == self._name
 
     def change(self, conn: sa.Connection, change: Change) -> None:
-        """Add this consumer, remove it, or remove everybody, and send the list of members. Needs a transaction."""
-        # Otherwise the list that is sent last could miss an earlier change.
-        conn.execute(sa.select(sa.func.pg_advisory_xact_lock(sa.cast(self._lock_key, sa.BigInteger))))
-        is_ours = s.topic == self.topic
-        conn.execute(
-            subscription.delete().where(is_ours, sa.true() if change == "reset" else s.subscriber == self._name)
-        )
-        if change == "join":
-            row = {"subscriber": self._name, "topic": self.topic, "is_prefix": 0, "expires_at": NOW + KEEP_S}
-            conn.execute(subscription.insert().values(row))
-        # In a new order each time, because the count starts again.
-        members = sa.select(s.subscriber).where(is_ours, s.expires_at > NOW).order_by(sa.func.random())
-        notify(conn, [(CHANNEL, " ".join((self.topic, change, *conn.scalars(members.limit(_MEMBERS_MAX)))))])
+        """Add this consumer, remove it, or remove everybody, and send the list of members.
 
-    def renew(self, conn: sa.Connection) -> None:
-        """Keep this consumer on the lists that are sent within the next `KEEP_S` seconds."""
+        The server gets the whole transaction as one text, so a consumer that freezes cannot keep the others waiting.
+        """
+        leaving = sa.true() if change == "reset" else s.subscriber == self._name
+        row = {"subscriber": self._name, "topic": self.topic, "is_prefix": 0, "expires_at": NOW + KEEP_S}
+        # In a new order each time, because the count starts again.
+        members = self._alive.order_by(sa.func.random()).limit(_MEMBERS_MAX)
+        names = sa.func.array_to_string(sa.func.array(members.scalar_subquery()), " ")
+        statements: list[sa.ClauseElement] = [
+            sa.text("SET TRANSACTION ISOLATION LEVEL READ COMMITTED"),
+            # Otherwise the list that is sent last could miss an earlier change.
+            sa.select(sa.func.pg_advisory_xact_lock(sa.cast(self._lock_key, sa.BigInteger))),
+            subscription.delete().where(s.topic == self.topic, leaving),
+            *([subscription.insert().values(row)] if change == "join" else ()),
+            sa.select(sa.func.pg_notify(CHANNEL, sa.func.concat_ws(" ", self.topic, change, names))),
+        ]
+        conn.exec_driver_sql("; ".join(_text_of(conn, each) for each in statements))
+
+    def renew(self, conn: sa.Connection) -> bool:
+        """Keep this consumer on the lists of the next `KEEP_S` seconds. Return False if another member has expired."""
         mine = subscription.update().where(s.topic == self.topic, s.subscriber == self._name)
         conn.execute(mine.values(expires_at=NOW + KEEP_S))
+        return set(conn.scalars(self._alive)).issuperset(self._members)
+
+
+def _text_of(conn: sa.Connection, statement: sa.ClauseElement) -> str:
+    """Return a statement with its values and its schema written out."""
+    schemas = conn.get_execution_options().get("schema_translate_map")
+    options = {"schema_translate_map": schemas, "render_schema_translate": bool(schemas)}
+    return str(statement.compile(conn, compile_kwargs={"literal_binds": True}, **options))

@@ -174,12 +174,16 @@ class SqlWakeups:
             self.woken.update(queues)
             pipe.notify()
 
+    def wake_all(self) -> None:
+        """Make the consumer claim from all its queues."""
+        self.wake(*self._queues.values())
+
     def _on_notification(self, payload: str | None) -> None:
         queues, rotation = self._queues, self._rotation
         if payload is None:
             rotation.forget()
             self._on_delay()
-            self.wake(*queues.values())
+            self.wake_all()
         elif payload in queues:
             self._notified_at = time.monotonic()
             if rotation.is_my_turn():
@@ -194,7 +198,7 @@ class SqlWakeups:
         elif payload.startswith(rotation.topic):
             self._notified_at = time.monotonic()
             if rotation.receive(payload):
-                self.wake(*queues.values())
+                self.wake_all()
 
     # ---------------------------------------------------------------- the rotation
 
@@ -218,7 +222,7 @@ class SqlWakeups:
 
     def _change(self, change: Change) -> None:
         with suppress(*STORE_ERRORS):  # a probe finds the message whose notification nobody has answered
-            self._db.write(self._rotation.change, change, timeout=self._timeout)
+            self._db.execute(self._rotation.change, change, timeout=self._timeout)
 
     # ---------------------------------------------------------------- the probe
 
@@ -253,7 +257,8 @@ class SqlWakeups:
                 self._change("reset")
         elif self._has_joined and now >= self._renew_at:
             self._renew_at = now + KEEP_S / 2
-            self._db.execute(self._rotation.renew, timeout=self._timeout)
+            if not self._db.execute(self._rotation.renew, timeout=self._timeout):
+                self._change("join")  # for a new list: amid frequent notifications, a dead member shows in no other way
         return bool(is_ready)
 
     def _poll_for(self, seconds: float) -> None:
