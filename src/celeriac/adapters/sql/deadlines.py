@@ -137,5 +137,6 @@ class Watchdog:
 
 def socket_of(connection: Any) -> SocketId | None:
     """Return the socket of a driver's idle connection, or None if the driver does not tell."""
-    owner = getattr(connection, "_sock", connection)  # PyMySQL has no fileno of its own
+    # pg8000 and PyMySQL have no fileno of their own.
+    owner: Any = getattr(connection, "_usock", None) or getattr(connection, "_sock", connection)
     return SocketId(descriptor := owner.fileno(), identity(descriptor)) if hasattr(owner, "fileno") else None
