@@ -371,3 +371,23 @@ def test_a_subscription_remembers_a_notification_across_a_failed_renewal(store, 
         subscription.receive(0.01)
     sql(store.url, "ALTER TABLE away RENAME TO celeriac_subscription")
     assert subscription.receive(0.01) == [("topic", b"ping")]
+
+
+@on_postgres
+def test_a_probe_does_not_read_the_delayed_claimed_and_failed_messages(store, quiet):
+    for state, due_at in ((schema.DELAYED, 1e10), (schema.CLAIMED, 1e10), (schema.FAILED, 0)):
+        sql(
+            store.url,
+            "INSERT INTO celeriac_message (state, queue, precedence, due_at, task_id, task, data) "
+            "SELECT :state, 'q4', 0, :due_at + n, n, 'job', '' FROM generate_series(1, 2000) n",
+            state=state,
+            due_at=due_at,
+        )
+    sql(store.url, "ANALYZE celeriac_message")
+    engine, sent = quiet.broker.database.pool.engine, []
+    sa.event.listen(engine, "before_cursor_execute", lambda *args: sent.append(args[2:4]))
+    quiet.broker._wakeups.probe()
+    statement, values = sent[-1]
+    with engine.connect() as conn:
+        plan = conn.exec_driver_sql("EXPLAIN " + statement, values).scalars().all()
+    assert not [line for line in plan if "Seq Scan on celeriac_message" in line]

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from hashlib import sha256
-from typing import Literal
+from typing import Any, Literal
 
 import sqlalchemy as sa
 
@@ -92,5 +92,5 @@ class Rotation:
 def _text_of(conn: sa.Connection, statement: sa.ClauseElement) -> str:
     """Return a statement with its values and its schema written out."""
     schemas = conn.get_execution_options().get("schema_translate_map")
-    options = {"schema_translate_map": schemas, "render_schema_translate": bool(schemas)}
+    options: dict[str, Any] = {"schema_translate_map": schemas, "render_schema_translate": bool(schemas)}
     return str(statement.compile(conn, compile_kwargs={"literal_binds": True}, **options))

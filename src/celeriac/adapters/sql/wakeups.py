@@ -69,13 +69,19 @@ def _has_any(state: int) -> sa.Exists:
     return sa.select(_QUEUES.c.name).where(has_one, ~is_paused).exists()
 
 
+def _has_due(state: int, *conditions: sa.ColumnElement[bool]) -> sa.ColumnElement[bool]:
+    """Return the condition that a message in this state meets the others. For EXISTS, a plan may read the whole table."""
+    first = sa.select(m.id).where(in_state(state), m.due_at.is_not(None), *conditions).order_by(m.due_at)
+    return first.limit(sa.literal_column("1")).scalar_subquery().is_not(None)
+
+
 _PROBE = sa.select(
     _has_any(READY),
     sa.or_(
         _has_any(IN_LANE),
-        sa.exists().where(in_state(DELAYED), m.due_at < _SOON),
-        sa.exists().where(
-            in_state(CLAIMED),
+        _has_due(DELAYED, m.due_at < _SOON),
+        _has_due(
+            CLAIMED,
             m.due_at < _SOON,
             ~sa.exists().where(lease.c.owner == m.owner, lease.c.expires_at > _SOON),
         ),
@@ -90,7 +96,7 @@ _PROBE = sa.select(
             )
         ),
     ),
-    sa.exists().where(in_state(PARKED), m.due_at.is_not(None)),
+    _has_due(PARKED),
 )
 """Whether a message is ready, whether regular polls and sweeps are needed, and whether a message is parked."""
 
