@@ -52,6 +52,7 @@ def suite_for(adapter):
         "adapter": adapter,
         "same_histories": True,
         "shared": on_file,
+        "size_percent": 100,  # some faults show only in bulk
         "bad_urls": ("sqlite:///{folder}/missing/q.db",) if on_file else (),
         "cost_probe": lambda _, adapter: (SqliteProbe if on_file else MemoryProbe)(adapter),
         "new_url": lambda _, folder: f"sqlite:///{folder}/q.db" if on_file else f"memory://{folder.name}",
