@@ -245,7 +245,7 @@ class SqlTaskTransaction(ABC):
 class AlchemyTransaction(SqlTaskTransaction):
     """A transaction on a SQLAlchemy connection from the pool `tasks`, or a savepoint on the connection `outer`."""
 
-    connection: sa.Connection  # pyright: ignore[reportIncompatibleVariableOverride] - only `_open` assigns it
+    connection: sa.Connection
 
     def __init__(self, db: Database, callers: CallerTransactions, tasks: Database, outer: sa.Connection | None) -> None:
         super().__init__(db, callers)
@@ -257,7 +257,7 @@ class AlchemyTransaction(SqlTaskTransaction):
             self._transaction: sa.Transaction = self._outer.begin_nested()
             return
         self._tasks.open(lambda: None)
-        self.connection = self._tasks.check_open().connect()
+        self.connection = self._tasks.check_open().connect()  # pyright: ignore[reportIncompatibleVariableOverride]
         self._driver: Any = self.connection.connection.dbapi_connection
         self._transaction = self.connection.begin()
         self._may_commit = may_commit = [False]
