@@ -17,8 +17,11 @@ def open_missing_streams() -> None:
         try:
             os.fstat(descriptor)
         except OSError:
-            # os.open returns the lowest free descriptor, which is this one: the lower ones are open by now.
-            os.set_inheritable(os.open(os.devnull, os.O_RDWR), True)
+            # os.open returns the lowest free descriptor, which is this one, except that pythonw.exe reserves all three.
+            if (null := os.open(os.devnull, os.O_RDWR)) != descriptor:
+                os.dup2(null, descriptor)
+                os.close(null)
+            os.set_inheritable(descriptor, True)
         if getattr(sys, name) is None:
             stream = open(descriptor, mode, encoding="utf-8", closefd=False)  # noqa: SIM115 - stays open until exit
             setattr(sys, name, stream)

@@ -53,11 +53,18 @@ def spawn(arguments: Sequence[str]) -> tuple[int, int]:
     # The python.exe of a virtual environment would start the interpreter as a further process, with another id.
     executable: str = getattr(sys, "_base_executable", sys.executable)
     environment = {**os.environ, **({} if executable == sys.executable else {"__PYVENV_LAUNCHER__": sys.executable})}
+    # In place of a missing stream, as under pythonw.exe, Popen would pass a pipe on which every write fails.
+    stdout, stderr = (
+        None if _winapi.GetStdHandle(stream) else subprocess.DEVNULL
+        for stream in (_winapi.STD_OUTPUT_HANDLE, _winapi.STD_ERROR_HANDLE)
+    )
     ours, theirs = channels.socket_pair()
     with ours, theirs:
         process = subprocess.Popen(
             [executable, *arguments],
             stdin=subprocess.PIPE,
+            stdout=stdout,
+            stderr=stderr,
             env=environment,
             creationflags=subprocess.CREATE_NEW_PROCESS_GROUP,
         )
