@@ -245,6 +245,13 @@ app = Celeriac("program")
 def greet():
     return app.conf.greeting
 
+class Refused(Exception):
+    pass
+
+@app.task
+def refuse():
+    raise Refused
+
 if {condition}:
     app.conf.greeting = "hello"
     raise SystemExit({start})
@@ -260,6 +267,24 @@ def test_a_program_starts_a_worker_for_its_own_tasks_and_settings(site: Site, st
     (site.folder / "program.py").write_text(PROGRAM.format(condition="__name__ == '__main__'", start=start))
     site.start(command=["program.py"])
     assert site.app.send_task("program.greet").get(timeout=WAIT_S) == "hello"
+    error = site.app.send_task("program.refuse").get(timeout=WAIT_S, propagate=False)
+    assert (type(error).__module__, type(error).__name__) == ("__main__", "Refused")
+
+
+@costly
+def test_a_worker_runs_without_standard_streams(site: Site) -> None:
+    site.without_fork()
+    (site.folder / "noisy.py").write_text(
+        "import os\nfrom portable_jobs import app\napp.task(name='write')(lambda: os.write(1, b'!') + os.write(2, b'!'))\n"
+    )
+    command = [sys.executable, "-m", "celeriac", "-A", "noisy:app", "worker", "-c", "1"]
+    if IS_WINDOWS:
+        command[0] = str(Path(sys.executable).with_name("pythonw.exe"))
+        apart: Any = {"creationflags": subprocess.DETACHED_PROCESS}
+    else:
+        apart = {"preexec_fn": lambda: os.closerange(0, 3)}
+    site.workers.append(subprocess.Popen(command, cwd=site.folder, env=site.environment, **apart))
+    assert site.app.send_task("write").get(timeout=2 * WAIT_S) == 2
 
 
 @costly

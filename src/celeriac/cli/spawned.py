@@ -5,9 +5,11 @@ from __future__ import annotations
 import marshal
 import os
 import pickle
+import sys
 import warnings
 from contextlib import suppress
 from multiprocessing.spawn import prepare
+from types import FunctionType
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from celeriac.app.worker import AppWorker
@@ -65,6 +67,7 @@ def _import_app(launch: Launch) -> Celeriac:
         os.chdir(launch.config.workdir)
     AppWorker._is_forbidden = True  # noqa: SLF001 - not for applications
     prepare(launch.program)
+    _rename_main_definitions()
     app = import_app(Invocation(launch.app_path, app_source="the worker's app", quiet=True))
     own = app.conf.without_defaults()
     for name, encoded in launch.settings.items():
@@ -74,6 +77,14 @@ def _import_app(launch: Launch) -> Celeriac:
     load_tasks(app)
     AppWorker._is_forbidden = False  # noqa: SLF001 - as above
     return app
+
+
+def _rename_main_definitions() -> None:
+    """Give the program's classes and functions the module that clients know, for exceptions and pickled results."""
+    for value in vars(sys.modules["__main__"]).values():
+        # isinstance would evaluate lazy proxies.
+        if issubclass(type(value), (type, FunctionType)) and getattr(value, "__module__", "") == "__mp_main__":
+            value.__module__ = "__main__"
 
 
 def _make_worker(app: Celeriac, launch: Launch) -> AppWorker:
