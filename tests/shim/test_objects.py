@@ -86,3 +86,19 @@ with worker.start_worker(Celery(), WorkController=Own):
 
 def test_start_worker_uses_the_worker_class_that_it_is_given(project):
     assert project("started").run("python", "-c", OWN_WORKER) == "Own ready started\n"
+
+
+LATE_BILLIARD = """
+from celery import Celery
+app = Celery("late")
+@app.task
+def index():
+    from billiard import current_process
+    return current_process().index
+"""
+
+
+def test_a_task_that_imports_billiard_finds_the_index_of_its_process(project):
+    copy = project("started")
+    (copy.folder / "late.py").write_text(LATE_BILLIARD)
+    assert copy.run_with_worker("late", "python", "-c", "import late; print(late.index.delay().get(40))") == "0\n"

@@ -10,6 +10,8 @@ from functools import cached_property
 from operator import attrgetter
 from typing import Any
 
+import billiard.process  # noqa: F401 - a child sets its name and index only if it is loaded, and a task may import it later
+
 from celeriac.app.base import Celeriac
 from celeriac.app.events import send_from_task
 from celeriac.logs.setup import level_of
