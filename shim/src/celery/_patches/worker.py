@@ -5,12 +5,11 @@ from __future__ import annotations
 import importlib
 import os
 import socket
+from contextlib import suppress
 from datetime import datetime, timezone
 from functools import cached_property
 from operator import attrgetter
 from typing import Any
-
-import billiard.process  # noqa: F401 - a child sets its name and index only if it is loaded, and a task may import it later
 
 from celeriac.app.base import Celeriac
 from celeriac.app.events import send_from_task
@@ -24,6 +23,10 @@ from celeriac.worker.steps.controller import WorkController, WorkerConsumer
 from celery._attributes import derived, extends
 from celery._state import get_current_app
 from celery.utils.time import maybe_iso8601
+
+# A child gives billiard its name and index only if that is loaded, and a task may import it later.
+with suppress(ModuleNotFoundError):
+    importlib.import_module("billiard.process")
 
 _CELERY_PREFETCH_MULTIPLIER = 4
 """What a worker reports whose prefetching adapts. Programs calculate with the value, so it cannot be None."""
