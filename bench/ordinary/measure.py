@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import json
 import os
 import re
@@ -140,7 +141,8 @@ class System:
     def _paused(self) -> Iterator[None]:
         """Stop the workers' processes for the block, so that a backlog builds up without a new worker start."""
         with ExitStack() as stack:
-            if self._database:  # no worker may be stopped while it holds the write lock
+            if self._database:  # no worker may be stopped while it holds a lock for writing
+                fcntl.flock(stack.enter_context(Path(f"{self._database}-gate").open("rb")), fcntl.LOCK_EX)
                 stack.enter_context(closing(sqlite3.connect(self._database, timeout=30))).execute("BEGIN IMMEDIATE")
             _signal(self._pids, signal.SIGSTOP)
             time.sleep(_COMMIT_S)
