@@ -13,8 +13,8 @@ CLIENT_SIDE = ("utils", "settings", "_state", "security", "client", "result", "c
 """The sibling of `worker`: neither side imports the other. Each of these packages may import those before it."""
 
 LAYERS = (
-    {"model"},
     {"system"},
+    {"model"},
     {"runtime", "core", "wire"},
     {"logs"},
     {"execution"},

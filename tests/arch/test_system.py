@@ -18,22 +18,6 @@ ONE_SYSTEM = re.compile(
     r"|time\.(clock_gettime|CLOCK_\w+)"
 )
 
-ONLY_WITH_FORK = {
-    "beat.program",
-    "chaos.tasks",
-    "chaos.workers",
-    "cli.commands.worker.probe",
-    "model.ids",
-    "runtime.patching",
-    "runtime.restart",
-    "worker.child.main",
-    "worker.launcher",
-    "worker.main_child",
-    "worker.main_process",
-    "worker.supervisor",
-}
-"""Modules that use such names, in code that runs only on a system with fork. This list only shrinks."""
-
 
 def test_no_other_package_uses_a_name_that_only_one_system_has():
     found: dict[str, set[str]] = {}
@@ -46,4 +30,4 @@ def test_no_other_package_uses_a_name_that_only_one_system_has():
             }
             if used := set(filter(ONE_SYSTEM.fullmatch, names)):
                 found[module.name.removeprefix("celeriac.")] = used
-    assert found.keys() == ONLY_WITH_FORK, found
+    assert not found

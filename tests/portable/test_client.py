@@ -59,19 +59,19 @@ class Project:
         self.environment |= {"CELERY_APP": "portable", "QUEUE": f"queue-{uuid.uuid4().hex[:8]}"}
 
     def python(self, *arguments: str, code: int = 0) -> str:
+        """Run a program. Return its standard output, followed by its standard error if it is meant to fail."""
         done = subprocess.run(
             [sys.executable, *arguments],
             cwd=self.folder,
             env=self.environment,
             stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
+            capture_output=True,
             encoding="utf-8",
             timeout=WAIT_S,
             check=False,
         )
-        assert done.returncode == code, done.stdout
-        return done.stdout
+        assert done.returncode == code, done.stdout + done.stderr
+        return done.stdout + done.stderr if code else done.stdout
 
     def cli(self, *arguments: str, code: int = 0) -> str:
         return self.python("-m", "celeriac", *arguments, code=code)

@@ -15,9 +15,7 @@ from msgspec.structs import replace
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.runtime.signals import celeryd_after_setup, celeryd_init, worker_init
 from celeriac.system.processes import exit_now, send_signal
-from celeriac.system.signals import (
-    Signals,
-)
+from celeriac.system.signals import Signals
 from celeriac.worker.agents import warn_of_unconnected_agents
 from celeriac.worker.steps.controller import WorkController
 

@@ -30,6 +30,7 @@ from celeriac.system.processes import (
     has_terminal,
     ignore_signal,
     name_process,
+    reap,
     run_and_exit,
     send_signal,
     try_reap,
@@ -197,7 +198,7 @@ def _supervise(service: Service, logs: LogOptions, worker_pid: int) -> int:
         if pid == 0:
             run_and_exit(lambda: _run_embedded(service, own_pid))
         try:
-            status = os.waitpid(pid, 0)[1]
+            status = reap(pid)
         except SystemExit:
             set_handler(Signals.SIGTERM, signal.SIG_IGN)
             _terminate(pid)

@@ -77,7 +77,7 @@ class RunLog:
             # First use after a fork; the parent is the worker's main process. Two threads may race here and open the
             # file twice, which is harmless.
             path = f"{self._folder}/runs-{os.getppid()}-{pid}"
-            self._fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
+            self._fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
             self._pid = pid
         name = f"{pid}-{next(self._numbers)}-{time.monotonic_ns()}"
         # One write per line, so that a kill never leaves a partial line.

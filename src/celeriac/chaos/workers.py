@@ -19,10 +19,8 @@ from msgspec import Struct
 
 from celeriac.chaos.tasks import CONFIG_VARIABLE, Workload
 from celeriac.chaos.verdict import KillKind, ProcessKill
-from celeriac.system.processes import CAN_FORK
-from celeriac.system.signals import (
-    Signals,
-)
+from celeriac.system.processes import CAN_FORK, is_running, send_signal
+from celeriac.system.signals import Signals
 
 WORKER_APP = "celeriac.chaos.app"
 COMMAND = (sys.executable, "-m", "celeriac")
@@ -177,13 +175,13 @@ class ChaosCluster:
         if not pids:
             return None
         pid = rng.choice(pids)
+        if not is_running(pid):
+            return None
         # Take the time before the kill, so that recovery times are never underestimated.
         kill = ProcessKill(time.monotonic(), kind, pid, main)
-        with suppress(ProcessLookupError):
-            os.kill(pid, Signals.SIGKILL)
-            self.kills.append(kill)
-            return kill
-        return None
+        send_signal(pid, Signals.SIGKILL)
+        self.kills.append(kill)
+        return kill
 
     def stop(self) -> int:
         """Stop all workers with SIGTERM, kill any remaining processes, and return how many had to be killed."""
@@ -220,8 +218,7 @@ class ChaosCluster:
             pids = self._all()
             empty = 0 if pids else empty + 1
             for pid in pids:
-                with suppress(ProcessLookupError):
-                    os.kill(pid, Signals.SIGKILL)
+                send_signal(pid, Signals.SIGKILL)
             time.sleep(_POLL_S)
 
     def _all(self) -> list[int]:

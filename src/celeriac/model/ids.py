@@ -13,6 +13,8 @@ import uuid
 from collections.abc import Iterable
 from typing import Any
 
+from celeriac.system.fork import after_fork
+
 _TICKS_PER_MS = 4096
 _AGE_MAX_S = 365 * 86400
 """An id that appears to be older than this only happens to have the format."""
@@ -52,8 +54,7 @@ new_id = TimeOrderedIds()
 """The process-wide generator of task ids."""
 
 # A forked child must not reuse its parent's random bits.
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=new_id._reset)  # noqa: SLF001 - our own object
+after_fork(new_id._reset)  # noqa: SLF001 - our own object
 
 
 def created_at(task_id: str) -> float | None:

@@ -31,10 +31,7 @@ from celeriac.pools.slots import SlotRange, SlotRegistry
 from celeriac.runtime.event_loop import process_loop
 from celeriac.system.channels import add_reader
 from celeriac.system.fork import after_fork
-from celeriac.system.signals import (
-    set_handler,
-    signal_main_thread,
-)
+from celeriac.system.signals import set_handler, signal_main_thread
 from celeriac.wire.ipc import InterruptFrame, JobFrame, ReadyFrame, RecordFrame, ReturnedFrame
 
 

@@ -30,9 +30,7 @@ from celeriac.pools.hosts import SOFT_SIGNAL, ChildLimits, Performer, Sockets, e
 from celeriac.pools.slots import SlotRange
 from celeriac.pools.threads import ThreadsHost
 from celeriac.system.channels import RECEIVE_NOW
-from celeriac.system.signals import (
-    set_handler,
-)
+from celeriac.system.signals import set_handler
 from celeriac.wire.ipc import FrameReader, InterruptFrame, JobFrame
 
 _PEEK_BYTES = 65536

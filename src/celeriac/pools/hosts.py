@@ -15,9 +15,7 @@ from celeriac.model.errors import SoftTimeLimitExceeded, Terminated, TimeLimitEx
 from celeriac.model.message import Bury
 from celeriac.model.run import JobResult
 from celeriac.system.processes import resident_bytes
-from celeriac.system.signals import (
-    Signals,
-)
+from celeriac.system.signals import Signals
 from celeriac.wire.ipc import (
     DoneFrame,
     FrameReader,

@@ -28,11 +28,7 @@ from celeriac.runtime.patching import start_native_thread
 from celeriac.system.channels import borrowed, descriptor_pair, receive_message, send_message
 from celeriac.system.files import anonymous_file, read_at
 from celeriac.system.processes import signal_thread
-from celeriac.system.signals import (
-    DUMP_SIGNAL,
-    block_all_but,
-    dump_stacks_on_signal,
-)
+from celeriac.system.signals import DUMP_SIGNAL, block_all_but, dump_stacks_on_signal
 from celeriac.system.sockets import wait_readable
 
 _NUMBER = struct.Struct("Q")

@@ -23,10 +23,7 @@ from celeriac.pools.hosts import SOFT_SIGNAL
 from celeriac.pools.inspection import InspectedChild
 from celeriac.pools.slot_table import SlotTable
 from celeriac.pools.spawner import ABANDON, SHUTDOWN_SIGNAL, Exited, Spawned, Spawner
-from celeriac.system.signals import (
-    Signals,
-    signal_number,
-)
+from celeriac.system.signals import Signals, signal_number
 from celeriac.wire.ipc import (
     ExitFrame,
     FrameReader,

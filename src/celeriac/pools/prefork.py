@@ -23,9 +23,7 @@ from celeriac.pools.blocked_jobs import BlockedJobs, BlockedScope
 from celeriac.pools.hosts import SOFT_SIGNAL, ChildLimits, Performer, Sockets, control_frames, pack_failure, remove_jobs
 from celeriac.pools.slot_table import SlotTable
 from celeriac.system.channels import RECEIVE_NOW, poller_of
-from celeriac.system.signals import (
-    set_handler,
-)
+from celeriac.system.signals import set_handler
 from celeriac.wire.ipc import (
     DoneFrame,
     ExitFrame,

@@ -8,9 +8,7 @@ from typing import Protocol, Union
 
 from msgspec import Struct
 
-from celeriac.system.signals import (
-    Signals,
-)
+from celeriac.system.signals import Signals
 
 ABANDON = -1
 """A pseudo-signal for `Spawner.kill`: report a child that has no process of its own as exited, and abandon it."""

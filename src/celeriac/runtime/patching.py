@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.extras import install_advice
 from celeriac.model.policy import GREEN_POOLS
+from celeriac.system.daemons import unpatched_fork
 from celeriac.system.fork import before_worker_fork
 from celeriac.system.processes import CAN_FORK
 
@@ -168,13 +169,12 @@ def fork_patched(pool: str) -> int:
     The patch is resumed before the fork, because fork hooks create new locks, and those must be green.
     """
     before_worker_fork()
-    fork = os.fork  # gevent's own would reap the child
     pid = -1
     _toggle()
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", DeprecationWarning)  # about forking with threads, or with eventlet
-            pid = fork()
+            pid = unpatched_fork()
     finally:
         if pid:
             _toggle()

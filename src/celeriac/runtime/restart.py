@@ -11,11 +11,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import ClassVar, NoReturn
 
+from celeriac.system.daemons import execute
 from celeriac.system.processes import EXIT_OS_ERROR, send_signal
-from celeriac.system.signals import (
-    Signals,
-    block,
-)
+from celeriac.system.signals import Signals, block
 
 log = logging.getLogger("celeriac.worker")
 
@@ -112,7 +110,7 @@ def restart_process(*, runs_exit_handlers: bool = False) -> NoReturn:
         for descriptors in _Launch.descriptors.values():
             for fd in descriptors:
                 os.set_inheritable(fd, True)
-        os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], environment)  # noqa: S606 - our own command
+        execute(sys.executable, [sys.executable, *sys.orig_argv[1:]], environment)
     except OSError:
         log.critical("this process cannot restart and is exiting", exc_info=True, extra={"action": "restart_failed"})
         os._exit(EXIT_OS_ERROR)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import signal
-from contextlib import suppress
 from typing import NoReturn
 
 import msgspec
@@ -17,9 +16,11 @@ from msgspec import Struct
 from celeriac.runtime.patching import patch_suspended
 from celeriac.runtime.restart import export_to_restart, restart_process
 from celeriac.system.channels import descriptor_pair
+from celeriac.system.daemons import reap_exited, start_session, take_ids, unpatched_fork
 from celeriac.system.processes import (
     adopt_orphans,
     die_with_parent,
+    exit_code,
     exit_now,
     exit_status,
     has_terminal,
@@ -28,10 +29,7 @@ from celeriac.system.processes import (
     name_process,
     send_signal,
 )
-from celeriac.system.signals import (
-    Signals,
-    set_handler,
-)
+from celeriac.system.signals import Signals, block, set_handler, unblock
 from celeriac.system.sockets import Wakeup, wait_readable
 from celeriac.worker.ipc import (
     ForwardedSignal,
@@ -91,19 +89,17 @@ def fork_launcher(green_pool: str | None) -> None:
     """
     rendezvous = find_rendezvous()
     if rendezvous is None:
-        import posix
-
         client_fd, server_fd = descriptor_pair()
         lifeline_fd, writer_fd = os.pipe()
         rendezvous = Rendezvous(0, client_fd, server_fd, os.getpid(), lifeline_fd)
         # Blocked until the launcher has its handlers.
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, _FORWARDED)
-        if pid := posix.fork():  # gevent's own would reap the child
+        blocked = block(*_FORWARDED)
+        if pid := unpatched_fork():
             with patch_suspended(green_pool):
                 os.close(server_fd)
                 _Launcher(msgspec.structs.replace(rendezvous, server_fd=-1), pid).run()
         os.close(writer_fd)
-        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        unblock(*blocked)
         rendezvous = msgspec.structs.replace(rendezvous, pid=os.getpid())
     if rendezvous.launcher_pid:
         die_with_parent(rendezvous.launcher_pid)
@@ -127,7 +123,7 @@ class _Launcher:
         set_handler(Signals.SIGCHLD, lambda *_: self._wakeup.notify())
         for signum in _FORWARDED:
             set_handler(signum, lambda signum, _frame: self._on_signal(signum))
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, _FORWARDED)
+        unblock(*_FORWARDED)
         while True:
             self._wakeup.drain()
             is_supervised = bool(self._supervisor_pid) and is_running(self._supervisor_pid)
@@ -173,41 +169,36 @@ class _Launcher:
         for target, source in enumerate(streams):
             os.dup2(source, target)
             os.close(source)
-        if (supervisor.uid, supervisor.gid) != (os.geteuid(), os.getegid()):
-            if os.geteuid() == 0:
-                os.setgroups(supervisor.groups)
-            os.setgid(supervisor.gid)
-            os.setuid(supervisor.uid)
+        take_ids(supervisor.uid, supervisor.gid, supervisor.groups)
 
     def _start_main(self) -> None:
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, _FORWARDED)
+        blocked = block(*_FORWARDED)
         try:
-            self._main_pid = os.fork()
+            self._main_pid = unpatched_fork()
         except OSError as exc:
             self._channel.send(MainExited(f"could not be started: {exc}"))
         else:
             if self._main_pid == 0:
-                os.setsid()  # programs that the import starts must not pile up
+                start_session()  # programs that the import starts must not pile up
                 for signum in _FORWARDED:
                     set_handler(signum, signal.SIG_DFL)
-                signal.pthread_sigmask(signal.SIG_SETMASK, {*mask, Signals.SIGHUP})
+                unblock(*blocked - {Signals.SIGHUP})
                 keep_rendezvous(msgspec.structs.replace(self._rendezvous, pid=os.getpid()))
                 restart_process()
-        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        unblock(*blocked)
 
     def _reap(self) -> None:
-        with suppress(ChildProcessError):
-            while (reaped := os.waitpid(-1, os.WNOHANG))[0]:
-                if reaped[0] != self._main_pid:
-                    continue
-                self._read()  # whatever was sent before it ended
-                if reaped[1]:
-                    kill_group(self._main_pid)
-                self._main_pid, self._main_status = 0, reaped[1] if self._ended or not self._supervisor_pid else 0
-                self._channel.send(MainExited(exit_status(reaped[1])))
+        for pid, status in reap_exited():
+            if pid != self._main_pid:
+                continue
+            self._read()  # whatever was sent before it ended
+            if status:
+                kill_group(self._main_pid)
+            self._main_pid, self._main_status = 0, status if self._ended or not self._supervisor_pid else 0
+            self._channel.send(MainExited(exit_status(status)))
 
     def _exit(self) -> NoReturn:
-        code, ended = os.waitstatus_to_exitcode(self._main_status), self._ended
+        code, ended = exit_code(self._main_status), self._ended
         if ended is None:
             exit_now(code if code >= 0 else 128 - code)
         if ended.restart_environment is None:

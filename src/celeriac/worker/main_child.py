@@ -16,10 +16,9 @@ from celeriac.pools.hosts import SOFT_SIGNAL
 from celeriac.pools.slot_table import SlotTable
 from celeriac.pools.spawner import ABANDON
 from celeriac.system.channels import descriptor_pair
+from celeriac.system.daemons import own_groups, own_ids
 from celeriac.system.processes import is_running, send_signal
-from celeriac.system.signals import (
-    Signals,
-)
+from celeriac.system.signals import Signals
 from celeriac.system.sockets import wait_readable
 from celeriac.worker.ipc import (
     AttachMain,
@@ -102,7 +101,7 @@ class MainChild:
         """The code with which user code in the main process has asked the worker to exit."""
         owner.selector.register(self._rendezvous, selectors.EVENT_READ, self._read_rendezvous)
         if self._has_launcher:
-            self._rendezvous.send(Supervising(os.getpid(), os.geteuid(), os.getegid(), os.getgroups()), [0, 1, 2])
+            self._rendezvous.send(Supervising(os.getpid(), *own_ids(), own_groups()), [0, 1, 2])
 
     # Requests of the node.
 

@@ -27,6 +27,7 @@ from celeriac.runtime.patching import patch_suspended
 from celeriac.runtime.restart import begin_restart, can_restart, export_to_restart, restart_process
 from celeriac.runtime.signals import worker_ready, worker_shutdown, worker_shutting_down
 from celeriac.system.channels import descriptor_pair
+from celeriac.system.daemons import start_session
 from celeriac.system.processes import (
     adopts_orphans,
     die_with_parent,
@@ -36,13 +37,11 @@ from celeriac.system.processes import (
     log_fatal_error,
     prefer_for_oom,
     raise_descriptor_limit,
+    reap,
     reap_orphans,
     run_and_exit,
 )
-from celeriac.system.signals import (
-    Signals,
-    set_handler,
-)
+from celeriac.system.signals import Signals, set_handler
 from celeriac.worker.child.main import map_slot_table, serve_in_main
 from celeriac.worker.ipc import (
     AttachMain,
@@ -155,7 +154,7 @@ class _MainProcess:
             die_with_parent(self._rendezvous.launcher_pid)  # changing the user has cancelled this
             # As for any child, the programs that tasks start end with this process.
             with suppress(PermissionError):  # it is a group leader already
-                os.setsid()
+                start_session()
             kill_group_with_writer(self._rendezvous.lifeline_fd)
             set_handler(CHILD_STACKS_SIGNAL, log_stacks)  # only now, because a terminal sends it too
 
@@ -215,8 +214,7 @@ class _MainProcess:
     def _end(self, ended: WorkerEnded) -> int:
         self._send_shutdown()
         if not self._is_quitting:
-            with suppress(ChildProcessError):  # an earlier main process has forked it
-                os.waitpid(ended.pid, 0)
+            reap(ended.pid)  # returns at once if an earlier main process has forked it
         if ended.restart_environment is not None and self._rendezvous.launcher_pid:
             begin_restart()
             _exit_with_handlers(0)  # a normal exit would wait for the app's threads

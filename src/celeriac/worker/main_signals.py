@@ -11,12 +11,7 @@ from contextlib import suppress
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.runtime.restart import can_restart
 from celeriac.system.processes import CAN_FORK, has_terminal, send_signal
-from celeriac.system.signals import (
-    Signals,
-    block,
-    set_handler,
-    unblock,
-)
+from celeriac.system.signals import Signals, block, set_handler, unblock
 from celeriac.worker.process import STOP_SIGNALS
 
 log = logging.getLogger("celeriac.worker")

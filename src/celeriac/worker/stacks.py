@@ -17,9 +17,7 @@ from msgspec.structs import replace
 
 from celeriac.model.inspection import PACKAGE_DIR, Stack, StackFrame, TaskStack
 from celeriac.pools.inspection import InspectedChild
-from celeriac.system.signals import (
-    Signals,
-)
+from celeriac.system.signals import Signals
 
 log = logging.getLogger("celeriac.worker")
 

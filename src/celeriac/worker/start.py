@@ -14,10 +14,7 @@ from celeriac.runtime.patching import patch_late, patch_suspended
 from celeriac.runtime.restart import export_to_restart, remember_launch, restart_process
 from celeriac.runtime.signals import worker_process_init
 from celeriac.system.processes import CAN_FORK, listening_descriptors, name_process
-from celeriac.system.signals import (
-    Signals,
-    set_handler,
-)
+from celeriac.system.signals import Signals, set_handler
 from celeriac.worker.autoreload import Reloader
 from celeriac.worker.config import WorkerConfig, with_pools_of
 from celeriac.worker.ipc import WorkerEnded

@@ -30,6 +30,7 @@ from celeriac.runtime.backoff import Backoff
 from celeriac.runtime.patching import fork_patched
 from celeriac.runtime.signals import worker_before_create_process
 from celeriac.system.channels import descriptor_pair
+from celeriac.system.daemons import start_session
 from celeriac.system.fork import before_worker_fork
 from celeriac.system.processes import (
     EXIT_OS_ERROR,
@@ -49,11 +50,7 @@ from celeriac.system.processes import (
     send_signal,
     try_reap,
 )
-from celeriac.system.signals import (
-    Signals,
-    report_signals,
-    set_handler,
-)
+from celeriac.system.signals import Signals, report_signals, set_handler
 from celeriac.worker.child.main import ChildPosition, ChildSpec, exec_child, map_slot_table, run_child
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.ipc import (
@@ -247,7 +244,7 @@ class Supervisor:
     ) -> NoReturn:
         # The child's process group will hold the programs that its tasks start. It is a session too, because a terminal
         # stops the background groups of its own session when they use it.
-        os.setsid()
+        start_session()
         kill_group_with_writer(self._lifeline)
         if self._execs:
             descriptors = data[1].fileno(), control[1].fileno()

@@ -10,13 +10,7 @@ from pathlib import Path
 
 from celeriac.model.errors import BackendUnavailable
 from celeriac.model.ports import Clock
-from celeriac.system.files import (
-    SHARED,
-    TRY_EXCLUSIVE,
-    lock_file,
-    open_or_create,
-    retry_if_in_use,
-)
+from celeriac.system.files import SHARED, TRY_EXCLUSIVE, lock_file, open_or_create, retry_if_in_use
 
 _NO_EXPIRY = 2.0**33
 """A timestamp later than any expiry that every file system can still store."""

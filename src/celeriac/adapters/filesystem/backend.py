@@ -17,12 +17,7 @@ from celeriac.model.errors import CeleriacError
 from celeriac.model.facts import BackendFacts
 from celeriac.model.urls import parse_url
 from celeriac.runtime.backoff import Backoff
-from celeriac.system.files import (
-    TRY_EXCLUSIVE,
-    UNLOCK,
-    lock_file,
-    retry_if_in_use,
-)
+from celeriac.system.files import TRY_EXCLUSIVE, UNLOCK, lock_file, retry_if_in_use
 
 _LOCKS = 32
 _LOCK_WAIT_S = 10.0

@@ -25,10 +25,7 @@ from celeriac.adapters.filesystem.backend import FileBackend
 from celeriac.adapters.filesystem.files import classify, write_atomically
 from celeriac.model.errors import CeleriacError
 from celeriac.model.urls import parse_url
-from celeriac.system.files import (
-    TRY_SHARED,
-    lock_file,
-)
+from celeriac.system.files import TRY_SHARED, lock_file
 
 _TRAITS = document_traits("filesystem", "process", poll_s=0.1)
 _NAME = re.compile(r"[^.]+\.(?P<queue>.+)\.msg")

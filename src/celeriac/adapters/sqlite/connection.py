@@ -23,12 +23,7 @@ from celeriac.adapters.sqlite.schema import MIGRATIONS, MigrationStep, check_ver
 from celeriac.model.shield import shield
 from celeriac.model.urls import mask_url, parse_url
 from celeriac.runtime.backoff import Backoff
-from celeriac.system.files import (
-    TRY_EXCLUSIVE,
-    UNLOCK,
-    lock_file,
-    open_or_create,
-)
+from celeriac.system.files import TRY_EXCLUSIVE, UNLOCK, lock_file, open_or_create
 from celeriac.system.machine import network_file_system
 
 # The sleep grows from a fraction of a typical transaction to an interval that costs almost no CPU.

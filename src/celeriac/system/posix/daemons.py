@@ -1,13 +1,18 @@
-"""Detaching a process, and changing its user."""
+"""Detaching a process, changing its user, and supervising other processes."""
 
 from __future__ import annotations
 
 import grp
 import os
+import posix
 import pwd
 import sys
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 
-change_owner, execute = os.chown, os.execve
+change_owner, execute, own_groups, start_session = os.chown, os.execve, os.getgroups, os.setsid
+unpatched_fork = posix.fork
+"""The system's `fork`, also while gevent's patch is in effect. gevent's own would reap the child."""
 
 
 def detach() -> int:
@@ -61,3 +66,19 @@ def change_ids(uid: int, gid: int) -> None:
     os.setgid(gid)
     if uid >= 0:
         os.setuid(uid)
+
+
+def take_ids(uid: int, gid: int, groups: Sequence[int]) -> None:
+    """Become the user that another process has become. The supplementary groups change only if this one is root."""
+    if (uid, gid) != own_ids():
+        if os.geteuid() == 0:
+            os.setgroups(groups)
+        os.setgid(gid)
+        os.setuid(uid)
+
+
+def reap_exited() -> Iterator[tuple[int, int]]:
+    """Reap every child that has ended, and yield its process id and wait status."""
+    with suppress(ChildProcessError):
+        while (reaped := os.waitpid(-1, os.WNOHANG))[0]:
+            yield reaped

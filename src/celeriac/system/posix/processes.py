@@ -87,10 +87,12 @@ def try_reap(pid: int) -> int | None:
     return status if done else None
 
 
-def reap(pid: int) -> None:
-    """Wait until a child process has ended, and reap it."""
-    with suppress(ChildProcessError):
-        os.waitpid(pid, 0)
+def reap(pid: int) -> int:
+    """Wait until a child process has ended, reap it and return its wait status, or 0 if it is unknown."""
+    try:
+        return os.waitpid(pid, 0)[1]
+    except ChildProcessError:
+        return 0
 
 
 exit_code = os.waitstatus_to_exitcode

@@ -38,9 +38,9 @@ def dump_stacks_on_signal(fd: int) -> None:
     faulthandler.register(DUMP_SIGNAL, fd)
 
 
-def block(*signums: int) -> None:
-    """Keep these signals pending until `unblock`."""
-    signal.pthread_sigmask(signal.SIG_BLOCK, signums)
+def block(*signums: int) -> set[int]:
+    """Keep these signals pending until `unblock`, and return those that were not blocked already."""
+    return set(signums) - signal.pthread_sigmask(signal.SIG_BLOCK, signums)
 
 
 def unblock(*signums: int) -> None:

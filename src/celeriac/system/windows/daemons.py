@@ -10,4 +10,5 @@ def _refuse(*_arguments: object) -> Any:
     raise OSError(errno.ENOSYS, "not available on Windows")
 
 
-change_ids = change_owner = detach = execute = group_id = own_ids = primary_group = user_id = _refuse
+change_ids = change_owner = group_id = own_groups = own_ids = primary_group = take_ids = user_id = _refuse
+detach = execute = reap_exited = start_session = unpatched_fork = _refuse

@@ -122,11 +122,11 @@ def try_reap(pid: int) -> int | None:
     return status
 
 
-def reap(pid: int) -> None:
-    """Wait until a process of `spawn` has ended, and reap it."""
+def reap(pid: int) -> int:
+    """Wait until a process of `spawn` has ended, reap it and return its wait status, or 0 if it is unknown."""
     if pid in _spawned:
         _spawned[pid].process.wait()
-        try_reap(pid)
+    return try_reap(pid) or 0
 
 
 def exit_code(wait_status: int) -> int:

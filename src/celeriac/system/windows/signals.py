@@ -113,8 +113,9 @@ def die_of(signum: int) -> None:
     _winapi.TerminateProcess(_winapi.GetCurrentProcess(), SIGNALLED + signum)
 
 
-def block(*_signums: int) -> None:
+def block(*_signums: int) -> set[int]:
     """Do nothing: there is no signal mask, and no `DUMP_SIGNAL`."""
+    return set()
 
 
 unblock = block_all_but = dump_stacks_on_signal = block

@@ -21,9 +21,7 @@ from celeriac.model.errors import CeleriacError
 from celeriac.model.message import Ack, Message, Receipt, Record, Release, Settlement
 from celeriac.model.ports import SupportsReplyQueue
 from celeriac.pools.slot_table import RECORD_BYTES
-from celeriac.system.files import (
-    write_at,
-)
+from celeriac.system.files import write_at
 from celeriac.testing.conformance.chords import loops
 from celeriac.testing.conformance.kv import loops as kv_loops
 

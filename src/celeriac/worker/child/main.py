@@ -46,12 +46,9 @@ from celeriac.pools.slots import SlotRange
 from celeriac.pools.spawner import SHUTDOWN_SIGNAL
 from celeriac.pools.threads import ThreadsHost
 from celeriac.system.channels import open_socket
+from celeriac.system.daemons import execute
 from celeriac.system.processes import EXIT_OS_ERROR, die_with_parent, ignore_signal, name_process, prefer_for_oom
-from celeriac.system.signals import (
-    Signals,
-    die_of,
-    set_handler,
-)
+from celeriac.system.signals import Signals, die_of, set_handler
 from celeriac.wire.ipc import JobFrame
 from celeriac.worker.child.env import ProcessEnv
 from celeriac.worker.child.execute import JobSlot
@@ -319,7 +316,7 @@ def exec_child(config: WorkerConfig, spec: ChildSpec) -> NoReturn:
         argv = [sys.executable, "-m", "celeriac", "-A", config.app_path]
         if config.workdir:
             argv += ["--workdir", config.workdir]
-        os.execve(sys.executable, [*argv, "worker-child", "--pool", spec.position.pool], environment)  # noqa: S606 - our own program
+        execute(sys.executable, [*argv, "worker-child", "--pool", spec.position.pool], environment)
     finally:
         os._exit(EXIT_OS_ERROR)
 

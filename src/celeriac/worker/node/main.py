@@ -18,10 +18,7 @@ from celeriac.pools.pool import HostedPool, records_needed
 from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
 from celeriac.system.files import anonymous_file
 from celeriac.system.processes import EXIT_UNAVAILABLE, die_with_parent, name_process, raise_descriptor_limit
-from celeriac.system.signals import (
-    Signals,
-    set_handler,
-)
+from celeriac.system.signals import Signals, set_handler
 from celeriac.worker.child.main import map_slot_table
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.ipc import SupervisorSpawner

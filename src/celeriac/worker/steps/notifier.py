@@ -20,10 +20,7 @@ from celeriac.model.message import Delivery, Head
 from celeriac.model.run import ExceptionInfo, OutcomeSummary, Runnable
 from celeriac.model.states import FAILURE, RETRY, REVOKED, SUCCESS
 from celeriac.runtime.signals import task_received, task_rejected, task_revoked, task_unknown
-from celeriac.system.signals import (
-    Signals,
-    signal_number,
-)
+from celeriac.system.signals import Signals, signal_number
 from celeriac.wire.ipc import DoneFrame
 from celeriac.wire.records import decode_record
 from celeriac.worker.config import WorkerConfig

@@ -21,10 +21,9 @@ from celeriac.client.unique import purge_queue
 from celeriac.model.errors import BackendUnavailable, BrokerUnavailable, CeleriacError, LoginRefused
 from celeriac.model.facts import Durability
 from celeriac.model.ports import BrokerAdmin
-from celeriac.system.processes import CAN_FORK
-from celeriac.system.signals import (
-    Signals,
-)
+from celeriac.system.daemons import unpatched_fork
+from celeriac.system.processes import CAN_FORK, exit_code, reap, send_signal
+from celeriac.system.signals import Signals
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
@@ -78,7 +77,7 @@ class Probe:
             # If importing the app has started threads, a forked child could deadlock on their locks.
             return
         self._reader, writer = os.pipe()
-        self._pid = os.fork()
+        self._pid = unpatched_fork()
         if self._pid == 0:
             os.close(self._reader)
             _reply_and_exit(self._app, self._purge, writer)
@@ -122,7 +121,7 @@ class Probe:
             data = _read(self._reader)
         finally:
             status = self.end()
-        self._signal = os.WTERMSIG(status) if data is not None and os.WIFSIGNALED(status) else 0
+        self._signal = 0 if data is None else max(0, -exit_code(status))
         try:
             return msgspec.json.decode(data or b"", type=_Reply)
         except msgspec.DecodeError:
@@ -134,10 +133,8 @@ class Probe:
             return 0
         os.close(self._reader)
         self._reader = -1
-        with suppress(ProcessLookupError):
-            os.kill(self._pid, Signals.SIGKILL)
-        _, status = os.waitpid(self._pid, 0)
-        return status
+        send_signal(self._pid, Signals.SIGKILL)
+        return reap(self._pid)
 
 
 def _probe_in_process(app: Celeriac, purge: Sequence[str] | None) -> ProbeResult:
