@@ -97,7 +97,8 @@ def project(tmp_path: Path, store_url: str) -> Project:
     return Project(tmp_path, store_url)
 
 
-STORES = ["sqlite", *(pytest.param(name, marks=pytest.mark.proof) for name in ("redis", "postgres", "rabbit"))]
+SERVERS = ("redis", "postgres", "rabbit", "redis_tls", "rabbit_tls")
+STORES = ["sqlite", *(pytest.param(name, marks=pytest.mark.proof) for name in SERVERS)]
 
 
 @pytest.mark.parametrize("store_url", STORES, indirect=True)
@@ -176,6 +177,42 @@ def test_the_pytest_plugin_runs_tasks_in_the_sandbox_and_in_a_worker(project: Pr
         "    assert celery_app.task(name='two')(lambda: 2).delay().get(timeout=60) == 2\n"
     )
     assert "2 passed" in project.python("-m", "pytest", "-q", "-p", "no:django", "test_it.py")
+
+
+@pytest.mark.proof
+def test_a_worker_runs_the_tasks_of_a_django_site(project: Project):
+    shutil.copytree(ROOT / "examples" / "django", project.folder, dirs_exist_ok=True)
+    project.environment["CELERY_APP"] = "mysite"
+    program = (
+        "import django, mysite; django.setup()\n"
+        "from django.core.cache import cache\n"
+        "from reports.tasks import heartbeat\n"
+        "heartbeat.delay().get(timeout=120)\n"
+        "assert cache.get('heartbeat')\n"
+    )
+    with project.running("worker", "--concurrency", "1") as worker:
+        project.python("-c", program)
+        project.cli("control", "shutdown")
+        assert worker.wait(WAIT_S) == 0
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("command", ["--help", "queues", "queues --json", "report"])
+def test_a_command_whose_reader_has_gone_ends_quietly(project: Project, command: str):
+    project.cli("call", "portable.add", "--args", "[1, 2]")
+    reader, writer = os.pipe()
+    os.close(reader)
+    with os.fdopen(writer, "wb") as output:
+        done = subprocess.run(
+            [sys.executable, "-m", "celeriac", *command.split()],
+            cwd=project.folder,
+            env=project.environment,
+            stdout=output,
+            stderr=subprocess.PIPE,
+            timeout=WAIT_S,
+            check=False,
+        )
+    assert (done.returncode, done.stderr) == (1, b"")
 
 
 @pytest.mark.proof

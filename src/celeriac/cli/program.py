@@ -23,6 +23,7 @@ from celeriac.cli.failure import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, Comm
 from celeriac.cli.invocation import Invocation
 from celeriac.model.errors import CeleriacError, CeleriacWarning, NoEffectWarning
 from celeriac.runtime.restart import remember_launch
+from celeriac.system.terminal import is_output_closed
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
@@ -279,9 +280,6 @@ def run(argv: Sequence[str] | None, *, prog_name: str, app: Celeriac | None = No
         return EXIT_INTERRUPTED if isinstance(exc.__cause__, KeyboardInterrupt) else EXIT_FAILED
     except KeyboardInterrupt:
         return EXIT_INTERRUPTED
-    except BrokenPipeError:
-        _discard_stdout()
-        return EXIT_FAILED
     except click.ClickException as exc:
         exc.show()
         return exc.exit_code
@@ -292,6 +290,11 @@ def run(argv: Sequence[str] | None, *, prog_name: str, app: Celeriac | None = No
         failure = to_command_error(exc)
         failure.show()
         return failure.exit_code
+    except OSError as exc:
+        if not is_output_closed(exc):
+            raise
+        _discard_stdout()
+        return EXIT_FAILED
     return answer if isinstance(answer, int) else 0
 
 

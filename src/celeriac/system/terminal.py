@@ -9,5 +9,6 @@ if sys.platform == "win32":
 else:
     from celeriac.system.posix import terminal as _side
 
+is_output_closed = _side.is_output_closed
 keyboard = _side.keyboard
 prepare_streams = _side.prepare_streams

@@ -13,6 +13,11 @@ def prepare_streams() -> None:
     """Make the standard streams accept any text, and colours if they are a terminal. Here they already do."""
 
 
+def is_output_closed(error: OSError) -> bool:
+    """Return whether an error of a command means that the reader of its output, such as `head`, has exited."""
+    return isinstance(error, BrokenPipeError)
+
+
 @contextmanager
 def keyboard() -> Generator[Callable[[float], str | None]]:
     """Deliver the keys of standard input, which is a terminal, at once and without echo.

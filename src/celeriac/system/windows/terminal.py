@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import ctypes
+import errno
 import io
 import msvcrt
 import os
+import stat
 import sys
 import time
 from collections.abc import Callable, Generator
@@ -32,6 +34,13 @@ def prepare_streams() -> None:
                 handle, mode = wintypes.HANDLE(msvcrt.get_osfhandle(stream.fileno())), wintypes.DWORD()
                 if _kernel32.GetConsoleMode(handle, ctypes.byref(mode)):
                     _kernel32.SetConsoleMode(handle, mode.value | _ENABLE_VIRTUAL_TERMINAL_PROCESSING)
+
+
+def is_output_closed(error: OSError) -> bool:
+    """Return whether an error of a command means that the reader of its output, such as `more`, has exited."""
+    if error.errno == errno.EINVAL and error.filename is None and error.winerror is None:
+        return stat.S_ISFIFO(os.fstat(1).st_mode)  # the C runtime has no better number for it
+    return isinstance(error, BrokenPipeError)
 
 
 @contextmanager
