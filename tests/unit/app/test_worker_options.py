@@ -10,6 +10,7 @@ from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.cli.commands.worker import ineffective_options
 from celeriac.exceptions import BackendMisconfigured, ImproperlyConfigured
 from celeriac.model.policy import TaskPolicy
+from celeriac.system.processes import CAN_FORK
 from celeriac.worker.child.main import make_env
 from celeriac.worker.config import WorkerApp, WorkerConfig, with_pools_of
 
@@ -134,7 +135,8 @@ def test_solo_has_one_slot():
 def test_pools_are_chosen_by_name_and_the_first_is_the_default(options: dict, pools: list):
     config = make().worker_config(**options)
     assert shape(config) == pools
-    assert [pool.kills for pool in config.policy.pools] == [pool[0] == "prefork" for pool in pools]
+    killing = {"prefork"} if CAN_FORK else {"prefork", "solo"}
+    assert [pool.kills for pool in config.policy.pools] == [pool[0] in killing for pool in pools]
     assert not any(pool.on_demand for pool in config.policy.pools)
     settings = {"worker_pool": options["pool"], "worker_concurrency": options.get("concurrency")}
     if "async_slots" not in options:
