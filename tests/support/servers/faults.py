@@ -152,6 +152,7 @@ class OnRabbit:
     @classmethod
     def _server(cls, rabbit_of_stages):
         cls.server = rabbit_of_stages
+        cls.server.start()  # the tests of the adapter stop it when they end
 
     def new_url(self, folder: Path) -> str:
         vhost, self.user = self.server.make_vhost(), _name()

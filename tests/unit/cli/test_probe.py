@@ -16,18 +16,10 @@ from celeriac import Celeriac
 from celeriac.cli.failure import CommandError
 from celeriac.cli.commands.worker.probe import Probe
 
-deaths, forks, fork = int(sys.argv[1]), [], os.fork
-
-
-def short_lived():
-    forks.append(1)
-    pid = fork()
-    if pid == 0 and len(forks) <= deaths:
-        os.kill(os.getpid(), signal.SIGKILL)
-    return pid
-
-
-os.fork = short_lived
+deaths, forks = int(sys.argv[1]), []
+os.register_at_fork(
+    before=lambda: forks.append(1), after_in_child=lambda: len(forks) <= deaths and os.kill(os.getpid(), signal.SIGKILL)
+)
 probe = Probe(Celeriac("app", broker="sqlite:///q.db"))
 try:
     print(len(forks), probe.answer().shared, len(forks))

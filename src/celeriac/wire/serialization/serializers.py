@@ -343,7 +343,7 @@ def load_body(
 
 def _to_utf8(data: bytes, charset: str) -> bytes:
     try:
-        name = codecs.lookup(charset).name
+        name = codecs.lookup(charset).name if charset.isascii() else ""  # Python 3.15 warns of other names
         if name not in _CHARSETS:
             raise LookupError
         return data.decode(name).encode("utf-8")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import pytest
 
 from support.scenarios.idle_workers import cost_of_idle_workers
@@ -15,6 +17,8 @@ _ASKS_OF_ALL_S = 8.0
 
 
 @pytest.mark.proof
-def test_an_idle_worker_asks_its_server_less_than_once_a_second(redis_server: RedisServer, redis_url: str):
-    cost = cost_of_idle_workers(redis_server, redis_url, workers=_WORKERS, watched_s=8.0)
+def test_an_idle_worker_asks_its_server_less_than_once_a_second(make_redis: Callable[..., RedisServer]):
+    server = make_redis()
+    # The workers start together, so their requests come in bursts, of which the average must cover several.
+    cost = cost_of_idle_workers(server, server.url(), workers=_WORKERS, watched_s=24.0)
     assert cost.asks_per_s < _WORKERS * _ASKS_PER_WORKER_S + _ASKS_OF_ALL_S
