@@ -40,6 +40,8 @@ class _Chord(msgspec.Struct, frozen=True, array_like=True):
     """The expiry in POSIX seconds, which may be infinite."""
     added: tuple[str, ...] = ()
     completed_by: str = ""
+    has_early_results: bool = False
+    """Whether a result came before the size. The task in the last slot may then have ended without completing it."""
 
 
 class _Result(msgspec.Struct, frozen=True, array_like=True):
@@ -140,13 +142,16 @@ class CountedChords:
             group_id, lambda old: replace(old, until=until) if part.expires_s and until > old.until else old
         )
         if chord.size is None:
-            chord = self._adopt(group_id) or chord
+            chord = self._adopt(group_id) or self._change(group_id, partial(replace, has_early_results=True))
         if not chord.completed_by:
-            slot = self._take_slot(part, _ttl_s(chord.until or until))
+            taken = self._take_slot(part, _ttl_s(chord.until or until)) + 1
+            if chord.has_early_results:
+                taken = max(taken, int(self._kv.get_many([_key(group_id, "next")])[0] or 0))
 
             def complete(old: _Chord) -> _Chord:
-                is_last = old.size is not None and slot + 1 == old.size + len(old.added)
-                return replace(old, completed_by=part.task_id) if is_last else old
+                size = taken - len(old.added)
+                is_last = old.size is not None and (size >= old.size if old.has_early_results else size == old.size)
+                return replace(old, size=size, completed_by=part.task_id) if is_last else old
 
             chord = self._change(group_id, complete)
         if chord.completed_by != part.task_id:

@@ -84,6 +84,13 @@ class ChordCountingTests(ChordTestBase):
         self.register_chords("g", 3)
         assert self.add_result("g", "c", 2) == CompletedHeader(entries_of("abc"))
 
+    def test_a_repeated_result_completes_a_chord_whose_results_all_came_before_its_size(self) -> None:
+        for index, task_id in enumerate("abc"):
+            assert self.add_result("g", task_id, index) is None
+        self.register_chords("g", 3)
+        assert self.add_result("g", "a", 0) == CompletedHeader(entries_of("abc"))
+        assert self.add_result("g", "c", 2) is None
+
     def test_a_chord_waits_for_each_added_task_once(self) -> None:
         self.register_chords("g", 2)
         self.add_result("g", "a", 0)
