@@ -19,7 +19,6 @@ _CROWD_MAX = 100
 """So many idlers share a process."""
 _SETTLE_S = 5.0
 """What each does at its start is over then."""
-_ASKING = ("evalsha", "publish", "ping", "blmove", "smembers", "get", "set", "hget", "mget", "subscribe", "script|load")
 
 
 @contextmanager
@@ -66,10 +65,9 @@ def cost_of_idle_workers(server: RedisServer, url: str, *, workers: int, watched
 
 
 def _look(outsider: Any) -> tuple[float, float]:
-    """Requests so far, and seconds of work. What scripts do themselves (hashes, sorted sets, times) is no request."""
-    stats, used = outsider.info("commandstats"), outsider.info("cpu")
-    asked = sum(told["calls"] for name, told in stats.items() if name.removeprefix("cmdstat_") in _ASKING)
-    return asked, used["used_cpu_sys"] + used["used_cpu_user"]
+    """Requests so far, and seconds of work. The counts of commands would include those that scripts call."""
+    used = outsider.info("cpu")
+    return outsider.info("stats")["total_reads_processed"], used["used_cpu_sys"] + used["used_cpu_user"]
 
 
 def idle_workers_send_almost_nothing(vhost: Vhost, *, workers: int, watched_s: float, each_max_per_s: float) -> None:
