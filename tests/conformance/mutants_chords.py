@@ -115,6 +115,14 @@ class DropsWhatComesEarly(MemoryChords):
         return super().add_result(part) if part.group_id in self.chords else None
 
 
+@caught_by("test_a_repeated_result_completes_a_chord_whose_results_all_came_before_its_size")
+class CompletesOnlyWithANewResult(MemoryChords):
+    def add_result(self, part):
+        chord = self.chords.get(part.group_id)
+        is_repeated = chord is not None and not chord.taken_by and part.task_id in chord.parts
+        return None if is_repeated else super().add_result(part)
+
+
 @caught_by("test_a_chord_waits_for_each_added_task_once")
 class AddsAHeaderTaskTwice(MemoryChords):
     def add_header_task(self, group_id, task_id, expires_s):
