@@ -46,7 +46,6 @@ class Module:
     name: str
     path: Path
     tree: ast.Module = field(repr=False, compare=False, hash=False)
-    lines: int
 
     @property
     def package(self) -> str:
@@ -72,15 +71,8 @@ class Definition:
 
     @property
     def key(self) -> str:
-        """The name under which the ratchet file knows it."""
+        """Its module and its name, for messages."""
         return f"{self.module.name}:{self.name}"
-
-    @property
-    def lines(self) -> int:
-        """From `def` to the last line of the body, without the docstring."""
-        first = self.node.body[0]
-        docstring = (first.end_lineno or first.lineno) - first.lineno + 1 if ast.get_docstring(self.node) else 0
-        return (self.node.end_lineno or self.node.lineno) - self.node.lineno + 1 - docstring
 
     @property
     def is_public(self) -> bool:
@@ -110,7 +102,7 @@ def modules() -> tuple[Module, ...]:
             parts.pop()
         text = path.read_text(encoding="utf-8")
         tree = ast.parse(text, filename=str(path))
-        found.append(Module(".".join(parts), path, tree, len(text.splitlines())))
+        found.append(Module(".".join(parts), path, tree))
     gc.freeze()  # or every later collection in this process would spend a second on the syntax trees
     return tuple(found)
 
@@ -150,6 +142,24 @@ def parameters(node: ast.FunctionDef | ast.AsyncFunctionDef) -> list[ast.arg]:
     if found and found[0].arg in {"self", "cls"}:
         found = found[1:]
     return [*found, *(arg for arg in (spec.vararg, spec.kwarg) if arg is not None)]
+
+
+_BRANCHING = (ast.If, ast.IfExp, ast.For, ast.AsyncFor, ast.While, ast.comprehension, ast.ExceptHandler, ast.match_case)
+
+
+def count_branches(function: ast.AST) -> int:
+    """Return the cyclomatic complexity of a function, together with the functions inside it.
+
+    The body counts one, and so does each `if`, loop, handler, case, conditional expression, `and` and `or`. Ruff's
+    C901 and PLR0912 leave out the last three, so they would reward packing a decision into one expression.
+    """
+    count = 1
+    for node in ast.walk(function):
+        if isinstance(node, _BRANCHING):
+            count += 1
+        elif isinstance(node, ast.BoolOp):
+            count += len(node.values) - 1
+    return count
 
 
 def _is_type_checking(test: ast.expr) -> bool:

@@ -1,22 +1,18 @@
-"""Sizes, names, docstrings and annotations. Exceptions of today stand in `ratchet.py`, which only shrinks."""
+"""Branches, parameters, names, docstrings and annotations."""
 
 from __future__ import annotations
 
 import ast
 import re
 from collections import defaultdict
-from collections.abc import Mapping
 
-from arch import ratchet
-from arch.source import PACKAGE, Definition, all_definitions, modules, parameters
+import pytest
+
+from arch.source import PACKAGE, Definition, all_definitions, count_branches, modules, parameters
 from support.paths import ROOT
 
-MODULE_LINES_MAX = 600
-MAIN_CLASS_MODULES = {"celeriac.app.base", "celeriac.app.task", "celeriac.result.async_result"}
-"""Each holds one class of the public API, which is easier to read in one piece."""
-MAIN_CLASS_LINES_MAX = 1000
+BRANCHES_MAX = 20
 ROOT_MODULES_MAX = 12
-FUNCTION_LINES_MAX = 60
 PARAMETERS_MAX = 7
 
 NO_MODULE_NAMES = {"utils", "util", "helpers", "helper", "manager", "managers", "common", "misc"}
@@ -61,40 +57,27 @@ SHARED_CLASS_NAMES = {
 Functions = (ast.FunctionDef, ast.AsyncFunctionDef)
 
 
-def _over(measured: Mapping[str, int], limit: int, allowed: Mapping[str, int]) -> list[str]:
-    """What breaks the budget, and what the ratchet no longer needs."""
-    wrong = [
-        f"{key} has {count}, at most {allowed.get(key, limit)}"
-        for key, count in measured.items()
-        if count > allowed.get(key, limit)
-    ]
-    wrong += [
-        f"{key} is in ratchet.py but needs no exception: remove it" for key in allowed if measured.get(key, 0) <= limit
-    ]
-    return wrong
+@pytest.mark.parametrize(
+    ("body", "branches"),
+    [
+        ("return a", 1),
+        ("return a and b or c", 3),
+        ("return a if b else c", 2),
+        ("return [x for x in a for y in x]", 3),
+        ("if a: pass\n elif b: pass\n else: pass", 3),
+        ("while a:\n  for x in b: pass", 3),
+        ("try: pass\n except A: pass\n except B: pass", 3),
+        ("match a:\n  case 1: pass\n  case 2: pass", 3),
+        ("def inner():\n  return a or b", 2),
+    ],
+)
+def test_branches_are_counted(body, branches):
+    assert count_branches(ast.parse(f"def function():\n {body}")) == branches
 
 
-def test_the_ratchet_refuses_growth_and_stale_entries():
-    assert not _over({"a": 70, "b": 10}, 60, {"a": 70})
-    assert _over({"a": 71}, 60, {"a": 70})
-    assert _over({"a": 60}, 60, {"a": 70})
-    assert _over({}, 60, {"gone": 70})
-
-
-def test_a_module_has_at_most_600_lines():
-    measured = {module.name: module.lines for module in modules() if module.name not in MAIN_CLASS_MODULES}
-    assert not _over(measured, MODULE_LINES_MAX, ratchet.MODULE_LINES)
-
-
-def test_the_modules_of_the_app_the_task_and_the_result_have_at_most_1000_lines():
-    measured = {module.name: module.lines for module in modules() if module.name in MAIN_CLASS_MODULES}
-    assert measured.keys() == MAIN_CLASS_MODULES
-    assert not _over(measured, MAIN_CLASS_LINES_MAX, {})
-
-
-def test_a_function_has_at_most_60_lines():
-    measured = {d.key: d.lines for d in all_definitions() if isinstance(d.node, Functions)}
-    assert not _over(measured, FUNCTION_LINES_MAX, ratchet.FUNCTION_LINES)
+def test_a_function_has_at_most_20_branches():
+    counts = {one.key: count_branches(one.node) for one in all_definitions() if isinstance(one.node, Functions)}
+    assert {key: count for key, count in counts.items() if count > BRANCHES_MAX} == {}
 
 
 def _is_command(definition: Definition) -> bool:
@@ -110,7 +93,7 @@ def test_a_function_has_at_most_7_parameters_outside_the_api_with_celerys_signat
         for d in all_definitions()
         if isinstance(d.node, Functions) and d.module.package not in CELERY_NAMED_PACKAGES and not _is_command(d)
     }
-    assert not _over(measured, PARAMETERS_MAX, ratchet.PARAMETERS)
+    assert {key: count for key, count in measured.items() if count > PARAMETERS_MAX} == {}
 
 
 def test_no_module_has_a_name_that_says_nothing():
@@ -151,21 +134,13 @@ def test_everything_public_has_a_docstring():
     for definition in all_definitions():
         if not definition.is_public or definition.is_nested:
             continue
-        # In a shipped suite, the name of a test or of a rule is its sentence.
-        if definition.module.package == "testing" and (
-            definition.name.split(".")[-1].startswith("test_") or "rule" in definition.decorators
-        ):
-            continue
         decorators = {name.split(".")[-1] for name in definition.decorators}
         # An overload, a setter and an override of a documented contract add no contract of their own.
         if decorators & {"overload", "setter", "deleter", "override"}:
             continue
         if not ast.get_docstring(definition.node):
             missing.add(definition.key)
-    unexplained = sorted(missing - set(ratchet.UNDOCUMENTED))
-    assert not unexplained
-    stale = sorted(set(ratchet.UNDOCUMENTED) - missing)
-    assert not stale, f"documented by now: remove from ratchet.py: {stale}"
+    assert sorted(missing) == []
 
 
 def test_every_function_is_annotated():

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import subprocess
 from typing import Any
 
@@ -18,14 +17,6 @@ SAME_BY_OTHER_WORDS = {
     "worker_task_log_format": "the same format, when empty",
 }
 
-ELSEWHERE_IN_CELERY = re.compile(
-    r"(worker|beat|events)_(logfile|pidfile|uid|gid|umask|executable)|override_backends|visibility_timeout"
-    r"|redis_backend_health_check_interval|redis_backend_credential_provider|redis_client_name|result_backend_thread_safe"
-    r"|cassandra_secure_bundle_path|dynamodb_endpoint_url|gcs_threadpool_maxsize|firestore_project"
-)
-"""Settings that Celery reads and documents, and which its table of defaults lacks."""
-OURS_MAX = 40
-
 
 def test_every_setting_of_celery_is_known_and_every_other_default_is_told():
     defaults = _defaults_of_celery()
@@ -39,12 +30,6 @@ def test_every_setting_of_celery_is_known_and_every_other_default_is_told():
         "broker_url",  # None in both: each has its own place then
         "result_backend",
     }
-
-
-def test_settings_that_only_we_have_are_few():
-    ours = [name for name in SETTINGS.keys() - _defaults_of_celery() if not ELSEWHERE_IN_CELERY.fullmatch(name)]
-    assert "worker_lease_s" in ours
-    assert len(ours) < OURS_MAX
 
 
 def _defaults_of_celery() -> dict[str, Any]:

@@ -67,8 +67,7 @@ class SqliteBackend:
 
     def read(self, ids: Sequence[str]) -> Sequence[Record | None]:
         """Return the records in the order of `ids`, with None for unknown or expired ones."""
-        if not self._is_open:  # saves a call for each task
-            self._check_open()
+        self._check_open()
         return self._store.read_records(ids)
 
     def forget(self, ids: Sequence[str]) -> None:

@@ -119,8 +119,7 @@ class SqliteBroker:
 
     def publish(self, messages: Sequence[Message]) -> None:
         """Store all of `messages` in one transaction, or raise and store none."""
-        if not self._owner.is_open:  # saves a call for each task
-            self._check_open()
+        self._check_open()
         self._store.publish(messages)
 
     def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
@@ -137,8 +136,7 @@ class SqliteBroker:
 
     def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
         """Apply verdicts, write records, publish follow-ups and make the next claim, in one transaction."""
-        if not self._owner.is_open:  # saves a call for each task
-            self._check_open()
+        self._check_open()
         return self._store.settle(self._owner, settlements, then_take)
 
     def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:

@@ -216,10 +216,7 @@ class SqliteConnection:
         """Release the thread lock and raise any deferred exception."""
         self._inside = False
         self._lock.release()
-        guard = shield.mine  # `Guard.leave`, inlined
-        guard.inside -= 1
-        if guard.pending_interrupt is not None:
-            guard.out()
+        shield.mine.leave()
 
     def _connected(self, now: float, deadline: float) -> sqlite3.Connection:
         """Return the connection, opening it if needed and checking that the file was not replaced or upgraded (cached briefly)."""

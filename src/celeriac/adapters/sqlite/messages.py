@@ -17,7 +17,7 @@ import msgspec
 from celeriac.adapters.base import failures
 from celeriac.adapters.base.errors import StoreRejected
 from celeriac.adapters.base.lanes import is_retry_in_lane
-from celeriac.adapters.base.priorities import LEVELS, NORMAL, rotated, validate_message
+from celeriac.adapters.base.priorities import LEVELS, rotated, validate_message
 from celeriac.adapters.sqlite import lanes
 from celeriac.adapters.sqlite.connection import SqliteConnection
 from celeriac.adapters.sqlite.leases import SqliteLeaseOwner, lease_now
@@ -93,8 +93,7 @@ def pack(messages: Iterable[Message]) -> list[PackedMessage]:
     """Validate and encode messages. Raises BrokerRejected."""
     packed_messages: list[PackedMessage] = []
     for one in messages:
-        # A message with a queue and the default priority needs no validation.
-        rank: float = LEVELS - 1 - (NORMAL if one.priority is None and one.queue else validate_message(one))
+        rank: float = LEVELS - 1 - validate_message(one)
         ordered = False
         try:
             if one.lane:
@@ -227,7 +226,7 @@ def claim(
     taken: list[TakenRow] = []
     more: list[str] = []
     any_cancelled = 0
-    for name in rotated(names, rotation) if len(names) > 1 else names:
+    for name in rotated(names, rotation):
         remaining = request.limit - len(taken)
         row = seen.get(name)
         if row is None or remaining <= 0 or not (row[2] or row[3]):
