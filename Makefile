@@ -91,10 +91,11 @@ $(VENV)/.dist-installed: $(STAMP)
 
 # Each wheel is built from its sdist, which shows that the sdist is complete.
 .PHONY: dist
-dist: $(VENV)/.dist-installed ## build and check the wheels and sdists of Celeriac and of the shim, in dist/
+dist: $(VENV)/.dist-installed ## build and check the wheels and sdists of Celeriac, the shim and the conformance suites, in dist/
 	rm -rf dist
 	$(PY) -m build --outdir dist .
 	$(PY) -m build --outdir dist shim
+	$(PY) -m build --outdir dist conformance
 	$(PY) -m twine check --strict dist/*
 
 .PHONY: test-dist

@@ -61,9 +61,7 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 os.environ["C_FORCE_ROOT"] = "1"
 
 # Before the first test helper that imports it: the suites that others may run are in there.
-pytest.register_assert_rewrite(
-    "celeriac.testing.conformance", "support.doctor", "support.interrupts", "support.workers"
-)
+pytest.register_assert_rewrite("celeriac_conformance", "support.doctor", "support.interrupts", "support.workers")
 
 # Deadlines of single examples measure the machine, not the code. The default draws the same examples each time, so
 # that who changes something else is not told of an old fault; the full form searches on.

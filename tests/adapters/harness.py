@@ -28,11 +28,11 @@ from celeriac.exceptions import ChordError, OperationalError, TaskRevokedError
 from celeriac.model.ports import AtomicKvStore, SupportsWait
 from celeriac.result import GroupResult
 from celeriac.settings.adapters import make_backend, make_broker
-from celeriac.testing.conformance.backend_suite import BackendSuite
-from celeriac.testing.conformance.broker_suite import BrokerSuite
-from celeriac.testing.conformance.bus_suite import BusSuite
-from celeriac.testing.conformance.chord_suite import ChordSuite
-from celeriac.testing.conformance.kv_suite import KvSuite
+from celeriac_conformance.backend_suite import BackendSuite
+from celeriac_conformance.broker_suite import BrokerSuite
+from celeriac_conformance.bus_suite import BusSuite
+from celeriac_conformance.chord_suite import ChordSuite
+from celeriac_conformance.kv_suite import KvSuite
 from support.servers import catalog
 from support.servers.ports import free_port
 from support.waiting import SCALE, eventually

@@ -148,10 +148,8 @@ OPTIONAL = {
     ("stomp", "celeriac.adapters.stomp"),
     ("sqlalchemy", "celeriac.app.task"),  # only the type of `Task.connection`
     ("sqlalchemy", "celeriac.adapters.sql"),
-    ("pytest", "celeriac.testing.conformance"),
     ("celeriac_pytest", "celeriac.contrib.pytest"),
     ("celery", "celeriac.testing.fixtures"),  # only if the compatibility package is already imported
-    ("hypothesis", "celeriac.testing.conformance"),
     ("IPython", "celeriac.cli.commands.shell"),
     ("traitlets", "celeriac.cli.commands.shell"),
     ("bpython", "celeriac.cli.commands.shell"),

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from celeriac.testing.conformance.base import StoreTestBase
+from celeriac_conformance.base import StoreTestBase
 
 HERE = Path(__file__).parent
 

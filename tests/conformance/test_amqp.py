@@ -3,7 +3,7 @@
 import pytest
 
 from celeriac.adapters.amqp.broker import AmqpBroker
-from celeriac.testing.conformance.broker_suite import BrokerSuite
+from celeriac_conformance.broker_suite import BrokerSuite
 from conformance.probes import AmqpBrokerProbe
 from conformance.rabbit import OnRabbit
 

@@ -5,7 +5,7 @@ import pytest
 
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
-from celeriac.testing.conformance.bus_suite import BusSuite
+from celeriac_conformance.bus_suite import BusSuite
 from support.servers.vhosts import vhosts_of
 
 _STORES = 6

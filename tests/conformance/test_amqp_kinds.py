@@ -3,11 +3,11 @@
 import pytest
 
 from celeriac.adapters.amqp.broker import AmqpBroker
-from celeriac.testing.conformance.broker.admin import BrokerAdminTests
-from celeriac.testing.conformance.broker.crashes import BrokerCrashTests
-from celeriac.testing.conformance.broker.delivery import BrokerDeliveryTests
-from celeriac.testing.conformance.broker.facts import BrokerFactTests
-from celeriac.testing.conformance.broker.settlement import BrokerSettlementTests
+from celeriac_conformance.broker.admin import BrokerAdminTests
+from celeriac_conformance.broker.crashes import BrokerCrashTests
+from celeriac_conformance.broker.delivery import BrokerDeliveryTests
+from celeriac_conformance.broker.facts import BrokerFactTests
+from celeriac_conformance.broker.settlement import BrokerSettlementTests
 from conformance.rabbit import OnRabbit
 
 pytestmark = pytest.mark.filterwarnings("ignore:queue .* has no priorities")

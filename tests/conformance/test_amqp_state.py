@@ -7,7 +7,7 @@ import pytest
 
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.sqlite.backend import SqliteBackend
-from celeriac.testing.conformance.broker.admin import BrokerAdminTests
+from celeriac_conformance.broker.admin import BrokerAdminTests
 from conformance.rabbit import OnRabbit
 
 pytestmark = pytest.mark.filterwarnings("ignore:queue .* has no priorities")

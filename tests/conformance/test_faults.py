@@ -10,7 +10,7 @@ from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.adapters.sql.broker import SqlBroker
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.adapters.sqlite.broker import SqliteBroker
-from celeriac.testing.conformance import fault_suite
+from celeriac_conformance import fault_suite
 from support.servers import faults
 
 pytestmark = pytest.mark.filterwarnings("ignore:queue .* has no priorities")

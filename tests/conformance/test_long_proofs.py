@@ -2,8 +2,8 @@
 
 import pytest
 
-from celeriac.testing.conformance.histories import EXAMPLES_VARIABLE
-from celeriac.testing.conformance.mutation import run_test
+from celeriac_conformance.histories import EXAMPLES_VARIABLE
+from celeriac_conformance.mutation import run_test
 from conformance import test_memory, test_sqlite
 from support.proof_size import sized
 

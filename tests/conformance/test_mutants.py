@@ -8,13 +8,13 @@ from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.adapters.sqlite.broker import SqliteBroker
-from celeriac.testing.conformance.backend_suite import BackendSuite
-from celeriac.testing.conformance.broker_suite import BrokerSuite
-from celeriac.testing.conformance.bus_suite import BusSuite
-from celeriac.testing.conformance.chord_suite import ChordSuite
-from celeriac.testing.conformance.clients import MIN_WAIT_VARIABLE, SCALE_VARIABLE
-from celeriac.testing.conformance.kv_suite import KvSuite
-from celeriac.testing.conformance.mutation import names_of_tests, run_test
+from celeriac_conformance.backend_suite import BackendSuite
+from celeriac_conformance.broker_suite import BrokerSuite
+from celeriac_conformance.bus_suite import BusSuite
+from celeriac_conformance.chord_suite import ChordSuite
+from celeriac_conformance.clients import MIN_WAIT_VARIABLE, SCALE_VARIABLE
+from celeriac_conformance.kv_suite import KvSuite
+from celeriac_conformance.mutation import names_of_tests, run_test
 from conformance import (  # noqa: F401 - they plant more
     mutants_backends,
     mutants_backlog,

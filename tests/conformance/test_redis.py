@@ -5,7 +5,7 @@ import pytest
 
 from celeriac.adapters.redis.backend import RedisBackend
 from celeriac.adapters.redis.broker import RedisBroker
-from celeriac.testing.conformance.broker_suite import BrokerSuite
+from celeriac_conformance.broker_suite import BrokerSuite
 from conformance.probes import RedisBrokerProbe
 from support.servers.redis import KVROCKS
 

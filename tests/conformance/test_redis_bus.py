@@ -5,7 +5,7 @@ import pytest
 
 from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.adapters.redis.client.connection import RedisConnection
-from celeriac.testing.conformance.bus_suite import BusSuite
+from celeriac_conformance.bus_suite import BusSuite
 
 
 class LinksProbe:

@@ -15,18 +15,18 @@ import pytest
 from celeriac.adapters.redis.backend import RedisBackend
 from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.model.message import Bury, Message, Settlement
-from celeriac.testing.conformance.backend.storage import BackendStorageTests as BackendKeeping
-from celeriac.testing.conformance.backend.waiting import BackendWaitTests
-from celeriac.testing.conformance.backend.watch import BackendWatchTests
-from celeriac.testing.conformance.backend_suite import BackendSuite
-from celeriac.testing.conformance.broker.base import record
-from celeriac.testing.conformance.broker.crashes import BrokerCrashTests
-from celeriac.testing.conformance.broker_suite import BrokerContractTests, BrokerSuite
-from celeriac.testing.conformance.bus.delivery import BusDeliveryTests
-from celeriac.testing.conformance.bus_suite import BusSuite
-from celeriac.testing.conformance.kv.atomic import KvAtomicTests
-from celeriac.testing.conformance.kv.storage import KvStorageTests as KvKeeping
-from celeriac.testing.conformance.kv_suite import KvSuite
+from celeriac_conformance.backend.storage import BackendStorageTests as BackendKeeping
+from celeriac_conformance.backend.waiting import BackendWaitTests
+from celeriac_conformance.backend.watch import BackendWatchTests
+from celeriac_conformance.backend_suite import BackendSuite
+from celeriac_conformance.broker.base import record
+from celeriac_conformance.broker.crashes import BrokerCrashTests
+from celeriac_conformance.broker_suite import BrokerContractTests, BrokerSuite
+from celeriac_conformance.bus.delivery import BusDeliveryTests
+from celeriac_conformance.bus_suite import BusSuite
+from celeriac_conformance.kv.atomic import KvAtomicTests
+from celeriac_conformance.kv.storage import KvStorageTests as KvKeeping
+from celeriac_conformance.kv_suite import KvSuite
 from conformance.probes import RedisBrokerProbe, RedisResultsProbe
 from conformance.test_redis_bus import LinksProbe
 from support.paths import ROOT

@@ -4,9 +4,9 @@ from pathlib import Path
 import pytest
 
 from celeriac.adapters.redis.backend import RedisBackend
-from celeriac.testing.conformance.backend_suite import BackendSuite
-from celeriac.testing.conformance.chord_suite import ChordSuite
-from celeriac.testing.conformance.kv_suite import KvSuite
+from celeriac_conformance.backend_suite import BackendSuite
+from celeriac_conformance.chord_suite import ChordSuite
+from celeriac_conformance.kv_suite import KvSuite
 from conformance.probes import RedisResultsProbe
 
 

@@ -7,7 +7,7 @@ from celeriac.adapters.amqp.client.publisher import AmqpPublisher
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.rpc.backend import RpcBackend
 from celeriac.adapters.amqp.rpc.listener import RpcResultListener
-from celeriac.testing.conformance.backend_suite import BackendSuite
+from celeriac_conformance.backend_suite import BackendSuite
 from support.servers.vhosts import vhosts_of
 
 _STORES = 6

@@ -9,7 +9,7 @@ import pytest
 
 from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.adapters.sql.broker import SqlBroker
-from celeriac.testing.conformance import backend_suite, broker_suite, bus_suite, chord_suite, kv_suite
+from celeriac_conformance import backend_suite, broker_suite, bus_suite, chord_suite, kv_suite
 from conformance.probes import SqlProbe
 from support.servers.sql import sql
 

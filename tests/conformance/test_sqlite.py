@@ -4,11 +4,11 @@ from pathlib import Path
 
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.adapters.sqlite.broker import SqliteBroker
-from celeriac.testing.conformance.backend_suite import BackendSuite
-from celeriac.testing.conformance.broker_suite import BrokerSuite
-from celeriac.testing.conformance.bus_suite import BusSuite
-from celeriac.testing.conformance.chord_suite import ChordSuite
-from celeriac.testing.conformance.kv_suite import KvSuite
+from celeriac_conformance.backend_suite import BackendSuite
+from celeriac_conformance.broker_suite import BrokerSuite
+from celeriac_conformance.bus_suite import BusSuite
+from celeriac_conformance.chord_suite import ChordSuite
+from celeriac_conformance.kv_suite import KvSuite
 from conformance.probes import SqliteProbe
 
 

@@ -17,7 +17,6 @@ from pathlib import Path
 
 import pytest
 
-import celeriac
 from celeriac.model import facts, message, ports
 from support.paths import ROOT
 from support.waiting import SCALE
@@ -80,9 +79,9 @@ def site(tmp_path: Path) -> Path:
 
 
 def environment(*folders: Path) -> dict[str, str]:
-    source = Path(celeriac.__file__).parents[1]
+    sources = (ROOT / "src", ROOT / "conformance" / "src")
     kept = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
-    return {**kept, "PYTHONPATH": os.pathsep.join(map(str, (source, *folders))), "PYTHONWARNINGS": "error"}
+    return {**kept, "PYTHONPATH": os.pathsep.join(map(str, (*sources, *folders))), "PYTHONWARNINGS": "error"}
 
 
 def run(program: str, folder: Path, *folders: Path) -> subprocess.CompletedProcess[str]:

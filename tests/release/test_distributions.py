@@ -45,7 +45,14 @@ def running(*command: object, cwd: Path) -> Iterator[subprocess.Popen[str]]:
             process.terminate()
 
 
-@pytest.mark.parametrize(("name", "source"), [("celeriac", ROOT / "src"), ("celery", ROOT / "shim" / "src")])
+@pytest.mark.parametrize(
+    ("name", "source"),
+    [
+        ("celeriac", ROOT / "src"),
+        ("celery", ROOT / "shim" / "src"),
+        ("celeriac_conformance", ROOT / "conformance" / "src"),
+    ],
+)
 def test_a_wheel_holds_every_source_file_and_the_license(name, source):
     with zipfile.ZipFile(wheel_of(name)) as wheel:
         files = set(wheel.namelist())

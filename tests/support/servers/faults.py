@@ -1,4 +1,4 @@
-"""The hooks of `celeriac.testing.conformance.fault_suite` for each server. Name one of these classes before a suite."""
+"""The hooks of `celeriac_conformance.fault_suite` for each server. Name one of these classes before a suite."""
 
 import fcntl
 import os

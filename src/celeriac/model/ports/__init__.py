@@ -1,7 +1,7 @@
 """The ports: the protocols that brokers, result backends and serializers implement.
 
 An adapter is a class with these methods. It does not need to inherit from anything. The docstring of each method is its
-contract. A conformance suite in `celeriac.testing.conformance` tests each port's contract and the adapter's declared facts.
+contract. A conformance suite in `celeriac_conformance` tests each port's contract and the adapter's declared facts.
 
 A driver's exceptions must never escape from an adapter. A broker raises `BrokerUnavailable` (try again later),
 `BrokerRejected` (retrying cannot help) or `BrokerMisconfigured` (fix the configuration). A backend raises the

@@ -12,7 +12,7 @@ import pytest
 
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.model.message import Ack, Delivery, Message, Settlement
-from celeriac.testing.conformance.clients import scale, wait_until
+from celeriac_conformance.clients import scale, wait_until
 from support.servers.rabbit import RabbitServer, Vhost
 
 BOUND_S = 15.0

@@ -8,7 +8,7 @@ import uuid
 import pytest
 
 from celeriac.model.message import Ack, Message, Release, Settlement
-from celeriac.testing.conformance.clients import scale, wait_until
+from celeriac_conformance.clients import scale, wait_until
 
 BOUND_S = 15.0
 LEFT_S = 3.0 * scale()

@@ -26,7 +26,7 @@ from celeriac.adapters.amqp.declare import Declarer
 from celeriac.adapters.amqp.delays import level_declarations
 from celeriac.model.errors import BrokerMisconfigured, BrokerRejected, ImproperlyConfigured, OperationalError
 from celeriac.model.message import Ack, Message, Release, Settlement
-from celeriac.testing.conformance.clients import scale, wait_until
+from celeriac_conformance.clients import scale, wait_until
 from support.mutations import examples, mutated
 from support.servers.rabbit import PATIENT, Vhost
 from support.waiting import limit_s

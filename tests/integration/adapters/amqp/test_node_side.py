@@ -15,8 +15,8 @@ from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.history import Cause, after
 from celeriac.model.message import Ack, Bury, Message, Release, Settlement
-from celeriac.testing.conformance.clients import AdapterSpec, ClientProcess, adapter_path, scale, wait_until
 from celeriac.testing.proxy import FaultyProxy
+from celeriac_conformance.clients import AdapterSpec, ClientProcess, adapter_path, scale, wait_until
 from support.servers.rabbit import PATIENT
 from support.waiting import limit_s
 

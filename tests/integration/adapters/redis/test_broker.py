@@ -24,9 +24,9 @@ from celeriac.adapters.redis.step import StepBatch
 from celeriac.model import history
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Ack, Claim, Delivery, Message, Record, Release, Settlement
-from celeriac.testing.conformance.clients import growing_durations, scale, wait_until
 from celeriac.testing.proxy import FaultyProxy
 from celeriac.wire.records import RecordHead, encode_state, encode_success
+from celeriac_conformance.clients import growing_durations, scale, wait_until
 from support.waiting import eventually, limit_s
 
 SOON_S = 5.0 * scale()

@@ -13,8 +13,8 @@ from celeriac.adapters.redis import sweep
 from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Ack, Message, Settlement
-from celeriac.testing.conformance.client_program import AdapterSpec
-from celeriac.testing.conformance.clients import ClientProcess, adapter_path, growing_durations, scale
+from celeriac_conformance.client_program import AdapterSpec
+from celeriac_conformance.clients import ClientProcess, adapter_path, growing_durations, scale
 from support.waiting import eventually
 
 LEASE_S = 0.8

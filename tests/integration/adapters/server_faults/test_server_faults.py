@@ -13,8 +13,8 @@ import pytest
 
 from celeriac import Celeriac, chord, group
 from celeriac.exceptions import BrokerUnavailable, OperationalError, TimeoutError  # noqa: A004 - Celery's name
-from celeriac.testing.conformance.clients import BackgroundCall
-from celeriac.testing.conformance.fault_suite import FaultTestBase
+from celeriac_conformance.clients import BackgroundCall
+from celeriac_conformance.fault_suite import FaultTestBase
 from support.servers import faults
 from support.servers.sql import sql
 from support.waiting import SCALE, eventually

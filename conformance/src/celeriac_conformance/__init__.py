@@ -1,0 +1,5 @@
+"""Conformance suites for authors of adapters.
+
+The suites `broker_suite`, `backend_suite`, `bus_suite`, `kv_suite`, `chord_suite` and `fault_suite` verify an adapter;
+`mutation` and `clients` hold their helpers.
+"""

@@ -1,0 +1,336 @@
+"""Broker contract tests: publishing, ordering and taking."""
+# ruff: noqa: D102 - the test names are descriptive
+
+from __future__ import annotations
+
+import time
+
+import pytest
+
+from celeriac.model.errors import BrokerRejected, CeleriacError, OperationalError
+from celeriac.model.message import Message, Release, Settlement, Verdict
+from celeriac.model.ports import Broker
+from celeriac_conformance.base import prompt_s
+from celeriac_conformance.broker.base import NEVER_S, PROMPT_S, BrokerTestBase, ids_of
+from celeriac_conformance.clients import growing_durations, scale, wait_until
+
+_FAR_TOO_MANY_ROUNDS = 50
+_ORDERS = {"place": ["a", "b", "c", "d"], "front": ["b", "a", "c", "d"], "last": ["c", "d", "a", "b"]}
+"""Expected delivery order per `BrokerFacts.requeue_position`, after the first two of four messages were released in turn."""
+
+
+class BrokerDeliveryTests(BrokerTestBase):
+    """Tests that published messages are delivered intact, once, in order and when due."""
+
+    def test_a_published_message_is_delivered_with_all_its_fields(self) -> None:
+        message = Message(
+            id="6e6f-ü",
+            task="proj.täsk",
+            queue="q.with-odd_name/é",
+            headers=b'{"a":"\xc3\xbc"}',
+            body=bytes(range(256)),
+            content_type="application/x-none",
+            content_encoding="binary",
+            priority=None,
+            eta_at=1_600_000_000.25,
+            reply_to="some-address",
+            properties=b'{"p":1}',
+        )
+        self.broker.publish([message])
+        got = self.take_one(message.queue).message
+        assert got.queue == message.queue
+        assert (got.id, got.task, got.headers, got.body) == (message.id, message.task, message.headers, message.body)
+        assert got.content_type == message.content_type
+        assert got.content_encoding == message.content_encoding
+        assert got.eta_at == message.eta_at
+        assert got.reply_to == message.reply_to
+        assert got.properties == message.properties
+
+    def test_an_empty_body_and_a_body_of_a_megabyte_arrive_intact(self) -> None:
+        size = min(1 << 20, self.facts.body_bytes_max or 1 << 20)
+        large = bytes(range(256)) * (size // 256)
+        self.broker.publish([Message("empty", "t", "q", b"{}", b""), Message("large", "t", "q", b"{}", large)])
+        bodies = {delivery.message.id: delivery.message.body for delivery in self.take_all(2)}
+        assert bodies == {"empty": b"", "large": large}
+
+    def test_the_priority_a_message_was_given_is_delivered_with_it(self) -> None:
+        self.publish("numbered", priority=7)
+        self.publish("named", priority="high")
+        got = {delivery.message.id: delivery.message.priority for delivery in self.take_all(2)}
+        assert got["numbered"] == 7
+        assert got["named"] == "high" or isinstance(got["named"], int)
+
+    def test_a_first_delivery_is_neither_redelivered_nor_crashed_nor_cancelled(self) -> None:
+        self.publish("a")
+        got = self.take_one()
+        assert (got.redelivered, got.crashes, got.cancelled) == (False, 0, False)
+
+    def test_a_message_is_delivered_once_while_it_is_held(self) -> None:
+        self.publish("a")
+        self.take_one()
+        self.assert_none(because="the only message is held")
+
+    def test_two_messages_with_one_id_are_both_delivered(self) -> None:
+        self.publish("same")
+        self.publish("same")
+        first, second = self.take_all(2)
+        assert first.receipt != second.receipt
+
+    def test_a_batch_goes_to_all_the_queues_it_names(self) -> None:
+        self.broker.publish([self.message("a", "one"), self.message("b", "two"), self.message("c", "one")])
+        assert sorted(ids_of(self.take_all(2, "one"))) == ["a", "c"]
+        assert ids_of(self.take_all(1, "two")) == ["b"]
+
+    def test_a_consumer_gets_nothing_from_queues_it_did_not_name(self) -> None:
+        self.publish("a", queue="other")
+        self.assert_none("q", because="the message is in another queue")
+
+    def test_a_take_gives_no_more_than_its_limit_and_leaves_the_rest(self) -> None:
+        self.publish(*"abcdefg")
+        first = self.take(limit=3, wait_s=PROMPT_S)
+        assert 1 <= len(first) <= 3
+        rest = self.take_all(7 - len(first))
+        assert sorted(ids_of([*first, *rest])) == list("abcdefg")
+
+    def test_messages_of_one_queue_come_in_the_order_of_publishing(self) -> None:
+        self.needs(self.facts.ordered, "does not keep publishing order")
+        half = self.sized(60, least=15)
+        ids = [f"m{number:03}" for number in range(2 * half)]
+        self.publish(*ids[:half])
+        for one in ids[half:]:
+            self.publish(one)
+        assert ids_of(self.take_all(2 * half, limit=half * 5 // 6)) == ids
+
+    def test_a_message_that_came_back_is_delivered_before_those_published_after_it(self) -> None:
+        self.needs(self.facts.ordered, "does not keep publishing order")
+        self.needs(self.facts.requeue_position != "last", "requeues released messages at the tail")
+        self.publish("a", "b", "c")
+        held = self.take_all(2, limit=2)
+        for delivery in reversed(held):
+            self.settle(delivery.receipt, Release())
+        assert self.order(3) == ["a", "b", "c"]
+
+    def test_what_came_back_stands_where_it_is_declared_to(self) -> None:
+        assert self._order_after(Release()) == _ORDERS[self.facts.requeue_position]
+
+    def test_what_came_back_with_a_crash_stands_where_it_is_declared_to(self) -> None:
+        assert (
+            self._order_after(Release(crashed=True))
+            == _ORDERS[self.facts.crash_requeue_position or self.facts.requeue_position]
+        )
+
+    def _order_after(self, verdict: Verdict) -> list[str]:
+        self.needs(self.facts.ordered, "does not keep publishing order")
+        self.publish("a", "b", "c", "d")
+        for delivery in self.take_all(2, limit=2):
+            self.settle(delivery.receipt, verdict)
+        return self.order(4)
+
+    def test_what_came_back_together_is_delivered_in_the_order_in_which_it_was_taken(self) -> None:
+        self.needs(self.facts.ordered, "does not keep publishing order")
+        self.publish("a", "b", "c", "d")
+        held = self.take_all(3, limit=3)
+        self.broker.settle([Settlement(delivery.receipt, Release()) for delivery in reversed(held)])
+        assert self.order(4) == (
+            ["d", "a", "b", "c"] if self.facts.requeue_position == "last" else ["a", "b", "c", "d"]
+        )
+
+    def test_messages_that_two_owners_release_in_any_order_keep_their_places(self) -> None:
+        self.needs(
+            self.facts.ordered and self.facts.requeue_position == "place", "does not return messages to their places"
+        )
+        self.needs(self.facts.lease != "connection", "sends messages to an owner before it takes them")
+        self.publish(*"abcdefg")
+        other = self.open_broker()
+        for releases in (("a", "df", "c", "e", "b"), ("e", "b", "df", "ac")):
+            held = {
+                delivery.message.id: (owner, delivery.receipt)
+                for owner in (self.broker, other, self.broker, other, self.broker, other)
+                for delivery in owner.take(("q",), 1, prompt_s())
+            }
+            assert list(held) == list("abcdef")
+            for names in releases:
+                held[names[0]][0].settle([Settlement(held[name][1], Release()) for name in names])
+        assert self.order(7) == list("abcdefg")
+
+    def test_no_queue_starves_while_another_is_never_empty(self) -> None:
+        for queues in (("busy", "rare"), ("rare2", "busy2")):
+            rare, busy = sorted(queues, key=lambda name: name.startswith("busy"))
+            self.publish("rare-one", queue=rare)
+            seen: list[str] = []
+            for _ in range(_FAR_TOO_MANY_ROUNDS):
+                self.publish(*"abcd", queue=busy)
+                got = self.broker.take(queues, 4, 0.05)
+                seen.extend(ids_of(got))
+                if "rare-one" in seen:
+                    break
+            assert "rare-one" in seen, f"{rare!r} starved beside {busy!r} for {_FAR_TOO_MANY_ROUNDS} takes"
+
+    def test_publishing_nothing_and_settling_nothing_do_nothing(self) -> None:
+        self.broker.publish([])
+        settled = self.broker.settle([])
+        assert not settled.stale
+        assert not settled.deliveries
+        assert not self.broker.extend([], 5.0)
+        self.assert_none()
+
+    # ---------------------------------------------------------------- priorities
+
+    def test_names_of_priorities_order_deliveries_high_normal_low(self) -> None:
+        self.needs(self.facts.priorities >= 3, "has fewer than three levels of priority")
+        self.publish("low", priority="low")
+        self.publish("normal", priority="normal")
+        self.publish("high", priority="high")
+        assert self.order(3) == ["high", "normal", "low"]
+
+    def test_priority_decides_within_one_take_too(self) -> None:
+        self.needs(self.facts.priorities >= 3, "has fewer than three levels of priority")
+        self.broker.publish([self.message(name, priority=name) for name in ("low", "high", "normal")])
+        assert ids_of(self.take_all(3)) == ["high", "normal", "low"]
+
+    def test_a_message_that_came_back_keeps_its_priority(self) -> None:
+        self.needs(self.facts.priorities >= 3, "has fewer than three levels of priority")
+        self.publish("low", priority="low")
+        self.settle(self.take_one().receipt, Release())
+        self.publish("high", priority="high")
+        self.publish("normal", priority="normal")
+        assert self.order(3) == ["high", "normal", "low"]
+
+    def test_a_message_without_priority_stands_at_normal(self) -> None:
+        self.needs(self.facts.priorities >= 3, "has fewer than three levels of priority")
+        self.needs(self.unset_priority == "normal", "ranks messages without a priority differently")
+        self.publish("low", priority="low")
+        self.publish("none")
+        self.publish("normal", priority="normal")
+        self.publish("high", priority="high")
+        order = self.order(4)
+        assert order[0] == "high"
+        assert order[3] == "low"
+        assert not self.facts.ordered or order == ["high", "none", "normal", "low"]
+
+    def test_a_message_without_priority_stands_first(self) -> None:
+        self.needs(self.facts.priorities >= 3, "has fewer than three levels of priority")
+        self.needs(self.unset_priority == "first", "ranks messages without a priority differently")
+        self.publish("normal", priority="normal")
+        self.publish("none")
+        self.publish("high", priority="high")
+        order = self.order(3)
+        assert order[2] == "normal"
+        assert not self.facts.ordered or order == ["none", "high", "normal"]
+
+    def test_a_message_without_priority_stands_last(self) -> None:
+        self.needs(self.facts.priorities >= 3, "has fewer than three levels of priority")
+        self.needs(self.unset_priority == "last", "ranks messages without a priority differently")
+        self.publish("none")
+        self.publish("low", priority="low")
+        self.publish("high", priority="high")
+        assert self.order(3) == ["high", "low", "none"]
+
+    def test_a_priority_out_of_range_is_rejected_by_name_and_nothing_is_stored(self) -> None:
+        for priority in (-1, 10, "urgent"):
+            with pytest.raises(BrokerRejected, match="priority"):
+                self.publish("bad", priority=priority)
+        self.assert_none(because="the message was rejected")
+
+    # ---------------------------------------------------------------- delays
+
+    def test_a_message_whose_time_is_past_is_delivered_at_once(self) -> None:
+        self.publish("late", eta_at=time.time() - 5)
+        assert self.take_one().message.id == "late"
+
+    def test_a_message_is_not_delivered_before_its_time_and_promptly_after_it(self) -> None:
+        self.needs(self.facts.delays, "does not support delayed messages")
+        # Warm up first: one-time setup, mainly connecting, may take longer than the delay.
+        self.publish("first")
+        self.take_one()
+        for delay_s in growing_durations(0.3 * scale(), "two messages are published and one is taken"):
+            due_at = time.time() + delay_s
+            self.publish("due", eta_at=due_at)
+            self.publish("now")
+            early = self.take_all(1)
+            if time.time() >= due_at:
+                for delivery in (*early, *self.take_all(1)):
+                    self.settle(delivery.receipt)
+                continue
+            assert ids_of(early) == ["now"]
+            got = self.take(wait_s=delay_s + prompt_s())
+            assert time.time() >= due_at
+            assert ids_of(got) == ["due"]
+            break
+
+    def test_a_delayed_message_does_not_hold_up_others(self) -> None:
+        self.needs(self.facts.delays, "does not support delayed messages")
+        self.publish("far", eta_at=time.time() + NEVER_S, priority="high")
+        self.publish("a", "b")
+        assert sorted(ids_of(self.take_all(2))) == ["a", "b"]
+        self.assert_none(because="the rest is due in an hour")
+
+    def test_many_delayed_messages_become_due_together(self) -> None:
+        self.needs(self.facts.delays, "does not support delayed messages")
+        count = self.sized(600)
+        due_at = time.time() + 0.2
+        self.broker.publish([self.message(f"m{number}", eta_at=due_at) for number in range(count)])
+        got = [*self.take(wait_s=0.2 + prompt_s())]
+        got += self.take_all(count - len(got))
+        assert len(set(ids_of(got))) == count
+
+    # ---------------------------------------------------------------- limits and lifecycle
+
+    def test_a_body_over_the_limit_is_rejected_and_one_at_the_limit_is_not(self) -> None:
+        size = self.facts.body_bytes_max
+        self.needs(size is not None and size <= 1 << 26, "declares no limit that a test could reach")
+        assert size is not None
+        with pytest.raises(BrokerRejected, match=r"body|large|bytes"):
+            self.broker.publish([Message("over", "t", "q", b"{}", bytes(size + 1))])
+        self.assert_none(because="the message was rejected")
+        self.broker.publish([Message("at", "t", "q", b"{}", bytes(size))])
+        assert self.take_one().message.id == "at"
+
+    def test_facts_are_known_before_opening_and_do_not_change(self) -> None:
+        broker = self.make(self.url)
+        before = broker.facts
+        broker.open()
+        try:
+            assert broker.facts == before
+        finally:
+            broker.close()
+
+    def test_opening_and_closing_twice_do_nothing_more_and_open_works_again(self) -> None:
+        self.broker.open()
+        self.publish("a")
+        self.broker.close()
+        self.broker.close()
+        self.broker.open()
+        self.publish("b")
+        wait_until(lambda: "b" in ids_of(self.take()), prompt_s(), "the reopened broker delivers")
+
+    def test_closing_releases_descriptors_and_threads(self) -> None:
+        def use(broker: Broker) -> None:
+            broker.publish([self.message("a")])
+            broker.take(["q", "empty"], 1, 0.01)
+            broker.take(["empty"], 1, 0.01)
+
+        self.broker.close()
+        self.assert_releases(self.adapter, use)
+
+    def test_after_close_every_method_works_or_raises_our_own_error(self) -> None:
+        self.publish("a")
+        receipt = self.take_one().receipt
+        self.broker.close()
+        calls = (
+            lambda: self.publish("b"),
+            self.take,
+            lambda: self.settle(receipt),
+            lambda: self.broker.extend([receipt], 5.0),
+        )
+        for call in calls:
+            try:
+                call()
+            except OperationalError as exc:
+                assert str(exc), "the error has no message"  # noqa: PT017 - succeeding is also allowed
+
+    def test_an_address_that_cannot_work_is_refused_with_our_own_error(self) -> None:
+        self.needs(bool(self.bad_urls), "the suite sets no bad_urls")
+        for url in self.bad_urls:
+            with pytest.raises(CeleriacError):
+                self.open_broker(url=url.format(folder=self.folder))

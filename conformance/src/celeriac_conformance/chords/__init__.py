@@ -1,0 +1,1 @@
+"""Parts of `celeriac_conformance.chord_suite`."""

@@ -1,0 +1,60 @@
+"""Base class and helpers for chord store (`ChordStore`) tests."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Protocol, cast
+
+from celeriac.model.chords import ChordHeader, CompletedHeader
+from celeriac.model.facts import BackendFacts
+from celeriac.model.ports import Backend, ChordStore
+from celeriac_conformance.base import StoreTestBase
+from celeriac_conformance.chords.loops import entry_of, header_result
+
+HOUR_S = 3600.0
+
+
+def entries_of(tasks: Sequence[str]) -> tuple[bytes, ...]:
+    """Return the expected entries for the given header tasks."""
+    return tuple(map(entry_of, tasks))
+
+
+class ChordBackend(Backend, ChordStore, Protocol):
+    """A backend under test that counts chords."""
+
+
+class ChordTestBase(StoreTestBase):
+    """Test base class that opens a backend implementing `ChordStore` on a fresh store."""
+
+    def setup_method(self) -> None:
+        """Open a chord store on a fresh store."""
+        super().setup_method()
+        self.store = self.open_store()
+
+    def open_store(self, url: str | None = None) -> ChordStore:
+        """Return another open instance that is closed after the test."""
+        return cast("ChordStore", self.open_adapter(self.adapter, url or self.url))
+
+    def make_store(self, url: str) -> ChordBackend:
+        """Return an instance that is not open yet."""
+        return cast("ChordBackend", self.adapter(url, self.options_with(30.0, url)))
+
+    @staticmethod
+    def close(store: ChordStore) -> None:
+        """Close a chord store. Every `ChordStore` under test is also a `Backend`."""
+        cast("Backend", store).close()
+
+    @property
+    def facts(self) -> BackendFacts:
+        """The facts of the backend under test."""
+        return cast("Backend", self.store).facts
+
+    def register_chords(self, group: str, size: int, saved: bytes = b"", expires_s: float | None = HOUR_S) -> None:
+        """Register one chord."""
+        self.store.register_chords([ChordHeader(group, size, saved, expires_s)])
+
+    def add_result(
+        self, group: str, task: str, index: int | None, expires_s: float | None = HOUR_S
+    ) -> CompletedHeader | None:
+        """Record the result of one header task."""
+        return self.store.add_result(header_result(group, task, index, expires_s))

@@ -1,0 +1,16 @@
+"""The model-based test of the key-value suite."""
+
+from __future__ import annotations
+
+from celeriac_conformance.histories import run_histories
+from celeriac_conformance.kv.base import KvTestBase
+
+_STEPS = 25
+
+
+class KvModelTests(KvTestBase):
+    """Level 2 of the key-value suite: random operation sequences checked against a model."""
+
+    def test_random_histories_agree_with_the_reference(self) -> None:
+        """See `celeriac_conformance.kv.machine`."""
+        run_histories("celeriac_conformance.kv.machine:KvMachine", self, _STEPS, same=self.same_histories)

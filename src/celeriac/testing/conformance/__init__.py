@@ -1,6 +1,0 @@
-"""Conformance suites for authors of adapters.
-
-The suites `broker_suite`, `backend_suite`, `bus_suite`, `kv_suite`, `chord_suite` and `fault_suite` verify an adapter;
-`mutation` and `clients` hold their helpers. The suites need pytest, and their model tests need Hypothesis:
-The extra ``testing`` installs both. Importing this package loads neither.
-"""

@@ -1,1 +1,0 @@
-"""Parts of `celeriac.testing.conformance.backend_suite`."""

@@ -1,1 +1,0 @@
-"""Parts of `celeriac.testing.conformance.kv_suite`."""
