@@ -116,8 +116,7 @@ def consumers(made, count, queues):
                 consumer.settle([Settlement(each.receipt, Ack()) for each in event.deliveries], ())
                 consumer.want(4)
                 delivered += len(event.deliveries)
-        if consumer.rearming is not None:
-            consumer.rearming.rearm()
+        consumer.wakeups.rearm()
         return delivered
 
     def run_one():

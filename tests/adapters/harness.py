@@ -25,7 +25,7 @@ import pytest
 from celeriac import Celeriac, chord, group
 from celeriac.adapters.table import backend_row, broker_row
 from celeriac.exceptions import ChordError, OperationalError, TaskRevokedError
-from celeriac.model.ports import AtomicKvStore, SupportsWait
+from celeriac.model.ports import StateBackend
 from celeriac.result import GroupResult
 from celeriac.settings.adapters import make_backend, make_broker
 from celeriac_conformance.backend_suite import BackendSuite
@@ -156,9 +156,9 @@ class Conformance(SystemTests):
 
     def _skip_missing_protocols(self, level: str) -> None:
         backend = self.system.adapter(self.system.settings(Place(Path("/data"), 1)))
-        if level in ("BackendWaitTests", "BackendWatchTests") and not isinstance(backend, SupportsWait):
+        if level in ("BackendWaitTests", "BackendWatchTests") and backend.waits is None:
             pytest.skip(f"{self.system.title} cannot wait")
-        if isinstance(self, ChordSuite) and not isinstance(backend, AtomicKvStore):
+        if isinstance(self, ChordSuite) and not isinstance(backend, StateBackend):
             pytest.skip("the suite is for counted chords, and this store polls them")
 
     def options_for(self, url):
@@ -362,7 +362,7 @@ def documented_row(system: System) -> str:
         limit = facts.body_bytes_max
         cells += [facts.lease, "yes" if facts.ordered else "no", str(facts.priorities), facts.lanes]
     else:
-        limit, is_atomic = facts.value_bytes_max, isinstance(adapter, AtomicKvStore)
+        limit, is_atomic = facts.value_bytes_max, isinstance(adapter, StateBackend)
         cells += ["automatic" if facts.expires else "by cleanup", "yes" if is_atomic else "no"]
     server = catalog.server(system.server) if system.server else None
     cells.append("none" if limit is None else f"{limit // 1024:,} KiB")

@@ -144,7 +144,7 @@ class ServerTests:
         with closing(broker._connection()) as connection:
             for request in (b"text", msgspec.msgpack.encode(unlisted)):
                 assert msgspec.msgpack.decode(connection.call(request, WAIT_S))[0] == "misconfigured"
-        assert not broker.depth()
+        assert not broker.admin.depth()
 
     def test_without_a_password_it_serves_only_this_machine(self, served):
         for credentials in ("", ":short@"):

@@ -64,7 +64,7 @@ def test_a_server_that_is_down_is_passed_over(system, tmp_path):
 def test_priority_queues_give_three_levels(system, tmp_path):
     with opened(system, system.fresh(tmp_path), priority_queues=True) as broker:
         broker.publish([message(name, priority=name) for name in ("low", "normal", "high")])
-        assert [(each.queue, each.ready) for each in broker.depth() if each.ready] == [("q", 3)]
+        assert [(each.queue, each.ready) for each in broker.admin.depth() if each.ready] == [("q", 3)]
         assert [take_one(broker).message.id for _ in range(3)] == ["high", "normal", "low"]
 
 

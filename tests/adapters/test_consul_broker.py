@@ -47,5 +47,5 @@ def test_a_message_too_large_for_a_transaction_is_claimed_once_and_moved(tmp_pat
         assert not broker._claim("q", [*listed, *expired], 3600.0)
         assert broker._count("q") == Depth("q", 0, 0, 1)
         assert [broker._move("q", first.handle, "other", large) for _ in range(2)] == [True, False]
-        assert broker.depth() == [Depth("other", 1, 0, 0)]
+        assert broker.admin.depth() == [Depth("other", 1, 0, 0)]
         assert broker._peek("other", 2) == [large.data]

@@ -31,6 +31,6 @@ def test_a_queue_longer_than_one_page_of_the_index_is_counted_listed_and_purged(
         sent = [b"%d" % number for number in range(1100)]
         broker._send("q", [*map(QueueItem, sent), QueueItem(b"later", 3600.0)])
         assert [each.data for each in broker._receive("q", 2, 3600.0, 0.0)] == sent[:2]
-        assert broker.depth() == [Depth("q", 1098, 1, 2)]
+        assert broker.admin.depth() == [Depth("q", 1098, 1, 2)]
         assert broker._peek("q", 5000) == sent[2:]
-        assert broker.purge("q") == 1099
+        assert broker.admin.purge("q") == 1099

@@ -105,13 +105,13 @@ def test_claims_results_and_state_are_read_on_the_primary_while_a_secondary_lags
         with fail_point(secondary, "stopReplProducer"):
             for name in "abc":  # the secondary may still apply one batch
                 broker.publish([Message(name, "t", "q", b"{}", b"[]")])
-                broker.cancel([name])
+                broker.admin.cancel([name])
                 (got,) = broker.take(["q"], 1, 0.0)
                 assert (got.message.id, got.cancelled, got.redelivered) == (name, True, False)
                 assert not broker.settle([Settlement(got.receipt, Ack())]).stale
                 backend.write([Record(name, "SUCCESS", b'{"status": "SUCCESS", "result": 1}')])
                 assert backend.read([name])[0].state == "SUCCESS"
-                assert backend.incr("count", 1, None) == "abc".index(name) + 1
+                assert backend.kv.incr("count", 1, None) == "abc".index(name) + 1
 
 
 def test_a_send_is_confirmed_only_when_it_would_survive_a_failover(replicas):

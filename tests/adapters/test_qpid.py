@@ -43,7 +43,7 @@ def test_a_queue_that_the_server_does_not_create_is_refused_and_other_claims_sta
             broker.publish([late])
         with pytest.raises(BrokerRejected, match="missing"):
             broker.take(["missing"], 1, 0)
-        assert list(broker.depth(["missing"])) == [Depth("missing")]
+        assert list(broker.admin.depth(["missing"])) == [Depth("missing")]
         assert not broker.extend([held.receipt], 30)
         creator.publish([late])
         broker.publish([late])

@@ -130,7 +130,7 @@ def test_a_failing_task_runs_as_often_as_the_redrive_policy_says_as_with_celery_
         assert stage.steps() == ["+a"] * 4
         assert after is None or after.get(harness.WAIT_S) == 3
         assert moved() == 1
-        assert not broker.dead(None, 10)
+        assert not broker.admin.dead(None, 10)
 
 
 @pytest.mark.parametrize("queue", ["q", "q.fifo"])
@@ -141,7 +141,7 @@ def test_hand_backs_do_not_count_towards_the_redrive_policy(tmp_path, queue):
         for verdict in (Release(), Release(0.1), Release(crashed=True), Release(), Bury("crashed too often")):
             (got,) = eventually(lambda: broker.take([queue], 1, 0.1))
             assert not broker.settle([Settlement(got.receipt, verdict)]).stale
-        assert [(each.message.id, each.crashes) for each in broker.dead(None, 10)] == [("a", 1)]
+        assert [(each.message.id, each.crashes) for each in broker.admin.dead(None, 10)] == [("a", 1)]
         assert not moved()
 
 
@@ -164,7 +164,7 @@ def test_listing_dead_letters_does_not_redrive_them(tmp_path):
         broker.publish([message("a", "new")])
         (got,) = eventually(lambda: broker.take(["new"], 1, 0.1))
         broker.settle([Settlement(got.receipt, Bury("unreadable"))])
-        assert [len(broker.dead(None, 10)) for _ in range(3)] == [1, 1, 1]
+        assert [len(broker.admin.dead(None, 10)) for _ in range(3)] == [1, 1, 1]
 
 
 @pytest.mark.parametrize("verdict", [Bury("unreadable"), Bury("unknown", parked=True)])
@@ -254,4 +254,4 @@ def test_a_send_whose_reply_is_lost_is_not_repeated_and_a_refused_connection_may
                 with pytest.raises(BrokerUnavailable) as caught:
                     broker.publish([message("second", "q")])
                 assert caught.value.maybe_sent is maybe_sent
-        assert direct.depth(["q"])[0].ready == 2
+        assert direct.admin.depth(["q"])[0].ready == 2

@@ -266,7 +266,7 @@ class _Beside:
             results = RedisBackend(redis_server.url(9, global_keyprefix="other:"), {})
             results.open()
             furnish(other, results)
-            listener = other.subscribe(["*"])
+            listener = other.bus.subscribe(["*"])
             before = contents(client)
             yield
             assert contents(client) == before
@@ -289,12 +289,12 @@ def furnish(broker, backend):
     broker.take(["q"], 1, 0)
     (dead,) = broker.take(["dead"], 1, 0)
     broker.settle([Settlement(dead.receipt, Bury("why"), (record("a"),))])
-    broker.pause("paused", True)
-    broker.cancel(["a", "b", "first", "next"])
-    broker.cancel(["b"], 0.001)
+    broker.admin.pause("paused", True)
+    broker.admin.cancel(["a", "b", "first", "next"])
+    broker.admin.cancel(["b"], 0.001)
     backend.write([record("b", "FAILURE"), record("c")])
-    backend.set("k", b"v", None)
-    backend.incr("n", 5, None)
+    backend.kv.set("k", b"v", None)
+    backend.kv.incr("n", 5, None)
 
 
 def contents(client):

@@ -112,7 +112,7 @@ def of_messages(messages):
 def test_a_workflow_is_sent_as_celery_sends_it(app, name):
     app.producer.broker()
     SENDS[name](Tasks(app))
-    queued = [w.message for queue in ("celery", "other") for w in app.producer.broker().peek(queue, 100)]
+    queued = [w.message for queue in ("celery", "other") for w in app.producer.broker().admin.peek(queue, 100)]
     assert told(of_messages(queued)) == told(of_vector(name))
 
 
@@ -120,7 +120,7 @@ def test_groups_in_groups_are_numbered_through(app):
     """Celery repeats numbers here (0, 0, 1), which makes them useless as places."""
     t = Tasks(app)
     group(t.add.s(0, 0), group(t.add.s(1, 1), t.add.s(2, 2))).delay()
-    ours = of_messages(waiting.message for waiting in app.producer.broker().peek("celery", 100))
+    ours = of_messages(waiting.message for waiting in app.producer.broker().admin.peek("celery", 100))
     theirs = of_vector("group-in-group")
     assert [headers["group_index"] for headers, _ in ours] == [0, 1, 2]
     assert [headers["group_index"] for headers, _ in theirs] == [0, 0, 1]

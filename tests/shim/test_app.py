@@ -106,7 +106,7 @@ def test_mistakes_warn_once_and_invalid_signatures_raise_when_they_are_sent(run)
         for _ in range(2):
             add.apply_async([1], queue="", eta=app.now(), countdown=0.001, priority="12", countdwon=1)
         add.delay(1)
-        assert {one.message.priority for one in app.connection().broker.peek("celery", 9)} == {9}
+        assert {one.message.priority for one in app.connection().broker.admin.peek("celery", 9)} == {9}
 
         loose = add.signature(iter([1, 2]))
         loose["note"] = "mine"
@@ -173,7 +173,7 @@ CONNECTION = """
         assert connection.transport.driver_type == connection.info()["transport"] == driver
         assert connection.recoverable_connection_errors and connection.as_uri(include_password=True)
         assert connection.default_channel.queue_declare(queue="counted", passive=True).message_count == 2
-        assert connection.broker.depth(["counted"])[0].ready == 2
+        assert connection.broker.admin.depth(["counted"])[0].ready == 2
         with app.producer_pool.acquire(block=True) as producer:
             producer.publish({"plain": 1}, routing_key="counted")
         assert connection.channel().queue_purge("counted") >= 2

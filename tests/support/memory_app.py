@@ -61,6 +61,6 @@ def peek() -> Callable[..., list]:
     """The messages that wait in a queue."""
 
     def look(app: Celeriac, queue: str = "celery") -> list:
-        return [waiting.message for waiting in app.producer.broker().peek(queue, 1000)]
+        return [waiting.message for waiting in app.producer.broker().admin.peek(queue, 1000)]
 
     return look

@@ -6,7 +6,6 @@ imports neither pytest nor Hypothesis.
 
 from __future__ import annotations
 
-import functools
 import importlib
 import struct
 import sys
@@ -19,7 +18,7 @@ import msgspec
 from celeriac.model.chords import ChordHeader
 from celeriac.model.errors import CeleriacError
 from celeriac.model.message import Ack, Message, Receipt, Record, Release, Settlement
-from celeriac.model.ports import SupportsReplyQueue
+from celeriac.model.ports import SlotTableFile
 from celeriac.pools.slot_table import RECORD_BYTES
 from celeriac.system.files import write_at
 from celeriac_conformance.chords import loops
@@ -28,6 +27,7 @@ from celeriac_conformance.kv import loops as kv_loops
 HEADER = struct.Struct("!I")
 """The length of the frame that follows."""
 
+_PARTS = ("admin", "bus", "lanes", "chords", "kv", "waits")
 _CHURN_BATCH = 32
 _RELAY_BATCH = 3
 _RELEASE_EACH = 7
@@ -68,7 +68,7 @@ class _CommandHandler:
     def __init__(self, adapter: Any, output: IO[bytes]) -> None:
         self._adapter = adapter
         self._output = output
-        self._slot_table_fd: int | None = None
+        self._slot_table: SlotTableFile | None = None
         self._own: Mapping[str, Callable[..., object]] = {
             "register_owner": self._register_owner,
             "mark": self._mark,
@@ -79,13 +79,14 @@ class _CommandHandler:
             "pick_on": self._pick_on,
             "ping": lambda: None,
             "address": self._address,
-            "timed_write": functools.partial(_timed, adapter, "write"),
-            "timed_publish_topic": functools.partial(_timed, adapter, "publish_topic"),
-            "scan": lambda prefix: list(adapter.scan(prefix)),
-            **{
-                loop.__name__: functools.partial(loop, adapter)
-                for loop in (kv_loops.add_on, kv_loops.swap_on, kv_loops.lock_on, kv_loops.win_on, loops.add_results_on)
-            },
+            "timed_write": lambda records: _timed(adapter.write, records),
+            "timed_publish_topic": lambda topic, data: _timed(adapter.bus.publish_topic, topic, data),
+            "scan": lambda prefix: list(adapter.kv.scan(prefix)),
+            "add_on": lambda *arguments: kv_loops.add_on(adapter.kv, *arguments),
+            "swap_on": lambda *arguments: kv_loops.swap_on(adapter.kv, *arguments),
+            "lock_on": lambda *arguments: kv_loops.lock_on(adapter.kv, *arguments),
+            "win_on": lambda *arguments: kv_loops.win_on(adapter.kv, *arguments),
+            "add_results_on": lambda *arguments: loops.add_results_on(adapter.chords, *arguments),
         }
 
     def send(self, answer: ClientReply) -> None:
@@ -99,27 +100,33 @@ class _CommandHandler:
         kind = _ARGUMENTS.get(command)
         if kind is not None:
             arguments = msgspec.convert(arguments, kind)
-        own = self._own.get(command)
-        return own(*arguments) if own is not None else getattr(self._adapter, command)(*arguments)
+        return self._find(command)(*arguments)
+
+    def _find(self, command: str) -> Any:
+        """Return the composite command, or else the method of the adapter or of one of its parts."""
+        if command in self._own:
+            return self._own[command]
+        parts = [getattr(self._adapter, name, None) for name in _PARTS]
+        for owner in (*parts, self._adapter):
+            if hasattr(owner, command):
+                return getattr(owner, command)
+        raise CeleriacError(f"neither the adapter nor its parts have a method {command!r}")
 
     def _address(self) -> str:
         """Return this process's reply address, once it can receive results."""
-        adapter = self._adapter
-        address = str(adapter.address)
-        if isinstance(adapter, SupportsReplyQueue):
-            adapter.declare_reply_queue()
-        return address
+        self._adapter.waits.declare_reply_queue()
+        return str(self._adapter.waits.address)
 
     def _register_owner(self, slot_table_bytes: int) -> bool:
-        self._slot_table_fd = self._adapter.register_owner(slot_table_bytes)
-        return self._slot_table_fd is not None
+        self._slot_table = self._adapter.register_owner(slot_table_bytes)
+        return self._slot_table is not None
 
     def _mark(self, slot: int, key: int) -> None:
         """Record in the slot table that `slot` runs the message `key`, as a child does before the task body."""
-        if self._slot_table_fd is None:
+        if self._slot_table is None:
             raise CeleriacError("this client has no slot table: send it the register_owner command first")
-        offset = int(getattr(self._adapter, "slot_table_offset", 0)) + RECORD_BYTES * slot
-        write_at(self._slot_table_fd, struct.pack("=Q", key), offset)
+        offset = self._slot_table.offset + RECORD_BYTES * slot
+        write_at(self._slot_table.fd, struct.pack("=Q", key), offset)
 
     def _churn(self, queues: Sequence[str], idle_s: float) -> list[tuple[str, int]]:
         """Take and acknowledge until the queues are idle for `idle_s`. Return the acknowledged (id, attempt) pairs."""
@@ -189,10 +196,10 @@ class _CommandHandler:
             number += 1
 
 
-def _timed(adapter: Any, command: str, *arguments: object) -> tuple[float, float]:
+def _timed(method: Callable[..., object], *arguments: object) -> tuple[float, float]:
     """Call an adapter method and return its start and end times on the monotonic clock."""
     began = time.monotonic()
-    getattr(adapter, command)(*arguments)
+    method(*arguments)
     return began, time.monotonic()
 
 

@@ -36,7 +36,7 @@ from celeriac.model.errors import (
     BrokerUnavailable,
 )
 from celeriac.model.message import Ack, Delivery, Record, Settlement
-from celeriac.model.ports import Broker, SupportsReplyQueue, SupportsSweep, SupportsWait
+from celeriac.model.ports import Broker
 from celeriac.testing.proxy import FaultyProxy
 from celeriac_conformance.backend.base import BackendTestBase
 from celeriac_conformance.base import LONG_LEASE_S, LONG_WAIT_S, NEVER_S, StoreTestBase
@@ -271,8 +271,7 @@ class BrokerFaultSuite(FaultTestBase, BrokerTestBase):
 
 def _work_once(broker: Broker, lease_s: float) -> list[Delivery]:
     """Sweep, take and renew, as a worker does."""
-    if isinstance(broker, SupportsSweep):
-        broker.sweep()
+    broker.sweep()
     taken = list(broker.take(["q"], 1, 0.0))
     broker.extend([each.receipt for each in taken], lease_s)
     return taken
@@ -296,9 +295,9 @@ def _working(broker: Broker, lease_s: float, taken: list[Delivery]) -> Iterator[
         call.result(LONG_WAIT_S * scale())
 
 
-def _declare_reply_queue(backend: object) -> None:
-    if isinstance(backend, SupportsReplyQueue):
-        _retried(backend.declare_reply_queue)
+def _declare_reply_queue(backend: Backend) -> None:
+    if backend.waits is not None:
+        _retried(backend.waits.declare_reply_queue)
 
 
 class BackendFaultSuite(FaultTestBase, BackendTestBase):
@@ -310,16 +309,16 @@ class BackendFaultSuite(FaultTestBase, BackendTestBase):
         _declare_reply_queue(backend)
 
         def records(name: str) -> list[Record]:
-            return [Record(name, "SUCCESS", b"1" * 50_000, reply_to=backend.address if self.facts.addressed else "")]
+            return [
+                Record(name, "SUCCESS", b"1" * 50_000, reply_to=backend.waits.address if self.facts.addressed else "")
+            ]
 
         _retried(lambda: backend.write(records("first")))
         self._assert_arrives(backend, "first")
         return backend, records
 
     def _assert_arrives(self, backend: Backend, name: str) -> None:
-        look = (
-            partial(backend.wait, [name], 0.2) if isinstance(backend, SupportsWait) else partial(backend.read, [name])
-        )
+        look = partial(backend.waits.wait, [name], 0.2) if backend.waits is not None else partial(backend.read, [name])
         wait_until(lambda: any(_retried(look)), LONG_WAIT_S * scale(), f"the record {name!r} arrives")
 
     def _assert_outlasts(self, fault: AbstractContextManager[object], error: type[Exception], reset: bool) -> None:
@@ -353,12 +352,12 @@ class BackendFaultSuite(FaultTestBase, BackendTestBase):
         _retried(lambda: backend.write(records("after")))
 
     def test_a_wait_on_a_silent_server_keeps_its_own_timeout(self) -> None:
-        self.needs(isinstance(self.backend, SupportsWait), "cannot wait")
+        self.needs(self.backend.waits is not None, "cannot wait")
         backend, records = self._connected(timeout_s=NEVER_S)
         with self.silence():
             for _ in range(2):
                 with suppress(BackendUnavailable):
-                    assert not BackgroundCall(lambda: backend.wait(["late"], 0.2)).result(2 * scale())
+                    assert not BackgroundCall(lambda: backend.waits.wait(["late"], 0.2)).result(2 * scale())
         self.backend.write(records("late"))
         self._assert_arrives(backend, "late")
 

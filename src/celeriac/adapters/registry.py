@@ -156,7 +156,7 @@ def can_keep_results(url: str) -> bool:
 
 
 def may_keep_failures(url: str) -> bool:
-    """Return False for a broker of ours that lacks `SupportsFailures`, without loading its driver."""
+    """Return False for a broker of ours that lacks `Broker.failures`, without loading its driver."""
     row = broker_row(url)
     return not row.name or row.path.startswith(("memory.", "redis.", "sql.", "sqlite."))
 

@@ -21,7 +21,7 @@ from celeriac.model.atomic import ATTEMPTS_MAX, AtomicCall, AtomicControl
 from celeriac.model.context import Run, get_current_run
 from celeriac.model.errors import ImproperlyConfigured, OperationalError, Reject, Retry, TaskPredicate
 from celeriac.model.message import Record
-from celeriac.model.ports import SupportsAtomicTasks, TaskTransaction
+from celeriac.model.ports import Broker, TaskTransaction, Transactions
 from celeriac.model.shield import shield
 from celeriac.settings.adapters import make_broker
 from celeriac.wire.exceptions import format_exception, shown_error
@@ -148,17 +148,17 @@ def _requeued(run: Run, control: AtomicControl, error: BaseException, after_s: f
     return Reject(f"its transaction did not complete ({text})", requeue=True)
 
 
-def _store_of(app: AppLike) -> SupportsAtomicTasks:
+def _store_of(app: AppLike) -> Transactions:
     return _required(app.producer.broker())
 
 
-def _required(broker: object) -> SupportsAtomicTasks:
-    if not isinstance(broker, SupportsAtomicTasks):
+def _required(broker: Broker) -> Transactions:
+    if broker.transactions is None:
         raise ImproperlyConfigured(
             "atomic=True needs the broker in the database that the task writes to, also in eager mode and in a sandbox; "
             "set broker_url to your PostgreSQL or MySQL database, or to django://"
         )
-    return broker
+    return broker.transactions
 
 
 # ---------------------------------------------------------------- without a worker

@@ -784,7 +784,7 @@ class Celeriac(MissingAttributeHints):
         """The interface for searching the runs that workers have recorded (`worker_task_history`)."""
         from celeriac.history import TaskHistory  # imported lazily: rarely needed
 
-        return TaskHistory(self.state_store.open, self.load_tasks)
+        return TaskHistory(self.state_store.backend, self.load_tasks)
 
     # Broker connections
 

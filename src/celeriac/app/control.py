@@ -12,7 +12,6 @@ from celeriac.client.hidden import hide_in_answer
 from celeriac.client.unique import purge_queue
 from celeriac.control.client import NO_REPLY_TTL_S, ControlChannel, ControlReplies, request_replies, send_request
 from celeriac.control.messages import Reply, Request
-from celeriac.model.ports import BrokerAdmin, Bus
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
@@ -304,20 +303,20 @@ class Control:
         Raises:
             NotImplementedError: The broker does not support purging.
         """
-        broker: object = self.app.producer.broker()
-        if not isinstance(broker, BrokerAdmin):
+        admin = self.app.producer.broker().admin
+        if admin is None:
             raise NotImplementedError("this broker does not support purging")
-        return sum(purge_queue(self.app, broker, queue) for queue in self.app.worker_config().queues)
+        return sum(purge_queue(self.app, admin, queue) for queue in self.app.worker_config().queues)
 
     discard_all = purge
 
     def _channel(self) -> ControlChannel:
-        broker: object = self.app.producer.broker()
-        if not isinstance(broker, Bus):
+        bus = self.app.producer.broker().bus
+        if bus is None:
             raise NotImplementedError(
                 "this broker does not support broadcast, so remote control is unavailable; set state_backend"
             )
-        return make_control_channel(self.app, broker)
+        return make_control_channel(self.app, bus)
 
     def _request(
         self,

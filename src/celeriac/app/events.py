@@ -46,12 +46,12 @@ class Events:
             BrokerUnavailable: The broker cannot be reached.
             NotImplementedError: The broker does not support broadcast.
         """
-        broker: object = self._app.producer.broker()
-        if not isinstance(broker, Bus):
+        bus = self._app.producer.broker().bus
+        if bus is None:
             raise NotImplementedError(
                 "this broker does not support broadcast, so events are unavailable; set state_backend"
             )
-        return broker
+        return bus
 
     @property
     def clock(self) -> LogicalClock:

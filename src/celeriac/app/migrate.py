@@ -22,7 +22,7 @@ from celeriac.app.connection import Connection
 from celeriac.model.entities import DIRECT
 from celeriac.model.errors import CeleriacError, DecodeError
 from celeriac.model.message import Ack, Message, PeekedMessage, Receipt, Release, Settlement, Verdict
-from celeriac.model.ports import Broker, BrokerAdmin, SupportsLanes
+from celeriac.model.ports import Broker
 from celeriac.settings.serializers import accepted_content, key_ring_names
 from celeriac.wire.headers import decode_mapping
 from celeriac.wire.protocol2 import decode_request
@@ -144,8 +144,8 @@ def start_filter(
         _names(tasks),
         key_ring_names(app.conf).union(app.conf["accept_content"] if accept is None else accept),
     )
-    if isinstance(broker, BrokerAdmin):
-        state.total_apx = sum(depth.ready + depth.delayed for depth in broker.depth(names))
+    if broker.admin is not None:
+        state.total_apx = sum(depth.ready + depth.delayed for depth in broker.admin.depth(names))
     with _Claims(broker) as claims, suppress(StopFiltering):
         while not limit or state.count < limit:
             batch = claims.take(names, _BATCH if not limit else min(_BATCH, limit - state.count), timeout or 0.0)
@@ -163,8 +163,8 @@ def start_filter(
                     claims.finished.append(receipt)
                 if callback is not None:
                     callback(state, body, queued)
-    if isinstance(broker, BrokerAdmin):
-        state.delayed = sum(depth.delayed for depth in broker.depth(names))
+    if broker.admin is not None:
+        state.delayed = sum(depth.delayed for depth in broker.admin.depth(names))
     return state
 
 
@@ -300,17 +300,17 @@ def migrate_tasks(
         return state
 
 
-def _unclaimable_messages(broker: object, queues: Sequence[str]) -> dict[tuple[str, str], Message]:
+def _unclaimable_messages(broker: Broker, queues: Sequence[str]) -> dict[tuple[str, str], Message]:
     """Return the messages that a scan may not see: the delayed ones, and then those of ordered lanes."""
-    if not isinstance(broker, BrokerAdmin):
+    if broker.admin is None:
         return {}
     found: list[PeekedMessage] = []
-    for depth in broker.depth(queues):
+    for depth in broker.admin.depth(queues):
         count = depth.delayed + depth.ready
         if depth.delayed:
-            found += broker.peek(depth.queue, count, "delayed")
-        if isinstance(broker, SupportsLanes):
-            found += [waiting for waiting in broker.peek(depth.queue, count, "ready") if waiting.message.ordered]
+            found += broker.admin.peek(depth.queue, count, "delayed")
+        if broker.lanes is not None:
+            found += [waiting for waiting in broker.admin.peek(depth.queue, count, "ready") if waiting.message.ordered]
     return {(waiting.message.queue, waiting.message.id): waiting.message for waiting in found}
 
 

@@ -751,15 +751,15 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
 
     def register_chords(self, headers: Sequence[ChordHeader]) -> None:
         """Record the header size of each chord, before its tasks are sent."""
-        self.app.result_consumer.register_chords(headers)
+        self.app.result_consumer.chord_store().register_chords(headers)
 
     def add_result(self, part: HeaderResult) -> CompletedHeader | None:
         """Record one finished header task. Return all header results if it completed the chord, else None."""
-        return self.app.result_consumer.add_result(part)
+        return self.app.result_consumer.chord_store().add_result(part)
 
     def add_results(self, parts: Sequence[HeaderResult]) -> Sequence[str]:
         """Record finished header tasks of one chord, without completing it."""
-        return self.app.result_consumer.add_results(parts)
+        return self.app.result_consumer.chord_store().add_results(parts)
 
     def plans(self) -> PlanStore:
         """Return the store of workflow plans in the app's result backend."""

@@ -43,10 +43,10 @@ class PingResponder(threading.Thread):
         while True:
             try:
                 with closing(self._service.app.make_broker()) as broker:
-                    if not isinstance(broker, Bus):
+                    if broker.bus is None:
                         report("beat.no_control", "This broker has no remote control, so beat does not answer pings")
                         return
-                    self._listen(broker)
+                    self._listen(broker.bus)
             except Exception as exc:  # noqa: BLE001 - a new connection may work, whatever the error
                 report("beat.no_control", f"Cannot listen for pings; trying again: {exc}")
                 time.sleep(_RECEIVE_S)

@@ -39,7 +39,7 @@ class Children(Struct, frozen=True):
         if self.pages:
             app.result_consumer.plans.write(self.pages)
         if self.headers:
-            app.result_consumer.register_chords(self.headers)
+            app.result_consumer.chord_store().register_chords(self.headers)
 
 
 def prepare_children(task: TaskLike, fields: RequestFields, node: Node, name: str, attempt: int) -> Children:

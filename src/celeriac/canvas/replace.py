@@ -101,7 +101,7 @@ def add_to_chord(task: TaskLike, sig: Mapping[str, Any], lazy: bool) -> Signatur
             add_to_eager_chord(fields.group)
         return made if lazy else made.apply(throw=False)
     for task_id in part_ids(node):
-        task.app.result_consumer.add_header_task(
+        task.app.result_consumer.chord_store().add_header_task(
             fields.group, task_id, chord_life_s(task.app.conf.seconds("result_expires"))
         )
     return made if lazy else made.delay()

@@ -128,7 +128,7 @@ class _PreparedWorkflow(Struct, frozen=True):
         if self.pages:  # before any message that refers to them
             app.result_consumer.plans.write(self.pages)
         if self.headers:  # a worker needs the header size to count a finished task
-            app.result_consumer.register_chords(self.headers)
+            app.result_consumer.chord_store().register_chords(self.headers)
 
     def send(self, app: AppLike, options: Mapping[str, Any]) -> ResultBase:
         """Send the first calls in one batch and return the workflow's result."""

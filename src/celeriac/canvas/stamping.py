@@ -35,14 +35,14 @@ class StampingVisitor(ABC):
         """Return the stamps for all members of a group. Called before the members are visited."""
         return {}
 
-    def on_group_end(self, group: Signature[Any], **headers: Any) -> None:  # noqa: B027 - most visitors need none
+    def on_group_end(self, group: Signature[Any], **headers: Any) -> None:
         """Handle the end of a group. Called after its members have been visited."""
 
     def on_chain_start(self, chain: Signature[Any], **headers: Any) -> Headers | None:
         """Return the stamps for all steps of a chain. Called before the steps are visited."""
         return {}
 
-    def on_chain_end(self, chain: Signature[Any], **headers: Any) -> None:  # noqa: B027 - as above
+    def on_chain_end(self, chain: Signature[Any], **headers: Any) -> None:
         """Handle the end of a chain. Called after its steps have been visited."""
 
     def on_chord_header_start(self, sig: Signature[Any], **header: Any) -> Headers | None:

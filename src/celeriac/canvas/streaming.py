@@ -137,7 +137,7 @@ class _Outbox:
                 if pages:
                     self._app.result_consumer.plans.write(pages)
                 if headers:
-                    self._app.result_consumer.register_chords(list(headers.values()))
+                    self._app.result_consumer.chord_store().register_chords(list(headers.values()))
                 self._app.producer.send_many(messages, self._batch.retries, on_published)
             except Exception as error:
                 self._error = error

@@ -208,11 +208,11 @@ def make_blobs(conf: Settings) -> BlobOffloader:
             has_drive = os.path.splitdrive(path[1:])[0].endswith(":")  # file:///C:/blobs
             return open_blob_folder(conf.resolve_path(path[1:] if has_drive else path), clock)
         backend = make_store(conf, location)
-        if backend is None or not isinstance(backend, KvStore):
+        if backend is None or backend.kv is None:
             raise ImproperlyConfigured(
                 f"task_blob_store: {mask_url(location)!r} is not a key-value store; use a directory, Redis, SQLite or S3"
             )
         backend.open()
-        return KvBlobStore(backend)
+        return KvBlobStore(backend.kv)
 
     return BlobOffloader(open_store, conf["task_blob_bytes_min"] or 1, keep_s, clock)

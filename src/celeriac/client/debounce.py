@@ -76,13 +76,13 @@ def is_debounced(task: TaskLike, debounce: Debounce, options: Mapping[str, Any])
 
 
 def require_cancellations(broker: Broker, task_name: str) -> BrokerAdmin:
-    """Return the broker, or raise ImproperlyConfigured if it cannot cancel the superseded calls of a task."""
-    if not (broker.facts.cancels and isinstance(broker, BrokerAdmin)):
+    """Return the broker's `admin`, or raise ImproperlyConfigured if it cannot cancel the superseded calls of a task."""
+    if not broker.facts.cancels or broker.admin is None:
         raise ImproperlyConfigured(
             f"option debounce of task {task_name} needs a broker that stores cancellations, which the "
             f"{broker.facts.name} broker does not; set state_backend, or use another broker"
         )
-    return broker
+    return broker.admin
 
 
 def send_last(

@@ -11,7 +11,7 @@ from celeriac.client.producer import MessageProducer
 from celeriac.model.entities import Binding, Exchange, Queue, exchange_of, queue_of
 from celeriac.model.ids import new_id
 from celeriac.model.message import Message
-from celeriac.model.ports import Broker, SupportsTopology
+from celeriac.model.ports import Broker
 from celeriac.settings import Settings
 from celeriac.settings.adapters import make_entities
 from celeriac.settings.serializers import app_serializer
@@ -24,8 +24,8 @@ def declare_queue(conf: Settings, broker: Broker, given: Any) -> Queue:
     # Explicit bindings keep the default exchange of tasks from being filled in, which would copy tasks to this queue.
     bindings = [Binding(*binding) for binding in queue.all_bindings] or [Binding(Exchange(queue.name), queue.name)]
     queue = conf.derived(make_entities).add(replace(queue, exchange=None, bindings=tuple(bindings)))
-    if isinstance(broker, SupportsTopology):
-        broker.check_queue(queue.name)
+    if broker.topology is not None:
+        broker.topology.check_queue(queue.name)
     return queue
 
 
@@ -82,8 +82,10 @@ class Producer:
         queue = routing_key
         if target.name:
             entities.add_exchange(target)
-            bound = entities.bound(target.name, routing_key)
-            queue = bound.name if bound else target.name if isinstance(broker, SupportsTopology) else ""
+            if bound := entities.bound(target.name, routing_key):
+                queue = bound.name
+            else:
+                queue = "" if broker.topology is None else target.name
         if not queue:
             raise ValueError(
                 f"no queue is known for exchange={target.name!r} and routing_key={routing_key!r}; pass the queue in "
@@ -101,6 +103,6 @@ class Producer:
             priority,
             reply_to=reply_to,
         )
-        if target.name and isinstance(broker, SupportsTopology):
+        if target.name and broker.topology is not None:
             message = replace(message, exchange=target.name, routing_key=routing_key)
         broker.publish([message])

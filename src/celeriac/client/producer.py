@@ -22,7 +22,7 @@ from celeriac.model.context import TASK_SCOPED
 from celeriac.model.errors import BrokerRejected
 from celeriac.model.facts import BrokerFacts
 from celeriac.model.message import Message
-from celeriac.model.ports import Broker, ImplicitTransactions, SupportsTransactions
+from celeriac.model.ports import Broker, ImplicitTransactions
 from celeriac.model.shield import shield
 from celeriac.system.fork import after_fork, after_fork_each
 from celeriac.system.processes import retain_heap
@@ -415,14 +415,16 @@ class MessageProducer:
     def _publish_in(self, transaction: object, messages: Sequence[Message]) -> None:
         """Store messages in the caller's transaction. There are no retries, because an error aborts a transaction."""
         broker = self.broker()
-        if not isinstance(broker, SupportsTransactions):
+        if broker.transactions is None:
             raise BrokerRejected(
                 f"transaction: the {broker.facts.name} broker cannot join a database transaction; set broker_url to "
                 "your PostgreSQL or MySQL database, or send the task after the commit"
             )
         if self.on_sending is not None:
             self.on_sending()
-        broker.publish_in(transaction, messages if self.offload_bodies is None else self.offload_bodies(messages))
+        broker.transactions.publish_in(
+            transaction, messages if self.offload_bodies is None else self.offload_bodies(messages)
+        )
         self._notify_sent(messages)
 
     def _attempt(self, messages: list[Message]) -> None:

@@ -10,15 +10,13 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Generator, Iterable, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from math import inf
-from typing import Protocol, cast
 
 from celeriac.client.listener import ResultListener, StallCallback
 from celeriac.client.opening import OpenAttempts
 from celeriac.client.plans import StoredPlans
-from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.clock import SystemClock
 from celeriac.model.context import get_current_run, peek_run, uncommitted_record
 from celeriac.model.errors import TimeoutError  # noqa: A004 - Celery's public name
@@ -27,13 +25,10 @@ from celeriac.model.message import Record
 from celeriac.model.plans import PlanStore
 from celeriac.model.ports import (
     Backend,
-    BatchChordStore,
     ChordStore,
     Clock,
     KvStore,
     ResultWatch,
-    SupportsReplyQueue,
-    SupportsWait,
 )
 from celeriac.model.states import READY_STATES
 from celeriac.system.fork import after_fork_each
@@ -126,15 +121,6 @@ _STEP_S_MIN = 0.002
 """The shortest interval between calls of `on_interval`."""
 
 
-class _WrapsUserBackend(Protocol):
-    """The adapter of a backend class that is written for Celery."""
-
-    @property
-    def user_backend(self) -> object:
-        """The instance of that class."""
-        ...
-
-
 class ResultConsumer:
     """The consumer of one app's results in this process.
 
@@ -160,9 +146,6 @@ class ResultConsumer:
         self._lock = threading.Lock()
         self._attempts = OpenAttempts()
         self._backend: Backend | None = None
-        self._supports_wait = self._has_reply_queue = self._is_chord_store = self._is_kv = False
-        """Whether the backend is a `SupportsWait`, `SupportsReplyQueue`, `ChordStore` and `KvStore`. Cached: the checks take longer than a read.
-        """
         self._is_open = False
         self.listener = ResultListener(self.watch, self._on_stall)
         """The listener for callers that cannot block."""
@@ -187,48 +170,16 @@ class ResultConsumer:
                     self._is_open = True
         return backend
 
-    def address(self) -> str:
-        """Return the `reply_to` that pushes results to this process, or "" if there is none. Does not connect."""
-        with self._lock:
-            try:
-                backend = self._ensure_backend()
-            except NotImplementedError:
-                return ""
-        return cast("SupportsWait", backend).address if self._supports_wait else ""
-
-    def before_sends(self) -> Callable[[], None] | None:
-        """Return the hook that must run before each send for its result to reach this process, if any.
-
-        Does not connect.
-        """
-        with self._lock:
-            try:
+    def _unopened(self) -> Backend | None:
+        """Return the backend without connecting, or None if results are disabled."""
+        if self._backend is None:
+            with self._lock, suppress(NotImplementedError):
                 self._ensure_backend()
-            except NotImplementedError:
-                return None
-        return self._declare_reply_queue if self._has_reply_queue else None
-
-    def _declare_reply_queue(self) -> None:
-        backend = self._backend if self._is_open and self._backend is not None else self.backend()
-        cast("SupportsReplyQueue", backend).declare_reply_queue()
-
-    def facts(self) -> BackendFacts | None:
-        """Return the backend's facts, or None if results are disabled. Does not connect."""
-        with self._lock:
-            try:
-                return self._ensure_backend().facts
-            except NotImplementedError:
-                return None
+        return self._backend
 
     def _ensure_backend(self) -> Backend:
         if self._backend is None:
-            backend = self._make_backend()
-            self._supports_wait, self._has_reply_queue = (
-                isinstance(backend, SupportsWait),
-                isinstance(backend, SupportsReplyQueue),
-            )
-            self._is_chord_store, self._is_kv = isinstance(backend, ChordStore), isinstance(backend, KvStore)
-            self._backend = backend  # assigned last because it is read without the lock
+            self._backend = self._make_backend()
         if self._backend is None:
             raise NotImplementedError(
                 "results are disabled for this app (result_backend='disabled'); "
@@ -236,25 +187,42 @@ class ResultConsumer:
             )
         return self._backend
 
+    def address(self) -> str:
+        """Return the `reply_to` that pushes results to this process, or "" if there is none. Does not connect."""
+        backend = self._unopened()
+        return "" if backend is None or backend.waits is None else backend.waits.address
+
+    def before_sends(self) -> Callable[[], None] | None:
+        """Return the hook that must run before each send for its result to reach this process, if any.
+
+        Does not connect.
+        """
+        facts = self.facts()
+        return self._declare_reply_queue if facts is not None and facts.addressed else None
+
+    def _declare_reply_queue(self) -> None:
+        waits = self.backend().waits
+        if waits is not None:
+            waits.declare_reply_queue()
+
+    def facts(self) -> BackendFacts | None:
+        """Return the backend's facts, or None if results are disabled. Does not connect."""
+        backend = self._unopened()
+        return None if backend is None else backend.facts
+
     def keeps_results(self) -> bool:
         """Return whether results are enabled. Does not connect."""
-        if self._backend is None:
-            with self._lock:
-                try:
-                    self._ensure_backend()
-                except NotImplementedError:
-                    return False
-        return True
+        return self._unopened() is not None
 
     def user_backend(self) -> object | None:
         """Return the instance of a backend class that is written for Celery, or None for any other backend."""
-        backend = self._backend if self.keeps_results() else None
-        # Not `isinstance`, which would evaluate the property, and takes longer than a read.
-        return cast("_WrapsUserBackend", backend).user_backend if hasattr(type(backend), "user_backend") else None
+        backend = self._unopened()
+        return None if backend is None else backend.user_backend()
 
     def has_chord_store(self) -> bool:
         """Return whether the backend can count the header results of chords. Does not connect."""
-        return self.keeps_results() and self._is_chord_store
+        backend = self._unopened()
+        return backend is not None and backend.chords is not None
 
     def require_chords(self) -> None:
         """Raise NotImplementedError, naming the setting to change, unless the backend supports chords."""
@@ -262,50 +230,35 @@ class ResultConsumer:
             self.chord_store()
 
     def chord_store(self) -> ChordStore:
-        """Return the open backend as a chord store.
+        """Return the `chords` of the open backend.
 
         Raises as `backend` does, and NotImplementedError if the backend does not support chords.
         """
         backend = self.backend()
-        if not self._is_chord_store:
+        if backend.chords is None:
             raise NotImplementedError(
                 f"chords need a result store that can count header results, and result_backend={backend.facts.name}:// "
                 "cannot; set result_backend to one that can, for instance redis://"
             )
-        return cast("ChordStore", backend)
+        return backend.chords
 
     def keeps_keys(self) -> bool:
         """Return whether the backend is also a key-value store. Does not connect."""
-        return self.keeps_results() and self._is_kv
+        backend = self._unopened()
+        return backend is not None and backend.kv is not None
 
     def keys(self) -> KvStore:
-        """Return the open backend as a key-value store.
+        """Return the `kv` of the open backend.
 
         Raises as `backend` does, and NotImplementedError if the backend is not a key-value store.
         """
         backend = self.backend()
-        if not self._is_kv:
+        if backend.kv is None:
             raise NotImplementedError(
                 f"the rest of this task's workflow is in a result store, but result_backend={backend.facts.name}:// "
                 "cannot store workflows; all clients and workers need the same result_backend"
             )
-        return cast("KvStore", backend)
-
-    def register_chords(self, headers: Sequence[ChordHeader]) -> None:
-        """Call `ChordStore.register_chords` on the backend. Also raises as `chord_store` does."""
-        self.chord_store().register_chords(headers)
-
-    def add_header_task(self, group_id: str, task_id: str, expires_s: float | None) -> None:
-        """Call `ChordStore.add_header_task` on the backend. Also raises as `chord_store` does."""
-        self.chord_store().add_header_task(group_id, task_id, expires_s)
-
-    def add_result(self, part: HeaderResult) -> CompletedHeader | None:
-        """Call `ChordStore.add_result` on the backend. Also raises as `chord_store` does."""
-        return self.chord_store().add_result(part)
-
-    def add_results(self, parts: Sequence[HeaderResult]) -> Sequence[str]:
-        """Call `BatchChordStore.add_results` on a backend that has it. Also raises as `chord_store` does."""
-        return cast("BatchChordStore", self.chord_store()).add_results(parts)
+        return backend.kv
 
     def read(self, task_id: str, timeout_s: float | None = None) -> Record | None:
         """Return a task's current record, or None if it is unknown or has expired.
@@ -322,7 +275,7 @@ class ResultConsumer:
             return own
         if timeout_s is not None and timeout_s < _WAIT_S_MAX:
             return self._read_within((task_id,), timeout_s)[0]
-        backend = self._backend if self._is_open and self._backend is not None else self.backend()
+        backend = self.backend()
         return backend.read((task_id,))[0]
 
     def read_many(self, ids: Sequence[str], timeout_s: float | None = None) -> Sequence[Record | None]:
@@ -338,7 +291,7 @@ class ResultConsumer:
 
         backend, limit_s = self.backend(), max(timeout_s, _READ_S_MIN)
         # A polled backend may be user code that depends on its thread, such as Django's ORM.
-        if not (self._supports_wait or getattr(backend, "reads_on_any_thread", False)):
+        if backend.waits is None and not backend.facts.reads_on_any_thread:
             return backend.read(ids)
         future = run_within(limit_s, partial(backend.read, ids), "celeriac-read")
         if not future.done():
@@ -352,8 +305,8 @@ class ResultConsumer:
             deadline: The monotonic time at which the caller stops waiting, even for a poll that is not answered.
         """
         backend = self.backend()
-        if self._supports_wait:
-            return cast("SupportsWait", backend).watch()
+        if backend.waits is not None:
+            return backend.waits.watch()
         if deadline is None or get_current_run() is not None:
             return PolledWatch(backend.read)
 
@@ -379,8 +332,8 @@ class ResultConsumer:
 
         `on_record` is called with each new record, and `on_interval` about every `interval_s` seconds.
         """
-        backend = self._backend if self._is_open and self._backend is not None else self.backend()
-        if on_record is not None or not self._supports_wait:
+        waits = self.backend().waits
+        if on_record is not None or waits is None:
             for records in self.wait_many((task_id,), timeout_s, on_record, on_interval, interval_s):
                 return records[0]
             return None
@@ -389,7 +342,7 @@ class ResultConsumer:
         quiet_s = 0.0 if timeout_s is None else -inf
         while True:
             left_s = step_s if deadline is None else min(step_s, deadline - self._clock.monotonic())
-            found = cast("SupportsWait", backend).wait((task_id,), max(0.0, left_s), True)
+            found = waits.wait((task_id,), max(0.0, left_s), final=True)
             if found:
                 return found[0]
             if deadline is not None and self._clock.monotonic() >= deadline:

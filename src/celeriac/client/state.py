@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 
 from celeriac.client.opening import OpenAttempts
-from celeriac.model.ports import StateBackend
+from celeriac.model.ports import AtomicKvStore, StateBackend
 from celeriac.system.fork import after_fork_each
 
 
@@ -28,7 +28,11 @@ class StateConnection:
         self._attempts = OpenAttempts()
         self._store: StateBackend | None = None
 
-    def open(self, needed_by: str) -> StateBackend:
+    def open(self, needed_by: str) -> AtomicKvStore:
+        """Return the keys and values of the open store. Raises as `backend` does."""
+        return self.backend(needed_by).kv
+
+    def backend(self, needed_by: str) -> StateBackend:
         """Return the open store.
 
         Args:

@@ -8,7 +8,7 @@ from celeriac.model.durable import COPY_BYTES
 from celeriac.model.errors import CeleriacError
 from celeriac.model.ids import created_at
 from celeriac.model.message import Head, Message, PeekedMessage
-from celeriac.model.ports import Broker, BrokerAdmin, SupportsBacklog
+from celeriac.model.ports import Broker
 from celeriac.model.ports.backlog import ScannedMessage
 from celeriac.wire.protocol2 import decode_head
 
@@ -38,10 +38,10 @@ def front_times(broker: Broker, queue: str) -> dict[str, float | None] | None:
         None if the broker has no view inside a queue. On RabbitMQ, looking would redeliver the messages.
     """
     views: Sequence[PeekedMessage]
-    if isinstance(broker, SupportsBacklog):
+    if broker.backlog is not None:
         views = broker.backlog.fronts(queue)
-    elif broker.facts.admin_sees_all and broker.facts.peeks and isinstance(broker, BrokerAdmin):
-        views = broker.peek(queue, 1, "ready")
+    elif broker.facts.admin_sees_all and broker.facts.peeks and broker.admin is not None:
+        views = broker.admin.peek(queue, 1, "ready")
     else:
         return None
     times: dict[str, float | None] = {}

@@ -9,8 +9,8 @@ from typing import Literal
 from msgspec.structs import replace
 
 from celeriac.model.message import Depth, Message, Record
-from celeriac.model.ports import Backend, Broker, BrokerAdmin, SupportsLanes
-from celeriac.model.ports.backlog import Change, ScannedMessage, SupportsBacklog
+from celeriac.model.ports import Backend, Broker, BrokerAdmin
+from celeriac.model.ports.backlog import Change, ScannedMessage
 from celeriac.model.states import READY_STATES
 
 _CLAIMED_MAX = 10_000
@@ -28,12 +28,12 @@ def can_revoke_waiting(broker: Broker) -> bool:
     return broker.facts.cancels and broker.facts.admin_sees_all
 
 
-def free_lanes(broker: object, depths: Sequence[Depth], ids: Sequence[str]) -> None:
+def free_lanes(broker: Broker, depths: Sequence[Depth], ids: Sequence[str]) -> None:
     """Make the delayed, ordered messages of the already cancelled `ids` due, so that a node discards them.
 
     Each would otherwise hold up its lane until its countdown ends.
     """
-    if not (isinstance(broker, SupportsLanes) and isinstance(broker, SupportsBacklog)):
+    if broker.lanes is None or broker.backlog is None:
         return
     wanted = set(ids)
 
@@ -41,7 +41,7 @@ def free_lanes(broker: object, depths: Sequence[Depth], ids: Sequence[str]) -> N
         message = view.message
         return replace(message, eta_at=time.time()) if message.ordered and message.id in wanted else "keep"
 
-    for queue in [depth.queue for depth in depths if depth.delayed and broker.largest_lanes(depth.queue, 1)]:
+    for queue in [depth.queue for depth in depths if depth.delayed and broker.lanes.largest_lanes(depth.queue, 1)]:
         cursor = None
         for _ in range(_STEPS_MAX):
             step = broker.backlog.change(queue, "delayed", cursor, _STEP_SIZE, Change(rewrite, makes_ready=True))
@@ -50,7 +50,7 @@ def free_lanes(broker: object, depths: Sequence[Depth], ids: Sequence[str]) -> N
 
 
 def unclaimed_unfinished_ids(
-    broker: BrokerAdmin, backend: Backend, depths: Sequence[Depth], ids: Sequence[str]
+    admin: BrokerAdmin, backend: Backend, depths: Sequence[Depth], ids: Sequence[str]
 ) -> list[str]:
     """Return those of the already cancelled `ids` that no node holds and that have no final result.
 
@@ -62,7 +62,7 @@ def unclaimed_unfinished_ids(
     for depth in depths:
         if not depth.claimed:
             continue
-        claimed = broker.peek(depth.queue, _CLAIMED_MAX, "claimed")
+        claimed = admin.peek(depth.queue, _CLAIMED_MAX, "claimed")
         if len(claimed) >= _CLAIMED_MAX:
             return []
         wanted.difference_update(waiting.message.id for waiting in claimed)

@@ -41,13 +41,13 @@ _END_TIME = attrgetter("ended_at")
 
 
 def as_history_store(store: StateBackend) -> SortedStore:
-    """Return a state store if it can hold the task history. Raises ImproperlyConfigured."""
-    if not isinstance(store, SortedStore):
+    """Return the part of a state store that holds the task history. Raises ImproperlyConfigured."""
+    if store.sorted is None:
         raise ImproperlyConfigured(
             f"the task history cannot be kept in the {store.facts.name} store; "
             "set state_backend to a Redis, SQLite or SQL database URL, and worker_task_history = True"
         )
-    return store
+    return store.sorted
 
 
 class TaskHistory:
@@ -72,7 +72,7 @@ class TaskHistory:
     def workflow_index(self) -> WorkflowIndex:
         """Return the index that `app.operations.workflows` reads."""
         store = self._open_store("the task history")
-        return WorkflowIndex(as_history_store(store), store)
+        return WorkflowIndex(as_history_store(store), store.kv)
 
     def has_runs(self) -> bool:
         """Return whether any run is recorded."""

@@ -46,8 +46,8 @@ class HistoryWriter:
 
     def __init__(self, store: StateBackend) -> None:
         self._store = as_history_store(store)
-        self._kv = store
-        self.workflows = WorkflowIndex(self._store, store)
+        self._kv = store.kv
+        self.workflows = WorkflowIndex(self._store, store.kv)
         self._id = os.urandom(6)
         self._unwritten: dict[bytes, bytes] = {}
         self._uncounted = 0

@@ -37,7 +37,7 @@ class HeaderResult(Struct, frozen=True, gc=False, array_like=True):
     If this task completes the chord, the header results are kept for at most this long.
     """
     is_failure: bool = False
-    """Whether the task has not succeeded. Only a `ResumableChordStore` reads this and the following fields."""
+    """Whether the task has not succeeded. Only a resumable `ChordStore` reads this and the following fields."""
     keep_s: float = KEEP_S_DEFAULT
     """For how many seconds the failure can be retried, which may be 0."""
     limits: FailureLimits | None = None

@@ -89,8 +89,17 @@ class BrokerFacts(Struct, frozen=True):
 
     - `none`: It is ignored.
     - `fair`: The server is told the lane, and shares its deliveries among lanes in its own way.
-    - `ordered`: Everything that `SupportsLanes` describes.
+    - `ordered`: Everything that `Lanes` describes.
     """
+    run_tracking: Literal["none", "reported", "slot_table"] = "none"
+    """How the broker learns which of a lease owner's claims are running.
+
+    - `none`: It does not.
+    - `reported`: From `Broker.report_running`.
+    - `slot_table`: From the memory that `Broker.register_owner` provides.
+    """
+    may_poll: bool = False
+    """Whether it is normal for `Wakeups.listen` to return no descriptor, so that a worker does not warn of it."""
 
 
 class BackendFacts(Struct, frozen=True):
@@ -112,6 +121,13 @@ class BackendFacts(Struct, frozen=True):
     """
     value_bytes_max: int | None = None
     """The largest encoded result in bytes, or None if there is no limit."""
+    reads_on_any_thread: bool = False
+    """Whether ``get(timeout=)`` may poll on a thread of its own, so that a silent server cannot make it late."""
+    is_default_state: bool = False
+    """Whether a `StateBackend` also holds the state of other brokers when ``state_backend`` is not set.
+
+    False for a cache, a local folder or a store that charges per request.
+    """
 
 
 class PoolFacts(Struct, frozen=True):

@@ -170,7 +170,7 @@ class WorkflowTask(ChordCounter, Protocol):
     """
 
     def add_results(self, parts: Sequence[HeaderResult]) -> Sequence[str]:
-        """Record finished header tasks of one chord. See `celeriac.model.ports.BatchChordStore`."""
+        """Record finished header tasks of one chord. See `celeriac.model.ports.ChordStore`."""
         ...
 
     def takes_errors(self, errback: Leaf) -> bool:

@@ -96,7 +96,7 @@ class ActivityOperations:
         """Record the number of ready tasks in these queues for `report`. The console does so every two seconds."""
         with self._lock:
             self._writer = writer = self._writer or HistoryWriter(
-                self._connections.app.state_store.open("the task history")
+                self._connections.app.state_store.backend("the task history")
             )
             writer.add_activity(time.time(), Activity(waiting={depth.queue: depth.ready for depth in depths}))
             writer.flush()

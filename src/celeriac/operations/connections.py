@@ -18,8 +18,7 @@ from celeriac.model.blobs import BLOB
 from celeriac.model.errors import CeleriacError, ImproperlyConfigured
 from celeriac.model.hidden import ENCRYPTED_TEXT
 from celeriac.model.message import DeadLetter, Record
-from celeriac.model.ports import Backend, Backlog, Broker, BrokerAdmin, SupportsBacklog
-from celeriac.model.ports.failures import SupportsFailures
+from celeriac.model.ports import Backend, Backlog, Broker, BrokerAdmin
 from celeriac.model.progress import Progress, progress_of
 from celeriac.model.states import READY_STATES
 from celeriac.operations.queue_counts import DepthCache
@@ -54,21 +53,20 @@ class Connections:
         return self._broker.broker()
 
     def admin(self) -> BrokerAdmin:
-        """Return `broker` for administration. Raises NotImplementedError if it does not support that."""
+        """Return the broker's `admin`. Raises NotImplementedError if it has none."""
         broker = self.broker()
-        admin: object = broker
-        if not isinstance(admin, BrokerAdmin):
+        if broker.admin is None:
             raise NotImplementedError(f"the {broker.facts.name} broker does not support queue administration")
-        return admin
+        return broker.admin
 
     def letters(self, ids: Sequence[str], *, may_scan: bool = False) -> dict[str, DeadLetter]:
         """Return the newest failure, dead letter or parked message of each id, if the broker can look them up.
 
         With `may_scan`, any other broker is asked for its newest dead letters.
         """
-        broker: object = self.broker()
-        if not isinstance(broker, SupportsFailures):
-            newest = broker.dead(None, _SCANNED_MAX) if ids and may_scan and isinstance(broker, BrokerAdmin) else ()
+        broker = self.broker()
+        if broker.failures is None:
+            newest = broker.admin.dead(None, _SCANNED_MAX) if ids and may_scan and broker.admin is not None else ()
             return {letter.message.id: letter for letter in reversed(newest) if letter.message.id in ids}
         found = (letter for some in batched(ids, 500) for letter in reversed(broker.failures.find(some)))
         return {letter.message.id: letter for letter in found}
@@ -76,7 +74,7 @@ class Connections:
     def backlog(self) -> Backlog:
         """Return the broker's waiting messages. Raises NotImplementedError if it has no access to them."""
         broker = self.broker()
-        if not isinstance(broker, SupportsBacklog):
+        if broker.backlog is None:
             raise NotImplementedError(
                 f"waiting tasks cannot be searched, counted, moved, deleted or run now on the {broker.facts.name} broker; "
                 "that needs SQLite, Redis, PostgreSQL or MySQL"
@@ -139,7 +137,7 @@ class Connections:
 
     def history(self) -> TaskHistory:
         """Return the task history."""
-        return TaskHistory(self.app.state_store.open, self.app.load_tasks)
+        return TaskHistory(self.app.state_store.backend, self.app.load_tasks)
 
     def search(self, text: str | None) -> Search:
         """Return search words that know the parameters of the app's tasks. Raises InvalidArgument."""

@@ -20,7 +20,6 @@ from celeriac.operations.letters import (
     FailureFilter,
     LetterQuery,
     describe_letter,
-    failure_store,
     find_letters,
 )
 from celeriac.operations.messages import listing_limit
@@ -143,7 +142,7 @@ class FailureOperations:
         return self.deleting(selection).run()
 
     def _store(self) -> FailureStore:
-        store = failure_store(self._connections)
+        store = self._connections.broker().failures
         if store is None:
             raise NotImplementedError(
                 f"the {self._connections.broker().facts.name} broker does not keep failures, only dead letters; "

@@ -16,7 +16,7 @@ from celeriac.beat import EntryInfo, Schedules
 from celeriac.beat.store import BeatApp
 from celeriac.control.worker_registry import LOST_S
 from celeriac.model.errors import ImproperlyConfigured, OperationalError
-from celeriac.model.ports.failures import FailureStore, SupportsFailures
+from celeriac.model.ports.failures import FailureStore
 from celeriac.model.states import FAILURE
 from celeriac.operations.connections import Connections
 from celeriac.operations.queues import QueueOperations
@@ -115,7 +115,7 @@ class HealthOperations:
 
     def _of_failures(self) -> Sequence[HealthWarning]:
         broker, now = self._connections.broker(), time.time()
-        if isinstance(broker, SupportsFailures) and self._connections.app.conf["task_keep_failures"] is not False:
+        if broker.failures is not None and self._connections.app.conf["task_keep_failures"] is not False:
             recent, rate = _kept(broker.failures, now, _RECENT_S)
             part_s, usual_rate = _BASELINE_S / _BASELINE_PARTS, 0.0
             if recent.total() >= _FAILURES_MIN:

@@ -8,7 +8,6 @@ from abc import abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from functools import partial
 from typing import Union
 
 from msgspec import Struct
@@ -18,7 +17,6 @@ from celeriac.client.journals import journals_of
 from celeriac.model.errors import BackendError, BackendUnavailable, ImproperlyConfigured
 from celeriac.model.ids import random_id
 from celeriac.model.message import DeadLetter
-from celeriac.model.ports import SupportsFailures
 from celeriac.model.ticks import read_tick_headers
 from celeriac.operations.bulk import (
     STEP_SIZE,
@@ -30,7 +28,7 @@ from celeriac.operations.bulk import (
     encode_cursor,
 )
 from celeriac.operations.connections import Connections
-from celeriac.operations.letters import DeadLetterFilter, LetterQuery, failure_store, find_letters, newest_at
+from celeriac.operations.letters import DeadLetterFilter, LetterQuery, find_letters, newest_at
 from celeriac.operations.messages import head_of
 from celeriac.operations.not_kept import why_not_kept
 from celeriac.operations.resume import Resumption, prepare_resume, preview_resume
@@ -116,7 +114,7 @@ class LetterAction(BulkAction):
         """Change the letters of one step, and update `chords`."""
 
     def _next_matching(self, query: LetterQuery, at: _Position) -> tuple[Sequence[DeadLetter], _Position | None]:
-        store = failure_store(self._connections)
+        store = self._connections.broker().failures
         names = [] if store is None else sorted(group.id for group in query.groups(store) if group.id >= at.group)
         if store is None or not names:
             return _next_ungrouped(query, at)
@@ -135,7 +133,7 @@ class LetterAction(BulkAction):
     def _next_named(self, at: _Position) -> tuple[Sequence[DeadLetter], _Position | None, dict[str, str]]:
         start = max(at.offset or 0, 0)
         # A broker without an index reads all its dead letters for any number of ids.
-        end = len(self._ids) if failure_store(self._connections) is None else start + STEP_SIZE
+        end = len(self._ids) if self._connections.broker().failures is None else start + STEP_SIZE
         ids = self._ids[start:end]
         letters = find_letters(self._connections, ids)
         found = {letter.message.id for letter in letters}
@@ -153,9 +151,8 @@ class DeleteLetters(LetterAction):
     def _apply(self, letters: Sequence[DeadLetter], until_at: float, dry_run: bool, chords: _Chords) -> BulkReport:
         if dry_run:
             return BulkReport(len(letters))
-        broker: object = self._connections.broker()
-        drop = partial(broker.drop, until_at=until_at) if isinstance(broker, SupportsFailures) else None
-        return BulkReport(sum(map(drop or self._connections.admin().drop, batched(_ids_of(letters), STEP_SIZE))))
+        admin = self._connections.admin()
+        return BulkReport(sum(admin.drop(ids, until_at=until_at) for ids in batched(_ids_of(letters), STEP_SIZE)))
 
 
 class RetryLetters(LetterAction):
@@ -205,7 +202,11 @@ class RetryLetters(LetterAction):
     def _refused(self, letters: Sequence[DeadLetter]) -> dict[str, str]:
         """Return the tasks that a worker would discard, each with the reason."""
         # A parked task has no outcome yet, and gets one from the worker that discards it.
-        ended, store, now = [each for each in letters if not each.parked], failure_store(self._connections), time.time()
+        ended, store, now = (
+            [each for each in letters if not each.parked],
+            self._connections.broker().failures,
+            time.time(),
+        )
         expired = [each for each in ended if (head_of(each.message).expires_at or math.inf) <= now]
         revoked = () if store is None else sorted(store.cancelled(_ids_of(ended)))
         return dict.fromkeys(_ids_of(expired), _EXPIRED) | dict.fromkeys(revoked, _REVOKED)
@@ -220,10 +221,7 @@ class RetryLetters(LetterAction):
             warnings.update(_warnings(letters, prepare_resume(self._connections, letters, renew), chords))
             self._mark_as_started(letters)
             renew()
-            broker: object = self._connections.broker()
-            if isinstance(broker, SupportsFailures):
-                return broker.revive(_ids_of(letters), until_at=until_at)
-            return self._connections.admin().revive(_ids_of(letters))
+            return self._connections.admin().revive(_ids_of(letters), until_at=until_at)
 
     def _mark_as_started(self, letters: Sequence[DeadLetter]) -> None:
         """Make runs of periodic tasks wait for a run that they would overlap, instead of being skipped."""

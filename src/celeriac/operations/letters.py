@@ -13,7 +13,7 @@ from celeriac.core.durations import Since, since_at
 from celeriac.model.errors import InvalidArgument
 from celeriac.model.failures import PAGE_MAX, FailureGroup
 from celeriac.model.message import DeadLetter, ErrorSummary
-from celeriac.model.ports import FailureStore, SupportsFailures
+from celeriac.model.ports import FailureStore
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import LISTED_MAX, TaskMessage, describe_message, head_of
 
@@ -128,19 +128,13 @@ class LetterQuery:
         if self.wanted.group is not None:
             return []
         letters = self._connections.admin().dead(self.wanted.queue, LISTED_MAX)
-        has_groups = failure_store(self._connections) is not None
+        has_groups = self._connections.broker().failures is not None
         return [letter for letter in letters if not (has_groups and letter.error) and self.matches(letter)]
-
-
-def failure_store(connections: Connections) -> FailureStore | None:
-    """Return the failures of the broker, or None if it keeps none."""
-    broker: object = connections.broker()
-    return broker.failures if isinstance(broker, SupportsFailures) else None
 
 
 def find_letters(connections: Connections, ids: Sequence[str]) -> Sequence[DeadLetter]:
     """Return the letters of every kind with these task ids, newest first."""
-    if (store := failure_store(connections)) is not None:
+    if (store := connections.broker().failures) is not None:
         return store.find(ids)
     wanted = set(ids)
     return [letter for letter in connections.admin().dead(None, LISTED_MAX) if letter.message.id in wanted]
@@ -148,7 +142,7 @@ def find_letters(connections: Connections, ids: Sequence[str]) -> Sequence[DeadL
 
 def newest_at(connections: Connections) -> float:
     """Return the time of the newest letter. Unlike the time of this machine, it is before every later burial."""
-    store = failure_store(connections)
+    store = connections.broker().failures
     times = [group.last_at for group in store.groups()] if store is not None else []
     return max(times + [letter.buried_at for letter in connections.admin().dead(None, 1)], default=0.0)
 

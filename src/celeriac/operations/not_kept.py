@@ -12,7 +12,6 @@ from celeriac.model.iso import parse_iso
 from celeriac.model.message import Record
 from celeriac.model.states import FAILURE, REVOKED, SUCCESS
 from celeriac.operations.connections import Connections
-from celeriac.operations.letters import failure_store
 from celeriac.operations.tasks import TaskOperations
 from celeriac.result.diagnosis import Reason
 from celeriac.settings.adapters import failure_limits
@@ -45,7 +44,7 @@ def _reason(connections: Connections, task_id: str, record: Record | None, why: 
     state = record.state if record is not None else runs[-1].state if runs else None
     if state in _ENDED:
         return _ENDED[state]
-    if failure_store(connections) is None:
+    if connections.broker().failures is None:
         return f"it is not a dead letter, and the {connections.broker().facts.name} broker does not keep failures"
     name, ended_at = (runs[-1].name, runs[-1].ended_at) if runs else (None, None)
     error: object = None

@@ -16,7 +16,6 @@ from celeriac.control.queue_age import front_times, sent_at
 from celeriac.model.errors import BrokerRejected, CeleriacError, InvalidArgument, NotFound
 from celeriac.model.ids import one_or_many
 from celeriac.model.message import Depth, MessageState, PeekedMessage, WaitingState
-from celeriac.model.ports import SupportsBacklog, SupportsBindingList, SupportsLanes, SupportsTopology
 from celeriac.model.ports.backlog import ScanStep
 from celeriac.model.states import REVOKED
 from celeriac.operations.bulk import STEP_SIZE, BulkAction
@@ -185,7 +184,7 @@ class QueueOperations:
         if not 1 <= limit <= _LANES_MAX:
             raise InvalidArgument("limit", f"expected 1 to {_LANES_MAX:,}, not {limit!r}")
         broker = self._connections.broker()
-        if not isinstance(broker, SupportsLanes):
+        if broker.lanes is None:
             raise NotImplementedError(f"lanes cannot be listed on the {broker.facts.name} broker")
         return [
             QueueLane(
@@ -196,7 +195,7 @@ class QueueOperations:
                 None if lane.first is None else _describe(self._connections, lane.first),
                 lane.is_parked,
             )
-            for lane in broker.largest_lanes(queue, limit)
+            for lane in broker.lanes.largest_lanes(queue, limit)
         ]
 
     def stats(
@@ -212,8 +211,7 @@ class QueueOperations:
         """
         if not 0 <= interval_s <= _INTERVAL_MAX_S:
             raise InvalidArgument("interval_s", f"expected 0 to {_INTERVAL_MAX_S} seconds, not {interval_s!r}")
-        broker = self._connections.broker()
-        backlog = broker.backlog if isinstance(broker, SupportsBacklog) else None
+        backlog = self._connections.broker().backlog
         found = [(depth, self._meter.sample(backlog, depth)) for depth in self.list(names, configured=configured)]
         if interval_s and any(each.ready and rates.growth is None for each, rates in found):
             time.sleep(interval_s)
@@ -247,7 +245,7 @@ class QueueOperations:
 
     def can_search(self) -> bool:
         """Return whether the broker supports `search`, `count`, `moving`, `deleting` and `running_now`."""
-        return isinstance(self._connections.broker(), SupportsBacklog)
+        return self._connections.broker().backlog is not None
 
     def search(
         self,
@@ -427,16 +425,17 @@ class QueueOperations:
             BrokerRejected: The broker does not accept the name.
         """
         broker = self._connections.broker()
-        if isinstance(broker, SupportsTopology):
-            broker.check_queue(queue)
+        if broker.topology is not None:
+            broker.topology.check_queue(queue)
 
     def stored_bindings(self) -> Sequence[QueueBinding] | None:
         """Return the bindings that the broker stores, or None without connecting if it cannot list them."""
-        if not isinstance(self._connections.make_broker(), SupportsBindingList):
+        unopened = self._connections.make_broker().topology
+        if unopened is None or not unopened.lists_bindings:
             return None
-        broker = self._connections.broker()
-        assert isinstance(broker, SupportsBindingList)
-        return [QueueBinding(*row) for row in broker.list_bindings()]
+        topology = self._connections.broker().topology
+        assert topology is not None
+        return [QueueBinding(*row) for row in topology.list_bindings()]
 
     def declared_bindings(self) -> Sequence[QueueBinding]:
         """Return the bindings in the app's settings. Does not connect."""

@@ -24,7 +24,7 @@ from celeriac.model.durable import NOTIFY_TASK, caller_of
 from celeriac.model.errors import ContentDisallowed, DecodeError, ImproperlyConfigured, SecurityError
 from celeriac.model.message import DeadLetter
 from celeriac.model.plans import FollowingSteps
-from celeriac.model.ports import ResumableChordStore, SupportsFailures
+from celeriac.model.ports import ChordStore
 from celeriac.model.states import FAILURE, PENDING
 from celeriac.operations.connections import Connections
 from celeriac.operations.workflows import record_retries
@@ -196,9 +196,11 @@ class _Batch:
             bodies.append(body)
         return bodies
 
-    def _store(self) -> ResumableChordStore | None:
-        backend: object = self._results.backend() if self._results.has_chord_store() else None
-        return backend if isinstance(backend, ResumableChordStore) else None
+    def _store(self) -> ChordStore | None:
+        if not self._results.has_chord_store():
+            return None
+        store = self._results.chord_store()
+        return store if store.is_resumable else None
 
     def _withdraw(self, positions: Sequence[ChordPosition], *, dry_run: bool) -> ChordFailures | None:
         store, found = self._store(), None
@@ -276,8 +278,8 @@ class _Batch:
 
     def _still_kept(self, letters: Sequence[DeadLetter]) -> Sequence[DeadLetter]:
         """Leave out the letters that have been retried meanwhile, whose workflows may have a new outcome."""
-        broker: object = self._connections.broker()
-        if not letters or not isinstance(broker, SupportsFailures):
+        broker = self._connections.broker()
+        if not letters or broker.failures is None:
             return letters
         kept = {letter.message.id for letter in broker.failures.find([letter.message.id for letter in letters])}
         return [letter for letter in letters if letter.message.id in kept]

@@ -6,13 +6,12 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import Any
 
 from msgspec import Struct
 
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.facts import BackendFacts, BrokerFacts
-from celeriac.model.ports import BrokerAdmin, SupportsFailures, SupportsNotices
+from celeriac.model.ports import Backend, Broker
 from celeriac.operations.connections import Connections
 from celeriac.settings.adapters import broker_url, database_file
 
@@ -41,11 +40,11 @@ class ServerOperations:
 
     def keeps_failures(self) -> bool:
         """Return whether the broker can keep failed tasks for a retry. Does not connect."""
-        return isinstance(self._connections.make_broker(), SupportsFailures)
+        return self._connections.make_broker().failures is not None
 
     def can_administer(self) -> bool:
         """Return whether the broker supports the operations on queues and dead letters. Does not connect."""
-        return isinstance(self._connections.make_broker(), BrokerAdmin)
+        return self._connections.make_broker().admin is not None
 
     def missing_database(self) -> str | None:
         """Return the path of the broker's SQLite file if it does not exist yet. Any other operation would create it.
@@ -58,7 +57,7 @@ class ServerOperations:
 
     def check_broker(self) -> Sequence[str]:
         """Connect to the broker, and return the warnings that a starting worker would log about it."""
-        return _notices(self._connections.broker())
+        return self._connections.broker().notices()
 
     def check_backend(self) -> Sequence[str]:
         """Connect to the result store and read from it, and return the warnings that a starting worker would log."""
@@ -68,7 +67,7 @@ class ServerOperations:
         with closing(backend):
             backend.open()
             backend.read(["doctor"])
-            return _notices(backend)
+            return backend.notices()
 
     def migrate_schema(self, *, upgrade: bool = False, dry_run: bool = False) -> Sequence[SchemaChange]:
         """Create the missing tables of the broker, the result store and the state store in SQL databases.
@@ -80,23 +79,17 @@ class ServerOperations:
         Returns:
             One entry for each database. Empty if the app uses no SQL database.
         """
-        by_database: dict[str, list[Any]] = defaultdict(list)
+        by_database: dict[str, list[str]] = defaultdict(list)
         for store in self._stores():
-            if (tables := getattr(store, "sql_tables", None)) is not None:  # only the SQL adapter has them
-                by_database[tables.database.store_id].append(tables)
-        changes = []
-        for database, users in by_database.items():
-            found = [each for tables in users for each in tables.migrate(may_upgrade=upgrade, is_dry_run=dry_run)]
-            changes.append(SchemaChange(database, list(dict.fromkeys(found))))
-        return changes
+            statements = store.migrate_schema(may_upgrade=upgrade, is_dry_run=dry_run)
+            if statements is not None:
+                by_database[store.facts.store_id] += statements
+        return [SchemaChange(database, list(dict.fromkeys(found))) for database, found in by_database.items()]
 
-    def _stores(self) -> Iterator[object]:
+    def _stores(self) -> Iterator[Broker | Backend]:
         app = self._connections.app
         yield self._connections.make_broker()
-        yield app.make_backend()
+        if (backend := app.make_backend()) is not None:
+            yield backend
         with suppress(ImproperlyConfigured):  # an app need not have one
             yield app.make_state_store("schema")
-
-
-def _notices(store: object) -> Sequence[str]:
-    return store.notices() if isinstance(store, SupportsNotices) else ()

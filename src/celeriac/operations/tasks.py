@@ -27,7 +27,7 @@ from celeriac.model.history import attempt_of, cause_of
 from celeriac.model.ids import created_at, is_cut_off, one_or_many
 from celeriac.model.inspection import TaskStack
 from celeriac.model.message import Depth, Record
-from celeriac.model.ports import Broker, BrokerAdmin, Bus
+from celeriac.model.ports import Broker, BrokerAdmin
 from celeriac.model.progress import Progress
 from celeriac.model.states import FAILURE, PENDING, READY_STATES, REVOKED, SUSPENDED
 from celeriac.operations.connections import Connections
@@ -136,7 +136,7 @@ class TaskOperations:
     def _search(self, task_id: str) -> Reason:
         broker = self._connections.broker()
         reason, state = Reason("not_found", ""), self._final_state(task_id)
-        if isinstance(broker, BrokerAdmin) and state in {None, FAILURE}:  # a failed task may be a dead letter
+        if broker.admin is not None and state in {None, FAILURE}:  # a failed task may be a dead letter
             explainer = self._explainer(broker, task_id)
             reason = explainer.explain(None, None) if state is None else explainer.find_message() or reason
             if reason.kind == "suspended":
@@ -153,7 +153,7 @@ class TaskOperations:
         text = (
             "it has no result, and its message was not found: the id is wrong, or its result is ignored or has expired"
         )
-        if not (isinstance(broker, BrokerAdmin) and broker.facts.admin_sees_all):
+        if broker.admin is None or not broker.facts.admin_sees_all:
             text += f", or it is in a queue, which cannot be searched on the {broker.facts.name} broker"
         return Reason("not_found", text)
 
@@ -257,8 +257,8 @@ class TaskOperations:
             OperationalError: Its worker did not answer in time.
         """
         broker = self._connections.broker()
-        if not (isinstance(broker, Bus) and self._connections.app.conf["worker_enable_remote_control"]):
-            cause = "is off" if isinstance(broker, Bus) else f"the {broker.facts.name} broker does not support"
+        if broker.bus is None or not self._connections.app.conf["worker_enable_remote_control"]:
+            cause = "is off" if broker.bus is not None else f"the {broker.facts.name} broker does not support"
             raise NotImplementedError(f"stacks need remote control, which {cause}")
         active = find_active(self._connections, task_id, timeout_s)
         if active is None:
@@ -277,9 +277,9 @@ class TaskOperations:
         app, answers = self._connections.app, list[object]()
 
         def send(request: Request) -> None:
-            broker = app.producer.broker()
-            assert isinstance(broker, Bus)
-            channel = make_control_channel(app, broker)
+            bus = app.producer.broker().bus
+            assert bus is not None
+            channel = make_control_channel(app, bus)
             if accept := frozenset(channel.accept) - RUNS_CODE:  # pickled answers are not read
                 found = request_replies(replace(channel, accept=accept), request, timeout_s, life_s=NO_REPLY_TTL_S)
                 answers.extend(reply.answer for reply in found.replies)
@@ -320,30 +320,30 @@ class TaskOperations:
             text = "The id %s looks cut off: a task id usually has 36 characters. Only this exact id is revoked."
             log.warning(text, cut_off, extra={"action": "revoked_id_cut_off"})
         broker = app.producer.broker()  # senders revoke too, and need no second connection for it
-        if not isinstance(broker, BrokerAdmin):
+        if broker.admin is None:
             raise NotImplementedError(f"the {broker.facts.name} broker cannot store cancellations")
-        if not (broker.facts.cancels or isinstance(broker, Bus)):
+        if not broker.facts.cancels and broker.bus is None:
             raise NotImplementedError(
                 f"the {broker.facts.name} broker supports neither cancellations nor broadcast; set state_backend"
             )
-        broker.cancel(ids)
-        if isinstance(broker, Bus):
-            send = send or partial(send_request, make_control_channel(app, broker))
+        broker.admin.cancel(ids)
+        if broker.bus is not None:
+            send = send or partial(send_request, make_control_channel(app, broker.bus))
             options: dict[str, object] = {"terminate": terminate, "stored": broker.facts.cancels}
             options |= {} if signal is None else {"signal": str(signal)}
             for start in range(0, len(ids), _IDS_PER_REQUEST):
                 send(Request("revoke", {"task_id": ids[start : start + _IDS_PER_REQUEST], **options}))
         if can_revoke_waiting(broker):
-            depths = broker.depth()
+            depths = broker.admin.depth()
             free_lanes(broker, depths, ids)
-            self._write_revoked(broker, depths, ids)
+            self._write_revoked(broker.admin, depths, ids)
         # A worker ends a waiting durable task, and its workflow, when it gets a message of it.
         with suppress(CeleriacError):  # that is its timer, at the latest
             for journal in journals_of(app, ids):
                 if journal.wait is not None and not journal.end:
                     wake(app, journal.wait)
 
-    def _write_revoked(self, broker: BrokerAdmin, depths: Sequence[Depth], ids: Sequence[str]) -> None:
+    def _write_revoked(self, admin: BrokerAdmin, depths: Sequence[Depth], ids: Sequence[str]) -> None:
         results = self._connections.results()
         if not results.keeps_results():
             return
@@ -354,14 +354,14 @@ class TaskOperations:
         backend.write(
             [
                 encode_failure(make_record_head(self._connections.app, task_id, None), error, None, now, REVOKED)
-                for task_id in unclaimed_unfinished_ids(broker, backend, depths, ids)
+                for task_id in unclaimed_unfinished_ids(admin, backend, depths, ids)
             ]
         )
 
     def _revoked_call(self, task_id: str) -> TaskMessage | None:
         """Return the call of a revoked task whose message no worker has discarded yet."""
         broker = self._connections.broker()
-        if not isinstance(broker, BrokerAdmin):
+        if broker.admin is None:
             return None
         found = self._explainer(broker, task_id).find_message()
         return (

@@ -337,9 +337,8 @@ class ResultStore(MissingAttributeHints):
     def cleanup(self) -> None:
         """Delete expired results, if the store does not do so itself. Raises BackendUnavailable."""
         results = self.app.result_consumer
-        cleanup = getattr(results.backend(), "cleanup", None) if results.keeps_results() else None
-        if cleanup is not None:
-            cleanup()
+        if results.keeps_results():
+            results.backend().cleanup()
 
     def process_cleanup(self) -> None:
         """Do nothing, because no resources are held for a task."""

@@ -26,12 +26,6 @@ from celeriac.model.errors import CeleriacError
 from celeriac.model.message import DeadLetter, Depth, Message, MessageState, PeekedMessage
 from celeriac.model.ports import (
     Broker,
-    BrokerAdmin,
-    Bus,
-    SupportsBacklog,
-    SupportsConsumerCount,
-    SupportsFailures,
-    SupportsLanes,
 )
 from celeriac.model.urls import mask_url
 from celeriac.settings.serializers import key_ring_names
@@ -105,13 +99,13 @@ def ask_workers(
     from celeriac.control.client import ControlChannel, request_replies  # few programs use remote control
     from celeriac.control.messages import Request
 
-    if not isinstance(broker, Bus) or not app.conf["worker_enable_remote_control"]:
+    if broker.bus is None or not app.conf["worker_enable_remote_control"]:
         return {}, False
-    usual = make_control_channel(app, broker)
+    usual = make_control_channel(app, broker.bus)
     accept = frozenset(usual.accept) - RUNS_CODE
     if not accept:
         return {}, False
-    channel = ControlChannel(broker, usual.clock, usual.name, accept)
+    channel = ControlChannel(broker.bus, usual.clock, usual.name, accept)
     answers = request_replies(channel, Request(command, arguments, destination), timeout_s)
     for reply in answers.replies:
         hide_in_answer(app, command, reply.answer)
@@ -123,9 +117,7 @@ def unconsumed(
 ) -> list[str] | None:
     """Return the queues that no worker consumes, or None if that cannot be known."""
     # No consumer proves nothing: a worker without a free slot may have cancelled its consumer.
-    unsure = [
-        queue for queue in queues if not (isinstance(broker, SupportsConsumerCount) and broker.count_consumers(queue))
-    ]
+    unsure = [queue for queue in queues if broker.admin is None or not broker.admin.count_consumers(queue)]
     if not unsure:
         return []
     answers, is_complete = ask_workers(app, broker, "active_queues", {}, timeout_s)
@@ -223,7 +215,7 @@ def _explain(
     app: AppLike, ids: Collection[str], before: Collection[str], destination: tuple[str | None, float | None]
 ) -> Reason:
     with closing(app.make_broker()) as broker:
-        if not isinstance(broker, BrokerAdmin):
+        if broker.admin is None:
             return Reason("not_found", "")
         broker.open()
         return Explainer(app, broker, ids, before).explain(*destination)
@@ -265,9 +257,9 @@ class Explainer:
     ) -> None:
         self._app = app
         self._broker = broker
-        assert isinstance(broker, BrokerAdmin)
-        self._admin: BrokerAdmin = broker
-        self._count = count or broker.depth
+        assert broker.admin is not None
+        self._admin = broker.admin
+        self._count = count or broker.admin.depth
         self._searched_in_part: dict[str, None] = {}
         self._ids = ids
         self._wanted = {*ids, *before}
@@ -319,7 +311,7 @@ class Explainer:
         used = [each for each in self._depths if each.ready or each.delayed or each.claimed or each.parked or each.dead]
         sees_all = self._broker.facts.admin_sees_all  # on RabbitMQ, looking at a message would mark it as redelivered
         self._searched_in_part = dict.fromkeys(depth.queue for depth in used[self._queues_max :])
-        if isinstance(self._broker, SupportsFailures):
+        if self._broker.failures is not None:
             letters = self._broker.failures.find([*self._wanted][: self._messages_max])
             yield from ((each.message, partial(_describe_dead, each)) for each in letters if not each.failed)
         for depth in used[: self._queues_max]:
@@ -336,9 +328,9 @@ class Explainer:
     def _views(self, depth: Depth, state: MessageState) -> Iterator[PeekedMessage]:
         """Yield the messages in one state. Of too many, yield those at the front and where a wanted one probably is."""
         is_long = getattr(depth, state) > self._messages_max or (depth.is_estimate and state != "claimed")
-        if is_long and state != "claimed" and self._is_thorough and isinstance(self._broker, SupportsBacklog):
+        backlog = self._broker.backlog
+        if is_long and state != "claimed" and self._is_thorough and backlog is not None:
             self._searched_in_part[depth.queue] = None
-            backlog = self._broker.backlog
             for cursor in filter(None, (backlog.seek(depth.queue, state, task_id) for task_id in self._ids)):
                 near = backlog.scan(depth.queue, state, cursor, _NEAR_MAX).messages
                 yield from (view for view in near if view.message.id in self._wanted)
@@ -385,8 +377,9 @@ class Explainer:
         debounce = None if task is None else task.policy.debounce
         if (task is None or debounce is not None) and (later := successor_of(self._app, found.message.id)):
             return Reason("superseded", f"was superseded by the later call {later} (debounce), and will not run")
-        message, broker = found.message, self._broker
-        lane = broker.lane(depth.queue, message.lane) if message.lane and isinstance(broker, SupportsLanes) else None
+        message = found.message
+        lanes = self._broker.lanes
+        lane = lanes.lane(depth.queue, message.lane) if message.lane and lanes is not None else None
         if lane is not None and message.ordered and lane.first is not None and lane.first.message.id != message.id:
             return self._describe_behind(depth, lane.first, lane.is_parked)
         if found.state == "delayed" and found.due_at is not None:

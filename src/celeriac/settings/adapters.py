@@ -135,7 +135,8 @@ def implicit_transactions(conf: Settings) -> ImplicitTransactions | None:
     """Return the transactions that the broker joins by itself, or None. Does not connect."""
     if broker_row(broker_url(conf, for_writing=True)).name != "django":
         return None
-    return getattr(make_broker(conf, for_writing=True), "transactions", None)
+    transactions = make_broker(conf, for_writing=True).transactions
+    return None if transactions is None else transactions.implicit
 
 
 def make_backend(conf: Settings, **overrides: Any) -> Backend | None:
@@ -166,9 +167,9 @@ def make_state(conf: Settings) -> StateBackend | None:
     named, broker = conf["state_backend"], broker_row(broker_url(conf))
     if named is None:
         made = None if backend_row(backend_url(conf)).name == "rpc" else make_backend(conf)
-        # A cache, a local folder or a store that charges per request holds the state only if the user says so.
-        is_default = getattr(made, "is_default_state", True) or backend_row(backend_url(conf)).name == broker.name
-        return made if _keeps_state(made) and is_default else None
+        if not _keeps_state(made):
+            return None
+        return made if made.facts.is_default_state or backend_row(backend_url(conf)).name == broker.name else None
     try:
         state = make_store(conf, named)
     except BackendMisconfigured as exc:

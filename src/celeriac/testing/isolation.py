@@ -13,16 +13,8 @@ from typing import Any
 from celeriac.adapters.registry import BROKER_HOOKS, CLIENT_BROKERS
 from celeriac.model import ports
 
-_PORTS = (
-    ports.Broker,
-    ports.BrokerAdmin,
-    ports.Bus,
-    ports.SupportsBacklog,
-    ports.SupportsFailures,
-    ports.SupportsTopology,
-    ports.SupportsTransactions,
-)
-_BLOCKED = {name for port in _PORTS for name in vars(port) if not name.startswith("_")} - {"facts", "close"}
+_BLOCKED = {"open", *vars(ports.Broker)} - {name for name in vars(ports.Broker) if name.startswith("_")}
+"""The methods and parts of a broker, except `close`."""
 
 
 @contextmanager

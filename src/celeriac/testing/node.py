@@ -28,7 +28,7 @@ from celeriac.model.context import Run
 from celeriac.model.errors import SoftTimeLimitExceeded
 from celeriac.model.message import Delivery, Message, Receipt, Settlement
 from celeriac.model.policy import BATCH_POOL, Batching
-from celeriac.model.ports import AtomicKvStore, Backend, Clock
+from celeriac.model.ports import Backend, Clock
 from celeriac.model.run import JobResult, Runnable
 from celeriac.model.states import SKIPPED
 from celeriac.testing.batches import perform_batch
@@ -145,7 +145,7 @@ class SandboxNode:
         self._committer = Committer(self._broker, self._backend, log_server_error)
         self._state = new_state(config.policy, LivePolicies(tasks))
         configure_limits(self._state.limits, self._broker.facts, config.results.accept)
-        self._permits = PermitStore(cast("AtomicKvStore", self._backend), config.lease_s, self._clock)
+        self._permits = PermitStore(self._backend.kv, config.lease_s, self._clock)
         self._children: dict[int, _Child] = {}
         self._events: list[ev.Event] = []
         self._held: dict[Receipt, Message] = {}
@@ -189,7 +189,7 @@ class SandboxNode:
     def next_at(self) -> float | None:
         """Return the monotonic time of the next timer or due message, or None if there is none."""
         at = self._state.wake_at
-        due_at = self._broker.next_due_at(self._resources.queues())
+        due_at = self._broker.wakeups.next_due_at(self._resources.queues())
         if due_at is not None:
             due_at = self._clock.monotonic() + max(0.0, due_at - self._clock.wall())
         batches = [child.batch_due_at() for child in self._children.values()]
@@ -328,7 +328,7 @@ class SandboxNode:
             elif isinstance(effect, fx.RequestMessages):
                 self._demand = effect.limit
             elif isinstance(effect, fx.SkipLanes):
-                self._broker.skip_lanes(effect.names)
+                self._broker.lanes.skip_lanes(effect.names)
             elif isinstance(effect, fx.RequestPermits):
                 self._events.append(self._permits.request(effect))
             elif isinstance(effect, fx.ReleasePermits):

@@ -18,7 +18,7 @@ from celeriac.core.engine.events import ResizeRequested
 from celeriac.core.engine.state import PoolState
 from celeriac.model.errors import CeleriacError
 from celeriac.model.policy import PoolPolicy
-from celeriac.model.ports import BrokerAdmin
+from celeriac.model.ports import Broker
 from celeriac.runtime.throttle import LogThrottle
 
 log = logging.getLogger("celeriac.worker")
@@ -41,7 +41,7 @@ class PoolSize:
     """
 
     def __init__(
-        self, pool: PoolState, post: Callable[[Any], object], broker: object, queues: Callable[[], Sequence[str]]
+        self, pool: PoolState, post: Callable[[Any], object], broker: Broker, queues: Callable[[], Sequence[str]]
     ) -> None:
         self._pool = pool
         self._post = post
@@ -74,9 +74,9 @@ class PoolSize:
         pool = self._pool
         held = len(pool.backlog) + sum(len(child.in_flight) - child.waits for child in tuple(pool.hosts))
         queues = self._queues()
-        if queues and isinstance(self._broker, BrokerAdmin):
+        if queues and self._broker.admin is not None:
             try:
-                return held + sum(depth.ready for depth in self._broker.depth(queues) if not depth.paused)
+                return held + sum(depth.ready for depth in self._broker.admin.depth(queues) if not depth.paused)
             except CeleriacError:
                 return held  # the node logs the outage, and more slots would get no work
         # This broker cannot count its messages, so try one more slot whenever all are busy.

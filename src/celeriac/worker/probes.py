@@ -21,8 +21,7 @@ from celeriac.logs.errors import log_server_error
 from celeriac.model.errors import BrokerUnavailable, ImproperlyConfigured
 from celeriac.model.extras import install_advice
 from celeriac.model.message import Depth
-from celeriac.model.ports import Broker, BrokerAdmin
-from celeriac.model.ports.lanes import SupportsLanes
+from celeriac.model.ports import Broker
 from celeriac.runtime.throttle import LogOnce
 from celeriac.worker.config import ProbeOptions
 from celeriac.worker.health import NodeStatus, StallDetector
@@ -120,8 +119,8 @@ class ProbeServer:
                 return
 
     def _read_queues(self, broker: Broker, queues: Sequence[str]) -> None:
-        admin: object = broker
-        if not isinstance(admin, BrokerAdmin):
+        admin = broker.admin
+        if admin is None:
             return
         depths: Sequence[Depth] = ()
         claimable: Sequence[Depth] = ()
@@ -143,8 +142,8 @@ class ProbeServer:
             self.metrics.note_fronts(fronts)
 
 
-def _has_lanes(broker: object, queue: str) -> bool:
-    return isinstance(broker, SupportsLanes) and bool(broker.largest_lanes(queue, 1))
+def _has_lanes(broker: Broker, queue: str) -> bool:
+    return broker.lanes is not None and bool(broker.lanes.largest_lanes(queue, 1))
 
 
 def _make_metrics(tasks: Collection[str]) -> WorkerMetrics | None:

@@ -45,8 +45,7 @@ class Node:
         for event in self.consumer.step():
             self.got += event.deliveries
             self.consumer.want(self.demand)
-        if self.consumer.rearming is not None:
-            self.consumer.rearming.rearm()
+        self.consumer.wakeups.rearm()
 
     def has(self, sent):
         self.run()
@@ -83,14 +82,14 @@ def store(request):
 
 def test_a_wakeup_names_its_queue_until_a_claim_does(store):
     broker = store.node(MANY).broker
-    eventually(lambda: (broker.drain_wakeups(), broker.take(MANY, 4, 0), not broker.woken_queues())[-1])
+    eventually(lambda: (broker.wakeups.drain_wakeups(), broker.take(MANY, 4, 0), not broker.wakeups.woken_queues())[-1])
     for fields in ({}, {"lane": "fair:a"}):
         store.send("q30", **fields)
-        eventually(lambda: (broker.drain_wakeups(), "q30" in broker.woken_queues())[-1])
+        eventually(lambda: (broker.wakeups.drain_wakeups(), "q30" in broker.wakeups.woken_queues())[-1])
         assert not broker.take(["q31"], 4, 0)
-        assert "q30" in broker.woken_queues()
+        assert "q30" in broker.wakeups.woken_queues()
         assert len(broker.take(["q30"], 4, 0)) == 1
-        assert "q30" not in broker.woken_queues()
+        assert "q30" not in broker.wakeups.woken_queues()
 
 
 @pytest.mark.parametrize("store", ["redis", "postgres", "mariadb"], indirect=True)
@@ -123,7 +122,7 @@ def test_a_stream_of_wakeups_does_not_hide_a_message_that_came_without_one(store
             client.rpoplpush("elsewhere", "q20")
     else:
         with store.sender.database.pool.engine.begin() as conn:
-            store.sender.publish_in(conn, [message("q20")])
+            store.sender.transactions.publish_in(conn, [message("q20")])
     for _ in range(100_000):
         sent = store.send("q39")
         while not node.has(sent):
@@ -221,7 +220,7 @@ def test_no_message_waits_for_a_poll_when_all_consumers_but_one_withdraw(store, 
 
 def test_no_message_waits_for_a_consumer_that_skips_its_lane_or_lacks_its_queue(store, fleet):
     for node in fleet[1:]:
-        node.broker.skip_lanes(frozenset({"fair:a"}))
+        node.broker.lanes.skip_lanes(frozenset({"fair:a"}))
         node.consumer.take_again()
     other = store.node((*FIVE, "own"), ManualClock())
     store.sender = store.open()  # a sender remembers for a moment which lists need wakeups
@@ -257,7 +256,7 @@ def quiet(store, monkeypatch):
     """A node that has made its last probe, unless the test asks for another."""
     monkeypatch.setattr("celeriac.adapters.sql.wakeups.PROBE_EACH_S", 100)
     node = store.node(FIVE)
-    eventually(lambda: (node.run(), node.broker.idle_s())[-1])
+    eventually(lambda: (node.run(), node.broker.wakeups.idle_s())[-1])
     return node
 
 
@@ -268,12 +267,12 @@ on_postgres = pytest.mark.parametrize("store", ["postgres"], indirect=True)
 def test_a_quiet_consumer_sends_no_statements(store, quiet):
     broker, statements = quiet.broker, []
     broker.sweep()
-    subscription = broker.subscribe(["topic"])
+    subscription = broker.bus.subscribe(["topic"])
     subscription.receive(0)
     sa.event.listen(broker.database.pool.engine, "before_cursor_execute", lambda *args: statements.append(args[2]))
     for _ in range(7):
         assert not subscription.receive(0.1)
-        assert not any((broker.has_changed(), broker.next_due_at(FIVE), broker.may_have_parked()))
+        assert not any((broker.wakeups.has_changed(), broker.wakeups.next_due_at(FIVE), broker.may_have_parked()))
         assert not any((broker.extend((), 600), broker.sweep()))
     assert len(statements) <= 2, statements  # a slow machine may reach the subscription's own poll
 
@@ -285,8 +284,8 @@ def test_a_quiet_consumer_needs_no_probe_for_a_message(store, quiet, kind):
     if kind == "in a transaction":
         with store.sender.database.pool.engine.connect() as conn:
             conn.exec_driver_sql("BEGIN")
-            store.sender.publish_in(conn, [sent])
-            eventually(lambda: not quiet.broker.idle_s())
+            store.sender.transactions.publish_in(conn, [sent])
+            eventually(lambda: not quiet.broker.wakeups.idle_s())
             assert not quiet.has(sent)
             conn.exec_driver_sql("COMMIT")
     else:
@@ -297,8 +296,8 @@ def test_a_quiet_consumer_needs_no_probe_for_a_message(store, quiet, kind):
     eventually(lambda: quiet.has(sent))
     quiet.broker.settle([Settlement(quiet.got[0].receipt, Ack())])
     later = store.node(FIVE).broker
-    later.has_changed()
-    assert bool(later.idle_s()) == (kind != "in a transaction")
+    later.wakeups.has_changed()
+    assert bool(later.wakeups.idle_s()) == (kind != "in a transaction")
 
 
 @on_postgres
@@ -307,18 +306,18 @@ def test_a_probe_finds_what_no_notification_announces(store, quiet, kind):
     broker, other = quiet.broker, store.open(lease_s=50)
     other._notice.renew_at = float("inf")  # as in an earlier release
     with other.database.pool.engine.begin() as conn:
-        other.publish_in(conn, [message("q4" if kind == "unannounced message" else "elsewhere")])
+        other.transactions.publish_in(conn, [message("q4" if kind == "unannounced message" else "elsewhere")])
         if kind == "newer schema":
             conn.execute(schema.versions.update().values(version=1000))
     if kind in {"ending lease", "parked message"}:
         (taken,) = other.take(["elsewhere"], 1, 0)
         if kind == "parked message":
             other.settle([Settlement(taken.receipt, Bury("unknown", parked=True))])
-    assert broker.idle_s()
+    assert broker.wakeups.idle_s()
     probe_now(store, quiet)
-    broker.has_changed()
+    broker.wakeups.has_changed()
     assert broker.may_have_parked()
-    assert bool(broker.idle_s()) == (kind == "parked message")
+    assert bool(broker.wakeups.idle_s()) == (kind == "parked message")
     if kind == "newer schema":
         broker.sql_tables._usable_until["broker"] = 0
         with pytest.raises(SchemaTooNew):
@@ -353,7 +352,7 @@ def test_a_consumer_that_revives_its_parked_task_claims_whoever_has_the_turn(sto
         (taken,) = other.take(["q4"], 1, 0)
         other.settle([Settlement(taken.receipt, Bury("unknown", parked=True))])
         knowing.run()
-        assert knowing.broker.revive(parked_tasks=["job"]) == 1
+        assert knowing.broker.admin.revive(parked_tasks=["job"]) == 1
         eventually(lambda sent=sent: knowing.has(sent))
 
 
@@ -361,9 +360,9 @@ def test_a_consumer_that_revives_its_parked_task_claims_whoever_has_the_turn(sto
 def test_a_subscription_remembers_a_notification_across_a_failed_renewal(store, monkeypatch):
     monkeypatch.setattr("celeriac.adapters.sql.listener._POLL_WHILE_LISTENING_S", 600)
     broker = store.node(FIVE).broker
-    subscription = broker.subscribe(["topic"])
+    subscription = broker.bus.subscribe(["topic"])
     subscription.receive(0)
-    store.sender.publish_topic("topic", b"ping")
+    store.sender.bus.publish_topic("topic", b"ping")
     eventually(subscription._notified.is_set)
     subscription._renew_at = 0
     sql(store.url, "ALTER TABLE celeriac_subscription RENAME TO away")

@@ -79,7 +79,7 @@ def test_a_run_that_fails_leaves_nothing_and_commits_once_when_it_is_retried(ban
         error = result.get(WAIT_S, propagate=False)
         assert errors[during] in repr(error), during  # a client does not rebuild SQLAlchemy's errors
         assert (bank.take_effects(), bank.runs(result)) == (0, 1), during
-    assert bank.app.producer.broker().revive([result.id]) == 1
+    assert bank.app.producer.broker().admin.revive([result.id]) == 1
     assert (bank.take_effects(), bank.app.AsyncResult(result.id).get(WAIT_S)) == (1, 5)
     ignored = bank.transfer(during="ignore").delay()
     assert (bank.take_effects(), bank.runs(ignored), ignored.state) == (0, 1, "PENDING")
@@ -122,11 +122,11 @@ def test_messages_with_one_id_commit_once_while_its_record_is_kept(bank):
     assert (result.get(WAIT_S), bank.take_effects()) == (5, 1)
     sql(bank.url, "UPDATE celeriac_completion SET expires_at = 0")
     broker = bank.app.producer.broker()
-    broker.pause("celery", True)
+    broker.admin.pause("celery", True)
     send()
     broker.database.write(atomic.delete_expired)
     assert sql(bank.url, "SELECT task_id FROM celeriac_completion") == [("payment-1",)]
-    broker.pause("celery", False)
+    broker.admin.pause("celery", False)
     assert (bank.take_effects(), bank.runs(result)) == (0, 1)
     broker.database.write(atomic.delete_expired)
     assert not sql(bank.url, "SELECT 1 FROM celeriac_completion")
@@ -174,7 +174,7 @@ def test_a_delivery_ends_the_session_of_an_earlier_one(bank):
     eventually(lambda: bank.runs(result), WAIT_S)
     broker = bank.app.producer.broker()
     ((key, attempt),) = sql(bank.url, "SELECT id, attempt FROM celeriac_message WHERE task_id = :id", id=result.id)
-    stale, current = broker.task_transaction(), broker.task_transaction()
+    stale, current = broker.transactions.task_transaction(), broker.transactions.task_transaction()
     with pytest.raises(BrokerUnavailable, match="no longer claimed"):
         stale.begin(AtomicCall("transfer", result.id, Receipt(key, attempt - 1)))
     assert current.begin(AtomicCall("transfer", result.id, Receipt(key, attempt))) is None
@@ -194,11 +194,11 @@ def claimed_call(bank):
 def test_a_session_that_has_gone_on_to_other_work_is_not_ended(make_bank, kind):
     bank = make_bank(kind)
     broker, first, second = bank.app.producer.broker(), claimed_call(bank), claimed_call(bank)
-    db, transaction = broker.database, broker.task_transaction()
+    db, transaction = broker.database, broker.transactions.task_transaction()
     transaction.begin(first)
     outdated = db.read(atomic.sessions_running, db, [first.receipt.key])
     transaction.rollback()
-    transaction = broker.task_transaction()
+    transaction = broker.transactions.task_transaction()
     transaction.begin(second)
     current = db.read(atomic.sessions_running, db, [second.receipt.key])
     atomic.end_sessions(db, dict(zip(outdated, current.values(), strict=True)))
@@ -215,7 +215,7 @@ def test_an_ordinary_user_ends_its_session_also_after_it_has_assumed_a_role(make
     sql(bank.url, f"CREATE ROLE login_{owner} LOGIN IN ROLE {owner}")
     url = f"{bank.url.replace('//test@', f'//login_{owner}@')}?options=-crole%3D{owner}"
     with closing(Celeriac(broker=url, set_as_current=False)) as app:
-        earlier, later = (app.producer.broker().task_transaction() for _ in range(2))
+        earlier, later = (app.producer.broker().transactions.task_transaction() for _ in range(2))
         earlier.begin(call)
         assert later.begin(call) is None
         later.rollback()
@@ -225,16 +225,16 @@ def test_an_ordinary_user_ends_its_session_also_after_it_has_assumed_a_role(make
 def test_a_run_on_postgresql_needs_no_second_connection_and_locks_no_table_of_the_broker(make_bank):
     bank = make_bank("postgres")
     broker, call, others = bank.app.producer.broker(), claimed_call(bank), []
-    transaction = broker.task_transaction()
+    transaction = broker.transactions.task_transaction()
     transaction.begin(call)
     transaction.rollback()
     sa.event.listen(broker.database.check_open(), "before_cursor_execute", lambda *each: others.append(each[2]))
-    transaction = broker.task_transaction()
+    transaction = broker.transactions.task_transaction()
     transaction.begin(call)
     sql(bank.url, "DO $$ BEGIN LOCK celeriac_message, celeriac_completion NOWAIT; END $$")
     transaction.record(Record(call.task_id, "SUCCESS", b"1", content_type="application/json"))
     transaction.commit()
-    assert (broker.task_transaction().begin(call).payload, others) == (b"1", [])
+    assert (broker.transactions.task_transaction().begin(call).payload, others) == (b"1", [])
 
 
 @pytest.mark.proof

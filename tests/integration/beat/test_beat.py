@@ -147,7 +147,7 @@ def test_a_killed_run_frees_its_overlap_key_although_its_message_is_never_run_ag
     key = overlap_key(ScheduleStore(here.app), entry.entry)
     schedules.trigger("hold")
     eventually(lambda: here.lines("hold"))
-    here.app.producer.broker().pause("celery", True)
+    here.app.producer.broker().admin.pause("celery", True)
     # Without an expiry, so that only the worker can end it.
     store.set(key, *store.get_many([key]), None)
     if ending == "child killed":

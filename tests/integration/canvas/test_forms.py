@@ -17,7 +17,7 @@ WAIT_S = 20
 @in_both_forms
 def test_long_chains_and_wide_chords_come_to_their_ends_and_leave_no_plan(flows, start):
     def plans():
-        return list(flows.app.result_consumer.backend().scan(PREFIX))
+        return list(flows.app.result_consumer.backend().kv.scan(PREFIX))
 
     line = chain(flows.add.s(0, 1), *(flows.add.s(1) for _ in range(39))).delay()
     wide = (group(flows.add.s(i, i) for i in range(12)) | flows.total.s() | flows.mul.s(10)).delay()

@@ -25,7 +25,7 @@ def make_app(url, **settings):
 def waiting(app, queue="celery", state=None):
     with closing(app.make_broker()) as broker:
         broker.open()
-        return [one.message for one in broker.peek(queue, 1000, state)]
+        return [one.message for one in broker.admin.peek(queue, 1000, state)]
 
 
 def ids(app, queue="celery", state=None):

@@ -77,7 +77,7 @@ def test_without_configuration_messages_are_in_a_file_of_the_working_directory(t
     assert (tmp_path / "celeriac.db").exists()
     app = Celeriac("hello", broker=f"sqlite:///{tmp_path}/celeriac.db", set_as_current=False)
     broker = app.producer.broker()
-    assert [waiting.message.task for waiting in broker.peek("celery", 5)] == ["hello.add"]
+    assert [waiting.message.task for waiting in broker.admin.peek("celery", 5)] == ["hello.add"]
     app.close()
 
 
@@ -91,7 +91,7 @@ def test_a_process_that_exits_at_once_after_delay_loses_nothing(app, tmp_path):
         os._exit(0)
     """
     assert run_program(program, tmp_path).returncode == 0
-    assert app.producer.broker().depth(["celery"])[0].ready == 20
+    assert app.producer.broker().admin.depth(["celery"])[0].ready == 20
 
 
 def test_many_threads_send_and_wait(app):
@@ -194,7 +194,7 @@ def test_a_locked_store_is_an_error_within_the_callers_time(app, tmp_path):
         other.execute("ROLLBACK")
         other.close()
     double.delay(3)
-    assert app.producer.broker().depth(["celery"])[0].ready == 2
+    assert app.producer.broker().admin.depth(["celery"])[0].ready == 2
 
 
 def test_a_store_in_a_missing_directory_says_so(tmp_path):
@@ -224,7 +224,7 @@ def test_a_failing_batch_leaves_the_store_as_it_was(app):
     with pytest.raises(ZeroDivisionError), app.batch():
         double.delay(1)
         _ = 1 / 0
-    assert app.producer.broker().depth(["celery"])[0].ready == 1
+    assert app.producer.broker().admin.depth(["celery"])[0].ready == 1
 
 
 def test_a_batch_belongs_to_its_thread(app):
@@ -234,8 +234,8 @@ def test_a_batch_belongs_to_its_thread(app):
         other = threading.Thread(target=double.delay, args=(2,))
         other.start()
         other.join(timeout=10)
-        assert app.producer.broker().depth(["celery"])[0].ready == 1
-    assert app.producer.broker().depth(["celery"])[0].ready == 2
+        assert app.producer.broker().admin.depth(["celery"])[0].ready == 1
+    assert app.producer.broker().admin.depth(["celery"])[0].ready == 2
 
 
 def test_a_waiting_message_that_is_revoked_is_delivered_as_cancelled(app):

@@ -67,7 +67,7 @@ def test_arguments_that_the_sender_hides_stay_hidden(shop):
 
 
 def check_reasons(app: Celeriac, gate: str) -> None:
-    app.producer.broker().pause("held", True)
+    app.producer.broker().admin.pause("held", True)
     hourly = [app.send_task("hourly") for _ in range(2)]
     expected = {
         "not_due": (app.send_task("add", (1, 2), countdown=3600), "it is not due until 2"),

@@ -226,8 +226,8 @@ with transaction.atomic():
     transaction.set_rollback(True)
 with transaction.atomic():
     sign_up("ann", "ann@example.com")
-    assert not any(depth.ready for depth in app.producer.broker().depth())
-assert [depth.ready for depth in app.producer.broker().depth()] == [1]
+    assert not any(depth.ready for depth in app.producer.broker().admin.depth())
+assert [depth.ready for depth in app.producer.broker().admin.depth()] == [1]
 """
 
 

@@ -160,7 +160,7 @@ def test_a_flattened_queue_has_the_same_tasks_and_no_lanes(app):
     with closing(app.make_broker()) as broker:
         broker.open()
         taken = [one.message for _ in range(3) for one in broker.take(["celery"], 500, 0)]
-        (delayed,) = broker.peek("celery", 5, "delayed")
+        (delayed,) = broker.admin.peek("celery", 5, "delayed")
     assert not any(message.lane for message in (*taken, delayed.message))
     assert len(taken) == 605
     for ids in (plain, synced, posts):

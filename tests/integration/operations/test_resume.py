@@ -239,7 +239,7 @@ def test_a_failed_chord_and_the_chord_around_it_last_as_long_as_the_failure_is_k
 
     def days_left(group_id):
         url, now = shop.app.conf.broker_url, time.time()
-        if shop.app.result_consumer.backend().withdraw_failures(group_id, {}, True) is None:
+        if shop.app.result_consumer.backend().chords.withdraw_failures(group_id, {}, True) is None:
             return 0
         if url.startswith("redis"):
             with request.getfixturevalue("redis_server").client(int(url.rpartition("/")[2])) as client:

@@ -159,7 +159,7 @@ def url(request, tmp_path):
 
 
 def waiting(app):
-    return sum(depth.ready for depth in app.producer.broker().depth())
+    return sum(depth.ready for depth in app.producer.broker().admin.depth())
 
 
 def test_one_key_gives_one_task(url):

@@ -138,8 +138,8 @@ def test_a_corrupt_message_is_a_dead_letter_and_the_worker_goes_on(
     assert works(jobs)
     broker = jobs.app.make_broker()
     broker.open()
-    eventually(lambda: len(broker.dead(None, 10)) == 3)
-    assert all(letter.reason for letter in broker.dead(None, 10))
+    eventually(lambda: len(broker.admin.dead(None, 10)) == 3)
+    assert all(letter.reason for letter in broker.admin.dead(None, 10))
     assert {result.state for result in corrupt} == {"FAILURE"}
     broker.close()
 
@@ -165,7 +165,7 @@ def test_no_header_kills_the_node(jobs: ModuleType, start: Start, folder: Path) 
     worker = start("-c", "1", "-Q", "celeriac-odd,celery")
     node = worker.node
     assert works(jobs)
-    eventually(lambda: len(broker.dead(None, 20)) == len(headers))
+    eventually(lambda: len(broker.admin.dead(None, 20)) == len(headers))
     assert worker.node == node
     assert worker.stop() == 0
     broker.close()
@@ -189,10 +189,10 @@ def test_no_signal_by_which_a_task_is_terminated_harms_the_worker(jobs: ModuleTy
     eventually(lambda: lines(folder / "trace"))
     broker = jobs.app.make_broker()
     broker.open()
-    broker.cancel([result.id])
+    broker.admin.cancel([result.id])
     said = {"task_id": [result.id], "terminate": True, "signal": "99", "stored": True}
-    broker.publish_topic(CONTROL_TOPIC, encode_request(Request("revoke", said)))
-    broker.publish_topic(CONTROL_TOPIC, b"\xff\xfe")
+    broker.bus.publish_topic(CONTROL_TOPIC, encode_request(Request("revoke", said)))
+    broker.bus.publish_topic(CONTROL_TOPIC, b"\xff\xfe")
     assert works(jobs)
     assert worker.process.poll() is None
     broker.close()
@@ -205,7 +205,7 @@ def test_an_unknown_task_waits_for_the_code_that_knows_it(jobs: ModuleType, star
     assert result.state == "PENDING"
     broker = jobs.app.make_broker()
     broker.open()
-    (depth,) = broker.depth(["celery"])
+    (depth,) = broker.admin.depth(["celery"])
     assert depth.parked == 1
     broker.close()
     assert old.stop() == 0
@@ -227,7 +227,7 @@ def test_a_running_worker_takes_what_an_older_one_has_parked(jobs: ModuleType, s
     result = jobs.app.send_task("jobs.later", (1,))
     broker = jobs.app.make_broker()
     broker.open()
-    eventually(lambda: broker.depth(["celery"])[0].parked == 1 or "Received an unregistered task" in old.output())
+    eventually(lambda: broker.admin.depth(["celery"])[0].parked == 1 or "Received an unregistered task" in old.output())
     assert old.stop() == 0
     jobs.let_go("trace")
     assert result.get(timeout=10) == 2

@@ -104,7 +104,7 @@ def test_an_item_that_crashes_the_process_is_buried_alone(jobs):
     jobs.start()
     first, fatal, last = values(results)
     assert (first, type(fatal), last) == (["a", 1], WorkerLostError, ["c", 1])
-    assert [letter.message.id for letter in jobs.app.producer.broker().dead(None, 10)] == [results[1].id]
+    assert [letter.message.id for letter in jobs.app.producer.broker().admin.dead(None, 10)] == [results[1].id]
 
 
 @pytest.mark.parametrize("name", ["slow", "slow_later"])

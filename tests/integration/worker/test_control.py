@@ -226,12 +226,12 @@ def test_the_steps_behind_a_revoked_step_of_unknown_name_are_revoked(jobs: Modul
     result = (jobs.add.s(1, 1) | missing | jobs.add.s(1) | group(jobs.add.s(1), jobs.add.s(2))).delay()
     parked, last = result.parent.parent, result.results[1]
     broker = jobs.app.producer.broker()
-    eventually(lambda: [letter.message.id for letter in broker.dead(None, 10)] == [parked.id])
+    eventually(lambda: [letter.message.id for letter in broker.admin.dead(None, 10)] == [parked.id])
     parked.revoke()
     with pytest.raises(TaskRevokedError):
         last.get(timeout=SOON_S)
     assert [one.state for one in (parked.parent, parked, result.parent)] == ["SUCCESS", "REVOKED", "REVOKED"]
-    assert broker.dead(None, 10) == []
+    assert broker.admin.dead(None, 10) == []
 
 
 def test_revoke_with_terminate_ends_what_runs_and_stops_what_waits(

@@ -33,7 +33,7 @@ def test_a_task_that_always_kills_its_process_is_a_dead_letter_after_three_crash
     assert [result.get(timeout=10) for result in innocent] == list(range(100))
     broker = jobs.app.make_broker()
     broker.open()
-    (letter,) = broker.dead(None, 10)
+    (letter,) = broker.admin.dead(None, 10)
     assert letter.message.id == doomed.id
     assert "SIGKILL" in letter.reason
     assert letter.crashes == 3

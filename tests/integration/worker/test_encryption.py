@@ -239,7 +239,7 @@ def test_no_planted_secret_can_be_read_anywhere(store, of_worker, tmp_path, requ
         found["store"] = dump(url)
         if store == "rabbit":
             broker = app.producer.broker()
-            found["store"] = [broker.peek("idle", 9, None), broker.dead(None, 99)]
+            found["store"] = [broker.admin.peek("idle", 9, None), broker.admin.dead(None, 99)]
             assert all(found["store"])
 
         assert {name: seen for name, data in found.items() if (seen := readable(data, SECRET[::-1]))} == {}
@@ -273,7 +273,7 @@ def test_keys_rotate_with_tasks_in_flight_and_a_task_with_an_unknown_key_is_retr
             for part in early.parent.results:
                 with pytest.raises(DecodeError, match="no key in encryption_keys"):
                     part.get(WAIT_S)
-        letters = new.producer.broker().dead(None, 9)
+        letters = new.producer.broker().admin.dead(None, 9)
         assert [(letter.crashes, "encryption_keys" in letter.reason) for letter in letters] == [(0, True)] * 2
         settings = {**base, "encryption_keys": [NEW, OLD]}
         with working(tmp_path, settings, "-Q", "celery,later", "-P", "threads"):

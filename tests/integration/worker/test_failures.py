@@ -93,12 +93,12 @@ def test_every_final_failure_is_kept_and_runs_again_when_revived(request, tmp_pa
             assert (how, letter.error.exception, letter.failed) == (how, exception, (task, how) != ("late", "reject"))
             if how != "hard":  # it has a line only if the task's own process has enforced the limit
                 assert letter.error.line == line_of("soft async" if suffix and how == "soft" else comment)
-        assert [(each.dead, each.failed) for each in broker.depth(["celery"])] == [(1, len(results) - 1)]
+        assert [(each.dead, each.failed) for each in broker.admin.depth(["celery"])] == [(1, len(results) - 1)]
         assert {result.state for result in results.values()} == {"FAILURE"}
 
         (tmp_path / "fixed").touch()
         unlimited = [name for name in results if name.split()[1] not in LIMITS]
-        assert broker.revive(unlimited) == len(unlimited)
+        assert broker.admin.revive(unlimited) == len(unlimited)
         assert [app.AsyncResult(name).get(limit_s(30)) for name in unlimited] == [name.split()[1] for name in unlimited]
 
 
@@ -161,7 +161,7 @@ def test_another_broker_acknowledges_a_failure(tmp_path):
     with working(tmp_path, "filesystem://", "-c", "1", **settings) as (app, broker, _):
         for how in ("raise", "reject"):
             app.send_task("late", [how], task_id=how)
-        eventually(lambda: [letter.message.id for letter in broker.dead(None, 9)] == ["reject"])
+        eventually(lambda: [letter.message.id for letter in broker.admin.dead(None, 9)] == ["reject"])
         assert app.AsyncResult("raise").state == "FAILURE"
 
 
@@ -169,11 +169,11 @@ def test_failures_leave_room_for_tasks_on_a_full_redis(tmp_path, make_redis):
     server = make_redis()
     with server.client() as client, working(tmp_path, server.url(), "-c", "1", task_ignore_result=True) as running:
         app, broker, _ = running
-        broker.pause("celery", True)
+        broker.admin.pause("celery", True)
         for _ in range(100):
             app.send_task("late", ["raise"], headers={"padding": "x" * 50_000})
         client.config_set("maxmemory", client.info("memory")["used_memory"] - 100_000)
-        broker.pause("celery", False)
+        broker.admin.pause("celery", False)
         eventually(lambda: (totals := broker.failures.totals()).count + totals.dropped == 100)
         eventually(lambda: 0 < broker.failures.totals().size_bytes <= client.info("memory")["maxmemory"] / 4)
         (tmp_path / "fixed").touch()

@@ -160,13 +160,13 @@ def test_delayed_tasks_stay_in_the_store_and_survive_restarts(jobs: ModuleType, 
 def test_pause_survives_restarts_and_resume_acts_at_once(jobs: ModuleType, start: Start, folder: Path) -> None:
     broker = jobs.app.make_broker()
     broker.open()
-    broker.pause("celery", True)
+    broker.admin.pause("celery", True)
     result = jobs.record.delay("trace", "ran")
     start("-c", "1").kill_all()
     start("-c", "1", "-Q", "celery,other")
     # It takes what came later, and leaves what came first.
     assert jobs.add.apply_async((1, 1), queue="other").get(timeout=10) == 2
     assert lines(folder / "trace") == []
-    broker.pause("celery", False)
+    broker.admin.pause("celery", False)
     assert result.get(timeout=2 * SCALE) == "ran"
     broker.close()

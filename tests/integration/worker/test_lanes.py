@@ -131,9 +131,9 @@ def test_a_migration_keeps_the_order(cluster, tmp_path, redis_url):
     ids = [jobs.post.delay("ann", n).id for n in range(5)]
     for is_move in (False, True):
         with jobs.app.connection_for_write(redis_url) as dest:
-            dest.broker.purge("celery")
+            dest.broker.admin.purge("celery")
             migrate_tasks(jobs.app.conf.broker_url, dest, app=jobs.app, ack_messages=is_move, timeout=0.1)
-            found = [one.message for one in dest.broker.peek("celery", 9, "ready")]
+            found = [one.message for one in dest.broker.admin.peek("celery", 9, "ready")]
         assert [(one.id, one.ordered) for one in found] == [(each, True) for each in ids]
 
 

@@ -78,7 +78,9 @@ class Site:
     def reasons(self, count: int) -> dict[str, str]:
         """Why each dead letter is one, by task id, when there are so many."""
         broker: Any = self.app.producer.broker()
-        letters = eventually(lambda: [*broker.dead(None, 100)] if len(broker.dead(None, 100)) >= count else [], 30)
+        letters = eventually(
+            lambda: [*broker.admin.dead(None, 100)] if len(broker.admin.dead(None, 100)) >= count else [], 30
+        )
         return {letter.message.id: letter.reason for letter in letters}
 
     def close(self) -> None:
@@ -293,12 +295,12 @@ def test_a_signing_worker_runs_nothing_that_was_forged_in_a_store(
                 app.AsyncResult(result.id).get(timeout=30)
 
         # An unsigned body, in the message or in the blob store, is refused again when it is revived.
-        broker.drop([letter.message.id for letter in broker.dead(None, 100)])
+        broker.admin.drop([letter.message.id for letter in broker.admin.dead(None, 100)])
         calls = [Call(id=f"size-{size}", task="t.same", queue="celery", args=("x" * size,)) for size in (1, 20_000)]
         messages = make_blobs(app.conf).offload_messages([encode_call(call) for call in calls])
         assert messages[1].content_type == BLOB
         broker.publish(messages)
-        assert broker.revive(list(site.reasons(2))) == 2
+        assert broker.admin.revive(list(site.reasons(2))) == 2
         assert all("accept_content" in reason for reason in site.reasons(2).values())
     finally:
         unregister("auth")

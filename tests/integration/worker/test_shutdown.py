@@ -100,6 +100,6 @@ def test_a_task_that_always_times_out_unacknowledged_becomes_a_dead_letter(stage
     assert lines(stage.folder / "noted") == ["on_failure TimeLimitExceeded"]
     broker = stage.app.make_broker()
     broker.open()
-    dead = broker.dead(None, 10)
+    dead = broker.admin.dead(None, 10)
     broker.close()
     assert [(each.message.id, each.crashes) for each in dead] == [(result.id, 2)]

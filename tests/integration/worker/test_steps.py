@@ -186,7 +186,7 @@ def test_a_message_consumer_acknowledges_buries_and_hands_back(tmp_path, broker_
         assert site.worker.stop() == 0
         assert len(site.notes("order")) == 3
         broker: Any = site.app.producer.broker()
-        (dead,) = broker.dead("orders", 10)
+        (dead,) = broker.admin.dead("orders", 10)
         assert (dead.message.body, dead.reason) == (b'"bad"', "its consumer raised ValueError('bad order')")
         assert [one.message.body for one in broker.take(["orders"], 10, WAIT_S)] == [b'"kept"']
 

@@ -77,7 +77,7 @@ def test_each_reason_is_named(settings, tmp_path, monkeypatch):
         eta = datetime.now(timezone.utc).replace(microsecond=0) + timedelta(hours=1)
         assert f"it is not due until {eta.isoformat()}" in str(timeout_of(app.send_task("block", eta=eta)))
 
-        broker.pause("held", True)
+        broker.admin.pause("held", True)
         assert "queue 'held' is paused" in str(timeout_of(app.send_task("block", queue="held")))
 
         worker = Worker(tmp_path, "-c", "1", "--prefetch-multiplier=1", app="blocking")
@@ -165,7 +165,7 @@ def test_only_reading_the_message_asks_the_broker_and_that_is_rate_limited(app, 
     monkeypatch.setattr(diagnosis, "LOOKUP_INTERVAL_S", 1e9)
     result = app.send_task("any")
     errors = [timeout_of(result) for _ in range(diagnosis.LOOKUPS_BURST + 2)]
-    app.producer.broker().pause("celery", True)
+    app.producer.broker().admin.pause("celery", True)
     assert ["is paused" in str(error) for error in errors] == [True] * diagnosis.LOOKUPS_BURST + [False] * 2
     assert "is paused" in str(errors[0])
     assert str(pickle.loads(pickle.dumps(errors[0]))) == errors[0].args[0]

@@ -60,7 +60,7 @@ def _stored(stage: Stage) -> list[str]:
     broker = stage.jobs.app.make_broker()
     broker.open()
     try:
-        return [waiting.message.id for waiting in broker.peek("celery", 1_000_000)]
+        return [waiting.message.id for waiting in broker.admin.peek("celery", 1_000_000)]
     finally:
         broker.close()
 

@@ -221,7 +221,7 @@ def what_was_confirmed_survives_the_death_of_the_server(stage: Stage, *, rounds:
     jobs.app.conf.update(broker_connection_timeout=20 * SCALE)
     broker = jobs.app.make_broker()
     broker.open()
-    stored = [waiting.message.id for waiting in broker.peek("celery", 10_000_000)]
+    stored = [waiting.message.id for waiting in broker.admin.peek("celery", 10_000_000)]
     broker.close()
     assert confirmed <= set(stored), f"{len(confirmed - set(stored))} of {len(confirmed)} are gone"
     assert len(stored) == len(set(stored)), "a task was stored twice"

@@ -223,7 +223,7 @@ def test_concurrent_threads_and_coroutines_send_one_message(app):
 
     with ThreadPoolExecutor(8) as threads:
         assert len(set(threads.map(send, range(8)))) == 1
-    assert app.producer.broker().depth(["celery"])[0].ready == 1
+    assert app.producer.broker().admin.depth(["celery"])[0].ready == 1
 
 
 def test_a_call_that_could_not_be_published_does_not_suppress_the_next(tmp_path):
@@ -234,7 +234,7 @@ def test_a_call_that_could_not_be_published_does_not_suppress_the_next(tmp_path)
             task.delay(1)
     with Celeriac(broker="memory://unique", state_backend=state) as app:
         app.task(unique_for=60)(add).delay(1)
-        assert app.producer.broker().purge("celery") == 1
+        assert app.producer.broker().admin.purge("celery") == 1
 
 
 def test_without_a_state_store_a_unique_call_says_what_is_missing():

@@ -43,7 +43,7 @@ def seen(connect):
 
 
 def waiting(app):
-    return [each.message for each in app.producer.broker().peek("celery", 10)]
+    return [each.message for each in app.producer.broker().admin.peek("celery", 10)]
 
 
 def in_batch(add):

@@ -28,7 +28,7 @@ def all_is_stored(app):
 @pytest.fixture
 def pages(app):
     """The keys of the plans that are kept now."""
-    return lambda: sorted(app.result_consumer.backend().scan(PREFIX))
+    return lambda: sorted(app.result_consumer.backend().kv.scan(PREFIX))
 
 
 @pytest.fixture
@@ -73,7 +73,7 @@ def size(message):
 def test_a_chain_of_ten_thousand_steps_moves_no_message_over_4_kb_and_linear_bytes(tasks, work, pages, many):
     def moved(steps):
         result = chain(tasks.keep.s(0), *(tasks.keep.s(index) for index in range(1, steps))).delay()
-        kept = sum(len(value) for value in tasks.app.result_consumer.backend().get_many(pages()))
+        kept = sum(len(value) for value in tasks.app.result_consumer.backend().kv.get_many(pages()))
         done = work()
         assert len(done) == steps
         assert max(size(message) for message, _ in done) < 4096
@@ -146,7 +146,7 @@ def test_what_is_a_dead_letter_keeps_its_plan_and_goes_on_when_it_is_revived(tas
     work()
     assert result.state == "FAILURE"
     broker = tasks.app.producer.broker()
-    broker.revive([broker.dead("celery", 10)[0].message.id])
+    broker.admin.revive([broker.admin.dead("celery", 10)[0].message.id])
     work()
     assert result.get() == 41
     assert pages() == []
@@ -154,7 +154,7 @@ def test_what_is_a_dead_letter_keeps_its_plan_and_goes_on_when_it_is_revived(tas
 
 def test_a_page_that_is_gone_is_told_to_every_task_behind_it(tasks, work, pages):
     result = chain(tasks.add.s(0, 1), *(tasks.add.s(1) for _ in range(98)), tasks.add.s(1)).apply_async(task_id="last")
-    tasks.app.result_consumer.backend().delete_many([page for page in pages() if page.endswith("-1")])
+    tasks.app.result_consumer.backend().kv.delete_many([page for page in pages() if page.endswith("-1")])
     done = work()
     handles = [result, *result.parents()][::-1]
     ran = len(done)
@@ -166,7 +166,7 @@ def test_a_page_that_is_gone_is_told_to_every_task_behind_it(tasks, work, pages)
 def test_a_chord_whose_header_task_has_lost_its_plan_fails_and_is_not_waited_for(tasks, same, work, pages):
     long = chain(tasks.add.s(0, 1), *(tasks.add.s(1) for _ in range(50)))
     result = chord([long, tasks.add.s(1, 1)])(same.s())
-    tasks.app.result_consumer.backend().delete_many([page for page in pages() if page.endswith("-1")])
+    tasks.app.result_consumer.backend().kv.delete_many([page for page in pages() if page.endswith("-1")])
     work()
     with pytest.raises(ChordError, match="cannot be found"):
         result.get(timeout=1, follow_parents=False)
@@ -174,7 +174,7 @@ def test_a_chord_whose_header_task_has_lost_its_plan_fails_and_is_not_waited_for
 
 def test_a_chord_whose_own_plan_is_gone_fails_by_name(tasks, same, work, pages):
     result = (group(tasks.add.s(1, n) for n in range(3)) | same.s() | same.s()).delay()
-    tasks.app.result_consumer.backend().delete_many(pages())
+    tasks.app.result_consumer.backend().kv.delete_many(pages())
     work()
     for handle in (result, result.parent):
         with pytest.raises(ChordError, match="cannot be found in the result store"):

@@ -65,7 +65,7 @@ def add(app: Celeriac):
 
 
 def queued(broker) -> list[str]:
-    return [waiting.message.id for waiting in broker.peek("celery", 10_000)]
+    return [waiting.message.id for waiting in broker.admin.peek("celery", 10_000)]
 
 
 def threads() -> list[str]:
@@ -460,7 +460,7 @@ async def main():
         add.delay(1, 1)
         with app.batch():
             (add.s(1, 1) | add.s(1)).delay()
-    assert len(app.producer.broker().peek("celery", 10)) == 5
+    assert len(app.producer.broker().admin.peek("celery", 10)) == 5
     CALL  # HERE
     CALL
     add.apply_async((1, 1))
@@ -494,7 +494,7 @@ def test_a_sender_sends_many_as_one(flaky, app, add):
     with app.batch():
         add.delay(1, 1)
         add.delay(2, 2)
-    messages = [waiting.message for waiting in flaky.peek("celery", 5)]
+    messages = [waiting.message for waiting in flaky.admin.peek("celery", 5)]
     app.producer.send_many(messages, NO_RETRIES)
     app.producer.send_many([], NO_RETRIES)
     assert [len(batch) for batch in flaky.batches] == [2, 2]

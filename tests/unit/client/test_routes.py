@@ -47,7 +47,7 @@ def test_the_first_router_that_answers_says_the_queue(app, peek, routes, queue, 
     monkeypatch.setitem(__import__("sys").modules, __name__, request.module)
     app.task(lambda: None, name="feed.read").delay()
     assert len(peek(app)) == 1
-    app.producer.broker().purge("celery")
+    app.producer.broker().admin.purge("celery")
     app.conf.task_routes = routes
     app.tasks["feed.read"].delay()
     assert [message.task for message in peek(app, queue)] == ["feed.read"]

@@ -106,7 +106,7 @@ def test_countdown_and_eta_delay_a_message(app, add, peek):
     add.apply_async((1,), countdown=100)
     eta = only(peek(app)).eta
     assert before + 100 <= eta.timestamp() <= time.time() + 100
-    app.producer.broker().purge("celery")
+    app.producer.broker().admin.purge("celery")
     moment = datetime(2099, 1, 2, 3, tzinfo=timezone(timedelta(hours=2)))
     add.apply_async((1,), eta=moment)
     assert only(peek(app)).eta == moment

@@ -79,7 +79,7 @@ def test_dead_letters_that_are_parked_unreadable_or_alone_are_revived_as_ever(ap
     bad = encode_call(Call(id="bad", task=tasks.add.name, queue="celery", args=(1,), serializer="pickle"))
     broker.publish([odd, bad])
     drain(app)
-    assert len(broker.dead(None, 10)) == 4
+    assert len(broker.admin.dead(None, 10)) == 4
     assert revive(app) == 4
 
 

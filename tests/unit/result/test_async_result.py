@@ -202,7 +202,7 @@ def test_a_revoked_task_does_not_run_and_its_result_says_so(app, drain):
     ran = []
     app.task(name="never")(lambda: ran.append(1))
     result = app.tasks["never"].delay()
-    listener = app.producer.broker().subscribe([CONTROL_TOPIC])
+    listener = app.producer.broker().bus.subscribe([CONTROL_TOPIC])
     result.revoke(terminate=True, signal="SIGKILL")
     assert result.state == "REVOKED"
     with pytest.raises(TaskRevokedError, match="revoked"):
@@ -355,7 +355,7 @@ def test_a_state_of_the_tasks_own_is_not_replaced_by_a_start_that_the_node_repor
     seat = ExecutionSlot(
         ProcessEnv(RunEnvironment("celery@test"), app.worker_config().results, on_started=report_later)
     )
-    (waiting,) = app.producer.broker().peek("celery", 1)
+    (waiting,) = app.producer.broker().admin.peek("celery", 1)
     perform(app.load_tasks(), waiting.message, seat)
     reports[0].join()
     assert result.state == "HALTED"
@@ -377,7 +377,7 @@ def test_states_of_the_tasks_own_queue_up_behind_a_start_that_the_node_is_slow_t
     seat = ExecutionSlot(
         ProcessEnv(RunEnvironment("celery@test"), app.worker_config().results, on_started=with_the_node.append)
     )
-    (waiting,) = app.producer.broker().peek("celery", 1)
+    (waiting,) = app.producer.broker().admin.peek("celery", 1)
     perform(app.load_tasks(), waiting.message, seat)
     seat.close()
     assert [record.state for record in with_the_node] == ["FIRST", "LAST"]
@@ -420,7 +420,7 @@ def test_errors_of_a_task_whose_result_is_ignored_are_kept_if_it_says_so(app, dr
 
 
 def test_tasks_are_revoked_by_their_stamps_from_a_handle(app):
-    listener = app.producer.broker().subscribe([CONTROL_TOPIC])
+    listener = app.producer.broker().bus.subscribe([CONTROL_TOPIC])
     handle = app.AsyncResult("an-id")
     handle.revoke_by_stamped_headers({"customer": ["acme"]}, terminate=True)
     said = decode_request(listener.receive(5)[0][1])

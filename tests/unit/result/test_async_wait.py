@@ -178,7 +178,7 @@ def test_states_are_told_as_they_change(app, drain):
     async def run():
         main_task = asyncio.ensure_future(main())
         await until(lambda: len(app.result_consumer.listener) == 1)
-        waiting = app.producer.broker().peek("celery", 5)
+        waiting = app.producer.broker().admin.peek("celery", 5)
         app.backend.store_result(waiting[0].message.id, {"done": 1}, "PROGRESS")
         return await main_task
 

@@ -14,7 +14,6 @@ from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.client.results import PolledWatch, ResultConsumer
 from celeriac.exceptions import BackendUnavailable, TimeoutError  # noqa: A004 - the public name
 from celeriac.model.message import Record
-from celeriac.model.ports import SupportsWait
 from celeriac.result import ResultSet
 from support.waiting import eventually
 
@@ -42,7 +41,7 @@ class Plain:
 @pytest.fixture
 def plain(app: Celeriac) -> Plain:
     plain = Plain()
-    assert not isinstance(plain, SupportsWait)
+    assert plain.waits is None
     app.result_consumer = ResultConsumer(lambda: plain)
     return plain
 

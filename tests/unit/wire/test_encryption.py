@@ -53,7 +53,7 @@ def make_app(keys=(KEY,), **settings):
 
 
 def waiting(app):
-    return [each.message for each in app.producer.broker().peek("celery", 9)]
+    return [each.message for each in app.producer.broker().admin.peek("celery", 9)]
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
-from celeriac.model.ports import Backend, SupportsReplyQueue, SupportsWait
+from celeriac.model.ports import Backend, ResultWaits
 from celeriac_conformance.base import LONG_WAIT_S, StoreTestBase, prompt_s
 from celeriac_conformance.clients import BackgroundCall, scale, sleep_for
 
@@ -40,13 +40,12 @@ class BackendTestBase(StoreTestBase):
         return self.backend.facts
 
     @property
-    def waiter(self) -> SupportsWait:
-        """The backend as a `SupportsWait`. Skips the test if it cannot wait."""
-        if not isinstance(self.backend, SupportsWait):
+    def waiter(self) -> ResultWaits:
+        """The backend's `waits`. Skips the test if it has none."""
+        if self.backend.waits is None:
             pytest.skip(f"{self.facts.name} cannot wait")
-        if isinstance(self.backend, SupportsReplyQueue):
-            self.backend.declare_reply_queue()
-        return self.backend
+        self.backend.waits.declare_reply_queue()
+        return self.backend.waits
 
     def write(self, id: str, state: str = "SUCCESS", payload: bytes = b"1", **fields: Any) -> None:  # noqa: A002 - matches the field name
         """Write one record that this process can read."""
@@ -70,9 +69,9 @@ class BackendTestBase(StoreTestBase):
         found = self.backend.read([id])[0]
         return None if found is None else found.payload
 
-    def blocked_wait(self, *ids: str, backend: SupportsWait | None = None) -> BackgroundCall[Sequence[Record]]:
+    def blocked_wait(self, *ids: str, waits: ResultWaits | None = None) -> BackgroundCall[Sequence[Record]]:
         """Start a wait on another thread, with a timeout so long that only a wakeup ends it during the test."""
-        waiter = backend or self.waiter
+        waiter = waits or self.waiter
         call: BackgroundCall[Sequence[Record]] = BackgroundCall(lambda: waiter.wait(ids, LONG_WAIT_S * scale()))
         call.allow_to_block()
         return call

@@ -10,7 +10,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from msgspec.structs import replace
 
 from celeriac.model.message import Record
-from celeriac.model.ports import Backend, SupportsReplyQueue, SupportsWait
+from celeriac.model.ports import Backend
 from celeriac_conformance.backend.base import BackendTestBase
 
 _IDS = ("a", "b", "c", "d")
@@ -47,10 +47,9 @@ class BackendMachine(RuleBasedStateMachine):
     def write(self, records: Sequence[Record]) -> None:
         """Write records. The last write wins, unless a success is already stored."""
         address = ""
-        if isinstance(self.backend, SupportsWait) and self.backend.facts.addressed:
-            address = self.backend.address
-            if isinstance(self.backend, SupportsReplyQueue):
-                self.backend.declare_reply_queue()
+        if self.backend.waits is not None and self.backend.facts.addressed:
+            address = self.backend.waits.address
+            self.backend.waits.declare_reply_queue()
         self.backend.write([replace(record, reply_to=address) for record in records])
         for record in records:
             if self.model.get(record.id, ("", b""))[0] != "SUCCESS":
@@ -69,12 +68,12 @@ class BackendMachine(RuleBasedStateMachine):
         found = self.backend.read(ids)
         assert [each and (each.state, each.payload) for each in found] == [self.model.get(one) for one in ids]
 
-    @precondition(lambda self: isinstance(self.backend, SupportsWait))
+    @precondition(lambda self: self.backend.waits is not None)
     @rule(ids=st.lists(st.sampled_from((*_IDS, "never")), min_size=1, max_size=4, unique=True))
     def wait(self, ids: Sequence[str]) -> None:
         """Check that a wait returns all requested records that exist."""
-        assert isinstance(self.backend, SupportsWait)
-        found = {each.id: (each.state, each.payload) for each in self.backend.wait(ids, 0.0)}
+        assert self.backend.waits is not None
+        found = {each.id: (each.state, each.payload) for each in self.backend.waits.wait(ids, 0.0)}
         assert found == {one: self.model[one] for one in ids if one in self.model}
 
     @precondition(lambda self: self.backend.facts.durability != "none")

@@ -9,7 +9,7 @@ import pytest
 
 from celeriac.model.errors import BackendRejected, CeleriacError, OperationalError
 from celeriac.model.message import Record
-from celeriac.model.ports import Backend, SupportsWait
+from celeriac.model.ports import Backend
 from celeriac_conformance.backend.base import BackendTestBase
 from celeriac_conformance.base import prompt_s
 from celeriac_conformance.clients import sleep_for, wait_until
@@ -186,9 +186,9 @@ class BackendStorageTests(BackendTestBase):
     def test_closing_releases_descriptors_and_threads(self) -> None:
         def use(backend: Backend) -> None:
             backend.write([Record("a", "SUCCESS", b"1")])
-            if isinstance(backend, SupportsWait):
-                backend.wait(["a", "b"], 0.01)
-                backend.wait(["b"], 0.01)
+            if backend.waits is not None:
+                backend.waits.wait(["a", "b"], 0.01)
+                backend.waits.wait(["b"], 0.01)
 
         self.backend.close()
         self.assert_releases(self.adapter, use)

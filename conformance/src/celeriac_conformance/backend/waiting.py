@@ -1,4 +1,4 @@
-"""Backend contract tests: waiting for records (`SupportsWait`) and concurrent use."""
+"""Backend contract tests: waiting for records (`Backend.waits`) and concurrent use."""
 # ruff: noqa: D102 - the test names are descriptive
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ from functools import partial
 
 from celeriac.model.errors import OperationalError
 from celeriac.model.message import Record
-from celeriac.model.ports import SupportsWait
 from celeriac_conformance.backend.base import BackendTestBase
 from celeriac_conformance.base import LONG_WAIT_S, PROMPT_S, prompt_s
 from celeriac_conformance.clients import BackgroundCall, scale, sleep_for, wait_until
@@ -144,7 +143,7 @@ class BackendWaitTests(BackendTestBase):
 
     def test_a_backend_that_pushes_wakes_at_once(self) -> None:
         self.needs(self.facts.pushes, "does not push")
-        assert isinstance(self.backend, SupportsWait), "a backend that pushes must implement SupportsWait"
+        assert self.backend.waits is not None, "a backend that pushes must have `waits`"
         took: list[float] = []
         for name in "abcde":
             call = self.blocked_wait(name)

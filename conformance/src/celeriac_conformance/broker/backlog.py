@@ -1,4 +1,4 @@
-"""Broker contract tests: reading and changing waiting messages (`SupportsBacklog`)."""
+"""Broker contract tests: reading and changing waiting messages (`Broker.backlog`)."""
 # ruff: noqa: D102 - the test names are descriptive
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from celeriac.model.errors import InvalidArgument
 from celeriac.model.ids import new_id
 from celeriac.model.message import Message, Release, WaitingState
-from celeriac.model.ports import Backlog, SupportsBacklog
+from celeriac.model.ports import Backlog
 from celeriac.model.ports.backlog import Change, ScannedMessage
 from celeriac_conformance.broker.base import NEVER_S, BrokerTestBase, ids_of
 
@@ -33,8 +33,8 @@ class BrokerBacklogTests(BrokerTestBase):
     @property
     def backlog(self) -> Backlog:
         """The broker's `Backlog`. Skips the test if it has none."""
-        if not isinstance(self.broker, SupportsBacklog):
-            pytest.skip(f"{self.facts.name} does not implement SupportsBacklog")
+        if self.broker.backlog is None:
+            pytest.skip(f"{self.facts.name} has no backlog")
         return self.broker.backlog
 
     def walk(

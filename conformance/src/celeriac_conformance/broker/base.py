@@ -10,7 +10,7 @@ import pytest
 
 from celeriac.model.facts import BrokerFacts
 from celeriac.model.message import Ack, Delivery, Message, Receipt, Record, Settlement, SettleResult, Verdict
-from celeriac.model.ports import Backend, Broker, BrokerAdmin, SupportsSweep
+from celeriac.model.ports import Backend, Broker, BrokerAdmin
 from celeriac_conformance.base import LONG_LEASE_S, LONG_WAIT_S, NEVER_S, PROMPT_S, StoreTestBase, prompt_s
 from celeriac_conformance.clients import BackgroundCall, scale, sleep_for, wait_until
 
@@ -67,10 +67,10 @@ class BrokerTestBase(StoreTestBase):
 
     @property
     def admin(self) -> BrokerAdmin:
-        """The broker as a `BrokerAdmin`. Skips the test if it does not implement that protocol."""
-        if not isinstance(self.broker, BrokerAdmin):
-            pytest.skip(f"{self.facts.name} does not implement BrokerAdmin")
-        return self.broker
+        """The broker's `admin`. Skips the test if it has none."""
+        if self.broker.admin is None:
+            pytest.skip(f"{self.facts.name} has no admin")
+        return self.broker.admin
 
     # ---------------------------------------------------------------- operations
 
@@ -153,8 +153,8 @@ class BrokerTestBase(StoreTestBase):
         return ids
 
     def sweep(self) -> int:
-        """Requeue the messages of dead lease owners, if the broker has `sweep`. Other brokers do this in `take`."""
-        return self.broker.sweep() if isinstance(self.broker, SupportsSweep) else 0
+        """Requeue the messages of dead lease owners, unless the broker does this in `take`."""
+        return self.broker.sweep()
 
     def blocked_take(self, queue: str = "q", broker: Broker | None = None) -> BackgroundCall[Sequence[Delivery]]:
         """Start a take of one message on another thread, with a timeout so long that only a wakeup ends it."""

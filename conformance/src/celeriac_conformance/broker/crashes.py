@@ -7,10 +7,7 @@ import time
 from collections.abc import Sequence
 from functools import partial
 
-import pytest
-
 from celeriac.model.message import Ack, Delivery, Settlement
-from celeriac.model.ports import SupportsLiveness, SupportsRunTracking
 from celeriac.pools.slot_table import RECORD_BYTES
 from celeriac.system.processes import CAN_FORK
 from celeriac.system.signals import signal_number
@@ -100,9 +97,7 @@ class BrokerCrashTests(BrokerTestBase):
         assert not client.call("settle", [Settlement(again.receipt, Ack())]).stale
 
     def test_the_death_of_a_known_owner_is_seen_at_once_and_counts_only_what_ran(self) -> None:
-        self.needs(
-            isinstance(self.broker, SupportsLiveness) and self.facts.shared, "does not implement SupportsLiveness"
-        )
+        self.needs(self.facts.run_tracking == "slot_table" and self.facts.shared, "has no shared slot table")
         client = self.client(LONG_LEASE_S).ready()
         assert client.call("register_owner", 16 * RECORD_BYTES), "register_owner() returned no slot table"
         held = {each.message.id: each.receipt for each in self._claimed_by(client, "ran", "waited", "waited too")}
@@ -115,16 +110,12 @@ class BrokerCrashTests(BrokerTestBase):
 
     def test_an_owner_that_registered_is_seen_by_itself_too(self) -> None:
         broker = self.broker
-        if not isinstance(broker, SupportsLiveness):
-            pytest.skip(f"{self.facts.name} does not implement SupportsLiveness")
         assert broker.is_registered(), "is_registered() must be true before register_owner()"
         self.needs(broker.register_owner(16 * RECORD_BYTES) is not None, "has no shared slot table")
         assert broker.is_registered()
 
     def test_a_mark_that_was_cleared_counts_no_crash(self) -> None:
-        self.needs(
-            isinstance(self.broker, SupportsLiveness) and self.facts.shared, "does not implement SupportsLiveness"
-        )
+        self.needs(self.facts.run_tracking == "slot_table" and self.facts.shared, "has no shared slot table")
         client = self.client(LONG_LEASE_S).ready()
         assert client.call("register_owner", 16 * RECORD_BYTES), "register_owner() returned no slot table"
         (held,) = self._claimed_by(client, "a")
@@ -135,9 +126,7 @@ class BrokerCrashTests(BrokerTestBase):
         assert back.crashes == 0
 
     def test_each_death_of_a_running_owner_counts_one_crash(self) -> None:
-        self.needs(
-            isinstance(self.broker, SupportsLiveness) and self.facts.shared, "does not implement SupportsLiveness"
-        )
+        self.needs(self.facts.run_tracking == "slot_table" and self.facts.shared, "has no shared slot table")
         self.needs(self.facts.counts_crashes, "does not count crashes")
         self.publish("a")
         for crashes in range(2):
@@ -151,9 +140,7 @@ class BrokerCrashTests(BrokerTestBase):
         assert self.take(wait_s=prompt_s())[0].crashes == 2
 
     def test_the_death_of_an_owner_counts_only_what_it_said_was_running(self) -> None:
-        self.needs(
-            isinstance(self.broker, SupportsRunTracking) and self.facts.shared, "does not track running messages"
-        )
+        self.needs(self.facts.run_tracking == "reported" and self.facts.shared, "does not track running messages")
         client = self.client(SHORT_LEASE_S * scale()).ready()
         held = {each.message.id: each.receipt for each in self._claimed_by(client, "ran", "over", "waited")}
         client.call("report_running", [held["ran"].key, held["over"].key])

@@ -13,7 +13,6 @@ import pytest
 
 from celeriac.model.errors import BrokerRejected
 from celeriac.model.message import Bury, Receipt, Release
-from celeriac.model.ports import BrokerAdmin, SupportsNotices, SupportsTopology
 from celeriac_conformance.base import prompt_s
 from celeriac_conformance.broker.base import LONG_WAIT_S, NEVER_S, PROMPT_S, BrokerTestBase, ids_of
 
@@ -67,8 +66,8 @@ class BrokerFactTests(BrokerTestBase):
         client.kill()
         self.broker = self.open_broker()
         assert ids_of(self.take_all(1)) == ["a"]
-        if isinstance(self.broker, BrokerAdmin) and self.facts.admin_sees_all:
-            assert self.broker.peek("q", 10)[0].message.id == "far"
+        if self.broker.admin is not None and self.facts.admin_sees_all:
+            assert self.broker.admin.peek("q", 10)[0].message.id == "far"
 
     def test_everything_is_there_after_closing_and_opening_if_the_broker_is_durable(self) -> None:
         self.needs(self.facts.durability != "none", "is not durable")
@@ -138,19 +137,16 @@ class BrokerFactTests(BrokerTestBase):
         assert self.open_backend().facts.store_id == self.facts.store_id
 
     def test_notices_are_sentences_to_read(self) -> None:
-        broker: object = self.broker
-        if not isinstance(broker, SupportsNotices):
-            pytest.skip(f"{self.facts.name} reports no server notices")
-        for notice in broker.notices():
+        for notice in self.broker.notices():
             assert len(notice.split()) > 1, f"{notice!r} is not a sentence"
 
     def test_a_queue_that_is_used_or_may_be_is_not_refused(self) -> None:
-        broker: object = self.broker
-        if not isinstance(broker, SupportsTopology):
+        topology = self.broker.topology
+        if topology is None:
             pytest.skip(f"{self.facts.name} accepts every queue name")
-        broker.check_queue("q")
+        topology.check_queue("q")
         self.publish("m1")
-        broker.check_queue("q")
+        topology.check_queue("q")
 
     def test_receipts_of_different_messages_have_different_keys(self) -> None:
         self.publish(*(f"m{number}" for number in range(50)))

@@ -1,4 +1,4 @@
-"""Broker contract tests: kept failures (`SupportsFailures`)."""
+"""Broker contract tests: kept failures (`Broker.failures`)."""
 # ruff: noqa: D102 - the test names are descriptive
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import pytest
 
 from celeriac.model.failures import GROUPS_MAX, FailureLimits, FailureTotals
 from celeriac.model.message import Bury, DeadLetter, Depth, ErrorSummary, Settlement
-from celeriac.model.ports import FailureStore, SupportsFailures
+from celeriac.model.ports import FailureStore
 from celeriac_conformance.base import prompt_s
 from celeriac_conformance.broker.base import BrokerTestBase, ids_of
 from celeriac_conformance.clients import wait_until
@@ -27,17 +27,17 @@ class BrokerFailureTests(BrokerTestBase):
     """Tests that failures are kept apart from dead letters, indexed together with them, and bounded."""
 
     @property
-    def keeper(self) -> SupportsFailures:
-        """The broker as a `SupportsFailures`. Skips the test if it does not implement that protocol."""
-        if not isinstance(self.broker, SupportsFailures):
-            pytest.skip(f"{self.facts.name} does not implement SupportsFailures")
-        return self.broker
+    def failures(self) -> FailureStore:
+        """The broker's `failures`. Skips the test if it has none."""
+        if self.broker.failures is None:
+            pytest.skip(f"{self.facts.name} has no failures")
+        return self.broker.failures
 
     def fail(
         self, ids: Iterable[str], error: ErrorSummary = KEY_ERROR, failed: bool = True, **fields: Any
     ) -> FailureStore:
         """Publish one message per id, bury them in one call, and return the store of failures."""
-        store, ids = self.keeper.failures, list(ids)
+        store, ids = self.failures, list(ids)
         self.publish(*ids, **fields)
         taken = self.take_all(len(ids), fields.get("queue", "q"))
         self.broker.settle([Settlement(one.receipt, Bury("why", error=error, failed=failed)) for one in taken])
@@ -77,7 +77,7 @@ class BrokerFailureTests(BrokerTestBase):
         assert not store.page("no such group", limit=10).letters
 
     def test_errors_beyond_the_most_groups_share_one(self) -> None:
-        store, count = self.keeper.failures, GROUPS_MAX + 3
+        store, count = self.failures, GROUPS_MAX + 3
         self.publish(*map(str, range(count)))
         errors = (ErrorSummary("KeyError", "", f"a.py:{line}") for line in (*range(count - 1), 0))
         verdicts = (Bury("why", error=error, failed=True) for error in errors)
@@ -105,7 +105,7 @@ class BrokerFailureTests(BrokerTestBase):
         self.publish("p")
         self.settle(self.take_one().receipt, Bury("unknown", parked=True))
         self.publish("w")
-        store = self.keeper.failures
+        store = self.failures
         assert [(one.failed, one.error) for one in store.find(["a", "a", "w", "x"])] == [
             (False, LOST),
             (True, KEY_ERROR),
@@ -123,14 +123,14 @@ class BrokerFailureTests(BrokerTestBase):
     def test_a_task_that_has_failed_again_is_outside_an_earlier_selection(self) -> None:
         store = self.fail("abc")
         until_at = store.page(limit=1).letters[0].buried_at
-        assert self.keeper.revive(["a"], until_at=until_at) == 1
+        assert self.admin.revive(["a"], until_at=until_at) == 1
         self.settle(self.take_one().receipt, Bury("again", failed=True))
-        assert self.keeper.revive(["a", "b"], until_at=until_at) == 1
-        assert self.keeper.drop(["a", "c"], until_at=until_at) == 1
+        assert self.admin.revive(["a", "b"], until_at=until_at) == 1
+        assert self.admin.drop(["a", "c"], until_at=until_at) == 1
         assert _ids(store.page(limit=10).letters) == "a"
 
     def test_a_message_that_was_acknowledged_early_is_kept_with_its_failure(self) -> None:
-        store = self.keeper.failures
+        store = self.failures
         self.publish("a", priority="low")
         delivery = self.take_one()
         self.settle(delivery.receipt)
@@ -155,5 +155,5 @@ class BrokerFailureTests(BrokerTestBase):
 
         wait_until(have_expired, prompt_s(), lambda: "the failures expire")
         self.reopen()
-        assert self.keeper.failures.totals() == FailureTotals(0, 0, dropped=3)
+        assert self.failures.totals() == FailureTotals(0, 0, dropped=3)
         assert list(self.admin.depth(["q"])) == [Depth("q", dead=1)]

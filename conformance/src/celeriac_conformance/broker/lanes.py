@@ -1,4 +1,4 @@
-"""Broker contract tests: lanes (`SupportsLanes`). They do not depend on the order in which lanes take turns."""
+"""Broker contract tests: lanes (`Broker.lanes`). They do not depend on the order in which lanes take turns."""
 # ruff: noqa: D102 - the test names are descriptive
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import pytest
 from msgspec.structs import replace
 
 from celeriac.model.message import LANE_CHARS_MAX, Ack, Bury, Claim, Delivery, Message, Release, Settlement, Verdict
-from celeriac.model.ports import Broker, SupportsBacklog, SupportsFailures, SupportsLanes, SupportsWakeup
+from celeriac.model.ports import Broker, Lanes
 from celeriac.model.ports.backlog import Change
 from celeriac.system.sockets import wait_readable
 from celeriac_conformance.base import prompt_s
@@ -40,11 +40,11 @@ class BrokerLaneTests(BrokerTestBase):
         return None
 
     @property
-    def lanes(self) -> SupportsLanes:
-        """The broker as a `SupportsLanes`. Skips the test if it keeps no lanes."""
+    def lanes(self) -> Lanes:
+        """The broker's `lanes`. Skips the test if it keeps no lanes."""
         self.needs(self.facts.lanes == "ordered", "keeps no lanes")
-        assert isinstance(self.broker, SupportsLanes)
-        return self.broker
+        assert self.broker.lanes is not None
+        return self.broker.lanes
 
     def in_lane(self, name: str, ordered: bool = True, **fields: Any) -> Message:
         """Build a message whose lane is the first letter of its id. The letter ``p`` stands for no lane."""
@@ -79,8 +79,8 @@ class BrokerLaneTests(BrokerTestBase):
 
     def change(self, ids: Sequence[str], act: Callable[[Message], Any], makes_ready: bool = False) -> None:
         """Change some of the waiting messages of the queue, in small steps."""
-        if not isinstance(self.broker, SupportsBacklog):
-            pytest.skip(f"{self.facts.name} does not implement SupportsBacklog")
+        if self.broker.backlog is None:
+            pytest.skip(f"{self.facts.name} has no backlog")
         change = Change(lambda each: act(each.message) if each.message.id in ids else "keep", makes_ready)
         cursor, backlog = None, self.broker.backlog
         while (cursor := backlog.change("q", "delayed" if makes_ready else None, cursor, 3, change).cursor) is not None:
@@ -90,7 +90,7 @@ class BrokerLaneTests(BrokerTestBase):
 
     def test_a_message_comes_back_with_its_lane_only_if_lanes_are_kept(self) -> None:
         kept = self.facts.lanes == "ordered"
-        assert isinstance(self.broker, SupportsLanes) or not kept
+        assert (self.broker.lanes is not None) == kept
         name = "".join(map(chr, range(33, 127))).ljust(LANE_CHARS_MAX, "x")
         sent = [self.message("a", lane=name), self.message("b", lane="b", ordered=True)]
         self.broker.publish(sent)
@@ -311,7 +311,7 @@ class BrokerLaneTests(BrokerTestBase):
         self.only("a1", "b1")
 
     def test_a_burial_frees_the_lane_and_a_revived_letter_goes_last(self) -> None:
-        for failed in (False, True) if isinstance(self.broker, SupportsFailures) else (False,):
+        for failed in (False, True) if self.broker.failures is not None else (False,):
             self.ordered("a0", "a1", "a2")
             self.settle(self.only("a0")[0].receipt, Bury("why", failed=failed))
             (second,) = self.only("a1")
@@ -378,17 +378,16 @@ class BrokerLaneTests(BrokerTestBase):
         self.ordered("a0", "a1")
         (held,) = self.only("a0")
         other: Any = self.open_broker()
-        listens = bool(isinstance(other, SupportsWakeup))  # `bool` keeps type checkers from narrowing `other`
-        wakeup_fd = other.listen(["q"]) if listens else None
+        wakeup_fd = None if other.wakeups is None else other.wakeups.listen(["q"])
         self.needs(wakeup_fd is not None, "has no wakeup descriptor")
         assert wakeup_fd is not None
 
         def is_quiet() -> bool:
-            other.drain_wakeups()
+            other.wakeups.drain_wakeups()
             assert not other.take(["q"], 1, 0.0)
             return not wait_readable([wakeup_fd], 0.1)
 
-        other.skip_lanes(frozenset("b"))
+        other.lanes.skip_lanes(frozenset("b"))
         self.fair("b0")
         wait_until(is_quiet, prompt_s(), "the wakeup descriptor stays quiet")
         due_at = other.next_due_at(["q"])
@@ -451,7 +450,7 @@ class BrokerLaneTests(BrokerTestBase):
         assert [each.message.id for each in sorted(seen[:11], key=lambda each: each.message.id[0])] == ready
         assert {each.message.lane for each in seen} == {"", *"abcd"}
         assert len(self.admin.peek("q", 4, "ready")) == 4
-        if isinstance(self.broker, SupportsBacklog):
+        if self.broker.backlog is not None:
             backlog, cursor, found = self.broker.backlog, None, list[str]()
             while cursor is not None or not found:
                 step = backlog.scan("q", None, cursor, 2)
@@ -461,7 +460,7 @@ class BrokerLaneTests(BrokerTestBase):
     def test_a_queue_that_has_only_lanes_is_listed_and_sampled(self) -> None:
         self.fair("a0", "a1")
         assert [(each.queue, each.ready) for each in self.admin.depth()] == [("q", 2)]
-        if isinstance(self.broker, SupportsBacklog):
+        if self.broker.backlog is not None:
             assert [each.message.id for each in self.broker.backlog.fronts("q")] == ["a0"]
             assert {each.message.lane for each in self.broker.backlog.sample("q", "ready", 10, 2)} == {"a"}
 

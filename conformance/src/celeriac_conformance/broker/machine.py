@@ -12,7 +12,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from msgspec.structs import replace
 
 from celeriac.model.message import Ack, Bury, Claim, Message, Priority, Release, Settlement, Verdict
-from celeriac.model.ports import Broker, BrokerAdmin, SupportsLanes
+from celeriac.model.ports import Broker, BrokerAdmin
 from celeriac_conformance.base import prompt_s
 from celeriac_conformance.broker.base import NEVER_S, BrokerTestBase
 from celeriac_conformance.broker.model import ReferenceBroker
@@ -87,11 +87,11 @@ class BrokerMachine(RuleBasedStateMachine):
 
     @property
     def _admin(self) -> BrokerAdmin:
-        assert isinstance(self.broker, BrokerAdmin)
-        return self.broker
+        assert self.broker.admin is not None
+        return self.broker.admin
 
     def _has_admin(self) -> bool:
-        return isinstance(self.broker, BrokerAdmin)
+        return self.broker.admin is not None
 
     def _has_lanes(self) -> bool:
         return self._uses_lanes and self.broker.facts.lanes == "ordered"
@@ -140,8 +140,8 @@ class BrokerMachine(RuleBasedStateMachine):
     @rule(names=st.frozensets(st.sampled_from(_LANES), max_size=2))
     def skip_lanes(self, names: frozenset[str]) -> None:
         """Replace the lanes that takes leave out."""
-        assert isinstance(self.broker, SupportsLanes)
-        self.broker.skip_lanes(names)
+        assert self.broker.lanes is not None
+        self.broker.lanes.skip_lanes(names)
         self.model.skipped_lanes = names
 
     @precondition(_has_lanes)

@@ -11,7 +11,6 @@ import pytest
 from celeriac.model.errors import BrokerRejected
 from celeriac.model.history import Cause, attempt_of, cause_of
 from celeriac.model.message import Ack, Bury, Claim, Delivery, Receipt, Release, Settlement, Verdict, history_of
-from celeriac.model.ports import BrokerAdmin
 from celeriac_conformance.base import prompt_s
 from celeriac_conformance.broker.base import NEVER_S, SHORT_LEASE_S, BrokerTestBase, ids_of, record
 from celeriac_conformance.clients import growing_durations, scale, sleep_for, wait_until
@@ -345,9 +344,9 @@ class BrokerSettlementTests(BrokerTestBase):
     def test_then_take_honours_priority_delays_and_pauses(self) -> None:
         self.needs(self.facts.claims_in_settle, "does not claim in settle")
         self.needs(self.facts.priorities >= 3, "has fewer than three levels of priority")
-        if isinstance(self.broker, BrokerAdmin):
+        if self.broker.admin is not None:
             self.publish("shut", queue="shut")
-            self.broker.pause("shut", True)
+            self.broker.admin.pause("shut", True)
         self.publish("low", priority="low")
         self.publish("far", eta_at=time.time() + NEVER_S)
         self.publish("high", priority="high")

@@ -10,7 +10,7 @@ import pytest
 
 from celeriac.model.errors import OperationalError
 from celeriac.model.message import Bury, Release, Settlement
-from celeriac.model.ports import SupportsWakeup
+from celeriac.model.ports import Wakeups
 from celeriac.system.sockets import wait_readable
 from celeriac_conformance.base import prompt_s
 from celeriac_conformance.broker.base import LONG_WAIT_S, NEVER_S, BrokerTestBase, ids_of
@@ -149,30 +149,31 @@ class BrokerWaitTests(BrokerTestBase):
     # ---------------------------------------------------------------- wakeup descriptors
 
     def test_a_listener_is_woken_by_a_publish_and_is_quiet_after_looking(self) -> None:
-        broker = self._pollable()
-        wakeup_fd = broker.listen(["q"])
+        wakeups = self._wakeups()
+        wakeup_fd = wakeups.listen(["q"])
         self.needs(wakeup_fd is not None, "has no wakeup descriptor")
         assert wakeup_fd is not None
         assert not _readable(wakeup_fd, 0.0)
         self.publish("a")
         assert _readable(wakeup_fd, prompt_s())
-        assert broker.drain_wakeups(), "drain_wakeups() missed the publish"
+        assert wakeups.drain_wakeups(), "drain_wakeups() missed the publish"
         self.take_one()
-        assert not broker.drain_wakeups(), "nothing was published since"
+        assert not wakeups.drain_wakeups(), "nothing was published since"
         assert not _readable(wakeup_fd, 0.0), "the wakeup descriptor is still readable after drain_wakeups()"
 
     def test_a_listener_is_woken_by_others_of_the_same_store(self) -> None:
-        broker = self._pollable()
+        wakeups = self._wakeups()
         other = self.open_broker()
-        wakeup_fd = broker.listen(["q"])
+        wakeup_fd = wakeups.listen(["q"])
         self.needs(wakeup_fd is not None, "has no wakeup descriptor")
         assert wakeup_fd is not None
         other.publish([self.message("a")])
         assert _readable(wakeup_fd, prompt_s())
 
     def test_a_listener_is_woken_by_a_release_a_delayed_publish_and_a_resumed_queue(self) -> None:
-        broker, admin = self._pollable(), self.admin
-        wakeup_fd = broker.listen(["q"])
+        wakeups = self._wakeups()
+        admin = self.admin
+        wakeup_fd = wakeups.listen(["q"])
         self.needs(wakeup_fd is not None, "has no wakeup descriptor")
         assert wakeup_fd is not None
         self.publish("a")
@@ -180,48 +181,47 @@ class BrokerWaitTests(BrokerTestBase):
 
         def resume() -> None:
             if not self.facts.pauses:
-                broker.wake_listener("q")
+                wakeups.wake_listener("q")
                 return
             admin.pause("q", True)
-            broker.drain_wakeups()
+            wakeups.drain_wakeups()
             admin.pause("q", False)
 
         steps: tuple[tuple[str, Callable[[], object]], ...] = (
             ("a release", lambda: self.broker.settle([Settlement(receipt, Release())])),
             ("a delayed publish", lambda: self.publish("b", eta_at=time.time() + NEVER_S)),
             ("a pause that ends", resume),
-            ("wake_listener", lambda: broker.wake_listener("q")),
+            ("wake_listener", lambda: wakeups.wake_listener("q")),
         )
         for name, step in steps:
-            broker.drain_wakeups()
+            wakeups.drain_wakeups()
             step()
             assert _readable(wakeup_fd, prompt_s()), f"{name} did not make the wakeup descriptor readable"
 
     def test_has_changed_sees_each_change_by_others_once(self) -> None:
-        broker = self._pollable()
-        broker.has_changed()
-        assert not broker.has_changed(), "has_changed() is true although nothing changed"
+        wakeups = self._wakeups()
+        wakeups.has_changed()
+        assert not wakeups.has_changed(), "has_changed() is true although nothing changed"
         self.needs(self.facts.shared, "no other process can change it")
         client = self.client().ready()
         client.call("publish", [self.message("a")])
-        wait_until(broker.has_changed, prompt_s(), "the change of another process is seen")
+        wait_until(wakeups.has_changed, prompt_s(), "the change of another process is seen")
 
     def test_next_due_at_is_that_of_the_next_delayed_message(self) -> None:
-        broker = self._pollable()
-        assert broker.next_due_at(["q"]) is None
+        wakeups = self._wakeups()
+        assert wakeups.next_due_at(["q"]) is None
         soon, later = time.time() + NEVER_S, time.time() + 2 * NEVER_S
         self.publish("later", eta_at=later)
         self.publish("soon", eta_at=soon)
         self.publish("sooner-elsewhere", queue="other", eta_at=soon - 5)
-        due_at = broker.next_due_at(["q"])
+        due_at = wakeups.next_due_at(["q"])
         assert due_at is not None
         assert abs(due_at - soon) < 0.01
 
-    def _pollable(self) -> SupportsWakeup:
-        broker: object = self.broker
-        if isinstance(broker, SupportsWakeup):
-            return broker
-        return pytest.skip(f"{self.facts.name} cannot be polled")
+    def _wakeups(self) -> Wakeups:
+        if self.broker.wakeups is None:
+            pytest.skip(f"{self.facts.name} has no wakeups")
+        return self.broker.wakeups
 
 
 def _readable(descriptor: int, bound_s: float) -> bool:

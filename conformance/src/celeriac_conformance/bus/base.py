@@ -22,7 +22,12 @@ class BusTestBase(StoreTestBase):
     def setup_method(self) -> None:
         """Open a bus on a fresh store."""
         super().setup_method()
-        self.bus = cast("Bus", self.open_adapter(self.adapter, self.url))
+        self.broker = self.open_adapter(self.adapter, self.url)
+        self.bus = cast("Bus", self.broker.bus)
+
+    def open_bus(self, url: str | None = None) -> Bus:
+        """Return the bus of another open broker, which is closed after the test."""
+        return cast("Bus", self.open_adapter(self.adapter, url or self.url).bus)
 
     def subscribe(self, *topics: str, bus: Bus | None = None) -> Subscription:
         """Return a subscription that is closed after the test."""

@@ -37,7 +37,7 @@ class BusCostTests(BusTestBase, CostTestBase):
     def probe(self) -> CostProbe:
         """Warm up the bus's connections and return its cost probe."""
         self.bus.publish_topic("warm", b"1")
-        return self.counted(self.bus)
+        return self.counted(self.broker)
 
     def test_a_message_costs_the_same_however_many_listen(self) -> None:
         probe = self.probe()

@@ -8,7 +8,7 @@ from functools import partial
 from typing import cast
 
 from celeriac.model.errors import OperationalError
-from celeriac.model.ports import Bus
+from celeriac.model.ports import Broker, Bus
 from celeriac_conformance.base import LONG_WAIT_S, prompt_s
 from celeriac_conformance.bus.base import BusTestBase
 from celeriac_conformance.clients import BackgroundCall, scale
@@ -172,7 +172,8 @@ class BusDeliveryTests(BusTestBase):
             assert str(exc), "the error has no message"  # noqa: PT017 - returning empty is also allowed
 
     def test_closed_subscriptions_release_descriptors_and_threads(self) -> None:
-        def use(bus: Bus) -> None:
+        def use(broker: Broker) -> None:
+            bus = cast("Bus", broker.bus)
             subscription = bus.subscribe(["t"])
             bus.publish_topic("t", b"1")
             subscription.receive(0.01)
@@ -183,12 +184,12 @@ class BusDeliveryTests(BusTestBase):
 
     def test_two_fresh_stores_share_nothing(self) -> None:
         subscription = self.subscribe("t")
-        cast("Bus", self.open_adapter(self.adapter, self.fresh_url())).publish_topic("t", b"1")
+        self.open_bus(self.fresh_url()).publish_topic("t", b"1")
         self.assert_silent(subscription, "it was another bus")
 
     def test_messages_from_another_object_of_the_same_store_arrive(self) -> None:
         subscription = self.subscribe("t")
-        other = cast("Bus", self.open_adapter(self.adapter, self.url))
+        other = self.open_bus()
         call = self.blocked_receive(subscription)
         other.publish_topic("t", b"1")
         assert list(call.result(prompt_s())) == [("t", b"1")]

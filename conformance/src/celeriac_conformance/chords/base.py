@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Protocol, cast
+from typing import cast
 
 from celeriac.model.chords import ChordHeader, CompletedHeader
 from celeriac.model.facts import BackendFacts
@@ -19,35 +19,31 @@ def entries_of(tasks: Sequence[str]) -> tuple[bytes, ...]:
     return tuple(map(entry_of, tasks))
 
 
-class ChordBackend(Backend, ChordStore, Protocol):
-    """A backend under test that counts chords."""
-
-
 class ChordTestBase(StoreTestBase):
-    """Test base class that opens a backend implementing `ChordStore` on a fresh store."""
+    """Test base class that opens a backend with `chords` on a fresh store."""
 
     def setup_method(self) -> None:
-        """Open a chord store on a fresh store."""
+        """Open a backend on a fresh store."""
         super().setup_method()
-        self.store = self.open_store()
+        self.open_backend()
+
+    def open_backend(self) -> None:
+        """Open a backend that is closed after the test, and make it the one under test."""
+        self.backend: Backend = self.open_adapter(self.adapter, self.url)
+        self.store = cast("ChordStore", self.backend.chords)
 
     def open_store(self, url: str | None = None) -> ChordStore:
-        """Return another open instance that is closed after the test."""
-        return cast("ChordStore", self.open_adapter(self.adapter, url or self.url))
+        """Return the `chords` of another open backend, which is closed after the test."""
+        return cast("ChordStore", self.open_adapter(self.adapter, url or self.url).chords)
 
-    def make_store(self, url: str) -> ChordBackend:
-        """Return an instance that is not open yet."""
-        return cast("ChordBackend", self.adapter(url, self.options_with(30.0, url)))
-
-    @staticmethod
-    def close(store: ChordStore) -> None:
-        """Close a chord store. Every `ChordStore` under test is also a `Backend`."""
-        cast("Backend", store).close()
+    def make_backend(self, url: str) -> Backend:
+        """Return a backend that is not open yet."""
+        return cast("Backend", self.adapter(url, self.options_with(30.0, url)))
 
     @property
     def facts(self) -> BackendFacts:
         """The facts of the backend under test."""
-        return cast("Backend", self.store).facts
+        return self.backend.facts
 
     def register_chords(self, group: str, size: int, saved: bytes = b"", expires_s: float | None = HOUR_S) -> None:
         """Register one chord."""

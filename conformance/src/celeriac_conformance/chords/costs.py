@@ -16,14 +16,14 @@ class ChordCostTests(ChordTestBase, CostTestBase):
 
     def test_noting_many_chords_is_one_round_trip(self) -> None:
         self.register_chords("warm", 1)
-        probe = self.counted(self.store)
+        probe = self.counted(self.backend)
         for count in (1, 2, _MANY):
             headers = [ChordHeader(f"{count}-{number}", 2, b"saved", HOUR_S) for number in range(count)]
             assert self.trips(probe, self.store.register_chords, headers) == 1, f"for {count}"
 
     def test_each_result_is_one_round_trip_however_many_there_are_and_reading_all_one_more_at_most(self) -> None:
         self.add_result("warm", "a", 0)
-        probe = self.counted(self.store)
+        probe = self.counted(self.backend)
         self.register_chords("g", _MANY)
         for index in range(_MANY - 1):
             assert self.trips(probe, self.store.add_result, header_result("g", f"t{index:03}", index)) == 1

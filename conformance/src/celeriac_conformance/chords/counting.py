@@ -149,17 +149,17 @@ class ChordCountingTests(ChordTestBase):
         self.needs(self.facts.durability != "none", "is not durable")
         self.register_chords("g", 2)
         self.add_result("g", "a", 0)
-        self.close(self.store)
-        self.store = self.open_store()
+        self.backend.close()
+        self.open_backend()
         completed = self.add_result("g", "b", 1)
         assert completed == CompletedHeader(entries_of("ab"))
-        self.close(self.store)
-        self.store = self.open_store()
+        self.backend.close()
+        self.open_backend()
         assert self.add_result("g", "b", 1) == completed
 
     def test_after_close_counting_works_or_raises_our_own_error(self) -> None:
-        store = self.open_store()
-        self.close(store)
+        store = self.store
+        self.backend.close()
         calls: tuple[Callable[[], object], ...] = (
             lambda: store.register_chords([ChordHeader("g", 2)]),
             lambda: store.add_header_task("g", "a", None),

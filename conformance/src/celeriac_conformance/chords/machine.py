@@ -33,13 +33,15 @@ class ChordMachine(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.store = self.suite.make_store(self.suite.fresh_url())
-        self.store.open()
+        self.backend = self.suite.make_backend(self.suite.fresh_url())
+        self.backend.open()
+        assert self.backend.chords is not None
+        self.store = self.backend.chords
         self.model = {group: _Model() for group in _GROUPS}
 
     def teardown(self) -> None:
         """Close the store."""
-        self.store.close()
+        self.backend.close()
 
     @rule(groups=st.lists(_a_group, min_size=1, unique=True))
     def register_chords(self, groups: list[str]) -> None:
@@ -71,5 +73,5 @@ class ChordMachine(RuleBasedStateMachine):
     @rule()
     def reopen(self) -> None:
         """Close and reopen the store."""
-        self.store.close()
-        self.store.open()
+        self.backend.close()
+        self.backend.open()

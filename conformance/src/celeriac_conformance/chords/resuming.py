@@ -1,13 +1,10 @@
-"""Contract tests for chord stores in which a failed header task can be counted again (`ResumableChordStore`)."""
+"""Contract tests for chord stores in which a failed header task can be counted again (`ChordStore.is_resumable`)."""
 # ruff: noqa: D102 - the test names are descriptive
 
 from __future__ import annotations
 
-from typing import cast
-
 from celeriac.model.chords import ChordFailures, CompletedHeader, HeaderResult
 from celeriac.model.failures import FailureLimits
-from celeriac.model.ports import BatchChordStore, ResumableChordStore
 from celeriac_conformance.chords.base import HOUR_S, ChordTestBase, entries_of
 from celeriac_conformance.chords.loops import header_result
 from celeriac_conformance.clients import sleep_for
@@ -24,7 +21,7 @@ class ChordResumingTests(ChordTestBase):
     """Tests on a chord of the tasks a, b and c. They are skipped for other stores."""
 
     def _begin(self, expires_s: float = HOUR_S) -> None:
-        self.needs(isinstance(self.store, ResumableChordStore), "is not a ResumableChordStore")
+        self.needs(self.store.is_resumable, "cannot resume chords")
         self.register_chords("g", len(_TASKS), b"saved", expires_s)
 
     def _succeed(self, task: str) -> CompletedHeader | None:
@@ -36,7 +33,7 @@ class ChordResumingTests(ChordTestBase):
 
     def _withdraw(self, tasks: str, dry_run: bool = False, group: str = "g") -> ChordFailures | None:
         places = {task: _TASKS.index(task) for task in tasks}
-        return cast("ResumableChordStore", self.store).withdraw_failures(group, places, dry_run)
+        return self.store.withdraw_failures(group, places, dry_run)
 
     def test_an_open_chord_waits_again_for_a_withdrawn_failure_but_keeps_a_success(self) -> None:
         self._begin()
@@ -72,8 +69,8 @@ class ChordResumingTests(ChordTestBase):
 
     def test_a_batch_replaces_failures_and_leaves_out_who_completes_the_chord(self) -> None:
         self._begin()
-        self.needs(isinstance(self.store, BatchChordStore), "is not a BatchChordStore")
-        add_results = cast("BatchChordStore", self.store).add_results
+        self.needs(self.store.counts_in_batches, "does not count in batches")
+        add_results = self.store.add_results
         a, b, c = (header_result("g", task, index) for index, task in enumerate(_TASKS))
         assert (self._fail("a"), self._fail("b")) == (None, None)
         assert self._succeed("c") is not None

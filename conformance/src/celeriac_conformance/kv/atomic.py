@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 
 from celeriac.model.errors import BackendRejected, OperationalError
-from celeriac.model.ports import AtomicKvStore
 from celeriac_conformance.base import LONG_WAIT_S, PROMPT_S, prompt_s
 from celeriac_conformance.clients import BackgroundCall, growing_durations, scale, wait_until
 from celeriac_conformance.kv.base import KvTestBase
@@ -192,10 +191,8 @@ class KvAtomicTests(KvTestBase):
         assert list(self.scan("")) == []
 
     def test_after_close_atomic_methods_work_or_raise_our_own_error(self) -> None:
-        assert isinstance(self.atomic, AtomicKvStore)
-        kv = self.open_kv()
-        assert isinstance(kv, AtomicKvStore)
-        self.close(kv)
+        kv = self.atomic
+        self.backend.close()
         calls: tuple[Callable[[], object], ...] = (
             lambda: kv.add_if_absent("a", b"1", None),
             lambda: kv.incr("n", 1, None),

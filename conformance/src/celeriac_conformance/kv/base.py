@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, cast
+from typing import cast
 
 import pytest
 
@@ -13,34 +13,34 @@ from celeriac_conformance.base import StoreTestBase
 
 
 class KvTestBase(StoreTestBase):
-    """Test base class that opens a backend implementing `KvStore` on a fresh store."""
+    """Test base class that opens a backend with `kv` on a fresh store."""
 
     def setup_method(self) -> None:
-        """Open a key-value store on a fresh store."""
+        """Open a backend on a fresh store."""
         super().setup_method()
-        self.kv = self.open_kv()
+        self.open_backend()
+
+    def open_backend(self) -> None:
+        """Open a backend that is closed after the test, and make it the one under test."""
+        self.backend: Backend = self.open_adapter(self.adapter, self.url)
+        self.kv = cast("KvStore", self.backend.kv)
 
     def open_kv(self, url: str | None = None) -> KvStore:
-        """Return another open instance that is closed after the test."""
-        return cast("KvStore", self.open_adapter(self.adapter, url or self.url))
+        """Return the `kv` of another open backend, which is closed after the test."""
+        return cast("KvStore", self.open_adapter(self.adapter, url or self.url).kv)
 
-    def make_kv(self, url: str) -> Any:
-        """Return an instance that is not open yet. It implements both `KvStore` and `Backend`."""
-        return self.adapter(url, self.options_with(30.0, url))
-
-    @staticmethod
-    def close(kv: KvStore) -> None:
-        """Close a key-value store. Every `KvStore` under test is also a `Backend`."""
-        cast("Backend", kv).close()
+    def make_backend(self, url: str) -> Backend:
+        """Return a backend that is not open yet."""
+        return cast("Backend", self.adapter(url, self.options_with(30.0, url)))
 
     @property
     def facts(self) -> BackendFacts:
         """The facts of the backend under test."""
-        return cast("Backend", self.kv).facts
+        return self.backend.facts
 
     @property
     def atomic(self) -> AtomicKvStore:
-        """The store as a `AtomicKvStore`. Skips the test if it does not implement that protocol."""
+        """The store as an `AtomicKvStore`. Skips the test if it is none."""
         if not isinstance(self.kv, AtomicKvStore):
             pytest.skip(f"{self.adapter.__name__}: does not implement AtomicKvStore")
         return self.kv

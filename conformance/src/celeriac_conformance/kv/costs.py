@@ -20,7 +20,7 @@ class KvCostTests(KvTestBase, CostTestBase):
         """Warm up the store's connections and return its cost probe."""
         self.kv.set("warm", b"1", None)
         self.value("warm")
-        return self.counted(self.kv)
+        return self.counted(self.backend)
 
     def test_reading_setting_and_deleting_are_one_round_trip_each_however_many_keys(self) -> None:
         probe = self.probe()

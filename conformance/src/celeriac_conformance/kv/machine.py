@@ -32,14 +32,14 @@ class KvMachine(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        # Typed as Any: it is a `Backend`, and also a `AtomicKvStore` in the rules that require it.
-        self.kv: Any = self.suite.make_kv(self.suite.fresh_url())
-        self.kv.open()
+        self.backend = self.suite.make_backend(self.suite.fresh_url())
+        self.backend.open()
+        self.kv: Any = self.backend.kv  # an `AtomicKvStore` in the rules that require it
         self.model: dict[str, bytes] = {}
 
     def teardown(self) -> None:
         """Close the store."""
-        self.kv.close()
+        self.backend.close()
 
     @rule(key=_a_key, value=_a_value, ttl_s=_a_life)
     def set(self, key: str, value: bytes, ttl_s: float | None) -> None:
@@ -99,7 +99,7 @@ class KvMachine(RuleBasedStateMachine):
     @rule()
     def reopen(self) -> None:
         """Close and reopen the store."""
-        self.kv.close()
+        self.backend.close()
         self.kv.open()
 
     @invariant()

@@ -175,8 +175,8 @@ class KvStorageTests(KvTestBase):
         self.kv.set("ever", b"1", None)
         self.kv.set("hour", b"2", _HOUR_S)
         self.kv.set("short", b"3", SHORT_LIFE_S)
-        self.close(self.kv)
-        self.kv = self.open_kv()
+        self.backend.close()
+        self.open_backend()
         assert list(self.kv.get_many(["ever", "hour"])) == [b"1", b"2"]
         self.until_absent("short")
 
@@ -189,8 +189,8 @@ class KvStorageTests(KvTestBase):
         assert sorted(self.scan("k")) == sorted(f"k{number}" for number in range(20))
 
     def test_after_close_every_method_works_or_raises_our_own_error(self) -> None:
-        kv = self.open_kv()
-        self.close(kv)
+        kv = self.kv
+        self.backend.close()
         calls: tuple[Callable[[], object], ...] = (
             lambda: kv.set("a", b"1", None),
             lambda: kv.get_many(["a"]),

@@ -48,7 +48,6 @@ class CeleryBackendAdapter(KeyValueBackend):
         self._thread = threading.local()
         self.facts = BackendFacts(cls.__name__, True, "process", cls.supports_autoexpire, False, store_id=url)
 
-    @property
     def user_backend(self) -> Any:
         """This thread's instance of the backend, which is `app.backend`."""
         if not hasattr(self._thread, "backend"):
@@ -65,7 +64,7 @@ class CeleryBackendAdapter(KeyValueBackend):
             from celeriac.app.django import close_broken_connections
 
             close_broken_connections()  # so that the next attempt reconnects
-        if self.user_backend.exception_safe_to_retry(exc):
+        if self.user_backend().exception_safe_to_retry(exc):
             return StoreUnavailable
         if isinstance(exc, (TypeError, ValueError)) or type(exc).__name__ == "DataError":
             return StoreRejected
@@ -77,7 +76,7 @@ class CeleryBackendAdapter(KeyValueBackend):
             record = self._app.conf.derived(make_blobs).restore_record(record)
         meta = decode_record(record, self.formats.accepted, decrypts=False)
         with self._calling():
-            backend = self.user_backend
+            backend = self.user_backend()
             if record.id.startswith(SAVED_GROUP):
                 backend.save_group(record.id.removeprefix(SAVED_GROUP), result_from_tuple(meta.result, self._app))
             elif backend.get_task_meta(record.id, cache=False)["status"] != states.SUCCESS:
@@ -94,9 +93,9 @@ class CeleryBackendAdapter(KeyValueBackend):
     def _read(self, task_id: str) -> Record | None:
         serializer = serializer_named(self.formats.written)
         if task_id.startswith(SAVED_GROUP):
-            group = self.user_backend.restore_group(task_id.removeprefix(SAVED_GROUP), cache=False)
+            group = self.user_backend().restore_group(task_id.removeprefix(SAVED_GROUP), cache=False)
             return None if group is None else encode_group(RecordHead(task_id, serializer=serializer), group.as_tuple())
-        meta = self.user_backend.get_task_meta(task_id, cache=False)
+        meta = self.user_backend().get_task_meta(task_id, cache=False)
         state, result, done = meta["status"], meta.get("result"), meta.get("date_done")
         if state == states.PENDING and result is None:
             return None
@@ -113,7 +112,7 @@ class CeleryBackendAdapter(KeyValueBackend):
     def forget(self, ids: Sequence[str]) -> None:
         """Delete records; unknown ids are ignored."""
         with self._calling():
-            backend = self.user_backend
+            backend = self.user_backend()
             for task_id in ids:
                 if not task_id.startswith(SAVED_GROUP):
                     backend.forget(task_id)
@@ -127,12 +126,12 @@ class CeleryBackendAdapter(KeyValueBackend):
             return super()._chords()
 
     def _get(self, key: str) -> Stored | None:
-        group = self.user_backend.restore_group(_group_id(key), cache=False)
+        group = self.user_backend().restore_group(_group_id(key), cache=False)
         return None if group is None else Stored(base64.b64decode(group.results[0].id))
 
     def _set(self, key: str, value: bytes, ttl_s: float | None) -> None:
         member = self._app.AsyncResult(base64.b64encode(value).decode())
-        self.user_backend.save_group(_group_id(key), self._app.GroupResult(_group_id(key), [member]))
+        self.user_backend().save_group(_group_id(key), self._app.GroupResult(_group_id(key), [member]))
 
     def _delete(self, key: str) -> None:
         self.forget([SAVED_GROUP + _group_id(key)])

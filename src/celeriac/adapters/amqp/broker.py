@@ -52,6 +52,7 @@ from celeriac.model.message import (
     SettleResult,
 )
 from celeriac.model.ports import Subscription
+from celeriac.model.ports._facade import _FacadeBroker
 from celeriac.model.shield import shielded
 
 _RELAY_S = 20.0
@@ -71,7 +72,7 @@ _NUMBERS_MAX = 9
 """The highest numeric priority that every broker supports."""
 
 
-class AmqpBroker:
+class AmqpBroker(_FacadeBroker):
     """A broker on RabbitMQ, with its connections, consumers and unacknowledged deliveries. Thread-safe.
 
     The guide "Write a broker" lists the ports that it implements.
@@ -110,7 +111,7 @@ class AmqpBroker:
         self.state = BrokerState(self._store)
         self._dead = DeadLetterQueues(self.publish_connection, self.publish_topology)
         self._due_times = DueTimes()
-        self.admin = AmqpAdmin(self)
+        self._admin = AmqpAdmin(self)
         self._known: dict[str, None] = {}
         self._is_open = False
         self._polled_at = 0.0
@@ -118,6 +119,7 @@ class AmqpBroker:
         self._bus = AmqpBus(self.consume_connection, self.publish_connection, options)
         self._facts = BrokerFacts(
             name="amqp",
+            run_tracking="reported",
             lease="connection",
             durability="process",
             shared=True,
@@ -363,31 +365,31 @@ class AmqpBroker:
 
     def depth(self, queues: Sequence[str] = ()) -> Sequence[Depth]:
         """Return each queue's ready, dead and parked counts and this object's claims, sorted by name."""
-        return self.admin.depth(queues)
+        return self._admin.depth(queues)
 
     def peek(self, queue: str, limit: int, state: MessageState | None = None) -> Sequence[PeekedMessage]:
         """Return the next messages in delivery order, optionally only those in `state`."""
-        return self.admin.peek(queue, limit, state)
+        return self._admin.peek(queue, limit, state)
 
     def count_consumers(self, queue: str) -> int:
         """Return the number of consumers of a queue."""
-        return self.admin.count_consumers(queue)
+        return self._admin.count_consumers(queue)
 
     def purge(self, queue: str) -> int:
         """Delete the ready messages of a queue and return their number."""
-        return self.admin.purge(queue)
+        return self._admin.purge(queue)
 
     def dead(self, queue: str | None, limit: int) -> Sequence[DeadLetter]:
         """Return dead and parked messages, newest first."""
-        return self.admin.dead(queue, limit)
+        return self._admin.dead(queue, limit)
 
     def revive(self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = ()) -> int:
         """Return dead letters to their queues with their crash counts reset, and return their number."""
-        return self.admin.revive(ids, parked_tasks=parked_tasks)
+        return self._admin.revive(ids, parked_tasks=parked_tasks)
 
     def drop(self, ids: Sequence[str]) -> int:
         """Delete dead letters permanently and return their number."""
-        return self.admin.drop(ids)
+        return self._admin.drop(ids)
 
     def pause(self, queue: str, paused: bool) -> None:
         """Pause or resume deliveries from a queue. Pausing requires a state store."""
@@ -396,7 +398,7 @@ class AmqpBroker:
 
     def cancel(self, ids: Sequence[str], keep_s: float = 86400.0) -> None:
         """Mark tasks as cancelled and requeue their parked messages. Does nothing without a state store."""
-        self.admin.cancel(ids, keep_s)
+        self._admin.cancel(ids, keep_s)
 
     # ---------------------------------------------------------------- used by AmqpAdmin
 

@@ -11,6 +11,7 @@ from celeriac.adapters.base.options import parse_seconds_option
 from celeriac.adapters.base.state import BrokerState, StateStore
 from celeriac.adapters.registry import open_backend_class
 from celeriac.model.ports import StateBackend
+from celeriac.model.ports._facade import _FacadeBroker
 
 _NO_STATE = (
     "no state_backend is set, and this broker cannot broadcast or store state: revoke, pause, remote control (inspect, "
@@ -19,7 +20,7 @@ _NO_STATE = (
 )
 
 
-class BaseBroker(BaseAdapter):
+class BaseBroker(BaseAdapter, _FacadeBroker):
     """A broker with a state store. It implements `Bus` if it has such a store. Most adapters use `SimpleBroker`.
 
     Args:

@@ -24,6 +24,7 @@ from celeriac.adapters.base.records import TASK_KEY, key_prefix, record_of, valu
 from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
+from celeriac.model.ports._facade import _FacadeBackend, _FacadeStateBackend
 from celeriac.model.states import FAILURE, READY_STATES, SUCCESS
 from celeriac.wire.records import SAVED_GROUP
 from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
@@ -45,7 +46,7 @@ class Stored(NamedTuple):
     """The expiry in POSIX seconds, from a store that does not hide expired values itself."""
 
 
-class KeyValueBackend(BaseAdapter):
+class KeyValueBackend(BaseAdapter, _FacadeBackend):
     """A result backend on a store without a conditional write. Implements `Backend`, `ChordStore` and `KvStore`.
 
     A subclass sets `facts` and implements `_connect`, `_get`, `_set` and `_delete`. Prefer `AtomicKeyValueBackend`:
@@ -224,7 +225,7 @@ class KeyValueBackend(BaseAdapter):
         return self._chords().add_result(part)
 
 
-class AtomicKeyValueBackend(KeyValueBackend):
+class AtomicKeyValueBackend(KeyValueBackend, _FacadeStateBackend):
     """A result backend on a store with a conditional write, `_set_if`. Also implements `AtomicKvStore`.
 
     A SUCCESS is final under any race, chords are counted, and the store can be a ``state_backend``.

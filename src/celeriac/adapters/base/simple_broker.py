@@ -117,6 +117,7 @@ class SimpleBroker(QueueHooks):
         limit, kind = traits.message_bytes_max, type(self)
         self.facts = BrokerFacts(
             name=traits.name,
+            run_tracking="reported",
             lease="connection" if traits.connection_lease else "timed",
             durability=traits.durability,
             shared=True,

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.model.errors import BackendMisconfigured, BackendRejected, BackendUnavailable
-from celeriac.model.ports import AtomicKvStore, BatchKvStore, StateBackend
+from celeriac.model.ports import AtomicKvStore, StateBackend
 
 CANCEL_KEEP_S = 366 * 86400.0
 """How long a cancellation is kept. A message may be delayed that long, and the server cannot be asked about it."""
@@ -54,8 +54,6 @@ class StateStore:
     def __init__(self, kv: StateBackend, namespace: Callable[[], str], prefix: str = "amqp") -> None:
         self._prefix = prefix
         self._kv = kv
-        store: object = kv
-        self._batches = store if isinstance(store, BatchKvStore) else None
         self._get_namespace = namespace
         self._namespace = ""
         self._opening = threading.Lock()
@@ -83,7 +81,7 @@ class StateStore:
                 if not self._is_open:
                     self._kv.open()
                     self._is_open = True
-            yield self._kv
+            yield self._kv.kv
         except STORE_ERRORS as exc:
             raise _wrap_error(exc, type(exc)) from exc
         except BackendUnavailable as exc:
@@ -96,18 +94,12 @@ class StateStore:
     def set_many(self, entries: Sequence[tuple[str, bytes]], ttl_s: float) -> None:
         """Set each key, in one round trip if the store can. Raises as `session`."""
         with self.session() as kv:
-            if self._batches is not None:
-                self._batches.set_many(entries, ttl_s)
-                return
-            for key, value in entries:
-                kv.set(key, value, ttl_s)
+            kv.set_many(entries, ttl_s)
 
     def add_many(self, entries: Sequence[tuple[str, bytes]], ttl_s: float) -> Sequence[bool]:
         """Set each absent key, in one round trip if the store can. Return which were set. Raises as `session`."""
         with self.session() as kv:
-            if self._batches is not None:
-                return self._batches.add_many(entries, ttl_s)
-            return [kv.add_if_absent(key, value, ttl_s) for key, value in entries]
+            return kv.add_many(entries, ttl_s)
 
 
 def _wrap_error(exc: Exception, kind: type[Exception]) -> Exception:

@@ -12,10 +12,11 @@ from celeriac.model.facts import BackendFacts
 from celeriac.model.ids import random_id
 from celeriac.model.message import Record
 from celeriac.model.ports import ResultWatch
+from celeriac.model.ports._facade import _FacadeStateBackend
 from celeriac.model.urls import parse_url
 
 
-class MemoryBackend:
+class MemoryBackend(_FacadeStateBackend):
     """The in-memory result backend. Implements `Backend`, `SupportsWait`, `ChordStore` and `AtomicKvStore`.
 
     Args:
@@ -32,6 +33,7 @@ class MemoryBackend:
         self._is_open = False
         self._facts = BackendFacts(
             name="memory",
+            is_default_state=True,
             shared=False,
             durability="none",
             expires=True,

@@ -23,12 +23,13 @@ from celeriac.model.message import (
     SettleResult,
 )
 from celeriac.model.ports import FailureStore, Subscription
+from celeriac.model.ports._facade import _FacadeBroker
 from celeriac.model.ports.lanes import Lane
 from celeriac.model.urls import parse_url
 from celeriac.system.sockets import Wakeup
 
 
-class MemoryBroker:
+class MemoryBroker(_FacadeBroker):
     """Implements `Broker`, `BrokerAdmin`, `Bus`, and the optional ports for failures, lanes, backlogs and wakeups.
 
     Args:

@@ -26,6 +26,7 @@ from celeriac.model.errors import BackendUnavailable
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
 from celeriac.model.ports import KeyRange, ResultWatch
+from celeriac.model.ports._facade import _FacadeStateBackend
 from celeriac.model.states import READY_STATES
 
 
@@ -81,7 +82,7 @@ def _close_connections(shared: SharedRedisConnection, mailbox: ResultMailbox[Red
         shared.close()
 
 
-class RedisBackend:
+class RedisBackend(_FacadeStateBackend):
     """A result backend on one Redis server. Implements `Backend`, `SupportsWait`, `AtomicKvStore`, `SortedStore` and `ChordStore`.
 
     Args:
@@ -97,6 +98,7 @@ class RedisBackend:
         self._is_open = False
         self._facts = BackendFacts(
             name="redis",
+            is_default_state=True,
             shared=True,
             durability="process",
             expires=True,

@@ -56,6 +56,7 @@ from celeriac.model.message import (
     SettleResult,
 )
 from celeriac.model.ports import FailureStore, Subscription
+from celeriac.model.ports._facade import _FacadeBroker
 from celeriac.model.ports.lanes import Lane
 
 _DAY_S = 86400.0
@@ -68,7 +69,7 @@ _IDLE_LISTENERS_MAX = 4
 """The maximum number of idle listeners kept for later blocking calls of `take`."""
 
 
-class RedisBroker:
+class RedisBroker(_FacadeBroker):
     """A broker on one Redis server.
 
     The guide "Write a broker" lists the ports that it implements.
@@ -129,6 +130,7 @@ class RedisBroker:
         self._is_open = False
         self._facts = BrokerFacts(
             name="redis",
+            run_tracking="reported",
             lease="timed",
             durability="process",
             shared=True,

@@ -174,10 +174,10 @@ class _Subscription(ABC):
     def _read(self, wait_s: float) -> Sequence[tuple[str, bytes]]:
         """Implement `receive`."""
 
-    def _unsubscribe(self) -> None:  # noqa: B027 - optional hook
+    def _unsubscribe(self) -> None:
         """Unsubscribe on the connection, which no other thread is reading."""
 
-    def _delete_keys(self) -> None:  # noqa: B027 - optional hook
+    def _delete_keys(self) -> None:
         """Delete the subscription's keys, using another connection."""
 
     def _wake(self) -> None:

@@ -23,10 +23,7 @@ from celeriac.model.ports import (
     Broker,
     BrokerAdmin,
     ChordStore,
-    ResumableChordStore,
-    SupportsLanes,
-    SupportsRunTracking,
-    SupportsSweep,
+    Lanes,
 )
 from celeriac.model.urls import mask_url, netloc, parse_url
 
@@ -173,13 +170,13 @@ Target = Literal["broker", "backend", "session"]
 _PORTS: tuple[tuple[Target, type, str], ...] = (
     ("broker", Broker, "publish take settle"),
     ("broker", BrokerAdmin, "depth peek purge dead revive drop pause cancel"),
-    ("broker", SupportsLanes, "largest_lanes lane"),
+    ("broker", Lanes, "largest_lanes lane"),
     ("broker", Leases, "renew"),
-    ("broker", SupportsRunTracking, "report_running"),
-    ("broker", SupportsSweep, "sweep"),
+    ("broker", Broker, "report_running"),
+    ("broker", Broker, "sweep"),
     ("backend", Backend, "write read forget"),
     ("backend", ChordStore, "register_chords add_header_task add_result"),
-    ("backend", ResumableChordStore, "withdraw_failures"),
+    ("backend", ChordStore, "withdraw_failures"),
     ("backend", AtomicKvStore, "get_many set delete_many add_if_absent incr compare_and_set"),
     ("session", SessionCalls, "ping broadcast subscribe receive unsubscribe keys"),
 )

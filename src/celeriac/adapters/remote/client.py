@@ -35,6 +35,7 @@ from celeriac.model.message import (
     Settlement,
     SettleResult,
 )
+from celeriac.model.ports._facade import _FacadeBroker, _FacadeStateBackend
 from celeriac.model.ports.lanes import Lane
 from celeriac.model.urls import mask_url
 
@@ -127,7 +128,7 @@ class RemoteStore(BaseAdapter):
                 return got
 
 
-class RemoteBroker(RemoteStore):
+class RemoteBroker(RemoteStore, _FacadeBroker):
     """Implements `Broker`, `BrokerAdmin`, `Bus`, `SupportsLanes`, `SupportsRunTracking` and `SupportsSweep`.
 
     It has the guarantees of the SQLite broker.
@@ -137,6 +138,7 @@ class RemoteBroker(RemoteStore):
         super().__init__(url, options)
         self.facts = BrokerFacts(
             name=self.name,
+            run_tracking="reported",
             lease="timed",
             durability=self._durability,
             shared=True,
@@ -312,13 +314,19 @@ class RemoteSubscription:
                 self._call("unsubscribe", self._name)
 
 
-class RemoteBackend(RemoteStore):
+class RemoteBackend(RemoteStore, _FacadeStateBackend):
     """Implements `Backend`, `ChordStore` and `AtomicKvStore`. Clients poll for results."""
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         super().__init__(url, options)
         self.facts = BackendFacts(
-            self.name, shared=True, durability=self._durability, expires=True, pushes=False, store_id=self._store_id
+            self.name,
+            shared=True,
+            durability=self._durability,
+            expires=True,
+            pushes=False,
+            is_default_state=True,
+            store_id=self._store_id,
         )
 
     def write(self, records: Sequence[Record]) -> None:

@@ -24,6 +24,7 @@ from celeriac.model.facts import BackendFacts
 from celeriac.model.ids import random_id
 from celeriac.model.message import Record
 from celeriac.model.ports import KeyRange, ResultWatch
+from celeriac.model.ports._facade import _FacadeStateBackend
 from celeriac.model.states import READY_STATES
 from celeriac.system.fork import after_fork_each
 
@@ -52,7 +53,7 @@ def backend_database(url: str, options: Mapping[str, Any]) -> tuple[Database, di
     return Database(url, merged), merged
 
 
-class SqlBackend:
+class SqlBackend(_FacadeStateBackend):
     """The SQL result backend. Implements `Backend`, `SupportsWait`, `ChordStore`, `AtomicKvStore` and `SortedStore`.
 
     Args:
@@ -79,6 +80,7 @@ class SqlBackend:
         _backends.add(self)
         self._facts = BackendFacts(
             name=self.database.family,
+            is_default_state=True,
             shared=self.database.is_shared,
             durability="power" if self.database.is_shared else "none",
             expires=True,
@@ -99,6 +101,10 @@ class SqlBackend:
     def renew_address(self) -> None:
         """Choose a new address."""
         self._address = random_id()
+
+    def migrate_schema(self, *, may_upgrade: bool, is_dry_run: bool) -> Sequence[str]:
+        """Create or upgrade the tables, and return the statements."""
+        return self.sql_tables.migrate(may_upgrade=may_upgrade, is_dry_run=is_dry_run)
 
     def open(self) -> None:
         """Connect, and create the tables that are missing. Idempotent."""

@@ -65,6 +65,7 @@ from celeriac.model.message import (
     SettleResult,
 )
 from celeriac.model.ports import FailureStore, Subscription, TaskTransaction
+from celeriac.model.ports._facade import _FacadeBroker
 from celeriac.model.ports.lanes import Lane
 from celeriac.system.fork import after_fork_each
 
@@ -82,7 +83,7 @@ class _StaleReceiptError(Exception):
     """Rolls back a batch of acknowledgements, which is then settled one by one."""
 
 
-class SqlBroker:
+class SqlBroker(_FacadeBroker):
     """The SQL broker. Implements `Broker`, `BrokerAdmin`, `Bus`, `SupportsWakeup`, `SupportsSweep`, `SupportsRunTracking`, `SupportsLanes`, `SupportsTransactions` and `SupportsAtomicTasks`.
 
     Args:
@@ -93,7 +94,6 @@ class SqlBroker:
     """
 
     handles_tls_options = True
-    expects_no_wakeups = True
     """Tells a worker not to warn if `listen` returns None, because most databases have no notifications."""
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
@@ -131,6 +131,8 @@ class SqlBroker:
         _brokers.add(self)
         self._facts = BrokerFacts(
             name=db.family,
+            run_tracking="reported",
+            may_poll=True,
             lease="timed",
             durability="power" if db.is_shared else "none",
             shared=db.is_shared,
@@ -163,6 +165,10 @@ class SqlBroker:
     def failures(self) -> FailureStore:
         """The failures and dead letters."""
         return SqlFailures(self.database)
+
+    def migrate_schema(self, *, may_upgrade: bool, is_dry_run: bool) -> Sequence[str]:
+        """Create or upgrade the tables, and return the statements."""
+        return self.sql_tables.migrate(may_upgrade=may_upgrade, is_dry_run=is_dry_run)
 
     def open(self) -> None:
         """Connect, and create or upgrade the tables. Idempotent."""

@@ -81,7 +81,7 @@ class DjangoBroker(SqlBroker):
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         self.alias = _alias_of(url)
-        self.transactions = DjangoTransactions(self.alias)
+        self.implicit_transactions = DjangoTransactions(self.alias)
         backend = options.get("result_backend")
         if backend:
             backend = dict(zip(("url", "options"), _translate(backend["url"], backend["options"]), strict=True))
@@ -99,7 +99,7 @@ class DjangoBroker(SqlBroker):
     def publish(self, messages: Sequence[Message]) -> None:
         """Store all of `messages` or none. Inside Django's transaction, they are committed or rolled back with it."""
         # On SQLite, every write joins the transaction; see `_join`.
-        if messages and self.database.family != SQLITE and self.transactions.current():
+        if messages and self.database.family != SQLITE and self.implicit_transactions.current():
             _in_test_thread(self._publish_joined, messages)
         else:
             super().publish(messages)

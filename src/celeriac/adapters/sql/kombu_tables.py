@@ -13,11 +13,12 @@ from celeriac.adapters.sql.database import BATCH_ROWS, Database
 from celeriac.adapters.sql.schema import has_table
 from celeriac.model.facts import BrokerFacts
 from celeriac.model.message import Ack, Claim, Delivery, Message, Receipt, Settlement, SettleResult
+from celeriac.model.ports._facade import _FacadeBroker
 from celeriac.runtime.batches import batched
 from celeriac.wire.envelope import decode_envelope
 
 
-class KombuTables:
+class KombuTables(_FacadeBroker):
     """A `Broker` that only reads waiting messages and deletes acknowledged ones. It locks nothing, so use one at a time.
 
     Args:

@@ -13,9 +13,10 @@ from celeriac.model.errors import BackendUnavailable
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
 from celeriac.model.ports import KeyRange, ResultWatch
+from celeriac.model.ports._facade import _FacadeStateBackend
 
 
-class SqliteBackend:
+class SqliteBackend(_FacadeStateBackend):
     """The SQLite result backend. Implements `Backend`, `SupportsWait`, `ChordStore`, `AtomicKvStore` and `SortedStore` on one file.
 
     Args:
@@ -28,6 +29,7 @@ class SqliteBackend:
         self._is_open = False
         self._facts = BackendFacts(
             name="sqlite",
+            is_default_state=True,
             shared=True,
             durability=options.get("durability", "process"),
             expires=True,

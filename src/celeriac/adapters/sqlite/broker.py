@@ -34,14 +34,15 @@ from celeriac.model.message import (
     Settlement,
     SettleResult,
 )
-from celeriac.model.ports import FailureStore, Subscription
+from celeriac.model.ports import FailureStore, SlotTableFile, Subscription
+from celeriac.model.ports._facade import _FacadeBroker
 from celeriac.model.ports.lanes import Lane
 from celeriac.system.notifications import ChannelListener
 
 _DAY_S = 86400.0
 
 
-class SqliteBroker:
+class SqliteBroker(_FacadeBroker):
     """The SQLite broker. Implements `Broker`, `BrokerAdmin`, `Bus`, `SupportsWakeup` and `SupportsLiveness` on one file.
 
     Args:
@@ -62,6 +63,7 @@ class SqliteBroker:
         self._notified = False
         self._facts = BrokerFacts(
             name="sqlite",
+            run_tracking="slot_table",
             lease="timed",
             durability=options.get("durability", "process"),
             shared=True,
@@ -271,7 +273,7 @@ class SqliteBroker:
         """Offset of the slot table in the file returned by `register_owner`, a multiple of the page size."""
         return max(self._owner.region, 0) * UNIT_BYTES
 
-    def register_owner(self, slot_table_bytes: int) -> int | None:
+    def register_owner(self, slot_table_bytes: int) -> SlotTableFile | None:
         """Register as a lease owner whose death other processes detect immediately.
 
         Returns:
@@ -279,7 +281,8 @@ class SqliteBroker:
                 it, but do not close it.
         """
         self._check_open()
-        return self._store.main.write(self._owner.register_owner, slot_table_bytes)
+        fd = self._store.main.write(self._owner.register_owner, slot_table_bytes)
+        return None if fd is None else SlotTableFile(fd, self.slot_table_offset)
 
     def is_registered(self) -> bool:
         """Return False if the nodes file was replaced, so that other processes no longer see this owner as alive."""

@@ -1,7 +1,7 @@
-"""The ports: the protocols that brokers, result backends and serializers implement.
+"""The ports: the classes that brokers, result backends and serializers implement.
 
-An adapter is a class with these methods. It does not need to inherit from anything. The docstring of each method is its
-contract. A conformance suite in `celeriac_conformance` tests each port's contract and the adapter's declared facts.
+An adapter is a subclass of `Broker` or `Backend`. The docstring of each method is its contract. A conformance suite in
+`celeriac_conformance` tests each port's contract and the adapter's declared facts.
 
 A driver's exceptions must never escape from an adapter. A broker raises `BrokerUnavailable` (try again later),
 `BrokerRejected` (retrying cannot help) or `BrokerMisconfigured` (fix the configuration). A backend raises the
@@ -12,43 +12,30 @@ An adapter's class is called as ``Adapter(url, options)`` and must not connect y
 ``durability`` filled in from the settings. Resolve relative paths against ``base_dir``, the directory in which the app
 was created. An invalid URL or option raises `BrokerMisconfigured` or `BackendMisconfigured`.
 
-A port that is named after a role, such as `Broker` or `ChordStore`, is a service of its own. One that is named
-``Supports...`` adds a capability to a broker or backend. The guide "Write a broker" has a table of them all.
+An optional capability is a *part*: an attribute such as `Broker.admin` or `Backend.chords` that holds an instance of its
+port, or None. A small variation is a *hook*: a method with a default. The guide "Write a broker" has a table of the parts.
 """
 
 from celeriac.model.clock import Clock
-from celeriac.model.ports.backend import Backend, ResultWatch, StateBackend, SupportsReplyQueue, SupportsWait
-from celeriac.model.ports.backlog import Backlog, SupportsBacklog
-from celeriac.model.ports.broker import Broker, BrokerAdmin
+from celeriac.model.ports.adapter import StoreAdapter
+from celeriac.model.ports.admin import BrokerAdmin
+from celeriac.model.ports.backend import Backend, ResultWaits, ResultWatch, StateBackend
+from celeriac.model.ports.backlog import Backlog
+from celeriac.model.ports.broker import Broker, SlotTableFile
 from celeriac.model.ports.bus import Bus, Subscription
-from celeriac.model.ports.chords import BatchChordStore, ChordStore, ResumableChordStore
-from celeriac.model.ports.diagnostics import SupportsConsumerCount, SupportsNotices, SupportsParkedHint
-from celeriac.model.ports.failures import FailureStore, SupportsFailures
-from celeriac.model.ports.lanes import SupportsLanes
-from celeriac.model.ports.leases import (
-    SupportsFencing,
-    SupportsLiveness,
-    SupportsRedeliveryGuard,
-    SupportsRunTracking,
-    SupportsSweep,
-)
+from celeriac.model.ports.chords import ChordStore
+from celeriac.model.ports.failures import FailureStore
+from celeriac.model.ports.lanes import Lanes
 from celeriac.model.ports.serializer import Serializer
-from celeriac.model.ports.stores import AtomicKvStore, BatchKvStore, BlobStore, KeyRange, KvStore, SortedStore
-from celeriac.model.ports.topology import SupportsBindingList, SupportsTopology
-from celeriac.model.ports.transactions import (
-    ImplicitTransactions,
-    SupportsAtomicTasks,
-    SupportsTransactions,
-    TaskTransaction,
-)
-from celeriac.model.ports.wakeups import SupportsNamedWakeups, SupportsRearm, SupportsWakeup
+from celeriac.model.ports.stores import AtomicKvStore, BlobStore, KeyRange, KvStore, SortedStore
+from celeriac.model.ports.topology import Topology
+from celeriac.model.ports.transactions import ImplicitTransactions, TaskTransaction, Transactions
+from celeriac.model.ports.wakeups import Wakeups
 
 __all__ = [
     "AtomicKvStore",
     "Backend",
     "Backlog",
-    "BatchChordStore",
-    "BatchKvStore",
     "BlobStore",
     "Broker",
     "BrokerAdmin",
@@ -59,31 +46,17 @@ __all__ = [
     "ImplicitTransactions",
     "KeyRange",
     "KvStore",
+    "Lanes",
+    "ResultWaits",
     "ResultWatch",
-    "ResumableChordStore",
     "Serializer",
+    "SlotTableFile",
     "SortedStore",
     "StateBackend",
+    "StoreAdapter",
     "Subscription",
-    "SupportsAtomicTasks",
-    "SupportsBacklog",
-    "SupportsBindingList",
-    "SupportsConsumerCount",
-    "SupportsFailures",
-    "SupportsFencing",
-    "SupportsLanes",
-    "SupportsLiveness",
-    "SupportsNamedWakeups",
-    "SupportsNotices",
-    "SupportsParkedHint",
-    "SupportsRearm",
-    "SupportsRedeliveryGuard",
-    "SupportsReplyQueue",
-    "SupportsRunTracking",
-    "SupportsSweep",
-    "SupportsTopology",
-    "SupportsTransactions",
-    "SupportsWait",
-    "SupportsWakeup",
     "TaskTransaction",
+    "Topology",
+    "Transactions",
+    "Wakeups",
 ]

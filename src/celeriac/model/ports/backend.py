@@ -1,37 +1,38 @@
-"""The result backend port, and the optional ports for waiting for results."""
+"""The base class of all result backends, and the port for waiting for results."""
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import Protocol, runtime_checkable
+from typing import Protocol
 
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
-from celeriac.model.ports.stores import AtomicKvStore
+from celeriac.model.ports.adapter import StoreAdapter
+from celeriac.model.ports.chords import ChordStore
+from celeriac.model.ports.stores import AtomicKvStore, KvStore, SortedStore
 
 
-@runtime_checkable
-class Backend(Protocol):
-    """A store of task results. There is one object per process, and any thread may call its methods."""
+class Backend(StoreAdapter):
+    """A store of task results.
 
-    @property
-    def facts(self) -> BackendFacts:
-        """The backend's capabilities. Available before `open`."""
-        ...
+    A subclass sets `facts` and implements `open`, `close` and the three abstract methods here. Each further capability
+    is a *part*: an attribute that holds an object or None. Facts and parts can be read before `open`, but the methods
+    of a part need an open backend.
+    """
 
-    def open(self) -> None:
-        """Connect. Idempotent.
+    facts: BackendFacts
+    """The backend's guarantees."""
+    chords: ChordStore | None = None
+    """Counts the header results of chords."""
+    kv: KvStore | None = None
+    """Stores keys and values, such as large workflows."""
+    sorted: SortedStore | None = None
+    """Stores sorted keys, which the task history needs."""
+    waits: ResultWaits | None = None
+    """Blocks until records arrive. A backend without it is polled with backoff."""
 
-        Raises:
-            BackendUnavailable: The server cannot be reached.
-            BackendMisconfigured: The URL or an option is invalid.
-        """
-        ...
-
-    def close(self) -> None:
-        """Release all resources. Idempotent; `open` may be called again."""
-        ...
-
+    @abstractmethod
     def write(self, records: Sequence[Record]) -> None:
         """Store records and wake the callers that wait for them.
 
@@ -42,8 +43,8 @@ class Backend(Protocol):
             BackendUnavailable: The backend cannot be reached.
             BackendRejected: The backend refuses a record.
         """
-        ...
 
+    @abstractmethod
     def read(self, ids: Sequence[str]) -> Sequence[Record | None]:
         """Read the records of tasks.
 
@@ -53,26 +54,38 @@ class Backend(Protocol):
         Raises:
             BackendUnavailable: The backend cannot be reached.
         """
-        ...
 
+    @abstractmethod
     def forget(self, ids: Sequence[str]) -> None:
         """Delete the records of tasks, ignoring unknown ids.
 
         Raises:
             BackendUnavailable: The backend cannot be reached.
         """
-        ...
+
+    def cleanup(self) -> None:
+        """Delete expired records, unless the store does that itself. The task ``celery.backend_cleanup`` calls this."""
+
+    def user_backend(self) -> object | None:
+        """Return the instance of the backend class, written for Celery, that this adapter wraps, or None."""
+        return None
 
 
-@runtime_checkable
-class SupportsWait(Protocol):
-    """A backend that can block until records arrive. Optional; other backends are polled with backoff."""
+class StateBackend(Backend):
+    """A backend that can be the state store, which holds what all processes share: locks, limits and schedules."""
+
+    kv: AtomicKvStore
+
+
+class ResultWaits(ABC):
+    """The part `Backend.waits`: waiting for records without polling."""
 
     @property
+    @abstractmethod
     def address(self) -> str:
         """The `reply_to` value that pushes results to this process, or "" if the backend has none."""
-        ...
 
+    @abstractmethod
     def wait(self, ids: Sequence[str], wait_s: float, final: bool = False) -> Sequence[Record]:
         """Block until at least one task has a record. Several threads may wait at once.
 
@@ -84,11 +97,20 @@ class SupportsWait(Protocol):
         Returns:
             All matching records, or an empty sequence after about `wait_s`.
         """
-        ...
 
+    @abstractmethod
     def watch(self) -> ResultWatch:
         """Return a new `ResultWatch`, which follows many records as they change and needs no thread of its own."""
-        ...
+
+    def declare_reply_queue(self) -> None:
+        """Ensure that results of messages whose `reply_to` is `address` can arrive from now on.
+
+        If ``facts.addressed``, call this before every publish of such a message. It is cheap.
+
+        Raises:
+            BackendUnavailable: The backend cannot be reached.
+            BackendMisconfigured: The backend cannot work as configured.
+        """
 
 
 class ResultWatch(Protocol):
@@ -121,24 +143,3 @@ class ResultWatch(Protocol):
     def close(self) -> None:
         """Stop watching all ids and make `wait` return. Idempotent."""
         ...
-
-
-@runtime_checkable
-class SupportsReplyQueue(Protocol):
-    """A `SupportsWait` backend that needs a destination to exist before results are sent to it. Optional."""
-
-    def declare_reply_queue(self) -> None:
-        """Ensure that results of messages whose `reply_to` is `address` can arrive from now on.
-
-        Call this before every publish of such a message. It is cheap.
-
-        Raises:
-            BackendUnavailable: The backend cannot be reached.
-            BackendMisconfigured: The backend cannot work as configured.
-        """
-        ...
-
-
-@runtime_checkable
-class StateBackend(Backend, AtomicKvStore, Protocol):
-    """A backend that can be the state store, which holds what all processes share: locks, limits and schedules."""

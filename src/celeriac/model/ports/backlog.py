@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from typing import Literal, NamedTuple, Protocol, runtime_checkable
+from typing import Literal, NamedTuple
 
 from celeriac.model.message import Message, PeekedMessage, WaitingState
 
@@ -49,9 +50,10 @@ class QueueMeasure(NamedTuple):
     """Identifies this measure in the next one."""
 
 
-class Backlog(Protocol):
-    """Access to all the waiting messages of a queue, in steps that are short enough not to delay workers."""
+class Backlog(ABC):
+    """The part `Broker.backlog`: all waiting messages of a queue, in steps that are too short to delay workers."""
 
+    @abstractmethod
     def scan(self, queue: str, state: WaitingState | None, cursor: str | None, limit: int) -> ScanStep:
         """Read up to about `limit` messages. A whole scan returns each message that no worker touches meanwhile.
 
@@ -66,8 +68,8 @@ class Backlog(Protocol):
         Raises:
             InvalidArgument: `cursor` is not a cursor of this broker.
         """
-        ...
 
+    @abstractmethod
     def change(
         self, queue: str, state: WaitingState | None, cursor: str | None, limit: int, change: Change
     ) -> ScanStep:
@@ -75,30 +77,19 @@ class Backlog(Protocol):
 
         Each message is changed atomically, and not at all if a worker has claimed it. It keeps its counters.
         """
-        ...
 
+    @abstractmethod
     def seek(self, queue: str, state: WaitingState, task_id: str) -> str | None:
         """Return a cursor from which the task is probably among the next 500 messages, or None."""
-        ...
 
+    @abstractmethod
     def sample(self, queue: str, state: WaitingState, size: int, total: int) -> Sequence[ScannedMessage]:
         """Return about `size` messages from all parts of a queue that has about `total` in this state."""
-        ...
 
+    @abstractmethod
     def fronts(self, queue: str) -> Sequence[ScannedMessage]:
         """Return the first ready message of each priority, and the delayed one that has been due for the longest."""
-        ...
 
+    @abstractmethod
     def measure(self, queue: str, mark: object = None) -> QueueMeasure:
         """Count the waiting messages, and those that have arrived since the measure that returned `mark`."""
-        ...
-
-
-@runtime_checkable
-class SupportsBacklog(Protocol):
-    """A broker whose waiting messages can be searched, moved and deleted one by one."""
-
-    @property
-    def backlog(self) -> Backlog:
-        """The waiting messages of all queues."""
-        ...

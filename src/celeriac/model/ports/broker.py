@@ -1,52 +1,69 @@
-"""The broker port, which every broker implements, and the port for queue administration."""
+"""The base class of all brokers."""
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections.abc import Sequence
-from typing import Protocol, runtime_checkable
+from typing import NamedTuple
 
+from celeriac.model.errors import BrokerRejected
 from celeriac.model.facts import BrokerFacts
 from celeriac.model.message import (
     Claim,
-    DeadLetter,
     Delivery,
-    Depth,
     Message,
-    MessageState,
-    PeekedMessage,
     Receipt,
     Settlement,
     SettleResult,
 )
+from celeriac.model.ports.adapter import StoreAdapter
+from celeriac.model.ports.admin import BrokerAdmin
+from celeriac.model.ports.backlog import Backlog
+from celeriac.model.ports.bus import Bus
+from celeriac.model.ports.failures import FailureStore
+from celeriac.model.ports.lanes import Lanes
+from celeriac.model.ports.topology import Topology
+from celeriac.model.ports.transactions import Transactions
+from celeriac.model.ports.wakeups import Wakeups
 
 
-@runtime_checkable
-class Broker(Protocol):
-    """A store of message queues. There is one object per process, and any thread may call its methods."""
+class SlotTableFile(NamedTuple):
+    """Shared memory for a node's slot table (see `celeriac.pools.slot_table`) that outlives the node."""
 
-    @property
-    def facts(self) -> BrokerFacts:
-        """The broker's capabilities. Available before `open`."""
-        ...
+    fd: int
+    """The broker owns the descriptor and closes it."""
+    offset: int
+    """Where the table starts, in bytes. A multiple of the page size."""
 
-    def open(self) -> None:
-        """Connect, and create or check the structures that the broker needs. Idempotent.
 
-        Never waits longer than the configured connect timeout.
+class Broker(StoreAdapter):
+    """A store of message queues.
 
-        Raises:
-            BrokerUnavailable: The server cannot be reached.
-            BrokerMisconfigured: The URL is invalid, the file system is unsupported, or the schema is too new.
-        """
-        ...
+    A subclass sets `facts` and implements `open`, `close` and the four abstract methods here. The other methods are
+    hooks whose defaults suit a simple store. Each further capability is a *part*: an attribute that holds an object or
+    None. Facts and parts can be read before `open`, but the methods of a part need an open broker.
+    """
 
-    def close(self) -> None:
-        """Release connections, file descriptors and threads. Idempotent; `open` may be called again.
+    facts: BrokerFacts
+    """The broker's guarantees."""
+    admin: BrokerAdmin | None = None
+    """Counts, purges and pauses queues, and handles dead letters and cancellations."""
+    backlog: Backlog | None = None
+    """Searches, moves and deletes waiting messages one by one."""
+    bus: Bus | None = None
+    """Broadcasts remote control commands and events."""
+    failures: FailureStore | None = None
+    """Keeps failed tasks. A broker without it never receives `Bury.failed`, `Bury.error` or `Bury.message`."""
+    lanes: Lanes | None = None
+    """Keeps each message in its `Message.lane`. Present exactly if ``facts.lanes`` is ``ordered``."""
+    topology: Topology | None = None
+    """Declares queues, and binds them to exchanges."""
+    transactions: Transactions | None = None
+    """Joins the transactions of a database that callers also use for their own data."""
+    wakeups: Wakeups | None = None
+    """Lets a node wait for messages without a thread."""
 
-        Unsettled claims stay with this lease owner until the lease ends.
-        """
-        ...
-
+    @abstractmethod
     def publish(self, messages: Sequence[Message]) -> None:
         """Store messages, and return once all are accepted at the durability that `facts` declares.
 
@@ -59,8 +76,8 @@ class Broker(Protocol):
             BrokerUnavailable: The broker cannot be reached. Nothing was stored if `facts.batch_is_atomic`.
             BrokerRejected: The broker refuses a message.
         """
-        ...
 
+    @abstractmethod
     def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
         """Claim messages, returning as soon as at least one is available.
 
@@ -78,8 +95,8 @@ class Broker(Protocol):
         Raises:
             BrokerUnavailable: The broker cannot be reached.
         """
-        ...
 
+    @abstractmethod
     def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
         """Commit verdicts together with their records and follow-up messages.
 
@@ -95,8 +112,8 @@ class Broker(Protocol):
             BrokerRejected: The broker lacks `facts.atomic_commit`, and a settlement has records, or has follow-ups
                 without `facts.atomic_follow_ups`.
         """
-        ...
 
+    @abstractmethod
     def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
         """Renew the lease on all claims of this lease owner, in one write however many there are.
 
@@ -112,95 +129,100 @@ class Broker(Protocol):
         Raises:
             BrokerUnavailable: The broker cannot be reached.
         """
-        ...
 
+    # ---------------------------------------------------------------- hooks for lease owners that die
 
-@runtime_checkable
-class BrokerAdmin(Protocol):
-    """Queue administration, used by tools. Optional; an adapter implements all of these methods or none."""
+    def sweep(self) -> int:
+        """Requeue the claims of dead lease owners and remove expired data, in one small batch.
 
-    def depth(self, queues: Sequence[str] = ()) -> Sequence[Depth]:
-        """Count the messages in queues.
+        A node calls this about once a second.
+
+        Returns:
+            The number of requeued messages. Only one process sweeps at a time, and the others return 0.
+        """
+        return 0
+
+    def may_have_parked(self) -> bool:
+        """Return False if nothing was parked at the last sweep, so that workers need not query for parked messages.
+
+        With hundreds of workers, that sweep may be half a minute old.
+        """
+        return True
+
+    def report_running(self, keys: Sequence[int]) -> None:
+        """Record which messages this lease owner is running. If the owner dies, each of them counts a crash.
+
+        A node calls this if ``facts.run_tracking`` is ``reported``.
 
         Args:
-            queues: The queues to count. Empty means all known queues.
-
-        Returns:
-            One entry per queue, sorted by name.
-        """
-        ...
-
-    def peek(self, queue: str, limit: int, state: MessageState | None = None) -> Sequence[PeekedMessage]:
-        """List the next messages of a queue without claiming them.
-
-        Args:
-            queue: The queue to read.
-            limit: The maximum number of messages.
-            state: If given, list only messages in this state.
-
-        Returns:
-            The messages in delivery order: ready, then delayed by due time, then claimed.
-        """
-        ...
-
-    def purge(self, queue: str) -> int:
-        """Delete the ready and delayed messages of a queue. Claimed messages, dead letters and failures stay.
-
-        Returns:
-            The number of deleted messages.
-        """
-        ...
-
-    def dead(self, queue: str | None, limit: int) -> Sequence[DeadLetter]:
-        """List dead letters, including parked messages. Failures are listed by `FailureStore` instead.
-
-        Args:
-            queue: The queue to read, or None for all queues.
-            limit: The maximum number of messages.
-
-        Returns:
-            The dead letters, newest first.
-        """
-        ...
-
-    def revive(self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = ()) -> int:
-        """Return dead letters and failures to their queues and reset their crash counts.
-
-        If the broker and the backend share a store, the failure record is deleted in the same step, so the task is
-        PENDING again.
-
-        Args:
-            ids: The task ids to revive.
-            parked_tasks: Task names whose parked messages are all revived.
-
-        Returns:
-            The number of revived messages.
-        """
-        ...
-
-    def drop(self, ids: Sequence[str]) -> int:
-        """Permanently delete the dead letters and failures with these task ids.
-
-        Returns:
-            The number of deleted messages.
-        """
-        ...
-
-    def pause(self, queue: str, paused: bool) -> None:
-        """Stop or resume deliveries from a queue. The state is kept in the store and outlives every process.
+            keys: The receipt keys of all running messages. They replace the previous set.
 
         Raises:
-            BrokerRejected: `facts.pauses` is False.
+            BrokerUnavailable: The broker cannot be reached.
         """
-        ...
 
-    def cancel(self, ids: Sequence[str], keep_s: float = 86400.0) -> None:
-        """Mark tasks as cancelled, so that their later deliveries have ``cancelled=True``.
+    def register_owner(self, slot_table_bytes: int) -> SlotTableFile | None:
+        """Register this process as a lease owner whose death other processes detect at once.
 
-        Parked messages of these tasks become ready again, so that a worker can record them as revoked.
+        `sweep` then counts a crash only for the messages that the dead owner's slot table shows as running.
 
         Args:
-            ids: The task ids.
-            keep_s: Seconds to keep the mark after the message has left the store, or from now if there is no message.
+            slot_table_bytes: The size of the slot table in bytes.
+
+        Returns:
+            The memory for the table, or None if the node has to provide it.
         """
-        ...
+        return None
+
+    def is_registered(self) -> bool:
+        """Return whether other processes can still see that this lease owner is alive. True before `register_owner`.
+
+        False means that its files were removed or replaced. Other processes then treat its claims as lost, so it must
+        stop and register again.
+        """
+        return True
+
+    # ---------------------------------------------------------------- hooks for brokers without `atomic_commit`
+
+    def stale_receipts(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
+        """Return those of `receipts` that are known to be lost, without a round trip. Nothing is written for them."""
+        return ()
+
+    def record_start(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
+        """Record that deliveries are about to run, so that the death of this lease owner counts a crash for each.
+
+        Never raises. If the server cannot record a delivery now, the task runs without this protection.
+
+        Args:
+            receipts: The deliveries that have `needs_start_record`.
+
+        Returns:
+            The receipts that are no longer held. Their tasks must not run.
+        """
+        return ()
+
+    def flush_acks(self) -> None:
+        """Wait until the server has received every acknowledgement, or the connection is lost. Never raises."""
+
+    def publish_follow_ups(self, follow_ups: Sequence[tuple[Receipt, list[Message]]]) -> None:
+        """Publish the messages that follow from deliveries. Raises as `publish`.
+
+        A broker may mark them, so that those of a repeated run are recognised, and may skip those of a stale receipt.
+
+        Args:
+            follow_ups: Each delivery with its messages. The call empties the lists. If it raises, they keep what has to
+                be published again.
+        """
+        for _, messages in follow_ups:
+            publish_and_clear(self, messages)
+
+
+def publish_and_clear(broker: Broker, messages: list[Message]) -> None:
+    """Publish `messages` and empty the list. If `Broker.publish` raises, it keeps what has to be published again."""
+    try:
+        broker.publish(tuple(messages))
+    except BrokerRejected as exc:
+        if exc.refused is not None:
+            messages[:] = [messages[at] for at in exc.refused]
+        raise
+    messages.clear()

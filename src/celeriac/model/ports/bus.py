@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import Protocol, runtime_checkable
+from typing import Protocol
 
 
-@runtime_checkable
-class Bus(Protocol):
-    """A broadcast channel: each subscriber of a topic receives every message published while it is subscribed.
+class Bus(ABC):
+    """The part `Broker.bus`: a broadcast channel.
+
+    Each subscriber of a topic receives every message that is published while it is subscribed.
 
     A topic is a string of the form ``exchange`` or ``exchange/key``. A topic of an exchange named
     ``reply.<name>.pidbox`` has one subscriber, which subscribes to no other topic.
     """
 
+    @abstractmethod
     def publish_topic(self, topic: str, data: bytes) -> int | None:
         """Send `data` to all current subscribers of `topic`.
 
@@ -23,8 +26,8 @@ class Bus(Protocol):
         Raises:
             BrokerUnavailable: The broker cannot be reached.
         """
-        ...
 
+    @abstractmethod
     def subscribe(self, topics: Sequence[str]) -> Subscription:
         """Start collecting the messages that are published to `topics`.
 
@@ -34,7 +37,6 @@ class Bus(Protocol):
         Returns:
             A subscription that receives each message once, even if several topics match it.
         """
-        ...
 
 
 class Subscription(Protocol):

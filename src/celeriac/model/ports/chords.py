@@ -1,21 +1,35 @@
-"""The chord store ports, through which a result backend counts the header results of chords."""
+"""The port through which a result backend counts the header results of chords."""
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from typing import Protocol, runtime_checkable
+from typing import ClassVar
 
 from celeriac.model.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult
 
 
-@runtime_checkable
-class ChordStore(Protocol):
-    """A backend that counts the header results of chords. Optional.
+class ChordStore(ABC):
+    """The part `Backend.chords`: counts the header results of chords.
 
     Each method is atomic for all users of the store and must be idempotent: after `BackendUnavailable` the caller
     cannot know whether the call took effect, and repeats it.
     """
 
+    counts_in_batches: ClassVar[bool] = False
+    """Whether `add_results` records many header results in one request."""
+    is_resumable: ClassVar[bool] = False
+    """Whether a failed header task can be counted again, after `withdraw_failures`.
+
+    A result without `HeaderResult.is_failure` then replaces the same task's result with it. A chord that completes with
+    failures *has failed*: it keeps its results and goes on counting, but it cannot complete again until each failure
+    has been withdrawn or replaced. From then on it is an open chord like any other.
+
+    A failed chord expires after the longest `HeaderResult.keep_s` of its failures, but not within six hours. If that
+    is 0, it completes for good instead. The oldest failed chords are deleted to stay within `HeaderResult.limits`.
+    """
+
+    @abstractmethod
     def register_chords(self, headers: Sequence[ChordHeader]) -> None:
         """Record the sizes of chord headers.
 
@@ -28,8 +42,8 @@ class ChordStore(Protocol):
         Raises:
             BackendUnavailable: The headers may have been recorded; retry.
         """
-        ...
 
+    @abstractmethod
     def add_header_task(self, group_id: str, task_id: str, expires_s: float | None) -> None:
         """Add one task to a chord header.
 
@@ -43,8 +57,8 @@ class ChordStore(Protocol):
         Raises:
             BackendUnavailable: The task may have been added; retry.
         """
-        ...
 
+    @abstractmethod
     def add_result(self, part: HeaderResult) -> CompletedHeader | None:
         """Record one finished header task. Repeated calls count it once.
 
@@ -58,39 +72,21 @@ class ChordStore(Protocol):
         Raises:
             BackendUnavailable: The result may have been recorded; retry.
         """
-        ...
-
-
-@runtime_checkable
-class BatchChordStore(Protocol):
-    """A `ChordStore` backend that also records many header results in one request. Optional."""
 
     def add_results(self, parts: Sequence[HeaderResult]) -> Sequence[str]:
-        """Record finished header tasks of one chord like `ChordStore.add_result`, but never complete the chord. Idempotent.
+        """Record finished header tasks of one chord like `add_result`, but never complete the chord. Idempotent.
 
         Args:
             parts: At least one result. All have the same `group_id` and `expires_s`.
 
         Returns:
-            The ids of the tasks for which `ChordStore.add_result` would return the header's results. These are not recorded.
+            The ids of the tasks for which `add_result` would return the header's results. These are not recorded.
+                Without `counts_in_batches`, that is all of them.
 
         Raises:
             BackendUnavailable: Some results may have been recorded; retry.
         """
-        ...
-
-
-@runtime_checkable
-class ResumableChordStore(Protocol):
-    """A `ChordStore` backend in which a failed header task can be counted again. Optional.
-
-    A result without `HeaderResult.is_failure` replaces the same task's result with it. A chord that completes with
-    failures *has failed*: it keeps its results and goes on counting, but it cannot complete again until each failure
-    has been withdrawn or replaced. From then on it is an open chord like any other.
-
-    A failed chord expires after the longest `HeaderResult.keep_s` of its failures, but not within six hours. If that
-    is 0, it completes for good instead. The oldest failed chords are deleted to stay within `HeaderResult.limits`.
-    """
+        return [part.task_id for part in parts]
 
     def withdraw_failures(
         self, group_id: str, tasks: Mapping[str, int | None], dry_run: bool = False
@@ -104,8 +100,9 @@ class ResumableChordStore(Protocol):
 
         Returns:
             The state before the call, or None if the chord is unknown, has expired or has completed for good.
+                Without `is_resumable`, always None.
 
         Raises:
             BackendUnavailable: The failures may have been withdrawn; retry.
         """
-        ...
+        return None

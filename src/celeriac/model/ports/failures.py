@@ -2,25 +2,26 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import Protocol, runtime_checkable
 
 from celeriac.model.failures import FailureGroup, FailureLimits, FailurePage, FailureTotals
 from celeriac.model.message import DeadLetter
 
 
-class FailureStore(Protocol):
-    """The failures and dead letters of a broker. No method takes longer because more failures are kept.
+class FailureStore(ABC):
+    """The part `Broker.failures`: failures and dead letters. No method takes longer because more are kept.
 
-    `groups` and `page` leave out parked messages, and dead letters that a release without this port has buried. Within
-    them, `DeadLetter.buried_at` is unique and grows with each burial, so a task that is revived and fails again comes
-    after every time seen before. `BrokerAdmin.revive` and `BrokerAdmin.drop` remove letters of every kind.
+    `groups` and `page` leave out parked messages. Within them, `DeadLetter.buried_at` is unique and grows with each
+    burial, so a task that is revived and fails again comes after every time seen before. `BrokerAdmin.revive` and
+    `BrokerAdmin.drop` remove letters of every kind.
     """
 
+    @abstractmethod
     def groups(self) -> Sequence[FailureGroup]:
         """List the groups, the largest first."""
-        ...
 
+    @abstractmethod
     def page(
         self,
         group: str | None = None,
@@ -41,48 +42,26 @@ class FailureStore(Protocol):
             cursor: The cursor of the previous page. It stays valid when letters are removed.
             oldest_first: Whether to reverse the order.
         """
-        ...
 
+    @abstractmethod
     def find(self, ids: Sequence[str]) -> Sequence[DeadLetter]:
         """Return the failures, dead letters and parked messages with these task ids, newest first.
 
         An id has several if several messages were sent with it.
         """
-        ...
 
+    @abstractmethod
     def cancelled(self, ids: Sequence[str]) -> frozenset[str]:
         """Return those of these letters' task ids that would be delivered as cancelled if they were revived."""
-        ...
 
+    @abstractmethod
     def totals(self) -> FailureTotals:
         """Return the number and size of the failures, and how many were dropped."""
-        ...
 
+    @abstractmethod
     def trim(self, limits: FailureLimits) -> tuple[int, int]:
         """Delete a batch of the oldest failures that are outside the limits.
 
         Returns:
             The number that had expired, and the number dropped for lack of room. Both are 0 once none is outside.
         """
-        ...
-
-
-@runtime_checkable
-class SupportsFailures(Protocol):
-    """A broker that honors `Bury.failed`, `Bury.error` and `Bury.message`. Others never receive a failure."""
-
-    @property
-    def failures(self) -> FailureStore:
-        """The failures and dead letters. Its methods need an open broker, and raise the broker's errors."""
-        ...
-
-    def revive(self, ids: Sequence[str] = (), *, until_at: float | None = None) -> int:
-        """Do as `BrokerAdmin.revive`, but leave the letters that were buried after `until_at`, in one atomic step.
-
-        The time does not apply to the letters that `FailureStore.page` leaves out.
-        """
-        ...
-
-    def drop(self, ids: Sequence[str], *, until_at: float | None = None) -> int:
-        """Do as `BrokerAdmin.drop`, but leave the letters that were buried after `until_at`, in one atomic step."""
-        ...

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import NamedTuple, Protocol, runtime_checkable
+from typing import NamedTuple
 
 from celeriac.model.message import PeekedMessage
 
@@ -22,9 +23,8 @@ class Lane(NamedTuple):
     """Whether `first` is parked. Its state is then ``delayed``."""
 
 
-@runtime_checkable
-class SupportsLanes(Protocol):
-    """A broker that keeps each message in its `Message.lane`. Its `facts.lanes` is ``ordered``.
+class Lanes(ABC):
+    """The part `Broker.lanes`, of a broker that keeps each message in its `Message.lane`.
 
     Within a queue and priority, the lanes that have ready messages take turns, and the messages without a lane count as
     one lane. A lane that is alone can fill a whole claim. A claim interleaves the lanes that it takes from. Within a
@@ -40,18 +40,18 @@ class SupportsLanes(Protocol):
     waits for an earlier one of its lane counts as ready. An empty lane leaves nothing in the store.
     """
 
+    @abstractmethod
     def skip_lanes(self, names: frozenset[str]) -> None:
-        """Leave these lanes, in any queue, out of this object's later claims and waits. Replaces the previous set.
+        """Leave these lanes, in any queue, out of this broker's later claims and waits. Replaces the previous set.
 
         It makes no request to the store. Other lease owners are not affected, and are still woken for these lanes. A
         lane that leaves the set is considered by the next claim, without a further wakeup.
         """
-        ...
 
+    @abstractmethod
     def largest_lanes(self, queue: str, limit: int) -> Sequence[Lane]:
         """Return up to `limit` named lanes, the longest first. The cost does not grow with the backlog."""
-        ...
 
+    @abstractmethod
     def lane(self, queue: str, name: str) -> Lane | None:
         """Return one lane, or None if it is empty. The cost does not grow with the backlog."""
-        ...

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Protocol, runtime_checkable
+from typing import Protocol
 
 KeyRange = tuple[bytes, bytes]
 """The keys from the first, inclusive, to the second, exclusive."""
 
 
-@runtime_checkable
-class KvStore(Protocol):
-    """A key-value store with expiry, sufficient to build a backend on. One thread-safe object per process.
+class KvStore(ABC):
+    """The part `Backend.kv`: keys and values with expiry. Thread-safe.
 
     Keys are non-empty strings and values are bytes. A lifetime (`ttl_s`) starts at the call and is measured on the
     store's clock, so a jump of a process's wall clock cannot shorten it. An expired key is immediately absent for every
@@ -24,14 +24,15 @@ class KvStore(Protocol):
             positive. The message names the argument.
     """
 
+    @abstractmethod
     def get_many(self, keys: Sequence[str]) -> Sequence[bytes | None]:
         """Read several keys.
 
         Returns:
             The values in the order of `keys`, with None for each absent key.
         """
-        ...
 
+    @abstractmethod
     def set(self, key: str, value: bytes, ttl_s: float | None) -> None:
         """Store a value, replacing the key's previous value and lifetime.
 
@@ -40,11 +41,10 @@ class KvStore(Protocol):
             value: The new value.
             ttl_s: The lifetime in seconds, or None for no expiry.
         """
-        ...
 
+    @abstractmethod
     def delete_many(self, keys: Sequence[str]) -> None:
         """Delete keys, ignoring absent ones."""
-        ...
 
     def scan(self, prefix: str) -> Iterator[str]:
         """Iterate over keys in batches, without blocking other users of the store.
@@ -57,25 +57,33 @@ class KvStore(Protocol):
         Returns:
             Each matching key once, in any order. Keys that are added or deleted during the scan may be omitted.
         """
-        ...
+        raise NotImplementedError("this store cannot list its keys")
+
+    def set_many(self, entries: Sequence[tuple[str, bytes]], ttl_s: float) -> None:
+        """Store each (key, value) entry in order, as `set` does. A store overrides this to need one round trip.
+
+        A key may occur more than once. A call that raised may have written any of the entries.
+        """
+        for key, value in entries:
+            self.set(key, value, ttl_s)
 
 
-@runtime_checkable
-class AtomicKvStore(KvStore, Protocol):
+class AtomicKvStore(KvStore):
     """A key-value store with atomic operations, sufficient for chords, locks, leader leases, tokens and flags.
 
     Each method reads and writes in one atomic step across all threads and processes. A call that raised
     `BackendUnavailable` may have taken effect.
     """
 
+    @abstractmethod
     def add_if_absent(self, key: str, value: bytes, ttl_s: float | None) -> bool:
         """Set a key only if it is absent.
 
         Returns:
             True if the key was set. False if it exists, in which case its value and lifetime are unchanged.
         """
-        ...
 
+    @abstractmethod
     def incr(self, key: str, by: int, ttl_s: float | None) -> int:
         """Add to a counter. The value is stored as decimal digits, which `get_many` can read and `set` can write.
 
@@ -90,8 +98,8 @@ class AtomicKvStore(KvStore, Protocol):
         Raises:
             BackendRejected: The value is not a number, or the sum does not fit in 64 bits. Nothing was changed.
         """
-        ...
 
+    @abstractmethod
     def compare_and_set(self, key: str, old: bytes | None, new: bytes | None, ttl_s: float | None) -> bool:
         """Replace a key's value only if it equals `old`.
 
@@ -107,47 +115,32 @@ class AtomicKvStore(KvStore, Protocol):
         Returns:
             True if the value matched. Otherwise False, and nothing was changed.
         """
-        ...
-
-
-@runtime_checkable
-class BatchKvStore(Protocol):
-    """An `AtomicKvStore` that writes many keys in one round trip. Optional.
-
-    Each method has the effect of one call for each (key, value) entry, in order. A key may occur more than once. A call
-    that raised may have written any of the entries.
-    """
-
-    def set_many(self, entries: Sequence[tuple[str, bytes]], ttl_s: float) -> None:
-        """Store each entry as `KvStore.set` does."""
-        ...
 
     def add_many(self, entries: Sequence[tuple[str, bytes]], ttl_s: float) -> Sequence[bool]:
-        """Store each entry as `AtomicKvStore.add_if_absent` does, and return whether each one was set."""
-        ...
+        """Do as `set_many`, but as `add_if_absent` does for each entry, and return whether each one was set."""
+        return [self.add_if_absent(key, value, ttl_s) for key, value in entries]
 
 
-@runtime_checkable
-class SortedStore(Protocol):
-    """Entries in the bytewise order of their keys, apart from those of `KvStore`. They do not expire. Thread-safe.
+class SortedStore(ABC):
+    """The part `Backend.sorted`: entries in the bytewise order of their keys. Thread-safe.
 
-    Keys have 1 to 500 bytes. Values may be empty.
+    They are apart from those of `KvStore`, and do not expire. Keys have 1 to 500 bytes. Values may be empty.
 
     Raises:
         BackendUnavailable: From any method, if the store cannot be reached.
     """
 
+    @abstractmethod
     def write_sorted(self, entries: Mapping[bytes, bytes], delete: Sequence[bytes] = ()) -> None:
         """Add or replace `entries` and delete the keys in `delete`, in one transaction. Idempotent."""
-        ...
 
+    @abstractmethod
     def read_sorted(self, keys: Sequence[bytes]) -> Sequence[bytes | None]:
         """Return the values in the order of `keys`, with None for each absent key."""
-        ...
 
+    @abstractmethod
     def scan_sorted(self, span: KeyRange, limit: int, reverse: bool = False) -> Sequence[bytes]:
         """Return the first `limit` keys of a range in ascending order or, with `reverse`, the last in descending order."""
-        ...
 
 
 class BlobStore(Protocol):

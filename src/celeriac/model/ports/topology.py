@@ -1,17 +1,21 @@
-"""Optional broker ports for queue declarations, exchanges and bindings."""
+"""The port for queue declarations, exchanges and bindings."""
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import Protocol, runtime_checkable
+from typing import ClassVar
 
 from celeriac.model.entities import Exchange, Queue
 
 
-@runtime_checkable
-class SupportsTopology(Protocol):
-    """A broker that declares queues, and binds them to exchanges. Optional."""
+class Topology(ABC):
+    """The part `Broker.topology`: declares queues, and binds them to exchanges."""
 
+    lists_bindings: ClassVar[bool] = False
+    """Whether `list_bindings` can ask the server."""
+
+    @abstractmethod
     def check_queue(self, queue: str) -> None:
         """Check that a name can be used for a queue. Call this after `open`.
 
@@ -19,12 +23,12 @@ class SupportsTopology(Protocol):
             BrokerRejected: Messages cannot be taken from a queue with this name.
             BrokerUnavailable: The name cannot be checked now.
         """
-        ...
 
+    @abstractmethod
     def queue_declaration(self, queue: str) -> Queue:
         """Return the declaration of the queue with this name."""
-        ...
 
+    @abstractmethod
     def bind_queue(self, queue: str, exchange: Exchange, routing_key: str) -> None:
         """Bind a queue to an exchange, creating both if necessary. Call this after `open`.
 
@@ -38,13 +42,11 @@ class SupportsTopology(Protocol):
             BrokerRejected: The broker refuses the binding.
             BrokerMisconfigured: The broker cannot work as configured.
         """
-        ...
-
-
-@runtime_checkable
-class SupportsBindingList(Protocol):
-    """A broker that can list the bindings on its server. Optional."""
 
     def list_bindings(self) -> Sequence[tuple[str, str, str]]:
-        """Return (queue, exchange, routing key) for each binding of a task queue, sorted. Raises BrokerUnavailable."""
-        ...
+        """Return (queue, exchange, routing key) for each binding of a task queue, sorted. Empty without `lists_bindings`.
+
+        Raises:
+            BrokerUnavailable: The broker cannot be reached.
+        """
+        return ()

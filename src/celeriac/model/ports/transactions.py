@@ -1,10 +1,11 @@
-"""Optional broker ports for publishing in the caller's database transaction, and for running a task in one."""
+"""The port for publishing in the caller's database transaction, and for running a task in one."""
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager
-from typing import Any, Protocol, TypeVar, runtime_checkable
+from typing import Any, Protocol, TypeVar
 
 from celeriac.model.atomic import AtomicCall
 from celeriac.model.message import Message, Record
@@ -12,10 +13,13 @@ from celeriac.model.message import Message, Record
 T = TypeVar("T")
 
 
-@runtime_checkable
-class SupportsTransactions(Protocol):
-    """A broker in a database that callers also use for their own data. Optional."""
+class Transactions(ABC):
+    """The part `Broker.transactions`, of a broker in a database that callers also use for their own data."""
 
+    implicit: ImplicitTransactions | None = None
+    """The transactions of a framework that the broker joins by itself."""
+
+    @abstractmethod
     def publish_in(self, transaction: Any, messages: Sequence[Message]) -> None:
         """Store messages in the caller's transaction, which the caller commits or rolls back.
 
@@ -23,7 +27,14 @@ class SupportsTransactions(Protocol):
             BrokerRejected: `transaction` does not belong to the broker's database, or a message is refused.
             BrokerUnavailable: The transaction has failed. The caller must roll it back.
         """
-        ...
+
+    @abstractmethod
+    def task_transaction(self, outer: TaskTransaction | None = None) -> TaskTransaction:
+        """Return the transaction, not yet begun, that commits an atomic task's writes with the record of its completion.
+
+        Args:
+            outer: The transaction of a task that calls this one. Inside it, the new one is a savepoint.
+        """
 
 
 class ImplicitTransactions(Protocol):
@@ -84,13 +95,4 @@ class TaskTransaction(Protocol):
 
     def may_repeat(self, error: BaseException) -> bool:
         """Return, after `rollback`, whether `error` came from a conflict, a lost connection or a lost claim."""
-        ...
-
-
-@runtime_checkable
-class SupportsAtomicTasks(Protocol):
-    """A broker whose database can commit a task's writes with the record of its completion. Optional."""
-
-    def task_transaction(self, outer: TaskTransaction | None = None) -> TaskTransaction:
-        """Return a transaction that has not begun. Inside `outer`, it is a savepoint."""
         ...

@@ -12,7 +12,7 @@ from celeriac.model.atomic import AtomicCall
 from celeriac.model.context import LINKS, Run
 from celeriac.model.errors import EncodeError, ImproperlyConfigured
 from celeriac.model.message import Receipt, Record
-from celeriac.model.ports import Broker, SupportsAtomicTasks
+from celeriac.model.ports import Broker
 from celeriac.model.result_handle import tuple_if_handle
 from celeriac.model.run import Runnable
 from celeriac.wire.exceptions import format_exception
@@ -66,7 +66,7 @@ def yields_to_commit(final: FinalState) -> bool:
 
 def require_atomic_broker(broker: Broker, tasks: Mapping[str, Runnable]) -> None:
     """Raise ImproperlyConfigured if a task is atomic and the broker cannot commit with it."""
-    if isinstance(broker, SupportsAtomicTasks) and broker.facts.name in {"postgresql", "mysql"}:
+    if broker.transactions is not None and broker.facts.name in {"postgresql", "mysql"}:
         return
     for name, task in tasks.items():
         if task.policy.is_atomic:

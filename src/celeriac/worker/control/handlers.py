@@ -24,7 +24,7 @@ from celeriac.model.entities import Exchange, Queue
 from celeriac.model.errors import CeleriacError
 from celeriac.model.inspection import decode_log
 from celeriac.model.message import Head, Message
-from celeriac.model.ports import Backend, Broker, BrokerAdmin, SupportsTopology
+from celeriac.model.ports import Backend, Broker
 from celeriac.model.run import Runnable
 from celeriac.model.states import REVOKED
 from celeriac.pools.inspection import InspectedChild
@@ -219,13 +219,13 @@ class CommandHandlers:
         return {**table, "include": list(dict.fromkeys([*(table.get("include") or ()), *modules]))}
 
     def _scheduled(self, arguments: Arguments, _snapshot: NodeSnapshot) -> list[dict[str, Any]]:
-        broker = self._broker
-        if not isinstance(broker, BrokerAdmin):
+        admin = self._broker.admin
+        if admin is None:
             return []
         shown: list[dict[str, Any]] = []
         accept = self._config.results.accept
         for queue in self.queues:
-            for waiting in broker.peek(queue, SHOWN_MAX - len(shown), "delayed"):
+            for waiting in admin.peek(queue, SHOWN_MAX - len(shown), "delayed"):
                 try:
                     head = decode_head(waiting.message, accept)
                 except Exception:  # noqa: BLE001 - whatever is wrong with it, it is shown by its id
@@ -289,9 +289,8 @@ class CommandHandlers:
         new_ids = [task_id for task_id in received or () if isinstance(task_id, str) and task_id not in self._revoked]
         if new_ids:
             del new_ids[REVOKED_MAX:]
-            broker = self._broker
-            if isinstance(broker, BrokerAdmin):
-                broker.cancel(new_ids)
+            if self._broker.admin is not None:
+                self._broker.admin.cancel(new_ids)
             self.adopt_revoked(new_ids)
         known = list(self._revoked)
         at = time.monotonic()
@@ -361,26 +360,24 @@ class CommandHandlers:
         if not queue or len(queue) > _QUEUE_CHARS_MAX or not queue.isprintable():
             raise BadArguments(f"add_consumer: queue={queue[:80]!r} is not a valid queue name")
         bound = any(arguments[name] not in {None, "", queue} for name in ("exchange", "routing_key"))
-        if bound and not isinstance(self._broker, SupportsTopology):
+        topology = self._broker.topology
+        if bound and topology is None:
             given = arguments["exchange"] or arguments["routing_key"]
             return {"error": f"{_CANNOT}its broker does not support exchange bindings; leave out {given[:80]!r}"}
         if queue not in self.queues and len(self.queues) >= _QUEUES_MAX:
             return {"error": f"{_CANNOT}it consumes from {_QUEUES_MAX} queues already"}
-        if bound and isinstance(self._broker, SupportsTopology):
+        if bound and topology is not None:
             exchange = Exchange(arguments["exchange"] or queue, arguments["exchange_type"] or "direct")
-            self._broker.bind_queue(queue, exchange, arguments["routing_key"] or queue)
+            topology.bind_queue(queue, exchange, arguments["routing_key"] or queue)
         if queue not in self.queues:
-            if isinstance(self._broker, SupportsTopology):
-                self._broker.check_queue(queue)
+            if topology is not None:
+                topology.check_queue(queue)
             self._take_from((*self.queues, queue))
         return {"ok": f"add consumer {queue}"}
 
     def _entity(self, queue: str) -> Queue:
-        return (
-            self._broker.queue_declaration(queue)
-            if isinstance(self._broker, SupportsTopology)
-            else Queue(queue, Exchange(queue), queue)
-        )
+        topology = self._broker.topology
+        return Queue(queue, Exchange(queue), queue) if topology is None else topology.queue_declaration(queue)
 
     def _cancel_consumer(self, arguments: Arguments, _snapshot: NodeSnapshot) -> dict[str, str]:
         queue = arguments["queue"]
@@ -431,14 +428,15 @@ class CommandHandlers:
 
     def _cancel_in_store(self, ids: Sequence[str], snapshot: NodeSnapshot) -> None:
         """Record a revocation in the store. Celeriac clients do this before they broadcast; other clients do not."""
-        broker = self._broker
-        if not isinstance(broker, BrokerAdmin):
+        admin = self._broker.admin
+        if admin is None:
             return
-        broker.cancel(ids)
+        admin.cancel(ids)
         if not can_revoke_waiting(self._broker):
             return
-        backend, depths = self._backend, broker.depth()
-        free_lanes(broker, depths, ids)
+        backend = self._backend
+        depths = admin.depth()
+        free_lanes(self._broker, depths, ids)
         if backend is None:
             return
         here = {held.head.id for held in (*snapshot.running, *snapshot.waiting)}
@@ -448,7 +446,7 @@ class CommandHandlers:
             [
                 final_record(final, Head(task_id, ""), "", self._config.results, wall)
                 for task_id in unclaimed_unfinished_ids(
-                    broker, backend, depths, [task_id for task_id in ids if task_id not in here]
+                    admin, backend, depths, [task_id for task_id in ids if task_id not in here]
                 )
             ]
         )

@@ -33,7 +33,7 @@ _POLL_S = 5.0
 """How often to check for missed heartbeats."""
 
 
-def mingle(config: WorkerConfig, channel: ControlChannel) -> list[str]:
+def mingle(config: WorkerConfig, channel: ControlChannel, admin: BrokerAdmin | None) -> list[str]:
     """Fetch the ids that other nodes have revoked, record them in the store and return them.
 
     Errors are logged and do not prevent startup.
@@ -44,8 +44,8 @@ def mingle(config: WorkerConfig, channel: ControlChannel) -> list[str]:
         # A list of ids or, from older nodes, a mapping with the ids as keys.
         ids = {task_id for answer in replies for task_id in answer.get("revoked") or () if isinstance(task_id, str)}
         revoked = sorted(ids)[:_REVOKED_MAX]
-        if revoked and isinstance(channel.bus, BrokerAdmin):
-            channel.bus.cancel(revoked)
+        if revoked and admin is not None:
+            admin.cancel(revoked)
     except CeleriacError as exc:
         log.warning("could not ask other nodes for their revoked tasks: %s", exc, extra={"action": "mingle_failed"})
         return []

@@ -1,4 +1,4 @@
-"""The consumer for brokers that are not `SupportsWakeup`, in which a thread blocks in `take` on behalf of the node.
+"""The consumer for brokers without `wakeups`, in which a thread blocks in `take` on behalf of the node.
 
 With only the six basic broker methods, the only way to wait for a message is to claim it. The thread claims one message
 while the node has demand and wakes the node, which takes it along with any others available. A message that arrives
@@ -12,8 +12,8 @@ import threading
 import time
 from collections.abc import Sequence
 
-from celeriac.model.message import Delivery, Release, Settlement
-from celeriac.model.ports import Broker, Clock
+from celeriac.model.message import Claim, Delivery, Release, Settlement
+from celeriac.model.ports import Broker, Clock, Wakeups
 from celeriac.system.sockets import Wakeup
 from celeriac.worker.node.committer import UNAVAILABLE_ERRORS, Committer, ErrorReporter
 from celeriac.worker.node.consumer import BrokerConsumer, ConsumerEvent
@@ -28,8 +28,8 @@ _END_S = 2.0
 """Seconds to wait for the thread at shutdown."""
 
 
-class WakeupAdapter:
-    """An adapter that makes any broker `SupportsWakeup` by blocking in `take` on a background thread."""
+class WakeupAdapter(Wakeups):
+    """Provides wakeups for any broker, by blocking in `take` on a background thread."""
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
@@ -51,7 +51,8 @@ class WakeupAdapter:
     def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
         """Return up to `limit` messages: first the buffered ones, then others from the broker."""
         with self._state:
-            got, self._buffer = self._buffer[:limit], self._buffer[limit:]
+            got = self._buffer[:limit]
+            del self._buffer[:limit]
             self._state.notify_all()
         if len(got) == limit:
             return got
@@ -62,14 +63,14 @@ class WakeupAdapter:
                 return got  # these are already claimed; the next call raises the error
             raise
 
-    # ---------------------------------------------------------------- SupportsWakeup
+    # ---------------------------------------------------------------- Wakeups
 
     def listen(self, queues: Sequence[str]) -> int | None:
         """Return a descriptor that is readable when a message is buffered. With no queues, stop claiming."""
         with self._state:
             self._queues = tuple(queues)
             if queues and self._thread is None:
-                self._thread = threading.Thread(target=self._run, name="taker", daemon=True)
+                self._thread = threading.Thread(target=self._run, name="blocking-consumer", daemon=True)
                 self._thread.start()
             self._state.notify_all()
         return self._wakeup.fileno() if queues else None
@@ -154,7 +155,7 @@ class WakeupAdapter:
 
 
 class BlockingConsumer(BrokerConsumer):
-    """A consumer for a broker that is not `SupportsWakeup`."""
+    """A consumer for a broker without `wakeups`."""
 
     def __init__(
         self,
@@ -166,7 +167,7 @@ class BlockingConsumer(BrokerConsumer):
         report: ErrorReporter,
     ) -> None:
         self._adapter = WakeupAdapter(broker)
-        super().__init__(self._adapter, committer, queues, selector, clock, report)
+        super().__init__(broker, committer, queues, selector, clock, report, wakeups=self._adapter)
 
     def want(self, limit: int) -> None:
         """Set how many messages the node wants."""
@@ -175,11 +176,16 @@ class BlockingConsumer(BrokerConsumer):
 
     def step(self) -> list[ConsumerEvent]:
         """Commit pending settlements, take the wanted messages, and return the resulting events."""
-        # Claiming in the commit would overtake the messages that the thread has already buffered.
-        self._claims_in_commit = self._committer.claims and not self._adapter.has_changed()
         events = super().step()
         self._adapter.set_demand(self._want)
         return events
+
+    def _can_claim_in_commit(self) -> bool:
+        # That would overtake the messages that the thread has already buffered.
+        return super()._can_claim_in_commit() and not self._adapter.has_changed()
+
+    def _take(self, claim: Claim) -> Sequence[Delivery]:
+        return self._adapter.take(claim.queues, claim.limit, 0.0)
 
     def close(self) -> None:
         """Stop listening and release buffered messages."""

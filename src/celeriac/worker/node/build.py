@@ -21,7 +21,7 @@ from celeriac.logs.errors import log_server_error
 from celeriac.model.clock import SystemClock
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.policy import TaskPolicy
-from celeriac.model.ports import Backend, Broker, Bus, SupportsFailures, SupportsWakeup
+from celeriac.model.ports import Backend, Broker
 from celeriac.model.run import Runnable
 from celeriac.pools.pool import HostedPool
 from celeriac.worker.autoscale import PoolScaling, PoolSize
@@ -150,7 +150,7 @@ def _assemble(
     app, config, broker, post = worker.app, context.config, context.broker, context.mailbox.post
     refusals = RefusedOutcomes(context)
     trimmer = None
-    if isinstance(broker, SupportsFailures):
+    if broker.failures is not None:
         trimmer = FailureTrimmer(broker.failures, config.results.failure_limits, context.clock)
         stores.callback(trimmer.close)
     consumer = _make_consumer(context, refusals, trimmer)
@@ -168,7 +168,7 @@ def _assemble(
     if channel is not None:
         control = ControlService(context, channel, commands, components, host.end_worker)
         commands.adopt_revoked(() if state_file is None else state_file.ids)
-        commands.adopt_revoked(mingle(config, channel) if config.events.mingle else ())
+        commands.adopt_revoked(mingle(config, channel, broker.admin) if config.events.mingle else ())
     presence = make_presence(app, config.hostname, lambda: consumer.status().queues) if broker.facts.shared else None
     observers: list[NodeObserver] = []
     for observer in filter(
@@ -198,7 +198,7 @@ def _make_consumer(context: NodeContext, refusals: RefusedOutcomes, trimmer: Fai
     broker = context.broker
     committer = Committer(broker, context.backend, log_server_error, refusals, trimmer)
     arguments = committer, context.config.queues, context.pool.selector, context.clock, log_server_error
-    if isinstance(broker, SupportsWakeup):
+    if broker.wakeups is not None:
         return BrokerConsumer(broker, *arguments)
     return BlockingConsumer(broker, *arguments)
 
@@ -219,9 +219,12 @@ def _make_broadcasts(
     worker: WorkController, context: NodeContext
 ) -> tuple[EventEmitter | None, Gossip | None, ControlChannel | None]:
     """Return the parts that need a broker that can broadcast, with None for each that is unavailable or off."""
-    config, bus, clock, consumer = context.config, context.broker, worker.app.clock, worker.consumer
-    if not isinstance(bus, Bus):
+    bus = context.broker.bus
+    if bus is None:
         return None, None, None
+    config = context.config
+    clock = worker.app.clock
+    consumer = worker.consumer
     emitter = EventEmitter(
         config.hostname, config.events, bus, clock, context.clock, context.count_tasks, consumer.notify_heartbeat
     )

@@ -12,7 +12,7 @@ from celeriac.model.chords import HeaderResult
 from celeriac.model.errors import BackendError, BackendUnavailable
 from celeriac.model.history import Cause
 from celeriac.model.message import Receipt, Release, Settlement
-from celeriac.model.ports import BatchChordStore
+from celeriac.model.ports import ChordStore
 
 
 class PendingHeaderResults:
@@ -22,7 +22,7 @@ class PendingHeaderResults:
         report: Logs a text under a stable identifier.
     """
 
-    def __init__(self, store: BatchChordStore, report: Callable[[str, str], object]) -> None:
+    def __init__(self, store: ChordStore, report: Callable[[str, str], object]) -> None:
         self._store = store
         self._report = report
         self.is_due = False

@@ -32,12 +32,9 @@ from celeriac.model.message import (
 )
 from celeriac.model.ports import (
     Backend,
-    BatchChordStore,
     Broker,
-    KvStore,
-    SupportsFencing,
-    SupportsRedeliveryGuard,
 )
+from celeriac.model.ports.broker import publish_and_clear
 from celeriac.model.states import FAILURE, READY_STATES, SUCCESS
 from celeriac.worker.node.chords import PendingHeaderResults
 from celeriac.worker.node.failures import FailureTrimmer
@@ -112,14 +109,12 @@ class Committer:
         self._refusals = refusals
         self._trimmer = trimmer
         facts = broker.facts
-        self._fenced = broker if isinstance(broker, SupportsFencing) and not facts.atomic_commit else None
         self._one_step = facts.atomic_commit and (backend is None or backend.facts.store_id == facts.store_id)
         self._sends_with_ack = facts.atomic_commit or facts.atomic_follow_ups
-        self._deduplicating = broker if isinstance(broker, SupportsRedeliveryGuard) else None
-        store: object = backend
-        self.chords = PendingHeaderResults(store, report) if isinstance(store, BatchChordStore) else None
-        self.claims = facts.claims_in_settle
-        self.pushes = facts.lease == "connection"
+        self.chords: PendingHeaderResults | None = None
+        """The header results that children leave to the node, if the store counts them in batches."""
+        if backend is not None and backend.chords is not None and backend.chords.counts_in_batches:
+            self.chords = PendingHeaderResults(backend.chords, report)
         self._published: dict[int, tuple[Settlement, list[Message]]] = {}
         """By `id()`, uncommitted settlements with follow-ups, and those of them that have yet to be published."""
 
@@ -130,29 +125,33 @@ class Committer:
         `UNAVAILABLE_ERRORS` is raised if the store is unavailable, possibly after part of the batch was written.
         """
         try:
-            one_step = self._one_step
-            settled = self._broker.settle(settlements, claim) if one_step else self._in_order(settlements, claim)
+            if self._one_step:
+                settled = self._broker.settle(settlements, claim)
+            else:
+                settled = self._in_order(settlements, claim)
         except (BrokerRejected, BackendRejected) as exc:
             if len(settlements) == 1 and claim is None:
                 return self._commit_rejected(settlements[0], exc)
             return self._one_by_one(settlements, claim)
         if settled.stale:
             log_dropped([one for one in settlements if one.receipt in settled.stale], tasks.LEASE_LOST)
-        passing = [one for one in settlements if one.obsolete_keys or type(one.verdict) is Bury]
-        if passing:
-            self._forget(passing, settled)
-            if self._trimmer is not None and any(type(one.verdict) is Bury and one.verdict.failed for one in passing):
-                self._trimmer.trim()
+        to_clean_up = [one for one in settlements if one.obsolete_keys or type(one.verdict) is Bury]
+        if to_clean_up:
+            self._delete_obsolete_keys(to_clean_up, settled)
+            self._trim_failures(to_clean_up)
         return Commit(settled)
 
-    def _forget(self, passing: Sequence[Settlement], settled: SettleResult) -> None:
-        """Delete the `obsolete_keys` keys of acknowledged settlements. If this fails or never runs, the keys expire."""
-        acked = [one for one in passing if type(one.verdict) is Ack and one.receipt not in settled.stale]
+    def _trim_failures(self, settlements: Sequence[Settlement]) -> None:
+        if self._trimmer is not None and any(type(one.verdict) is Bury and one.verdict.failed for one in settlements):
+            self._trimmer.trim()
+
+    def _delete_obsolete_keys(self, settlements: Sequence[Settlement], settled: SettleResult) -> None:
+        """Delete the `obsolete_keys` of acknowledged settlements. If this fails or never runs, the keys expire."""
+        acked = [one for one in settlements if type(one.verdict) is Ack and one.receipt not in settled.stale]
         keys = [key for one in acked for key in one.obsolete_keys]
-        store: object = self._backend
-        if keys and isinstance(store, KvStore):
+        if keys and self._backend is not None and self._backend.kv is not None:
             with suppress(*UNAVAILABLE_ERRORS):
-                store.delete_many(keys)
+                self._backend.kv.delete_many(keys)
 
     def _one_by_one(self, settlements: Sequence[Settlement], claim: Claim | None) -> Commit:
         """Commit a rejected batch one settlement at a time, so that the acceptable ones succeed."""
@@ -205,25 +204,19 @@ class Committer:
 
     def _publish_follow_ups(self, settlements: Sequence[Settlement]) -> None:
         """Publish the follow-ups that no earlier attempt has published, and keep track of those that an error leaves."""
-        guarded: list[tuple[Receipt, list[Message]]] = []
+        of_deliveries: list[tuple[Receipt, list[Message]]] = []
         for one in settlements:
             if not one.follow_ups:
                 continue
             _, messages = self._published.setdefault(id(one), (one, list(one.follow_ups)))
             if not messages:
                 continue
-            if self._deduplicating is not None and one.receipt is not None:
-                guarded.append((one.receipt, messages))
-                continue
-            try:
-                self._broker.publish(tuple(messages))
-            except BrokerRejected as exc:
-                if exc.refused is not None:
-                    messages[:] = [messages[at] for at in exc.refused]
-                raise
-            messages.clear()
-        if guarded and self._deduplicating is not None:
-            self._deduplicating.publish_follow_ups(guarded)
+            if one.receipt is None:
+                publish_and_clear(self._broker, messages)
+            else:
+                of_deliveries.append((one.receipt, messages))
+        if of_deliveries:
+            self._broker.publish_follow_ups(of_deliveries)
 
     def _write(self, records: Sequence[Record]) -> None:
         if records and self._backend is not None:
@@ -238,7 +231,9 @@ class Committer:
 
         The message becomes a dead letter. If the store rejects that too, the verdict is returned for a retry.
         """
-        receipt, verdict, head = settlement.receipt, settlement.verdict, settlement.head
+        receipt = settlement.receipt
+        verdict = settlement.verdict
+        head = settlement.head
         has_payload = bool(settlement.records or settlement.follow_ups)
         final, needs_child = self._commit_parts(settlement) if has_payload else (_refusal(exc), False)
         self._published.pop(id(settlement), None)
@@ -259,8 +254,8 @@ class Committer:
             return Commit(self._broker.settle([bare]))
         except BrokerRejected as still:
             return Commit(SettleResult(), (bare if has_payload else settlement,), still)
-        except UNAVAILABLE_ERRORS as away:
-            return Commit(SettleResult(), (bare,), away, is_unavailable=True)
+        except UNAVAILABLE_ERRORS as outage:
+            return Commit(SettleResult(), (bare,), outage, is_unavailable=True)
 
     def _commit_parts(self, settlement: Settlement) -> tuple[FinalState | None, bool]:
         """Write each record and publish each follow-up by itself.
@@ -268,7 +263,8 @@ class Committer:
         Returns:
             The failure that the refusals mean, if any, and whether it affects other tasks or needs to run hooks.
         """
-        final, messages = None, self._unpublished(settlement)
+        final = None
+        messages = self._unpublished(settlement)
         for record in settlement.records:
             try:
                 self._write([record])
@@ -286,8 +282,8 @@ class Committer:
         for at, message in enumerate(messages):
             try:
                 # The refused attempt may have stored it. Alone, it would pass for a copy of another with the same id.
-                if self._deduplicating is not None and settlement.receipt is not None and ids[message.id] == 1:
-                    self._deduplicating.publish_follow_ups([(settlement.receipt, [message])])
+                if settlement.receipt is not None and ids[message.id] == 1:
+                    self._broker.publish_follow_ups([(settlement.receipt, [message])])
                 else:
                     self._broker.publish([message])
             except BrokerRejected as exc:
@@ -300,7 +296,6 @@ class Committer:
 
     def _lost(self, settlements: Sequence[Settlement]) -> tuple[Receipt, ...]:
         """Return the receipts known to be stale, if the broker can check that before anything is written."""
-        fenced = self._fenced
-        if fenced is None or not any(one.records or one.follow_ups for one in settlements):
+        if self._broker.facts.atomic_commit or not any(one.records or one.follow_ups for one in settlements):
             return ()
-        return tuple(fenced.stale_receipts([one.receipt for one in settlements if one.receipt is not None]))
+        return tuple(self._broker.stale_receipts([one.receipt for one in settlements if one.receipt is not None]))

@@ -1,6 +1,13 @@
-"""The node's broker consumer, which batches settlements and commits them together with the claim for more messages.
+"""The node's broker consumer, which decides when to commit and when to claim.
 
-Settlements that cannot be committed are kept and retried. Stale ones are dropped and logged.
+The node calls `BrokerConsumer.step` once `BrokerConsumer.due_at` has come. The rules of a step are:
+
+1. It commits all pending settlements, as one batch. It never waits for more of them.
+2. It claims if the node wants messages, unless the queues are known to be empty (see `QueueState`).
+3. If the broker can claim inside a commit, both are one request, and that also claims from queues that were empty.
+
+While the broker is unavailable, settlements are kept, and steps are retried with backoff. Stale settlements are dropped
+and logged.
 """
 
 from __future__ import annotations
@@ -10,8 +17,9 @@ import sys
 import time
 from collections.abc import Collection, Sequence
 from contextlib import suppress
+from enum import Enum, auto
 from math import inf
-from typing import Protocol, Union
+from typing import Union
 
 from msgspec import Struct
 
@@ -27,11 +35,9 @@ from celeriac.model.message import (
     Settlement,
 )
 from celeriac.model.ports import (
+    Broker,
     Clock,
-    SupportsNamedWakeups,
-    SupportsRearm,
-    SupportsRedeliveryGuard,
-    SupportsWakeup,
+    Wakeups,
 )
 from celeriac.runtime.backoff import Backoff
 from celeriac.worker.health import ConsumerStatus
@@ -54,12 +60,15 @@ class Committed(Struct, frozen=True, gc=False):
 ConsumerEvent = Union[Arrived, Committed]
 
 
-class MessageSource(SupportsWakeup, Protocol):
-    """What a `BrokerConsumer` takes messages from: a broker with wakeups, or a stand-in that provides them."""
+class QueueState(Enum):
+    """What the consumer knows about its queues."""
 
-    def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
-        """Claim messages as `Broker.take` does."""
-        ...
+    BUSY = auto()
+    """Any of them may have messages. The next step claims from all."""
+    DRAINED = auto()
+    """The last claim returned less than requested. Only a wakeup or a poll that finds a change justifies another."""
+    WOKEN = auto()
+    """They were drained, and a wakeup has named some of them since. The next step claims from those."""
 
 
 _RETRY_FIRST_S = 0.05
@@ -83,62 +92,70 @@ _NO_WAKEUP = (
 
 
 class BrokerConsumer:
-    """A consumer for a `SupportsWakeup` broker. It runs entirely on the node's main thread.
+    """The consumer of a node. It runs entirely on the node's main thread.
 
     Args:
-        selector: The node's selector. The broker's wakeup descriptor is registered with ``data=("wakeup", 0)``.
+        selector: The node's selector. The wakeup descriptor is registered with ``data=("wakeup", 0)``.
+        wakeups: Stands in for those of a broker that has none.
     """
 
     def __init__(
         self,
-        broker: MessageSource,
+        broker: Broker,
         committer: Committer,
         queues: tuple[str, ...],
         selector: selectors.BaseSelector,
         clock: Clock,
         report: ErrorReporter,
+        wakeups: Wakeups | None = None,
     ) -> None:
-        self._broker = broker
-        self._redelivery_guard = broker if isinstance(broker, SupportsRedeliveryGuard) else None
-        self.rearming = broker if isinstance(broker, SupportsRearm) else None
-        self._named = broker if isinstance(broker, SupportsNamedWakeups) else None
-        self._committer = committer
+        wakeups = wakeups or broker.wakeups
+        assert wakeups is not None, "a broker without wakeups needs a BlockingConsumer"
+        self.wakeups = wakeups
         self.chords = committer.chords
-        self._claims_in_commit = committer.claims
-        self._queues = queues
+        self.due_at = inf
+        """The monotonic time before which `step` has nothing to do."""
+        self._broker = broker
+        self._committer = committer
         self._selector = selector
         self._clock = clock
         self._report = report
+
+        # Committing.
         self._pending: list[Settlement] = []
         self._rejected: Sequence[Settlement] = ()
         """Settlements that the store rejects. Their messages stay leased."""
         self._rejected_retry_at = inf
+        self._logged_rejection = ""
         self._confirm: set[Receipt] = set()
+        """Receipts of at-most-once tasks, which start only after their acknowledgement is committed."""
         self.pending_start_records: list[Receipt] = []
         """Receipts of jobs that wait in their slots for `record_pending_starts`."""
+
+        # Claiming.
+        self._queues = queues
+        self._state = QueueState.BUSY
         self._want = 0
         self._take_max = sys.maxsize
         """The number of messages that fit in `_TAKE_BYTES`, judging by the last take."""
-        self._drained = False
-        """True if the last take returned less than requested, so that only a wakeup or a change justifies another."""
-        self._is_woken = False
-        """True after a wakeup that justifies a take from some queues only."""
-        self._recent: Collection[str] = ()
+        self._recent_queues: Collection[str] = ()
         """The queues of the last wakeups. A commit claims from them, which spares the next task there a wakeup."""
-        self._poll_at = self._delivered_at = 0.0
-        self._is_resting = False
-        """True if the next poll is further away than usual."""
+        self._delivered_at = 0.0
+
+        # Waiting.
+        self._poll_at = 0.0
+        self._wakeup_fd: int | None = None
+        self._is_listening = False
+        self._is_pushed = broker.facts.lease == "connection"
+        """Whether the server pushes messages to a listener, instead of waiting for a claim."""
+        self._must_listen_first = self._is_pushed
+        self._warns_of_polling = not broker.facts.may_poll
+
+        # Outages.
         self._backoff = Backoff(_RETRY_FIRST_S, _RETRY_MAX_S)
         self._retry_at = 0.0
-        self._logged_error = self._logged_rejection = ""
-        self._wakeup_fd: int | None = None
-        self._listening = False
-        self._listens_first = committer.pushes
-        """True if the server pushes messages, so that `listen` must precede the first take."""
-        self._logged_no_wakeup: bool = getattr(broker, "expects_no_wakeups", False)
-        """True once the lack of a wakeup descriptor has been logged."""
-        self.due_at = inf
-        """The monotonic time before which `step` has nothing to do."""
+        """The monotonic time of the next attempt during an outage, else 0."""
+        self._logged_error = ""
         self.lost_at: float | None = None
         """The monotonic time at which the current outage of the broker began, or None if there is none."""
         self.too_new: SchemaTooNew | None = None
@@ -158,46 +175,46 @@ class BrokerConsumer:
         """Return what the consumer is doing. This may be called from any thread."""
         return ConsumerStatus(self._queues, self._want > 0, self._delivered_at, is_connected=not self._retry_at)
 
+    # ---------------------------------------------------------------- what the node asks for
+
     def want(self, limit: int) -> None:
         """Set how many messages the node wants."""
-        if limit and not self._listening:
-            self._drained = False
         self._want = limit
-        if limit == 0 and self._listening:
-            self._listen(False)
-        self.due_at = self._retry_at
+        if limit == 0:
+            self._stop_listening()
+        elif not self._is_listening:
+            self._state = QueueState.BUSY  # it may have missed a wakeup
+        self._step_soon()
 
     def take_from(self, queues: tuple[str, ...]) -> None:
         """Replace the queues to consume from, which may be empty. Messages already taken stay with the node."""
-        if self._listening:
-            self._listen(False)
+        self._stop_listening()
         self._queues = queues
         self.take_again()
 
     def take_again(self) -> None:
         """Do not wait for a wakeup before the next take, because it may take from more places than the last."""
-        self._drained = False
-        self.due_at = self._retry_at
+        self._state = QueueState.BUSY
+        self._step_soon()
 
     def settle(self, settlements: Sequence[Settlement], confirm: Sequence[Receipt]) -> None:
         """Queue settlements for the next step. The receipts in `confirm` are reported once they are committed."""
-        if self._is_resting:
-            self._end_rest()
         self._pending += settlements
         self._confirm.update(confirm)
-        self.due_at = self._retry_at
+        self._poll_soon()
+        self._step_soon()
 
     def record_start(self, receipt: Receipt) -> None:
         """Queue a receipt whose start is recorded after the next step."""
         self.pending_start_records.append(receipt)
-        self.due_at = self._retry_at
+        self._step_soon()
 
     def record_pending_starts(self) -> Committed:
         """Record the start of all `pending_start_records`, and return which of them may run."""
-        asked, self.pending_start_records = self.pending_start_records, []
-        assert self._redelivery_guard is not None, "only such a broker asks for start records"
-        stale = tuple(self._redelivery_guard.record_start(asked))
-        return Committed(tuple(receipt for receipt in asked if receipt not in stale), stale)
+        asked = self.pending_start_records
+        self.pending_start_records = []
+        stale = tuple(self._broker.record_start(asked))
+        return Committed(done=tuple(receipt for receipt in asked if receipt not in stale), stale=stale)
 
     def drop_confirmable(self) -> None:
         """Clear the demand and drop uncommitted settlements that await confirmation.
@@ -221,159 +238,223 @@ class BrokerConsumer:
 
     def on_wakeup(self) -> None:
         """Handle a readable wakeup descriptor."""
-        if self._is_resting:
-            self._end_rest()
-        if not self._broker.drain_wakeups():
+        self._poll_soon()
+        if not self.wakeups.drain_wakeups():
+            self.due_at = max(self._retry_at, min(self.due_at, self._poll_at))
             return
-        self._is_woken = self._drained = self._drained and self._named is not None and len(self._queues) > _FEW_QUEUES
-        self.due_at = self._retry_at
+        self._state = QueueState.WOKEN if self._may_claim_selectively() else QueueState.BUSY
+        self._step_soon()
         if not self._want:
             # This node has no demand, so pass the wakeup on to another consumer.
-            if self._listening:
-                self._listen(False)
+            self._stop_listening()
             for queue in self._queues:
-                self._broker.wake_listener(queue)
+                self.wakeups.wake_listener(queue)
+
+    def close(self) -> None:
+        """Stop listening."""
+        self._stop_listening()
+
+    # ---------------------------------------------------------------- one step
 
     def step(self) -> list[ConsumerEvent]:
-        """Commit pending settlements, take the wanted messages, and return the events. An outage schedules a retry."""
+        """Commit pending settlements, claim the wanted messages, and return the events. An outage schedules a retry."""
         now = self._clock.monotonic()
+        events: list[ConsumerEvent] = []
         if now < self.due_at:
-            return []
+            return events
         if now >= self._rejected_retry_at:
-            self._pending, self._rejected, self._rejected_retry_at = [*self._rejected, *self._pending], (), inf
-        pending, limit = self._pending, min(self._want, self._take_max) if self._queues else 0
-        deliveries: Sequence[Delivery] = ()
-        stale: tuple[Receipt, ...] = ()
-        commit: Commit | None = None
+            self._retry_rejected()
         try:
-            is_idle = self._drained and (now < self._poll_at or not self._is_worth_a_take(now))
-            queues = self._likely_queues() if is_idle and (pending or self._is_woken) else self._queues
-            if not pending and (not limit or (is_idle and not self._is_woken)):
-                self.due_at = min(self._poll_at if limit else inf, self._rejected_retry_at)
-                return []
-            # A separate take comes later, so that its failure cannot hide a successful commit.
-            claims = limit > 0 and (not pending or self._claims_in_commit)
-            if pending:
-                if self.chords is not None and self.chords.is_due:
-                    self.chords.before_commit(pending)
-                commit = self._committer.commit(pending, Claim(queues, limit) if claims else None)
-                deliveries, stale = commit.settled.deliveries, commit.settled.stale
+            if self._state is not QueueState.BUSY and now >= self._poll_at:
+                self._poll(now)
+            claim = self._next_claim()
+            if self._pending or claim is not None:
+                self._commit_and_claim(claim, now, events)
         except UNAVAILABLE_ERRORS as exc:
             self._back_off(now, exc)
-            return []
-        events: list[ConsumerEvent] = []
-        if self._confirm or stale:
-            events.append(self._confirmed(commit, stale))
-        if commit is not None:
-            self._pending = []
-            if commit.error is not None and self._keep_uncommitted(commit, commit.error, now):
-                return events
-        if limit and not (claims and pending) and (self._is_woken or not is_idle):
-            claims = True
-            try:
-                if self._listens_first and not self._listening:
-                    self._listens_first = False
-                    self._listen(True)
-                deliveries = self._broker.take(queues, limit, 0.0)
-            except UNAVAILABLE_ERRORS as exc:
-                self._back_off(now, exc)
-                return events
-        if self._retry_at:
-            self._end_outage()
-        if deliveries and (self._take_max < sys.maxsize or len(deliveries[-1].message.body) > _SMALL_BODY_BYTES):
-            limit = min(limit, self._size_next_take(deliveries))  # a broker may end a take early for its size
-        if claims and len(deliveries) < limit:
-            # The queues are empty, so wait for a wakeup. Poll once more for messages published before `listen`.
-            self._drained, self._is_woken = self._listening, False
-            if not self._listening:
-                self._listen(True)
-            self._poll_at = now + _POLL_S if queues is self._queues else self._poll_at  # wakeups must not put it off
-        if deliveries:
-            self._want, self._drained, self._delivered_at = 0, self._drained and len(deliveries) < limit, now
-            events.append(Arrived(tuple(deliveries)))
-        due_at = inf if not self._want or not self._queues else self._poll_at if self._drained else 0.0
-        self.due_at = min(due_at, self._rejected_retry_at)
+        self._schedule()
         return events
 
-    def _likely_queues(self) -> tuple[str, ...]:
-        """Return the queues that may have messages, given that all were empty and that no poll is due."""
-        if self._named is None or len(self._queues) <= _FEW_QUEUES:
-            return self._queues
-        follow_ups = (message.queue for one in self._pending for message in one.follow_ups)
-        self._recent = self._named.woken_queues() or self._recent
-        likely = {*self._recent, *follow_ups}
-        return tuple(filter(likely.__contains__, self._queues)) or self._queues[:1]
+    def _commit_and_claim(self, claim: Claim | None, now: float, events: list[ConsumerEvent]) -> None:
+        """Make the requests of a step. What has succeeded is in `events` even if a later request raises."""
+        if self._pending and self._can_claim_in_commit():
+            deliveries = self._commit(claim, now, events)
+        else:
+            if self._pending:
+                self._commit(None, now, events)
+            deliveries = () if claim is None else self._take(claim)
+        if self._retry_at:
+            self._end_outage()
+        if deliveries:
+            self._want = 0
+            self._delivered_at = now
+            events.append(Arrived(tuple(deliveries)))
+        if claim is not None:
+            self._note_claimed(claim, deliveries, now)
 
-    def _size_next_take(self, deliveries: Sequence[Delivery]) -> int:
-        if not self._committer.pushes:  # pushed messages have already been transferred
-            body_bytes = sum([len(one.message.body) for one in deliveries], 1)
-            is_small = body_bytes <= _SMALL_BODY_BYTES * len(deliveries)
-            self._take_max = sys.maxsize if is_small else 1 + _TAKE_BYTES * len(deliveries) // body_bytes
-        return self._take_max
+    def _schedule(self) -> None:
+        """Set `due_at` to the next time at which there is something to commit, claim or poll."""
+        if self._pending:
+            due_at = 0.0
+        elif not self._want or not self._queues:
+            due_at = inf
+        elif self._state is QueueState.DRAINED:
+            due_at = self._poll_at
+        else:
+            due_at = 0.0
+        self.due_at = max(self._retry_at, min(due_at, self._rejected_retry_at))
 
-    def _confirmed(self, commit: Commit | None, stale: tuple[Receipt, ...]) -> Committed:
+    def _step_soon(self) -> None:
+        """Make a step due now or, during an outage, at the next attempt."""
+        self.due_at = self._retry_at
+
+    # ---------------------------------------------------------------- committing
+
+    def _commit(self, claim: Claim | None, now: float, events: list[ConsumerEvent]) -> Sequence[Delivery]:
+        """Commit the pending settlements and return what `claim` has delivered. Raises one of `UNAVAILABLE_ERRORS`."""
+        if self.chords is not None and self.chords.is_due:
+            self.chords.before_commit(self._pending)
+        commit = self._committer.commit(self._pending, claim)
+        if self._confirm or commit.settled.stale:
+            events.append(self._confirmed(commit))
+        self._pending = []
+        if commit.error is not None:
+            if commit.is_unavailable:
+                self._pending = list(commit.left)
+                raise commit.error
+            self._keep_rejected(commit, now)
+        return commit.settled.deliveries
+
+    def _confirmed(self, commit: Commit) -> Committed:
         """Return which acknowledgements of at-most-once tasks are committed, so that these may start."""
-        left = {one.receipt for one in (*self._rejected, *(() if commit is None else commit.left))}
-        done = tuple(r for r in self._confirm if r not in stale and r not in left)
-        self._confirm = {r for r in self._confirm if r in left}
-        if done and self._redelivery_guard is not None:
-            self._redelivery_guard.flush_acks()
+        stale = commit.settled.stale
+        left = {one.receipt for one in (*self._rejected, *commit.left)}
+        done = tuple(receipt for receipt in self._confirm if receipt not in stale and receipt not in left)
+        self._confirm = {receipt for receipt in self._confirm if receipt in left}
+        if done:
+            self._broker.flush_acks()
         return Committed(done, stale)
 
-    def _keep_uncommitted(self, commit: Commit, error: Exception, now: float) -> bool:
-        """Keep uncommitted settlements for a retry. Return True if the current step must end."""
-        if commit.is_unavailable:
-            self._pending = list(commit.left)
-            self._back_off(now, error)
-            return True
+    def _keep_rejected(self, commit: Commit, now: float) -> None:
+        """Keep the settlements that the store has rejected for a later retry."""
         if commit.left:
             self._rejected = (*self._rejected, *commit.left)
             self._rejected_retry_at = min(self._rejected_retry_at, now + _REJECTED_RETRY_S)
-        text = str(error)
+        text = str(commit.error)
         if text != self._logged_rejection:
             self._logged_rejection = text
             self._report("settlement_kept", f"task outcomes cannot be stored; keeping their messages: {text}")
-        return False
 
-    def _is_worth_a_take(self, now: float) -> bool:
-        """Return whether anything changed or became due without a wakeup. May raise one of `UNAVAILABLE_ERRORS`."""
-        due_at = self._broker.next_due_at(self._queues)
-        changed = self._broker.has_changed()
-        wall = self._clock.wall()
-        if changed or (due_at is not None and due_at <= wall):
-            return True
-        pause_s = _POLL_S if self._named is None else max(_POLL_S, self._named.idle_s())
-        self._poll_at, self._is_resting = now + pause_s, pause_s > _POLL_S
-        if due_at is not None:
-            self._poll_at = min(self._poll_at, now + max(0.0, due_at - wall))
-        return False
+    def _retry_rejected(self) -> None:
+        self._pending = [*self._rejected, *self._pending]
+        self._rejected = ()
+        self._rejected_retry_at = inf
 
-    def _end_rest(self) -> None:
-        """Poll at the usual interval again, because a wakeup or a commit may bring a new due time."""
-        self._is_resting = False
-        self._poll_at = min(self._poll_at, self._clock.monotonic() + _POLL_S)
-        self.due_at = max(self._retry_at, min(self.due_at, self._poll_at))
+    # ---------------------------------------------------------------- claiming
 
-    def _listen(self, on: bool) -> None:
-        self._listening = on
-        if on:
-            try:
-                self._wakeup_fd = self._broker.listen(self._queues)
-            except UNAVAILABLE_ERRORS as exc:
-                self._listening = False
-                self._back_off(self._clock.monotonic(), exc)
-                return
-            if self._wakeup_fd is not None:
-                self._selector.register(self._wakeup_fd, selectors.EVENT_READ, ("wakeup", 0))
-            elif not self._logged_no_wakeup:
-                self._logged_no_wakeup = True
-                self._report("no_bell", _NO_WAKEUP, queues=len(self._queues))
+    def _next_claim(self) -> Claim | None:
+        """Return what this step claims, or None if it has no reason to."""
+        if not self._want or not self._queues:
+            return None
+        limit = min(self._want, self._take_max)
+        if self._state is QueueState.BUSY:
+            return Claim(self._queues, limit)
+        if self._state is QueueState.WOKEN or (self._pending and self._can_claim_in_commit()):
+            return Claim(self._likely_queues(), limit)
+        return None
+
+    def _can_claim_in_commit(self) -> bool:
+        return self._broker.facts.claims_in_settle
+
+    def _may_claim_selectively(self) -> bool:
+        """Return whether a wakeup justifies a claim from only the queues that it names."""
+        return self._state is not QueueState.BUSY and self._woken_queues() is not None
+
+    def _woken_queues(self) -> Collection[str] | None:
+        """Return the queues that have had a wakeup, or None if that is unknown or not worth knowing."""
+        return self.wakeups.woken_queues() if len(self._queues) > _FEW_QUEUES else None
+
+    def _likely_queues(self) -> tuple[str, ...]:
+        """Return the queues that may have messages, given that all were empty and that no poll is due."""
+        woken = self._woken_queues()
+        if woken is None:
+            return self._queues
+        self._recent_queues = woken or self._recent_queues
+        follow_ups = (message.queue for one in self._pending for message in one.follow_ups)
+        likely = {*self._recent_queues, *follow_ups}
+        return tuple(filter(likely.__contains__, self._queues)) or self._queues[:1]
+
+    def _take(self, claim: Claim) -> Sequence[Delivery]:
+        """Claim in a request of its own."""
+        if self._must_listen_first and not self._is_listening:
+            self._must_listen_first = False
+            self._listen()
+        return self._broker.take(claim.queues, claim.limit, 0.0)
+
+    def _note_claimed(self, claim: Claim, deliveries: Sequence[Delivery], now: float) -> None:
+        """Conclude from the number of deliveries whether the queues are drained."""
+        if deliveries:
+            self._size_next_take(deliveries)
+        if len(deliveries) >= min(claim.limit, self._take_max):  # a broker may end a take early for its size
+            self._state = QueueState.BUSY
             return
+        if claim.queues is self._queues:  # a claim from some of them must not put off the poll of all
+            self._poll_at = now + _POLL_S
+        if self._is_listening:
+            self._state = QueueState.DRAINED
+        else:
+            self._state = QueueState.BUSY  # claim once more, for messages that are published before `listen`
+            self._listen()
+
+    def _size_next_take(self, deliveries: Sequence[Delivery]) -> None:
+        if self._is_pushed:  # such messages have already been transferred
+            return
+        if self._take_max == sys.maxsize and len(deliveries[-1].message.body) <= _SMALL_BODY_BYTES:
+            return
+        body_bytes = sum([len(one.message.body) for one in deliveries], 1)
+        if body_bytes <= _SMALL_BODY_BYTES * len(deliveries):
+            self._take_max = sys.maxsize
+        else:
+            self._take_max = 1 + _TAKE_BYTES * len(deliveries) // body_bytes
+
+    # ---------------------------------------------------------------- waiting
+
+    def _poll(self, now: float) -> None:
+        """Look for messages that have arrived or become due without a wakeup, and set the time of the next poll."""
+        due_at = self.wakeups.next_due_at(self._queues)
+        has_changed = self.wakeups.has_changed()
+        due_in_s = inf if due_at is None else due_at - self._clock.wall()
+        if has_changed or due_in_s <= 0:
+            self._state = QueueState.BUSY
+        else:
+            self._poll_at = now + min(due_in_s, max(_POLL_S, self.wakeups.idle_s()))
+
+    def _poll_soon(self) -> None:
+        """End a long pause between polls, because a wakeup or a commit may bring a new due time."""
+        if self._state is not QueueState.BUSY:
+            self._poll_at = min(self._poll_at, self._clock.monotonic() + _POLL_S)
+
+    def _listen(self) -> None:
+        """Request wakeups for the queues. Raises one of `UNAVAILABLE_ERRORS`."""
+        self._wakeup_fd = self.wakeups.listen(self._queues)
+        self._is_listening = True
+        if self._wakeup_fd is not None:
+            self._selector.register(self._wakeup_fd, selectors.EVENT_READ, ("wakeup", 0))
+        elif self._warns_of_polling:
+            self._warns_of_polling = False
+            self._report("no_wakeups", _NO_WAKEUP, queues=len(self._queues))
+
+    def _stop_listening(self) -> None:
+        if not self._is_listening:
+            return
+        self._is_listening = False
         if self._wakeup_fd is not None:
             self._selector.unregister(self._wakeup_fd)
             self._wakeup_fd = None
         with suppress(*UNAVAILABLE_ERRORS):  # an unavailable broker sends no wakeups anyway
-            self._broker.listen(())
+            self.wakeups.listen(())
+
+    # ---------------------------------------------------------------- outages
 
     def _back_off(self, now: float, exc: Exception) -> None:
         if isinstance(exc, SchemaTooNew):
@@ -383,17 +464,13 @@ class BrokerConsumer:
         text = str(exc)
         if text != self._logged_error:
             self._logged_error = text
-            self._report("broker_away", f"the broker does not answer, trying again: {text}")
-        if self._is_woken:  # the failed claim may have used up the names of the queues
-            self._drained = False
-        self.due_at = self._retry_at = now + self._backoff.next_delay()
+            self._report("broker_unavailable", f"the broker does not answer, trying again: {text}")
+        self._state = QueueState.BUSY  # the failed request may have used up a wakeup
+        self._retry_at = now + self._backoff.next_delay()
 
     def _end_outage(self) -> None:
-        self._report("broker_back", "the broker answers again")
-        self._retry_at, self.lost_at, self._logged_error = 0.0, None, ""
+        self._report("broker_recovered", "the broker answers again")
+        self._retry_at = 0.0
+        self.lost_at = None
+        self._logged_error = ""
         self._backoff.reset()
-
-    def close(self) -> None:
-        """Stop listening."""
-        if self._listening:
-            self._listen(False)

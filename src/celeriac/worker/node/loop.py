@@ -14,7 +14,6 @@ import time
 from collections.abc import Sequence
 from concurrent.futures import Future
 from math import inf
-from typing import cast
 
 from msgspec import Struct
 from msgspec.structs import astuple, replace
@@ -28,7 +27,6 @@ from celeriac.logs import tasks as log_tasks
 from celeriac.logs.errors import log_server_error
 from celeriac.model.errors import SchemaTooNew
 from celeriac.model.message import Ack, Bury, Delivery, Receipt, Record, Settlement, history_of
-from celeriac.model.ports import SupportsFailures, SupportsLanes
 from celeriac.model.states import STARTED
 from celeriac.pools.spawner import Exited, Spawned
 from celeriac.system.processes import EXIT_UNAVAILABLE
@@ -88,8 +86,17 @@ class Node:
         self._context = context
         self._services = services
         self._observers = Observers(context, observers)
-        self._config, self._clock, self._state = context.config, context.clock, context.state
-        self._pool, self._held, self._consumer = context.pool, context.held, services.consumer
+        self._config = context.config
+        self._clock = context.clock
+        self._state = context.state
+        self._pool = context.pool
+        self._held = context.held
+        self._consumer = services.consumer
+        self._gathering = Gathering(tuple(context.state.pools.values()))
+        self._gathered = 0
+        """The number of events that the last wait has brought."""
+        self._busy_s = 0.0
+        """The seconds between the last two waits."""
         self._records: list[Record] = []
         self._stops = StopSignals(context.config.grace_s, context.config.soft_grace_s)
         self._start_failures = StartFailures()
@@ -142,64 +149,91 @@ class Node:
 
     def _work(self) -> None:
         """Run the event loop until the engine requests an exit."""
-        context, state, consumer, clock, pool = self._context, self._state, self._consumer, self._clock, self._pool
-        observers, refusals, control = self._observers, self._services.refusals, self._services.control
-        gathering = Gathering(tuple(state.pools.values()))
         events: list[ev.Event] = []
-        gathered = 0
         while True:
-            if consumer.rearming is not None:
-                consumer.rearming.rearm()
-            if self._services.renewer.is_resting and self._held:
-                self._services.renewer.wake()
-            if pause_s := gathering.pause_s(gathered, pool.is_congested, clock.monotonic() - context.moved_at):
-                pool.is_congested = False
-                time.sleep(pause_s)
-            now = clock.monotonic()
-            ends_at = now if events else min(consumer.due_at, now + _WAIT_MAX_S, state.wake_at or inf)
-            ready = pool.selector.select(max(0.0, ends_at - now))
-            busy_s = now - context.moved_at
-            context.moved_at = now = clock.monotonic()
-            before = len(events)
-            if (watching := [each for each in observers.all if each.watches_tasks]) != observers.watching:
-                observers.set_watching(watching)
-            self._gather(ready, events)
-            gathered = len(events) - before
-            if state.wake_at is not None and state.wake_at <= now:
-                events += self._poll_started()
-                events.append(ev.Tick())
-            if consumer.too_new is not None:
-                events += self._stop(str(consumer.too_new), "misconfigured")
-            elif consumer.lost_at is not None:
-                events += self._stop_after_outage(now - consumer.lost_at)
-                self._services.permits.outage_at = now
+            ready = self._wait(has_events=bool(events))
+            self._collect_events(ready, events)
             if self._records:
                 # Write these before the next commit, so that STARTED cannot overwrite a task's final state.
                 self._write_records(events)
-            for _ in range(_STEPS_MAX):
-                if events:
-                    self._apply(step(state, events, ev.Now(clock.monotonic(), clock.wall(), busy_s)))
-                    events = []
-                if context.exit_code is not None:
-                    return
-                if now < consumer.due_at:
-                    break
-                results = consumer.step()
-                if refusals.events:
-                    events, refusals.events = list(refusals.events), []
-                if consumer.pending_start_records:
-                    # Record starts after the commit, so that finished jobs are not charged a crash if one of these kills the
-                    # node.
-                    results.append(consumer.record_pending_starts())
-                for one in results:
-                    events.append(self._arrived(one.deliveries) if isinstance(one, Arrived) else self._confirmed(one))
-                if not events:
-                    break
-            if self._control_requests and control is not None:
-                asked, self._control_requests = self._control_requests, []
-                control.answer(asked)
-            if observers.watching:
-                observers.tell(observers.watching, "flush")
+            events = self._process(events)
+            if self._context.exit_code is not None:
+                return
+            if self._control_requests:
+                self._answer_control_requests()
+            if self._observers.watching:
+                self._observers.tell(self._observers.watching, "flush")
+
+    def _wait(self, *, has_events: bool) -> list[tuple[selectors.SelectorKey, int]]:
+        """Wait for a child, a wakeup, the mailbox or the next due time, and return the descriptors that are ready."""
+        context = self._context
+        self._consumer.wakeups.rearm()
+        if self._services.renewer.is_resting and self._held:
+            self._services.renewer.wake()
+        busy_s = self._clock.monotonic() - context.moved_at
+        pause_s = self._gathering.pause_s(self._gathered, self._pool.is_congested, busy_s)
+        if pause_s:
+            self._pool.is_congested = False
+            time.sleep(pause_s)
+        now = self._clock.monotonic()
+        due_at = min(self._consumer.due_at, self._state.wake_at or inf, now + _WAIT_MAX_S)
+        ready = self._pool.selector.select(0.0 if has_events else max(0.0, due_at - now))
+        self._busy_s = now - context.moved_at
+        context.moved_at = self._clock.monotonic()
+        return ready
+
+    def _collect_events(self, ready: Sequence[tuple[selectors.SelectorKey, int]], events: list[ev.Event]) -> None:
+        """Add the events of the ready descriptors, the engine's timer and an outage of the broker."""
+        now = self._context.moved_at
+        watching = [each for each in self._observers.all if each.watches_tasks]
+        if watching != self._observers.watching:
+            self._observers.set_watching(watching)
+        before = len(events)
+        self._gather(ready, events)
+        self._gathered = len(events) - before
+        if self._state.wake_at is not None and self._state.wake_at <= now:
+            events += self._poll_started()
+            events.append(ev.Tick())
+        if self._consumer.too_new is not None:
+            events += self._stop(str(self._consumer.too_new), "misconfigured")
+        elif self._consumer.lost_at is not None:
+            events += self._stop_after_outage(now - self._consumer.lost_at)
+            self._services.permits.outage_at = now
+
+    def _process(self, events: list[ev.Event]) -> list[ev.Event]:
+        """Let the engine and the consumer take turns while they have work for each other. Return the events left over."""
+        for _ in range(_STEPS_MAX):
+            if events:
+                now = ev.Now(self._clock.monotonic(), self._clock.wall(), self._busy_s)
+                self._apply(step(self._state, events, now))
+            if self._context.exit_code is not None or self._context.moved_at < self._consumer.due_at:
+                return []
+            events = self._step_consumer()
+            if not events:
+                break
+        return events
+
+    def _step_consumer(self) -> list[ev.Event]:
+        """Commit and claim, and return the engine's events for what came of it."""
+        results = self._consumer.step()
+        if self._consumer.pending_start_records:
+            # Record starts after the commit, so that finished jobs are not charged a crash if one of these kills the node.
+            results.append(self._consumer.record_pending_starts())
+        refusals = self._services.refusals
+        events: list[ev.Event] = [*refusals.events]
+        refusals.events.clear()
+        for result in results:
+            if isinstance(result, Arrived):
+                events.append(self._arrived(result.deliveries))
+            else:
+                events.append(self._confirmed(result))
+        return events
+
+    def _answer_control_requests(self) -> None:
+        if self._services.control is not None:
+            requests = self._control_requests
+            self._control_requests = []
+            self._services.control.answer(requests)
 
     # Events.
 
@@ -209,7 +243,7 @@ class Node:
         if limit_s is None or outage_s < limit_s:
             return []
         text = "the broker is unavailable; giving up (see broker_connection_retry and broker_connection_max_retries)"
-        return self._stop(text, "broker_away")
+        return self._stop(text, "broker_unavailable")
 
     def _stop(self, reason: str, action: str) -> list[ev.Event]:
         """Log the reason and return the request for a warm shutdown, unless one is under way."""
@@ -409,7 +443,8 @@ class Node:
         elif isinstance(effect, (fx.RequestPermits, fx.ReleasePermits)):
             self._services.permits.submit(effect)
         elif isinstance(effect, fx.SkipLanes):
-            cast("SupportsLanes", self._context.broker).skip_lanes(effect.names)
+            assert self._context.broker.lanes is not None, "the engine skips lanes only on a broker that has them"
+            self._context.broker.lanes.skip_lanes(effect.names)
             self._consumer.take_again()
         elif isinstance(effect, fx.SpawnChild):
             self._pool.start(effect.child, effect.pool, alone=effect.alone)
@@ -441,7 +476,7 @@ class Node:
             if item.confirm and receipt is not None:
                 confirm.append(receipt)
             verdict = item.verdict
-            if type(verdict) is Bury and verdict.failed and not isinstance(self._context.broker, SupportsFailures):
+            if type(verdict) is Bury and verdict.failed and self._context.broker.failures is None:
                 policy = None if item.head is None else self._state.tasks.get(item.head.task)
                 # A durable task has to be resumed where it has failed, so it becomes a dead letter instead.
                 verdict = replace(verdict, failed=False) if policy is not None and policy.is_durable else Ack()

@@ -24,9 +24,6 @@ from celeriac.worker.config import WorkerConfig
 from celeriac.worker.ipc import SupervisorSpawner
 from celeriac.worker.main_signals import request_warm_stop
 from celeriac.worker.node.build import NodeHost, build_node
-from celeriac.worker.node.startup import (
-    slot_table_descriptor,
-)
 from celeriac.worker.process import adopt_multiprocessing, reset_signals_in_forks
 from celeriac.worker.stacks import log_stacks
 from celeriac.worker.steps.controller import WorkController
@@ -91,7 +88,7 @@ def _end_worker(supervisor_pid: int) -> None:
 
 def _share_slot_table(broker: Broker, spawner: SupervisorSpawner, records: int) -> SlotTable:
     size = _TABLE_UNIT_BYTES * -(-records * RECORD_BYTES // _TABLE_UNIT_BYTES)
-    kept = slot_table_descriptor(broker, size)
+    kept = broker.register_owner(size)
     if kept is None:
         fd, offset = anonymous_file("celeriac-marks"), 0
         os.ftruncate(fd, size)

@@ -92,4 +92,4 @@ class OverlapRenewer:
             store = self._make_store("periodic tasks")
             store.open()
             self._store = store
-        return self._store
+        return self._store.kv

@@ -176,7 +176,7 @@ class PermitService:
         self._report = LogOnce(log_server_error)
         self._effects: queue.SimpleQueue[RequestPermits | ReleasePermits | None] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
-        self._kv: StateBackend | None = None
+        self._store: StateBackend | None = None
         self._permits: PermitStore | None = None
         self.outage_at = -inf
         """The monotonic time at which the store or the broker, which is usually the same server, last failed."""
@@ -215,8 +215,8 @@ class PermitService:
             with suppress(Exception):  # the lease ends by itself
                 self._permits.flush()
                 self._permits.close()
-        if self._kv is not None:
-            self._kv.close()
+        if self._store is not None:
+            self._store.close()
 
     def _carry_out(self, effect: RequestPermits | ReleasePermits) -> None:
         if isinstance(effect, ReleasePermits):
@@ -225,9 +225,9 @@ class PermitService:
             return
         try:
             if self._permits is None:
-                self._kv = self._kv or self._make_store("a cluster-wide limit")
-                self._kv.open()
-                self._permits = PermitStore(self._kv, self._lease_s, self._clock)
+                self._store = self._store or self._make_store("a cluster-wide limit")
+                self._store.open()
+                self._permits = PermitStore(self._store.kv, self._lease_s, self._clock)
             self._permits.note_outage(self.outage_at)
             answer = self._permits.request(effect)
             self._report.clear("limits_unavailable")

@@ -11,11 +11,6 @@ from celeriac.model.errors import BrokerRejected, LoginRefused, OperationalError
 from celeriac.model.ports import (
     Backend,
     Broker,
-    BrokerAdmin,
-    SupportsLiveness,
-    SupportsNotices,
-    SupportsParkedHint,
-    SupportsTopology,
 )
 from celeriac.runtime.backoff import Backoff
 
@@ -54,32 +49,18 @@ def open_stores(broker: Broker, backend: Backend | None) -> None:
         backend.open()
 
 
-def slot_table_descriptor(broker: Broker, size: int) -> tuple[int, int] | None:
-    """Register the node with the broker, and return the descriptor and offset of its slot table.
-
-    Other nodes can read that table after this one dies. Return None if the broker does not provide one.
-    """
-    if not isinstance(broker, SupportsLiveness):
-        return None
-    fd = broker.register_owner(size)
-    if fd is None:
-        return None
-    return fd, int(getattr(broker, "slot_table_offset", 0))
-
-
 def log_broker_notices(broker: Broker, queues: Collection[str]) -> None:
     """Log the broker's notices about its server, and any queues that cannot be consumed.
 
     Raises:
         OperationalError: The broker is unavailable.
     """
-    if isinstance(broker, SupportsNotices):
-        for notice in broker.notices():
-            log.warning("%s", notice, extra={"action": "broker_notice"})
-    if isinstance(broker, SupportsTopology):
+    for notice in broker.notices():
+        log.warning("%s", notice, extra={"action": "broker_notice"})
+    if broker.topology is not None:
         for queue in queues:
             try:
-                broker.check_queue(queue)
+                broker.topology.check_queue(queue)
             except BrokerRejected as exc:
                 log.warning("queue %s cannot be consumed: %s", queue, exc, extra={"action": "queue_unusable"})
 
@@ -90,8 +71,8 @@ def revive_known(broker: Broker, tasks: Collection[str]) -> None:
     Raises:
         OperationalError: The broker is unavailable.
     """
-    if not isinstance(broker, BrokerAdmin) or (isinstance(broker, SupportsParkedHint) and not broker.may_have_parked()):
+    if broker.admin is None or not broker.may_have_parked():
         return
-    revived = broker.revive(parked_tasks=tuple(tasks))
+    revived = broker.admin.revive(parked_tasks=tuple(tasks))
     if revived:
         log.info("%d parked messages can run now", revived, extra={"action": "unparked", "data": {"count": revived}})

@@ -20,7 +20,7 @@ from celeriac.control.messages import MalformedMessage, Request, control_topic, 
 from celeriac.core.engine.events import LeaseLost, TasksCancelled
 from celeriac.model.errors import SchemaTooNew
 from celeriac.model.message import Receipt
-from celeriac.model.ports import Broker, Clock, Subscription, SupportsLiveness, SupportsRunTracking, SupportsSweep
+from celeriac.model.ports import Broker, Clock, Subscription
 from celeriac.runtime.backoff import Backoff
 from celeriac.runtime.throttle import LogOnce
 from celeriac.system.signals import signal_number
@@ -117,11 +117,10 @@ class LeaseRenewer(threading.Thread):
         self._woken = threading.Event()
         self.is_resting = False
         """Whether the thread skips its reports because the node holds nothing. The node must then call `wake`."""
-        self._liveness = broker if isinstance(broker, SupportsLiveness) else None
-        self._sweeping = broker if isinstance(broker, SupportsSweep) else None
-        self._tracking = broker if isinstance(broker, SupportsRunTracking) else None
+        self._reports_running = broker.facts.run_tracking == "reported"
         self._reported: tuple[int, ...] = ()
-        self._sweep_at = self._unpark_at = 0.0
+        self._sweep_at = 0.0
+        self._unpark_at = 0.0
         self._unpark_backoff = Backoff(2 * _SWEEP_S, _UNPARK_MAX_S)
 
     def run(self) -> None:
@@ -133,24 +132,27 @@ class LeaseRenewer(threading.Thread):
             self._node.give_up()
 
     def _maintain(self) -> None:
-        beat_s = self._lease_s / _RENEWALS_PER_LEASE
-        renew_at, was_woken = 0.0, False
+        renewal_s = self._lease_s / _RENEWALS_PER_LEASE
+        retry_s = min(renewal_s / 4, 0.5)
+        renew_at = 0.0
+        was_woken = False
         while not self._is_stopping:
             now = self._clock.monotonic()
             if now >= renew_at:
-                renew_at = now + (beat_s if self._renew() else min(beat_s / 4, 0.5))
-            if self._tracking is not None:
-                self._report_running(self._tracking)
-            if self._sweeping is not None and now >= self._sweep_at:
+                renew_at = now + (renewal_s if self._renew() else retry_s)
+            if self._reports_running:
+                self._report_running()
+            if now >= self._sweep_at:
                 self._sweep_at = now + _SWEEP_S
-                self._sweep(self._sweeping, now)
+                self._sweep(now)
             # Not after a wakeup, or each short task would cause one. And before the look, so that no arrival is missed.
-            self.is_resting = self._tracking is not None and not was_woken
+            self.is_resting = self._reports_running and not was_woken
             if self._node.held():
                 self.is_resting = False
-            pause_s = _SWEEP_S if self._tracking is None or self.is_resting else _REPORT_S
-            due_at = renew_at if self._sweeping is None else min(renew_at, self._sweep_at)
-            if was_woken := self._woken.wait(max(0.01, min(pause_s, due_at - self._clock.monotonic()))):
+            pause_s = _REPORT_S if self._reports_running and not self.is_resting else _SWEEP_S
+            due_in_s = min(renew_at, self._sweep_at) - self._clock.monotonic()
+            was_woken = self._woken.wait(max(0.01, min(pause_s, due_in_s)))
+            if was_woken:
                 self._woken.clear()
 
     def wake(self) -> None:
@@ -169,7 +171,7 @@ class LeaseRenewer(threading.Thread):
                 "node_stalled", "the node's main thread is stuck; ending the node so that its tasks are redelivered"
             )
             self._node.give_up()
-        if self._liveness is not None and not self._liveness.is_registered():
+        if not self._broker.is_registered():
             self._report(
                 "node_displaced",
                 "the file that marks this node as alive was removed or replaced; a new node takes over",
@@ -185,27 +187,27 @@ class LeaseRenewer(threading.Thread):
             self._mailbox.post(LeaseLost(tuple(lost)))
         return True
 
-    def _report_running(self, broker: SupportsRunTracking) -> None:
+    def _report_running(self) -> None:
         """Report the running jobs to the broker. If this node dies, only those are charged a crash."""
         running = tuple(sorted(self._node.running()))
         if running == self._reported:
             return
         try:
-            broker.report_running(running)
+            self._broker.report_running(running)
         except UNAVAILABLE_ERRORS as exc:
             self._report("running_not_told", f"could not report the running tasks to the broker, trying again: {exc}")
         else:
             self._reported = running
             self._report.clear("running_not_told")
 
-    def _sweep(self, broker: SupportsSweep, now: float) -> None:
+    def _sweep(self, now: float) -> None:
         try:
-            broker.sweep()
+            self._broker.sweep()
             if self._node.trimmer is not None:
                 self._node.trimmer.trim_if_due()
             if now >= self._unpark_at:
                 self._node.unpark()
-                if self._liveness is None:
+                if self._broker.facts.run_tracking != "slot_table":  # only a local store has one
                     # A new worker checks at once. Older ones back off to spare a remote server.
                     self._unpark_at = now + self._unpark_backoff.next_delay()
         except SchemaTooNew as exc:

@@ -29,7 +29,7 @@ class PresenceWriter(NodeObserver):
         self._name = name
         self._queues = queues
         self._store = store
-        self._registry = WorkerRegistry(store)
+        self._registry = WorkerRegistry(store.kv)
         self._started_at = time.time()
         self._seeks_predecessor = True
         self._stopping = threading.Event()

@@ -52,7 +52,7 @@ def ended(broker: AmqpBroker, verdict: Verdict, *names: str, queue: str = "q") -
 
 
 def dead(broker: AmqpBroker, queue: str | None = "q") -> list[str]:
-    return [letter.message.id for letter in broker.dead(queue, 100)]
+    return [letter.message.id for letter in broker.admin.dead(queue, 100)]
 
 
 # ---------------------------------------------------------------- dead letters
@@ -80,7 +80,7 @@ def test_a_message_of_celery_comes_back_from_the_dead_as_it_was(opened: Open, ra
     broker.settle([Settlement(taken(broker).receipt, Ack())])
     rabbit_vhost.put("q", b"[[], {}, {}]", sent)
     broker.settle([Settlement(taken(broker).receipt, Bury("why"))])
-    assert broker.revive(["a"]) == 1
+    assert broker.admin.revive(["a"]) == 1
     (back,) = rabbit_vhost.look("q")
     assert back.body == b"[[], {}, {}]"
     own = back.properties.pop("app_id")
@@ -94,13 +94,13 @@ def test_dead_letters_that_the_server_or_celery_dead_lettered_are_shown_and_revi
     rabbit_vhost.put("q", b"[[], {}, {}]", {"headers": {"task": "t", "id": "a"}, "correlation_id": "a"})
     broker = opened()
     deadline = time.monotonic() + WAIT_S
-    while not (letters := broker.dead("q", 10)) and time.monotonic() < deadline:
+    while not (letters := broker.admin.dead("q", 10)) and time.monotonic() < deadline:
         time.sleep(0.01)
     (letter,) = letters
     assert (letter.message.id, letter.message.queue) == ("a", "q")
     assert letter.reason == "dead-lettered by the server (expired)"
     assert abs(letter.buried_at - time.time()) < 60
-    assert broker.drop(["a"]) == 1
+    assert broker.admin.drop(["a"]) == 1
 
 
 def test_dead_letters_are_kept_as_long_as_is_configured(opened: Open):
@@ -116,7 +116,7 @@ def test_a_dead_letter_of_a_queue_that_was_deleted_meanwhile_makes_it_anew(opene
     broker = opened()
     ended(broker, Bury("why"), "a")
     rabbit_vhost.delete("q")
-    assert broker.revive(["a"]) + broker.revive(["a"]) == 1
+    assert broker.admin.revive(["a"]) + broker.admin.revive(["a"]) == 1
     assert [each.properties["correlation_id"] for each in rabbit_vhost.look("q")] == ["a"]
 
 
@@ -126,15 +126,15 @@ def test_what_nobody_can_read_is_kept_among_the_dead_byte_for_byte(opened: Open,
     broker.settle([Settlement(taken(broker).receipt, Ack())])
     rabbit_vhost.put("q", b"\xff\x00nonsense", {"headers": {"a": 1}})
     broker.settle([Settlement(taken(broker).receipt, Bury("message has no id"))])
-    (letter,) = broker.dead("q", 10)
+    (letter,) = broker.admin.dead("q", 10)
     assert letter.message.body == b"\xff\x00nonsense"
-    assert broker.drop([letter.message.id]) == 1
+    assert broker.admin.drop([letter.message.id]) == 1
 
 
 def test_a_reason_of_any_length_is_kept_as_far_as_it_fits(opened: Open):
     broker = opened()
     ended(broker, Bury("ä" * 200_000), "a")
-    (letter,) = broker.dead("q", 10)
+    (letter,) = broker.admin.dead("q", 10)
     assert len(letter.reason) > 1000
     assert set(letter.reason) == {"ä"}
 
@@ -143,7 +143,7 @@ def test_names_of_queues_may_be_as_long_as_the_server_takes_them(opened: Open):
     broker, queue = opened(), "q" * 255
     ended(broker, Bury("why"), "a", queue=queue)
     assert dead(broker, queue) == ["a"]
-    assert broker.revive(["a"]) == 1
+    assert broker.admin.revive(["a"]) == 1
     assert taken(broker, queue).message.id == "a"
 
 
@@ -155,11 +155,11 @@ def test_many_dead_letters_are_listed_newest_first_and_revived_in_bulk(opened: O
     while len(held) < len(names):
         held += broker.take(["q"], len(names) - len(held), 0.5)
     broker.settle([Settlement(each.receipt, Bury("why")) for each in held])
-    newest = [letter.message.id for letter in broker.dead("q", 5)]
+    newest = [letter.message.id for letter in broker.admin.dead("q", 5)]
     assert len(set(newest)) == 5
-    assert broker.revive(names[:300]) == 300
-    assert broker.drop(names) == 400
-    assert [(each.ready, each.dead) for each in broker.depth(["q"])] == [(300, 0)]
+    assert broker.admin.revive(names[:300]) == 300
+    assert broker.admin.drop(names) == 400
+    assert [(each.ready, each.dead) for each in broker.admin.depth(["q"])] == [(300, 0)]
 
 
 # ---------------------------------------------------------------- looks
@@ -175,7 +175,7 @@ def test_looking_again_and_again_loses_nothing_and_brings_nothing_near_its_end(
     broker.publish([message("waits"), message("too")])
     for _ in range(3 * DELIVERY_COUNT_LIMIT):
         assert dead(broker) == ["gone", "dead"]
-        assert sorted(each.message.id for each in broker.peek("q", 10)) == ["too", "waits"]
+        assert sorted(each.message.id for each in broker.admin.peek("q", 10)) == ["too", "waits"]
     for queue in ("q", "q.dead"):
         counts = [each.properties["headers"].get("x-delivery-count", 0) for each in rabbit_vhost.look(queue)]
         assert len(counts) == 2
@@ -195,7 +195,7 @@ def test_who_looks_at_once_with_another_sees_all_of_it(opened: Open):
     seen: list[int] = []
 
     def look(broker: AmqpBroker) -> None:
-        seen.extend(len(broker.dead("q", 100)) for _ in range(10))
+        seen.extend(len(broker.admin.dead("q", 100)) for _ in range(10))
 
     threads = [threading.Thread(target=look, args=(broker,)) for broker in brokers]
     for thread in threads:
@@ -207,20 +207,20 @@ def test_who_looks_at_once_with_another_sees_all_of_it(opened: Open):
 
 def test_a_look_at_what_is_not_there_makes_nothing(opened: Open, rabbit_vhost: Vhost):
     broker = opened()
-    assert [each.ready for each in broker.depth(["no", "such"])] == [0, 0]
-    assert not broker.dead("no", 10)
-    assert not broker.peek("no", 10)
-    assert broker.purge("no") == 0
-    assert broker.revive(["a"]) == broker.drop(["a"]) == 0
+    assert [each.ready for each in broker.admin.depth(["no", "such"])] == [0, 0]
+    assert not broker.admin.dead("no", 10)
+    assert not broker.admin.peek("no", 10)
+    assert broker.admin.purge("no") == 0
+    assert broker.admin.revive(["a"]) == broker.admin.drop(["a"]) == 0
     assert not rabbit_vhost.names()
 
 
 def test_a_worker_takes_up_what_another_one_parked_for_it(opened: Open):
     ignorant, knowing = opened(), opened()
-    assert knowing.revive(parked_tasks=["task-of-a"]) == 0
+    assert knowing.admin.revive(parked_tasks=["task-of-a"]) == 0
     ended(ignorant, Bury("unknown", parked=True), "a", "b")
-    assert ignorant.revive(parked_tasks=["task-of-nothing"]) == 0
-    assert knowing.revive(parked_tasks=["task-of-a", "other"]) == 1
+    assert ignorant.admin.revive(parked_tasks=["task-of-nothing"]) == 0
+    assert knowing.admin.revive(parked_tasks=["task-of-a", "other"]) == 1
     assert taken(knowing).message.id == "a"
     assert dead(ignorant) == ["b"]
 
@@ -236,7 +236,7 @@ def test_the_tools_of_an_app_show_all_its_queues(rabbit_vhost: Vhost):
         assert isinstance(broker, AmqpBroker)
         broker.open()
         try:
-            assert [(each.queue, each.ready) for each in broker.depth()] == [("one", 0), ("two", 1)]
+            assert [(each.queue, each.ready) for each in broker.admin.depth()] == [("one", 0), ("two", 1)]
         finally:
             broker.close()
 
@@ -259,7 +259,7 @@ def test_nothing_is_run_while_nobody_can_say_whether_it_is_cancelled(opened: Ope
     state = Away(f"sqlite:///{tmp_path}/state.db", {})
     broker = opened(state=state)
     broker.publish([message("a"), message("b")])
-    broker.cancel(["b"])
+    broker.admin.cancel(["b"])
     state.is_away = True
     with pytest.raises(BrokerUnavailable, match=r"state_backend.*the disk is gone"):
         broker.take(["q"], 2, 0.0)
@@ -322,7 +322,7 @@ def test_of_an_original_that_came_back_and_its_copy_one_is_delivered(opened: Ope
     def is_empty() -> bool:
         # A busy server is late with what the dead one had.
         assert not other.take(["q"], 1, 0.2)
-        return [(each.ready, each.claimed) for each in other.depth(["q"])] == [(0, 0)]
+        return [(each.ready, each.claimed) for each in other.admin.depth(["q"])] == [(0, 0)]
 
     eventually(is_empty)
 
@@ -333,7 +333,7 @@ def test_without_a_store_of_state_it_is_said_what_that_means(opened: Open):
     (notice,) = broker.notices()
     assert "state_backend" in notice
     with pytest.raises(BrokerRejected, match="state_backend"):
-        broker.pause("q", True)
+        broker.admin.pause("q", True)
 
 
 @pytest.mark.parametrize(
@@ -367,5 +367,5 @@ def test_json_of_a_dead_letter_is_that_of_its_headers(opened: Open, rabbit_vhost
         "q", b"[[], {}, {}]", {"headers": {"task": "t", "id": "a", "x-other": "kept"}, "correlation_id": "a"}
     )
     broker.settle([Settlement(taken(broker).receipt, Bury("why"))])
-    (letter,) = broker.dead("q", 1)
+    (letter,) = broker.admin.dead("q", 1)
     assert json.loads(letter.message.headers) == {"task": "t", "id": "a", "x-other": "kept"}

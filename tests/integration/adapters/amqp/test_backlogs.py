@@ -108,7 +108,7 @@ def test_what_the_front_queue_is_of_no_use_for_goes_to_the_end(
     assert not node.settle([Settlement(got.receipt, Release(crashed=True))]).stale
     node.close()
     other = opened()
-    eventually(lambda: other.depth(["q"])[0].ready == 1 + len(BACKLOG), 15)
+    eventually(lambda: other.admin.depth(["q"])[0].ready == 1 + len(BACKLOG), 15)
     assert {each.properties["correlation_id"] for each in rabbit_vhost.take("q")} == {"first", *BACKLOG}
 
 
@@ -130,7 +130,7 @@ def test_a_suspect_that_was_handed_back_is_one_still(opened: Opened) -> None:
     taken(first)
     die(first)
     second.settle([Settlement(each.receipt, Release()) for each in taken(second)])
-    eventually(lambda: second.depth(["q"])[0].ready == 1, 15)
+    eventually(lambda: second.admin.depth(["q"])[0].ready == 1, 15)
     assert [(each.needs_start_record, each.crashes) for each in taken(second)] == [(True, 0)]
 
 

@@ -59,9 +59,9 @@ def heard(listener: Subscription) -> list[tuple[str, bytes]]:
 
 
 def test_the_queues_are_celerys(broker: AmqpBroker, rabbit_vhost: Vhost) -> None:
-    broker.subscribe(["celery.pidbox"])
-    broker.subscribe(["reply.celery.pidbox/1a"])
-    broker.subscribe(["celeryev/worker.*"])
+    broker.bus.subscribe(["celery.pidbox"])
+    broker.bus.subscribe(["reply.celery.pidbox/1a"])
+    broker.bus.subscribe(["celeryev/worker.*"])
     names = rabbit_vhost.names()
     for name in names:
         known = rabbit_vhost.queue(name)
@@ -89,10 +89,12 @@ def test_the_queues_are_celerys(broker: AmqpBroker, rabbit_vhost: Vhost) -> None
 
 
 def test_a_request_lies_there_as_celery_writes_it(broker: AmqpBroker, rabbit_vhost: Vhost) -> None:
-    broker.subscribe(["celery.pidbox"]).close()  # the exchange is there then
+    broker.bus.subscribe(["celery.pidbox"]).close()  # the exchange is there then
     rabbit_vhost.declare("spy")
     rabbit_vhost.server.http("POST", f"bindings/{rabbit_vhost.quoted}/e/celery.pidbox/q/spy", {"routing_key": ""})
-    broker.publish_topic("celery.pidbox", encode_request(Request("ping", {}, reply_to="reply.celery.pidbox/1a"), "x"))
+    broker.bus.publish_topic(
+        "celery.pidbox", encode_request(Request("ping", {}, reply_to="reply.celery.pidbox/1a"), "x")
+    )
     (message,) = eventually(lambda: rabbit_vhost.take("spy"))
     body = json.loads(message.body)
     assert (body["method"], body["destination"]) == ("ping", None)
@@ -103,7 +105,7 @@ def test_a_request_lies_there_as_celery_writes_it(broker: AmqpBroker, rabbit_vho
 
 
 def test_what_celerys_programs_say_is_received(broker: AmqpBroker, rabbit_vhost: Vhost) -> None:
-    control, events = broker.subscribe(["celery.pidbox"]), broker.subscribe(["celeryev/worker.*"])
+    control, events = broker.bus.subscribe(["celery.pidbox"]), broker.bus.subscribe(["celeryev/worker.*"])
     request = {"method": "ping", "arguments": {}, "destination": ["w@h"], "pattern": None, "matcher": None}
     properties = {"content_type": "application/json", "content_encoding": "utf-8"}
     rabbit_vhost.put(
@@ -118,10 +120,10 @@ def test_what_celerys_programs_say_is_received(broker: AmqpBroker, rabbit_vhost:
 
 
 def test_an_event_lies_there_as_celery_writes_it(broker: AmqpBroker, rabbit_vhost: Vhost) -> None:
-    broker.subscribe(["celeryev/x"]).close()  # the exchange is there then
+    broker.bus.subscribe(["celeryev/x"]).close()  # the exchange is there then
     rabbit_vhost.declare("spy")
     rabbit_vhost.server.http("POST", f"bindings/{rabbit_vhost.quoted}/e/celeryev/q/spy", {"routing_key": "#"})
-    broker.publish_topic(*encode_events(EVENT))
+    broker.bus.publish_topic(*encode_events(EVENT))
     (message,) = eventually(lambda: rabbit_vhost.take("spy"))
     assert json.loads(message.body) == EVENT
     assert (message.exchange, message.routing_key) == ("celeryev", "worker.online")
@@ -138,9 +140,9 @@ def test_exchanges_that_exist_with_other_properties_are_used_as_they_are(
     for name, kind in (("celery.pidbox", "fanout"), ("reply.celery.pidbox", "direct")):
         rabbit_vhost.server.http("PUT", f"exchanges/{rabbit_vhost.quoted}/{name}", {"type": kind, "durable": True})
     for topic in ("celery.pidbox", "reply.celery.pidbox/1a"):
-        listener = broker.subscribe([topic])
+        listener = broker.bus.subscribe([topic])
         other = made(rabbit_vhost.url())
-        other.publish_topic(topic, b"1")
+        other.bus.publish_topic(topic, b"1")
         assert heard(listener) == [(topic, b"1")]
         other.close()
 
@@ -149,11 +151,11 @@ def test_a_requester_has_the_queue_of_its_name_unless_a_dead_one_still_has_it(ra
     first = made(rabbit_vhost.url())
     second = made(rabbit_vhost.url())
     topic = "reply.celery.pidbox/1a"
-    listeners = [broker.subscribe([topic]) for broker in (first, second)]
+    listeners = [broker.bus.subscribe([topic]) for broker in (first, second)]
     names = rabbit_vhost.names()
     assert "1a.reply.celery.pidbox" in names
     assert len(names) == 2
-    first.publish_topic(topic, b"1")
+    first.bus.publish_topic(topic, b"1")
     assert [heard(listener) for listener in listeners] == [[(topic, b"1")]] * 2
     first.close()
     second.close()
@@ -167,7 +169,7 @@ def test_a_lost_connection_is_told_to_who_listens_and_a_new_subscription_hears_a
     rabbit_vhost: Vhost, proxy: FaultyProxy
 ) -> None:
     broker = made(rabbit_vhost.url(port=proxy.port))
-    listener = broker.subscribe(["t"])
+    listener = broker.bus.subscribe(["t"])
     call = BackgroundCall(lambda: listener.receive(WAIT_S))
     call.allow_to_block()
     proxy.reset()
@@ -176,14 +178,14 @@ def test_a_lost_connection_is_told_to_who_listens_and_a_new_subscription_hears_a
     with pytest.raises(BrokerUnavailable):
         listener.receive(0.0)
     listener.close()
-    again = broker.subscribe(["t"])
-    broker.publish_topic("t", b"1")
+    again = broker.bus.subscribe(["t"])
+    broker.bus.publish_topic("t", b"1")
     assert heard(again) == [("t", b"1")]
     broker.close()
 
 
 def test_a_queue_that_somebody_deletes_is_told_to_who_listens(broker: AmqpBroker, rabbit_vhost: Vhost) -> None:
-    listener = broker.subscribe(["t"])
+    listener = broker.bus.subscribe(["t"])
     (name,) = rabbit_vhost.names()
     call = BackgroundCall(lambda: listener.receive(WAIT_S))
     call.allow_to_block()
@@ -198,21 +200,21 @@ def test_a_listener_lives_longer_than_the_beats_of_its_connection(rabbit_vhost: 
     # The server hangs up when it has missed two or three.
     beat_s = max(1, round(SCALE))
     broker = made(rabbit_vhost.url(), heartbeat=beat_s)
-    listener = broker.subscribe(["t"])
+    listener = broker.bus.subscribe(["t"])
     assert not listener.receive(4.0 * beat_s)
-    broker.publish_topic("t", b"1")
+    broker.bus.publish_topic("t", b"1")
     assert heard(listener) == [("t", b"1")]
     broker.close()
 
 
 def test_where_a_node_attends_the_connection_a_listener_only_waits(broker: AmqpBroker) -> None:
-    listener = broker.subscribe(["t"])
+    listener = broker.bus.subscribe(["t"])
     link = broker.consume_connection
     link.has_reader = True
     link.last_tick_at = float("inf")  # as by the node; else a thread of the process would read in its place
     call = BackgroundCall(lambda: listener.receive(WAIT_S))
     call.allow_to_block()
-    broker.publish_topic("t", b"1")
+    broker.bus.publish_topic("t", b"1")
     assert select.select([link.fileno()], [], [], WAIT_S)[0], "it has come"
     call.allow_to_block()
     assert call.running, "nobody has read it"
@@ -224,9 +226,9 @@ def test_of_what_a_slow_listener_leaves_the_oldest_is_lost(
     broker: AmqpBroker, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(bus, "_WAITING_MAX", 3)
-    listener: Any = broker.subscribe(["t"])
+    listener: Any = broker.bus.subscribe(["t"])
     for number in range(5):
-        broker.publish_topic("t", str(number).encode())
+        broker.bus.publish_topic("t", str(number).encode())
 
     def have_come() -> bool:
         broker.consume_connection.poll_events()
@@ -238,9 +240,10 @@ def test_of_what_a_slow_listener_leaves_the_oldest_is_lost(
 
 
 def test_broadcast_messages_of_many_threads_wait_for_no_confirm_and_are_all_received(broker: AmqpBroker) -> None:
-    listener = broker.subscribe(["t"])
+    listener = broker.bus.subscribe(["t"])
     threads = [
-        threading.Thread(target=lambda: [broker.publish_topic("t", b"x" * 100) for _ in range(200)]) for _ in range(4)
+        threading.Thread(target=lambda: [broker.bus.publish_topic("t", b"x" * 100) for _ in range(200)])
+        for _ in range(4)
     ]
     for thread in threads:
         thread.start()

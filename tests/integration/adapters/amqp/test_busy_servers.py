@@ -40,14 +40,14 @@ def message(name: str, queue: str = "q") -> Message:
 
 def heard(broker: AmqpBroker, count: int, queues: Sequence[str] = ("q",)) -> list[Delivery]:
     """What a node takes: it polls the bell."""
-    wakeup_fd = broker.listen(queues)
+    wakeup_fd = broker.wakeups.listen(queues)
     got: list[Delivery] = []
 
     def enough() -> bool:
         got.extend(broker.take(queues, count, 0.0))
         if len(got) < count:
             select.select([wakeup_fd], [], [], 0.1)
-            broker.drain_wakeups()
+            broker.wakeups.drain_wakeups()
         return len(got) >= count
 
     eventually(enough, 10, f"{count} are heard")

@@ -42,7 +42,7 @@ def holds(vhost: Vhost) -> set[str]:
 
 
 def taken(broker: AmqpBroker, count: int) -> list[Delivery]:
-    broker.listen(QUEUES)
+    broker.wakeups.listen(QUEUES)
     got: list[Delivery] = []
 
     def are_all() -> bool:
@@ -65,7 +65,7 @@ def relayed(broker: AmqpBroker, vhost: Vhost) -> list[Delivery]:
             return all(held.consumer.feed.is_hold for held in table.held.values())
 
     def have_come() -> bool:
-        broker.drain_wakeups()
+        broker.wakeups.drain_wakeups()
         return are_there()
 
     wait_until(have_come, BOUND_S * scale(), "the copies are here")
@@ -139,7 +139,7 @@ def test_who_leaves_while_copies_are_on_their_way_leaves_one_of_each(
         send(*moves)
 
     copies.send = sent  # type: ignore[method-assign]
-    leaving.listen(QUEUES)
+    leaving.wakeups.listen(QUEUES)
     # From here on nobody looks whether they have come.
     assert are_sent.wait(BOUND_S * scale()), "copies are on their way"
 

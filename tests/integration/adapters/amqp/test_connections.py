@@ -726,7 +726,7 @@ def test_a_server_that_takes_connections_and_says_nothing_does_not_use_up_the_ti
 ) -> None:
     with socket.socket() as deaf:
         deaf.bind(("127.0.0.1", 0))
-        deaf.listen()
+        deaf.wakeups.listen()
         url = f"{rabbit_vhost.url(port=deaf.getsockname()[1])};{rabbit_vhost.url()}"
         link = SharedAmqpConnection(AmqpAddress.parse(url, {"connect_timeout": 4 * SCALE}), "test of failover")
 

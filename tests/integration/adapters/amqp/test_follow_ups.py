@@ -202,7 +202,7 @@ def test_a_refused_follow_up_fails_only_its_own_parent(rabbit_vhost, state, open
         "invalid priority": message("refused", "bound", priority=200),
     }[fault]
     assert not committer_of(broker).commit(finish_parents(broker, more=[refused]), None).left
-    assert [letter.message.id for letter in broker.dead("q", 10)] == ["2"]
+    assert [letter.message.id for letter in broker.admin.dead("q", 10)] == ["2"]
     assert not broker.held("q")
     if fault in ("no exchange", "closed channel"):
         # The server does not say which messages it had stored, so they are sent again.

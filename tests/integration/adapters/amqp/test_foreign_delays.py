@@ -40,7 +40,7 @@ def suspect(broker):
 
 def taken(broker, listens, count):
     """By id, when each came; each is settled at once."""
-    wakeup_fd = broker.listen(["q"]) if listens else None
+    wakeup_fd = broker.wakeups.listen(["q"]) if listens else None
     came = {}
 
     def enough():
@@ -50,7 +50,7 @@ def taken(broker, listens, count):
         broker.settle([Settlement(each.receipt, Ack()) for each in got])
         if listens and len(came) < count:
             select.select([wakeup_fd], [], [], 0.1)
-            broker.drain_wakeups()
+            broker.wakeups.drain_wakeups()
         return len(came) >= count
 
     wait_until(enough, BOUND_S * scale(), lambda: f"{count} come; {sorted(came)} came")

@@ -42,11 +42,11 @@ def message(name: str, **fields: Any) -> Message:
 
 def heard(broker: AmqpBroker, wait_s: float = 0.1) -> list[str]:
     """What a node takes that polls the bell once, each acknowledged."""
-    wakeup_fd = broker.listen(["q"])
+    wakeup_fd = broker.wakeups.listen(["q"])
     got = broker.take(["q"], 100, 0.0)
     if not got:
         select.select([wakeup_fd], [], [], wait_s)
-        broker.drain_wakeups()
+        broker.wakeups.drain_wakeups()
     broker.settle([Settlement(each.receipt, Ack()) for each in got])
     return [each.message.id for each in got]
 
@@ -319,7 +319,7 @@ def test_a_queue_that_is_a_stream_is_refused_by_name(rabbit_vhost: Vhost) -> Non
         with pytest.raises(BrokerMisconfigured, match="queue 'q' is a stream"):
             use()
     with pytest.raises(BrokerRejected, match="queue 'q' is a stream"):
-        broker.check_queue("q")
+        broker.topology.check_queue("q")
     broker.close()
 
 
@@ -343,7 +343,7 @@ def test_queues_with_strange_arguments_are_used_as_they_are(rabbit_vhost: Vhost,
     broker.publish([message(f"m{number}") for number in range(30)])
     got: list[str] = []
     wait_until(lambda: got.extend(heard(broker)) or len(got) >= 30, BOUND_S * scale(), lambda: f"{got} came")
-    broker.listen([])
+    broker.wakeups.listen([])
     broker.close()
     other.publish([message("later")])
     wait_until(lambda: got.extend(heard(other)) or "later" in got, BOUND_S * scale(), lambda: f"{got} came")
@@ -374,12 +374,14 @@ def test_nothing_is_used_that_rabbitmq_4_has_removed(rabbit_vhost: Vhost) -> Non
     with app:
         app.send_task("t.now", queue="q")
         app.send_task("t.later", queue="q", countdown=60)
-        (held,) = wait_until(lambda: broker.listen(["q"]) and broker.take(["q"], 1, 1.0), BOUND_S * scale(), "it comes")
+        (held,) = wait_until(
+            lambda: broker.wakeups.listen(["q"]) and broker.take(["q"], 1, 1.0), BOUND_S * scale(), "it comes"
+        )
         broker.report_running([held.receipt.key])
         listeners = [
-            broker.subscribe([topic]) for topic in ("celery.pidbox", "reply.celery.pidbox/a", "celeryev/#", "other")
+            broker.bus.subscribe([topic]) for topic in ("celery.pidbox", "reply.celery.pidbox/a", "celeryev/#", "other")
         ]
-        broker.dead("q", 10)
+        broker.admin.dead("q", 10)
         queues = [rabbit_vhost.queue(name) for name in rabbit_vhost.names()]
         channels = wait_until(
             lambda: rabbit_vhost.server.http("GET", f"vhosts/{rabbit_vhost.quoted}/channels"),

@@ -86,7 +86,7 @@ def test_the_first_dead_letter_survives(server: RabbitServer, opened: Opened) ->
     node.settle([Settlement(taken(node).receipt, Bury("no good"))])
     kill_both(server, node)
     other = opened()
-    eventually(lambda: [each.message.id for each in other.dead("q", 10)] == ["a"], 15)
+    eventually(lambda: [each.message.id for each in other.admin.dead("q", 10)] == ["a"], 15)
 
 
 @pytest.mark.proof

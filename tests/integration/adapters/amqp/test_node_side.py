@@ -62,14 +62,14 @@ def message(name, queue="q", **fields):
 
 def heard(broker, count, limit=100, queues=("q",)):
     """What a node takes: it polls the bell."""
-    wakeup_fd = broker.listen(list(queues))
+    wakeup_fd = broker.wakeups.listen(list(queues))
     got = []
 
     def enough():
         got.extend(broker.take(list(queues), limit, 0.0))
         if len(got) < count:
             select.select([wakeup_fd], [], [], 0.1)
-            broker.drain_wakeups()
+            broker.wakeups.drain_wakeups()
         return len(got) >= count
 
     wait_until(enough, BOUND_S * scale(), lambda: f"{count} are heard; {[each.message.id for each in got]} came")
@@ -87,7 +87,7 @@ def cut_off(broker, vhost, receipt):
     """
 
     def is_lost():
-        broker.drain_wakeups()
+        broker.wakeups.drain_wakeups()
         if list(broker.extend([receipt], 1.0)) == [receipt]:
             return True
         vhost.close_connections()
@@ -113,7 +113,7 @@ def test_a_node_that_hears_nothing_wanted_hands_it_back_for_others(opened):
     first, second = opened(), opened()
     first.publish([message(f"m{number}") for number in range(20)])
     got = heard(first, 1, limit=1)
-    first.listen([])
+    first.wakeups.listen([])
     seen = []
     wait_until(
         lambda: (seen.extend(second.take(["q"], 50, 0.2)), len(seen) == 20 - len(got))[1],
@@ -170,7 +170,7 @@ def test_a_task_whose_process_died_stands_behind_the_few_that_wait(opened, rabbi
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message("a")])
     (got,) = heard(broker, 1)
-    broker.listen([])
+    broker.wakeups.listen([])
     # What its consumer still brought would not wait in the queue, and would go back to the end of a quorum queue.
     wait_until(lambda: not broker._push.has_surplus, BOUND_S * scale(), "no consumer brings more")
     broker.sync_acks()
@@ -192,7 +192,7 @@ def test_handing_back_a_task_whose_process_died_counts_no_further_start(opened):
     (got,) = heard(broker, 1)
     broker.settle([Settlement(got.receipt, Release(crashed=True))])
     (got,) = heard(broker, 1)
-    broker.listen([])
+    broker.wakeups.listen([])
     broker.settle([Settlement(got.receipt, Release())])
     (again,) = heard(opened(amqp_relay_s=60.0), 1)
     assert (again.crashes, again.history) == (1, after(0, Cause.PROCESS_DIED))
@@ -210,7 +210,7 @@ def test_what_was_released_by_the_node_itself_is_no_suspect(opened, rabbit_vhost
 
 def test_an_early_message_of_another_sender_waits_in_the_server(opened, rabbit_vhost):
     broker = opened()
-    broker.listen(["q"])
+    broker.wakeups.listen(["q"])
     due_at = time.time() + 2.2
     eta = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(due_at)) + "+00:00"
     headers = {"task": "t", "id": "early", "eta": eta}
@@ -284,7 +284,7 @@ def test_a_flood_is_taken_and_settled_whole_and_once(opened, count):
     names = [f"m{number}" for number in range(count)]
     broker.publish([message(name) for name in names])
     seen, held = [], []
-    wakeup_fd = broker.listen(["q"])
+    wakeup_fd = broker.wakeups.listen(["q"])
     deadline = time.monotonic() + 2 * BOUND_S * scale()
     while len(seen) < count and time.monotonic() < deadline:
         got = broker.take(["q"], 64 - len(held), 0.0)
@@ -292,7 +292,7 @@ def test_a_flood_is_taken_and_settled_whole_and_once(opened, count):
         held += got
         if not got:
             select.select([wakeup_fd], [], [], 0.1)
-            broker.drain_wakeups()
+            broker.wakeups.drain_wakeups()
         broker.settle([Settlement(each.receipt, Ack()) for each in held])
         held = []
     assert sorted(seen) == sorted(names)
@@ -348,11 +348,13 @@ def test_a_node_that_only_lost_its_connection_while_it_ran_a_task_has_not_crashe
     first.report_running([got.receipt.key])
     table = first._table
     wait_until(
-        lambda: (first.drain_wakeups(), table.held[got.receipt.key].is_running)[1], BOUND_S * scale(), "it is marked so"
+        lambda: (first.wakeups.drain_wakeups(), table.held[got.receipt.key].is_running)[1],
+        BOUND_S * scale(),
+        "it is marked so",
     )
     assert holds(rabbit_vhost)
     second = opened(amqp_relay_s=60.0)
-    second.listen(["q"])
+    second.wakeups.listen(["q"])
     cut_off(first, rabbit_vhost, got.receipt)
 
     seen = []
@@ -421,7 +423,7 @@ def test_a_burial_finds_its_place_after_somebody_has_deleted_that(opened, rabbit
         broker.publish([message(name)])
         (got,) = heard(broker, 1)
         assert not broker.settle([Settlement(got.receipt, Bury("no good"))]).stale
-        assert [each.message.id for each in broker.dead("q", 10)] == [name]
+        assert [each.message.id for each in broker.admin.dead("q", 10)] == [name]
         rabbit_vhost.delete("q.dead")
 
 
@@ -432,9 +434,9 @@ def test_a_node_that_wants_nothing_leaves_what_comes_to_others(opened):
     def consumers():
         return other.admin._browser.counts(["q"])["q"].consumers
 
-    busy.listen(["q"])
+    busy.wakeups.listen(["q"])
     assert consumers() == 1
-    busy.listen([])
+    busy.wakeups.listen([])
     wait_until(lambda: not consumers(), BOUND_S * scale(), "it consumes no more")
     other.publish([message("a")])
     assert [each.message.id for each in heard(busy, 1)] == ["a"]
@@ -445,14 +447,14 @@ def test_who_has_capacity_looks_again_when_his_consumer_has_brought_all_that_it_
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message("a"), message("b")])
     heard(broker, 1, limit=1)
-    assert broker.has_changed()
+    assert broker.wakeups.has_changed()
 
 
 def test_what_has_come_is_taken_without_a_reply_from_the_server(rabbit_vhost, rabbit_server, open_broker):
     with FaultyProxy(("127.0.0.1", rabbit_server.port)) as proxy:
         broker = open_broker(rabbit_vhost.url(port=proxy.port), timeout_s=3 * BOUND_S)
         broker.publish([message("a"), message("b")])
-        broker.listen(["q"])
+        broker.wakeups.listen(["q"])
         wait_until(broker.drain_wakeups, BOUND_S * scale(), "the first one is here")
         proxy.stall("to_client")
         began = time.monotonic()
@@ -465,9 +467,9 @@ def test_what_has_come_is_taken_without_a_reply_from_the_server(rabbit_vhost, ra
 
 def test_what_was_on_its_way_when_its_queue_was_given_up_goes_to_others(opened):
     broker, other = opened(amqp_relay_s=60.0), opened()
-    broker.listen(["p", "q"])
+    broker.wakeups.listen(["p", "q"])
     other.publish([message("a")])
-    broker.listen(["p"])
+    broker.wakeups.listen(["p"])
     assert [each.message.id for each in other.take(["q"], 1, BOUND_S * scale())] == ["a"]
 
 
@@ -499,9 +501,9 @@ def test_of_a_queue_full_of_suspects_a_node_takes_in_little_more_than_it_asks_fo
 def test_suspects_that_a_node_has_no_use_for_go_to_others_and_each_runs_once(opened):
     names = left_by_the_dead(opened, 200)
     busy, other = (opened(amqp_relay_s=600.0, amqp_hold_ttl_s=600.0) for _ in range(2))
-    busy.listen(["q"])
+    busy.wakeups.listen(["q"])
     got = [*busy.take(["q"], 100, 0.0), *heard(busy, 1, limit=1)]
-    busy.listen([])
+    busy.wakeups.listen([])
     got += heard(other, len(names) - len(got))
     assert sorted((each.message.id, each.crashes) for each in got) == sorted((name, 0) for name in names)
 
@@ -512,7 +514,9 @@ def test_a_hold_queue_gives_its_node_more_than_the_two_thousand_that_no_limit_me
     broker.publish([message(f"m{number}") for number in range(2100)])
     heard(broker, 2100, limit=2100)
     broker._relay.move(list(broker._table.held.values()), is_running=True)
-    wait_until(lambda: (broker.drain_wakeups(), not broker._table.copies)[1], BOUND_S * scale(), "all copies are here")
+    wait_until(
+        lambda: (broker.wakeups.drain_wakeups(), not broker._table.copies)[1], BOUND_S * scale(), "all copies are here"
+    )
 
 
 def test_a_suspect_whose_copy_never_comes_runs_all_the_same(opened, rabbit_vhost):
@@ -537,7 +541,7 @@ def test_a_consumer_is_not_cancelled_before_the_server_has_confirmed_it(rabbit_v
         broker._push.take_surplus()
         proxy.heal()
         broker.sync_acks()
-        broker.listen([])
+        broker.wakeups.listen([])
         wait_until(lambda: not broker.admin._browser.counts(["q"])["q"].consumers, BOUND_S * scale(), "it is cancelled")
         assert not broker.settle([Settlement(got.receipt, Ack())]).stale
         broker.close()
@@ -557,6 +561,6 @@ def test_with_a_state_store_a_death_in_the_middle_of_a_large_hand_back_duplicate
     dying._settler.release_unwanted(list(dying._table.held.values()))
     dying.close()
     other = node()
-    wait_until(lambda: other.depth(["q"])[0].ready == 40, BOUND_S * scale(), "both of each wait")
+    wait_until(lambda: other.admin.depth(["q"])[0].ready == 40, BOUND_S * scale(), "both of each wait")
     got = [*heard(other, 20), *other.take(["q"], 100, 1.0)]
     assert sorted(each.message.id for each in got) == sorted(names)

@@ -163,7 +163,7 @@ def test_what_a_killed_node_had_only_reserved_comes_back_without_a_crash(stage: 
     broker = stage.jobs.app.make_broker()
     broker.open()
     try:
-        found = {each.message.id: each.message for each in broker.peek("celery", 100)}
+        found = {each.message.id: each.message for each in broker.admin.peek("celery", 100)}
         taken = {each.message.id: each.crashes for each in broker.take(["celery"], 100, 5.0)}
     finally:
         broker.close()

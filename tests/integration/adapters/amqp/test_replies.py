@@ -75,8 +75,8 @@ def success(task_id: str, reply_to: str) -> Record:
 
 def waiting(backend: RpcBackend, *ids: str) -> BackgroundCall[Sequence[Record]]:
     # What is sent to a queue that is not there yet is lost, and who has sent a task has seen to that.
-    backend.declare_reply_queue()
-    call: BackgroundCall[Sequence[Record]] = BackgroundCall(lambda: backend.wait(ids, WAIT_S, True))
+    backend.waits.declare_reply_queue()
+    call: BackgroundCall[Sequence[Record]] = BackgroundCall(lambda: backend.waits.wait(ids, WAIT_S, True))
     call.allow_to_block()
     assert call.running
     return call
@@ -104,9 +104,9 @@ def test_the_queue_is_there_before_a_message_names_it_and_nobody_reads_it_before
 
 
 def test_a_result_is_there_for_who_waits_only_later(backend: RpcBackend, writer: RpcBackend) -> None:
-    backend.declare_reply_queue()
-    writer.write([success("a", backend.address)])
-    assert [record.id for record in backend.wait(["a"], WAIT_S)] == ["a"]
+    backend.waits.declare_reply_queue()
+    writer.write([success("a", backend.waits.address)])
+    assert [record.id for record in backend.waits.wait(["a"], WAIT_S)] == ["a"]
 
 
 def test_a_program_that_closes_nothing_leaves_no_queue(rabbit_vhost: Vhost) -> None:
@@ -153,15 +153,17 @@ def test_a_forked_child_has_a_queue_of_its_own_and_leaves_its_parents_alone(
     os.close(reader)
     os.close(rope)
     assert told.endswith(" ['b']")
-    assert not told.startswith(backend.address)
-    writer.write([success("a", backend.address)])
+    assert not told.startswith(backend.waits.address)
+    writer.write([success("a", backend.waits.address)])
     assert [record.id for record in call.result(WAIT_S)] == ["a"]
 
 
 def test_somebody_who_is_gone_is_no_error_for_who_writes(writer: RpcBackend, backend: RpcBackend) -> None:
-    backend.declare_reply_queue()
-    writer.write([success("a", "nobody"), success("b", backend.address), success("c", ""), success("d", "x" * 300)])
-    assert [record.id for record in backend.wait(["b"], WAIT_S)] == ["b"]
+    backend.waits.declare_reply_queue()
+    writer.write(
+        [success("a", "nobody"), success("b", backend.waits.address), success("c", ""), success("d", "x" * 300)]
+    )
+    assert [record.id for record in backend.waits.wait(["b"], WAIT_S)] == ["b"]
 
 
 def test_results_leave_over_the_connection_of_the_broker(
@@ -169,13 +171,13 @@ def test_results_leave_over_the_connection_of_the_broker(
 ) -> None:
     broker = AmqpBroker(rabbit_vhost.url(), {})
     broker.open()
-    backend.declare_reply_queue()
-    writer.write([success("a", backend.address)])
+    backend.waits.declare_reply_queue()
+    writer.write([success("a", backend.waits.address)])
     assert writer._store._own is None
     broker.close()
-    writer.write([success("b", backend.address)])
+    writer.write([success("b", backend.waits.address)])
     assert writer._store._own is not None
-    assert len(backend.wait(["a", "b"], WAIT_S)) == 2
+    assert len(backend.waits.wait(["a", "b"], WAIT_S)) == 2
 
 
 # what goes wrong
@@ -187,7 +189,7 @@ def test_what_comes_while_the_connection_is_lost_is_there_when_it_is_back(
     call = waiting(proxied, "a")
     proxy.refuse()
     proxy.reset()
-    writer.write([success("a", proxied.address)])
+    writer.write([success("a", proxied.waits.address)])
     call.allow_to_block()
     assert call.running
     proxy.heal()
@@ -199,7 +201,7 @@ def test_what_was_on_its_way_when_the_connection_was_lost_comes_again(
 ) -> None:
     call = waiting(proxied, "a")
     proxy.stall("to_client")
-    writer.write([success("a", proxied.address)])
+    writer.write([success("a", proxied.waits.address)])
     call.allow_to_block()
     assert call.running
     proxy.reset()
@@ -217,13 +219,13 @@ def test_who_waits_hears_again_when_another_thread_was_the_first_to_connect_afte
         listener._reached_until = 0.0  # as after half a lifetime of the queue
         proxy.reset()
         eventually(lambda: reached(proxied))
-    writer.write([success("a", proxied.address)])
+    writer.write([success("a", proxied.waits.address)])
     assert [record.id for record in call.result(WAIT_S)] == ["a"]
 
 
 def reached(backend: RpcBackend) -> bool:
     with suppress(BackendUnavailable):
-        backend.declare_reply_queue()
+        backend.waits.declare_reply_queue()
         return True
     return False
 
@@ -235,7 +237,7 @@ def test_a_server_that_is_silent_is_noticed_by_who_waits(
     monkeypatch.setattr(rpc_listener, "_FENCE_TIMEOUT_S", 0.5)
     call = waiting(proxied, "a")
     proxy.stall()  # what is connected now stays so for ever; who comes anew gets through
-    writer.write([success("a", proxied.address)])
+    writer.write([success("a", proxied.waits.address)])
     threading.Timer(1.0, proxy.heal).start()
     assert [record.id for record in call.result(WAIT_S)] == ["a"]
 
@@ -244,9 +246,9 @@ def test_a_queue_that_somebody_deletes_is_made_anew_by_who_waits(
     backend: RpcBackend, writer: RpcBackend, rabbit_vhost: Vhost
 ) -> None:
     call = waiting(backend, "a")
-    rabbit_vhost.delete(backend.address)
-    eventually(lambda: backend.address in rabbit_vhost.names())
-    writer.write([success("a", backend.address)])
+    rabbit_vhost.delete(backend.waits.address)
+    eventually(lambda: backend.waits.address in rabbit_vhost.names())
+    writer.write([success("a", backend.waits.address)])
     assert [record.id for record in call.result(WAIT_S)] == ["a"]
 
 
@@ -254,27 +256,27 @@ def test_a_server_that_comes_back_without_the_queue_has_it_again_before_the_next
     proxied: RpcBackend, proxy: FaultyProxy, rabbit_vhost: Vhost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rpc_listener, "_POLL_S", 0.0)
-    proxied.declare_reply_queue()
-    rabbit_vhost.delete(proxied.address)
+    proxied.waits.declare_reply_queue()
+    rabbit_vhost.delete(proxied.waits.address)
     proxy.reset()
     assert select.select([proxied._store.mailbox.listener.connection.fileno()], [], [], WAIT_S)[0], "the end has come"
-    proxied.declare_reply_queue()
-    assert proxied.address in rabbit_vhost.names()
+    proxied.waits.declare_reply_queue()
+    assert proxied.waits.address in rabbit_vhost.names()
 
 
 def test_a_look_at_a_server_that_does_not_answer_is_told_within_the_bound(
     proxied: RpcBackend, writer: RpcBackend, proxy: FaultyProxy
 ) -> None:
-    proxied.declare_reply_queue()
-    assert not proxied.wait(["never"], 0.05)
+    proxied.waits.declare_reply_queue()
+    assert not proxied.waits.wait(["never"], 0.05)
     proxy.stall()
     began = time.monotonic()
     with pytest.raises(BackendUnavailable, match="did not answer"):
         proxied.read(["a"])
     assert time.monotonic() - began < limit_s(WAIT_S)
     proxy.heal()
-    writer.write([success("a", proxied.address)])
-    assert [record.id for record in proxied.wait(["a"], WAIT_S)] == ["a"]
+    writer.write([success("a", proxied.waits.address)])
+    assert [record.id for record in proxied.waits.wait(["a"], WAIT_S)] == ["a"]
 
 
 def test_many_threads_wait_at_one_connection_through_its_loss(
@@ -282,11 +284,11 @@ def test_many_threads_wait_at_one_connection_through_its_loss(
 ) -> None:
     names = [f"id-{number}" for number in range(8)]
     calls = [waiting(proxied, name) for name in names]
-    writer.write([success(name, proxied.address) for name in names[:4]])
+    writer.write([success(name, proxied.waits.address) for name in names[:4]])
     for call in calls[:4]:
         call.result(WAIT_S)
     proxy.reset()
-    writer.write([success(name, proxied.address) for name in names[4:]])
+    writer.write([success(name, proxied.waits.address) for name in names[4:]])
     for name, call in zip(names[4:], calls[4:], strict=True):
         assert [record.id for record in call.result(WAIT_S)] == [name]
 
@@ -361,8 +363,8 @@ def test_a_queue_that_refuses_results_holds_up_those_of_others_for_moments_only(
 ) -> None:
     """A worker acknowledges nothing until its results are written."""
     rabbit_vhost.declare("full", x_max_length=0, x_overflow="reject-publish")
-    backend.declare_reply_queue()
-    records = [success("refused", "full"), success("a", backend.address)]
+    backend.waits.declare_reply_queue()
+    records = [success("refused", "full"), success("a", backend.waits.address)]
     with pytest.raises(BackendUnavailable, match="queue 'full'"):
         writer.write(records)
 
@@ -374,7 +376,7 @@ def test_a_queue_that_refuses_results_holds_up_those_of_others_for_moments_only(
 
     eventually(is_written, 10)
     assert "results are dropped" in caplog.text
-    assert backend.wait(["a"], WAIT_S, True)
+    assert backend.waits.wait(["a"], WAIT_S, True)
 
     # Once it has taken one, a refusal is tried again as the first was.
     rabbit_vhost.delete("full")
@@ -393,11 +395,11 @@ def test_the_queue_is_replicated_on_a_cluster_unless_told_otherwise(
 ) -> None:
     urls = [rabbit_vhost.url(port=port) for port in range(servers)]
     with closing(made("rpc://", broker={"url": urls, "options": PATIENT}, reply_queue_type=chosen)) as backend:
-        backend.declare_reply_queue()
-        assert rabbit_vhost.queue(backend.address)["type"] == kind
+        backend.waits.declare_reply_queue()
+        assert rabbit_vhost.queue(backend.waits.address)["type"] == kind
         # More than a quorum queue sends without an acknowledgement.
         ids = [str(number) for number in range(2500)]
-        writer.write([success(task_id, backend.address) for task_id in ids])
+        writer.write([success(task_id, backend.waits.address) for task_id in ids])
         assert None not in backend.read(ids)
 
 

@@ -121,7 +121,7 @@ def test_a_claim_of_large_messages_ends_early_and_says_that_more_are_due(broker)
     first = broker.take(["q"], 100, 0.0)
 
     assert ids(first) == ["0", "1", "2", "3"]
-    assert broker.next_due_at(["q"]) is not None
+    assert broker.wakeups.next_due_at(["q"]) is not None
     assert ids(broker.take(["q"], 100, 0.0)) == ["4", "5"]
 
 
@@ -129,7 +129,7 @@ def test_a_message_that_became_due_stays_ahead_of_the_backlog_when_it_is_release
     broker.publish([message(name) for name in "abcd"])
     a, b, c = take(broker, 3)
     broker.settle([Settlement(a.receipt, Release()), Settlement(c.receipt, Release(0.001))])
-    wait_until(lambda: not broker.depth(["q"])[0].delayed, SOON_S, "c is due")
+    wait_until(lambda: not broker.admin.depth(["q"])[0].delayed, SOON_S, "c is due")
     held = [b, *take(broker, 2)]
     assert ids(held) == ["b", "c", "a"]
     for one in held:
@@ -216,11 +216,11 @@ class TestClaims:
 
     def test_what_others_took_back_before_its_answer_was_read_is_given_once(self, make, outside):
         owner, other = make(lease_s=0.5), make()
-        owner.listen(["q"])
+        owner.wakeups.listen(["q"])
         other.publish([message("a")])
         eventually(lambda: outside.exists("unacked"))
         eventually(lambda: other.sweep() and not outside.exists("unacked"))
-        assert owner.drain_wakeups()
+        assert owner.wakeups.drain_wakeups()
         got = owner.settle([], Claim(("q",), 10)).deliveries
         assert ids(got) == ["a"]
         assert not owner.settle([Settlement(got[0].receipt, Ack())], None).stale
@@ -387,22 +387,22 @@ class TestWaiting:
     def test_one_of_many_lists_wakes_for_our_senders(self, make):
         taker, sender = make(), make()
         queues = [f"q{number}" for number in range(20)]
-        wakeup_fd = taker.listen(queues)
+        wakeup_fd = taker.wakeups.listen(queues)
         assert wakeup_fd is not None
         for name in (queues[0], queues[-1]):
             time.sleep(1.1)  # senders look each second who wants to be rung for
             sender.publish([message("warm", "elsewhere")])
-            taker.drain_wakeups()
+            taker.wakeups.drain_wakeups()
             sender.publish([message("a", name)])
             assert select.select([wakeup_fd], [], [], SOON_S)[0], f"nothing rang for {name}"
-            assert taker.drain_wakeups()
+            assert taker.wakeups.drain_wakeups()
             assert ids(taker.take(queues, 1, 0.0)) == ["a"]
 
     def test_lists_that_are_too_many_to_wait_for_are_looked_at_since_others_send_no_wakeup(self, make, outside):
         taker = make()
         queues = [f"q{number}" for number in range(20)]
         before = waits(outside)
-        taker.listen(queues)
+        taker.wakeups.listen(queues)
         assert waits(outside) - before == 4
         outside.lpush("q19\x06\x169", foreign("a"))
         wait_until(taker.has_changed, SOON_S, lambda: "it is time to look")
@@ -410,32 +410,32 @@ class TestWaiting:
 
     def test_a_message_of_a_queue_that_is_paused_meanwhile_stays_and_comes_when_it_is_resumed(self, make, outside):
         taker, tool = make(), make()
-        wakeup_fd = taker.listen(["q"])
-        tool.pause("q", True)
+        wakeup_fd = taker.wakeups.listen(["q"])
+        tool.admin.pause("q", True)
         tool.publish([message("a")])
         assert select.select([wakeup_fd], [], [], SOON_S)[0]
-        taker.drain_wakeups()
+        taker.wakeups.drain_wakeups()
         assert not taker.take(["q"], 1, 0.0)
         assert outside.llen("q") == 1
-        tool.pause("q", False)
-        wait_until(lambda: taker.has_changed() or taker.drain_wakeups(), SOON_S, "it looks again")
+        tool.admin.pause("q", False)
+        wait_until(lambda: taker.wakeups.has_changed() or taker.wakeups.drain_wakeups(), SOON_S, "it looks again")
         assert ids(take(taker, 1)) == ["a"]
 
     def test_what_comes_while_a_lease_is_over_is_had_soon_after_it_is_renewed(self, make, outside):
         taker = make()
         taker.publish([message("held")])
         (held,) = take(taker, 1)
-        wakeup_fd = taker.listen(["q"])
+        wakeup_fd = taker.wakeups.listen(["q"])
         ((name, _),) = outside.zrange("celeriac:1:nodes", 0, -1, withscores=True)
         outside.zadd("celeriac:1:nodes", {name: time.time() - 1})
         taker.publish([message("a")])
         assert select.select([wakeup_fd], [], [], SOON_S)[0]
-        taker.drain_wakeups()
+        taker.wakeups.drain_wakeups()
         assert not taker.extend([held.receipt], 30.0)
         got: list[Delivery] = []
 
         def came() -> bool:
-            if taker.drain_wakeups() or taker.has_changed():
+            if taker.wakeups.drain_wakeups() or taker.wakeups.has_changed():
                 got.extend(taker.take(["q"], 1, 0.0))
             return bool(got)
 
@@ -444,11 +444,11 @@ class TestWaiting:
 
     def test_who_stops_listening_gives_back_what_came_and_it_counts_for_nothing(self, make, outside):
         taker, other = make(), make()
-        wakeup_fd = taker.listen(["q"])
+        wakeup_fd = taker.wakeups.listen(["q"])
         other.publish([message("a"), message("b")])
         assert select.select([wakeup_fd], [], [], SOON_S)[0]
-        assert taker.drain_wakeups()
-        taker.listen(())
+        assert taker.wakeups.drain_wakeups()
+        taker.wakeups.listen(())
         assert not outside.exists("unacked")
         assert [(each.message.id, each.redelivered) for each in take(other, 2)] == [("a", False), ("b", False)]
 
@@ -456,14 +456,14 @@ class TestWaiting:
         taker = make()
         began = time.monotonic()
         for _ in range(50):
-            taker.listen(["q"])
-            taker.listen(())
+            taker.wakeups.listen(["q"])
+            taker.wakeups.listen(())
         assert time.monotonic() - began < limit_s(50 * 0.1 * scale())
         taker.publish([message("a")])
         assert ids(take(taker, 1)) == ["a"]
 
     def test_waiting_goes_on_after_the_connections_were_cut(self, far, proxy, broker):
-        wakeup_fd = far.listen(["q"])
+        wakeup_fd = far.wakeups.listen(["q"])
         far.publish([message("warm")])
         assert ids(take(far, 1)) == ["warm"]
         proxy.reset()
@@ -472,7 +472,7 @@ class TestWaiting:
         got: list[str] = []
 
         def came() -> bool:
-            if far.has_changed() or far.drain_wakeups():
+            if far.wakeups.has_changed() or far.wakeups.drain_wakeups():
                 try:
                     got.extend(ids(far.take(["q"], 1, 0.0)))
                 except BrokerUnavailable:
@@ -581,12 +581,12 @@ class TestUnanswered:
     def test_what_is_handed_back_while_an_answer_is_missing_goes_back(self, far, proxy, broker, outside):
         far.publish([message("a"), message("b")])
         (got,) = far.take(["q"], 1, 0.0)
-        wakeup_fd = far.listen(["q"])
+        wakeup_fd = far.wakeups.listen(["q"])
         assert select.select([wakeup_fd], [], [], SOON_S)[0]
-        assert far.drain_wakeups()
+        assert far.wakeups.drain_wakeups()
         batch = [Settlement(got.receipt, Ack())]
         assert isinstance(self.cut(proxy, "to_client", lambda: far.settle(batch)), BrokerUnavailable)
-        far.listen(())
+        far.wakeups.listen(())
         assert not outside.exists("unacked")
         assert ids(take(broker, 1)) == ["b"]
 
@@ -604,13 +604,13 @@ class TestUnanswered:
         assert ids(take(broker, 1)) == ["a"]
 
     def test_the_claim_of_a_waiting_connection_that_was_cut_goes_back_uncounted(self, far, proxy, broker, outside):
-        far.listen(["q"])
+        far.wakeups.listen(["q"])
         proxy.stall("to_client")
         broker.publish([message("a")])
         wait_until(lambda: outside.hlen("unacked") == 1, SOON_S, "the server has claimed it for who waits")
         proxy.reset()
         proxy.heal()
-        wait_until(lambda: far.has_changed() or far.drain_wakeups(), SOON_S, "it notices")
+        wait_until(lambda: far.wakeups.has_changed() or far.wakeups.drain_wakeups(), SOON_S, "it notices")
         got: list[Delivery] = []
 
         def came() -> bool:
@@ -684,7 +684,7 @@ class TestProcesses:
         broker = make()
         broker.publish([message("a")])
         broker.settle([Settlement(take(broker, 1)[0].receipt, Ack())])
-        broker.listen(["q"])
+        broker.wakeups.listen(["q"])
         broker.close()
         kept = {key for key in outside.keys("*") if not key.startswith((b"_kombu", b"celeriac:1:sent:"))}
         assert kept == {b"celeriac:1:queues", b"celeriac:1:swept"}

@@ -366,7 +366,7 @@ def test_a_refused_settlement_can_be_repeated_and_counts_once(server, app, broke
     assert settled.stale == ()
     assert backend.read([RECORD.id])[0] is not None
     assert broker.take(["celery"], 1, 0) == ()
-    (depth,) = broker.depth(["celery"])
+    (depth,) = broker.admin.depth(["celery"])
     assert (depth.ready, depth.claimed) == (0, 0)
 
 
@@ -395,7 +395,7 @@ def test_a_queue_that_a_full_server_did_not_note_is_noted_later(server, app, bro
     with out_of_memory(server), pytest.raises(BrokerUnavailable, match="OOM"):
         app.send_task("during")
     tried(lambda: app.send_task("after"))
-    assert [each.queue for each in broker.depth()] == ["celery"]
+    assert [each.queue for each in broker.admin.depth()] == ["celery"]
 
 
 def test_a_task_that_may_have_been_sent_is_not_sent_again_by_itself(server):

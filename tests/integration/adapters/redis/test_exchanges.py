@@ -67,7 +67,7 @@ def serve(make_app: Callable[..., Celeriac]) -> Iterator[Callable[..., tuple[Red
         broker.open()
         opened.append(broker)
         for queue in app.router().queues:
-            broker.check_queue(queue)
+            broker.topology.check_queue(queue)
         return broker, app.router().name_of("news")
 
     yield make
@@ -227,11 +227,11 @@ def test_what_follows_a_task_may_go_over_an_exchange(app, serve):
 
 def test_a_queue_is_bound_to_an_exchange_while_a_worker_runs(app, serve):
     broker, _ = serve()
-    broker.bind_queue("late", Exchange("more", "topic"), "a.#")
+    broker.topology.bind_queue("late", Exchange("more", "topic"), "a.#")
     app.send_task("one", exchange="more", routing_key="a.b")
     assert taken(broker, "late") == ["one"]
     with pytest.raises(BrokerRejected, match="unacked"):
-        broker.bind_queue("unacked", TASKS, "a")
+        broker.topology.bind_queue("unacked", TASKS, "a")
 
 
 # ------------------------------------------------------------------------------------------------- real workers
@@ -305,7 +305,7 @@ def test_a_prefix_stands_before_bindings_too(redis_url: str, outside: Any) -> No
         broker.open()
         own = app.router().name_of("news")
         for queue in ("orders", own):
-            broker.check_queue(queue)
+            broker.topology.check_queue(queue)
         app.send_task("one", exchange="tasks", routing_key="orders.eu")
         app.send_task("two", queue="news")
         assert [taken(broker, queue) for queue in ("orders", own)] == [["one"], ["two"]]

@@ -75,7 +75,10 @@ def refusals(client: Any) -> int:
 def received(broker: Any, queues: list[str], *, polls: bool = False) -> list[str]:
     """Take and acknowledge the next message as a node does. Without `polls`, only a wakeup leads to it."""
     got = eventually(
-        lambda: (broker.drain_wakeups() or (polls and broker.has_changed())) and broker.take(queues, 1, 0.0), 10
+        lambda: (
+            (broker.wakeups.drain_wakeups() or (polls and broker.wakeups.has_changed())) and broker.take(queues, 1, 0.0)
+        ),
+        10,
     )
     broker.settle([Settlement(each.receipt, Ack()) for each in got])
     return [each.message.id for each in got]
@@ -83,7 +86,7 @@ def received(broker: Any, queues: list[str], *, polls: bool = False) -> list[str
 
 def subscribe(broker: Any, queues: list[str]) -> None:
     """Listen, and consume the wakeup that confirms the subscription."""
-    broker.listen(queues)
+    broker.wakeups.listen(queues)
     eventually(broker.drain_wakeups, 10)
 
 
@@ -105,22 +108,22 @@ def test_a_consumer_that_cannot_end_a_wait_asks_once_and_uses_wakeups(make_redis
             assert client.info("clients")["blocked_clients"] == 0
             open_broker(server.url()).publish([message(name)])
             assert received(taker, ["q"]) == [name]
-            taker.listen(())
+            taker.wakeups.listen(())
         assert refusals(client) - before == 1
 
 
 def test_a_permission_to_end_waits_that_is_withdrawn_is_refused_once_per_wait(make_redis, open_broker):
     server = make_redis(users={"app": "on >secret ~* &* +@all"})
     taker = open_broker(server.url(), lease_s=60.0)
-    taker.listen(["q"])
+    taker.wakeups.listen(["q"])
     with server.client() as client:
         client.execute_command("ACL", "SETUSER", "app", "-client")
         before = refusals(client)
-        taker.listen(())
+        taker.wakeups.listen(())
         subscribe(taker, ["q"])
         open_broker(server.url()).publish([message("a")])
         assert received(taker, ["q"]) == ["a"]
-        taker.listen(())
+        taker.wakeups.listen(())
         assert refusals(client) - before == 4
 
 
@@ -128,10 +131,10 @@ def test_a_consumer_without_channels_polls_and_subscribes_once(make_redis, open_
     server = make_redis(users={"app": "on >secret ~* resetchannels +@all -client"})
     taker = open_broker(server.url(), lease_s=60.0)
     for name in "ab":
-        taker.listen(["q"])
+        taker.wakeups.listen(["q"])
         open_broker(server.url()).publish([message(name)])
         assert received(taker, ["q"], polls=True) == [name]
-        taker.listen(())
+        taker.wakeups.listen(())
     assert caplog.text.count("cannot subscribe to wakeups") == 1
 
 
@@ -139,14 +142,14 @@ def test_an_idle_consumer_keeps_its_lists_registered_for_wakeups(open_broker, ou
     monkeypatch.setattr(wakeups, "_REGISTER_EACH_S", 0.05)
     taker = open_broker(blocking_connections=0)
     subscribe(taker, ["q"])
-    wakeup = taker.listen(["q"])
+    wakeup = taker.wakeups.listen(["q"])
     outside.delete("celeriac:1:listed")
 
     def is_registered() -> bool:
-        if taker.has_changed():
+        if taker.wakeups.has_changed():
             taker.take(["q"], 1, 0.0)
         if select.select([wakeup], [], [], 0)[0]:
-            taker.drain_wakeups()
+            taker.wakeups.drain_wakeups()
         return outside.sismember("celeriac:1:listed", "q")
 
     eventually(is_registered, 10)

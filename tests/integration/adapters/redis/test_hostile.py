@@ -83,7 +83,7 @@ def test_nothing_of_a_batch_stays_if_one_of_its_queues_is_no_list(broker, client
     broker.publish([message("before")])
     with pytest.raises(BrokerRejected):
         broker.publish([message("a"), message("b", "other"), message("c"), message("d", "third")])
-    assert [each.message.id for each in broker.peek("q", 10)] == ["before"]
+    assert [each.message.id for each in broker.admin.peek("q", 10)] == ["before"]
     assert not client.exists("third")
 
 
@@ -220,10 +220,10 @@ def test_what_is_kept_while_a_key_of_ours_is_something_else_is_kept(broker, clie
     verdicts = [Bury("why"), Bury("why"), Release(60.0), Release()]
     broker.settle([Settlement(each.receipt, verdict) for each, verdict in zip(taken, verdicts, strict=True)])
     assert client.hlen("unacked") == 0
-    assert [each.message.id for each in broker.dead("q", 10)] == ["a", "a"]
-    assert [each.message.id for each in broker.peek("q", 10, "delayed")] == ["later"]
+    assert [each.message.id for each in broker.admin.dead("q", 10)] == ["a", "a"]
+    assert [each.message.id for each in broker.admin.peek("q", 10, "delayed")] == ["later"]
     assert all_of(broker) == ["back"]
-    assert broker.revive(["a"]) == 2
+    assert broker.admin.revive(["a"]) == 2
     assert all_of(broker) == ["a", "a"]
 
 
@@ -272,7 +272,7 @@ def test_a_forged_marker_neither_hides_a_message_nor_spoils_it(broker, client, m
         assert len(taken) == 2
         assert all(each.receipt.attempt < 2**32 and each.crashes < 2**32 for each in taken)
         broker.settle([Settlement(each.receipt, Release()) for each in taken])
-    (depth,) = [each for each in broker.depth() if each.queue == "q"]
+    (depth,) = [each for each in broker.admin.depth() if each.queue == "q"]
     assert (depth.ready, depth.delayed) == (2, 0)
 
 
@@ -296,10 +296,10 @@ def test_many_dead_letters_of_one_id_are_each_buried_dropped_and_revived(broker,
     client.lpush("q", *[unreadable_envelope(envelope("m"))] * 700)
     while taken := broker.take(["q"], 100, 0.0):
         broker.settle([Settlement(each.receipt, Bury("no message")) for each in taken])
-    (task_id,) = {each.message.id for each in broker.dead("q", 1000)}
+    (task_id,) = {each.message.id for each in broker.admin.dead("q", 1000)}
     assert client.strlen(OURS + "letters:last")
     assert client.hget(OURS + "letters:ids", task_id) == b""
-    assert broker.revive([task_id]) == 700
+    assert broker.admin.revive([task_id]) == 700
     assert client.keys(OURS + "letters*") == [b"celeriac:1:letters:last"]
     assert len(broker.take(["q"], 1000, 0.0)) == 700
 
@@ -372,7 +372,7 @@ def test_forged_entries_of_the_registry_become_dead_letters_and_the_others_come_
     broker.sweep()
     assert all_of(broker) == ["good"]
     assert (client.hlen("unacked"), client.zcard("unacked_index")) == (0, 0)
-    assert sum(each.dead for each in broker.depth()) == 1
+    assert sum(each.dead for each in broker.admin.depth()) == 1
 
 
 def test_a_message_of_celerys_whose_queue_is_no_list_stays_in_the_registry(broker, client):
@@ -423,18 +423,20 @@ def test_a_user_who_may_not_for_a_while_loses_nothing_and_goes_on_afterwards(red
     made.open()
     got = []
     try:
-        wakeup_fd = made.listen(["q"])
+        wakeup_fd = made.wakeups.listen(["q"])
         client.execute_command("ACL", "SETUSER", "default", f"-{command}")
         try:
             made.publish([message("m")])
             for _ in range(4):
                 with contextlib.suppress(OperationalError, ImproperlyConfigured):
-                    got += made.take(["q"], 1, 0.0) if made.drain_wakeups() or made.has_changed() else ()
+                    got += (
+                        made.take(["q"], 1, 0.0) if made.wakeups.drain_wakeups() or made.wakeups.has_changed() else ()
+                    )
                 time.sleep(0.05)
         finally:
             client.execute_command("ACL", "SETUSER", "default", f"+{command}")
         for _ in range(100):
-            if made.drain_wakeups() or made.has_changed():
+            if made.wakeups.drain_wakeups() or made.wakeups.has_changed():
                 got += made.take(["q"], 1, 0.0)
             if got:
                 break

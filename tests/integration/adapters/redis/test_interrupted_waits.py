@@ -39,7 +39,7 @@ def test_a_wait_that_is_broken_into_at_any_line_leaves_nothing_behind(app, redis
             mailbox._listener.close()
         if not broken_at(line, lambda: result.get(timeout=0.002)):
             break
-        assert on_another_thread(lambda: backend.wait(["other"], 0.001) == [])
+        assert on_another_thread(lambda: backend.waits.wait(["other"], 0.001) == [])
         assert is_clean(mailbox)
     assert 40 < line < LINES_MAX
     with redis_server.client() as client:
@@ -62,7 +62,7 @@ def test_a_wait_for_many_that_is_broken_into_at_any_line_leaves_nothing_behind(a
     line = 1
     while broken_at(line, lambda: celeriac.ResultSet(results, app=app).get(timeout=0.002)):
         gc.collect()  # what was dropped on the way
-        assert on_another_thread(lambda: backend.wait(["other"], 0.001) == [])
+        assert on_another_thread(lambda: backend.waits.wait(["other"], 0.001) == [])
         assert is_clean(backend._store.mailbox)
         line += 1
     assert 40 < line < LINES_MAX

@@ -81,7 +81,7 @@ def test_a_claim_takes_the_same_commands_beside_few_and_many_other_messages(open
         lanes = ["l"] * size if kind == "backlog" else [f"l{number}" for number in range(size)]
         broker.publish([message(f"m{n}", lane, ordered=kind == "blocked") for n, lane in enumerate(lanes * 2)])
         if kind == "skipped":
-            broker.skip_lanes(frozenset(lanes))
+            broker.lanes.skip_lanes(frozenset(lanes))
         while kind == "blocked" and broker.take(Q, 1000, 0.0):
             pass
         broker.publish([message(f"a{number}") for number in range(20)])
@@ -97,7 +97,7 @@ def test_a_claim_from_lanes_is_limited_in_bytes_and_announces_the_rest(open_brok
     broker = open_broker()
     broker.publish([message(f"m{number}", f"l{number % 4}", body=b"x" * 300_000) for number in range(12)])
     assert 1 <= len(broker.take(Q, 12, 0.0)) <= 5
-    assert broker.next_due_at(Q) <= time.time()
+    assert broker.wakeups.next_due_at(Q) <= time.time()
 
 
 def test_a_worker_that_frees_a_lane_and_claims_its_next_message_wakes_nobody(open_broker, outside):
@@ -116,19 +116,19 @@ def test_a_worker_that_frees_a_lane_and_claims_its_next_message_wakes_nobody(ope
 def test_the_server_follows_a_set_of_skipped_lanes(open_broker, outside, proxy, fault):
     broker = open_broker(f"redis://127.0.0.1:{proxy.port}/0", lease_s=600.0)
     broker.publish([message(f"{lane}{number}") for lane in "abc" for number in range(3)])
-    broker.skip_lanes(frozenset(["a", "b", "c", "not a name"]))
+    broker.lanes.skip_lanes(frozenset(["a", "b", "c", "not a name"]))
     assert not broker.take(Q, 9, 0.0)
     if fault == "the set has expired":
         (key,) = outside.keys(OWN + "skip:*")
         assert outside.ttl(key) > 0
         outside.delete(key)
     elif fault == "a reply is lost":
-        broker.skip_lanes(frozenset("bc"))
+        broker.lanes.skip_lanes(frozenset("bc"))
         proxy.cut_after(0)
         with pytest.raises(BrokerUnavailable):
             broker.take(Q, 2, 0.0)
     for skipped, free in (("ac", "b"), ("c", "a"), ("", "c")):
-        broker.skip_lanes(frozenset(skipped))
+        broker.lanes.skip_lanes(frozenset(skipped))
         assert ids(broker.take(Q, 9, 0.0)) == [f"{free}{number}" for number in range(3)]
 
 
@@ -139,9 +139,9 @@ def received(broker: RedisBroker, *, polls: bool = False) -> list[str]:
     """Return the next claim of a consumer that takes only when it is woken, or told to poll."""
 
     def look() -> list[str]:
-        is_woken = select.select([broker.listen(Q)], [], [], 0.01)[0] and broker.drain_wakeups()
-        due_at = broker.next_due_at(Q)
-        is_due = (due_at is not None and due_at <= time.time()) or (polls and broker.has_changed())
+        is_woken = select.select([broker.wakeups.listen(Q)], [], [], 0.01)[0] and broker.wakeups.drain_wakeups()
+        due_at = broker.wakeups.next_due_at(Q)
+        is_due = (due_at is not None and due_at <= time.time()) or (polls and broker.wakeups.has_changed())
         return ids(broker.take(Q, 5, 0.0)) if is_woken or is_due else []
 
     return eventually(look, 10)
@@ -156,9 +156,9 @@ def test_a_listener_learns_of_a_message_in_a_lane(make_redis, redis_url, open_br
     url = make_redis(users={"app": "on >secret ~* resetchannels +@all"}).url() if is_refused else redis_url
     sender, taker = open_broker(url), open_broker(url, blocking_connections=0 if case == "no blocking" else 4)
     if case != "before listening":
-        taker.listen(Q)
+        taker.wakeups.listen(Q)
     if case == "during a break":
-        taker.listen(())
+        taker.wakeups.listen(())
     sender.pause("q", case == "paused")
     eta_at = time.time() + 0.2 if case == "delayed" else None
     sender.publish([message("a0", eta_at=eta_at), *[message("p0", "")] * (case == "beside the list")])
@@ -172,17 +172,17 @@ def test_a_listener_learns_of_a_message_in_a_lane(make_redis, redis_url, open_br
 def test_a_listener_that_was_woken_in_vain_leaves_the_next_wakeups_to_its_regular_poll(open_broker, monkeypatch):
     monkeypatch.setattr(consumer, "_CALM_S", 3600.0)
     winner, loser = open_broker(), open_broker()
-    wakeup_fd = loser.listen(Q)
+    wakeup_fd = loser.wakeups.listen(Q)
 
     def is_woken_by(name: str) -> bool:
         winner.publish([message(name)])
         assert select.select([wakeup_fd], [], [], 20)[0]
-        return loser.drain_wakeups()
+        return loser.wakeups.drain_wakeups()
 
     assert is_woken_by("a0")
-    assert (drain(winner), drain(loser), loser.has_changed()) == (["a0"], [], False)
+    assert (drain(winner), drain(loser), loser.wakeups.has_changed()) == (["a0"], [], False)
     assert not is_woken_by("a1")
-    assert (loser.has_changed(), drain(loser), loser.has_changed()) == (True, ["a1"], False)
+    assert (loser.wakeups.has_changed(), drain(loser), loser.wakeups.has_changed()) == (True, ["a1"], False)
     assert is_woken_by("a2")
 
 
@@ -226,14 +226,14 @@ def test_a_full_server_refuses_messages_for_lanes_and_lets_them_be_drained(make_
         client.config_set("maxmemory", "1")
     with pytest.raises(BrokerUnavailable, match="maxmemory"):
         broker.publish(ordered("a2"))
-    broker.skip_lanes(frozenset("bcd"))
+    broker.lanes.skip_lanes(frozenset("bcd"))
     (first,) = broker.take(Q, 5, 0.0)
     settle(broker, first, follow_ups=(first.message,))
     broker.sweep()
     broker.backlog.change("q", None, "lanes,", 10, Change(lambda each: "delete" if each.message.id == "c0" else "keep"))
     assert drain(broker) == ["a0", "a1"]
-    broker.skip_lanes(frozenset("d"))
-    assert (drain(broker), broker.purge("q")) == (["b0"], 1)
+    broker.lanes.skip_lanes(frozenset("d"))
+    assert (drain(broker), broker.admin.purge("q")) == (["b0"], 1)
 
 
 @pytest.mark.parametrize("key", ["lanes:q", "lanes-ready:q", "lanes-away:q", "turns:0:q", "laned", "laned:last"])
@@ -310,7 +310,7 @@ def test_sweeps_reach_every_lane_and_free_none_that_is_held(open_broker, outside
 def test_a_cancellation_stays_while_its_message_waits_in_a_lane(open_broker, outside):
     broker = open_broker()
     broker.publish(ordered("a0", "a1"))
-    broker.cancel(["a1", "absent"], 0.0)
+    broker.admin.cancel(["a1", "absent"], 0.0)
     eventually(lambda: broker.sweep() or outside.zrange(OWN + "cancelled", 0, -1) == [b"a1"], 10)
 
 
@@ -351,4 +351,4 @@ def test_the_largest_lanes_are_found_among_thousands(open_broker):
     broker = open_broker()
     lanes = [f"l{number:04}" for number in range(2000)] + ["l1500"] * 99 + ["l0007"] * 49
     broker.publish([message(f"m{number}", lane) for number, lane in enumerate(lanes)])
-    assert [(lane.name, lane.waiting) for lane in broker.largest_lanes("q", 2)] == [("l1500", 100), ("l0007", 50)]
+    assert [(lane.name, lane.waiting) for lane in broker.lanes.largest_lanes("q", 2)] == [("l1500", 100), ("l0007", 50)]

@@ -72,7 +72,7 @@ def add(commands, queue):
 @pytest.mark.parametrize("name", TAKEN)
 def test_a_name_that_other_keys_have_is_no_queue(broker, client, name):
     with pytest.raises(BrokerRejected, match="queue='"):
-        broker.check_queue(name)
+        broker.topology.check_queue(name)
     with pytest.raises(BrokerRejected, match="queue='"):
         broker.publish([message("m", name)])
     with pytest.raises(BrokerRejected, match="queue='"):
@@ -83,9 +83,9 @@ def test_a_name_that_other_keys_have_is_no_queue(broker, client, name):
 
 @pytest.mark.parametrize("name", FREE)
 def test_other_names_are(broker, name):
-    broker.check_queue(name)
+    broker.topology.check_queue(name)
     broker.publish([message("m", name)])
-    broker.check_queue(name)
+    broker.topology.check_queue(name)
     assert [each.message.id for each in broker.take([name], 1, 0.0)] == ["m"]
 
 
@@ -93,9 +93,9 @@ def test_other_names_are(broker, name):
 def test_a_queue_under_whose_name_something_else_stands_is_refused(broker, client, step):
     client.set(f"busy{step}", "x")
     with pytest.raises(BrokerRejected, match="is not a list"):
-        broker.check_queue("busy")
+        broker.topology.check_queue("busy")
     client.delete(f"busy{step}")
-    broker.check_queue("busy")
+    broker.topology.check_queue("busy")
 
 
 def test_what_follows_into_a_name_that_is_no_queue_is_refused_before_anything_is_done(broker):

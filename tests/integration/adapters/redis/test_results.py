@@ -182,21 +182,21 @@ def test_who_waits_holds_a_subscription_until_he_is_answered_or_gives_up(backend
     backend.write([success("a")])
     assert waiting.result() == ["a"]
     eventually(subscribed(outsider))
-    assert not backend.wait(["never"], 0.05, True)
+    assert not backend.waits.wait(["never"], 0.05, True)
     eventually(subscribed(outsider))
 
 
 def test_what_one_wait_gives_up_another_goes_on_waiting_for(backend, outsider):
     waiting = Waiting(backend, "a")
     eventually(subscribed(outsider, "a"))
-    assert not backend.wait(["a", "b"], 0.05, True)
+    assert not backend.waits.wait(["a", "b"], 0.05, True)
     eventually(subscribed(outsider, "a"))
     backend.write([success("a")])
     assert waiting.result() == ["a"]
 
 
 def test_a_standing_wait_that_is_dropped_or_told_less_subscribes_to_less(backend, outsider):
-    watch, other = backend.watch(), backend.watch()
+    watch, other = backend.waits.watch(), backend.waits.watch()
     watch.add(["a", "b"])
     other.add(["b", "c"])
     assert not watch.wait(0.05)
@@ -233,7 +233,7 @@ def test_the_channel_of_a_success_is_given_up_with_the_next_wait(backend, outsid
         backend.write([success(task_id)])
         assert waiting.result() == [task_id]
     backend.forget(["c"])
-    assert not backend.wait(["c"], 0.05, True)
+    assert not backend.waits.wait(["c"], 0.05, True)
     eventually(subscribed(outsider))
 
 
@@ -253,7 +253,7 @@ def test_a_writer_that_tells_nobody_is_found_by_looking(backend, outsider):
 
 
 def test_a_watch_finds_what_nobody_told_too(backend, outsider):
-    watch = backend.watch()
+    watch = backend.waits.watch()
     watch.add([f"id-{number}" for number in range(1000)])
     assert not watch.wait(0.05)
     for number in range(1000):
@@ -266,7 +266,7 @@ def test_a_watch_finds_what_nobody_told_too(backend, outsider):
 
 
 def test_after_a_lost_connection_all_that_is_waited_for_is_read_again(backend, outsider):
-    watch = backend.watch()
+    watch = backend.waits.watch()
     watch.add([f"id-{number}" for number in range(600)])
     assert not watch.wait(0.05)
     waiting = Waiting(backend, "x")
@@ -288,7 +288,7 @@ def test_who_waits_sits_out_a_restart_of_the_server(make_redis):
     backend = RedisBackend(server.url(), {})
     backend.open()
     waiting = Waiting(backend, "a", wait_s=40.0)
-    watch = backend.watch()
+    watch = backend.waits.watch()
     watch.add(["a"])
     server.restart(kill=True)
     with server.client() as client:
@@ -309,13 +309,13 @@ def test_an_outage_of_minutes_is_told_to_who_waits(make_redis, monkeypatch):
         waiting.result(30.0)
     server.start()
     backend.write([success("a")])
-    assert [record.id for record in backend.wait(["a"], 20.0, True)] == ["a"]
+    assert [record.id for record in backend.waits.wait(["a"], 20.0, True)] == ["a"]
     backend.close()
 
 
 def test_a_large_result_among_many_is_told_whole(backend, outsider):
     ids = [f"id-{number}" for number in range(300)]
-    watch = backend.watch()
+    watch = backend.waits.watch()
     watch.add(ids)
     assert not watch.wait(0.05)
     eventually(lambda: len(channels(outsider)) == 300)
@@ -331,11 +331,13 @@ def test_results_that_are_more_than_a_subscriber_may_be_told_at_once_are_had(mak
     server = make_redis({"client-output-buffer-limit": "pubsub 256kb 256kb 60"})
     backend = RedisBackend(server.url(), {})
     backend.open()
-    assert not backend.wait(["never"], 0.01, True)
+    assert not backend.waits.wait(["never"], 0.01, True)
     ids = [f"id-{number}" for number in range(100)]
     backend.write([success(each, "x" * 10_000) for each in ids])
-    assert [record.id for record in backend.wait(ids, 20.0, True)] == ids
-    assert [len(json.loads(record.payload)["result"]) for record in backend.wait(ids[:30], 20.0, True)] == [10_000] * 30
+    assert [record.id for record in backend.waits.wait(ids, 20.0, True)] == ids
+    assert [len(json.loads(record.payload)["result"]) for record in backend.waits.wait(ids[:30], 20.0, True)] == [
+        10_000
+    ] * 30
     backend.close()
 
 
@@ -348,7 +350,7 @@ def test_a_forked_child_waits_for_itself_and_leaves_its_parents_wait_alone(backe
         try:
             signal.alarm(30)
             os.write(told, b"r")
-            found = backend.wait(["childs"], 20.0, True)
+            found = backend.waits.wait(["childs"], 20.0, True)
             os._exit(0 if [record.id for record in found] == ["childs"] else 1)
         finally:
             os._exit(2)
@@ -396,7 +398,7 @@ def proxied(redis_server, redis_url):
 @pytest.mark.parametrize("fault", ["reset", "stall", "black_hole", "refuse"])
 def test_what_was_stored_while_the_network_failed_reaches_who_waits_after_it(proxied, redis_server, outsider, fault):
     backend, proxy = proxied
-    watch = backend.watch()
+    watch = backend.waits.watch()
     watch.add([f"id-{number}" for number in range(50)])
     waiting = Waiting(backend, "x", wait_s=40.0)
     assert not watch.wait(0.2)

@@ -53,7 +53,7 @@ def _takes(broker: RedisBroker) -> None:
 
 
 def _waits(broker: RedisBroker) -> None:
-    broker.listen(_QUEUE)
+    broker.wakeups.listen(_QUEUE)
     eventually(broker.drain_wakeups, 20)
 
 

@@ -277,7 +277,7 @@ class Refusals(Fleet):
         assert self.runs("sibling") == 1
         broker = self._stack.enter_context(closing(self.app.make_broker()))
         broker.open()
-        eventually(lambda: len(broker.dead("celery", 9)) == len(flows) - 1)  # one was acknowledged early
+        eventually(lambda: len(broker.admin.dead("celery", 9)) == len(flows) - 1)  # one was acknowledged early
 
     def test_a_refused_result_fails_its_workflow_and_no_other_task(self):
         self.worker(**self.settings(self.url)).ready()  # the proxy drops the reply of a server that resets

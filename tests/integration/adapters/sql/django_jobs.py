@@ -184,7 +184,7 @@ def rotated_token():
     connection.close()
     query(f"ALTER ROLE {old} NOLOGIN")
     query(f"SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE usename = '{old}'")
-    app.producer.broker().peek("celery", 1)  # a read reconnects; a send on a lost connection may have been stored
+    app.producer.broker().admin.peek("celery", 1)  # a read reconnects; a send on a lost connection may have been stored
     assert note.delay("new token").get(WAIT_S) == "new token"
 
 

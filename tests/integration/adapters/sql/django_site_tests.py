@@ -181,7 +181,7 @@ def check_databases():
     other_state.conf.state_backend = "django://other"
     for each in (elsewhere, other_state):
         task = each.task(name="once", unique_for=600)(lambda _text: None)
-        depth = lambda each=each: len(each.producer.broker().peek("celery", 9))  # noqa: E731
+        depth = lambda each=each: len(each.producer.broker().admin.peek("celery", 9))  # noqa: E731
         before = depth()
         with rolled_back():
             task.delay_on_commit(id(each))

@@ -72,7 +72,7 @@ def test_sends_to_a_locked_table_do_not_pile_up_on_the_server(postgres_server, o
             unsure |= {name} if raised.value.maybe_sent else set()
         assert len(unsure) <= 1
         eventually(lambda: sql(url, f"{_OTHERS} AND wait_event_type = 'Lock'")[0][0] <= 1)
-    assert {each.message.id for each in opened(url).peek("q", 9)} <= unsure
+    assert {each.message.id for each in opened(url).admin.peek("q", 9)} <= unsure
 
 
 @pytest.mark.parametrize("name", variants("mariadb", "psycopg2"))
@@ -108,7 +108,7 @@ def test_a_send_on_a_connection_that_the_server_has_just_closed_is_stored_once(r
     broker.publish([message("a")])
     end_connections(url.replace("+psycopg2", ""))
     broker.publish([message("b")])
-    assert [each.message.id for each in broker.peek("q", 9)] == ["a", "b"]
+    assert [each.message.id for each in broker.admin.peek("q", 9)] == ["a", "b"]
 
 
 @pytest.mark.parametrize("source", ["credential_provider", "passfile"])

@@ -47,7 +47,7 @@ def test_a_lost_connection_is_replaced_and_claims_stay_held(url, opened):
     (delivery,) = broker.take(["q"], 1, 0)
     end_connections(url)
     assert not broker.settle([Settlement(delivery.receipt, Ack(), (), (message("next"),))]).stale
-    assert [each.message.id for each in broker.peek("q", 9)] == ["next"]
+    assert [each.message.id for each in broker.admin.peek("q", 9)] == ["next"]
 
 
 @pytest.mark.proof
@@ -96,8 +96,8 @@ def test_a_claim_whose_reply_was_lost_is_released(url, opened):
 
 def test_the_loser_of_a_deadlock_is_repeated(url, opened):
     backend = opened(url, SqlBackend)
-    backend.set("a", b"", None)
-    backend.set("b", b"", None)
+    backend.kv.set("a", b"", None)
+    backend.kv.set("b", b"", None)
     both_locked, runs = threading.Barrier(2, timeout=WAIT_S), []
 
     def lock(conn, first, second):
@@ -112,7 +112,7 @@ def test_the_loser_of_a_deadlock_is_repeated(url, opened):
     with ThreadPoolExecutor() as pool:
         list(pool.map(lambda keys: backend.database.write(lock, *keys), [(b"a", b"b"), (b"b", b"a")]))
     assert len(runs) > 2
-    assert len(set(backend.get_many(["a", "b"]))) == 1
+    assert len(set(backend.kv.get_many(["a", "b"]))) == 1
 
 
 def test_processes_that_start_together_all_find_the_tables(url, opened):
@@ -160,12 +160,12 @@ def test_expired_rows_are_deleted_from_every_table(url, opened):
     broker.publish([message()])
     broker.settle([Settlement(broker.take(["q"], 1, 0)[0].receipt, Bury("why"))])
     broker.extend([], 1)
-    broker.cancel(["other"])
-    broker.subscribe(["topic"])
-    broker.publish_topic("topic", b"")
-    backend.set("key", b"", 60)
-    backend.register_chords([ChordHeader("group", 2, expires_s=60)])
-    backend.add_result(HeaderResult("group", "task", 0, b""))
+    broker.admin.cancel(["other"])
+    broker.bus.subscribe(["topic"])
+    broker.bus.publish_topic("topic", b"")
+    backend.kv.set("key", b"", 60)
+    backend.chords.register_chords([ChordHeader("group", 2, expires_s=60)])
+    backend.chords.add_result(HeaderResult("group", "task", 0, b""))
     tables = [table for table in schema.METADATA.tables.values() if "expires_at" in table.c]
     for table in tables:
         sql(url, f"UPDATE {table.name} SET expires_at = 1")
@@ -187,13 +187,13 @@ def test_a_forked_child_leaves_the_parents_connection_alone(url, opened):
             os._exit(0)
     os.waitpid(pid, 0)
     broker.publish([message("after")])
-    assert [each.message.id for each in broker.peek("q", 9)] == ["before", "child", "after"]
+    assert [each.message.id for each in broker.admin.peek("q", 9)] == ["before", "child", "after"]
 
 
 def test_a_waiting_consumer_is_notified_also_after_its_connection_was_lost(postgres_server, opened):
     url = postgres_server.new_database()
     broker = opened(url, polling_interval=3600)
-    subscription = broker.subscribe(["topic"])
+    subscription = broker.bus.subscribe(["topic"])
     listening = "SELECT pid FROM pg_stat_activity WHERE query LIKE 'LISTEN%' AND datname = current_database()"
     eventually(lambda: sql(url, listening))
     end_connections(url)
@@ -202,7 +202,7 @@ def test_a_waiting_consumer_is_notified_also_after_its_connection_was_lost(postg
     with ThreadPoolExecutor() as pool:
         received = pool.submit(subscription.receive, 3600)
         try:
-            opened(url).publish_topic("topic", b"1")
+            opened(url).bus.publish_topic("topic", b"1")
             assert received.result(WAIT_S) == [("topic", b"1")]
         finally:
             subscription.close()

@@ -70,7 +70,7 @@ def statements_of(broker, note):
 def test_an_open_transaction_blocks_nobody_and_its_late_commit_causes_no_overlap(url, opened):
     broker = opened(url)
     with transaction(url) as conn:
-        broker.publish_in(conn, [message("a0"), message("b0", ordered=False), message("p0", "", False)])
+        broker.transactions.publish_in(conn, [message("a0"), message("b0", ordered=False), message("p0", "", False)])
         broker.publish([message("a1"), message("a2"), message("a3"), message("b1", ordered=False)])
         first = take(broker)
         assert names(first) == ["a1", "b1"]
@@ -93,7 +93,7 @@ def test_of_two_simultaneous_claims_that_see_different_first_messages_one_gets_n
             eventually(lambda: racing[0].done() or is_waiting_for_a_lock(url), WAIT_S)
 
     with ThreadPoolExecutor(1) as threads, transaction(url) as sender:
-        one.publish_in(sender, [message("a0")])
+        one.transactions.publish_in(sender, [message("a0")])
         one.publish([message("a1")])
         with statements_of(one, before_the_commit):
             first = take(one)
@@ -141,7 +141,7 @@ def test_a_lane_that_cannot_be_stored_is_refused(tmp_path, opened, lane):
     broker = opened(f"db+sqlite:///{tmp_path}/tasks.db")
     with pytest.raises(BrokerRejected, match="lane must be at most 100 printable"):
         broker.publish([message("a0"), message("b0", lane)])
-    assert (broker.depth(), broker.lane("q", lane)) == ([], None)
+    assert (broker.admin.depth(), broker.lanes.lane("q", lane)) == ([], None)
 
 
 # ---------------------------------------------------------------- costs
@@ -190,7 +190,7 @@ def test_the_cost_of_a_claim_does_not_grow_with_a_backlog_whatever_the_statistic
         check()
     sql(url, analyze)
     check()
-    (largest,) = broker.largest_lanes("q", 5)
+    (largest,) = broker.lanes.largest_lanes("q", 5)
     assert (largest.name, largest.is_estimate, 20_000 < largest.waiting < 40_000) == ("a", True, True)
 
 
@@ -215,7 +215,7 @@ def test_blocked_and_skipped_lanes_are_not_read_again_for_each_claim(url, opened
     other.publish([message(f"{n}-{place}", f"blocked{n}") for n in many for place in (0, 1)])
     held = take(other, len(many))
     other.publish([message(f"s{n}", f"skipped{n}", False) for n in many])
-    broker.skip_lanes(skipped := frozenset(f"skipped{n}" for n in many))
+    broker.lanes.skip_lanes(skipped := frozenset(f"skipped{n}" for n in many))
     assert not take(broker)
 
     def cheaply(call):
@@ -228,12 +228,12 @@ def test_blocked_and_skipped_lanes_are_not_read_again_for_each_claim(url, opened
     first = cheaply(lambda: take(broker))
     assert (names(first), cheaply(lambda: take(broker))) == (["a0"], [])
     assert names(cheaply(lambda: broker.settle(acks(first), Claim(("q",), 10))).deliveries) == ["a1"]
-    broker.skip_lanes(skipped - {"skipped7"})
+    broker.lanes.skip_lanes(skipped - {"skipped7"})
     assert names(cheaply(lambda: take(broker))) == ["s7"]
 
     monkeypatch.setattr(lanes, "SHORTLIST_PER_LANE_S", 0.0002)
     broker = opened(url)
-    broker.skip_lanes(skipped)
+    broker.lanes.skip_lanes(skipped)
     assert not take(broker)
     other.settle(acks(held[:1]))
     assert names(broker.take(["q"], 10, WAIT_S)) == [f"{names(held)[0][:-1]}1"]
@@ -289,7 +289,7 @@ def test_a_lane_keeps_its_order_when_the_previous_release_handles_its_first_mess
     retry = replace(first.message, eta_at=time.time() + 3600)
     broker.settle([Settlement(first.receipt, Ack(), follow_ups=(retry,))])
     as_that_release(schema.READY)
-    assert (broker.lane("q", "a").waiting, names(take(broker))) == (3, ["a0"])
+    assert (broker.lanes.lane("q", "a").waiting, names(take(broker))) == (3, ["a0"])
     as_that_release(schema.CLAIMED)
     assert not take(broker)
     as_that_release(schema.FAILED)

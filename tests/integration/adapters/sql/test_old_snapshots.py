@@ -122,9 +122,9 @@ def test_messages_that_appear_behind_the_deleted_rows_are_delivered_in_order(sit
     other.settle([Settlement(revived.receipt, Bury("why"))])
     churn(site, 1)
     with psycopg.connect(site.url, prepare_threshold=None) as late, psycopg.connect(site.url) as prepared:
-        consumer.publish_in(late, [message("late"), message("late delay", eta_at=time.time() + 0.5)])
+        consumer.transactions.publish_in(late, [message("late"), message("late delay", eta_at=time.time() + 0.5)])
         prepared.tpc_begin("order")
-        consumer.publish_in(prepared, [message("prepared")])
+        consumer.transactions.publish_in(prepared, [message("prepared")])
         churn(site, 1)
         prepared.tpc_prepare()
         sql(site.url, "SELECT pg_sleep(0.5)")
@@ -132,14 +132,14 @@ def test_messages_that_appear_behind_the_deleted_rows_are_delivered_in_order(sit
         assert consumer.sweep() == 0
         prepared.tpc_commit()
     other.settle([Settlement(released.receipt, Release()), Settlement(retried.receipt, Release(after_s=1e-6))])
-    other.revive(["revived"])
+    other.admin.revive(["revived"])
     other.extend([], 1e-6)
     assert consumer.sweep() == 1
     other.publish([message("new"), message("urgent", priority=9)])
-    consumer.pause("q", True)
+    consumer.admin.pause("q", True)
     assert not consumer.take(["q"], 20, 0.6)  # long enough for the next lookup of delayed messages
     assert not consumer.take(["q", "second"], 20, 0)
-    consumer.pause("q", False)
+    consumer.admin.pause("q", False)
     expected = ["urgent", "released", "retried", "revived", "lost", "late", "late delay", "prepared", "new"]
     assert names([*consumer.take(["q"], 3, 0), *consumer.take(["q", "second"], 20, 0)]) == expected
 

@@ -93,7 +93,7 @@ def test_plain_tasks_need_only_celerys_tables(postgres_server, make_app, tmp_pat
         assert make_app(broker, limited).send_task("add", (1, 2)).get(WAIT_S) == 3
         backend.open()
         with pytest.raises(BackendMisconfigured, match=r"permission denied.*celeriac schema upgrade"):
-            backend.register_chords([ChordHeader("group", 1)])
+            backend.chords.register_chords([ChordHeader("group", 1)])
 
 
 @pytest.mark.parametrize("kind", variants("mariadb", "mysql", first="schema"))

@@ -32,7 +32,7 @@ def unprepared(url):
 
 
 def queued(app):
-    return [each.message.id for each in app.producer.broker().peek("celery", 100)]
+    return [each.message.id for each in app.producer.broker().admin.peek("celery", 100)]
 
 
 @pytest.fixture(scope="module", params=variants("mariadb", "mysql", "pgbouncer", "psycopg2"))
@@ -44,7 +44,7 @@ def url(request, tmp_path_factory):
 def app(url, make_app):
     app = make_app(url)
     app.task(name="add")(lambda x, y: x + y)
-    app.producer.broker().purge("celery")
+    app.producer.broker().admin.purge("celery")
     return app
 
 
@@ -175,10 +175,10 @@ def test_a_send_notifies_nobody_and_so_allows_a_two_phase_commit(postgres_server
 def test_a_listening_consumer_polls_at_the_polling_interval(postgres_server):
     with closing(SqlBroker(postgres_server.new_schema(), {"polling_interval": 1e-9})) as broker:
         broker.open()
-        assert broker.listen(["q"]) is not None
+        assert broker.wakeups.listen(["q"]) is not None
         with psycopg.connect(postgres_server.root) as connection:
-            broker.publish_in(connection, [Message("a", "add", "q", b"{}", b"")])
-        assert [broker.has_changed() for _ in range(3)] == [True] * 3
+            broker.transactions.publish_in(connection, [Message("a", "add", "q", b"{}", b"")])
+        assert [broker.wakeups.has_changed() for _ in range(3)] == [True] * 3
         assert len(broker.take(["q"], 1, 0)) == 1
 
 
@@ -216,11 +216,11 @@ def test_the_sql_broker_joins_a_transaction_on_sqlite_too(tmp_path):
     broker.open()
     with engine_of(url).connect() as connection:
         for name, end in (("dropped", connection.rollback), ("kept", connection.commit)):
-            broker.publish_in(connection, [Message(name, "add", "q", b"{}", b"")])
+            broker.transactions.publish_in(connection, [Message(name, "add", "q", b"{}", b"")])
             end()
-    assert [each.message.id for each in broker.peek("q", 9)] == ["kept"]
+    assert [each.message.id for each in broker.admin.peek("q", 9)] == ["kept"]
     with closing(sqlite3.connect(tmp_path / "site.db")) as connection, connection:
         connection.row_factory = lambda _cursor, _row: object()
-        broker.publish_in(connection, [Message("driver", "add", "q", b"{}", b"")])
-    assert len(broker.peek("q", 9)) == 2
+        broker.transactions.publish_in(connection, [Message("driver", "add", "q", b"{}", b"")])
+    assert len(broker.admin.peek("q", 9)) == 2
     broker.close()

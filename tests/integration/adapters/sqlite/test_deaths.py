@@ -59,7 +59,7 @@ def test_a_killed_owner_is_seen_at_once_and_only_what_ran_counts_a_crash(
     taken = broker.take(["q"], 9, 0)
     assert [one.message.id for one in taken] == ["a", "b", "c", "d"], "each at its old place"
     assert crashes(list(taken)) == {"a": 0, "b": 1, "c": 0, "d": 0}
-    assert broker.depth() == [broker.depth(["q"])[0]]
+    assert broker.admin.depth() == [broker.admin.depth(["q"])[0]]
 
 
 def test_the_second_crash_waits_a_second_and_the_third_is_delivered_at_once(
@@ -74,10 +74,10 @@ def test_the_second_crash_waits_a_second_and_the_third_is_delivered_at_once(
         owner.wait()
         began = time.monotonic()
         eventually(swept(broker), 2.0)
-        found = broker.depth(["q"])[0].delayed
+        found = broker.admin.depth(["q"])[0].delayed
         assert found == delayed or (not found and time.monotonic() - began >= 1)
-        eventually(lambda: not broker.depth(["q"])[0].delayed, 5.0)
-        views = {view.message.id: view.crashes for view in broker.peek("q", 9)}
+        eventually(lambda: not broker.admin.depth(["q"])[0].delayed, 5.0)
+        views = {view.message.id: view.crashes for view in broker.admin.peek("q", 9)}
         assert views == {"x": 0, "poison": expected, "y": 0}
 
 
@@ -248,7 +248,7 @@ def test_killing_all_producers_and_consumers_at_once_loses_nothing(
         taken = broker.take(["q"], 500, 0.05)
         left.extend(one.message.id for one in taken)
         broker.settle([Settlement(one.receipt, Ack()) for one in taken])
-        depth = broker.depth(["q"])[0]
+        depth = broker.admin.depth(["q"])[0]
         return not depth.ready + depth.delayed + depth.claimed
 
     eventually(drain, 10.0 * SCALE, "everything comes back")
@@ -261,16 +261,16 @@ def test_killing_all_producers_and_consumers_at_once_loses_nothing(
 def test_a_subscriber_that_was_killed_is_not_counted_and_nothing_is_kept_for_it(
     broker: SqliteBroker, program: Program
 ) -> None:
-    listener = broker.subscribe(["t"])
-    other = program("ear = opened().subscribe(['t', 'u'])\nsay('listening')\near.receive(60)")
+    listener = broker.bus.subscribe(["t"])
+    other = program("ear = opened().bus.subscribe(['t', 'u'])\nsay('listening')\near.receive(60)")
     assert other.stdout is not None
     assert other.stdout.readline() == "listening\n"
-    assert broker.publish_topic("t", b"1") == 2
-    assert broker.publish_topic("u", b"1") == 1
+    assert broker.bus.publish_topic("t", b"1") == 2
+    assert broker.bus.publish_topic("u", b"1") == 1
     os.kill(other.pid, signal.SIGKILL)
     other.wait()
-    assert broker.publish_topic("t", b"2") == 1
-    assert broker.publish_topic("u", b"2") == 0
+    assert broker.bus.publish_topic("t", b"2") == 1
+    assert broker.bus.publish_topic("u", b"2") == 0
     assert [data for _, data in listener.receive(1.0)] == [b"1", b"2"]
     kept = broker._store.main.read(lambda conn: conn.execute("select count(*) from word").fetchone())
     assert kept == (3,)

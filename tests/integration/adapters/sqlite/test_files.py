@@ -196,7 +196,7 @@ def test_a_disk_that_fills_under_a_process_is_unavailable(output: Output) -> Non
         except BrokerUnavailable as exc:
             say("refused")
         resource.setrlimit(resource.RLIMIT_FSIZE, (3_000_000, 3_000_000))
-        got = [one.message.id for one in broker.peek("q", 1000)]
+        got = [one.message.id for one in broker.admin.peek("q", 1000)]
         say(got == accepted, len(got) > 10)
         """
     )

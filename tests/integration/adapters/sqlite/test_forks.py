@@ -47,15 +47,15 @@ broker.publish([message("a")])
 broker.take(["q"], 1, 0)
 broker.register_owner(64)
 broker.extend([], 6.0)
-broker.listen(["q"])
-backend.wait(["nothing"], 0.01)
+broker.wakeups.listen(["q"])
+backend.waits.wait(["nothing"], 0.01)
 backend.write([Record("x", "SUCCESS", b"1", reply_to="0" * 8 + "-0000-0000-0000-" + "0" * 12)])
 assert ours(), "the parent has files open"
-address = backend.address
+address = backend.waits.address
 
 def look():
     assert ours() == set(), ours()
-    assert backend.address != address
+    assert backend.waits.address != address
     assert broker._store.main._conn is None and broker._store.renewal._conn is None
 
 joined(in_child(look))
@@ -85,7 +85,7 @@ def child():
 joined(in_child(child))
 assert broker.sweep() == 0
 assert broker.settle([Settlement(mine.receipt, Ack())]).stale == ()
-say(broker.depth(["q"])[0].ready, broker.depth(["q"])[0].claimed)
+say(broker.admin.depth(["q"])[0].ready, broker.admin.depth(["q"])[0].claimed)
 """
     )
     assert said == "0 0\n"
@@ -99,14 +99,14 @@ broker = opened()
 backend = SqliteBackend(url, {})
 backend.open()
 broker.publish([message("warm")])
-assert backend.wait(["warm"], 0.01) == []
+assert backend.waits.wait(["warm"], 0.01) == []
 
 def child(number):
     def work():
         for turn in range(20):
             name = f"{number}-{turn}"
-            broker.publish([message(name, reply_to=backend.address)])
-            (record,) = backend.wait([name], 20)
+            broker.publish([message(name, reply_to=backend.waits.address)])
+            (record,) = backend.waits.wait([name], 20)
             assert (record.id, record.payload) == (name, name.encode())
     return work
 
@@ -153,7 +153,7 @@ for number in range(8):
 stop.set()
 for thread in threads:
     thread.join()
-say(broker.depth(["q"])[0].ready == sum(counts) + 8)
+say(broker.admin.depth(["q"])[0].ready == sum(counts) + 8)
 say(*broker._store.main.read(lambda conn: conn.execute("pragma integrity_check").fetchone()))
 """
     )
@@ -180,7 +180,7 @@ def work(conn):
 
 broker._store.main.write(work)
 broker.publish([message("b")])
-say(broker.depth(["other"])[0].paused, len(broker.peek("q", 9)))
+say(broker.admin.depth(["other"])[0].paused, len(broker.admin.peek("q", 9)))
 """
     )
     # The child could not enter while its parent was inside, and said so in time; the parent's work was done.

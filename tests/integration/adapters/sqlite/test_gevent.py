@@ -30,8 +30,8 @@ def serve(count):
 
 def ask(name):
     for number in range(10):
-        broker.publish([message(f"{name}-{number}", reply_to=backend.address)])
-        assert backend.wait([f"{name}-{number}"], 10)
+        broker.publish([message(f"{name}-{number}", reply_to=backend.waits.address)])
+        assert backend.waits.wait([f"{name}-{number}"], 10)
 
 ticker = gevent.spawn(tick)
 gevent.joinall([gevent.spawn(serve, 30), *(gevent.spawn(ask, name) for name in "abc")], timeout=20, raise_error=True)
@@ -39,11 +39,11 @@ gevent.joinall([gevent.spawn(serve, 30), *(gevent.spawn(ask, name) for name in "
 def write(after):
     while len(ticks) < after:
         gevent.sleep(0.005)
-    backend.write([Record("late", "SUCCESS", b"1", reply_to=backend.address)])
+    backend.write([Record("late", "SUCCESS", b"1", reply_to=backend.waits.address)])
 
 # Others run while it waits, or it would wait in vain.
 gevent.spawn(write, len(ticks) + 10)
-say(broker.depth(["q"])[0].claimed, len(backend.wait(["late"], 20)))
+say(broker.admin.depth(["q"])[0].claimed, len(backend.waits.wait(["late"], 20)))
 """
 
 

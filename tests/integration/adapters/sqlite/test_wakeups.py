@@ -44,19 +44,19 @@ def test_the_last_one_out_removes_the_directory_and_the_next_one_makes_it_again(
 ) -> None:
     assert broker._store.folder is not None
     folder = Path(broker._store.folder)
-    broker.listen(["q"])
-    backend.wait(["a"], 0.01)
+    broker.wakeups.listen(["q"])
+    backend.waits.wait(["a"], 0.01)
     output("""
         broker = opened()
         broker.publish([message("a")])
         broker.close()
     """)
-    assert broker.drain_wakeups(), "another process that leaves takes nothing away"
+    assert broker.wakeups.drain_wakeups(), "another process that leaves takes nothing away"
     broker.close()
     backend.close()
     assert not folder.exists()
     broker.open()
-    assert broker.listen(["q"]) is not None
+    assert broker.wakeups.listen(["q"]) is not None
     assert folder.exists()
 
 
@@ -106,7 +106,7 @@ WITHOUT_WAKEUPS = """
     broker, backend = opened(), SqliteBackend(url, {})
     backend.open()
     assert broker._store.folder is None
-    assert broker.listen(["q"]) is None
+    assert broker.wakeups.listen(["q"]) is None
     (one,) = broker.take(["q"], 1, 20)
     backend.write([Record(one.message.id, "SUCCESS", b"1", reply_to=one.message.reply_to)])
     say("done")
@@ -120,10 +120,10 @@ def test_everything_works_without_a_runtime_directory(
     base.mkdir()
     (base / f"celeriac-{os.geteuid()}").write_text("in the way")
     found: list[Record] = []
-    waiter = threading.Thread(target=lambda: found.extend(backend.wait(["a"], 20)))
+    waiter = threading.Thread(target=lambda: found.extend(backend.waits.wait(["a"], 20)))
     waiter.start()
     try:
-        broker.publish([message("a", reply_to=backend.address)])
+        broker.publish([message("a", reply_to=backend.waits.address)])
         assert output(WITHOUT_WAKEUPS, XDG_RUNTIME_DIR=str(base)) == "done\n"
         waiter.join(10 * SCALE)
         assert [one.payload for one in found] == [b"1"]
@@ -133,13 +133,13 @@ def test_everything_works_without_a_runtime_directory(
 
 
 def test_a_wakeup_lasts_until_it_is_drained_and_says_who_was_faster(broker: SqliteBroker) -> None:
-    wakeup_fd = broker.listen(["q"])
+    wakeup_fd = broker.wakeups.listen(["q"])
     assert wakeup_fd is not None
-    assert not broker.drain_wakeups()
+    assert not broker.wakeups.drain_wakeups()
     broker.publish([message("a"), message("b")])
     assert select.select([wakeup_fd], [], [], 5)[0] == [wakeup_fd]
-    assert broker.drain_wakeups()
-    assert not broker.drain_wakeups()
+    assert broker.wakeups.drain_wakeups()
+    assert not broker.wakeups.drain_wakeups()
     assert select.select([wakeup_fd], [], [], 0)[0] == []
 
 
@@ -147,15 +147,15 @@ def test_who_takes_less_than_there_is_wakes_the_next_listener(
     broker: SqliteBroker, make: Callable[..., SqliteBroker]
 ) -> None:
     other = make()
-    wakeup_fd = other.listen(["q"])
+    wakeup_fd = other.wakeups.listen(["q"])
     assert wakeup_fd is not None
     broker.publish([message("a"), message("b"), message("c")])
-    assert other.drain_wakeups()
+    assert other.wakeups.drain_wakeups()
     assert len(broker.take(["q"], 1, 0)) == 1
     assert select.select([wakeup_fd], [], [], 5)[0] == [wakeup_fd]
-    assert other.drain_wakeups()
+    assert other.wakeups.drain_wakeups()
     assert len(broker.take(["q"], 2, 0)) == 2
-    assert not other.drain_wakeups(), "nothing was left to ring for"
+    assert not other.wakeups.drain_wakeups(), "nothing was left to ring for"
 
 
 def test_a_wakeup_whose_file_was_cleaned_away_is_found_again(tmp_path: Path) -> None:
@@ -197,8 +197,8 @@ def test_a_result_reaches_a_waiter_of_another_process_far_sooner_than_a_look(
     took_s: list[float] = []
     for number in range(40):
         began_at = time.perf_counter()
-        broker.publish([message(str(number), reply_to=backend.address)])
-        assert backend.wait([str(number)], 20)
+        broker.publish([message(str(number), reply_to=backend.waits.address)])
+        assert backend.waits.wait([str(number)], 20)
         took_s.append(time.perf_counter() - began_at)
     # Two looks at 50 ms each would be the way without bells.
     assert sorted(took_s)[20] < 0.05 * SCALE
@@ -209,7 +209,7 @@ def test_small_and_large_results_reach_several_waiting_threads(
     size: int, backend: SqliteBackend, output: Output
 ) -> None:
     found: list[list[Record]] = []
-    threads = [threading.Thread(target=lambda: found.append(list(backend.wait(["a"], 20)))) for _ in range(3)]
+    threads = [threading.Thread(target=lambda: found.append(list(backend.waits.wait(["a"], 20)))) for _ in range(3)]
     for thread in threads:
         thread.start()
     output(
@@ -218,7 +218,7 @@ def test_small_and_large_results_reach_several_waiting_threads(
         backend.open()
         backend.write([Record("a", "SUCCESS", bytes({size}), reply_to=sys.argv[2])])
         """,
-        backend.address,
+        backend.waits.address,
     )
     for thread in threads:
         thread.join(10 * SCALE)
@@ -252,13 +252,13 @@ def test_an_address_that_leads_out_of_the_directory_is_not_followed(backend: Sql
 def test_leftovers_of_dead_processes_are_swept_away_and_living_ones_stay(
     broker: SqliteBroker, backend: SqliteBackend, output: Output
 ) -> None:
-    backend.wait(["nothing"], 0.01)
+    backend.waits.wait(["nothing"], 0.01)
     dead = output(
         """
         backend = SqliteBackend(url, {})
         backend.open()
-        backend.wait(["nothing"], 0.01)
-        say(backend.address)
+        backend.waits.wait(["nothing"], 0.01)
+        say(backend.waits.address)
         os._exit(0)
         """
     ).strip()
@@ -268,7 +268,7 @@ def test_leftovers_of_dead_processes_are_swept_away_and_living_ones_stay(
     broker._sweeper._cleaned_at = -1e9
     broker.sweep()
     assert not (folder / f"r-{dead}").exists()
-    assert (folder / f"r-{backend.address}").exists()
+    assert (folder / f"r-{backend.waits.address}").exists()
 
 
 def test_threads_that_publish_at_once_share_transactions_and_get_their_own_errors(broker: SqliteBroker) -> None:
@@ -300,7 +300,7 @@ def test_threads_that_publish_at_once_share_transactions_and_get_their_own_error
             time.sleep(0.001)
     for thread in threads:
         thread.join(10 * SCALE)
-    stored = {view.message.id for view in broker.peek("q", 99)}
+    stored = {view.message.id for view in broker.admin.peek("q", 99)}
     assert stored == {name for name, outcome in outcomes.items() if outcome == "stored"}
     if hasattr(broker._store.main._conn, "setlimit"):
         assert outcomes.pop("m5") == "StoreRejected"
@@ -314,13 +314,13 @@ def test_a_delayed_release_is_promoted_in_time_for_a_waiting_take(broker: Sqlite
     from celeriac.model.message import Release
 
     broker.settle([Settlement(one.receipt, Release(0.2))])
-    assert broker.next_due_at(["q"]) is not None
+    assert broker.wakeups.next_due_at(["q"]) is not None
     assert [again.message.id for again in broker.take(["q"], 1, 20)] == ["a"]
 
 
 def test_a_damaged_message_is_buried_with_its_reason_and_its_neighbours_go_on(broker: SqliteBroker) -> None:
     broker.publish([message("a"), message("b"), message("c")])
-    second = broker.peek("q", 2)[1]
+    second = broker.admin.peek("q", 2)[1]
     assert second.message.id == "b"
     broker._store.main.write(
         lambda conn: (
@@ -329,13 +329,13 @@ def test_a_damaged_message_is_buried_with_its_reason_and_its_neighbours_go_on(br
             ).rowcount
         )
     )
-    assert [view.message.id[:7] for view in broker.peek("q", 9)] == ["a", "damaged", "c"]
+    assert [view.message.id[:7] for view in broker.admin.peek("q", 9)] == ["a", "damaged", "c"]
     settled = broker.settle([], Claim(("q",), 9))
     assert [one.message.id for one in settled.deliveries] == ["a", "c"]
-    (letter,) = broker.dead("q", 9)
+    (letter,) = broker.admin.dead("q", 9)
     assert (letter.message.queue, letter.message.body, "damaged" in letter.reason) == ("q", b"\xc1\xc1", True)
     assert broker.settle([Settlement(one.receipt, Ack()) for one in settled.deliveries]).stale == ()
-    assert broker.drop([letter.message.id]) == 1
+    assert broker.admin.drop([letter.message.id]) == 1
 
 
 def test_what_has_expired_is_swept_in_batches_and_its_space_is_used_again(
@@ -361,14 +361,14 @@ def test_what_has_expired_is_swept_in_batches_and_its_space_is_used_again(
     from celeriac.model.message import Bury
 
     broker.settle([Settlement(one.receipt, Bury("why")) for one in taken])
-    broker.cancel(["gone"], keep_s=-1.0)
+    broker.admin.cancel(["gone"], keep_s=-1.0)
     make(dead_expires_s=0.0).sweep()
-    assert (broker.dead(None, 9), count("message"), count("cancel")) == ([], 0, 0)
+    assert (broker.admin.dead(None, 9), count("message"), count("cancel")) == ([], 0, 0)
 
 
 def test_a_cancellation_outlasts_its_time_while_its_message_waits(broker: SqliteBroker) -> None:
     broker.publish([message("a")])
-    broker.cancel(["a", "later"], keep_s=0.01)
+    broker.admin.cancel(["a", "later"], keep_s=0.01)
     time.sleep(0.02)
     broker.publish([message("later")])
     broker.sweep()
@@ -381,8 +381,8 @@ def test_a_worker_notices_a_message_of_its_own_process_without_a_wakeup(tmp_path
     with closing(SqliteBroker(url, {})) as worker, closing(SqliteBroker(url, {})) as sender:
         worker.open()
         sender.open()
-        worker.has_changed()
-        assert not worker.has_changed()
+        worker.wakeups.has_changed()
+        assert not worker.wakeups.has_changed()
         sender.publish([message("a")])
-        assert worker.has_changed()
-        assert not worker.has_changed()
+        assert worker.wakeups.has_changed()
+        assert not worker.wakeups.has_changed()

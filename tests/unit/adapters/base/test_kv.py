@@ -85,7 +85,7 @@ def test_memory_keeps_no_keys_that_are_over():
     backend = MemoryBackend("memory://keeps-no-keys", {"clock": clock})
     backend.open()
     for number in range(5000):
-        backend.set(f"k{number}", b"1", 5.0)
+        backend.kv.set(f"k{number}", b"1", 5.0)
         clock.now += 0.01
     assert len(backend._store.kv._entries) < 3000
     backend.close()
@@ -98,5 +98,5 @@ def test_a_file_of_the_release_before_is_given_its_table(tmp_path):
     old.close()
     backend = SqliteBackend(f"sqlite:///{path}", {})
     backend.open()
-    assert backend.incr("n", 5, None) == 5
+    assert backend.kv.incr("n", 5, None) == 5
     backend.close()

@@ -13,7 +13,7 @@ from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.model.clock import ManualClock
 from celeriac.model.errors import BackendUnavailable, BrokerRejected, BrokerUnavailable
 from celeriac.model.message import Ack, Bury, Claim, Message, Record, Release, Settlement, SettleResult
-from celeriac.model.ports import Backend, Broker, BrokerAdmin, Bus, SupportsWait
+from celeriac.model.ports import Backend, Broker
 
 
 def message(task_id: str, **fields: object) -> Message:
@@ -47,10 +47,10 @@ def backend(url: str, broker: MemoryBroker) -> MemoryBackend:
 
 def test_the_classes_have_all_methods_of_their_ports(broker: MemoryBroker, backend: MemoryBackend) -> None:
     assert isinstance(broker, Broker)
-    assert isinstance(broker, BrokerAdmin)
-    assert isinstance(broker, Bus)
+    assert broker.admin is not None
+    assert broker.bus is not None
     assert isinstance(backend, Backend)
-    assert isinstance(backend, SupportsWait)
+    assert backend.waits is not None
 
 
 def test_brokers_of_one_name_share_their_queues(broker: MemoryBroker, url: str) -> None:

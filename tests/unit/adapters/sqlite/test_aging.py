@@ -40,7 +40,7 @@ def test_lanes_of_a_low_priority_are_not_starved_unless_they_are_skipped(
     monkeypatch.setattr(aging, "STARVED_AFTER_S", 0.0)
     waiting = [f"{lane}{n}" for lane in "abc" for n in range(5)]
     broker.publish([Message(name, "t", "q", b"{}", b"[]", priority="low", lane=name[0]) for name in waiting])
-    broker.skip_lanes(frozenset("c"))
+    broker.lanes.skip_lanes(frozenset("c"))
     got: list[str] = []
     for _ in range(8):
         broker.publish([Message("high", "t", "q", b"{}", b"[]", priority="high", lane=urgent_lane)] * aging.CHECK_EVERY)

@@ -95,9 +95,9 @@ def test_erased_it_leaves_nothing_of_its_own_and_everything_of_others(broker: Sq
     broker.publish([_message(f"{_MARK}a"), _message(f"{_MARK}b"), _message("c")])
     _take(broker, 1)
     audit_log.erase("other")
-    assert [one.message.id for one in broker.peek("q", 10)] == ["c"]
+    assert [one.message.id for one in broker.admin.peek("q", 10)] == ["c"]
     broker.publish([_message(f"{_MARK}a")])
-    assert len(broker.peek("q", 10)) == 2
+    assert len(broker.admin.peek("q", 10)) == 2
 
 
 def test_one_that_an_earlier_proof_has_left_gives_way(broker: SqliteBroker, audit_log: SqliteAuditLog, tmp_path: Path):

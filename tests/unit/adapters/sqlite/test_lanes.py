@@ -45,7 +45,7 @@ def test_a_long_lane_costs_no_more_than_a_short_one(broker: SqliteBroker, backlo
         cursor = broker.backlog.seek("q", "ready", "none") or broker.backlog.scan("q", None, None, 5).cursor
         assert broker.backlog.scan("q", None, cursor, 5).messages
         assert broker.backlog.fronts("q")
-        assert broker.peek("q", 5)
+        assert broker.admin.peek("q", 5)
 
     broker.publish([in_lane("long", ordered)] * 1000)
     work()
@@ -54,8 +54,8 @@ def test_a_long_lane_costs_no_more_than_a_short_one(broker: SqliteBroker, backlo
         broker.publish([in_lane("long", ordered)] * 10_000)
     assert steps(broker, work) < 1.1 * short
     broker.publish([in_lane(f"other{number}") for number in range(50)])
-    assert steps(broker, lambda: broker.largest_lanes("q", 3)) < 100 * lane_views.COUNT_MAX
-    largest = broker.largest_lanes("q", 3)[0]
+    assert steps(broker, lambda: broker.lanes.largest_lanes("q", 3)) < 100 * lane_views.COUNT_MAX
+    largest = broker.lanes.largest_lanes("q", 3)[0]
     assert (largest.name, largest.is_estimate) == ("long", True)
 
 
@@ -75,7 +75,7 @@ def test_blocked_lanes_cost_a_claim_nothing(broker: SqliteBroker) -> None:
 def test_a_waiting_consumer_does_not_pass_over_the_skipped_lanes_again_and_again(broker: SqliteBroker) -> None:
     names = [f"l{number}" for number in range(10_000)]
     broker.publish([in_lane(name) for name in names])
-    broker.skip_lanes(frozenset(names))
+    broker.lanes.skip_lanes(frozenset(names))
     once = steps(broker, lambda: broker.take(["q"], 8, 0.0))
     assert steps(broker, lambda: broker.take(["q"], 8, 0.5)) < 2.5 * once
     broker.publish([in_lane("free")])

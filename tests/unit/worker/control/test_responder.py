@@ -56,7 +56,7 @@ class ControlNode:
             "w1@h", self.commands, ControlChannel(self.broker, self.app.clock), self.end, time.time
         )
         self.state = EngineState(config.policy, {})
-        self.listener = self.broker.subscribe([REPLY_TO])
+        self.listener = self.broker.bus.subscribe([REPLY_TO])
         self.responder.start()
 
     def end(self) -> None:
@@ -288,7 +288,7 @@ def test_who_asks_by_a_pattern_that_cannot_be_used_is_told_so_and_nothing_is_don
     deadline = time.monotonic() + 30
     asked: list[ControlRequest] = []
     while not asked and time.monotonic() < deadline:
-        control_node.broker.publish_topic(control_topic(), encode_request(endless))
+        control_node.broker.bus.publish_topic(control_topic(), encode_request(endless))
         select.select([mailbox], [], [], 0.2)
         asked = mailbox.collect()
     listener.stop()

@@ -13,7 +13,7 @@ from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.model.clock import SystemClock
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Ack, Message, Settlement
-from celeriac.model.ports import Broker, SupportsWakeup
+from celeriac.model.ports import Broker, Wakeups
 from celeriac.worker.node.blocking_consumer import BlockingConsumer, WakeupAdapter
 from celeriac.worker.node.committer import Committer
 from celeriac.worker.node.consumer import Arrived
@@ -93,14 +93,14 @@ def turn(link, until, within_s=5.0):
 
 
 def claimed(broker):
-    (depth,) = broker.depth(["q"])
+    (depth,) = broker.admin.depth(["q"])
     return depth.claimed
 
 
 def test_it_needs_no_more_than_a_broker(broker):
     assert isinstance(broker, Broker)
-    assert not isinstance(broker, SupportsWakeup)
-    assert isinstance(WakeupAdapter(broker), SupportsWakeup)
+    assert broker.wakeups is None
+    assert isinstance(WakeupAdapter(broker), Wakeups)
 
 
 def test_what_is_there_comes_at_once_and_what_is_published_later_wakes_the_node(broker, link):

@@ -100,7 +100,7 @@ def test_what_is_refused_is_kept_and_tried_again_and_all_else_is_committed_and_t
     assert set(event.done) == {held[0], held[2]}
     assert event.stale == ()
     assert link.pending == 1
-    assert broker.depth(["q"])[0].claimed == 1
+    assert broker.admin.depth(["q"])[0].claimed == 1
     assert told.count("settlement_kept") == 1
     link.clock.now += 0.5
     assert not link.step(), "it is not tried all the time"
@@ -112,7 +112,7 @@ def test_what_is_refused_is_kept_and_tried_again_and_all_else_is_committed_and_t
     (event,) = link.step()
     assert event.done == (held[1],)
     assert link.pending == 0
-    depth = broker.depth(["q"])[0]
+    depth = broker.admin.depth(["q"])[0]
     assert (depth.claimed, depth.dead) == (0, isinstance(verdict, Bury))
 
 
@@ -138,7 +138,7 @@ def test_what_was_committed_before_the_broker_went_down_is_told_and_not_taken_fo
     (event,) = link.step()
     assert set(event.done) == {held[0], held[2]}
     assert event.stale == ()
-    assert broker.depth(["q"])[0].claimed == 0
+    assert broker.admin.depth(["q"])[0].claimed == 0
 
 
 def test_a_broker_that_goes_down_while_it_is_listened_to_is_asked_again_and_what_came_is_told(broker, link, told):
@@ -166,7 +166,7 @@ def test_what_is_refused_later_does_not_replace_what_was_refused_before(broker, 
     link.clock.now += 1.1
     link.step()
     assert link.pending == 0
-    assert broker.depth(["q"])[0].claimed == 0
+    assert broker.admin.depth(["q"])[0].claimed == 0
 
 
 def test_what_is_kept_is_not_told_as_done_when_something_else_is(broker, link, held):
@@ -222,7 +222,10 @@ def test_a_task_whose_follow_up_is_refused_goes_back_if_no_child_can_fail_the_wo
     link.settle([Settlement(held[0], Ack(), follow_ups=follow_ups), Settlement(held[1], Ack())], ())
     link.step()
     assert told == ["settlement_refused"]
-    assert [(each.ready, each.claimed, each.dead) for each in broker.depth(["next", "q"])] == [(1, 0, 0), (1, 1, 0)]
+    assert [(each.ready, each.claimed, each.dead) for each in broker.admin.depth(["next", "q"])] == [
+        (1, 0, 0),
+        (1, 1, 0),
+    ]
 
 
 class Fencing(Picky):
@@ -249,7 +252,7 @@ def test_an_end_that_is_lost_after_what_follows_was_published_is_not_remembered(
             committer.commit([end], None)
         broker.away_after, broker.lost = None, {delivery.receipt}
         assert committer.commit([end], None).settled.stale == (delivery.receipt,)
-        assert broker.depth(["q"])[0].ready == 1, "it was published once"
+        assert broker.admin.depth(["q"])[0].ready == 1, "it was published once"
         assert not committer._published
     finally:
         broker.close()

@@ -29,6 +29,7 @@ from celeriac.model.errors import BackendUnavailable
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
 from celeriac.model.ports import ResultWatch
+from celeriac.model.ports._facade import _FacadeBackend
 from celeriac.model.states import READY_STATES, SUCCESS
 from celeriac.model.tls import find_tls_options
 from celeriac.model.urls import mask_url, parse_url
@@ -221,7 +222,7 @@ def _close_quietly(mailbox: ResultMailbox[RpcResultListener]) -> None:
         mailbox.close()
 
 
-class RpcBackend:
+class RpcBackend(_FacadeBackend):
     """A backend whose results are available only in the process that sent the task.
 
     Implements Backend, SupportsWait and SupportsReplyQueue.

@@ -20,7 +20,7 @@ from celeriac.cli.failure import EXIT_SOFTWARE, EXIT_UNAVAILABLE, CommandError, 
 from celeriac.client.unique import purge_queue
 from celeriac.model.errors import BackendUnavailable, BrokerUnavailable, CeleriacError, LoginRefused
 from celeriac.model.facts import Durability
-from celeriac.model.ports import BrokerAdmin
+from celeriac.model.ports import Broker
 from celeriac.system.daemons import unpatched_fork
 from celeriac.system.processes import CAN_FORK, exit_code, reap, send_signal
 from celeriac.system.signals import Signals
@@ -159,11 +159,11 @@ def _probe_in_process(app: Celeriac, purge: Sequence[str] | None) -> ProbeResult
     return ProbeResult(facts.durability, facts.shared, purged, lacks_scheduler)
 
 
-def _purge(app: Celeriac, broker: object, queues: Sequence[str]) -> int:
-    if not isinstance(broker, BrokerAdmin):
+def _purge(app: Celeriac, broker: Broker, queues: Sequence[str]) -> int:
+    if broker.admin is None:
         raise CommandError("This broker does not support purging.", "Start the worker without --purge.")
     with closing(app.state_store):
-        return sum(purge_queue(app, broker, queue) for queue in queues)
+        return sum(purge_queue(app, broker.admin, queue) for queue in queues)
 
 
 def _lacks_scheduler(app: Celeriac) -> bool:

@@ -1,0 +1,110 @@
+"""The port for queue administration."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+
+from celeriac.model.message import DeadLetter, Depth, MessageState, PeekedMessage
+
+
+class BrokerAdmin(ABC):
+    """The part `Broker.admin`: queue administration, used by tools."""
+
+    @abstractmethod
+    def depth(self, queues: Sequence[str] = ()) -> Sequence[Depth]:
+        """Count the messages in queues.
+
+        Args:
+            queues: The queues to count. Empty means all known queues.
+
+        Returns:
+            One entry per queue, sorted by name.
+        """
+
+    @abstractmethod
+    def peek(self, queue: str, limit: int, state: MessageState | None = None) -> Sequence[PeekedMessage]:
+        """List the next messages of a queue without claiming them.
+
+        Args:
+            queue: The queue to read.
+            limit: The maximum number of messages.
+            state: If given, list only messages in this state.
+
+        Returns:
+            The messages in delivery order: ready, then delayed by due time, then claimed.
+        """
+
+    @abstractmethod
+    def purge(self, queue: str) -> int:
+        """Delete the ready and delayed messages of a queue. Claimed messages, dead letters and failures stay.
+
+        Returns:
+            The number of deleted messages.
+        """
+
+    @abstractmethod
+    def dead(self, queue: str | None, limit: int) -> Sequence[DeadLetter]:
+        """List dead letters, including parked messages. Failures are listed by `FailureStore` instead.
+
+        Args:
+            queue: The queue to read, or None for all queues.
+            limit: The maximum number of messages.
+
+        Returns:
+            The dead letters, newest first.
+        """
+
+    @abstractmethod
+    def revive(
+        self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = (), until_at: float | None = None
+    ) -> int:
+        """Return dead letters and failures to their queues and reset their crash counts.
+
+        If the broker and the backend share a store, the failure record is deleted in the same step, so the task is
+        PENDING again.
+
+        Args:
+            ids: The task ids to revive.
+            parked_tasks: Task names whose parked messages are all revived.
+            until_at: Leave those of `ids` that were buried later, in POSIX seconds. It is atomic with the revival. A broker
+                without `Broker.failures` ignores it, and it never applies to parked messages.
+
+        Returns:
+            The number of revived messages.
+        """
+
+    @abstractmethod
+    def drop(self, ids: Sequence[str], *, until_at: float | None = None) -> int:
+        """Permanently delete the dead letters and failures with these task ids.
+
+        Args:
+            ids: The task ids.
+            until_at: As in `revive`.
+
+        Returns:
+            The number of deleted messages.
+        """
+
+    @abstractmethod
+    def pause(self, queue: str, paused: bool) -> None:
+        """Stop or resume deliveries from a queue. The state is kept in the store and outlives every process.
+
+        Raises:
+            BrokerRejected: `facts.pauses` is False.
+        """
+
+    @abstractmethod
+    def cancel(self, ids: Sequence[str], keep_s: float = 86400.0) -> None:
+        """Mark tasks as cancelled, so that their later deliveries have ``cancelled=True``.
+
+        Parked messages of these tasks become ready again, so that a worker can record them as revoked.
+
+        Args:
+            ids: The task ids.
+            keep_s: Seconds to keep the mark after the message has left the store, or from now if there is no message.
+        """
+
+    def count_consumers(self, queue: str) -> int | None:
+        """Return the number of consumers, 0 for a queue that does not exist, or None if the server cannot count them."""
+        return None
