@@ -473,7 +473,7 @@ class Sandbox:
 
     def _on_control(self, topic: str, data: bytes) -> None:
         """Apply a revoke by stamps. The sandbox obeys no other remote command."""
-        channel = make_control_channel(self.app, self._worker_broker())
+        channel = make_control_channel(self.app, self._worker_broker().bus)
         if topic == control_topic(channel.name):
             revoked = cancelled_by(decode_request(data, channel.accept))
             if isinstance(revoked, StampsRevoked):

@@ -262,8 +262,8 @@ def before_request(patch, app, number, action):
 
     for name in ("get_many", "incr", "compare_and_set", "set"):
         watch(store, name)
-    for name in ("publish", "cancel"):
-        watch(broker, name)
+    watch(broker, "publish")
+    watch(broker.admin, "cancel")
     return happened
 
 

@@ -133,7 +133,7 @@ def test_the_command_signs_the_entries_that_are_confirmed(world, monkeypatch, ca
     with acting_as(world, None) as earlier:
         earlier.add("doubtful", "note", 1, args=["doubtful"])
         earlier.add("known", "note", 1, args=["known"], options={"headers": {"shown": 1}})
-        earlier.admin.pause("coded")
+        earlier.pause("coded")
     monkeypatch.setattr("sys.stdin", io.StringIO("y\nn\ny\n"))
     assert not main(["schedule", "sign"], app=world.app)
     shown = capsys.readouterr().out

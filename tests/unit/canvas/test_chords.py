@@ -216,7 +216,7 @@ def test_the_end_of_a_header_task_that_cannot_be_counted_now_is_not_told_in_part
     result = chord([t.add.s(1, 1)])(t.total.s())
     monkeypatch.setattr(chords, "_UNAVAILABLE_S_MAX", 0.0)
     with monkeypatch.context() as patch:
-        patch.setattr(app.result_consumer, "add_result", away)
+        patch.setattr(app.result_consumer.chord_store(), "add_result", away)
         (ended,) = run_next(final=FinalState("REVOKED", "TaskRevokedError", ("expired",)))
     assert (ended.records, ended.follow_ups) == ((), ())
     assert isinstance(ended.verdict, Release)

@@ -145,7 +145,7 @@ def test_a_replacement_whose_header_tasks_nobody_could_count_fails_the_task_and_
     t.by = lambda x: group(t.add.s(x, 1), t.add.s(x, 2))
     result = t.swap.delay(1)
     assert app.result_consumer.has_chord_store()
-    monkeypatch.setattr(app.result_consumer, "_is_chord_store", False)
+    monkeypatch.setattr(app.result_consumer.backend(), "chords", None)
     drain(app)
     with pytest.raises(NotImplementedError, match="result_backend"):
         result.get(timeout=1)
@@ -157,7 +157,7 @@ def test_a_replacement_whose_chord_the_store_refuses_fails_the_task(app, t, drai
 
     t.by = lambda x: group(t.add.s(x, 1), t.add.s(x, 2))
     result = (t.swap.s(1) | t.same.s()).delay()
-    monkeypatch.setattr(app.result_consumer, "register_chords", refuse)
+    monkeypatch.setattr(app.result_consumer.chord_store(), "register_chords", refuse)
     drain(app)
     with pytest.raises(BackendRejected, match="no room"):
         result.get(timeout=1)

@@ -359,7 +359,7 @@ def test_tilde_sends_and_waits(tasks, app):
 def test_what_is_noted_of_a_chord_is_not_written_on_the_event_loop(app, tasks, drain, monkeypatch):
     app.conf["workflow_stored_steps_min"] = 1
     threads = []
-    for store, name in ((app.result_consumer, "register_chords"), (app.result_consumer.plans, "write")):
+    for store, name in ((app.result_consumer.chord_store(), "register_chords"), (app.result_consumer.plans, "write")):
         write = getattr(store, name)
         monkeypatch.setattr(
             store, name, lambda noted, write=write: (threads.append(threading.get_ident()), write(noted))

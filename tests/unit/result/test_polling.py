@@ -14,22 +14,33 @@ from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.client.results import PolledWatch, ResultConsumer
 from celeriac.exceptions import BackendUnavailable, TimeoutError  # noqa: A004 - the public name
 from celeriac.model.message import Record
+from celeriac.model.ports import Backend
 from celeriac.result import ResultSet
 from support.waiting import eventually
 
 _numbers = itertools.count()
 
 
-class Plain:
+class Plain(Backend):
     """A backend that can be read and written, and no more. It counts looks."""
 
     def __init__(self):
         self.store = MemoryBackend(f"memory://plain-{next(_numbers)}", {})
         self.facts = self.store.facts
-        self.open, self.close = self.store.open, self.store.close
-        self.write, self.forget = self.store.write, self.store.forget
         self.looks = 0
         self.fails = False
+
+    def open(self):
+        self.store.open()
+
+    def close(self):
+        self.store.close()
+
+    def write(self, records):
+        self.store.write(records)
+
+    def forget(self, ids):
+        self.store.forget(ids)
 
     def read(self, ids):
         self.looks += 1

@@ -51,11 +51,11 @@ class BrokerAdminTests(BrokerTestBase):
         assert self.depth_of("q") == Depth("q", ready=3, delayed=seen, claimed=1, dead=2, parked=1)
 
     def test_what_others_hold_is_counted_where_tools_see_inside(self) -> None:
-        kind = type(self.admin)
+        self.needs(self.broker.admin is not None, "has no admin")
         self.publish("held", "free")
         self.take_all(1, limit=1)
-        other = self.open_broker()
-        assert isinstance(other, kind)
+        other = self.open_broker().admin
+        assert other is not None
         claimed = 1 if self._counts_all else 0
         assert list(other.depth(["q"])) == [Depth("q", ready=1, claimed=claimed)]
         assert len(other.peek("q", 10, "claimed")) == int(self.facts.admin_sees_all)

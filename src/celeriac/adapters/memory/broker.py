@@ -45,7 +45,7 @@ class MemoryBroker(_FacadeBroker):
         self.owner = MemoryLeaseOwner(float(options.get("lease_s", DEFAULT_LEASE_S)))
         self._wakeup: Wakeup | None = None
         self._seen_version = -1
-        self._facts = BrokerFacts(
+        self.facts = BrokerFacts(
             name="memory",
             lease="timed",
             durability="none",
@@ -61,11 +61,6 @@ class MemoryBroker(_FacadeBroker):
             lanes="ordered",
             store_id=f"memory://{name}",
         )
-
-    @property
-    def facts(self) -> BrokerFacts:
-        """The capabilities of this broker."""
-        return self._facts
 
     @property
     def failures(self) -> FailureStore:

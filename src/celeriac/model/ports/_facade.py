@@ -22,7 +22,8 @@ class _Part:
             return self
         if not hasattr(type(adapter), self.probe) and self.probe not in vars(adapter):
             return None
-        return _VIEWS[self.port if hasattr(adapter, "incr") or self.name != "kv" else ports.KvStore](adapter, self.port)
+        port = self.port if hasattr(adapter, "incr") or self.name != "kv" else ports.KvStore
+        return vars(adapter).setdefault(self.name, _VIEWS[port](adapter, self.port))
 
 
 class _View:

@@ -21,16 +21,13 @@ from celeriac.worker.node.threads import EventQueue
 from support.waiting import eventually
 
 
-class MinimalBroker:
-    """A broker that has nothing but those."""
+class MinimalBroker(MemoryBroker):
+    """A broker without wakeups."""
 
     def __init__(self, name: str) -> None:
-        self._inner = MemoryBroker(f"memory://{name}", {"lease_s": 30.0})
-        self.facts = self._inner.facts
+        super().__init__(f"memory://{name}", {"lease_s": 30.0})
+        self.wakeups = None
         self.away = False
-        self.open, self.close = self._inner.open, self._inner.close
-        self.publish, self.settle, self.extend = self._inner.publish, self._inner.settle, self._inner.extend
-        self.depth = self._inner.depth
         self.takes = 0
         self.given = []
         """What was claimed, whatever has become of it since."""
@@ -39,7 +36,7 @@ class MinimalBroker:
         self.takes += 1
         if self.away:
             raise BrokerUnavailable("gone fishing")
-        got = self._inner.take(queues, limit, wait_s)
+        got = super().take(queues, limit, wait_s)
         self.given += got
         return got
 
@@ -156,12 +153,12 @@ def test_a_broker_that_is_down_is_told_once_and_back_again(broker, link, told):
     link.want(1)
     turn(link, lambda _: broker.takes >= 2)
     broker.away = True
-    turn(link, lambda _: "broker_away" in told)
+    turn(link, lambda _: "broker_unavailable" in told)
     broker.away = False
     broker.publish([message("a")])
     turn(link, bool)
-    assert told.count("broker_away") == 1
-    assert told[-1] == "broker_back"
+    assert told.count("broker_unavailable") == 1
+    assert told[-1] == "broker_recovered"
 
 
 def test_closing_hands_back_what_is_here_and_ends_the_thread(broker, link):
@@ -172,7 +169,7 @@ def test_closing_hands_back_what_is_here_and_ends_the_thread(broker, link):
     eventually(lambda: broker.given)
     link.close()
     assert claimed(broker) == 0
-    assert "taker" not in [thread.name for thread in threading.enumerate()]
+    assert "blocking-consumer" not in [thread.name for thread in threading.enumerate()]
 
 
 def test_an_error_that_is_none_of_ours_does_not_end_the_taking(broker, link):
@@ -181,7 +178,7 @@ def test_an_error_that_is_none_of_ours_does_not_end_the_taking(broker, link):
     take = broker.take
 
     def fail(queues, limit, wait_s):
-        if threading.current_thread().name != "taker":
+        if threading.current_thread().name != "blocking-consumer":
             return take(queues, limit, wait_s)
         broker.take = take
         raise RuntimeError("not translated")

@@ -15,28 +15,14 @@ from celeriac.worker.node.committer import Committer
 from celeriac.worker.node.consumer import BrokerConsumer, Committed
 
 
-class Picky:
+class Picky(MemoryBroker):
     """A broker that takes no verdict on some of its messages."""
 
     def __init__(self, name: str) -> None:
-        self._inner = MemoryBroker(f"memory://{name}", {"lease_s": 30.0})
-        self.facts = replace(self._inner.facts, atomic_commit=False, claims_in_settle=False)
+        super().__init__(f"memory://{name}", {"lease_s": 30.0})
+        self.facts = replace(self.facts, atomic_commit=False, claims_in_settle=False)
         self.refuses = set()
         self.away_after = None
-        self.open, self.close, self.publish = self._inner.open, self._inner.close, self._inner.publish
-        self.take, self.depth = self._inner.take, self._inner.depth
-        self.is_deaf = False
-        self.drain_wakeups, self.has_changed, self.wake_listener = (
-            self._inner.drain_wakeups,
-            self._inner.has_changed,
-            self._inner.wake_listener,
-        )
-        self.next_due_at = self._inner.next_due_at
-
-    def listen(self, queues):
-        if self.is_deaf:
-            raise BrokerUnavailable("gone fishing")
-        return self._inner.listen(queues)
 
     def settle(self, settlements, then_take=None):
         if any(one.receipt in self.refuses for one in settlements):
@@ -45,7 +31,7 @@ class Picky:
             if self.away_after == 0:
                 raise BrokerUnavailable("gone fishing")
             self.away_after -= 1
-        return self._inner.settle(settlements, then_take)
+        return super().settle(settlements, then_take)
 
 
 class ByHand:
@@ -141,18 +127,23 @@ def test_what_was_committed_before_the_broker_went_down_is_told_and_not_taken_fo
     assert broker.admin.depth(["q"])[0].claimed == 0
 
 
-def test_a_broker_that_goes_down_while_it_is_listened_to_is_asked_again_and_what_came_is_told(broker, link, told):
+def test_a_broker_that_goes_down_while_it_is_listened_to_is_asked_again_and_what_came_is_told(
+    broker, link, told, monkeypatch
+):
+    def unavailable(queues):
+        raise BrokerUnavailable("gone fishing")
+
     broker.publish([Message("a", "t", "q", b"{}", b"[]")])
-    broker.is_deaf = True
+    monkeypatch.setattr(broker.wakeups, "listen", unavailable)
     link.want(2)
     (event,) = link.step()
     assert [delivery.message.id for delivery in event.deliveries] == ["a"]
-    assert "broker_away" in told
-    broker.is_deaf = False
+    assert "broker_unavailable" in told
+    monkeypatch.undo()
     link.want(2)
     link.clock.now += 5.0
     assert link.step() == []
-    assert link._listening
+    assert link._is_listening
 
 
 def test_what_is_refused_later_does_not_replace_what_was_refused_before(broker, link, held):
