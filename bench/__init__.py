@@ -1,1 +1,7 @@
-"""Benchmarks: run with `make bench`, or `python bench/run.py --help`."""
+"""Benchmarks. README.md in this folder lists them."""
+
+import sys
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[1]
+sys.path.append(str(ROOT / "tests"))  # for the servers in `support`

@@ -1,33 +1,44 @@
 """Batches of 500 that insert one row per call into PostgreSQL, beside one task and one synchronous commit per row.
 
-Usage: python bench/batches.py [CALLS]. Prints medians of three rounds: rows per second of one worker with one process for
+Usage: python -m bench.batches [CALLS]. Prints medians of three rounds: rows per second of one worker with one process for
 tasks on a full queue, with Redis and with PostgreSQL as the broker, without and with stored results.
 """
 
 from __future__ import annotations
 
+import contextlib
 import os
+import signal
 import statistics
 import subprocess
 import sys
+import tempfile
 import time
 from pathlib import Path
 
 import psycopg
 
-ROOT = Path(__file__).resolve().parents[1]
-sys.path[:0] = [str(ROOT), str(ROOT / "tests")]
-
-from bench.sql import FOLDER, running  # noqa: E402 - after the path
-from support.servers.redis import RedisServer  # noqa: E402
-from support.servers.sql import PostgresServer  # noqa: E402
+from bench import ROOT
+from support.servers.redis import RedisServer
+from support.servers.sql import PostgresServer
 
 ROUNDS = 3
+FOLDER = Path(tempfile.mkdtemp(prefix="celeriac-bench-"))
 FILL = "from bench.batch_tasks import *\nwith app.batch():\n for n in range({1}): {0}.delay(n)"
 WORKER = [sys.executable, "-m", "celeriac", "-A", "bench.batch_tasks", "worker", "-c", "1"]
 TABLE = "CREATE TABLE bench_rows (id serial PRIMARY KEY, number int, at timestamptz DEFAULT now())"
 RATE = """SELECT count(*) / extract(epoch FROM max(at) - first) FROM bench_rows, (SELECT min(at) AS first FROM bench_rows) f
 WHERE at > first GROUP BY first"""
+
+
+@contextlib.contextmanager
+def running(command, env):
+    quiet = subprocess.DEVNULL
+    with subprocess.Popen(command, env=env, stdout=quiet, stderr=quiet, start_new_session=True) as process:
+        try:
+            yield process
+        finally:
+            os.killpg(process.pid, signal.SIGKILL)
 
 
 def rate(task, count, broker_url, rows_url, results):

@@ -16,8 +16,8 @@ import sys
 import tempfile
 from pathlib import Path
 
+from bench.peers import peers_python
 from bench.redis_server import BenchError, Server, redis_server
-from bench.systems import peers
 
 APP = """
 import json, os, resource, time
@@ -75,7 +75,7 @@ def main() -> None:
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder, redis_server(Path(folder)) as server:
         pythons = {"celeriac": sys.executable}
-        pythons["celery"] = options.celery or peers(Path(folder), server, ("celery",))[0].python
+        pythons["celery"] = options.celery or peers_python()
         runs = [
             [measure(python, package, server, options.entries) for package, python in pythons.items()]
             for _ in range(options.runs)

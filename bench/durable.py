@@ -1,6 +1,6 @@
 """The CPU time of a durable task of three steps, beside a chain of three and DBOS's queued workflow of three steps.
 
-Usage: python bench/durable.py sqlite|redis|postgres [PYTHON_WITH_DBOS]
+Usage: python -m bench.durable sqlite|redis|postgres [PYTHON_WITH_DBOS]
 
 The time is that of the sender, the worker and the database server together, without their start. It is the median of
 three rounds. On Redis, the memory of a worker is compared before and after it has put 100,000 tasks to sleep.
@@ -17,12 +17,10 @@ import tempfile
 import time
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[1]
-sys.path[:0] = [str(ROOT), str(ROOT / "tests")]
-
-from bench.history import empty_store  # noqa: E402 - after the path
-from bench.processes import cpu_s, pss_mb, tree  # noqa: E402
-from celeriac import Celeriac, durable  # noqa: E402
+from bench import ROOT
+from bench.processes import cpu_s, pss_mb, tree
+from bench.stores import empty_store
+from celeriac import Celeriac, durable
 
 ROUNDS = 3
 WARM_UP, SLEEPERS = 20, 100_000

@@ -1,6 +1,6 @@
 """What one task costs the server as workers and queues are added.
 
-Usage: python bench/fleet.py redis|postgres [queues|workers|24|200|idle]...
+Usage: python -m bench.fleet redis|postgres [queues|workers|24|200|idle]...
 
 - queues: one worker on 500 queues, against one queue.
 - workers: 24 idle workers on five queues, against one worker.
@@ -27,16 +27,14 @@ import tempfile
 import time
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[1]
-sys.path[:0] = [str(ROOT), str(ROOT / "tests")]
-
-from celeriac import Celeriac  # noqa: E402 - after the path
-from celeriac.model.clock import ManualClock  # noqa: E402
-from celeriac.model.message import Ack, Settlement  # noqa: E402
-from celeriac.worker.node.committer import Committer  # noqa: E402
-from celeriac.worker.node.consumer import BrokerConsumer  # noqa: E402
-from support.servers.redis import RedisServer  # noqa: E402
-from support.servers.sql import PostgresServer, sql  # noqa: E402
+from bench import ROOT
+from celeriac import Celeriac
+from celeriac.model.clock import ManualClock
+from celeriac.model.message import Ack, Settlement
+from celeriac.worker.node.committer import Committer
+from celeriac.worker.node.consumer import BrokerConsumer
+from support.servers.redis import RedisServer
+from support.servers.sql import PostgresServer, sql
 
 ROUNDS, ROUND_S = 3, 1.5
 SETTLE_S, IDLE_S = 30, 60  # past the first checks after the start, and one period of the cleanups

@@ -1,6 +1,6 @@
 """The cost of the task history: for the worker, and for a search as the history grows.
 
-Usage: python bench/history.py rate|pages [sqlite|redis|postgres] [COUNT]
+Usage: python -m bench.history rate|pages [sqlite|redis|postgres] [COUNT]
 
 - rate: one worker process drains COUNT (50,000) empty tasks with stored results, without and with the history, in turns.
   Prints the medians of tasks per second, and of tasks per CPU second of the worker and the Redis server.
@@ -20,42 +20,19 @@ import tempfile
 import time
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[1]
-sys.path[:0] = [str(ROOT), str(ROOT / "tests")]
-
-from bench.stamp import Stamp  # noqa: E402 - after the path
-from celeriac import Celeriac  # noqa: E402
-from celeriac.history import TaskRun  # noqa: E402
-from celeriac.history.writer import HistoryWriter  # noqa: E402
-from celeriac.model.ids import new_id, random_id  # noqa: E402
-from support.servers.redis import RedisServer  # noqa: E402
-from support.servers.sql import PostgresServer  # noqa: E402
+from bench import ROOT
+from bench.stamp import Stamp
+from bench.stores import empty_store
+from celeriac import Celeriac
+from celeriac.history import TaskRun
+from celeriac.history.writer import HistoryWriter
+from celeriac.model.ids import new_id
 
 ROUNDS = 3
-WORKER = [sys.executable, "-m", "celeriac", "-A", "bench.celeriac_tasks", "worker", "-c", "1"]
+WORKER = [sys.executable, "-m", "celeriac", "-A", "bench.history_tasks", "worker", "-c", "1"]
 OFF, ON = ["--no-task-history"], ["--task-history"]
 RUNS_PER_S = 1000
 """The rate at which the runs of `pages` ended. A worker writes them twice a second."""
-
-
-@contextlib.contextmanager
-def empty_store(kind, folder):
-    """Yield the URL of an empty store, and a function that returns the CPU seconds of its server."""
-    if kind == "sqlite":
-        yield f"sqlite:///{folder}/{random_id()}.db", lambda: 0.0
-    elif kind == "postgres":
-        with PostgresServer(durable=True) as server:
-            yield server.new_database(), lambda: 0.0
-    else:
-        import redis
-
-        server = RedisServer(folder / random_id())
-        server.start()
-        try:
-            info = redis.Redis.from_url(server.url()).info
-            yield server.url(), lambda: info()["used_cpu_sys"] + info()["used_cpu_user"]
-        finally:
-            server.stop()
 
 
 def children_cpu_s():
@@ -70,7 +47,7 @@ def drain(kind, folder, count, options):
     with empty_store(kind, folder) as (url, server_cpu_s), Celeriac(broker=url) as app:
         with app.batch():
             for _ in range(count):
-                app.send_task("bench.celeriac_tasks.stored")
+                app.send_task("bench.history_tasks.stored")
         env = {**os.environ, "BENCH_STORE": url, "BENCH_STAMP": str(folder / "stamp"), "PYTHONPATH": str(ROOT)}
         began_s, deadline = children_cpu_s() + server_cpu_s(), time.monotonic() + 120
         with subprocess.Popen(

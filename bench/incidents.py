@@ -1,6 +1,6 @@
 """How the cost of what operators look at grows with the number of failures and of waiting tasks.
 
-Usage: python bench/incidents.py [sqlite|redis|postgres]
+Usage: python -m bench.incidents [sqlite|redis|postgres]
 
 Two stores are filled: one with 1,000 failures and 1,000 waiting tasks, and one with 100,000 and 1,000,000. Each listing
 is timed on both in turns. "First" is the first call of a process, as a command makes it, and "repeated" is what a page of
@@ -16,13 +16,10 @@ import tempfile
 import time
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[1]
-sys.path[:0] = [str(ROOT), str(ROOT / "tests")]
-
-from bench.history import empty_store  # noqa: E402 - after the path
-from celeriac import Celeriac  # noqa: E402
-from celeriac.operations import FailureFilter, Operations, WaitingFilter  # noqa: E402
-from support.deploy import seed_failures  # noqa: E402
+from bench.stores import empty_store
+from celeriac import Celeriac
+from celeriac.operations import FailureFilter, Operations, WaitingFilter
+from support.deploy import seed_failures
 
 SIZES = ((1000, 1000), (100_000, 1_000_000))
 ROUNDS = 5

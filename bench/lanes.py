@@ -1,6 +1,6 @@
 """What lanes give and what they cost.
 
-Usage: python bench/lanes.py sqlite|redis|postgres [wait|claims|limited]...
+Usage: python -m bench.lanes sqlite|redis|postgres [wait|claims|limited]...
 
 - wait: how long a second tenant's task waits behind 1,000 and behind 1,000,000 tasks of the first, on a worker with four
   slots. The control is the same 1,000 without `fair_by`.
@@ -19,13 +19,11 @@ import tempfile
 import time
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[1]
-sys.path[:0] = [str(ROOT), str(ROOT / "tests")]
-
-from bench.history import empty_store  # noqa: E402 - after the path
-from celeriac import Celeriac  # noqa: E402
-from celeriac.chaos.runner import make_audit_log  # noqa: E402
-from celeriac.model.message import Ack, Claim, Settlement  # noqa: E402
+from bench import ROOT
+from bench.stores import empty_store
+from celeriac import Celeriac
+from celeriac.chaos.runner import make_audit_log
+from celeriac.model.message import Ack, Claim, Settlement
 
 ROUNDS = 3
 TASK_S = 0.05

@@ -1,6 +1,6 @@
 """Celeriac and Celery on the further systems, in the same run: the worker's rate, and its requests to SQS.
 
-Usage: .venvs/adapters/bin/python bench/other_systems.py memcached|mongodb_broker|mongodb_store|sqs [TASKS] [ROUNDS]
+Usage: .venvs/adapters/bin/python -m bench.other_systems memcached|mongodb_broker|mongodb_store|sqs [TASKS] [ROUNDS]
 
 A backlog is sent first. The time runs from the first result to the last, so that startup is not counted.
 """
@@ -17,8 +17,6 @@ from collections import Counter
 from contextlib import ExitStack
 from importlib import import_module
 from pathlib import Path
-
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 
 from adapters import harness
 from support.servers import catalog

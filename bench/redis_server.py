@@ -13,7 +13,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[1]
+from bench import ROOT
+
 REDIS_FOLDER = ROOT / ".venvs" / "redis"
 REDIS_PACKAGES = (
     "redis-server",

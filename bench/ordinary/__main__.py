@@ -14,11 +14,12 @@ from collections import defaultdict
 from contextlib import ExitStack
 from pathlib import Path
 
+from bench import ROOT
 from bench.ordinary import report
 from bench.ordinary.measure import PEERS, WORKERS, Cost, System, demo_ratio
+from bench.peers import peer_versions, peers_python
 from bench.rabbit_server import RabbitServer, rabbit_server
-from bench.redis_server import ROOT, BenchError
-from bench.systems import peer_versions, peers_python
+from bench.redis_server import BenchError
 
 COUNTS = {
     "order": 3000,

@@ -17,10 +17,11 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from bench import ROOT
 from bench.ordinary.work import Counter
 from bench.processes import cpu_s, tree, tree_cpu_s
 from bench.rabbit_server import RabbitServer
-from bench.redis_server import ROOT, BenchError, redis_server
+from bench.redis_server import BenchError, redis_server
 
 _QUIET = "-c 2 --without-gossip --without-mingle"
 WORKERS = {
@@ -75,7 +76,6 @@ class System:
         if self._database:
             self._env["BENCH_STORE"] = f"sqlite:///{self._database}"
         elif store == "postgres":
-            sys.path.append(str(ROOT / "tests"))
             from support.servers.sql import PostgresServer  # only this store needs the tools of the tests
 
             postgres = stack.enter_context(PostgresServer(durable=True))

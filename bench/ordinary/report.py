@@ -5,8 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
+from bench import ROOT
 from bench.ordinary.measure import Cost
-from bench.redis_server import ROOT, BenchError
+from bench.redis_server import BenchError
 
 PAGE = ROOT / "docs/guides/performance.md"
 CHART = ROOT / "docs/images/performance.svg"

@@ -21,5 +21,5 @@ def test_five_million_tasks_leave_nothing_in_the_memory_of_the_node(stage: Stage
 
 
 def test_ten_thousand_waits_of_a_second_are_done_by_one_worker_at_once(stage: Stage) -> None:
-    # One after the other they would take hours; `make bench` reports how long they take.
+    # One after the other they would take hours.
     concurrency.many_waits_at_once(stage, tasks=10_000, wait_s=1.0, within_s=120)
