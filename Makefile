@@ -23,15 +23,13 @@ INTEGRATION_JOBS ?= $(shell expr 4 + $(JOBS))
 PYTEST := $(PY) -m pytest -q
 # Stretches the leases, delays and time limits that tests use, which leaves room for a busy machine.
 export CELERIAC_TEST_SCALE ?= 2
-ON_MEMORY := tests/conformance/test_memory.py
-UNIT := tests/arch tests/unit tests/property tests/golden tests/typing $(ON_MEMORY)
+UNIT := tests/arch tests/unit tests/property tests/golden tests/typing
 # The slowest come first, so that all processes finish at about the same time. No folder may contain another one
 # of them: pytest would collect that one in the outer folder's order.
 FIRST := tests/adapters/ tests/integration/adapters/amqp/ tests/interop/ tests/conformance/ tests/shim/ \
 	tests/integration/cli/ tests/integration/docs/ tests/integration/chaos/ tests/integration/worker/
 FOLDERS := $(filter-out tests/integration/adapters/,$(wildcard tests/integration/[a-z]*/ tests/integration/adapters/[a-z]*/))
-INTEGRATION := $(FIRST) $(filter-out $(FIRST),$(FOLDERS)) tests/simulation/ tests/portable/ \
-	--ignore $(ON_MEMORY)
+INTEGRATION := $(FIRST) $(filter-out $(FIRST),$(FOLDERS)) tests/simulation/ tests/portable/
 # Compiles the test modules once, instead of in every test process. The run that follows reports any error.
 compile = $(PYTEST) --collect-only $(1) >/dev/null || true
 RUN_UNIT := $(PYTEST) -n $(JOBS) --dist loadfile -m 'not proof' $(UNIT)
@@ -134,15 +132,25 @@ check: lint ## lint, types and unit tests; needs no server
 	@$(call compile,$(UNIT))
 	$(RUN_UNIT)
 
-.PHONY: integration
-integration: servers peers ## deterministic tests with real workers and servers
-	@$(call compile,$(INTEGRATION))
-	$(RUN_INTEGRATION)
+.PHONY: fast-tier
+fast-tier: $(STAMP)
+	@$(call compile,--tier fast $(INTEGRATION))
+	$(RUN_INTEGRATION) --tier fast
 
-# Side by side: check uses the processor while the integration tests install, start and wait for servers.
+.PHONY: slow-tier
+slow-tier: servers peers
+	@$(call compile,$(INTEGRATION))
+	$(RUN_INTEGRATION) --tier slow
+
+# Side by side: check uses the processor while the fast tier waits for servers and workers.
 .PHONY: test
-test: $(STAMP) ## check and integration: what CI runs
-	@$(MAKE) --no-print-directory -j2 check integration
+test: $(STAMP) ## check, and the fast tier: real workers and kills on SQLite, and on Redis and PostgreSQL if installed
+	@$(MAKE) --no-print-directory -j2 check fast-tier
+
+.PHONY: test-all
+test-all: servers ## test, and the slow tier: all servers, real Celery and the guides; this is what CI runs
+	@$(MAKE) --no-print-directory test
+	@$(MAKE) --no-print-directory slow-tier
 
 .PHONY: test-console
 test-console: $(STAMP) ## the web console in the Chromium that is on the PATH (SCREENSHOTS=folder keeps pictures)
@@ -198,13 +206,10 @@ else
 	.ci/interpreters
 endif
 
-.PHONY: bench
-bench: $(STAMP) ## figures, side by side with Celery on Redis in the same run (QUICK=1 for a short look)
-	$(PY) bench/run.py $(if $(QUICK),--quick)
-
 .PHONY: bench-ordinary
-bench-ordinary: $(STAMP) ## ordinary workloads beside other task queues; rewrites the tables of docs/guides/performance.md
-	$(PY) -m bench.ordinary --store redis --store sqlite --store postgres --store rabbitmq --publish
+bench-ordinary: $(STAMP) ## ordinary workloads beside other task queues, for the performance guide; or beside BASELINE=commit
+	$(PY) -m bench.ordinary --store redis --store sqlite --store postgres --store rabbitmq \
+		$(if $(BASELINE),--baseline '$(BASELINE)' --peer none,--publish)
 
 .PHONY: clean
 clean: ## remove what was built and cached, the environments too

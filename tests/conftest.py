@@ -7,6 +7,8 @@ import os
 import signal
 import sys
 import zlib
+from collections.abc import Container
+from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -33,6 +35,7 @@ from support.servers.fixtures import (
     redis_url,
     sentinels,
 )
+from support.tiers import may_be_fast, tier_of
 from support.waiting import SCALE
 
 __all__ = [
@@ -64,7 +67,7 @@ os.environ["C_FORCE_ROOT"] = "1"
 pytest.register_assert_rewrite("celeriac_conformance", "support.doctor", "support.interrupts", "support.workers")
 
 # Deadlines of single examples measure the machine, not the code. The default draws the same examples each time, so
-# that who changes something else is not told of an old fault; the full form searches on.
+# that an unrelated change does not fail on an old fault; `make proof` draws new ones.
 _COMMON = {"deadline": None, "suppress_health_check": [HealthCheck.too_slow]}
 settings.register_profile("default", max_examples=25, derandomize=True, **_COMMON)
 settings.register_profile("proof", max_examples=2000, derandomize=False, **_COMMON)
@@ -73,6 +76,15 @@ settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "default"))
 
 _LONG_FILES = {"test_docs.py", "test_cli.py", "test_cli_nodes.py"}
 """Files that take minutes and share no fixture between tests. They are spread over several processes."""
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--tier", choices=["fast", "slow"], help="run only this tier; see tests/support/tiers.py")
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Do not import the slow tier's modules for the fast tier."""
+    return True if config.getoption("tier") == "fast" and not may_be_fast(collection_path) else None
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -91,10 +103,15 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if sys.platform == "win32" and (posix := item.get_closest_marker("posix")):
             item.add_marker(pytest.mark.skip(reason=f"not on Windows: {posix.args[0]}"))
         item.add_marker(pytest.mark.xdist_group(_group_of(item)))
+    if tier := config.getoption("tier"):
+        _keep_only({item for item in items if tier_of(item.path, item.nodeid) == tier}, items, config)
     if IS_QUICK:
-        kept = quick_sample(items)
-        config.hook.pytest_deselected(items=[item for item in items if item not in kept])
-        items[:] = [item for item in items if item in kept]
+        _keep_only(quick_sample(items), items, config)
+
+
+def _keep_only(kept: Container[pytest.Item], items: list[pytest.Item], config: pytest.Config) -> None:
+    config.hook.pytest_deselected(items=[item for item in items if item not in kept])
+    items[:] = [item for item in items if item in kept]
 
 
 def pytest_collection() -> None:

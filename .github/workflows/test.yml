@@ -30,7 +30,7 @@ jobs:
           python-version: ${{ matrix.python }}
       - name: Install the servers
         run: sudo .ci/servers
-      - name: make test, where a missing server is a failure
+      - name: make test-all, where a missing server is a failure
         run: .ci/run
 
   portable:
