@@ -89,7 +89,8 @@ def open_backend_class(
 def _new_backend(cls: Any, url: str, options: Mapping[str, Any], app: object) -> Backend:
     """Instantiate a backend class. A class that is written for Celery provides an adapter for itself."""
     if hasattr(cls, "as_adapter"):
-        cls, options = cls.as_adapter, {**options, "app": app}
+        cls = cls.as_adapter
+        options = {**options, "app": app}
     elif any(base.__module__ == "celery.backends.base" for base in getattr(cls, "__mro__", ())):
         raise BackendMisconfigured(
             f"result_backend: {mask_url(url)} is written for Celery; replace Celery with the compatibility package"
@@ -222,11 +223,15 @@ def _find(known: tuple[Adapter, ...], group: str, url: str, error: _Misconfigure
 
 def _load(target: Any, url: str, error: _Misconfigured) -> Any:
     """Import an adapter class from a row, entry point or path, or return a given class. Raises `error` with a fix."""
-    path, distribution, extra = target, "", ""
+    path = target
+    distribution = ""
+    extra = ""
     if isinstance(target, Adapter):
-        path, extra = f"celeriac.adapters.{target.path}", _extra_of(target, url)
+        path = f"celeriac.adapters.{target.path}"
+        extra = _extra_of(target, url)
     elif isinstance(target, _EntryPoint):
-        path, distribution = target.path, f" of {target.distribution}"
+        path = target.path
+        distribution = f" of {target.distribution}"
     if not isinstance(path, str):
         return path
     module, _, name = path.rpartition(":" if ":" in path else ".")

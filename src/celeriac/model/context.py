@@ -255,7 +255,9 @@ def _iso(moment: datetime | None) -> str | None:
 
 
 def _time_limits(source: _Source) -> tuple[float | None, float | None]:
-    fields, policy, place = source.fields, source.policy, source.place
+    fields = source.fields
+    policy = source.policy
+    place = source.place
     return (
         fields.soft_time_limit_s or policy.soft_time_limit_s or place.soft_time_limit_s or None,
         fields.time_limit_s or policy.time_limit_s or place.time_limit_s or None,

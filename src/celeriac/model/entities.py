@@ -291,7 +291,8 @@ class Entities:
                 changes["exchange"] = self._exchanges.get(exchange) or Exchange(exchange)
             if not queue.routing_key and not queue.is_broadcast:
                 changes["routing_key"] = self.default_routing_key
-        kind, limit = queue.kind, self._max_priority
+        kind = queue.kind
+        limit = self._max_priority
         if limit is not None and kind == "classic" and "x-max-priority" not in queue.arguments:
             changes["max_priority"] = limit
         return replace(queue, **changes) if changes else queue

@@ -39,7 +39,8 @@ class HiddenArguments(Struct, frozen=True):
         pattern = "|".join(".*".join(map(re.escape, name.split("*"))) for name in names)
         if not pattern:
             return None
-        positions, rest_from = [], None
+        positions = []
+        rest_from = None
         with suppress(TypeError, ValueError):  # built-in or compiled: it has no signature
             for index, one in enumerate(signature_of(function).parameters.values() if function else ()):
                 if _matches(pattern, one.name) and one.kind is one.VAR_POSITIONAL:
@@ -86,13 +87,17 @@ class HiddenArguments(Struct, frozen=True):
 
     def _in_text(self, text: str, has_positions: bool) -> str:
         parts: list[str] = []
-        copied = depth = index = 0
+        copied = 0
+        depth = 0
+        index = 0
         hidden_depth = None  # the depth of the value that is being skipped
         for token in _TOKEN.finditer(text):
-            mark, (string, colon, word, equals) = token[0], token.groups()
+            mark = token[0]
+            (string, colon, word, equals) = token.groups()
             is_closing = mark in {")", "]", "}"}
             if hidden_depth == depth and (is_closing or mark == ","):
-                hidden_depth, copied = None, token.start()
+                hidden_depth = None
+                copied = token.start()
             depth += (mark in {"(", "[", "{"}) - is_closing
             if hidden_depth is not None:
                 continue

@@ -44,5 +44,6 @@ def progress_of(meta: object) -> Progress | None:
     done: Any = meta.get("done", meta.get("current"))
     if not is_amount(done):
         return None
-    total, message = meta.get("total"), meta.get("message", meta.get("description"))
+    total = meta.get("total")
+    message = meta.get("message", meta.get("description"))
     return Progress(done, total if is_amount(total) else None, message if isinstance(message, str) else "")

@@ -12,7 +12,8 @@ from celeriac.model import ports
 
 class _Part:
     def __init__(self, port, probe):
-        self.port, self.probe = port, probe
+        self.port = port
+        self.probe = probe
 
     def __set_name__(self, owner, name):
         self.name = name

@@ -141,7 +141,8 @@ class WakeupAdapter(Wakeups):
 
     def _hand_back(self) -> None:
         with self._state:
-            unwanted, self._buffer = self._buffer, []
+            unwanted = self._buffer
+            self._buffer = []
         if not unwanted:
             return
         try:

@@ -85,7 +85,8 @@ def build_node(worker: WorkController, tasks: Mapping[str, Runnable], host: Node
             bootstep raised.
         OperationalError: A store is unavailable for longer than `startup_outage_max_s`.
     """
-    app, config = worker.app, worker.config
+    app = worker.app
+    config = worker.config
     attempt: Callable[[Callable[[], Any]], Any] = partial(retry_until_available, config.startup_outage_max_s)
     require_state_store(app, tasks)
     broker = app.make_broker()
@@ -130,7 +131,8 @@ def _make_context(
     backend: Backend | None,
     pool: HostedPool,
 ) -> NodeContext:
-    facts, policy = broker.facts, config.policy
+    facts = broker.facts
+    policy = config.policy
     scale = facts.prefetch_scale
     scaled = replace(policy, reserve_s=policy.reserve_s * scale, hand_back_s=policy.hand_back_s * scale)
     state = new_state(scaled, host.policies)
@@ -147,7 +149,10 @@ def _assemble(
     user_code: ExitStack,
 ) -> Node:
     """Create the node and start what runs beside it. `stores` and then `user_code` undo this."""
-    app, config, broker, post = worker.app, context.config, context.broker, context.mailbox.post
+    app = worker.app
+    config = context.config
+    broker = context.broker
+    post = context.mailbox.post
     refusals = RefusedOutcomes(context)
     trimmer = None
     if broker.failures is not None:
@@ -161,9 +166,8 @@ def _assemble(
     state_file = None if channel is None else open_state_file(config)
     targets = ControlTargets(post, events, scaling, worker.reloader, state_file, context.pool.inspected.get)
     commands = CommandHandlers(config, app, context.tasks, broker, context.backend, targets)
-    worker.node = components = UserComponents(
-        worker, context, scaling, commands, emitter, host.end_worker, host.notify_main
-    )
+    components = UserComponents(worker, context, scaling, commands, emitter, host.end_worker, host.notify_main)
+    worker.node = components
     control = None
     if channel is not None:
         control = ControlService(context, channel, commands, components, host.end_worker)
@@ -228,7 +232,8 @@ def _make_broadcasts(
     emitter = EventEmitter(
         config.hostname, config.events, bus, clock, context.clock, context.count_tasks, consumer.notify_heartbeat
     )
-    gossip = channel = None
+    gossip = None
+    channel = None
     if config.events.gossip:
         gossip = Gossip(config, bus, clock, emitter, consumer.notify_gossip)
         consumer.gossip.state = gossip.state

@@ -64,7 +64,8 @@ class FailureTrimmer:
             self._unlogged += dropped
             if not self._unlogged or not self._throttle.allow(self._clock.monotonic()):
                 return
-            count, self._unlogged = self._unlogged, 0
+            count = self._unlogged
+            self._unlogged = 0
         log.warning(
             "Dropped the %d oldest kept failures, which can no longer be retried. The limits are count_max=%d and "
             "bytes_max=%d of task_failure_limits and, on Redis, a share of maxmemory.",

@@ -36,7 +36,8 @@ class Gathering:
         longest_s = PAUSE_MIN_S if is_congested else min(self._last_s * _GROWTH, PAUSE_MAX_S)
         pause_s = 0.0
         for pool in self._pools:
-            has_idle = has_busy = False
+            has_idle = False
+            has_busy = False
             for child in pool.hosts:
                 held = len(child.in_flight)
                 if held >= _DEPTH_MIN and (gathered >= _EVENTS_MIN or not pool.shared):

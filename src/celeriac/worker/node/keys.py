@@ -25,7 +25,8 @@ _KEY_CHARS_MAX = 64
 def configure_limits(limits: LimitState, facts: BrokerFacts, accept: Collection[str]) -> None:
     """Tell the engine what the broker can do for limits, and how to read the keys of a message."""
     keys = MessageKeys(accept)
-    limits.key_of, limits.lane_of = keys.limit_key, keys.ordered_lane
+    limits.key_of = keys.limit_key
+    limits.lane_of = keys.ordered_lane
     limits.defers_cheaply = facts.atomic_commit or facts.atomic_follow_ups
     limits.has_lanes = facts.lanes == "ordered"
 

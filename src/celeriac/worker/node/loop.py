@@ -21,12 +21,13 @@ from msgspec.structs import astuple, replace
 from celeriac.core.engine import effects as fx
 from celeriac.core.engine import events as ev
 from celeriac.core.engine.events import StopRequested
+from celeriac.core.engine.state import InFlightJob
 from celeriac.core.engine.step import start, step
 from celeriac.execution.failures import final_record
 from celeriac.logs import tasks as log_tasks
 from celeriac.logs.errors import log_server_error
 from celeriac.model.errors import SchemaTooNew
-from celeriac.model.message import Ack, Bury, Delivery, Receipt, Record, Settlement, history_of
+from celeriac.model.message import Ack, Bury, Delivery, Head, Receipt, Record, Settlement, Verdict, history_of
 from celeriac.model.states import STARTED
 from celeriac.pools.spawner import Exited, Spawned
 from celeriac.system.processes import EXIT_UNAVAILABLE
@@ -110,10 +111,13 @@ class Node:
 
     def run(self) -> int:
         """Run until told to stop, and return the exit code."""
-        context, services, selector = self._context, self._services, self._pool.selector
+        context = self._context
+        services = self._services
+        selector = self._pool.selector
         selector.register(self._pool.spawner.fileno(), selectors.EVENT_READ, ("spawner", 0))
         selector.register(context.mailbox.fileno(), selectors.EVENT_READ, ("mailbox", 0))
-        context.moved_at, context.is_running = self._clock.monotonic(), True  # bootsteps may have taken long to start
+        context.moved_at = self._clock.monotonic()  # bootsteps may have taken long to start
+        context.is_running = True
         self._observers.tell(self._observers.all, "on_node_start")
         services.renewer.start()
         if services.control is not None:
@@ -135,7 +139,8 @@ class Node:
         return context.exit_code or 0
 
     def _close(self) -> None:
-        services, mailbox = self._services, self._context.mailbox
+        services = self._services
+        mailbox = self._context.mailbox
         services.renewer.join(timeout=5.0)
         if services.control is not None:
             services.control.close()
@@ -308,35 +313,14 @@ class Node:
 
     def _from_child(self, child: int, frames: Sequence[FromChild], events: list[ev.Event]) -> None:
         known = self._state.children.get(child)
-        in_flight, totals = known.in_flight if known is not None else {}, self._context.totals
-        chords, observers, uncommitted = self._consumer.chords, self._observers, self._services.refusals.uncommitted
+        in_flight = {} if known is None else known.in_flight
         for frame in frames:
             if isinstance(frame, DoneFrame):
-                if (job := in_flight.get(frame.seq)) is not None:
-                    uncommitted.append(job)
-                    if job.head.task in totals:
-                        totals[job.head.task] += 1
-                    if frame.header_result is not None and chords is not None:
-                        chords.add(job.receipt, frame.header_result)
-                    if observers.watching:
-                        observers.finished(child, job, frame)
-                events.append(
-                    ev.JobFinished(
-                        child,
-                        frame.seq,
-                        frame.state,
-                        frame.verdict,
-                        frame.runtime_s,
-                        frame.records,
-                        frame.follow_ups,
-                        frame.retiring,
-                        frame.obsolete_keys,
-                    )
-                )
+                events.append(self._finished(child, in_flight.get(frame.seq), frame))
             elif isinstance(frame, ReturnedFrame):
-                observers.returned(frame.seqs)
-                if chords is not None:
-                    chords.try_count()  # before a returned job can be counted by another child
+                self._observers.returned(frame.seqs)
+                if self._consumer.chords is not None:
+                    self._consumer.chords.try_count()  # before a returned job can be counted by another child
                 events.append(ev.JobsReturned(child, frame.seqs))
             elif isinstance(frame, RecordFrame):
                 self._records.append(frame.record)
@@ -348,6 +332,28 @@ class Node:
                 self._start_failures.is_settled = True
                 self._pool.on_ready(child)
                 events.append(ev.ChildReady(child, self._pool.slots(child)))
+
+    def _finished(self, child: int, job: InFlightJob | None, frame: DoneFrame) -> ev.JobFinished:
+        """Note the end of a job, unless the engine has given it up, and return the engine's event."""
+        if job is not None:
+            self._services.refusals.uncommitted.append(job)
+            if job.head.task in self._context.totals:
+                self._context.totals[job.head.task] += 1
+            if frame.header_result is not None and self._consumer.chords is not None:
+                self._consumer.chords.add(job.receipt, frame.header_result)
+            if self._observers.watching:
+                self._observers.finished(child, job, frame)
+        return ev.JobFinished(
+            child=child,
+            seq=frame.seq,
+            state=frame.state,
+            verdict=frame.verdict,
+            runtime_s=frame.runtime_s,
+            records=frame.records,
+            follow_ups=frame.follow_ups,
+            retiring=frame.retiring,
+            obsolete_keys=frame.obsolete_keys,
+        )
 
     def _from_spawner(self, events: list[ev.Event]) -> None:
         try:
@@ -377,7 +383,9 @@ class Node:
 
     def _arrived(self, deliveries: Sequence[Delivery]) -> ev.Delivered:
         arrivals: list[ev.Arrival] = []
-        held, accept, observers = self._held, self._config.results.accept, self._observers
+        held = self._held
+        accept = self._config.results.accept
+        observers = self._observers
         for delivery in deliveries:
             held[delivery.receipt] = delivery
             try:
@@ -401,36 +409,42 @@ class Node:
     # Effects.
 
     def _apply(self, effects: Sequence[fx.Effect]) -> None:
-        needs_summary = self._observers.needs_summary
         for effect in effects:
             if isinstance(effect, fx.RunJobs):
-                frames: list[JobFrame] = []
-                for job in effect.jobs:
-                    delivery, final = job.arrival.delivery, job.final_state
-                    key, attempt = delivery.receipt
-                    head, is_first = job.arrival.head, not (delivery.redelivered or delivery.history)
-                    history = 0 if is_first else history_of(delivery)
-                    frames.append(
-                        JobFrame(
-                            job.seq,
-                            key if isinstance(key, int) else 0,
-                            delivery.message,
-                            attempt,
-                            history,
-                            None if final is None else astuple(final),
-                            needs_summary,
-                            head.group if head and head.linked and is_first and self._consumer.chords else None,
-                        )
-                    )
-                    if TICK_BYTES in delivery.message.headers:
-                        self._services.overlaps.add(effect.child, frames[-1])
-                self._pool.submit(effect.child, frames)
+                self._run_jobs(effect)
             elif isinstance(effect, fx.Settle):
                 self._settle(effect)
             elif isinstance(effect, fx.RequestMessages):
                 self._consumer.want(effect.limit)
             else:
                 self._apply_rare(effect)
+
+    def _run_jobs(self, effect: fx.RunJobs) -> None:
+        """Send jobs to a child."""
+        needs_summary = self._observers.needs_summary
+        counts_chords = self._consumer.chords is not None
+        frames: list[JobFrame] = []
+        for job in effect.jobs:
+            delivery = job.arrival.delivery
+            head = job.arrival.head
+            key, attempt = delivery.receipt
+            is_first_run = not (delivery.redelivered or delivery.history)
+            # A repeated run may be the one that has completed its chord, which only a child can find out.
+            deferrable_group = head.group if counts_chords and is_first_run and head and head.linked else None
+            frame = JobFrame(
+                seq=job.seq,
+                key=key if isinstance(key, int) else 0,
+                message=delivery.message,
+                attempt=attempt,
+                history=0 if is_first_run else history_of(delivery),
+                final_state=None if job.final_state is None else astuple(job.final_state),
+                wants_summary=needs_summary,
+                group=deferrable_group,
+            )
+            frames.append(frame)
+            if TICK_BYTES in delivery.message.headers:
+                self._services.overlaps.add(effect.child, frame)
+        self._pool.submit(effect.child, frames)
 
     def _apply_rare(self, effect: fx.Effect) -> None:
         if isinstance(effect, fx.RecallJobs):
@@ -466,7 +480,8 @@ class Node:
         confirm: list[Receipt] = []
         observers = self._observers
         for item in effect.items:
-            receipt, records = item.receipt, item.records
+            receipt = item.receipt
+            records = item.records
             if item.final is not None and item.head is not None:
                 record = final_record(item.final, item.head, item.reply_to, self._config.results, self._clock.wall())
                 records = (*records, record)
@@ -477,11 +492,16 @@ class Node:
                 confirm.append(receipt)
             verdict = item.verdict
             if type(verdict) is Bury and verdict.failed and self._context.broker.failures is None:
-                policy = None if item.head is None else self._state.tasks.get(item.head.task)
-                # A durable task has to be resumed where it has failed, so it becomes a dead letter instead.
-                verdict = replace(verdict, failed=False) if policy is not None and policy.is_durable else Ack()
+                verdict = self._instead_of_keeping(verdict, item.head)
             settlements.append(Settlement(receipt, verdict, records, item.follow_ups, item.obsolete_keys, item.head))
         self._consumer.settle(settlements, confirm)
+
+    def _instead_of_keeping(self, failure: Bury, head: Head | None) -> Verdict:
+        """Return the verdict for a failed task on a broker that keeps no failures."""
+        policy = None if head is None else self._state.tasks.get(head.task)
+        if policy is not None and policy.is_durable:
+            return replace(failure, failed=False)  # a dead letter, because it has to be resumed where it has failed
+        return Ack()
 
     def _confirmed(self, committed: Committed) -> ev.Confirmed:
         for receipt in committed.stale:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import logging
+import math
 import os
 import selectors
 from collections.abc import Mapping
@@ -87,17 +88,18 @@ def _end_worker(supervisor_pid: int) -> None:
 
 
 def _share_slot_table(broker: Broker, spawner: SupervisorSpawner, records: int) -> SlotTable:
-    size = _TABLE_UNIT_BYTES * -(-records * RECORD_BYTES // _TABLE_UNIT_BYTES)
-    kept = broker.register_owner(size)
-    if kept is None:
-        fd, offset = anonymous_file("celeriac-marks"), 0
+    size = _TABLE_UNIT_BYTES * math.ceil(records * RECORD_BYTES / _TABLE_UNIT_BYTES)
+    shared = broker.register_owner(size)
+    if shared is None:
+        fd = anonymous_file("celeriac-slot-table")
+        offset = 0
         os.ftruncate(fd, size)
     else:
-        fd, offset = kept
+        fd, offset = shared
     spawner.share_slot_table(fd, offset, size)
     slot_table = map_slot_table(fd, offset, size)
     slot_table.set_stopping(False)  # the broker's file may have served an earlier node
-    if kept is None:
+    if shared is None:
         os.close(fd)
     assert slot_table.records >= records
     return slot_table

@@ -48,7 +48,8 @@ class PermitStore:
         self._unwritten: set[str] = set()
         """The limits for which the store may have another count than `_held`."""
         self._renew_at = -inf
-        self._grace_until = self._asked_at = -inf
+        self._grace_until = -inf
+        self._asked_at = -inf
         self._was_slow = False
 
     def note_outage(self, at: float) -> None:
@@ -57,7 +58,8 @@ class PermitStore:
 
     def request(self, request: RequestPermits) -> PermitsAnswered:
         """Grant as many of the requested permits as the limits allow."""
-        name, count = request.name, request.count
+        name = request.name
+        count = request.count
         if request.concurrency_max:
             self._asked_at = self._clock.monotonic()
             self._renew()
@@ -111,7 +113,8 @@ class PermitStore:
 
         The count is absolute, so a write with an unknown outcome can be repeated.
         """
-        key, held = f"limit:running:{name}", self._held.get(name, 0)
+        key = f"limit:running:{name}"
+        held = self._held.get(name, 0)
         self._unwritten.add(name)
         for _ in range(_SWAPS_MAX):
             (old,) = self._kv.get_many([key])

@@ -28,7 +28,8 @@ def retry_until_available(timeout_s: float | None, act: Callable[[], T]) -> T:
     The timeout may be None, because a shutdown kills the waiting process.
     """
     started_at = time.monotonic()
-    backoff, logged = Backoff(_RETRY_FIRST_S, _RETRY_MAX_S), ""
+    backoff = Backoff(_RETRY_FIRST_S, _RETRY_MAX_S)
+    logged = ""
     while True:
         try:
             return act()

@@ -26,16 +26,21 @@ class StopSignals:
 
     def begin(self) -> bool:
         """Count a shutdown that no signal caused. Return False if one is already under way."""
-        self._count, is_first = self._count or 1, not self._count
-        return is_first
+        if self._count:
+            return False
+        self._count = 1
+        return True
 
     def on_signal(self, signalled: Signalled) -> StopRequested:
         """Return the stop request for a signal: warm for TERM and INT, cold for QUIT and for any second signal."""
         self._count += 1
-        self.is_cold = at_once = self._count > 1 or signalled.name == "SIGQUIT"
+        self.is_cold = self._count > 1 or signalled.name == "SIGQUIT"
         code = 0 if signalled.name == "SIGTERM" else 1
-        log.info("%s shutdown", "cold" if at_once else "warm", extra={"action": "shutdown", "signal": signalled.name})
-        if not at_once:
+        log.info(
+            "%s shutdown", "cold" if self.is_cold else "warm", extra={"action": "shutdown", "signal": signalled.name}
+        )
+        if not self.is_cold:
             return StopRequested(self._grace_s, code)
-        grace_s, self._soft_grace_s = self._soft_grace_s, 0.0
+        grace_s = self._soft_grace_s
+        self._soft_grace_s = 0.0
         return StopRequested(grace_s, code)

@@ -288,7 +288,8 @@ class ControlListener(threading.Thread):
             self._report("control_unreadable", f"a control message cannot be read and is ignored: {exc}")
             return
         self._channel.clock.adjust(request.clock)
-        refused, cancelled = "", None
+        refused = ""
+        cancelled = None
         try:
             if not request.concerns(self._node):
                 return
