@@ -41,7 +41,7 @@ def _is_of_one_side(item: pytest.Item) -> bool:
 
 
 def _repeats_with_own_workers(item: pytest.Item, world: str | None) -> bool:
-    """Whether a test that starts workers of its own, which takes seconds, also runs on Redis. `make test` runs that one."""
+    """Whether a test that starts workers of its own, which takes seconds, also runs on Redis. `make test-all` runs that one."""
     return world not in (None, REDIS) and "make_stage" in item.fixturenames and is_run_in(item, REDIS)
 
 

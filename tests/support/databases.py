@@ -18,7 +18,7 @@ WAIT_S = 30 * SCALE
 
 
 def variants(*in_proof: str, first: str = "postgres") -> list[Any]:
-    """Return the parameters of a test that `make test` runs on the first database only."""
+    """Return the parameters of a test that `make test-all` runs on the first database only."""
     return [first, *(pytest.param(name, marks=pytest.mark.proof) for name in in_proof)]
 
 

@@ -1,7 +1,7 @@
-"""Costly variants that `make proof` runs and `make test` leaves out.
+"""Costly variants that `make proof` runs and `make test-all` leaves out.
 
 Each entry gives a test, as the end of its node id without parameters, and a pattern for the parameters of the variants
-to leave out. Another variant, or the test named in a comment, covers the same behaviour in `make test`.
+to leave out. Another variant, or the test named in a comment, covers the same behaviour in `make test-all`.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ _VARIANTS = {
     "test_what_a_killed_worker_of_ours_held_is_run_by_celery": "rabbitmq-rpc-classic",
     "test_results_whose_client_is_gone_disturb_nobody": "ours-theirs",
     "test_a_date_is_kept_when_the_other_side_takes_over": "theirs-ours",
-    # Mixed fleets in further settings. Each side is tested alone in `make test`.
+    # Mixed fleets in further settings. Each side is tested alone in `make test-all`.
     "test_keys_with_a_prefix_are_shared_by_both": _ALL,
     "test_a_chord_completes_though_a_worker_of_ours_is_killed_in_the_midst": _ALL,
     "test_compressed_results_are_read_by_the_other_side": _ALL,
@@ -133,7 +133,7 @@ _SUITES = re.compile(
     r"|(Postgres|Sqlite\w+|ClassicQueues|TestBroker)::test_random_histories"
     r"|test_(memcached|filesystem_store)\.py::Test(?!EndToEnd|Backend::)|test_sql\.py::Test(Keys|Topics)On"
 )
-"""Conformance suites that `make test` leaves out."""
+"""Conformance suites that `make test-all` leaves out."""
 
 
 def examples(count: int) -> int:
@@ -142,7 +142,7 @@ def examples(count: int) -> int:
 
 
 def is_proof_only(node_id: str) -> bool:
-    """Return whether `make test` leaves out the test with this pytest node id."""
+    """Return whether `make test-all` leaves out the test with this pytest node id."""
     if _SUITES.search(node_id):
         return True
     test, _, parameters = node_id.partition("[")

@@ -1,4 +1,4 @@
-"""The documentation site. Its strict build takes long, so `make test` checks what goes into it, without MkDocs."""
+"""The documentation site. Its strict build takes long, so `make test-all` checks what goes into it, without MkDocs."""
 
 from __future__ import annotations
 
