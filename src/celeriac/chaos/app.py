@@ -9,11 +9,11 @@ import sys
 from celeriac.chaos.tasks import CONFIG_VARIABLE, make_app
 from celeriac.system.processes import die_with_parent
 
-_CHILD_COMMAND = "worker-child"
-"""Appears in the command line of a child started by exec, whose parent is the worker's main process."""
+_CHILD_ENTRY_POINT = "celeriac.cli.spawned"
+"""Only a child started by exec has imported this module. Its parent is the worker's main process."""
 
 _config = json.loads(os.environ[CONFIG_VARIABLE])
-if _CHILD_COMMAND not in sys.argv:
+if _CHILD_ENTRY_POINT not in sys.modules:
     # This is the main process, and its children exit with it. Tying it to the chaos process means that killing the
     # test leaves no workers behind, not even one that was still starting.
     die_with_parent(_config["parent"])

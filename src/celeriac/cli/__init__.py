@@ -43,7 +43,7 @@ def main(argv: Sequence[str] | None = None, *, prog_name: str = PROGRAM, app: Ce
 
 def _patch_for_pool(argv: Sequence[str]) -> None:
     """Patch for gevent or eventlet before anything else is imported. Parsing the options may already import the app."""
-    if "worker" in argv or "worker-child" in argv:
+    if "worker" in argv:
         from celeriac.model.errors import ImproperlyConfigured
         from celeriac.runtime.patching import maybe_patch_concurrency
 

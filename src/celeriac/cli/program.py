@@ -35,14 +35,11 @@ _HELP_ORDER = (
 )  # fmt: skip
 """The order of the commands in ``--help``. Those that are not named here follow alphabetically."""
 
-_HIDDEN = ("worker-child",)
-"""Internal commands, omitted from ``--help``."""
-
 _MODULES = {found.name.replace("_", "-"): found.name for found in pkgutil.iter_modules(commands.__path__)}
 """The name of each built-in command's module, and of the click command in it."""
 
-COMMANDS = (*_HELP_ORDER, *sorted(_MODULES.keys() - {*_HELP_ORDER, *_HIDDEN}))
-"""The names of the built-in commands that ``--help`` lists."""
+COMMANDS = (*_HELP_ORDER, *sorted(_MODULES.keys() - set(_HELP_ORDER)))
+"""The names of the built-in commands, in the order of ``--help``."""
 
 _WARN_NO_EFFECT = ("worker", "beat", "report")
 """Commands that warn about settings without effect. Frequently used commands do not repeat the warnings."""

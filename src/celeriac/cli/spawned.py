@@ -1,4 +1,4 @@
-"""The entry point of a worker's node or child where there is no fork. `celeriac.worker.spawning` starts it."""
+"""The entry point of a worker's node or child that is not forked. `celeriac.worker.spawning` starts it."""
 
 from __future__ import annotations
 
@@ -10,19 +10,23 @@ import warnings
 from contextlib import suppress
 from multiprocessing.spawn import prepare
 from types import FunctionType
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+
+from msgspec.structs import replace
 
 from celeriac.app.worker import AppWorker
 from celeriac.cli.failure import CommandError, to_command_error
 from celeriac.cli.invocation import Invocation, import_app, load_tasks
 from celeriac.model.errors import CeleriacError, NoEffectWarning
+from celeriac.pools.hosts import Sockets
 from celeriac.settings.serializers import key_ring_names
-from celeriac.system.processes import ignore_signal, parent_descriptor, run_and_exit
+from celeriac.system.channels import open_socket
+from celeriac.system.processes import ignore_signal, kill_group_with_writer, parent_descriptor, run_and_exit
 from celeriac.system.signals import Signals, set_handler
 from celeriac.system.sockets import wait_readable
 from celeriac.system.terminal import prepare_streams
 from celeriac.worker.autoreload import Reloader
-from celeriac.worker.child.main import ChildSpec, run_new_child
+from celeriac.worker.child.main import map_slot_table, run_child
 from celeriac.worker.ipc import ProcessChannel, StartProcess
 from celeriac.worker.node.main import EXIT_FATAL, node_main
 from celeriac.worker.process import STOP_SIGNALS
@@ -32,6 +36,15 @@ if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
 
 _LAUNCH_WAIT_S = 60.0
+
+
+class _ChildFiles(NamedTuple):
+    """The descriptors that come with a child's first message."""
+
+    data: int
+    control: int
+    slot_table: int
+    lifeline: int | None = None
 
 
 def main() -> NoReturn:
@@ -48,18 +61,39 @@ def _run() -> int:
     wait_readable([channel.fileno()], _LAUNCH_WAIT_S)
     received = channel.receive()
     assert received is not None
-    launch: Launch = pickle.loads(received[0].launch)
+    message, descriptors = received
+    launch: Launch = pickle.loads(message.launch)
+    files = None if launch.child is None else _ChildFiles(*descriptors)
+    if files is not None and files.lifeline is not None:
+        kill_group_with_writer(files.lifeline)  # before the import, which may be slow and may start programs
+        os.close(files.lifeline)
     try:
         app = _import_app(launch)
-        if launch.child is None:
+        if files is None:
             return node_main(_make_worker(app, launch), app.load_tasks(), channel.detach(), launch.parent_pid)
     except (CommandError, CeleriacError) as exc:
         (exc if isinstance(exc, CommandError) else to_command_error(exc)).show()
         return EXIT_FATAL
+    _run_child(app, launch, files)
+    return 0
+
+
+def _run_child(app: Celeriac, launch: Launch, files: _ChildFiles) -> None:
+    assert launch.child is not None
     position, table = launch.child
-    data_fd, control_fd, table_fd = received[1]
-    spec = ChildSpec(position, launch.parent_pid, data_fd, control_fd, table_fd, table.offset, table.size)
-    return run_new_child(app, spec, launch.config, key_ring_names(app.conf))
+    # This process has read the encryption keys itself, and they may be newer than the worker's.
+    results = launch.config.results
+    results = replace(results, accept=(*results.accept, *key_ring_names(app.conf)))
+    slot_table = map_slot_table(files.slot_table, table.offset, table.size)
+    os.close(files.slot_table)
+    run_child(
+        position,
+        parent_pid=launch.parent_pid,
+        sockets=Sockets(open_socket(files.data), open_socket(files.control)),
+        slot_table=slot_table,
+        tasks=app.load_tasks(),
+        config=replace(launch.config, results=results),
+    )
 
 
 def _import_app(launch: Launch) -> Celeriac:
@@ -68,7 +102,8 @@ def _import_app(launch: Launch) -> Celeriac:
     AppWorker._is_forbidden = True  # noqa: SLF001 - not for applications
     prepare(launch.program)
     _rename_main_definitions()
-    app = import_app(Invocation(launch.app_path, app_source="the worker's app", quiet=True))
+    config_module = os.environ.get("CELERY_CONFIG_MODULE", "")  # --config is exported there
+    app = import_app(Invocation(launch.app_path, app_source="the worker's app", config=config_module, quiet=True))
     own = app.conf.without_defaults()
     for name, encoded in launch.settings.items():
         value = marshal.loads(encoded)  # noqa: S302 - from the parent process

@@ -9,7 +9,7 @@ from __future__ import annotations
 import _socket
 import socket
 from collections.abc import Callable, Sequence
-from typing import Any, Generic, TypeVar, Union
+from typing import Any, Generic, NamedTuple, TypeVar, Union
 
 import msgspec
 from msgspec import Struct
@@ -82,8 +82,19 @@ class SignalReceived(_Message, frozen=True):
     name: str
 
 
+class SlotTableFile(NamedTuple):
+    """Where a process that was not forked finds the slot table. `offset` and `size` are in bytes."""
+
+    fd: int
+    offset: int
+    size: int
+
+
 class StartProcess(_Message, frozen=True):
-    """The first message to a spawned process. That to a child has its data, control and slot table descriptors."""
+    """The first message to a spawned process.
+
+    That to a child has its data, control and slot table descriptors and, on a system with fork, that of the lifeline.
+    """
 
     launch: bytes
     """A pickled `celeriac.worker.spawning.Launch`."""
@@ -192,8 +203,9 @@ class ProcessChannel(Generic[_Incoming]):
         received = receive_message(self._sock)
         if received is None:
             return None
-        message: Any = _decode(received[0])
-        return message, received[1]
+        body, descriptors = received
+        message: Any = _decode(body)
+        return message, descriptors
 
     def send(self, message: _Message, sockets: Sequence[int] = (), files: Sequence[int] = ()) -> bool:
         """Send a message with the descriptors of sockets and files. Return False if the other end is closed."""

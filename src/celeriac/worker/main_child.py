@@ -35,6 +35,7 @@ from celeriac.worker.ipc import (
     ServePool,
     ShareSlotTable,
     ShuttingDown,
+    SlotTableFile,
     SpawnRequest,
     Supervising,
     ToNode,
@@ -56,7 +57,7 @@ class MainChildOwner(Protocol):
     """What `MainChild` needs from the supervisor."""
 
     slot_table: SlotTable | None
-    slot_table_at: tuple[int, int, int]
+    slot_table_file: SlotTableFile | None
     """The descriptor, offset and size of the slot table."""
     selector: selectors.BaseSelector
 
@@ -196,11 +197,14 @@ class MainChild:
                 self._rendezvous.send(ReplaceMain())
             return
         request = self._serving = self._requests.popleft()
-        fd, offset, size = self._owner.slot_table_at
-        data, control = descriptor_pair(), descriptor_pair()
-        self._owner.notify_node(ChildSpawned(request.child, self.pid), [data[0], control[0]])
-        self._channel.send(ServePool(request, ShareSlotTable(offset, size)), [data[1], control[1], fd])
-        for descriptor in (*data, *control):
+        table = self._owner.slot_table_file
+        assert table is not None  # the node shares it before it requests a child
+        node_data, main_data = descriptor_pair()
+        node_control, main_control = descriptor_pair()
+        self._owner.notify_node(ChildSpawned(request.child, self.pid), [node_data, node_control])
+        serve = ServePool(request, ShareSlotTable(table.offset, table.size))
+        self._channel.send(serve, [main_data, main_control, table.fd])
+        for descriptor in (node_data, main_data, node_control, main_control):
             os.close(descriptor)
 
     def _end_process(self) -> None:

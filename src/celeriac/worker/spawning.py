@@ -1,4 +1,4 @@
-"""The start of the node and the children where there is no fork.
+"""The start of processes that are not forked: children under ``worker_start="exec"``, and all where there is no fork.
 
 Each is a new interpreter that imports the app again. Its first message holds what a forked process would inherit: the
 worker's configuration, and the settings that are plain data. `celeriac.cli.spawned` is its entry point.
@@ -9,7 +9,6 @@ from __future__ import annotations
 import marshal
 import os
 import pickle
-import socket
 import subprocess
 import sys
 from collections.abc import Callable, Mapping
@@ -21,34 +20,42 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.model.errors import ImproperlyConfigured
-from celeriac.system.channels import socket_pair
-from celeriac.system.processes import spawn
-from celeriac.worker.child.main import ChildPosition
+from celeriac.pools.hosts import Sockets
+from celeriac.system.processes import CAN_FORK, spawn
+from celeriac.worker.child.main import ChildPosition, connect_child
 from celeriac.worker.config import WorkerConfig
-from celeriac.worker.ipc import FromNode, ProcessChannel, ShareSlotTable, StartProcess
+from celeriac.worker.ipc import FromNode, ProcessChannel, ShareSlotTable, SlotTableFile, StartProcess
 from celeriac.worker.steps.controller import WorkController
 
-_PROGRAM = "import sys; sys.path[:] = sys.argv[2:]; from celeriac.cli.spawned import main; main()"
+_PROGRAM = (
+    "import sys; "
+    "title, pool, *sys.path[:] = sys.argv[1:]; "
+    # A green pool must patch the standard library before anything else is imported.
+    "from celeriac.runtime.patching import maybe_patch_concurrency; "
+    "maybe_patch_concurrency(['--pool', pool]); "
+    "from celeriac.cli.spawned import main; "
+    "main()"
+)
 
 
-class Launch(Struct, frozen=True):
+class Launch(Struct, frozen=True, kw_only=True):
     """What a spawned process needs to know. Values are encoded one by one, and those that cannot be are left out."""
 
     config: WorkerConfig
-    parent_pid: int
     app_path: str
     program: dict[str, Any]
     """The arguments, and the main module if it has to be imported, for `multiprocessing.spawn.prepare`."""
     settings: dict[str, bytes]
     """In the format of `marshal`, which takes only plain data."""
-    options: dict[str, bytes]
-    """The worker's options, and its class under an empty name. They are pickled."""
+    parent_pid: int = 0
+    options: dict[str, bytes] = {}
+    """For the node: the worker's options, and its class under an empty name. They are pickled."""
     child: tuple[ChildPosition, ShareSlotTable] | None = None
     """None for the node."""
 
 
 class ProcessStarter:
-    """The supervisor's way to start processes without fork.
+    """The supervisor's way to start processes as new interpreters. It may be created before the supervisor is forked.
 
     Raises:
         ImproperlyConfigured: Another process could not import the app.
@@ -57,47 +64,61 @@ class ProcessStarter:
     def __init__(self, worker: WorkController) -> None:
         app_path = worker.config.app_path or _find_path(worker)
         is_own_program = bool(app_path) and not worker.config.app_path
-        wanted = ("sys_argv", "init_main_from_name", "init_main_from_path") if is_own_program else ("sys_argv",)
-        program = {name: value for name, value in get_preparation_data("").items() if name in wanted}
-        if app_path.startswith("__main__:") and len(program) == 1:
+        main_module = _main_module() if is_own_program else {}
+        if app_path.startswith("__main__:") and not main_module:
             raise _not_importable()
-        settings = _encode_each(marshal.dumps, worker.app.conf.without_defaults())
-        options = _encode_each(pickle.dumps, {**worker.options, "": type(worker)})
-        self._launch = Launch(worker.config, os.getpid(), app_path, program, settings, options)
+        self._worker = worker
+        self._launch = Launch(
+            config=worker.config,
+            app_path=app_path,
+            program={"sys_argv": list(sys.argv), **main_module},
+            settings=_encode_each(marshal.dumps, worker.app.conf.without_defaults()),
+        )
         self._kept: dict[int, ExitStack] = {}
         """Copies of each child's own sockets. Windows resets the connections of a process that dies, which would discard
         the outcomes that the node has not read yet."""
 
     def start_node(self) -> tuple[int, ProcessChannel[FromNode]]:
         """Start a node, and return its process id and the channel to it."""
+        options = _encode_each(pickle.dumps, {**self._worker.options, "": type(self._worker)})
+        launch = replace(self._launch, parent_pid=os.getpid(), options=options)
         pid, channel = _start("celeriac-node")
-        channel.send(StartProcess(pickle.dumps(self._launch)))
+        channel.send(StartProcess(pickle.dumps(launch)))
         return pid, channel
 
-    def start_child(
-        self, position: ChildPosition, slot_table_at: tuple[int, int, int]
-    ) -> tuple[int, socket.socket, socket.socket]:
-        """Start a child, and return its process id and the node's ends of its data and control sockets."""
-        fd, offset, size = slot_table_at
+    def start_child(self, position: ChildPosition, table: SlotTableFile, lifeline_fd: int) -> tuple[int, Sockets]:
+        """Start a child, and return its process id and the node's ends of its sockets.
+
+        `lifeline_fd` is the reading end of the pipe that closes when the supervisor dies.
+        """
         self._kept.pop(position.index, ExitStack()).close()  # the node is done with the last child of this index
         kept = self._kept[position.index] = ExitStack()
-        data, control = ([kept.enter_context(sock) for sock in socket_pair()] for _ in range(2))
-        pid, channel = _start(f"celeriac-{position.index + 1}")
+        node_ends, child_ends = connect_child(kept)
+        pid, channel = _start(f"celeriac-{position.index + 1}", position.pool)
         kept.callback(channel.close)
-        launch = replace(self._launch, child=(position, ShareSlotTable(offset, size)))
-        channel.send(StartProcess(pickle.dumps(launch)), [data[1].fileno(), control[1].fileno()], [fd])
-        return pid, data[0], control[0]
+        child = (position, ShareSlotTable(table.offset, table.size))
+        launch = replace(self._launch, parent_pid=os.getpid(), child=child)
+        files = [table.fd, lifeline_fd] if CAN_FORK else [table.fd]  # Windows has job objects instead
+        channel.send(StartProcess(pickle.dumps(launch)), [child_ends.data.fileno(), child_ends.control.fileno()], files)
+        return pid, node_ends
 
     def close(self) -> None:
         """Close the sockets of the children, which have all ended."""
         while self._kept:
-            self._kept.popitem()[1].close()
+            _, kept = self._kept.popitem()
+            kept.close()
 
 
-def _start(title: str) -> tuple[int, ProcessChannel[Any]]:
+def _start(title: str, pool: str = "") -> tuple[int, ProcessChannel[Any]]:
     flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]  # noqa: SLF001 - as multiprocessing does
-    pid, fd = spawn([*flags, "-c", _PROGRAM, title, *map(str, sys.path)])
+    pid, fd = spawn([*flags, "-c", _PROGRAM, title, pool, *map(str, sys.path)])
     return pid, ProcessChannel(fd, pid)
+
+
+def _main_module() -> dict[str, Any]:
+    """Return how `multiprocessing.spawn.prepare` can import the main module, or nothing if it cannot."""
+    data = get_preparation_data("")
+    return {name: data[name] for name in ("init_main_from_name", "init_main_from_path") if name in data}
 
 
 def _encode_each(encode: Callable[[Any], bytes], values: Mapping[str, Any]) -> dict[str, bytes]:

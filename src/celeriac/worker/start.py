@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
+from typing import TYPE_CHECKING
 
 from celeriac.logs.setup import setup_logs
 from celeriac.model.run import Runnable
@@ -25,6 +26,9 @@ from celeriac.worker.main_signals import MainSignals
 from celeriac.worker.process import require_descriptors, reset_signals_in_forks
 from celeriac.worker.steps.controller import WorkController
 from celeriac.worker.supervisor import Supervisor, starts_by_exec
+
+if TYPE_CHECKING:
+    from celeriac.worker.spawning import ProcessStarter
 
 
 def run_worker(
@@ -66,10 +70,8 @@ def run_worker(
         with beside:
             code = _run_embedded(worker, config, signals)
     elif not CAN_FORK:
-        from celeriac.worker.spawning import ProcessStarter
-
         worker.config = config  # the node creates the steps
-        supervisor = Supervisor(worker, tasks, signals, execs=False, starter=ProcessStarter(worker))
+        supervisor = Supervisor(worker, tasks, signals, starter=_make_starter(worker))
         with beside:
             code = supervisor.run()
     else:
@@ -77,11 +79,12 @@ def run_worker(
         worker.create_steps(config, tasks)
         with patch_suspended(config.green_pool):
             execs = starts_by_exec(config)
+        starter = _make_starter(worker) if execs else None
         if config.runs_in_main:
-            supervise = partial(_supervise, worker, tasks, signals, beside, execs)
+            supervise = partial(_supervise, worker, tasks, signals, beside=beside, starter=starter)
             return run_in_main(worker, tasks, signals, supervise, listening)
         with patch_suspended(config.green_pool), beside:
-            code = Supervisor(worker, tasks, signals, execs=execs).run()
+            code = Supervisor(worker, tasks, signals, starter=starter).run()
     if signals.restarts:
         for name, value in reloader.restart_environment().items():
             export_to_restart(name, value)
@@ -89,13 +92,20 @@ def run_worker(
     return code
 
 
+def _make_starter(worker: WorkController) -> ProcessStarter:
+    from celeriac.worker.spawning import ProcessStarter  # imported lazily: most workers fork
+
+    return ProcessStarter(worker)
+
+
 def _supervise(
     worker: WorkController,
     tasks: Mapping[str, Runnable],
     signals: MainSignals,
-    beside: AbstractContextManager[None],
-    execs: bool,
     rendezvous: Rendezvous,
+    *,
+    beside: AbstractContextManager[None],
+    starter: ProcessStarter | None,
 ) -> int:
     """Be the supervisor for a main process that runs tasks."""
     name_process("celeriac-super")
@@ -103,7 +113,7 @@ def _supervise(
     assert worker.reloader is not None
     worker.main_pid = worker.reloader.main_pid = os.getpid()  # the main process may be replaced
     with beside:
-        supervisor = Supervisor(worker, tasks, signals, execs=execs, rendezvous=rendezvous)
+        supervisor = Supervisor(worker, tasks, signals, rendezvous=rendezvous, starter=starter)
         code = supervisor.run()
     assert supervisor.main is not None
     code = code if supervisor.main.exit_code is None else supervisor.main.exit_code

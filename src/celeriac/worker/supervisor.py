@@ -3,7 +3,7 @@
 It has no threads and no connections, so forking it is cheap and safe. It forks the node and the children that the node
 requests, reaps them, reports exits and signals to the node, and replaces a node that dies. Its behavior never depends
 on the contents of a queue. It is the worker's main process, unless that runs tasks (`celeriac.worker.main_process`).
-Where there is no fork, `celeriac.worker.spawning` starts the processes for it.
+`celeriac.worker.spawning` starts the processes that are not forked.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ from celeriac.system.channels import descriptor_pair
 from celeriac.system.daemons import start_session
 from celeriac.system.fork import before_worker_fork
 from celeriac.system.processes import (
+    CAN_FORK,
     EXIT_OS_ERROR,
     EXIT_UNAVAILABLE,
     adopts_orphans,
@@ -51,7 +52,7 @@ from celeriac.system.processes import (
     try_reap,
 )
 from celeriac.system.signals import Signals, report_signals, set_handler
-from celeriac.worker.child.main import ChildPosition, ChildSpec, exec_child, map_slot_table, run_child
+from celeriac.worker.child.main import ChildPosition, connect_child, map_slot_table, run_child
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.ipc import (
     ChildExited,
@@ -62,6 +63,7 @@ from celeriac.worker.ipc import (
     ShuttingDown,
     SignalChild,
     SignalReceived,
+    SlotTableFile,
     SpawnRequest,
     ToNode,
 )
@@ -116,9 +118,8 @@ class Supervisor:
     """The owner of a worker's node and child processes.
 
     Args:
-        execs: Whether children are started by exec.
         rendezvous: The way to the main process, if that is another process.
-        starter: Starts the node and the children where they cannot be forked.
+        starter: Starts the children as new interpreters, and the node too where there is no fork. None to fork them.
     """
 
     def __init__(
@@ -127,7 +128,6 @@ class Supervisor:
         tasks: Mapping[str, Runnable],
         signals: MainSignals,
         *,
-        execs: bool,
         rendezvous: Rendezvous | None = None,
         starter: ProcessStarter | None = None,
     ) -> None:
@@ -139,8 +139,7 @@ class Supervisor:
         self.selector: selectors.BaseSelector = selectors.DefaultSelector()
         self._children: dict[int, int] = {}
         self.slot_table: SlotTable | None = None
-        self.slot_table_at = (-1, 0, 0)
-        self._execs = execs
+        self.slot_table_file: SlotTableFile | None = None
         self._starter = starter
         self._node_pid = 0
         self._node_exit: int | None = None
@@ -196,7 +195,11 @@ class Supervisor:
         """Start a node. If that fails, log the error and return False."""
         self._node_exit, self._node_ready = None, False
         try:
-            self._node_pid, self._channel = self._fork_node() if self._starter is None else self._starter.start_node()
+            if CAN_FORK:
+                self._node_pid, self._channel = self._fork_node()
+            else:
+                assert self._starter is not None
+                self._node_pid, self._channel = self._starter.start_node()
         except OSError as exc:
             log.critical("cannot start the node: %s", describe_error(exc), extra={"action": "node_not_started"})
             return False
@@ -216,21 +219,23 @@ class Supervisor:
         """Start a child. A failure is reported to the node as an exit, and the node retries with backoff."""
         if self.slot_table is None or (self.main is not None and self.main.start(message)):
             return
-        child, position = message.child, ChildPosition(message.child, message.pool, message.record, self._node_pid)
+        child = message.child
+        position = ChildPosition(child, message.pool, message.record, self._node_pid)
         worker_before_create_process.send(message.pool)
         try:
-            with contextlib.ExitStack() as sockets:
+            with contextlib.ExitStack() as stack:
                 if self._starter is None:
-                    data = [sockets.enter_context(sock) for sock in socket.socketpair()]
-                    control = [sockets.enter_context(sock) for sock in socket.socketpair()]
+                    node_ends, child_ends = connect_child(stack)
                     pid = fork_patched(message.pool) if message.pool in GREEN_POOLS else fork()
                     if pid == 0:
-                        self._run_child(position, data, control, self.slot_table)
-                    for_node = [data[0], control[0]]
+                        self._run_child(position, node_ends, child_ends, self.slot_table)
                 else:
-                    pid, *for_node = self._starter.start_child(position, self.slot_table_at)
+                    assert self.slot_table_file is not None
+                    pid, node_ends = self._starter.start_child(position, self.slot_table_file, self._lifeline)
+                    stack.enter_context(node_ends.data)
+                    stack.enter_context(node_ends.control)
                 self._children[child] = pid
-                self.notify_node(ChildSpawned(child, pid), [sockets.enter_context(sock).fileno() for sock in for_node])
+                self.notify_node(ChildSpawned(child, pid), [node_ends.data.fileno(), node_ends.control.fileno()])
         except OSError as exc:
             log.warning("cannot start a child: %s", describe_error(exc), extra={"action": "child_not_started"})
             self.notify_node(ChildExited(child, 0, f"could not be started: {describe_error(exc)}"))
@@ -238,22 +243,26 @@ class Supervisor:
     def _run_child(
         self,
         position: ChildPosition,
-        data: Sequence[socket.socket],
-        control: Sequence[socket.socket],
+        node_ends: Sockets,
+        child_ends: Sockets,
         slot_table: SlotTable,
     ) -> NoReturn:
         # The child's process group will hold the programs that its tasks start. It is a session too, because a terminal
         # stops the background groups of its own session when they use it.
         start_session()
         kill_group_with_writer(self._lifeline)
-        if self._execs:
-            descriptors = data[1].fileno(), control[1].fileno()
-            exec_child(self._config, ChildSpec(position, self._pid, *descriptors, *self.slot_table_at))
-        data[0].close()
-        control[0].close()
+        node_ends.data.close()
+        node_ends.control.close()
 
         def body() -> int:
-            run_child(position, self._pid, Sockets(data[1], control[1]), slot_table, self._tasks, self._config)
+            run_child(
+                position,
+                parent_pid=self._pid,
+                sockets=child_ends,
+                slot_table=slot_table,
+                tasks=self._tasks,
+                config=self._config,
+            )
             return 0
 
         self._run_forked(body)
@@ -320,33 +329,42 @@ class Supervisor:
         if isinstance(message, SpawnRequest):
             self._start_child(message)
         elif isinstance(message, SignalChild):
-            pid = self._children.get(message.child)
-            if pid is not None:
-                with contextlib.suppress(OSError):
-                    send_signal(pid, Signals.SIGKILL if message.signum == ABANDON else message.signum)
-            elif self.main is not None:
-                self.main.signal(message.child, message.signum)
+            self._signal_child(message)
         elif isinstance(message, ShuttingDown):
             if self.main is not None:
                 self.main.on_shutting_down(message)
         elif isinstance(message, ShareSlotTable):
-            if self.slot_table is not None:
-                self.slot_table.close()
-            self.slot_table = map_slot_table(descriptors[0], message.offset, message.size)
-            if self._execs or self.main is not None or self._starter is not None:
-                if self.slot_table_at[0] >= 0:
-                    os.close(self.slot_table_at[0])
-                self.slot_table_at = (os.dup(descriptors[0]), message.offset, message.size)
+            self._replace_slot_table(SlotTableFile(descriptors[0], message.offset, message.size))
         else:
-            self._node_ready = True
-            if self._stops:
-                # The node may have claimed work before it received the stop signal.
-                self._stopping_at = time.monotonic() + self._stop_timeout_s()
-            if not self._announced:
-                self._announced = True
-                announce_ready(self._config)
+            self._on_node_ready()
         for fd in descriptors:
             os.close(fd)
+
+    def _signal_child(self, message: SignalChild) -> None:
+        pid = self._children.get(message.child)
+        if pid is not None:
+            with contextlib.suppress(OSError):
+                send_signal(pid, Signals.SIGKILL if message.signum == ABANDON else message.signum)
+        elif self.main is not None:
+            self.main.signal(message.child, message.signum)
+
+    def _replace_slot_table(self, file: SlotTableFile) -> None:
+        if self.slot_table is not None:
+            self.slot_table.close()
+        self.slot_table = map_slot_table(file.fd, file.offset, file.size)
+        if self.main is not None or self._starter is not None:  # only forked children inherit the mapping
+            if self.slot_table_file is not None:
+                os.close(self.slot_table_file.fd)
+            self.slot_table_file = file._replace(fd=os.dup(file.fd))
+
+    def _on_node_ready(self) -> None:
+        self._node_ready = True
+        if self._stops:
+            # The node may have claimed work before it received the stop signal.
+            self._stopping_at = time.monotonic() + self._stop_timeout_s()
+        if not self._announced:
+            self._announced = True
+            announce_ready(self._config)
 
     def _reap(self) -> None:
         for child, pid in list(self._children.items()):
@@ -428,8 +446,10 @@ class Supervisor:
         """Handle a signal that the process named `source` has received."""
         if signum == Signals.SIGUSR1:
             self._log_all_stacks()
-        elif signum in self._signals.handled and (name := self._signals.translate(signum, source)):
-            self._forward(name)
+        elif signum in self._signals.handled:
+            name = self._signals.translate(signum, source)
+            if name:
+                self._forward(name)
 
     def _log_all_stacks(self) -> None:
         log_stacks()

@@ -19,6 +19,23 @@ from support.workers import Worker, children_of, is_alive, lines, running
 
 WAIT_S = 20 * SCALE
 Running = tuple[Celeriac, Worker]
+_REGIONAL = """
+import os
+import click
+from celeriac import Celeriac, signals
+
+app = Celeriac("regional")
+app.user_options["preload"].add(click.Option(["--region"], required=True))
+IMPORTED_BY = os.getpid()
+
+@signals.user_preload_options.connect
+def on_options(options, **_):
+    app.conf.region = options["region"]
+
+@app.task(name="describe")
+def describe():
+    return app.conf.region, app.conf.task_crash_limit, IMPORTED_BY, os.getpid()
+"""
 
 
 @pytest.fixture(scope="module")
@@ -119,3 +136,56 @@ def test_a_worker_whose_children_cannot_start_exits_with_the_reason(tmp_path: Pa
         assert worker.process.wait(WAIT_S) == 1
         assert "Address already in use" in worker.output()
         assert "no child process could start" in worker.output()
+
+
+@pytest.fixture(scope="module")
+def by_exec(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
+    with running(tmp_path_factory.mktemp("exec"), "-c", "1", "--", "worker_start=exec") as pair:
+        yield pair
+
+
+def test_a_child_started_by_exec_is_killed_with_its_programs_and_replaced(by_exec: Running) -> None:
+    app, worker = by_exec
+    result = app.send_task("process_jobs.run_program", ("limited",), time_limit=SCALE)
+    program = program_of(worker, "limited")
+    with pytest.raises(TimeLimitExceeded):
+        result.get(timeout=WAIT_S)
+    eventually(lambda: not is_alive(program))
+    index, name, _ = app.send_task("process_jobs.describe_process").get(timeout=WAIT_S)
+    assert name == f"Worker-{index + 1}"
+
+
+def test_terminate_unwinds_a_task_in_a_child_started_by_exec(by_exec: Running) -> None:
+    app, worker = by_exec
+    result = app.send_task("process_jobs.run_program", ("terminated",))
+    program = program_of(worker, "terminated")
+    result.revoke(terminate=True)
+    with pytest.raises(TaskRevokedError):
+        result.get(timeout=WAIT_S)
+    assert lines(worker.folder / "terminated.unwound") == ["run"]
+    eventually(lambda: not is_alive(program))
+
+
+def test_the_programs_of_a_child_started_by_exec_end_with_a_killed_worker(tmp_path: Path) -> None:
+    with running(tmp_path, "-c", "1", "--", "worker_start=exec") as (app, worker):
+        app.send_task("process_jobs.run_program", ("program",))
+        program = program_of(worker, "program")
+        os.kill(worker.process.pid, signal.SIGKILL)
+        eventually(lambda: not is_alive(program))
+
+
+def test_a_child_started_by_exec_has_the_settings_of_config_and_of_custom_options(tmp_path: Path) -> None:
+    (tmp_path / "more_settings.py").write_text("task_crash_limit = 7\n")
+    (tmp_path / "regional.py").write_text(_REGIONAL)
+    program = ("-m", "celeriac", "-A", "regional:app", "--config", "more_settings")
+    options = ("-c", "1", "--region", "north", "--", "worker_start=exec")
+    with running(tmp_path, *options, program=program) as (app, worker):
+        region, crash_limit, imported_by, ran_in = app.send_task("describe").get(timeout=WAIT_S)
+        assert (region, crash_limit) == ("north", 7)
+        assert imported_by == ran_in != worker.process.pid
+
+
+def test_a_worker_started_by_its_program_runs_tasks_when_exec_is_asked_for(tmp_path: Path) -> None:
+    program = ("-c", "import process_jobs; process_jobs.app.worker_main()")
+    with running(tmp_path, "-c", "1", "--", "worker_start=exec", program=program) as (app, _):
+        assert app.send_task("process_jobs.describe_process").get(timeout=WAIT_S) == [0, "Worker-1", True]

@@ -42,7 +42,6 @@ def test_help_teaches_every_command_and_shows_examples(capsys: pytest.CaptureFix
     text = capsys.readouterr().out
     for words in ("worker", "call", "result", "queues", "purge", "report", "-A, --app", "Examples:", "CELERY_APP"):
         assert words in text
-    assert "worker-child" not in text
     assert main([]) == 0
     assert capsys.readouterr().out == text
 

@@ -9,7 +9,6 @@ import click
 
 from celeriac.cli import params as cli_params
 from celeriac.cli.command import CliCommand, DeferredRun
-from celeriac.cli.commands.worker_child import apply_extras
 from celeriac.cli.daemon import daemon_options, daemonize, release_terminal
 from celeriac.cli.extra_settings import read_settings
 from celeriac.cli.find_app import cwd_in_path
@@ -60,7 +59,7 @@ def beat(invocation: Invocation, /, **params: Any) -> DeferredRun:
     extra = read_settings(params["settings"])
     params["hostname"] = node_name(params["hostname"] or "celerybeat@%h", socket.gethostname())
     app = daemonize("beat", invocation, params, keeps_terminal=True)
-    apply_extras(app, extra, ())
+    app.conf.update(extra)
     return DeferredRun(lambda: _run(invocation, app, params))
 
 

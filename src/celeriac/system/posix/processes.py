@@ -35,6 +35,7 @@ _F_SETSIG = 10
 _TGKILL = {"x86_64": 234, "aarch64": 131}
 _OOM_SCORE_CHILD = 300
 _PARENT_POLL_S = 0.2
+_PARENT_VARIABLE = "CELERIAC_PARENT_FD"
 _DESCRIPTORS_NODE = 48
 """Open files that a node needs apart from children and wakeups: about thirty, plus a margin."""
 _DESCRIPTORS_CHILD = 4
@@ -57,17 +58,17 @@ def spawn(arguments: Sequence[str]) -> tuple[int, int]:
 
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        actions = [(os.POSIX_SPAWN_DUP2, theirs.fileno(), 0)]
-        pid = os.posix_spawn(sys.executable, [sys.executable, *arguments], os.environ, file_actions=actions)
+        theirs.set_inheritable(True)
+        environment = {**os.environ, _PARENT_VARIABLE: str(theirs.fileno())}
+        pid = os.posix_spawn(sys.executable, [sys.executable, *arguments], environment)
         return pid, ours.detach()
 
 
 def parent_descriptor() -> int:
     """In a process that `spawn` has started, return the socket to its parent. Call it once."""
     os.setsid()
-    fd = os.dup(0)
-    with open(os.devnull, "rb") as null:  # noqa: PTH123 - pathlib is slow to import
-        os.dup2(null.fileno(), 0)
+    fd = int(os.environ.pop(_PARENT_VARIABLE))
+    os.set_inheritable(fd, False)
     return fd
 
 

@@ -1,33 +1,24 @@
-"""The entry point of a child process, which sets itself up and runs jobs until the node retires it.
-
-Apps that cannot be forked use exec instead: a fresh interpreter imports the app again, and receives through file
-descriptors and one environment variable the state that a forked child inherits in memory.
-"""
+"""The entry point of a child process, which sets itself up and runs jobs until the node retires it."""
 
 from __future__ import annotations
 
 import gc
 import mmap
-import os
 import pkgutil
 import signal
-import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from types import FrameType
 from typing import NoReturn
 
-import msgspec
 from msgspec import Struct
-from msgspec.structs import replace
 
 from celeriac.execution.chords import DeferredParts
 from celeriac.logs.capture import capture_logs
 from celeriac.logs.setup import level_of, setup_logs
 from celeriac.model.context import RunEnvironment
 from celeriac.model.errors import (
-    ImproperlyConfigured,
     SoftTimeLimitExceeded,
     Terminated,
     TimeLimitExceeded,
@@ -45,16 +36,15 @@ from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
 from celeriac.pools.slots import SlotRange
 from celeriac.pools.spawner import SHUTDOWN_SIGNAL
 from celeriac.pools.threads import ThreadsHost
-from celeriac.system.channels import open_socket
-from celeriac.system.daemons import execute
-from celeriac.system.processes import EXIT_OS_ERROR, die_with_parent, ignore_signal, name_process, prefer_for_oom
+from celeriac.system.channels import socket_pair
+from celeriac.system.processes import die_with_parent, ignore_signal, name_process, prefer_for_oom
 from celeriac.system.signals import Signals, die_of, set_handler
 from celeriac.wire.ipc import JobFrame
 from celeriac.worker.child.env import ProcessEnv
 from celeriac.worker.child.execute import JobSlot
 from celeriac.worker.child.inspection import start_inspector
 from celeriac.worker.child.signals import process_signals
-from celeriac.worker.config import WorkerApp, WorkerConfig
+from celeriac.worker.config import WorkerConfig
 from celeriac.worker.log import name_in_log
 from celeriac.worker.process import STOP_SIGNALS, adopt_multiprocessing, reset_signals_in_forks
 from celeriac.worker.stacks import CHILD_STACKS_SIGNAL, log_stacks
@@ -97,8 +87,16 @@ class ChildPosition(Struct, frozen=True):
     node_pid: int = 0
 
 
+def connect_child(stack: ExitStack) -> tuple[Sockets, Sockets]:
+    """Return the node's and the child's ends of new data and control sockets, which `stack` closes."""
+    node_data, child_data = (stack.enter_context(sock) for sock in socket_pair())
+    node_control, child_control = (stack.enter_context(sock) for sock in socket_pair())
+    return Sockets(node_data, node_control), Sockets(child_data, child_control)
+
+
 def run_child(
     position: ChildPosition,
+    *,
     parent_pid: int,
     sockets: Sockets,
     slot_table: SlotTable,
@@ -117,17 +115,18 @@ def run_child(
     adopt_multiprocessing(name, position.index)
     limits = ChildLimits(config.tasks_per_child_max, config.memory_per_child_max_kib)
     env = make_env(config, tasks, slot_table.is_stopping)
-    start_inspector(env, sockets, SlotRef(slot_table, position.record), position.node_pid)
+    slot_ref = SlotRef(slot_table, position.record)
+    start_inspector(env, sockets, slot_ref, position.node_pid)
     policy = next(pool for pool in config.policy.pools if pool.name == position.pool)
     if facts_of(policy).by_signal:
         with _custom_pool(policy, tasks) as custom:
-            _serve_prefork(sockets, SlotRef(slot_table, position.record), tasks, env, limits, custom)
+            _serve_prefork(sockets, slot_ref, tasks, env, limits=limits, custom=custom)
         return
     # Time limits and terminations arrive as control frames. Signals that a service manager sends to all
     # processes are handled by the main process.
     for signum in (*_ENDING_SIGNALS, SOFT_SIGNAL):
         set_handler(signum, ignore_signal)
-    _serve_slots(sockets, SlotRef(slot_table, position.record), tasks, env, limits, policy)
+    _serve_slots(sockets, slot_ref, tasks, env, limits=limits, policy=policy)
 
 
 def serve_in_main(
@@ -144,7 +143,7 @@ def serve_in_main(
     env, policy = make_env(config, tasks, slot_ref.slot_table.is_stopping), config.policy.pools[0]
     start_inspector(env, sockets, slot_ref)
     if not config.is_solo:
-        _serve_slots(sockets, slot_ref, tasks, env, ChildLimits(), policy, on_start)
+        _serve_slots(sockets, slot_ref, tasks, env, limits=ChildLimits(), policy=policy, on_start=on_start)
         return not env.has_blocked_thread
     slot = JobSlot(tasks, env, waiting=_no_waiting)
     host = PreforkHost(sockets, slot_ref, slot.perform, slot.break_in, ChildLimits())
@@ -187,6 +186,7 @@ def _serve_slots(
     first: SlotRef,
     tasks: Mapping[str, Runnable],
     env: ProcessEnv,
+    *,
     limits: ChildLimits,
     policy: PoolPolicy,
     on_start: Callable[[], None] = lambda: None,
@@ -244,6 +244,7 @@ def _serve_prefork(
     slot_ref: SlotRef,
     tasks: Mapping[str, Runnable],
     env: ProcessEnv,
+    *,
     limits: ChildLimits,
     custom: BasePool | None,
 ) -> None:
@@ -284,60 +285,3 @@ def _coroutines_of(tasks: Mapping[str, Runnable]) -> frozenset[str]:
 def _is_coroutine(names: frozenset[str], job: JobFrame) -> bool:
     """Return whether the job runs on the loop. Plain functions and jobs that only run hooks use a thread."""
     return job.message.task in names and job.final_state is None
-
-
-_ENVIRONMENT = "CELERIAC_CHILD"
-
-
-class ChildSpec(Struct, frozen=True):
-    """The position and file descriptors of a child that was not forked."""
-
-    position: ChildPosition
-    parent_pid: int
-    data_fd: int
-    control_fd: int
-    slot_table_fd: int
-    slot_table_offset: int
-    slot_table_bytes: int
-
-
-class _ExecPayload(Struct, frozen=True):
-    spec: ChildSpec
-    config: WorkerConfig
-
-
-def exec_child(config: WorkerConfig, spec: ChildSpec) -> NoReturn:
-    """Replace this forked process with a fresh interpreter that runs the child. Never returns."""
-    try:
-        for fd in (spec.data_fd, spec.control_fd, spec.slot_table_fd):
-            os.set_inheritable(fd, True)
-        environment = dict(os.environ)
-        environment[_ENVIRONMENT] = msgspec.json.encode(_ExecPayload(spec, config)).decode()
-        argv = [sys.executable, "-m", "celeriac", "-A", config.app_path]
-        if config.workdir:
-            argv += ["--workdir", config.workdir]
-        execute(sys.executable, [*argv, "worker-child", "--pool", spec.position.pool], environment)
-    finally:
-        os._exit(EXIT_OS_ERROR)
-
-
-def run_exec_child(worker_app: WorkerApp, key_rings: Iterable[str] = ()) -> int:
-    """Run the child described by the environment and return its exit code. Implements the hidden ``worker-child``
-    command. `key_rings` names the encryption keys that this process has read, which may be newer than the worker's.
-    """
-    text = os.environ.pop(_ENVIRONMENT, "")
-    if not text:
-        raise ImproperlyConfigured("worker-child is started by a worker, never by hand; use: celeriac worker")
-    payload = msgspec.json.decode(text, type=_ExecPayload)
-    return run_new_child(worker_app, payload.spec, payload.config, key_rings)
-
-
-def run_new_child(worker_app: WorkerApp, spec: ChildSpec, config: WorkerConfig, key_rings: Iterable[str]) -> int:
-    """Run a child in an interpreter that has imported the app itself, and return its exit code."""
-    config = replace(config, results=replace(config.results, accept=(*config.results.accept, *key_rings)))
-    tasks = worker_app.load_tasks()  # first, because task modules may connect to the logging signals
-    slot_table = map_slot_table(spec.slot_table_fd, spec.slot_table_offset, spec.slot_table_bytes)
-    os.close(spec.slot_table_fd)
-    sockets = Sockets(open_socket(spec.data_fd), open_socket(spec.control_fd))
-    run_child(spec.position, spec.parent_pid, sockets, slot_table, tasks, config)
-    return 0

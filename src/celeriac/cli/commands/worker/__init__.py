@@ -22,7 +22,6 @@ from celeriac.cli import params as cli_params
 from celeriac.cli.command import CliCommand, DeferredRun, without_none
 from celeriac.cli.commands.worker.autoreload import surviving_bad_code
 from celeriac.cli.commands.worker.probe import Probe
-from celeriac.cli.commands.worker_child import apply_extras
 from celeriac.cli.daemon import daemon_options, daemonize, release_terminal
 from celeriac.cli.extra_settings import read_settings
 from celeriac.cli.failure import EXIT_CONFIG, CommandError
@@ -178,7 +177,9 @@ def worker(invocation: Invocation, /, **params: Any) -> DeferredRun:
     with surviving_bad_code(invocation, params):
         pool = params["pool"] or extra.get("worker_pool")
         app = daemonize("worker", invocation, params, load=partial(_load_app, pool), keeps_terminal=True)
-    apply_extras(app, extra, params["include"] or ())
+    app.conf.update(extra)
+    if params["include"]:
+        app.conf["include"] = (*app.conf["include"], *params["include"])
     params["user_values"] = user_values()
     return DeferredRun(lambda: _run(invocation, app, params))
 
