@@ -298,7 +298,7 @@ def _count(workflow: ChordWorkflow, end: HeaderOutcome) -> CompletedHeader | Non
     if completed is not None and completed.dropped:
         text = (
             f"Dropped the {completed.dropped} oldest failed chords, whose bodies will not run after a retry. The limits "
-            "are count_max and bytes_max of task_failure_limits and, on Redis, a share of maxmemory."
+            "are task_failure_count_max, task_failure_bytes_max and, on Redis, a share of maxmemory."
         )
         log_server_error("failed_chords_dropped", text, count=completed.dropped)
     return completed

@@ -5,9 +5,7 @@ A failure is a dead letter whose verdict had `Bury.failed`. It is kept within `F
 
 from __future__ import annotations
 
-from typing import Annotated
-
-from msgspec import Meta, Struct
+from msgspec import Struct
 
 from celeriac.model.message import DeadLetter, ErrorSummary
 
@@ -17,12 +15,12 @@ PAGE_MAX = 500
 """The most letters in one page, so that no request holds up the workers."""
 
 
-class FailureLimits(Struct, frozen=True, forbid_unknown_fields=True):
+class FailureLimits(Struct, frozen=True):
     """How long and how many failures a store keeps. Other dead letters are outside these limits."""
 
-    expires_s: Annotated[float, Meta(gt=0)] | None = 7 * 86400.0
-    count_max: Annotated[int, Meta(gt=0)] = 100_000
-    bytes_max: Annotated[int, Meta(gt=0)] = 256 * 2**20
+    expires_s: float | None = 7 * 86400.0
+    count_max: int = 100_000
+    bytes_max: int = 256 * 2**20
 
 
 class FailureGroup(Struct, frozen=True):

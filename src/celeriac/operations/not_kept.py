@@ -57,8 +57,8 @@ def _reason(connections: Connections, task_id: str, record: Record | None, why: 
     is_old = bool(expires_s) and (ended_at or created_at(task_id) or time.time()) + (expires_s or 0) < time.time()
     if state != FAILURE:
         unknown = "nothing is known about it: the id is wrong, or it has ended and its result is gone"
-        return f"{unknown}; a failure of its age has expired (task_failure_limits)" if is_old else unknown
-    return "its failure has expired (task_failure_limits)" if is_old else _why_left_out(connections, name, error)
+        return f"{unknown}; a failure of its age has expired (task_failure_expires_s)" if is_old else unknown
+    return "its failure has expired (task_failure_expires_s)" if is_old else _why_left_out(connections, name, error)
 
 
 def _why_left_out(connections: Connections, name: str | None, error: object) -> str:

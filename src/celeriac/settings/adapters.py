@@ -7,8 +7,6 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, TypeGuard
 
-import msgspec
-
 from celeriac.adapters.registry import can_keep_results, open_backend_class, open_broker_class
 from celeriac.adapters.table import Adapter, backend_row, broker_row
 from celeriac.model.entities import Entities, Exchange, Queue, queue_of
@@ -349,9 +347,9 @@ def _options(conf: Settings) -> dict[str, Any]:
 
 
 def failure_limits(conf: Settings) -> FailureLimits:
-    """Return the limits on kept failures. Raises ImproperlyConfigured."""
-    try:
-        return msgspec.convert(dict(conf["task_failure_limits"] or {}), FailureLimits)
-    except msgspec.ValidationError as exc:
-        advice = "give positive numbers for any of expires_s, count_max and bytes_max"
-        raise ImproperlyConfigured(f"setting task_failure_limits: {exc}; {advice}") from None
+    """Return the limits on kept failures."""
+    return FailureLimits(
+        expires_s=conf.seconds("task_failure_expires_s"),
+        count_max=conf["task_failure_count_max"],
+        bytes_max=conf["task_failure_bytes_max"],
+    )

@@ -269,7 +269,7 @@ def test_a_failed_chord_and_the_chord_around_it_last_as_long_as_the_failure_is_k
 
 
 def test_failed_chords_stay_within_the_limits_on_failures_and_their_loss_is_logged(shop, caplog):
-    shop.app.conf.task_failure_limits = {"count_max": 2}
+    shop.app.conf.task_failure_count_max = 2
     for name in "abc":
         shop.start(chord([shop.s(name), shop.s(name * 2)], shop.s(name * 3)), name)
     assert [shop.preview(name).obstacle for name in "abc"] == [resume._RESULTS_GONE, None, None]

@@ -133,7 +133,7 @@ def test_options_decide_what_is_kept_and_summaries_tell_of_error_callbacks(tmp_p
 @pytest.mark.parametrize("store", ["redis", proof("sqlite"), proof("postgres")])
 def test_the_oldest_failures_are_dropped_counted_and_logged(request, tmp_path, store):
     url = url_of(request, store, tmp_path)
-    with working(tmp_path, url, "-c", "1", task_failure_limits={"count_max": 3}) as (app, broker, worker):
+    with working(tmp_path, url, "-c", "1", task_failure_count_max=3) as (app, broker, worker):
         for name, how in zip("xabcde", ["reject", *["raise"] * 5], strict=True):
             app.send_task("late", [how], task_id=name).get(limit_s(30), propagate=False)
         eventually(lambda: broker.failures.totals().dropped == 2)
@@ -143,7 +143,7 @@ def test_the_oldest_failures_are_dropped_counted_and_logged(request, tmp_path, s
 
 
 def test_an_idle_worker_deletes_expired_failures(tmp_path):
-    with working(tmp_path, f"sqlite:///{tmp_path}/celeriac.db", "-c", "1", task_failure_limits={"expires_s": 0.1}) as (
+    with working(tmp_path, f"sqlite:///{tmp_path}/celeriac.db", "-c", "1", task_failure_expires_s=0.1) as (
         _,
         broker,
         _,

@@ -205,7 +205,7 @@ def test_a_server_that_never_answers_delays_no_task():
     with socket.create_server(("127.0.0.1", 0)) as server:
         server.settimeout(WAIT_S)
         url = f"smtp://127.0.0.1:{server.getsockname()[1]}"
-        with failing(error_mail_to=["ops@example.com"], error_mail_server=f"{url}?timeout=3600") as task:
+        with failing(error_mail_to=["ops@example.com"], error_mail_server=url, error_mail_timeout_s=3600) as task:
             task.delay()
             with server.accept()[0]:
                 assert isinstance(task.delay().get(WAIT_S, propagate=False), ZeroDivisionError)

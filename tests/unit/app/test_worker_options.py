@@ -9,6 +9,7 @@ from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.cli.commands.worker import ineffective_options
 from celeriac.exceptions import BackendMisconfigured, ImproperlyConfigured
+from celeriac.model.failures import FailureLimits
 from celeriac.model.policy import TaskPolicy
 from celeriac.system.processes import CAN_FORK
 from celeriac.worker.child.main import make_env
@@ -261,8 +262,20 @@ def test_a_task_sees_the_log_level_as_a_number_however_it_was_given(app, given):
     assert env.run_environment.loglevel == 20
 
 
-@pytest.mark.parametrize(("limits", "named"), [({"count": 1}, "count"), ({"bytes_max": 0}, "bytes_max")])
-def test_an_invalid_limit_on_failures_is_named(app, limits, named):
-    app.conf.task_failure_limits = limits
-    with pytest.raises(ImproperlyConfigured, match=f"task_failure_limits: .*{named}`"):
-        app.worker_config()
+@pytest.mark.parametrize(
+    ("name", "value", "expected"),
+    [
+        ("task_failure_expires_s", -1, "a number of seconds"),
+        ("task_failure_count_max", "9", "write it without quotes"),
+        ("task_failure_bytes_max", 0, "a whole number from 1"),
+    ],
+)
+def test_an_invalid_limit_on_failures_is_named(app, name, value, expected):
+    with pytest.raises(ImproperlyConfigured, match=f"setting {name}: .*{expected}"):
+        app.conf[name] = value
+
+
+def test_the_limits_on_failures_come_from_their_settings(app):
+    assert app.worker_config().results.failure_limits == FailureLimits()
+    app.conf.update(task_failure_expires_s=None, task_failure_count_max=2, task_failure_bytes_max=3)
+    assert app.worker_config().results.failure_limits == FailureLimits(expires_s=None, count_max=2, bytes_max=3)

@@ -17,6 +17,7 @@ from celeriac.worker.observers.mail import find_secrets, hide_secrets
         ("error_mail_server", "http://me:hunter2@host"),
         ("error_mail_server", "smtp://me:hunter2@host?tls=maybe"),
         ("error_mail_server", "smtp://host:port"),
+        ("error_mail_server", "smtp://host?timeout=30"),
         ("error_mail_server", "smtp://host?ca_file=missing.pem"),
     ],
 )

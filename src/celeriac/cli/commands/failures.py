@@ -68,7 +68,7 @@ def failures(ctx: click.Context, /, **params: Any) -> int | None:
     else:
         click.echo("No failures." if selection == type(selection)() else "No matching failures.")
     if dropped := summary.totals.dropped:
-        click.echo(f"Dropped so far for lack of room: {dropped:,} (task_failure_limits).")
+        click.echo(f"Dropped so far for lack of room: {dropped:,} (task_failure_count_max, task_failure_bytes_max).")
     if not load_app(invocation).conf["task_keep_failures"]:
         notice(invocation, "task_keep_failures is off, so only tasks with keep_failures=True are kept.")
     return 0

@@ -67,8 +67,8 @@ class FailureTrimmer:
             count = self._unlogged
             self._unlogged = 0
         log.warning(
-            "Dropped the %d oldest kept failures, which can no longer be retried. The limits are count_max=%d and "
-            "bytes_max=%d of task_failure_limits and, on Redis, a share of maxmemory.",
+            "Dropped the %d oldest kept failures, which can no longer be retried. The limits are task_failure_count_max=%d and "
+            "task_failure_bytes_max=%d and, on Redis, a share of maxmemory.",
             count,
             self._limits.count_max,
             self._limits.bytes_max,

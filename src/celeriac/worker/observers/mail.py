@@ -13,6 +13,7 @@ import re
 import threading
 import time
 from collections.abc import Mapping
+from datetime import timedelta
 from typing import Any
 
 from msgspec import Struct
@@ -52,8 +53,9 @@ _URL_PASSWORD = re.compile(r"(://[^\s:/@]*:)\S{1,512}@")
 _RETRY_ARGUMENTS = re.compile(r" args:.*(?=: all \d+ retries are used up)")
 """`MaxRetriesExceededError` quotes the arguments of the call."""
 
-_TIMEOUT_S = 10
-"""The default wait for each answer of the mail server."""
+_DEFAULT_TIMEOUT_S = 10.0
+"""Applies if `error_mail_timeout_s` is 0, because every wait is bounded."""
+_DEFAULT_PORTS = {"implicit": 465, "starttls": 587, "off": 25}
 
 
 class MailOptions(Struct, frozen=True):
@@ -77,54 +79,96 @@ def mail_options(settings: Mapping[str, Any]) -> MailOptions | None:
     Raises:
         ImproperlyConfigured: The server's URL or an address is invalid.
     """
-    to, sender = tuple(settings["error_mail_to"]), settings["error_mail_from"]
-    if not to and settings.get("CELERY_SEND_TASK_ERROR_EMAILS"):
-        return _options_of_celery_3(settings)
+    to = tuple(settings["error_mail_to"])
     if not to:
-        return None
-    for name, addresses in (("error_mail_to", to), ("error_mail_from", (sender,))):
-        for address in addresses:
-            if "@" not in address or not address.isprintable():
-                raise ImproperlyConfigured(f"setting {name}: {address!r} is not a mail address")
-    text = settings["error_mail_server"]
-    advice = "use smtp://user:password@host:587 or smtps://host; the parameters are tls=starttls, tls=off, ca_file and timeout"
+        return _options_of_celery_3(settings) if settings.get("CELERY_SEND_TASK_ERROR_EMAILS") else None
+    sender = settings["error_mail_from"]
+    for address in to:
+        _check_address("error_mail_to", address)
+    _check_address("error_mail_from", sender)
+    server = _parse_server(settings["error_mail_server"])
+    return MailOptions(
+        to=to,
+        sender=sender,
+        host=server.host,
+        port=server.port,
+        tls=server.tls,
+        user=server.user,
+        password=server.password,
+        ca_file=server.ca_file,
+        timeout_s=_timeout_s(settings),
+        per_hour_max=settings["error_mail_per_hour"],
+    )
+
+
+def _check_address(setting: str, address: str) -> None:
+    if "@" not in address or not address.isprintable():
+        raise ImproperlyConfigured(f"setting {setting}: {address!r} is not a mail address")
+
+
+class _Server(Struct, frozen=True):
+    host: str
+    port: int
+    tls: str
+    user: str | None
+    password: str | None
+    ca_file: str | None
+
+
+def _parse_server(text: str) -> _Server:
+    advice = "use smtp://user:password@host:587 or smtps://host; the parameters are tls=starttls, tls=off and ca_file"
     invalid = ImproperlyConfigured(f"setting error_mail_server: {mask_url(text)} is not valid; {advice}")
     try:
         url = parse_url(text)
     except ImproperlyConfigured:
         raise invalid from None
-    usual = "implicit" if url.scheme == "smtps" else "off" if url.host == "localhost" else "starttls"
-    tls = url.query.get("tls", usual)
-    is_known = url.scheme in {"smtp", "smtps"} and tls in {"starttls", "off", usual}
-    timeout = url.query.get("timeout", str(_TIMEOUT_S))
-    is_known = is_known and timeout.isdecimal() and int(timeout) > 0
-    if not is_known or not url.host or url.query.keys() - {"tls", "ca_file", "timeout"}:
+    if url.scheme not in {"smtp", "smtps"} or not url.host or url.query.keys() - {"tls", "ca_file"}:
+        raise invalid
+    if url.scheme == "smtps":
+        usual_tls = "implicit"
+    elif url.host == "localhost":
+        usual_tls = "off"
+    else:
+        usual_tls = "starttls"
+    tls = url.query.get("tls", usual_tls)
+    if tls not in {"starttls", "off", usual_tls}:
         raise invalid
     ca_file = url.query.get("ca_file")
     if ca_file and not os.access(ca_file, os.R_OK):
         raise ImproperlyConfigured(f"setting error_mail_server: ca_file {ca_file!r} cannot be read")
-    port = url.port or {"implicit": 465, "starttls": 587, "off": 25}[tls]
-    return MailOptions(
-        to, sender, url.host, port, tls, url.user, url.password, ca_file, int(timeout), settings["error_mail_per_hour"]
-    )
+    port = url.port or _DEFAULT_PORTS[tls]
+    return _Server(host=url.host, port=port, tls=tls, user=url.user, password=url.password, ca_file=ca_file)
+
+
+def _timeout_s(settings: Mapping[str, Any]) -> float:
+    given = settings["error_mail_timeout_s"]
+    seconds = given.total_seconds() if isinstance(given, timedelta) else float(given)
+    return seconds or _DEFAULT_TIMEOUT_S
 
 
 def _options_of_celery_3(settings: Mapping[str, Any]) -> MailOptions | None:
     get = settings.get
+    # An administrator is an address, or a pair of a name and an address.
     to = tuple(admin if isinstance(admin, str) else admin[1] for admin in get("ADMINS") or ())
     if not to:
         return None
+    if get("EMAIL_USE_SSL"):
+        tls = "implicit"
+    elif get("EMAIL_USE_TLS"):
+        tls = "starttls"
+    else:
+        tls = "off"
     return MailOptions(
-        to,
-        get("SERVER_EMAIL") or settings["error_mail_from"],
-        get("EMAIL_HOST") or "localhost",
-        int(get("EMAIL_PORT") or 25),
-        "implicit" if get("EMAIL_USE_SSL") else "starttls" if get("EMAIL_USE_TLS") else "off",
-        get("EMAIL_HOST_USER"),
-        get("EMAIL_HOST_PASSWORD"),
-        None,
-        _TIMEOUT_S,
-        settings["error_mail_per_hour"],
+        to=to,
+        sender=get("SERVER_EMAIL") or settings["error_mail_from"],
+        host=get("EMAIL_HOST") or "localhost",
+        port=int(get("EMAIL_PORT") or 25),
+        tls=tls,
+        user=get("EMAIL_HOST_USER"),
+        password=get("EMAIL_HOST_PASSWORD"),
+        ca_file=None,
+        timeout_s=_timeout_s(settings),
+        per_hour_max=settings["error_mail_per_hour"],
     )
 
 

@@ -74,7 +74,7 @@ export default {
     ];
     return [
       toolbar(page),
-      totals.dropped > 0 && h("div.notice.warn", h("b", `Dropped so far for lack of room: ${number(totals.dropped)}. `), "The limits are set by ", h("code", "task_failure_limits"), "."),
+      totals.dropped > 0 && h("div.notice.warn", h("b", `Dropped so far for lack of room: ${number(totals.dropped)}. `), "The limits are set by ", h("code", "task_failure_count_max"), " and ", h("code", "task_failure_bytes_max"), "."),
       partial.length > 0 && h("div.notice.busy", "Only the newest failures of large groups were searched. Retry and Delete search all of them, and show the exact number first."),
       card(
         ["Groups", h("span.faint", size)],
