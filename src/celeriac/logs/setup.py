@@ -246,30 +246,22 @@ def write_info(logger: logging.Logger, action: str, *messages: str) -> bool:
     Returns:
         False, and writes nothing, if anything but the worker's own handler in its default format could see the record.
     """
-    options, root = _installed.options, logging.root
-    if options is None or logging.getLogRecordFactory() is not _installed.factory or len(root.handlers) != 1:
+    options = _installed.options
+    handler = _only_own_handler()
+    if options is None or handler is None or not _passes_unseen(logger, action):
         return False
-    handler = root.handlers[0]
     formatter = handler.formatter
-    if (type(handler) is not _Terminal and type(handler) is not _LogFile) or type(formatter) is not ColorFormatter:
+    if type(formatter) is not ColorFormatter:
         return False
-    if handler.filters or handler.level or not all(map(is_, _hooked_methods(), _STANDARD_METHODS)):
-        return False
-    each: Any = logger
-    while each is not root:
-        if each.handlers or not each.propagate or type(each) is not logging.Logger:
-            return False
-        each = each.parent
-    for each in logger.filters:
-        if not hasattr(each, "admits") or not each.admits(logging.INFO, action):
-            return False
-    prefix, lock = formatter.info_prefix(options.process), handler.lock
+    prefix = formatter.info_prefix(options.process)
+    lock = handler.lock
     if prefix is None or lock is None or handler.stream is None:
         return False
     with lock:
         if type(handler) is _LogFile:
             handler.reopenIfNeeded()
-        text, stream = "", handler.stream
+        stream = handler.stream
+        text = ""
         for message in messages:
             if text and len(text) + len(prefix) + len(message) >= _WRITE_CHARS_MAX:
                 stream.write(text)
@@ -278,6 +270,33 @@ def write_info(logger: logging.Logger, action: str, *messages: str) -> bool:
             text += prefix + message + handler.terminator
         stream.write(text)
         stream.flush()
+    return True
+
+
+def _only_own_handler() -> _Terminal | _LogFile | None:
+    """Return the worker's handler, unless something has been added to it, to the root logger or to `logging`."""
+    handlers = logging.root.handlers
+    if logging.getLogRecordFactory() is not _installed.factory or len(handlers) != 1:
+        return None
+    handler = handlers[0]
+    if type(handler) is not _Terminal and type(handler) is not _LogFile:
+        return None
+    if handler.filters or handler.level or not all(map(is_, _hooked_methods(), _STANDARD_METHODS)):
+        return None
+    return handler
+
+
+def _passes_unseen(logger: logging.Logger, action: str) -> bool:
+    """Return whether a record at level INFO would reach the root logger without anything else reading it."""
+    root = logging.root
+    each: Any = logger
+    while each is not root:
+        if each.handlers or not each.propagate or type(each) is not logging.Logger:
+            return False
+        each = each.parent
+    for each in logger.filters:  # noqa: SIM110 - no generator for each line
+        if not hasattr(each, "admits") or not each.admits(logging.INFO, action):
+            return False
     return True
 
 

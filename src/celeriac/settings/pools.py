@@ -98,10 +98,12 @@ def parse_autoscale(value: str | int | Sequence[int]) -> tuple[int, int]:
         raise ImproperlyConfigured(
             f"--autoscale {value}: give the maximum (at least 1) and the minimum, such as --autoscale=10,3"
         )
-    if int(parts[0]) != numbers[-1]:
-        text = f"--autoscale {value}: the minimum is above the maximum; write --autoscale={numbers[1]},{numbers[0]}"
+    most = numbers[-1]
+    least = numbers[0] if len(numbers) == 2 else 0
+    if int(parts[0]) != most:
+        text = f"--autoscale {value}: the minimum is above the maximum; write --autoscale={most},{least}"
         refuse_or_warn(ImproperlyConfigured(text), "the larger number is used as the maximum")
-    return numbers[-1], numbers[0] if len(numbers) == 2 else 0
+    return most, least
 
 
 def import_subclass(option: str, path: str, base: type[_T]) -> type[_T]:
@@ -115,6 +117,17 @@ def import_subclass(option: str, path: str, base: type[_T]) -> type[_T]:
     if not (isinstance(found, type) and issubclass(found, base)):
         raise ImproperlyConfigured(f"{option}: {path!r} must be a subclass of celeriac.concurrency.{base.__name__}")
     return found
+
+
+def _check_size(option: str, slots: int) -> None:
+    if not 1 <= slots <= _SLOTS_MAX:
+        raise ImproperlyConfigured(f"{option} {slots}: must be from 1 to {_SLOTS_MAX}; for more, start more workers")
+
+
+def _check_kinds_differ(pools: Sequence[PoolPolicy], names: Sequence[str]) -> None:
+    kinds = {"green" if pool.name in GREEN_POOLS else pool.name for pool in pools}
+    if len(kinds) < len(pools):
+        raise ImproperlyConfigured(f"the pools {', '.join(names)} run tasks in the same way; choose one of them")
 
 
 class PoolSelection:
@@ -143,24 +156,26 @@ class PoolSelection:
         self.async_slots: int = async_slots or conf["worker_async_slots"]
         if names == ("asyncio",) and not async_slots and chosen is not None:
             self.async_slots = chosen
-        most, least = parse_autoscale(autoscale) if autoscale else (0, None)
-        sizes = {"worker_concurrency": self.slots, "worker_async_slots": self.async_slots, "--autoscale": most or 1}
-        for option, slots in sizes.items():
-            if not 1 <= slots <= _SLOTS_MAX:
-                raise ImproperlyConfigured(
-                    f"{option} {slots}: must be from 1 to {_SLOTS_MAX}; for more, start more workers"
-                )
-        default = self._pool(names[0], most)
-        default = replace(default, size_min=least, in_main=CAN_FORK and default.name in MAIN_POOLS)
-        if autoscale and default.name == "solo":
-            raise ImproperlyConfigured("--autoscale: the solo pool runs one task at a time; choose another with -P")
+        _check_size("worker_concurrency", self.slots)
+        _check_size("worker_async_slots", self.async_slots)
+        default = self._default_pool(names[0], autoscale)
         self.pools = (default, *(self._pool(name) for name in names[1:]))
-        kinds = {"green" if pool.name in GREEN_POOLS else pool.name for pool in self.pools}
-        if len(kinds) < len(self.pools):
-            raise ImproperlyConfigured(f"the pools {', '.join(names)} run tasks in the same way; choose one of them")
+        _check_kinds_differ(self.pools, names)
         # Coroutines cannot share a thread with greenlets, so a green pool always gets the pools that tasks require.
         self.adds = default.name in GREEN_POOLS or (pool is None and "worker_pool" not in conf.without_defaults())
         """Whether the pools that tasks require are added. They are unless the user has chosen the pools."""
+
+    def _default_pool(self, name: str, autoscale: str | int | Sequence[int] | None) -> PoolPolicy:
+        """Return the policy of the first pool, which alone can be resized and can run in the main process."""
+        if autoscale:
+            most, least = parse_autoscale(autoscale)
+            _check_size("--autoscale", most)
+            pool = replace(self._pool(name, most), size_min=least)
+            if pool.name == "solo":
+                raise ImproperlyConfigured("--autoscale: the solo pool runs one task at a time; choose another with -P")
+        else:
+            pool = self._pool(name)
+        return replace(pool, in_main=CAN_FORK and pool.name in MAIN_POOLS)
 
     def _pool(self, name: str, size: int = 0) -> PoolPolicy:
         """Return the policy for a pool's name or class path. A `size` of 0 selects the configured concurrency."""

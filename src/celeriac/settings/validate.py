@@ -119,24 +119,36 @@ def censor(name: str, value: Any, hides_arguments: bool = False) -> Any:
     if hides_arguments and name in {"args", "kwargs"}:  # of a schedule, whose task's parameters are not known here
         return _STARS
     if isinstance(value, Mapping):
-        within = f"{name} " if _PASSWORD.search(name) else ""  # all that a mapping of secrets holds is secret
-        return {
-            censor("", key) if isinstance(key, str) else key: censor(f"{within}{key}", item, hides_arguments)
-            for key, item in with_reprs(value).items()
-        }
+        return _censor_mapping(name, value, hides_arguments)
     if isinstance(value, (list, tuple, set, frozenset)):
         return [censor(name, item) for item in value]
     if not value or isinstance(value, (bool, type)):
         return value
     if _PASSWORD.search(name) or (isinstance(value, (str, bytes)) and _SECRET.search(name)):
         return _STARS
-    # Also a malformed URL, an object that stands for a URL, and options that were given as text.
-    text, is_connection = str(value), _CONNECTION.search(name)
+    return _censor_url(value, is_connection=bool(_CONNECTION.search(name)))
+
+
+def _censor_mapping(name: str, mapping: Mapping[Any, Any], hides_arguments: bool) -> dict[Any, Any]:
+    within = f"{name} " if _PASSWORD.search(name) else ""  # all that a mapping of secrets holds is secret
+    censored = {}
+    for key, item in with_reprs(mapping).items():
+        shown_key = censor("", key) if isinstance(key, str) else key
+        censored[shown_key] = censor(f"{within}{key}", item, hides_arguments)
+    return censored
+
+
+def _censor_url(value: Any, *, is_connection: bool) -> Any:
+    """Mask the password in a URL, also in a malformed one, an object that stands for one, and options given as text."""
+    text = str(value)
     if is_connection and "://" not in text and _PASSWORD.search(text):
         return _STARS
-    for shown in (text,) if isinstance(value, str) else (text, repr(value)):
-        if (is_connection or may_hold_password(shown)) and (masked := mask_url(shown)) != shown:
-            return masked
+    forms = (text,) if isinstance(value, str) else (text, repr(value))
+    for shown in forms:
+        if is_connection or may_hold_password(shown):
+            masked = mask_url(shown)
+            if masked != shown:
+                return masked
     return value
 
 

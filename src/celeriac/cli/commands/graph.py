@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import pairwise
 
 import click
 
+from celeriac.app.base import Celeriac
 from celeriac.cli.command import CliCommand, CliGroup
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app
@@ -102,25 +103,36 @@ def workers(invocation: Invocation, /, words: Sequence[str], timeout_s: float) -
         raise click.UsageError(f"Unknown argument {min(unknown)!r}; use {', '.join(_WORKER_ARGUMENTS)}.")
     app = load_app(invocation)
     if given.get("nodes"):
-        counts = [_count("threads", word) for word in given.get("threads", "").split(",") if word]
-        slots = {node: counts[at] if at < len(counts) else 0 for at, node in enumerate(given["nodes"].split(","))}
+        slots = _given_slots(given["nodes"], given.get("threads", ""))
     else:
-        answers = broadcast_command(app, "stats", {}, RemoteOptions(timeout_s)).answers
-        slots = {
-            node: stats["pool"].get("max-concurrency") or 0 for node, stats in answers.items() if not error_of(stats)
-        }
-    drawn, is_generic = _Graph(), "generic" in given
+        slots = _live_slots(app, timeout_s)
     stores = {
         "Broker": given.get("broker") or broker_url(app.conf),
         "Result store": given.get("backend") or str(backend_url(app.conf)),
     }
     stores = {name: url for name, url in stores.items() if url.partition(":")[0] != "disabled"}
+    click.echo(_draw_workers(slots, stores, given).dot("workers"))
+
+
+def _given_slots(nodes: str, threads: str) -> dict[str, int]:
+    """Return the number of slots by node, from two comma-separated lists. A node without a number has none."""
+    counts = iter([_count("threads", word) for word in threads.split(",") if word])
+    return {node: next(counts, 0) for node in nodes.split(",")}
+
+
+def _live_slots(app: Celeriac, timeout_s: float) -> dict[str, int]:
+    """Return the number of slots of each worker that answers."""
+    answers = broadcast_command(app, "stats", {}, RemoteOptions(timeout_s)).answers
+    return {node: stats["pool"].get("max-concurrency") or 0 for node, stats in answers.items() if not error_of(stats)}
+
+
+def _draw_workers(slots: Mapping[str, int], stores: Mapping[str, str], given: Mapping[str, str]) -> _Graph:
+    is_generic = "generic" in given
+    workers_max = _count("wmax", given.get("wmax", _WORKERS_MAX))
+    slots_max = _count("tmax", given.get("tmax", _SLOTS_MAX))
+    drawn = _Graph()
     for name, url in stores.items():
         drawn.add(name, name if is_generic else f"{name}\n{mask_url(url)}")
-    workers_max, slots_max = (
-        _count("wmax", given.get("wmax", _WORKERS_MAX)),
-        _count("tmax", given.get("tmax", _SLOTS_MAX)),
-    )
     for node, count in list(slots.items())[:workers_max]:
         drawn.add(("worker", node), "Worker" if is_generic else node, *stores)
         for slot in range(1, min(count, slots_max) + 1):
@@ -129,7 +141,7 @@ def workers(invocation: Invocation, /, words: Sequence[str], timeout_s: float) -
             drawn.add(("more", node), f"{count - slots_max} more", ("worker", node))
     if len(slots) > workers_max:
         drawn.add("more", f"{len(slots) - workers_max} more workers", *stores)
-    click.echo(drawn.dot("workers"))
+    return drawn
 
 
 def _count(name: str, value: str | int) -> int:

@@ -47,38 +47,54 @@ def workflows(invocation: Invocation, /, task_id: str | None, wants_json: bool, 
 
     With the ID that sending a workflow returned, or that of any of its tasks, show its steps and those that have failed.
     """
-    if task_id is not None and (params["state"] or params["before_at"] is not None):
+    if task_id is None:
+        if params["dismiss"]:
+            raise CommandError("--dismiss needs an id.", "Pass the id of a listed workflow.", EXIT_USAGE)
+        _list_workflows(invocation, params, wants_json=wants_json)
+    elif params["state"] or params["before_at"] is not None:
         raise CommandError(
             "An id and filters cannot be combined.", "Pass either an id, or --state and --before.", EXIT_USAGE
         )
-    if params["dismiss"] and task_id is None:
-        raise CommandError("--dismiss needs an id.", "Pass the id of a listed workflow.", EXIT_USAGE)
-    found: WorkflowGraph | WorkflowPage
+    elif params["dismiss"]:
+        _dismiss_workflow(invocation, task_id, wants_json=wants_json)
+    else:
+        _show_workflow(invocation, task_id, wants_json=wants_json)
+    return 0
+
+
+def _list_workflows(invocation: Invocation, params: dict[str, Any], *, wants_json: bool) -> None:
     with closing(load_app(invocation)) as app, cwd_in_path():
-        if params["dismiss"] and task_id is not None:
-            app.operations.workflows.dismiss(task_id)
-            click.echo(as_data.dump({"dismissed": task_id}) if wants_json else f"Dismissed {task_id}.")
-            return 0
-        if task_id is None:
-            read = partial(app.operations.workflows.list, params["state"])
-            pages = read_pages(lambda size, at: read(limit=size, before_at=at), params["limit"], params["before_at"])
-            listed = [each for page in pages for each in page.workflows]
-            found = WorkflowPage(listed, pages[-1].next_before_at, pages[0].has_history)
-        else:
-            found = app.operations.workflows.graph(task_id)
+        read = partial(app.operations.workflows.list, params["state"])
+        pages = read_pages(lambda size, at: read(limit=size, before_at=at), params["limit"], params["before_at"])
+    listed = [each for page in pages for each in page.workflows]
+    found = WorkflowPage(listed, pages[-1].next_before_at, pages[0].has_history)
     if wants_json:
         click.echo(as_data.dump(msgspec.to_builtins(found)))
     if not found.has_history:
         print_history_hint()
-    if isinstance(found, WorkflowGraph) and found.states == {PENDING: 1} and not found.name:
+    if not wants_json:
+        _show_list(invocation, found, params["state"])
+
+
+def _dismiss_workflow(invocation: Invocation, task_id: str, *, wants_json: bool) -> None:
+    with closing(load_app(invocation)) as app, cwd_in_path():
+        app.operations.workflows.dismiss(task_id)
+        click.echo(as_data.dump({"dismissed": task_id}) if wants_json else f"Dismissed {task_id}.")
+
+
+def _show_workflow(invocation: Invocation, task_id: str, *, wants_json: bool) -> None:
+    with closing(load_app(invocation)) as app, cwd_in_path():
+        found = app.operations.workflows.graph(task_id)
+    if wants_json:
+        click.echo(as_data.dump(msgspec.to_builtins(found)))
+    if not found.has_history:
+        print_history_hint()
+    if found.states == {PENDING: 1} and not found.name:
         raise CommandError(
             f"No workflow was found for {task_id}.", f"`{suggest_command('why ID')}` searches more of the queues."
         )
-    if isinstance(found, WorkflowPage) and not wants_json:
-        _show_list(invocation, found, params["state"])
-    elif isinstance(found, WorkflowGraph) and not wants_json:
+    if not wants_json:
         _show_graph(invocation, found)
-    return 0
 
 
 def _show_list(invocation: Invocation, page: WorkflowPage, state: str | None) -> None:

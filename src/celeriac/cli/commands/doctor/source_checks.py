@@ -204,8 +204,9 @@ class _Reader(ast.NodeVisitor):
         for keyword in node.keywords if self._dotted(node.func) else ():
             if keyword.arg:
                 self._use(f"{self._dotted(node.func)}({keyword.arg})", keyword.value)
-        if name == "patch" and node.args and isinstance(target := _literal(node.args[0]), str):
-            self._use(target, node)
+        patched = _literal(node.args[0]) if name == "patch" and node.args else None
+        if isinstance(patched, str):
+            self._use(patched, node)
         if name == "update" and _last_name(owner) == "conf":
             for keyword in node.keywords:
                 self._note_setting(keyword.arg or "", keyword.value, keyword)
@@ -236,22 +237,41 @@ class _Reader(ast.NodeVisitor):
                 f"a state set in {function} is overwritten, because the result is stored afterwards; "
                 "call update_state in the task and raise Ignore"
             )
+        if name in {"mark_as_done", "mark_as_failure"} and self._expects_workflow(call):
+            yield f"{name} only writes the record, and does not continue a workflow; return or raise from the task"
+        if name in {"append", "extend", "insert"} and self._is_tasks_of_group(owner):
+            yield "the tasks of a group are a tuple; create the group once its members are known"
+        if name == "vars" and self._takes_own_request(call):
+            yield "vars(self.request) lacks most attributes, which are computed on access; read them by name"
+        if name in {"delay", "apply_async"} and _is_new_task(owner):
+            yield "a new instance of a task is not bound to an app; use the task that app.register_task() returns"
+        if self._is_chord_of_chain(call):
+            yield "a chain as the header of a chord runs in order, and in Celery in parallel; use a group for that"
+
+    def _expects_workflow(self, call: ast.Call) -> bool:
+        """Return whether a call of the result backend passes a request, other than that of a batch's item."""
         has_request = any(keyword.arg == "request" for keyword in call.keywords)
         is_batch = any(imported.startswith("celery_batches") for imported in self._imported.values())
-        if name in {"mark_as_done", "mark_as_failure"} and has_request and not is_batch:
-            yield f"{name} only writes the record, and does not continue a workflow; return or raise from the task"
-        changes_tasks = name in {"append", "extend", "insert"} and _last_name(owner) == "tasks"
-        if changes_tasks and isinstance(owner, ast.Attribute) and _last_name(owner.value) in self._groups:
-            yield "the tasks of a group are a tuple; create the group once its members are known"
-        is_task = self._function is not None and any(map(self._is_task_decorator, self._function.decorator_list))
-        if is_task and name == "vars" and [ast.unparse(one) for one in call.args] == ["self.request"]:
-            yield "vars(self.request) lacks most attributes, which are computed on access; read them by name"
-        is_new = isinstance(owner, ast.Call) and not owner.args and _last_name(owner.func).endswith("Task")
-        if is_new and name in {"delay", "apply_async"}:
-            yield "a new instance of a task is not bound to an app; use the task that app.register_task() returns"
-        header = call.args[0] if call.args and self._is_ours(call.func, "chord") else None
-        if isinstance(header, ast.Call) and self._is_ours(header.func, "chain"):
-            yield "a chain as the header of a chord runs in order, and in Celery in parallel; use a group for that"
+        return has_request and not is_batch
+
+    def _is_tasks_of_group(self, node: ast.expr | None) -> bool:
+        return isinstance(node, ast.Attribute) and node.attr == "tasks" and _last_name(node.value) in self._groups
+
+    def _takes_own_request(self, call: ast.Call) -> bool:
+        """Return whether a call is in a task, and its only argument is that task's request."""
+        if self._function is None or not any(map(self._is_task_decorator, self._function.decorator_list)):
+            return False
+        return [ast.unparse(one) for one in call.args] == ["self.request"]
+
+    def _is_chord_of_chain(self, call: ast.Call) -> bool:
+        if not call.args or not self._is_ours(call.func, "chord"):
+            return False
+        header = call.args[0]
+        return isinstance(header, ast.Call) and self._is_ours(header.func, "chain")
+
+
+def _is_new_task(node: ast.expr | None) -> bool:
+    return isinstance(node, ast.Call) and not node.args and _last_name(node.func).endswith("Task")
 
 
 def _raises(handler: ast.ExceptHandler) -> bool:
@@ -259,7 +279,9 @@ def _raises(handler: ast.ExceptHandler) -> bool:
 
 
 def _last_name(node: ast.expr | None) -> str:
-    return node.attr if isinstance(node, ast.Attribute) else node.id if isinstance(node, ast.Name) else ""
+    if isinstance(node, ast.Attribute):
+        return node.attr
+    return node.id if isinstance(node, ast.Name) else ""
 
 
 def _literal(node: ast.expr | None) -> Any:

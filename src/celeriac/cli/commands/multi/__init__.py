@@ -53,8 +53,8 @@ NODES are names, or their number. Other options go to each worker, or after a co
 selected ones. The files default to /var/run/celery/%n.pid and /var/log/celery/%n%I.log.
 """
 
-_STOPPING = ("stop", "stopwait", "stop_verify", "restart")
-_ACTIONS = ("start", *_STOPPING, "kill", "show", "names", "get", "expand", "help")
+_PRINTING = ("show", "names", "get", "expand")
+_ACTIONS = ("start", "stop", "stopwait", "stop_verify", "restart", "kill", *_PRINTING, "help")
 _OWN_FLAGS = ("-q", "--quiet", "--verbose", "--nosplash", "--no-color", "-C")
 _POLL_S = 0.05
 
@@ -78,28 +78,37 @@ def multi(ctx: click.Context, /, words: tuple[str, ...]) -> int:
     if action == "help":
         click.echo(ctx.get_help())
         return 0
-    subject = rest.pop(0) if action in ("get", "expand") and rest else ""
-    signum = _pop_signal(rest) if action in _STOPPING else Signals.SIGKILL
-    flags = [name for option in worker.params if getattr(option, "is_flag", False) for name in option.opts]
-    nodes = parse_nodes(rest, socket.gethostname(), flags)
     cluster = _Cluster(ctx, words)
-    if action in ("show", "get"):
-        shown = [node for node in nodes if action == "show" or subject in (node.name, node.name.partition("@")[0])]
-        return _print(shlex.join(cluster.command_of(node)) for node in shown)
-    if action in ("names", "expand"):
-        return _print(file_name_of(subject or "%p", node.name, 0) for node in nodes)
+    if action in _PRINTING:
+        return _describe(cluster, action, rest)
     if action == "start":
+        nodes = _nodes_of(rest)
         cluster.say("> Starting nodes...")
         return cluster.start(nodes)
+    signum = Signals.SIGKILL if action == "kill" else _pop_signal(rest)
+    nodes = _nodes_of(rest)
     if action == "restart":
-        for node in nodes:
-            cluster.stop([node], signum, waits=True)
-            if cluster.start([node]):
-                raise CommandError(f"{node.name} did not start again.", "Later nodes were left running.")
-        return 0
-    cluster.say("> Stopping nodes...")
-    cluster.stop(nodes, signum, waits=action not in ("stop", "kill"))
+        cluster.restart(nodes, signum)
+    else:
+        cluster.say("> Stopping nodes...")
+        cluster.stop(nodes, signum, waits=action not in ("stop", "kill"))
     return 0
+
+
+def _nodes_of(words: list[str]) -> Sequence[MultiNode]:
+    flags = [name for option in worker.params if getattr(option, "is_flag", False) for name in option.opts]
+    return parse_nodes(words, socket.gethostname(), flags)
+
+
+def _describe(cluster: _Cluster, action: str, words: list[str]) -> int:
+    """Carry out an action that only prints, and return the exit code."""
+    subject = words.pop(0) if action in ("get", "expand") and words else ""
+    nodes = _nodes_of(words)
+    if action in ("names", "expand"):
+        return _print(file_name_of(subject or "%p", node.name, 0) for node in nodes)
+    if action == "get":
+        nodes = [node for node in nodes if subject in (node.name, node.name.partition("@")[0])]
+    return _print(shlex.join(cluster.command_of(node)) for node in nodes)
 
 
 def _print(lines: Iterable[str]) -> int:
@@ -151,6 +160,13 @@ class _Cluster:
         for name, process in starting:
             self.say(f"\t> {name}: {'FAILED' if process.wait() else 'OK'}")
         return EXIT_FAILED if any(process.returncode for _, process in starting) else 0
+
+    def restart(self, nodes: Sequence[MultiNode], signum: int) -> None:
+        """Stop and start one node after the other."""
+        for node in nodes:
+            self.stop([node], signum, waits=True)
+            if self.start([node]):
+                raise CommandError(f"{node.name} did not start again.", "Later nodes were left running.")
 
     def stop(self, nodes: Sequence[MultiNode], signum: int, *, waits: bool) -> None:
         """Signal the nodes, and optionally wait for them. Their grace period bounds the wait."""
