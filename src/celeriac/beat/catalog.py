@@ -72,7 +72,9 @@ class Schedules:
 
     def list(self) -> Sequence[EntryInfo]:
         """Return all entries in the order of their names, including paused and invalid ones."""
-        declared, stored, records = self._declared(), self._store.entries.read(), self._store.runs.read()
+        declared = self._declared()
+        stored = self._store.entries.read()
+        records = self._store.runs.read()
         names = declared.keys() | {name for name, row in stored.items() if not row.is_override}
         return [self._info(name, declared.get(name), stored.get(name), records) for name in sorted(names, key=str)]
 
@@ -211,17 +213,20 @@ class Schedules:
         self._declared()  # a task module may set up the key
         if current_signer() is None:
             raise ImproperlyConfigured("there is no key to sign periodic tasks with; call app.setup_security() first")
-        approved = {
-            name: (row, self._store.sign(name, row))
-            for name, row in sorted(self._store.entries.read().items())
-            if not row.changes_nothing
-            and approve(name, row.fields.decode("utf-8", "replace"), self._store.verify(name, row)[1])
-        }
+        approved: dict[str, StoredEntry] = {}
+        signed: dict[str, StoredEntry] = {}
+        for name, row in sorted(self._store.entries.read().items()):
+            if row.changes_nothing:
+                continue
+            _, refusal = self._store.verify(name, row)
+            if approve(name, row.fields.decode("utf-8", "replace"), refusal):
+                approved[name] = row
+                signed[name] = self._store.sign(name, row)
         # A row that has changed since its approval stays as it is.
-        self._store.entries.update(approved, lambda name, row: approved[name][1] if row == approved[name][0] else row)
+        self._store.entries.update(approved, lambda name, row: signed[name] if row == approved[name] else row)
         self._announce()
         rows = self._store.entries.read(approved)
-        return [name for name, (_, signed) in approved.items() if rows.get(name) == signed]
+        return [name for name, row in signed.items() if rows.get(name) == row]
 
     def has_scheduler(self) -> bool | None:
         """Return whether a scheduler is running, or was shut down in the last 10 seconds.
@@ -241,7 +246,8 @@ class Schedules:
 
     def _find(self, name: str) -> tuple[Any, StoredEntry | None]:
         """Return the entry in the code and the unverified one in the store."""
-        declared, stored = self._declared().get(name), self._store.entries.read([name]).get(name)
+        declared = self._declared().get(name)
+        stored = self._store.entries.read([name]).get(name)
         if declared is None and (stored is None or stored.is_override):
             raise _not_found(name)
         return declared, stored
@@ -265,7 +271,8 @@ class Schedules:
 
     def _row(self, old: StoredEntry | None, fields: bytes, is_override: bool) -> StoredEntry:
         row = StoredEntry(fields, is_override, 0.0 if old is None else old.since)
-        before, after = {} if old is None else decode_fields(old), decode_fields(row)
+        before = {} if old is None else decode_fields(old)
+        after = decode_fields(row)
         if any(before.get(key) != after.get(key) for key in _TIMING_FIELDS):
             return StoredEntry(fields, is_override, self._app.times.wall())
         return row
@@ -283,14 +290,16 @@ class Schedules:
     def _coming(
         self, entry: PeriodicEntry, stored: StoredEntry | None, record: RunRecord | None, count: int
     ) -> Sequence[datetime]:
-        now, since = self._app.times.wall(), 0.0 if stored is None else stored.since
+        now = self._app.times.wall()
+        since = 0.0 if stored is None else stored.since
         fingerprint = fingerprint_of(entry, getattr(entry.schedule, "tz", None))
         return coming_runs(entry, cursor_of(entry, record, fingerprint, since, now), now, count)
 
     def _overdue(self, entry: PeriodicEntry, stored: StoredEntry | None, record: RunRecord | None) -> datetime | None:
         if not (entry.enabled and entry.is_predictable) or self._app.conf["beat_scheduler"]:
             return None
-        now, since = self._app.times.wall(), 0.0 if stored is None else stored.since
+        now = self._app.times.wall()
+        since = 0.0 if stored is None else stored.since
         cursor = cursor_of(entry, record, fingerprint_of(entry, getattr(entry.schedule, "tz", None)), since, now)
         return next(
             (at for at in coming_runs(entry, cursor, cursor, 1) if max(at.timestamp(), since) < now - LATE_S), None
@@ -302,9 +311,7 @@ class Schedules:
         stored, refusal = self._store.verify(name, stored)
         if refusal is not None and declared is None:
             return EntryInfo(name, "store", None, refusal)
-        source: Any = (
-            "code" if stored is None or stored.changes_nothing else "edited" if stored.is_override else "store"
-        )
+        source = _source_of(stored)
         try:
             entry = self._entry(name, declared, stored)
         except Exception as exc:  # noqa: BLE001 - one entry must not hide the others
@@ -320,7 +327,15 @@ class Schedules:
             return EntryInfo(name, source, entry, refusal, next_run_at, overdue_since=overdue)
         last_run_at = datetime.fromtimestamp(record.last_run_at, getattr(entry.schedule, "tz", timezone.utc))
         return EntryInfo(
-            name, source, entry, refusal, next_run_at, last_run_at, record.last_task_id, record.count, overdue
+            name,
+            source,
+            entry,
+            error=refusal,
+            next_run_at=next_run_at,
+            last_run_at=last_run_at,
+            last_task_id=record.last_task_id,
+            total_run_count=record.count,
+            overdue_since=overdue,
         )
 
 
@@ -333,3 +348,9 @@ def _with_call(task: TaskLike | Mapping[str, Any] | str, fields: Mapping[str, An
 
 def _not_found(name: str) -> EntryNotFound:
     return EntryNotFound(f"there is no periodic task named {name!r}")
+
+
+def _source_of(stored: StoredEntry | None) -> Literal["code", "store", "edited"]:
+    if stored is None or stored.changes_nothing:
+        return "code"
+    return "edited" if stored.is_override else "store"

@@ -61,7 +61,8 @@ class Beat:
         self.app = app
         self._options = options
         get = options.get
-        filename, cls = get("schedule_filename") or get("schedule"), get("scheduler_cls") or get("scheduler")
+        filename = get("schedule_filename") or get("schedule")
+        cls = get("scheduler_cls") or get("scheduler")
         self.service = Service(app, get("max_interval"), filename, cls)
 
     def run(self) -> None:
@@ -98,7 +99,8 @@ class Beat:
 
     def banner(self) -> str:
         """Create the scheduler and return the text that is shown at startup."""
-        scheduler, now = self.service.scheduler, self.app.now()
+        scheduler = self.service.scheduler
+        now = self.app.now()
         lines = (
             f"celeriac beat {sys.modules['celeriac'].__version__}",
             f"  time       {now:%Y-%m-%d %H:%M:%S} {self.app.timezone or now.tzname()}",
@@ -154,7 +156,8 @@ class EmbeddedBeat:
     def running(self, logs: LogOptions) -> Iterator[None]:
         """Run the scheduler during the block. Enter it in the worker's main process, before that has connections."""
         if CAN_FORK and self.service.app.make_broker().facts.shared:
-            worker_pid, pid = os.getpid(), fork()
+            worker_pid = os.getpid()
+            pid = fork()
             if pid == 0:
                 run_and_exit(lambda: _supervise(self.service, logs, worker_pid))
             stop: Callable[[], None] = partial(_terminate, pid)
@@ -192,9 +195,11 @@ def _supervise(service: Service, logs: LogOptions, worker_pid: int) -> int:
     for signum in (Signals.SIGINT, Signals.SIGQUIT, Signals.SIGHUP):
         set_handler(signum, ignore_signal)
     set_handler(Signals.SIGTERM, _exit)
-    backoff, own_pid = Backoff(_RESTART_FIRST_S, _RESTART_MAX_S), os.getpid()
+    backoff = Backoff(_RESTART_FIRST_S, _RESTART_MAX_S)
+    own_pid = os.getpid()
     while True:
-        started_at, pid = time.monotonic(), fork()
+        started_at = time.monotonic()
+        pid = fork()
         if pid == 0:
             run_and_exit(lambda: _run_embedded(service, own_pid))
         try:

@@ -88,8 +88,11 @@ class ScheduleEntry:
         app: Celeriac | None = None,
     ) -> None:
         self.app = app
-        self.name, self.task = name, task
-        self.args, self.kwargs, self.options = args, kwargs or {}, options or {}
+        self.name = name
+        self.task = task
+        self.args = args
+        self.kwargs = kwargs or {}
+        self.options = options or {}
         self.schedule = maybe_schedule(schedule, relative, app)
         self.last_run_at = last_run_at or self.default_now()
         self.total_run_count = total_run_count or 0
@@ -273,8 +276,10 @@ class Scheduler:
 
     def tick(self, **kwargs: Any) -> float:
         """Send at most one due entry, and return the seconds until the next tick."""
-        entries, now = self.schedule, time.time()
-        was_set_back, self._ticked_at = now < self._ticked_at - CLOCK_SKEW_MAX_S, now
+        entries = self.schedule
+        now = time.time()
+        was_set_back = now < self._ticked_at - CLOCK_SKEW_MAX_S
+        self._ticked_at = now
         if self._heap is None or was_set_back or not self.schedules_equal(self.old_schedulers, entries):
             self.old_schedulers = dict(entries)
             self.populate_heap()
@@ -404,7 +409,8 @@ class Scheduler:
         return 0 < (self.sync_every_tasks or 0) <= self._tasks_since_sync
 
     def _do_sync(self) -> None:
-        self._last_sync, self._tasks_since_sync = time.monotonic(), 0
+        self._last_sync = time.monotonic()
+        self._tasks_since_sync = 0
         self.sync()
 
     def sync(self) -> None:
@@ -494,7 +500,8 @@ class PersistentScheduler(Scheduler):
     def close(self) -> None:
         """Write and close the file."""
         self.sync()
-        store, self._store = self._store, None
+        store = self._store
+        self._store = None
         if store is not None:
             store.close()
 

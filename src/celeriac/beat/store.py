@@ -285,4 +285,5 @@ def cursor_of(entry: PeriodicEntry, record: RunRecord | None, fingerprint: int, 
     if kept is not None:
         return max(kept, since)
     # If the entry has run since its last change in the store, it is the code or the time zone that has changed.
-    return since if since > (0.0 if record is None else record.cursor) else now
+    last_cursor = 0.0 if record is None else record.cursor
+    return since if since > last_cursor else now

@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator, Mapping, MutableMapping, Sequenc
 from contextlib import contextmanager, suppress
 from datetime import datetime, tzinfo
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -96,6 +96,16 @@ class _Active(Struct, eq=False):
         return at
 
 
+class _Check(NamedTuple):
+    """An item of the heap of entries, which is ordered by the POSIX time `at` of their next check."""
+
+    at: float
+    bucket: int
+    number: int
+    """Unique, so that entries are never compared."""
+    active: _Active
+
+
 class _Step(Struct):
     """What is done for one entry under the lock."""
 
@@ -140,7 +150,7 @@ class StoreScheduler(Scheduler):
         """The names of the entries that must be loaded again."""
         self._has_pruned = False
         self._active: dict[str, _Active] = {}
-        self._checks: list[tuple[float, int, int, _Active]] = []
+        self._checks: list[_Check] = []
         """A heap by time, and then by bucket, so that a batch touches few keys."""
         self._numbers = itertools.count()
         self._running_since = 0.0
@@ -193,13 +203,15 @@ class StoreScheduler(Scheduler):
                 if value != self._stored_buckets.get(bucket):
                     self._stored_buckets[bucket] = value
                     try:
-                        old, new = self._stored[bucket], table.decode(value)
+                        old = self._stored[bucket]
+                        new = table.decode(value)
                     except BackendRejected as exc:
                         logger.error("Stored periodic tasks are unreadable: %s", exc, extra={"action": "beat.invalid"})
                         continue
                     self._changed.update(name for name in old.keys() | new.keys() if old.get(name) != new.get(name))
                     self._stored[bucket] = new
-            self._version, self._read_at = version, now
+            self._version = version
+            self._read_at = now
         if not self._has_pruned:
             self._prune()
         if self._changed:
@@ -221,7 +233,8 @@ class StoreScheduler(Scheduler):
 
     def _activate(self, now: float) -> None:
         """Load the changed entries, and give those with a new schedule their starting point in the store."""
-        zone, tasks = BaseSchedule(app=self.app).tz, self.app.tasks
+        zone = BaseSchedule(app=self.app).tz
+        tasks = self.app.tasks
         loaded = {active.key: active for name in self._changed if (active := self._load(name, zone, tasks))}
 
         def adopt(key: str, record: RunRecord | None) -> RunRecord:
@@ -243,7 +256,7 @@ class StoreScheduler(Scheduler):
             except Exception:  # noqa: BLE001 - a schedule may be user code; the check reports the error
                 self._check_at(active, now)
         if len(self._checks) > 2 * len(self._active) + _BATCH_MAX:
-            self._checks = sorted(check for check in self._checks if self._is_current(check[3]))
+            self._checks = sorted(check for check in self._checks if self._is_current(check.active))
 
     def _load(self, name: str, app_zone: tzinfo, tasks: Mapping[str, TaskLike]) -> _Active | None:
         """Return an enabled, valid entry, or None. An invalid entry is logged."""
@@ -270,14 +283,21 @@ class StoreScheduler(Scheduler):
             text = "Periodic task %r: overlap='skip' has no effect without a state store; set state_backend"
             logger.warning(text, name, extra={"action": "beat.overlap_allowed"})
         declared_by = (self.app.main or "") if stored is None or stored.is_override else None
-        return _Active(entry, run_key(entry), zone, fingerprint, declared_by, 0.0 if stored is None else stored.since)
+        return _Active(
+            entry=entry,
+            key=run_key(entry),
+            zone=zone,
+            fingerprint=fingerprint,
+            declared_by=declared_by,
+            since=0.0 if stored is None else stored.since,
+        )
 
     def _is_current(self, active: _Active) -> bool:
         return self._active.get(active.entry.name) is active
 
     def _check_at(self, active: _Active, at: float | None) -> None:
         if at is not None:
-            heapq.heappush(self._checks, (at, bucket_of(active.key), next(self._numbers), active))
+            heapq.heappush(self._checks, _Check(at, bucket_of(active.key), next(self._numbers), active))
 
     # Ticks
 
@@ -290,7 +310,7 @@ class StoreScheduler(Scheduler):
             self._ticked_at = now
             self._announce(now)
             self._refresh(now)
-            if self._checks and self._checks[0][0] <= now and not self._send_due(now):
+            if self._checks and self._checks[0].at <= now and not self._send_due(now):
                 return _LOCK_RETRY_S
         except SchemaTooNew:
             raise
@@ -307,11 +327,13 @@ class StoreScheduler(Scheduler):
     @property
     def next_check_at(self) -> float:
         """The POSIX time at which an entry may next be due, as of the last tick, or infinity."""
-        return self._checks[0][0] if self._checks else inf
+        return self._checks[0].at if self._checks else inf
 
     def _announce(self, now: float) -> None:
         """Keep a key alive that says since when schedulers have been able to send. Runs due before that are missed."""
-        kv, key, age_s = self.store.kv(), self.store.scheduler_keys()[0], now - self._announced_at
+        kv = self.store.kv()
+        key = self.store.scheduler_keys()[0]
+        age_s = now - self._announced_at
         if not 0 <= age_s <= self._lease_s:
             # Another scheduler may be waiting for the lock of a dead one, so its recent runs are late, not missed.
             (since,) = kv.get_many([key])
@@ -322,14 +344,15 @@ class StoreScheduler(Scheduler):
 
     def _send_due(self, now: float) -> bool:
         """Send one batch under the lock. Return False if another scheduler has the lock."""
-        kv, lock = self.store.kv(), self.store.key("lock")
+        kv = self.store.kv()
+        lock = self.store.key("lock")
         if not kv.add_if_absent(lock, self._token, self._lease_s):
             return False
-        taken: list[tuple[float, int, int, _Active]] = []
+        taken: list[_Check] = []
         try:
-            while self._checks and self._checks[0][0] <= now and len(taken) < _BATCH_MAX:
+            while self._checks and self._checks[0].at <= now and len(taken) < _BATCH_MAX:
                 taken.append(heapq.heappop(self._checks))
-            steps = self._plan([active for *_, active in taken if self._is_current(active)], now)
+            steps = self._plan([check.active for check in taken if self._is_current(check.active)], now)
             self._send(steps)
             self._record(steps, now)
         except BaseException:
@@ -364,7 +387,8 @@ class StoreScheduler(Scheduler):
                 level = logging.INFO if run_id == step.active.blocked_by else logging.WARNING
                 text = "Periodic task %r is skipped: its run %s has not finished"
                 logger.log(level, text, step.active.entry.name, run_id.decode(), extra={"action": "beat.overlap"})
-                step.ids, step.active.blocked_by = [], run_id
+                step.ids = []
+                step.active.blocked_by = run_id
         return steps
 
     def _rewind(self, active: _Active, recorded: float, now: float) -> float:
@@ -382,16 +406,25 @@ class StoreScheduler(Scheduler):
         return cursor
 
     def _plan_times(self, active: _Active, now: float) -> _Step:
-        entry, deadline_s = active.entry, active.entry.deadline_s
+        entry = active.entry
+        deadline_s = active.entry.deadline_s
         if deadline_s is None and isinstance(entry.schedule, crontab) and active.cursor < self._running_since:
             deadline_s = self.app.conf.seconds("beat_cron_starting_deadline")
-        plan = plan_ticks(active.next_after, active.cursor, now, self._running_since, entry.missed, deadline_s)
+        plan = plan_ticks(
+            active.next_after,
+            cursor=active.cursor,
+            now=now,
+            missed_until=self._running_since,
+            missed=entry.missed,
+            deadline_s=deadline_s,
+        )
         if plan.dropped and not self._is_failing:
             text = "Periodic task %r has missed runs, which are left out according to its policy (missed=%r)"
             logger.warning(text, entry.name, entry.missed, extra={"action": "beat.missed"})
         check_at = active.next_after(plan.cursor)
         # A run can be sent again until the next one replaces it, or for as long as all missed runs are sent.
-        keep_s = inf if check_at is None else 2 * (check_at - plan.cursor) + (_DAY_S if entry.missed == "all" else 0)
+        catch_up_s = _DAY_S if entry.missed == "all" else 0
+        keep_s = inf if check_at is None else 2 * (check_at - plan.cursor) + catch_up_s
         return _Step(active, plan.cursor, [tick_id(self.store, entry, at) for at in plan.due], keep_s, check_at)
 
     def _ask(self, active: _Active, now: float) -> _Step:
@@ -462,7 +495,8 @@ class StoreScheduler(Scheduler):
             return None
 
     def _as_schedule_entry(self, active: _Active, options: Mapping[str, Any]) -> Any:
-        entry, last_run_at = active.entry, datetime.fromtimestamp(active.cursor, active.zone)
+        entry = active.entry
+        last_run_at = datetime.fromtimestamp(active.cursor, active.zone)
         call = {"args": entry.args, "kwargs": entry.kwargs, "options": options}
         return self.Entry(entry.name, entry.task, last_run_at, schedule=entry.schedule, app=self.app, **call)
 

@@ -53,7 +53,8 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
     ) -> None: ...
     def __init__(self: Any, header: Any, body: Any = None, **options: Any) -> None:
         is_lazy = isinstance(header, Iterator)
-        parts, body = collect_parts((itertools.islice(header, 1) if is_lazy else header,)), signature_if_task(body)
+        parts = collect_parts((itertools.islice(header, 1) if is_lazy else header,))
+        body = signature_if_task(body)
         own = body if isinstance(body, Signature) else None
         self._app: AppLike | None = options.pop("app", None) or find_app((*parts, own))
         node = apply_partial(
@@ -73,7 +74,8 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
             if name != "node" or self._lazy is None:
                 return object.__getattribute__(self, name)
             node, source = self._lazy
-            self.node, self._lazy = replace(node, header=build_header_group(source)), None
+            self.node = replace(node, header=build_header_group(source))
+            self._lazy = None
             return self.node
 
     @property
@@ -110,7 +112,8 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
         node = self._chord() if self._lazy is None else self._lazy[0]
         chosen = self._copy_with_node(Chord(node.header, as_node(signature_if_task(body)), node.options))
         if self._lazy is not None:
-            chosen._lazy = (chosen._chord(), self._lazy[1])  # noqa: SLF001 - same class
+            _, source = self._lazy
+            chosen._lazy = (chosen._chord(), source)  # noqa: SLF001 - same class
             del chosen.node
         return chosen.apply_async(**options)
 
@@ -139,7 +142,8 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
             NotImplementedError: The result backend does not support chords. See `Signature.apply_async` for other
                 errors.
         """
-        lazy, app = self._lazy, self.app
+        lazy = self._lazy
+        app = self.app
         is_batched = current_batch() is not None or "transaction" in options
         if lazy is None or is_empty(lazy[0].body) or is_batched or app.conf["task_always_eager"]:
             return super().apply_async(args, kwargs, route_name, **options)

@@ -60,7 +60,7 @@ def run_eagerly(
     Raises:
         NotRegistered: A later task is not registered in this process.
     """
-    call = prepare_eager_call(task.app, task.resolved(), args, kwargs, options, task)
+    call = prepare_eager_call(task.app, task.resolved(), args, kwargs, options=options, task=task)
     if retries:
         call = structs.replace(call, retries=retries)
     session = _EagerSession(task.app)
@@ -75,7 +75,7 @@ def arguments_as_sent(
     """Return the arguments for an eager `apply_async`, which serializes them even if `run_eagerly` does not."""
     if task.app.conf["task_eager_serializes"]:
         return args, kwargs
-    call = prepare_eager_call(task.app, task.resolved(), args, kwargs, options, task)
+    call = prepare_eager_call(task.app, task.resolved(), args, kwargs, options=options, task=task)
     conf = task.app.conf
     message = encode_call(call, app_serializer(conf, call.serializer))
     fields = decode_request(message, key_ring_names(conf) | {call.serializer})

@@ -34,6 +34,7 @@ class _GraphBuilder:
         ends = list(before)
         if isinstance(node, (Chain, Chord)):
             for part in parts_of(node):
-                ends, label = self.draw(part, ends, label), ""
+                ends = self.draw(part, ends, label)
+                label = ""
             return ends
         return [end for member in node.members for end in self.draw(member, before, label)] or ends

@@ -59,10 +59,12 @@ class NodeMapping(dict[str, Any]):
     def set_node(self, node: Node) -> None:
         """Replace the node, and update the linked parts and every containing workflow."""
         self.sync_node(node)
-        part, container = self, self.container
+        part = self
+        container = self.container
         while container is not None:
             container.node = with_part(container.node, part.part_index, part.node)
-            part, container = container, container.container
+            part = container
+            container = container.container
 
     def sync_node(self, node: Node) -> None:
         """Replace the node and update the linked parts, but not the container."""

@@ -69,14 +69,14 @@ def _refuse_if_atomic(task: TaskLike, method: str) -> None:
 def _describe_replaced_task(fields: RequestFields) -> ReplacedTask:
     position = {"group_id": fields.group, "group_index": fields.group_index, "chord": fields.chord}
     return ReplacedTask(
-        fields.id,
-        fields.replaced_task_nesting,
-        tuple(node_of(signature) for signature in fields.callbacks or ()),
-        tuple(node_of(signature) for signature in fields.errbacks or ()),
-        fields.chain,
-        {name: value for name, value in position.items() if value is not None} if fields.group else {},
-        fields.stamps,
-        fields.reply_to,
+        task_id=fields.id,
+        nesting=fields.replaced_task_nesting,
+        callbacks=tuple(node_of(signature) for signature in fields.callbacks or ()),
+        errbacks=tuple(node_of(signature) for signature in fields.errbacks or ()),
+        rest=fields.chain,
+        place={name: value for name, value in position.items() if value is not None} if fields.group else {},
+        stamps=fields.stamps,
+        reply_to=fields.reply_to,
     )
 
 

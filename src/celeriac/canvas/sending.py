@@ -76,7 +76,8 @@ def send_node(
     if isinstance(node, Chain) and not (options or node.options or node.immutable or settings.must_store):
         length = len(node.steps)
         is_short = length <= _LONG_CHAIN_STEPS and (not settings.is_stored or length <= settings.steps_min)
-        if is_short and (result := _send_flat_chain(node.steps, app, args, kwargs)) is not None:
+        result = _send_flat_chain(node.steps, app, args, kwargs) if is_short else None
+        if result is not None:
             return result
     ready = _prepare_workflow(node, app, args, kwargs, options)
     if ready is None:
@@ -93,7 +94,9 @@ def _send_flat_chain(
 
     Returns None, and sends nothing, if a step is anything but a registered task without callbacks and models.
     """
-    tasks, next_id, reply_to = app.tasks, DerivedIds(new_id()), app.result_consumer.address()
+    tasks = app.tasks
+    next_id = DerivedIds(new_id())
+    reply_to = app.result_consumer.address()
     frozen: list[Node] = []
     result: AsyncResult[Any] | None = None
     for step in steps:
@@ -106,7 +109,9 @@ def _send_flat_chain(
             check_node_options(step, app, warn_long_chains=False)
         leaf = freeze(step, next_id, None, reply_to)
         frozen.append(leaf)
-        result = AsyncResult(leaf.options["task_id"], None, step.task, app, result, task.policy.ignore_result)
+        result = AsyncResult(
+            leaf.options["task_id"], task_name=step.task, app=app, parent=result, ignored=task.policy.ignore_result
+        )
     if frozen:
         first = apply_partial(frozen[0], tuple(args), kwargs) if args or kwargs else frozen[0]
         assert isinstance(first, Leaf)
@@ -165,7 +170,9 @@ def _prepare_workflow(
         app.result_consumer.require_chords()
     if "serializer" in options and has_encrypted_task(app, (frozen,)):
         options = without(options, "serializer")
-    actions = starts(frozen, tuple(args), kwargs, options and without(options, *WORKFLOW_OPTIONS), None, plan_builder)
+    actions = starts(
+        frozen, tuple(args), kwargs, options=options and without(options, *WORKFLOW_OPTIONS), plan_builder=plan_builder
+    )
     sends, headers = split_start_actions(app, actions)
     pages = {} if plan_builder is None else plan_builder.pages
     return _PreparedWorkflow(result, sends, pages, headers, isinstance(node, Chain))
@@ -182,7 +189,8 @@ def split_start_actions(app: AppLike, actions: Iterable[StartAction]) -> tuple[l
             chord_store.append(start)
     if not chord_store:
         return sends, []
-    serializer, expires_s = result_serializer(app.conf), app.conf.seconds("result_expires")
+    serializer = result_serializer(app.conf)
+    expires_s = app.conf.seconds("result_expires")
     return sends, [header_of(join, serializer, expires_s) for join in chord_store]
 
 
@@ -300,7 +308,8 @@ def check_node_options(node: Node, app: AppLike, *, warn_long_chains: bool) -> b
         check_deferred_options(options, time.time(), app.router().priority_max)
         if isinstance(node, Leaf):
             check_lane_options(resolve_options_by_name(app, node.task).policy, options)
-        serializer, compression = options.get("serializer"), options.get("compression")
+        serializer = options.get("serializer")
+        compression = options.get("compression")
         if serializer is not None:
             serializer_named(serializer)
         if compression:
@@ -318,11 +327,14 @@ def send_leaf(
     app: AppLike, send: SendCall, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
 ) -> AsyncResult[Any]:
     """Merge arguments and options into a single call and send it, through its task object if that is registered."""
-    leaf, chosen = send.leaf, merge_node_options(options_of(send), options)
+    leaf = send.leaf
+    chosen = merge_node_options(options_of(send), options)
     if not leaf.immutable:
-        args, kwargs = (*args, *leaf.args), {**leaf.kwargs, **kwargs}
+        args = (*args, *leaf.args)
+        kwargs = {**leaf.kwargs, **kwargs}
     else:
-        args, kwargs = leaf.args, leaf.kwargs
+        args = leaf.args
+        kwargs = leaf.kwargs
     return _send(app, replace(leaf, args=args, kwargs=kwargs), chosen)
 
 

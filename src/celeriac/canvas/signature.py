@@ -191,7 +191,8 @@ class Signature(NodeMapping, Generic[R_co]):
         if not self.linked_parts:
             linked_parts = tuple(Signature.of(node, self._app) for node in parts_of(self.node))
             for part_index, part in enumerate(linked_parts):
-                part.container, part.part_index = self, part_index
+                part.container = self
+                part.part_index = part_index
             self.linked_parts = linked_parts
         return cast("tuple[Signature[Any], ...]", self.linked_parts)
 
@@ -482,7 +483,8 @@ def _with_options(node: Node, options: Mapping[str, Any], *, replace_links: bool
     if not options:
         return node
     own = dict(options)
-    callbacks, errbacks = own.pop("link", None), own.pop("link_error", None)
+    callbacks = own.pop("link", None)
+    errbacks = own.pop("link_error", None)
     node = apply_partial(node, options=own)
     if replace_links and isinstance(node, Leaf):
         node = replace(

@@ -38,8 +38,9 @@ from celeriac.result import ResultBase
 
 _FLUSH_S = 0.05
 """Members that are generated within this time are published as one batch."""
-_FIRST_BATCH, _BATCH_MAX = 64, 1024
-"""A fast generator does not wait for `_FLUSH_S`. Its batches start small, so that workers start early, and double."""
+# A fast generator does not wait for `_FLUSH_S`. Its batches start small, so that workers start early, and double.
+_FIRST_BATCH = 64
+_BATCH_MAX = 1024
 
 
 class HeaderSource:
@@ -132,7 +133,10 @@ class _Outbox:
             if self._error is not None:  # later members may need what the failed flush did not store
                 raise self._error
             messages, on_published = self._batch.take()
-            pages, headers, self._pages, self._headers = self._pages, self._headers, {}, {}
+            pages = self._pages
+            headers = self._headers
+            self._pages = {}
+            self._headers = {}
             try:
                 if pages:
                     self._app.result_consumer.plans.write(pages)

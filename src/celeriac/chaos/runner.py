@@ -236,7 +236,8 @@ class _ChaosRun:
             cluster.restart_dead()
             if now - counted_at >= _COUNT_EACH_S:
                 counted_at = now
-                before, done = done, self._audit_log.completed()
+                before = done
+                done = self._audit_log.completed()
                 if done != before or moved_at == 0.0:
                     moved_at = now
                 self._watch(ChaosProgress(producer.sent, done, plan.tasks, len(cluster.kills), now - self._began_at))

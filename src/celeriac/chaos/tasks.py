@@ -99,7 +99,10 @@ def read_run_logs(folder: str) -> Iterator[ChaosTaskRun]:
         for line in path.read_text(encoding="ascii").splitlines():
             name, at, *task = line.split()
             if task:
-                started[name] = ChaosTaskRun(task[0], name, int(main), int(pid), float(at), step=int(task[1]))
+                task_id, step, *_ = task
+                started[name] = ChaosTaskRun(
+                    id=task_id, name=name, main=int(main), pid=int(pid), started_at=float(at), step=int(step)
+                )
             else:
                 ended[name] = float(at)
         yield from (replace(run, ended_at=ended.get(name)) for name, run in started.items())

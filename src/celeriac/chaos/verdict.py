@@ -205,7 +205,8 @@ def _out_of_order(evidence: Evidence) -> list[str]:
     busy_until: dict[int | str, float] = {}
     position = attrgetter("id", "step")
     for (task_id, _), group in groupby(sorted(evidence.runs, key=position), position):
-        key, runs = evidence.keys.get(task_id, task_id), list(group)
+        key = evidence.keys.get(task_id, task_id)
+        runs = list(group)
         until_at = busy_until.get(key, -_NEVER)
         if any(run.started_at < until_at for run in runs):
             early.add(task_id)

@@ -79,9 +79,10 @@ def paging_options(before_help: str) -> Callable[[Callable[..., Any]], Callable[
 def read_pages(read: Callable[[int, float | None], P], limit: int, before_at: float | None) -> list[P]:
     """Return the pages for `paging_options`: one, or as many as a `limit` of 0 or above the size of a page needs."""
     pages = [read(min(limit or _PAGE_SIZE, _PAGE_SIZE), before_at)]
-    while (
-        pages[-1].next_before_at is not None and (left := limit - len(pages) * _PAGE_SIZE if limit else _PAGE_SIZE) > 0
-    ):
+    while pages[-1].next_before_at is not None:
+        left = limit - len(pages) * _PAGE_SIZE if limit else _PAGE_SIZE
+        if left <= 0:
+            break
         pages.append(read(min(left, _PAGE_SIZE), pages[-1].next_before_at))
     return pages
 

@@ -104,7 +104,8 @@ def run_bulk(action: BulkAction, words: BulkWords, params: Mapping[str, Any], *,
 
 
 def _run(action: BulkAction, preview: BulkReport, words: BulkWords) -> BulkReport:
-    changed, shown_at = 0, time.monotonic()
+    changed = 0
+    shown_at = time.monotonic()
 
     def show(count: int) -> None:
         nonlocal changed, shown_at

@@ -78,7 +78,8 @@ class GlobalOptionHint(click.Command):
             form = _GLOBAL_OPTIONS.get(exc.option_name)
             if form is None or ctx.parent is None:
                 raise
-            root, command = ctx.find_root().command_path, ctx.command_path.partition(" ")[2]
+            root = ctx.find_root().command_path
+            command = ctx.command_path.partition(" ")[2]
             raise click.UsageError(
                 f"{exc.option_name} must come before the command: {root} {form} {_strip_program_name(command, root)} ...",
                 ctx,

@@ -189,7 +189,10 @@ def _id_of(option: str, value: str | int | None, look_up: Callable[[str], int]) 
 def change_user(user: str | int | None, group: str | int | None) -> None:
     """Change the real, effective and saved ids, and replace root's supplementary groups with the user's."""
     uid, gid = user_and_group(user, group)
-    if max(uid, gid) < 0 or (uid in (-1, daemons.own_ids()[0]) and gid in (-1, daemons.own_ids()[1])):
+    if max(uid, gid) < 0:
+        return
+    own_uid, own_gid = daemons.own_ids()
+    if uid in (-1, own_uid) and gid in (-1, own_gid):
         return
     try:
         daemons.change_ids(uid, gid)

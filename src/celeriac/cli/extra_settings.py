@@ -70,7 +70,8 @@ def read_settings(arguments: Iterable[str], group: str = "worker") -> dict[str, 
 def _value(key: str, text: str) -> Any:
     typed = _TYPED.fullmatch(text)
     if typed:
-        kind, shown = typed["type"], censor(key, typed["value"])
+        kind = typed["type"]
+        shown = censor(key, typed["value"])
         argument = f"{key}=({kind}){shown}"
         if kind not in _TYPES:
             raise click.UsageError(f"{argument!r}: unknown type {kind!r}; use one of {', '.join(_TYPES)}.")

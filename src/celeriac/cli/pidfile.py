@@ -47,7 +47,8 @@ def create_pidfile(name: str) -> None:
     Raises:
         CommandError: Another process holds the file, or it cannot be written.
     """
-    path, own_pid = Path(name).absolute(), public_pid()
+    path = Path(name).absolute()
+    own_pid = public_pid()
     try:
         with os.fdopen(open_or_create(path, 0o644, follow_symlinks=False), "r+", errors="replace") as file:
             # Of two programs that start at once, the second sees the first one's id.

@@ -197,9 +197,10 @@ class RemoteGroup(GlobalOptionHint, click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Build a subcommand from its declaration."""
         command = find_command(cmd_name)
-        if command is None and (custom := _custom_commands(ctx).get(cmd_name)) is not None:
-            return _build_custom_subcommand(custom, self.run)
-        if command is None or command.kind != self.kind or not command.is_visible:
+        if command is None:
+            custom = _custom_commands(ctx).get(cmd_name)
+            return None if custom is None else _build_custom_subcommand(custom, self.run)
+        if command.kind != self.kind or not command.is_visible:
             return None
         return _build_subcommand(command, self.run)
 

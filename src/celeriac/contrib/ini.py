@@ -86,7 +86,8 @@ def _parse_entry(section: str, items: Mapping[str, str]) -> dict[str, Any]:
         raise ImproperlyConfigured(f"[{section}]: the key {min(missing)} is missing")
     try:
         entry = _parse_items(items)
-        kind, schedule = entry.pop("type", "integer"), entry["schedule"]
+        kind = entry.pop("type", "integer")
+        schedule = entry["schedule"]
         if kind == "crontab":
             entry["schedule"] = crontab(**schedule)
         elif kind == "timedelta":

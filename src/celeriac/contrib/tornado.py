@@ -55,7 +55,8 @@ class TaskHandler(RequestHandler):
         """Cancel the waits of this request. An override must call this method."""
         super().on_connection_close()
         self._is_disconnected = True
-        waits, self._result_waits = self._result_waits, ()
+        waits = self._result_waits
+        self._result_waits = ()
         for wait in waits:
             wait.cancel()
 

@@ -79,7 +79,8 @@ class TrytonIntegration(Integration):
             try:
                 with Transaction(new=True).start(database, user, context=context, **locks):
                     try:
-                        value, replaced = body(), None
+                        value = body()
+                        replaced = None
                     except Replaced as error:  # counts as success
                         replaced = error
                 break
@@ -153,7 +154,8 @@ class _DeferredSends:
         self.sends = []
 
     def tpc_finish(self, transaction: Any) -> None:
-        sends, self.sends = self.sends, []  # a transaction may commit several times
+        sends = self.sends
+        self.sends = []  # a transaction may commit several times
         for header, send in sends:
             token = _deferred_header.set(header)
             try:

@@ -78,7 +78,9 @@ def request_replies(
     Returns early when every listening node, or every node in `destination`, has replied. The request is valid for
     `timeout_s` or `life_s`, whichever is longer. Raises the same errors as `send_request`.
     """
-    bus, ticket, topic = channel.bus, str(uuid.uuid4()), control_topic(channel.name)
+    bus = channel.bus
+    ticket = str(uuid.uuid4())
+    topic = control_topic(channel.name)
     reply_to = reply_topic(str(uuid.uuid4()), channel.name)
     deadline = time.monotonic() + timeout_s
     expires_at = time.time() + max(timeout_s, life_s)

@@ -151,7 +151,8 @@ def decode_request(data: bytes, accept: Collection[str] = ACCEPT_DEFAULT) -> Req
         body = msgspec.convert(message.body, _Body)
     except (msgspec.MsgspecError, RecursionError) as exc:
         raise MalformedMessage(str(exc)) from exc
-    expires, clock = message.headers.get("expires"), message.headers.get("clock")
+    expires = message.headers.get("expires")
+    clock = message.headers.get("clock")
     if expires is not None and (isinstance(expires, bool) or not isinstance(expires, (int, float))):
         raise MalformedMessage("its header 'expires' is not a number")
     if expires is not None and not -_TIME_MAX < expires < _TIME_MAX:
@@ -165,15 +166,15 @@ def decode_request(data: bytes, accept: Collection[str] = ACCEPT_DEFAULT) -> Req
         if len(reply_to) > _TOPIC_CHARS_MAX or _REPLY_TOPIC.fullmatch(reply_to) is None:
             raise MalformedMessage(f"reply_to {reply_to[:80]!r} is not a reply topic")
     return Request(
-        body.method,
-        body.arguments or {},
-        body.destination,
-        body.pattern,
-        matcher,
-        body.ticket or "",
-        reply_to,
-        float(expires) if expires else None,
-        clock if isinstance(clock, int) else 0,
+        command=body.method,
+        arguments=body.arguments or {},
+        destination=body.destination,
+        pattern=body.pattern,
+        matcher=matcher,
+        ticket=body.ticket or "",
+        reply_to=reply_to,
+        expires_at=float(expires) if expires else None,
+        clock=clock if isinstance(clock, int) else 0,
     )
 
 
@@ -211,7 +212,9 @@ def decode_reply(data: bytes, accept: Collection[str] = ACCEPT_DEFAULT) -> Reply
         MalformedMessage: The data is not a valid reply.
     """
     message = _decode(data, accept, bytes_max=None)
-    body, ticket, clock = message.body, message.headers.get("ticket"), message.headers.get("clock")
+    body = message.body
+    ticket = message.headers.get("ticket")
+    clock = message.headers.get("clock")
     if not isinstance(body, dict) or len(body) != 1 or not isinstance(ticket, str):
         raise MalformedMessage("it is not a reply: expected an object with one node name and the header 'ticket'")
     ((node, answer),) = body.items()

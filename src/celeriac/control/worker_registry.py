@@ -44,7 +44,8 @@ class WorkerRegistry:
 
     def write(self, record: WorkerRecord) -> None:
         """Write this worker's record: in one step, unless it is new or was removed meanwhile."""
-        key, value = _key(record.name), msgspec.json.encode(record)
+        key = _key(record.name)
+        value = msgspec.json.encode(record)
         keep_s = LOST_S if record.has_stopped else KEEP_S
         if self._written is None or not self._store.compare_and_set(key, self._written, value, keep_s):
             if record.has_stopped and self._written is not None:

@@ -135,7 +135,8 @@ class Dispatcher:
             self._flush_offline()
         if groups:
             with self._lock:
-                gathered, self._gathered = self._gathered, []
+                gathered = self._gathered
+                self._gathered = []
             if gathered:
                 self._publish_events(gathered)
 

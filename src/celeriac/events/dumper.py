@@ -25,7 +25,9 @@ class Dumper:
     def line(self, event: Event) -> str:
         """Return an event as one line, without a newline."""
         fields = dict(event)
-        moment, kind, node = fields.pop("timestamp"), str(fields.pop("type")).lower(), fields.pop("hostname")
+        moment = fields.pop("timestamp")
+        kind = str(fields.pop("type")).lower()
+        node = fields.pop("hostname")
         with suppress(OverflowError, OSError, ValueError):  # the sender's timestamp is out of range
             moment = datetime.fromtimestamp(moment, timezone.utc)
         call = [self._call(kind, fields)] if kind.startswith("task-") and "uuid" in fields else []

@@ -47,12 +47,15 @@ class Origin(Struct, frozen=True):
 
     def events(self, notes: Sequence[tuple[str, float, Mapping[str, Any]]], last_clock: int) -> list[Event]:
         """Return an event for each (type, POSIX time, fields), with consecutive clock values up to `last_clock`."""
-        hostname, pid = self.hostname, self.pid
+        hostname = self.hostname
+        pid = self.pid
         events: list[Event] = []
-        second, offset_h = None, 0.0
+        second = None
+        offset_h = 0.0
         for clock, (kind, at, fields) in enumerate(notes, last_clock - len(notes) + 1):
             if at // 1 != second:
-                second, offset_h = at // 1, utcoffset_h(at)
+                second = at // 1
+                offset_h = utcoffset_h(at)
             events.append(
                 {
                     "hostname": hostname,
@@ -101,9 +104,11 @@ def encode_events(
         EncodeError: A field cannot be serialized.
     """
     if isinstance(events, dict):
-        hostname, key = events["hostname"], routing_key_of(str(events["type"]))
+        hostname = events["hostname"]
+        key = routing_key_of(str(events["type"]))
     else:
-        hostname, key = events[0]["hostname"], MULTI
+        hostname = events[0]["hostname"]
+        key = MULTI
     data = _plain_json(events) if plain else JSON.dumps(events)
     return topic_of(key, exchange), encode_broadcast_envelope(
         data, {"hostname": hostname}, exchange=exchange, routing_key=key

@@ -177,7 +177,8 @@ class Receiver:
 
     def close(self) -> None:
         """Unsubscribe. `capture` subscribes again if it continues. Idempotent."""
-        subscription, self._subscription = self._subscription, None
+        subscription = self._subscription
+        self._subscription = None
         if subscription is not None:
             with suppress(*self.connection_errors):  # a subscription that cannot be closed now expires by itself
                 subscription.close()

@@ -113,7 +113,8 @@ class State:
         self, kind: str, uuid: str, event: Mapping[str, Any], received_at: float, fields: dict[str, Any]
     ) -> tuple[tuple[Task, bool], str]:
         task, is_new = self.get_or_create_task(uuid)
-        name, clock = str(event.get("hostname") or ""), event.get("clock") or 0
+        name = str(event.get("hostname") or "")
+        clock = event.get("clock") or 0
         if kind == "sent":
             fields["client"] = name
         else:
@@ -267,7 +268,7 @@ class State:
 
 
 def _order(item: tuple[str, Task]) -> tuple[int, float, str]:
-    task = item[1]
+    _, task = item
     return task.clock, task.timestamp or 0.0, task.origin or ""
 
 

@@ -46,7 +46,10 @@ def _format_and_keep(
     run = peek_run() or only_run()
     while run is not None and run.log is None:  # a task that the worker's task has called
         run = run.parent
-    if run is None or run.is_over or (log := run.log) is None or log.last_record == (id(record), record.created):
+    if run is None or run.is_over:
+        return formatted
+    log = run.log
+    if log is None or log.last_record == (id(record), record.created):
         return formatted
     is_printed = record.name == logger_names.REDIRECTED
     if is_printed or not str(record.pathname).startswith(PACKAGE_DIR):

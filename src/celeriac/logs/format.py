@@ -53,10 +53,12 @@ class ColorFormatter(logging.Formatter):
         """What the most recent date and time depend on, and their text."""
 
     def _date_and_time(self, at: int) -> str:
-        key, second = (at, self.converter), self._second
-        if second[0] != key:
-            second = self._second = (key, time.strftime(self.default_time_format, self.converter(at)))
-        return second[1]
+        key = (at, self.converter)
+        known_key, text = self._second
+        if known_key != key:
+            text = time.strftime(self.default_time_format, self.converter(at))
+            self._second = (key, text)
+        return text
 
     def info_prefix(self, process: str) -> str | None:
         """Return what `format` puts before a message at level INFO now, or None unless the default format is in use."""
@@ -111,7 +113,8 @@ class JsonFormatter(logging.Formatter):
             line["hostname"] = self._hostname
         name, task_id = current_task_names()
         if task_id != NO_TASK:
-            line["task"], line["task_id"] = name, task_id
+            line["task"] = name
+            line["task_id"] = task_id
         for name, value in record.__dict__.items():
             if name not in _RECORD_ATTRIBUTES:
                 line.setdefault(name, value)

@@ -84,7 +84,8 @@ class RedirectedStream(io.TextIOBase):
         if len(rest) > _LINE_CHARS_MAX:
             lines.append(rest)
             rest = ""
-        pending.text, pending.run = rest, peek_run() if rest else None
+        pending.text = rest
+        pending.run = peek_run() if rest else None
         (self._unfinished.add if rest else self._unfinished.discard)(id(vars(pending)))
         for line in lines:
             self._log(line)
@@ -103,7 +104,8 @@ class RedirectedStream(io.TextIOBase):
             return  # greenlet-local state is gone during interpreter shutdown; raising would change the exit code
         if text and not pending.logging:
             token = set_current_run(pending.run)
-            pending.text, pending.run = "", None
+            pending.text = ""
+            pending.run = None
             self._unfinished.discard(id(vars(pending)))
             try:
                 self._log(text)

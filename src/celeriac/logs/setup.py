@@ -174,7 +174,9 @@ class _LogFile(WatchedFileHandler):
         if os.path.abspath(path) != self.baseFilename:  # noqa: PTH100 - as `logging` does
             other = _open_file(path)
             self.stream, other.stream = other.stream, self.stream
-            self.baseFilename, self.dev, self.ino = other.baseFilename, other.dev, other.ino
+            self.baseFilename = other.baseFilename
+            self.dev = other.dev
+            self.ino = other.ino
             other.close()
 
     def handleError(self, record: logging.LogRecord) -> None:  # noqa: N802 - logging's name
@@ -210,7 +212,8 @@ class _Installed:
         self._undo.append(undo)
 
     def undo(self) -> None:
-        self.options, self.files = None, []
+        self.options = None
+        self.files = []
         while self._undo:
             self._undo.pop()()
 
@@ -318,12 +321,14 @@ def setup_logs(options: LogOptions) -> Callable[[], None]:
     before = _installed.options
     is_forked = _installed.pid != os.getpid()
     if is_forked and before is not None and replace(before, process=options.process, index=options.index) == options:
-        _installed.options, _installed.pid = options, os.getpid()
+        _installed.options = options
+        _installed.pid = os.getpid()
         for handler in _installed.files:
             handler.switch_to(_file_of(options) or "")
         return _installed.undo
     _installed.undo()
-    _installed.options, _installed.pid = options, os.getpid()
+    _installed.options = options
+    _installed.pid = os.getpid()
     try:
         _name_process_in_records()
         if not setup_logging.send_or_raise(None, **_signal_arguments(options, options.format or FORMAT)):
@@ -364,7 +369,8 @@ def _setup_root_logger(options: LogOptions, level: int) -> None:
 
 def setup_task_logger(options: LogOptions) -> None:
     """Give the parent of the task loggers its handler and level, and send `after_setup_task_logger`."""
-    logger, level = logging.getLogger(logger_names.TASK), level_of(options.level)
+    logger = logging.getLogger(logger_names.TASK)
+    level = level_of(options.level)
     if options.hijack_root or not any(map(_has_handler, _lineage(logger))):
         _replace_handlers(logger, [make_handler(options, is_task=True)], level)
         _set(logger, "propagate", False)
@@ -400,7 +406,8 @@ def make_handler(options: LogOptions, *, is_task: bool) -> logging.Handler:
         handler = _Terminal(stream := _own_stderr())
         color = wants_color(options.color, stream, os.environ)
     else:
-        handler, color = _open_file(file), False
+        handler = _open_file(file)
+        color = False
         _installed.files.append(handler)
     handler.setFormatter(_formatter(options, is_task=is_task, color=color))
     _installed.add(handler.close)
@@ -423,7 +430,8 @@ def _formatter(options: LogOptions, *, is_task: bool, color: bool) -> logging.Fo
 
 
 def _replace_handlers(logger: logging.Logger, handlers: list[logging.Handler], level: int) -> None:
-    before, level_before = logger.handlers[:], logger.level
+    before = logger.handlers[:]
+    level_before = logger.level
 
     def undo() -> None:
         logger.handlers[:] = before

@@ -249,7 +249,8 @@ def _write(level: int, action: str, text: str, data: Mapping[str, Any], error: B
         # `Logger.log` would search the stack for its caller, which is always this function.
         exc_info = None if error is None else (type(error), error, error.__traceback__)
         record = logger.makeRecord(logger.name, level, __file__, 0, text, (dict(shown),), exc_info, "_write")
-        record.action, record.data = action, data
+        record.action = action
+        record.data = data
         logger.handle(record)
     except (Exception, SystemExit):  # noqa: BLE001 - handlers are user code, and their errors must not affect the task
         return

@@ -46,5 +46,6 @@ class PollPacer:
 
     def pause_after(self, poll_s: float) -> float:
         """Return the seconds to pause after a poll that took `poll_s` seconds."""
-        usual_s, self._last_s = min(poll_s, self._last_s), poll_s
+        usual_s = min(poll_s, self._last_s)
+        self._last_s = poll_s
         return self._factor * usual_s

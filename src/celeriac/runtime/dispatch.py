@@ -157,7 +157,8 @@ class Signal:
         Returns:
             A pair for each receiver that was called: the receiver, and what it returned or raised.
         """
-        named["signal"], named["sender"] = self, sender
+        named["signal"] = self
+        named["sender"] = sender
         return self.deliver(named)
 
     def deliver(self, named: dict[str, Any]) -> list[tuple[Callable[..., Any], Any]]:

@@ -41,7 +41,8 @@ class ProcessLoop:
         if self._loop is None or self._loop.is_closed():
             import asyncio
 
-            self._loop, self._thread = asyncio.new_event_loop(), None
+            self._loop = asyncio.new_event_loop()
+            self._thread = None
         return self._loop
 
     def take(self) -> asyncio.AbstractEventLoop:
@@ -96,13 +97,15 @@ class ProcessLoop:
     def close(self) -> None:
         """Cancel what is left on the loop and close it, unless user code is running it. Idempotent."""
         self._stop_thread()
-        loop, self._loop = self._loop, None
+        loop = self._loop
+        self._loop = None
         if loop is not None and not loop.is_closed() and not loop.is_running():
             close_loop(loop)
 
     def _stop_thread(self) -> None:
         """End the thread that `running` has started, if any, unless a coroutine blocks it."""
-        loop, thread = self._loop, self._thread
+        loop = self._loop
+        thread = self._thread
         if loop is None or thread is None or loop.is_closed():
             return
         stop = loop.call_soon_threadsafe(loop.stop)
@@ -126,8 +129,12 @@ class ProcessLoop:
     def forget(self) -> None:
         """Drop the parent's loop in a forked process. It is never finalized, because they share its selector."""
         self._inherited.append(self._loop)
-        self._loop, self._thread, self._lock, self.is_shared = None, None, threading.Lock(), False
-        self._owner, self._is_inherited = 0, "asyncio" in sys.modules
+        self._loop = None
+        self._thread = None
+        self._lock = threading.Lock()
+        self.is_shared = False
+        self._owner = 0
+        self._is_inherited = "asyncio" in sys.modules
 
 
 process_loop = ProcessLoop()

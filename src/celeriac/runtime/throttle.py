@@ -24,7 +24,8 @@ class LogThrottle:
     def pop_suppressed(self, now: float) -> int:
         """Return and reset the number of events suppressed in windows that have ended."""
         self._close_expired_window(now)
-        count, self._suppressed = self._suppressed, 0
+        count = self._suppressed
+        self._suppressed = 0
         return count
 
     def _close_expired_window(self, now: float) -> bool:

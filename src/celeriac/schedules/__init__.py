@@ -283,7 +283,8 @@ class crontab(BaseSchedule):  # noqa: N801 - Celery's public name
 
     def remaining_delta(self, last_run_at: datetime, tz: Any = None) -> tuple[datetime, timedelta, datetime]:
         """Return `last_run_at`, the time on the local clock from it to the next run, and the current time."""
-        zone, last = get_zone(tz or self.tz), self._timestamp(last_run_at)
+        zone = get_zone(tz or self.tz)
+        last = self._timestamp(last_run_at)
         start = datetime.fromtimestamp(last, zone)
         due = datetime.fromtimestamp(self.next_run_at(last, last, zone), zone)
         return start, due - start, self.maybe_make_aware(self.now()).astimezone(zone)
@@ -357,7 +358,9 @@ class solar(BaseSchedule):  # noqa: N801 - Celery's public name
         if not -180 <= lon <= 180:
             raise ValueError(f"lon={lon!r} is not a longitude from -180 to 180")
         load_ephem()
-        self.event, self.lat, self.lon = event, lat, lon
+        self.event = event
+        self.lat = lat
+        self.lon = lon
         super().__init__(**kwargs)
 
     def next_run_at(self, last_run_at: float, after: float, zone: tzinfo) -> float | None:

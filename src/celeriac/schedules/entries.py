@@ -95,7 +95,8 @@ def _convert(name: Any, fields: Any, app: AppLike) -> PeriodicEntry:
         meant = nearest(str(key), FIELDS)
         hint = f"did you mean {meant}?" if meant else f"the fields are {', '.join(sorted(FIELDS))}"
         raise ValueError(f"unknown field {key!r}; {hint}")
-    task, args = fields.get("task"), fields.get("args") or ()
+    task = fields.get("task")
+    args = fields.get("args") or ()
     if not isinstance(task, str) or not task:
         raise TypeError(f"task={task!r} is not the name of a task")
     if task in _WORKFLOWS:
@@ -107,7 +108,9 @@ def _convert(name: Any, fields: Any, app: AppLike) -> PeriodicEntry:
         _prefixed("options", merge_options, _EMPTY, options)
     policies = _EMPTY if POLICY_FIELDS.isdisjoint(fields) else _policies(fields)
     when = _schedule(fields, policies.get("timezone"), app)
-    entry = PeriodicEntry(name, task, when, args, _mapping(fields, "kwargs"), options, **policies)
+    entry = PeriodicEntry(
+        name, task, schedule=when, args=args, kwargs=_mapping(fields, "kwargs"), options=options, **policies
+    )
     if not entry.is_predictable:
         if entry.missed != "once" or entry.deadline_s is not None:
             raise ValueError("missed and deadline_s cannot be used with a schedule that has its own is_due or nowfun")
@@ -181,7 +184,9 @@ def fields_of_call(
         # As in a chain, further arguments go before those of the signature, unless it is immutable.
         clone = getattr(task, "clone", None)
         call: Any = task if clone is None else clone(tuple(args), dict(kwargs or ()))
-        task, args, kwargs = call["task"], call.get("args", ()), call.get("kwargs")
+        task = call["task"]
+        args = call.get("args", ())
+        kwargs = call.get("kwargs")
         options = {**call.get("options", _EMPTY), **options}
     return {"task": getattr(task, "name", task), "args": args, "kwargs": dict(kwargs or ()), "options": options}
 
@@ -195,10 +200,16 @@ def coming_runs(entry: PeriodicEntry, cursor: float, now: float, count: int) -> 
     zone: tzinfo = getattr(entry.schedule, "tz", None) or get_zone("UTC")
     if not entry.is_predictable:
         is_due, next_s = entry.schedule.is_due(datetime.fromtimestamp(cursor, zone))
-        return [datetime.fromtimestamp(now + (0 if is_due else next_s), zone)][:count] if is_due or next_s else []
+        if not (is_due or next_s):
+            return []
+        check_at = now if is_due else now + next_s
+        return [datetime.fromtimestamp(check_at, zone)][:count]
     runs: list[datetime] = []
     at = max(cursor, now)
-    while len(runs) < count and (at := entry.schedule.next_run_at(cursor, at, zone)) is not None:
+    while len(runs) < count:
+        at = entry.schedule.next_run_at(cursor, at, zone)
+        if at is None:
+            break
         runs.append(datetime.fromtimestamp(at, zone))
         cursor = at
     return runs

@@ -43,7 +43,8 @@ def next_solar_event(event: str, lat: float, lon: float, after: float) -> float 
     ephem = load_ephem()
     method, altitude = SOLAR_EVENTS[event]
     observer = ephem.Observer()
-    observer.lat, observer.lon = math.radians(lat), math.radians(lon)
+    observer.lat = math.radians(lat)
+    observer.lon = math.radians(lon)
     observer.pressure = 0  # refraction is part of the horizon below
     observer.horizon = math.radians(-_REFRACTION_DEGREES if altitude is None else altitude)
     options = {} if altitude is None else {"use_center": True}

@@ -157,7 +157,8 @@ class Settings(MutableMapping[str, Any]):
 
     def find_value_for_key(self, name: str, namespace: str = "celery") -> Any:
         """Return the value of the setting that `find_option` finds."""
-        return self.find_option(name, namespace)[2]
+        _, _, value = self.find_option(name, namespace)
+        return value
 
     def first(self, *names: str) -> Any:
         """Return the value of the first named setting that exists and is not None, otherwise None."""

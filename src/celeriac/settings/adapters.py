@@ -162,7 +162,8 @@ def make_state(conf: Settings) -> StateBackend | None:
     Raises:
         BrokerMisconfigured: `state_backend` names an unsuitable store.
     """
-    named, broker = conf["state_backend"], broker_row(broker_url(conf))
+    named = conf["state_backend"]
+    broker = broker_row(broker_url(conf))
     if named is None:
         made = None if backend_row(backend_url(conf)).name == "rpc" else make_backend(conf)
         if not _keeps_state(made):
@@ -264,7 +265,8 @@ _REDIS_SETTINGS = {
 
 def result_formats(conf: Settings) -> ResultFormats:
     """Return the serializers that the app writes results with and accepts them in."""
-    written, listed = conf["result_serializer"], conf["result_accept_content"]
+    written = conf["result_serializer"]
+    listed = conf["result_accept_content"]
     accepted = frozenset(conf["accept_content"] if listed is None else listed)
     if (keys := key_ring_names(conf)) or written == "encrypted":  # encrypted results are values within JSON records
         return ResultFormats("json", keys | {"json"} | (accepted - {"encrypted"}))

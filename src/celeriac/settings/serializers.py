@@ -38,7 +38,9 @@ def accepted_content(conf: Settings) -> frozenset[str]:
 def app_serializer(conf: Settings, name: str) -> Serializer:
     """Return the serializer with this name. Raises EncodeError, or ImproperlyConfigured if it lacks valid keys."""
     found = serializer_named(name)
-    if found is WITHOUT_KEYS and (found := conf.derived(_make_key_ring)) is WITHOUT_KEYS:
+    if found is WITHOUT_KEYS:
+        found = conf.derived(_make_key_ring)
+    if found is WITHOUT_KEYS:
         raise ImproperlyConfigured(f"the serializer 'encrypted' needs a key, but {NO_KEYS}")
     return found
 

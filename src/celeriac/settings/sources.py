@@ -51,8 +51,10 @@ def read_source(source: Any, namespace: str | None = None) -> dict[str, Any]:
         if name not in SETTINGS:
             check_name(name)
         settings[name] = checked_value(name, value)
-    if settings.get("timezone") is None and isinstance(zone := getattr(source, "TIME_ZONE", None), str):
-        settings["timezone"] = zone  # from Django's settings
+    if settings.get("timezone") is None:
+        zone = getattr(source, "TIME_ZONE", None)  # from Django's settings
+        if isinstance(zone, str):
+            settings["timezone"] = zone
     return settings
 
 

@@ -11,13 +11,17 @@ else:
 
 lock_file = _side.lock_file
 """Lock or unlock a whole file as `fcntl.flock` does. The lock belongs to the open file, and does not prevent I/O."""
-SHARED, EXCLUSIVE, UNLOCK = _side.SHARED, _side.EXCLUSIVE, _side.UNLOCK
-"""The modes of `lock_file`."""
-TRY_SHARED, TRY_EXCLUSIVE = _side.TRY_SHARED, _side.TRY_EXCLUSIVE
-"""The modes of `lock_file` that raise `BlockingIOError` instead of waiting."""
+# The modes of `lock_file`.
+SHARED = _side.SHARED
+EXCLUSIVE = _side.EXCLUSIVE
+UNLOCK = _side.UNLOCK
+# The modes of `lock_file` that raise `BlockingIOError` instead of waiting.
+TRY_SHARED = _side.TRY_SHARED
+TRY_EXCLUSIVE = _side.TRY_EXCLUSIVE
 
-read_at, write_at = _side.read_at, _side.write_at
-"""Read and write at an offset, as `os.pread` and `os.pwrite` do."""
+# Read and write at an offset, as `os.pread` and `os.pwrite` do.
+read_at = _side.read_at
+write_at = _side.write_at
 
 anonymous_file = _side.anonymous_file
 descriptor_count = _side.descriptor_count

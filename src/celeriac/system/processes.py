@@ -47,8 +47,10 @@ spawn = _side.spawn
 thread_count = _side.thread_count
 try_reap = _side.try_reap
 
-EXIT_UNAVAILABLE, EXIT_SOFTWARE, EXIT_OS_ERROR = 69, 70, 71
-"""Exit codes from sysexits.h."""
+# Exit codes from sysexits.h.
+EXIT_UNAVAILABLE = 69
+EXIT_SOFTWARE = 70
+EXIT_OS_ERROR = 71
 
 log = logging.getLogger("celeriac.worker")
 

@@ -130,7 +130,9 @@ class _Gateway:
         name = request.path_params["name"]
         if name not in self._tasks:
             raise RequestError("name", f"{name[:100]!r} is not exposed; GET /tasks lists the tasks that are", 404)
-        task, wait_s, key = self._tasks[name], _read_wait(request), read_key(request)
+        task = self._tasks[name]
+        wait_s = _read_wait(request)
+        key = read_key(request)
         body = await read_body(request, CallBody, self._body_bytes_max)
         send = partial(_send, task, self._parameters[name], body)
         result = await (send() if key is None else send_once(task, KeyedCall(task, body, key, self._key_ttl_s), send))
@@ -146,7 +148,8 @@ class _Gateway:
 
     async def read(self, request: Request) -> Response:
         """Return the state of a task or group, and wait for a task if the request says so."""
-        task_id, wait_s = request.path_params["task_id"], _read_wait(request)
+        task_id = request.path_params["task_id"]
+        wait_s = _read_wait(request)
         status = await run_in_threadpool(read_status, self._app, task_id, tracebacks=self._tracebacks)
         if wait_s and not status["ready"] and "total" not in status:
             status = await self._wait(task_id, wait_s)

@@ -17,7 +17,7 @@ from celeriac.web.openapi import KEY_CHARS_MAX, KEY_HEADER
 from celeriac.web.security import RequestError
 from celeriac.web.status import server_errors
 
-_KEY = re.compile(rf'"([ -~]{{1,{KEY_CHARS_MAX}}})"|(?!")([ -~]{{1,{KEY_CHARS_MAX}}})')
+_KEY = re.compile(rf'"(?P<quoted>[ -~]{{1,{KEY_CHARS_MAX}}})"|(?!")(?P<bare>[ -~]{{1,{KEY_CHARS_MAX}}})')
 
 
 def read_key(request: Request) -> str | None:
@@ -28,7 +28,7 @@ def read_key(request: Request) -> str | None:
     found = _KEY.fullmatch(given[0])
     if found is None or len(given) > 1:
         raise RequestError(KEY_HEADER, f"expected one key of 1 to {KEY_CHARS_MAX} ASCII characters, such as a UUID")
-    return found[1] or found[2]
+    return found["quoted"] or found["bare"]
 
 
 async def send_once(

@@ -12,13 +12,14 @@ from celeriac.web.security import RequestError
 
 T = TypeVar("T")
 
-_FIELD = re.compile(r"at `\$\.(\w+)|(?:unknown|required) field `([^`]{1,100})")
+_FIELD = re.compile(r"at `\$\.(?P<invalid>\w+)|(?:unknown|required) field `(?P<field>[^`]{1,100})")
 """Finds the key in an error message of msgspec."""
 
 
 def _refusal(exc: msgspec.ValidationError, whole: str) -> RequestError:
     named = _FIELD.search(str(exc))
-    return RequestError(named[1] or named[2] if named else whole, str(exc)[:300])
+    field = (named["invalid"] or named["field"]) if named else whole
+    return RequestError(field, str(exc)[:300])
 
 
 def read_query(request: Request, kind: type[T]) -> T:

@@ -101,7 +101,8 @@ class Access:
         if origin is not None and not self._is_own_origin(origin, host):
             raise RequestError("Origin", f"requests from {origin[:100]!r} are not allowed", 403)
         if self.token is not None:
-            if not hmac.compare_digest(_credentials(headers.get("authorization", ""))[1], self.token.encode()):
+            _, secret = _credentials(headers.get("authorization", ""))
+            if not hmac.compare_digest(secret, self.token.encode()):
                 raise RequestError("Authorization", "send the token as `Bearer TOKEN`, or as a Basic password", 401)
         elif client and _ip_address(client) and not is_loopback(client) and not self.authenticated_elsewhere:
             raise RequestError("Authorization", "this server has no token, so it serves only its own machine", 403)
@@ -244,5 +245,7 @@ def serve(
     )
     with listener, suppress(KeyboardInterrupt):  # uvicorn raises the signal again after its shutdown
         if on_listening is not None:
-            on_listening(f"http://{f'[{host}]' if ipv6 else host}:{listener.getsockname()[1]}")
+            _, bound_port, *_ = listener.getsockname()
+            url_host = f"[{host}]" if ipv6 else host
+            on_listening(f"http://{url_host}:{bound_port}")
         uvicorn.Server(config).run(sockets=[listener])

@@ -88,7 +88,8 @@ def server_errors(setting: str) -> Generator[None]:
 
 def status_to_dict(status: TaskStatus, *, tracebacks: bool = False) -> dict[str, Any]:
     """Return a status in the format of `read_status`."""
-    value, progress = status.value, status.progress
+    value = status.value
+    progress = status.progress
     data = {
         "id": status.id,
         "status": status.state,

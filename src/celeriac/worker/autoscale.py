@@ -178,7 +178,8 @@ class Autoscaler:
             raise ValueError(
                 f"autoscale max={most} min={least}: max must be from 1 to {self.pool.size_max}, and min from 0 to max"
             )
-        self.max_concurrency, self.min_concurrency = most, least
+        self.max_concurrency = most
+        self.min_concurrency = least
         self._shrink(self.processes - most)
         self._grow(least - self.processes)
         return most, least

@@ -77,7 +77,8 @@ class _Thread:
 
     def send_interrupt(self, error: BaseException) -> None:
         """Raise `error` in the running task, if there is one."""
-        guard, job_slot = self.guard, self.job_slot
+        guard = self.guard
+        job_slot = self.job_slot
         if (
             guard is not None
             and job_slot is not None
@@ -161,7 +162,8 @@ class _ThreadSpawner:
             return job_slot.perform(*job)
 
         host = PreforkHost(sockets, SlotRef(self._slot_table, record), perform, job_slot.break_in, allowance)
-        env.on_started, job_slot.waiting = host.keep, host.waiting
+        env.on_started = host.keep
+        job_slot.waiting = host.waiting
         try:
             host.serve(soft_signal=False)
             job_slot.close()
@@ -189,7 +191,8 @@ class EmbeddedWorker:
         self.controller = worker
         self.app: WorkerApp = worker.app
         self.hostname = config.hostname
-        pool, tasks = PoolPolicy("solo", children=concurrency, kills=False), self.app.load_tasks()
+        pool = PoolPolicy("solo", children=concurrency, kills=False)
+        tasks = self.app.load_tasks()
         self.config = config = replace(config, policy=replace(config.policy, pools=(pool,)))
         warn_of_single_items(task.policy for task in tasks.values())
         worker.create_steps(config, tasks)

@@ -194,11 +194,13 @@ class _Launcher:
             self._read()  # whatever was sent before it ended
             if status:
                 kill_group(self._main_pid)
-            self._main_pid, self._main_status = 0, status if self._ended or not self._supervisor_pid else 0
+            self._main_pid = 0
+            self._main_status = status if self._ended or not self._supervisor_pid else 0
             self._channel.send(MainExited(exit_status(status)))
 
     def _exit(self) -> NoReturn:
-        code, ended = exit_code(self._main_status), self._ended
+        code = exit_code(self._main_status)
+        ended = self._ended
         if ended is None:
             exit_now(code if code >= 0 else 128 - code)
         if ended.restart_environment is None:

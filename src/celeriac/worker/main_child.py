@@ -238,7 +238,10 @@ class MainChild:
                 log.error(text, _FAILED_STARTS_MAX, extra={"action": "main_cannot_start"})
                 self._owner.on_signal(Signals.SIGHUP, "supervisor")
         self._report_exit(status)
-        self.pid, self._kill_at, self._is_ending, self._is_expected = 0, inf, False, not self._has_launcher
+        self.pid = 0
+        self._kill_at = inf
+        self._is_ending = False
+        self._is_expected = not self._has_launcher
         self._serve_next()
 
     def _stop_without_main(self) -> None:
@@ -246,7 +249,9 @@ class MainChild:
         time.sleep(_CONTAINER_EXIT_S)
         self._owner.selector.unregister(self._rendezvous)
         self._on_process_ended("the main process died")
-        self._is_lost, self._is_stopping, self._is_expected = True, True, False
+        self._is_lost = True
+        self._is_stopping = True
+        self._is_expected = False
         self._owner.on_signal(Signals.SIGQUIT, "supervisor")
 
     def _disconnect(self) -> None:
@@ -273,13 +278,18 @@ class MainChild:
         if self.pid:
             self._on_process_ended("replaced")
         self._failed_starts = 0
-        self.pid, self._is_expected, self._channel = pid, False, ProcessChannel(fd)
+        self.pid = pid
+        self._is_expected = False
+        self._channel = ProcessChannel(fd)
         self._owner.selector.register(self._channel, selectors.EVENT_READ, self._read_main)
         self._serve_next()
 
     def _read_main(self) -> None:
         try:
-            while self._channel is not None and (received := self._channel.receive()) is not None:
+            while self._channel is not None:
+                received = self._channel.receive()
+                if received is None:
+                    return
                 self._on_message(*received)
         except EOFError:
             self._disconnect()

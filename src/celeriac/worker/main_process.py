@@ -99,7 +99,8 @@ class _MainProcess:
     def __init__(
         self, worker: WorkController, tasks: Mapping[str, Runnable], signals: MainSignals, rendezvous: Rendezvous
     ) -> None:
-        self._worker, self._hub = worker, worker.hub
+        self._worker = worker
+        self._hub = worker.hub
         self._tasks = tasks
         self._signals = signals
         self._rendezvous = rendezvous
@@ -163,7 +164,8 @@ class _MainProcess:
         self._channel.send(ForwardedSignal(signum))
 
     def _serve(self, message: ServePool, descriptors: list[int]) -> None:
-        config, record = self._worker.config, message.request.record
+        config = self._worker.config
+        record = message.request.record
         for sock in self._sockets or ():  # only now is it certain that no thread of the last host uses them
             sock.close()
         data_fd, control_fd, table_fd = descriptors

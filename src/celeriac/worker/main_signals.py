@@ -91,7 +91,9 @@ class MainSignals:
             is_cold = name == "SIGQUIT" or (self._is_stopping and not self._wants_restart)
             with suppress(OSError):  # standard error is closed
                 os.write(2, b"\nworker: %s shutdown (MainProcess)\n" % (b"Cold" if is_cold else b"Warm"))
-        was_restarting, self._wants_restart, self._is_stopping = self._wants_restart, False, True
+        was_restarting = self._wants_restart
+        self._wants_restart = False
+        self._is_stopping = True
         # The warm shutdown is already under way, and the node would take a second signal for a cold one.
         return None if was_restarting and name != "SIGQUIT" else name
 

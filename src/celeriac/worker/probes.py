@@ -97,7 +97,8 @@ class ProbeServer:
         if self.metrics is None:
             return 501, _TEXT, f"metrics need prometheus-client; {install_advice('web')}\n".encode()
         with self._rendering:
-            engine, is_ready = None if status is None else status.engine, self._unready(status) is None
+            engine = None if status is None else status.engine
+            is_ready = self._unready(status) is None
             return 200, self.metrics.content_type, self.metrics.render(engine, self._depths, is_ready=is_ready)
 
     def _unready(self, status: NodeStatus | None) -> str | None:
@@ -137,7 +138,8 @@ class ProbeServer:
         else:
             self._is_broker_down = False
             self._report.clear("queues_not_sampled")
-        self._depths, self._claimable = depths, claimable
+        self._depths = depths
+        self._claimable = claimable
         if self.metrics is not None:
             self.metrics.note_fronts(fronts)
 

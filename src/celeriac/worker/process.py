@@ -30,7 +30,8 @@ def adopt_multiprocessing(name: str, index: int | None = None) -> None:
             current = process.current_process()
             current.name = name
             if index is not None:
-                current.index, current._identity = index, (index + 1,)  # noqa: SLF001 - read by applications
+                current.index = index
+                current._identity = (index + 1,)  # noqa: SLF001 - read by applications
             process._children = set()  # noqa: SLF001 - those of the main process
         if util is not None:
             util._finalizer_registry.clear()  # noqa: SLF001 - as above

@@ -104,8 +104,8 @@ class Request:
     def info(self, safe: bool = False) -> dict[str, Any]:
         """Return the request as ``inspect active`` shows it. With `safe`, the arguments are given as text."""
         names = ("id", "name", "type", "hostname", "time_start", "delivery_info", "worker_pid")
-        arguments = (self.argsrepr, self.kwargsrepr) if safe else (self.args, self.kwargs)
-        return {**{name: getattr(self, name) for name in names}, "args": arguments[0], "kwargs": arguments[1]}
+        args, kwargs = (self.argsrepr, self.kwargsrepr) if safe else (self.args, self.kwargs)
+        return {**{name: getattr(self, name) for name in names}, "args": args, "kwargs": kwargs}
 
     def humaninfo(self) -> str:
         """Return ``name[id]``."""

@@ -45,7 +45,8 @@ def run_worker(
     Raises:
         ImproperlyConfigured: The limit on open files is too low, or a bootstep is invalid.
     """
-    config, beside = worker.config, beside or nullcontext()
+    config = worker.config
+    beside = beside or nullcontext()
     remember_launch(config.workdir)
     signals = MainSignals(prints_stages=not (config.quiet or config.log_json))
     if os.environ.get("CELERY_RDBSIG"):

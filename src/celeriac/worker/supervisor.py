@@ -193,7 +193,8 @@ class Supervisor:
 
     def _start_node(self) -> bool:
         """Start a node. If that fails, log the error and return False."""
-        self._node_exit, self._node_ready = None, False
+        self._node_exit = None
+        self._node_ready = False
         try:
             if CAN_FORK:
                 self._node_pid, self._channel = self._fork_node()
@@ -380,7 +381,8 @@ class Supervisor:
         status = try_reap(self._node_pid)
         if status is None:
             return
-        node_pid, self._node_pid = self._node_pid, 0
+        node_pid = self._node_pid
+        self._node_pid = 0
         # Do this first: children must not keep running without their node.
         self._kill_children()
         self._disconnect()

@@ -63,7 +63,9 @@ def call(invocation: Invocation, /, **params: Any) -> int:
     if params["task_id"] is not None:
         options["task_id"] = params["task_id"]
     _check_times(options)
-    result = _send(invocation, app, params["name"], params["args"] or [], params["kwargs"] or {}, options)
+    result = _send(
+        invocation, app, params["name"], args=params["args"] or [], kwargs=params["kwargs"] or {}, options=options
+    )
     if params["wait_s"] is None:
         click.echo(result.id)
         return 0
@@ -86,7 +88,8 @@ def call(invocation: Invocation, /, **params: Any) -> int:
 def _check_times(options: dict[str, Any]) -> None:
     if "eta" in options and "countdown" in options:
         raise CommandError("--eta and --countdown cannot be combined.", "Use only one of them.", EXIT_USAGE)
-    eta, expires = options.get("eta"), options.get("expires")
+    eta = options.get("eta")
+    expires = options.get("expires")
     if isinstance(expires, float) and isinstance(eta, datetime):
         expires = datetime.now(eta.tzinfo) + timedelta(seconds=expires)
     if isinstance(eta, datetime) and isinstance(expires, datetime) and expires <= eta:

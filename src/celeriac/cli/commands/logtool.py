@@ -64,7 +64,10 @@ def _parse(line: str) -> _Entry | None:
     if text is None:
         return None
     about = _ABOUT_TASK.match(text[1])
-    return _Entry(line, more) if about is None else _Entry(line, more, about[1], about[2], about[3])
+    if about is None:
+        return _Entry(line, more)
+    task, task_id, event = about.groups()
+    return _Entry(line, more, task=task, task_id=task_id, event=event)
 
 
 def _entries(files: Sequence[str]) -> Iterator[_Entry]:
@@ -86,8 +89,8 @@ def _last_events(files: Sequence[str]) -> dict[str, tuple[str, str]]:
     """Return the name and the outcome of each task by id. The files of a worker's processes may come in any order."""
     last: dict[str, tuple[str, str]] = {}
     for entry in _entries(files):
-        known = last.get(entry.task_id)
-        if entry.event and (known is None or _EVENTS.index(entry.event) > _EVENTS.index(known[1])):
+        _, known_event = last.get(entry.task_id, ("", ""))
+        if entry.event and (not known_event or _EVENTS.index(entry.event) > _EVENTS.index(known_event)):
             last[entry.task_id] = (entry.task, entry.event)
     return last
 

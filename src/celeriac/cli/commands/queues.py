@@ -253,7 +253,8 @@ def search(invocation: Invocation, /, queue: str, limit: int, **params: Any) -> 
 def count(invocation: Invocation, /, queue: str, by: str | None, limit: int, **params: Any) -> int:
     """Count the ready and delayed tasks in QUEUE by task, or by an argument."""
     found = _open_queue(invocation, queue).queues.count(queue, _waiting_filter(params), by=by, whole=params["whole"])
-    shown, total = [*found.counts.items()][: limit or None], sum(found.counts.values())
+    shown = [*found.counts.items()][: limit or None]
+    total = sum(found.counts.values())
     if params["wants_json"]:
         rows = [{"value": value, "count": number} for value, number in shown]
         click.echo(
@@ -336,7 +337,8 @@ def run_now(invocation: Invocation, /, queue: str, **params: Any) -> int:
 @click.pass_obj
 def dead(invocation: Invocation, /, **params: Any) -> int:
     """List dead letters and parked messages with their reasons, newest first."""
-    limit, selection = params["limit"] or None, _filter(params)
+    limit = params["limit"] or None
+    selection = _filter(params)
     app = load_app(invocation)
     if _report_missing_database(app, params["wants_json"]):
         return 0

@@ -102,7 +102,8 @@ def _follow(handle: AsyncResult[Any], wait_s: float | None, wants_json: bool) ->
         line = f"{time.strftime('%H:%M:%S')}  {format_state(state, value)}"
         if progress is not None and (redraws or value == progress.as_meta()):
             line = f"{time.strftime('%H:%M:%S')}  {state}  {format_progress(progress)}"
-        clear, has_bar = _CLEAR_LINE if has_bar else "", redraws and progress is not None
+        clear = _CLEAR_LINE if has_bar else ""
+        has_bar = redraws and progress is not None
         if has_bar:
             line = line[: shutil.get_terminal_size().columns - 1]  # a wrapped line could not be redrawn
         click.echo(clear + line, err=True, nl=not has_bar, color=redraws)
@@ -125,7 +126,8 @@ def _explain_dead_letter(app: Celeriac, answer: ResultSnapshot) -> None:
     """Print why a task has no result: it is a dead letter, or something keeps it from running."""
     if answer.state in READY_STATES:
         return
-    servers, dead_letter = app.operations.servers, None
+    servers = app.operations.servers
+    dead_letter = None
     if answer.state == PENDING and servers.broker_facts().shared and servers.can_administer():
         dead_letter = open_operations(app).dead_letters.find(answer.id)
     if dead_letter is None:

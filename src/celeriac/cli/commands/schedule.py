@@ -47,7 +47,8 @@ def _solar(text: str) -> solar:
     event, *place = text.split(",")
     if len(place) != 2:
         raise ValueError(f"{text!r} is not EVENT,LATITUDE,LONGITUDE")
-    return solar(event, float(place[0]), float(place[1]))
+    latitude, longitude = place
+    return solar(event, float(latitude), float(longitude))
 
 
 def _entry_options(command: Callable[..., Any]) -> Callable[..., Any]:

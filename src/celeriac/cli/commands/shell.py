@@ -93,7 +93,9 @@ def _python(names: dict[str, Any], banner: str) -> None:
         _complete(names)
     else:
         # With piped input, show no banner or prompts.
-        banner, sys.ps1, sys.ps2 = "", "", ""
+        banner = ""
+        sys.ps1 = ""
+        sys.ps2 = ""
     code.interact(banner=banner, local=names, exitmsg="")
 
 

@@ -78,7 +78,8 @@ def settings(invocation: Invocation, /, source: str | None, namespace: str | Non
                 "Name a file or module, or an app: -A proj upgrade settings.",
                 EXIT_USAGE,
             )
-        found, source = load_app(invocation).conf.without_defaults(), f"the app {invocation.app_path}"
+        found = load_app(invocation).conf.without_defaults()
+        source = f"the app {invocation.app_path}"
     else:
         found = _read(source)
         namespace = detect_namespace(found) if namespace is None else namespace

@@ -69,9 +69,11 @@ def _is_task(column: Column) -> bool:
 
 def _fit(columns: list[Column], cells: list[list[Any]], available: int) -> list[int] | None:
     """Return the width of each column, or None if even the narrowest are too wide."""
-    wanted, widths = [], []
+    wanted = []
+    widths = []
     for column, own in zip(columns, cells, strict=True):
-        title, texts = str(column.header), [str(cell) for cell in own]
+        title = str(column.header)
+        texts = [str(cell) for cell in own]
         widest = max(1, *(cell_len(line) for text in (title, *texts) for line in text.split("\n")))
         needed = max(len(title), _TASK_CHARS_MIN if _is_task(column) else _TEXT_CHARS_MIN)
         if column.no_wrap or title.rsplit(" ", maxsplit=1)[-1] == "id":

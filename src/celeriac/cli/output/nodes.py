@@ -80,6 +80,7 @@ def show_scheduled(display: Display, entries: Iterable[Mapping[str, Any]]) -> No
 
 
 def _call(task: Mapping[str, Any]) -> Text:
-    args, kwargs = str(task.get("args") or ""), str(task.get("kwargs") or "")
+    args = str(task.get("args") or "")
+    kwargs = str(task.get("kwargs") or "")
     text = args if kwargs in {"", "{}"} else f"{args} {kwargs}"
     return Text(f"{task['name']}{text if len(text) <= _CALL_MAX else text[:_CALL_MAX] + '...'}")

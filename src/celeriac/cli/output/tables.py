@@ -91,7 +91,9 @@ def _figures(stats: QueueStats) -> list[str]:
         return ["-", *rates, "-"]
     if stats.empty_in_s is not None:
         return [age, *rates, f"in {format_duration(stats.empty_in_s)}"]
-    return [age, *rates, "?" if stats.growth_per_s is None else "growing" if stats.growth_per_s > 0 else "steady"]
+    if stats.growth_per_s is None:
+        return [age, *rates, "?"]
+    return [age, *rates, "growing" if stats.growth_per_s > 0 else "steady"]
 
 
 def show_counts(
@@ -100,9 +102,10 @@ def show_counts(
     """Print how many tasks have each value."""
     rows = table((title, False), ("tasks", True), ("share", True))
     for value, number in counts:
-        shown = (
-            Text("(not given)", style="dim") if value is None else Text(value if value.isprintable() else repr(value))
-        )
+        if value is None:
+            shown = Text("(not given)", style="dim")
+        else:
+            shown = Text(value if value.isprintable() else repr(value))
         rows.add_row(shown, f"{'~' * is_sample}{number:,}", f"{number / total:.1%}")
     display.console.print(rows)
 

@@ -10,7 +10,10 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
-change_owner, execute, own_groups, start_session = os.chown, os.execve, os.getgroups, os.setsid
+change_owner = os.chown
+execute = os.execve
+own_groups = os.getgroups
+start_session = os.setsid
 unpatched_fork = posix.fork
 """The system's `fork`, also while gevent's patch is in effect. gevent's own would reap the child."""
 

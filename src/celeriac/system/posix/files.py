@@ -26,9 +26,14 @@ _SHARED_MEMORY = "/dev/shm"  # noqa: S108 - only for files without a name
 
 _T = TypeVar("_T")
 
-lock_file, read_at, write_at = fcntl.flock, os.pread, os.pwrite
-SHARED, EXCLUSIVE, UNLOCK = fcntl.LOCK_SH, fcntl.LOCK_EX, fcntl.LOCK_UN
-TRY_SHARED, TRY_EXCLUSIVE = SHARED | fcntl.LOCK_NB, EXCLUSIVE | fcntl.LOCK_NB
+lock_file = fcntl.flock
+read_at = os.pread
+write_at = os.pwrite
+SHARED = fcntl.LOCK_SH
+EXCLUSIVE = fcntl.LOCK_EX
+UNLOCK = fcntl.LOCK_UN
+TRY_SHARED = SHARED | fcntl.LOCK_NB
+TRY_EXCLUSIVE = EXCLUSIVE | fcntl.LOCK_NB
 
 
 def open_or_create(path: str | os.PathLike[str], mode: int = 0o666, *, follow_symlinks: bool = True) -> int:

@@ -51,17 +51,20 @@ def network_file_system(path: str) -> str | None:
 
 def file_system_of(path: str, mountinfo: str) -> str:
     """Return the type of the file system that contains `path`, given the text of ``/proc/self/mountinfo``."""
-    best, kind = -1, ""
+    best = -1
+    kind = ""
     for line in mountinfo.splitlines():
         left, _, right = line.partition(" - ")
         fields = left.split()
         if len(fields) < 5 or not right:
             continue
-        point = _ESCAPED.sub(lambda match: chr(int(match.group(1), 8)), fields[4])
+        escaped_point = fields[4]
+        point = _ESCAPED.sub(lambda match: chr(int(match.group(1), 8)), escaped_point)
         inside = path == point or path.startswith(point.rstrip("/") + "/")
         # Of several mounts at the same point, the last one is visible.
         if inside and len(point) >= best:
-            best, kind = len(point), right.split()[0]
+            best = len(point)
+            kind = right.split()[0]
     return kind
 
 

@@ -11,6 +11,7 @@ import time
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from celeriac.system.sockets import READABLE_EXCLUSIVE, new_poller
 
@@ -49,6 +50,14 @@ def is_abandoned(path: str) -> bool:
     return False
 
 
+class _CachedFifo(NamedTuple):
+    """What is known of a FIFO until the monotonic time `expires_at`. `fd` and `inode` are -1 if there is none."""
+
+    fd: int
+    inode: int
+    expires_at: float
+
+
 class Notifier:
     """The sender of notifications to the channels in a folder. Without a folder, it does nothing."""
 
@@ -56,8 +65,7 @@ class Notifier:
         self.folder = folder
         # Guards the descriptors, so that no thread writes to one that another thread has just closed.
         self._lock = threading.Lock()
-        self._open: dict[str, tuple[int, int, float]] = {}
-        """Maps a FIFO name to (descriptor or -1, inode, cache expiry time)."""
+        self._open: dict[str, _CachedFifo] = {}
 
     def notify(self, name: str) -> None:
         """Wake one process that waits on this FIFO. Never blocks and never raises."""
@@ -66,11 +74,11 @@ class Notifier:
         now = time.monotonic()
         with self._lock:
             known = self._open.get(name)
-            if known is None or known[2] < now:
+            if known is None or known.expires_at < now:
                 known = self._refresh(name, known, now)
-            if known[0] >= 0:
+            if known.fd >= 0:
                 try:  # noqa: SIM105 - as hot as publishing
-                    os.writev(known[0], (b"!",))  # eventlet replaces os.write with a call that waits
+                    os.writev(known.fd, (b"!",))  # eventlet replaces os.write with a call that waits
                 except OSError:
                     pass  # the FIFO is full, so a wakeup is already pending
 
@@ -85,24 +93,24 @@ class Notifier:
             finally:
                 os.close(fd)
 
-    def _refresh(self, name: str, known: tuple[int, int, float] | None, now: float) -> tuple[int, int, float]:
+    def _refresh(self, name: str, known: _CachedFifo | None, now: float) -> _CachedFifo:
         try:
             inode = os.stat(f"{self.folder}/{name}").st_ino  # noqa: PTH116 - as hot as publishing
         except OSError:
             inode = -1
-        if known is not None and known[0] >= 0 and known[1] == inode:
-            entry = (known[0], inode, now + _PRESENT_S)
+        if known is not None and known.fd >= 0 and known.inode == inode:
+            entry = _CachedFifo(known.fd, inode, now + _PRESENT_S)
         else:
-            if known is not None and known[0] >= 0:
+            if known is not None and known.fd >= 0:
                 del self._open[name]  # before closing, so that a closed descriptor is never written to
-                os.close(known[0])
+                os.close(known.fd)
             if len(self._open) >= _OPEN_MAX:
                 self._close_all()
             fd = -1
             if inode >= 0:
                 with suppress(OSError):
                     fd = _open_fifo(f"{self.folder}/{name}")
-            entry = (fd, inode, now + (_PRESENT_S if fd >= 0 else _ABSENT_S))
+            entry = _CachedFifo(fd, inode, now + (_PRESENT_S if fd >= 0 else _ABSENT_S))
         self._open[name] = entry
         return entry
 
@@ -112,7 +120,8 @@ class Notifier:
             self._close_all()
 
     def _close_all(self) -> None:
-        known, self._open = self._open, {}
+        known = self._open
+        self._open = {}
         for fd, _, _ in known.values():
             if fd >= 0:
                 os.close(fd)
@@ -179,7 +188,8 @@ class ChannelListener:
         """Stop listening. Idempotent."""
         with self._lock:
             self._poller.close()
-            fds, self._fds = self._fds, []
+            fds = self._fds
+            self._fds = []
             for fd in fds:
                 os.close(fd)
 

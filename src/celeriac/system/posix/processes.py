@@ -32,6 +32,10 @@ _PR_SET_CHILD_SUBREAPER = 36
 _PR_GET_CHILD_SUBREAPER = 37
 _F_SETSIG = 10
 
+# Positions in /proc/PID/stat, counted from the end of the process name.
+_STAT_STATE = 0
+_STAT_THREADS = 17
+
 _TGKILL = {"x86_64": 234, "aarch64": 131}
 _OOM_SCORE_CHILD = 300
 _PARENT_POLL_S = 0.2
@@ -112,7 +116,10 @@ def exit_status(wait_status: int) -> str:
 def reap_orphans(own_pids: Collection[int]) -> None:
     """Reap the exited children of a process that adopts orphans, up to the first of `own_pids`."""
     with suppress(ChildProcessError):  # there are no children, or another thread has reaped this one
-        while (found := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)) and found.si_pid not in own_pids:
+        while True:
+            found = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+            if found is None or found.si_pid in own_pids:
+                return
             os.waitpid(found.si_pid, os.WNOHANG)
 
 
@@ -175,7 +182,7 @@ def is_running(pid: int) -> bool:
         return True
     fields = stat.rpartition(")")[2].split()
     # The state is that of the first thread, which is a zombie for a moment while another thread calls exec.
-    return (fields[0], fields[17]) != ("Z", "1")
+    return fields[_STAT_STATE] != "Z" or fields[_STAT_THREADS] != "1"
 
 
 def signal_thread(pid: int, native_id: int, signum: int) -> bool:
@@ -268,7 +275,7 @@ def prefer_for_oom() -> None:
 def thread_count() -> int:
     """Return the number of threads in this process. Only Linux also counts those that Python does not know."""
     stat = read_proc("self/stat")
-    return int(stat.rpartition(")")[2].split()[17]) if stat else threading.active_count()
+    return int(stat.rpartition(")")[2].split()[_STAT_THREADS]) if stat else threading.active_count()
 
 
 def resident_bytes() -> int:

@@ -66,7 +66,10 @@ class Wakeup:
     def close(self) -> None:
         """Close both ends. Idempotent. In a forked child this leaves the parent's ends open."""
         # Forget the numbers first, so that a later `notify` cannot write to a file that has reused them.
-        read_fd, write_fd, self._read_fd, self._write_fd = self._read_fd, self._write_fd, -1, -1
+        read_fd = self._read_fd
+        write_fd = self._write_fd
+        self._read_fd = -1
+        self._write_fd = -1
         if read_fd >= 0:
             os.close(read_fd)
             os.close(write_fd)

@@ -101,7 +101,9 @@ def add_reader(loop: AbstractEventLoop, sock: socket.socket, callback: Callable[
 
     A thread does the waiting, because the default loop cannot, and the one that can is limited to 512 sockets.
     """
-    poll, stopped, called = poller_of(sock), threading.Event(), threading.Semaphore(0)
+    poll = poller_of(sock)
+    stopped = threading.Event()
+    called = threading.Semaphore(0)
 
     def call() -> None:
         try:
@@ -136,7 +138,8 @@ def _share(fd: int, pid: int) -> bytes:
 def _duplicate(fd: int, pid: int) -> int:
     target = _winapi.OpenProcess(_winapi.PROCESS_DUP_HANDLE, False, pid)
     try:
-        own, handle = _winapi.GetCurrentProcess(), msvcrt.get_osfhandle(fd)
+        own = _winapi.GetCurrentProcess()
+        handle = msvcrt.get_osfhandle(fd)
         return _winapi.DuplicateHandle(own, handle, target, 0, False, _winapi.DUPLICATE_SAME_ACCESS)
     finally:
         _winapi.CloseHandle(target)

@@ -81,7 +81,8 @@ def is_range_locked(fd: int, _path: str, units: range, _unit_bytes: int) -> bool
 
 def read_at(fd: int, size: int, offset: int, /) -> bytes:
     """Read up to `size` bytes at an offset."""
-    buffer, count = ctypes.create_string_buffer(size), wintypes.DWORD()
+    buffer = ctypes.create_string_buffer(size)
+    count = wintypes.DWORD()
     error = _call_at(_kernel32.ReadFile, fd, offset, buffer, size, ctypes.byref(count))
     if error not in {0, _ERROR_HANDLE_EOF}:
         raise ctypes.WinError(error)
@@ -134,7 +135,9 @@ def retry_if_in_use(action: Callable[[], _T]) -> _T:
 
 def wait_for_pipe(fd: int, timeout_s: float) -> bool:
     """Wait for a pipe, and return whether it has data or has ended."""
-    deadline, handle, count = time.monotonic() + timeout_s, wintypes.HANDLE(msvcrt.get_osfhandle(fd)), wintypes.DWORD()
+    deadline = time.monotonic() + timeout_s
+    handle = wintypes.HANDLE(msvcrt.get_osfhandle(fd))
+    count = wintypes.DWORD()
     while _kernel32.PeekNamedPipe(handle, None, 0, None, ctypes.byref(count), None) and not count.value:
         if time.monotonic() >= deadline:
             return False

@@ -21,7 +21,9 @@ def _declare(name: str, result: Any, *arguments: Any) -> Any:
         return value
 
     function = _kernel32[name]
-    function.restype, function.argtypes, function.errcheck = result, arguments, check
+    function.restype = result
+    function.argtypes = arguments
+    function.errcheck = check
     return function
 
 

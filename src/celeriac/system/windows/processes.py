@@ -203,7 +203,8 @@ def resource_usage() -> dict[str, float]:
     """Return those fields of getrusage(2), less ``ru_``, that have a counterpart."""
     import psutil
 
-    times, memory = os.times(), psutil.Process().memory_info()
+    times = os.times()
+    memory = psutil.Process().memory_info()
     return {"utime": times.user, "stime": times.system, "maxrss": getattr(memory, "peak_wset", memory.rss) // 1024}
 
 

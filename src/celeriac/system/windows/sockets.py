@@ -113,7 +113,8 @@ def _has_ended(fd: int) -> bool:
 
 def identity(fd: int) -> object:
     """Return a socket's own address, which changes when its number is reused, or None if it is closed."""
-    address, size = ctypes.create_string_buffer(_ADDRESS_BYTES), ctypes.c_int(_ADDRESS_BYTES)
+    address = ctypes.create_string_buffer(_ADDRESS_BYTES)
+    size = ctypes.c_int(_ADDRESS_BYTES)
     return None if _winsock.getsockname(ctypes.c_void_p(fd), address, ctypes.byref(size)) else address.raw
 
 

@@ -31,7 +31,8 @@ def prepare_streams() -> None:
             with suppress(OSError, ValueError):  # it is closed
                 if not os.environ.get("PYTHONIOENCODING"):
                     stream.reconfigure(encoding="utf-8", errors="backslashreplace")
-                handle, mode = wintypes.HANDLE(msvcrt.get_osfhandle(stream.fileno())), wintypes.DWORD()
+                handle = wintypes.HANDLE(msvcrt.get_osfhandle(stream.fileno()))
+                mode = wintypes.DWORD()
                 if _kernel32.GetConsoleMode(handle, ctypes.byref(mode)):
                     _kernel32.SetConsoleMode(handle, mode.value | _ENABLE_VIRTUAL_TERMINAL_PROCESSING)
 

@@ -31,11 +31,14 @@ class AtomicRun:
         self.completion: Record | None = None
         self.release_after_s = 0.0
         # Not the run, which refers to this object and must be freed without a garbage collection.
-        self._env, self._context, self._needs_value = env, run.context, needs_value
+        self._env = env
+        self._context = run.context
+        self._needs_value = needs_value
 
     def encode(self, value: Any, check: Callable[[Any, Any], None] | None) -> Record:
         """Return the record of the value, the tasks that were sent, and the changes to the workflow."""
-        env, own = self._env, vars(self._context)
+        env = self._env
+        own = vars(self._context)
         children = [*map(tuple_if_handle, self._context.children)]
         head = RecordHead(self.call.task_id, children=children, serializer=env.serializer)
         value = tuple_if_handle(value) if self._needs_value else None

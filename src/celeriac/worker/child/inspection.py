@@ -44,14 +44,16 @@ def _stack_of(env: ProcessEnv, seq: int) -> TaskStack:
 def _stacks(env: ProcessEnv, slot: ExecutionSlot) -> Iterator[Stack]:
     threads = [_callers(frame) for frame in sys._current_frames().values()]  # noqa: SLF001 - documented
     performing = dict(filter(None, map(_performer, threads)))
-    run, body = slot.run, slot.on_loop or slot.run_coroutine.interruptible
+    run = slot.run
+    body = slot.on_loop or slot.run_coroutine.interruptible
     if body is not None and body.task is not None:
         yield from _coroutine_stacks("The task's coroutine", body.task, threads)
     elif id(slot) in performing:
         yield _stack("The task", performing[id(slot)])
         return
     elif found := _performer(_callers(getattr(getattr(slot.guard, "greenlet", None), "gr_frame", None))):
-        yield _stack("The task's greenlet", found[1])
+        _, frames = found
+        yield _stack("The task's greenlet", frames)
     else:
         return
     for call in tuple((run and run.thread_calls) or ()):

@@ -140,7 +140,8 @@ def serve_in_main(
 
     `on_start` is called before the first job.
     """
-    env, policy = make_env(config, tasks, slot_ref.slot_table.is_stopping), config.policy.pools[0]
+    env = make_env(config, tasks, slot_ref.slot_table.is_stopping)
+    policy = config.policy.pools[0]
     start_inspector(env, sockets, slot_ref)
     if not config.is_solo:
         _serve_slots(sockets, slot_ref, tasks, env, limits=ChildLimits(), policy=policy, on_start=on_start)

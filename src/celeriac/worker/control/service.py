@@ -42,13 +42,20 @@ class ControlService:
         shut_down: Callable[[], object],
     ) -> None:
         self._context = context
-        name, clock = context.config.hostname, context.clock
+        name = context.config.hostname
+        clock = context.clock
         subscription = None
         with suppress(*UNAVAILABLE_ERRORS, OSError):
             subscription = channel.bus.subscribe([control_topic(channel.name)])
-        self._listener = ControlListener(channel, name, context.mailbox, clock, log_server_error, subscription)
-        self._responder = ControlResponder(name, commands, channel, shut_down, clock.wall, user_code)
-        self._stacks = ControlResponder(name, commands, channel, shut_down, clock.wall, user_code)
+        self._listener = ControlListener(
+            channel, node=name, mailbox=context.mailbox, clock=clock, report=log_server_error, subscription=subscription
+        )
+        self._responder = ControlResponder(
+            name, commands, channel, shut_down=shut_down, wall=clock.wall, user_code=user_code
+        )
+        self._stacks = ControlResponder(
+            name, commands, channel, shut_down=shut_down, wall=clock.wall, user_code=user_code
+        )
         """Answers ``stack``, whose wait for a child must not delay other commands. It starts on first use."""
 
     def start(self) -> None:

@@ -94,7 +94,9 @@ def take_snapshot(state: EngineState, pids: Mapping[int, int], totals: Mapping[s
 
 
 def _held(job: InFlightJob, pid: int | None, child: int | None = None) -> HeldTask:
-    return HeldTask(job.arrival.delivery, job.head, job.started_at, job.acked, pid, child, job.seq)
+    return HeldTask(
+        job.arrival.delivery, job.head, started_at=job.started_at, acked=job.acked, pid=pid, child=child, seq=job.seq
+    )
 
 
 def task_info(held: HeldTask, node: str, now: Now) -> dict[str, Any]:

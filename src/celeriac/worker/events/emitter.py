@@ -182,7 +182,9 @@ class EventEmitter:
             self._send_pending()
 
     def _log_dropped(self) -> None:
-        lost, self._dropped_logged = self.dropped - self._dropped_logged, self.dropped
+        dropped = self.dropped
+        lost = dropped - self._dropped_logged
+        self._dropped_logged = dropped
         self._next_log_at = time.monotonic() + _LOG_INTERVAL_S
         text = "%d events were lost: they were produced faster than they could be sent, or the broker was unavailable"
         log.warning(text, lost, extra={"action": "events_lost", "data": {"count": lost}})
@@ -209,7 +211,9 @@ class EventEmitter:
 
     def _send_pending(self) -> None:
         """Publish all queued events, stopping early if the broker is unavailable."""
-        notes, origin, clock = self._notes, self._origin, self.clock
+        notes = self._notes
+        origin = self._origin
+        clock = self.clock
         while self._publish_outbox():
             batch: list[PendingEvent] = []
             with suppress(IndexError):

@@ -165,7 +165,8 @@ class Observers:
                 self.tell(self.watching, "on_ended", job.head, job.arrival.delivery, job.final)
             return
         if not was_reported:
-            pid, at = self._context.pool.pid_of(child), self._context.clock.monotonic() - done.runtime_s
+            pid = self._context.pool.pid_of(child)
+            at = self._context.clock.monotonic() - done.runtime_s
             self.tell(self.watching, "on_started", job, pid, at)
         is_interrupted = job.broken and job.final is not None and done.state in (FAILURE, RETRY)
         self.tell(self.watching, "on_interrupted" if is_interrupted else "on_finished", job, done)

@@ -39,7 +39,8 @@ class EventObserver(NodeObserver):
 
     def switch(self, is_on: bool) -> bool:
         """Enable or disable task events, from any thread. Return False if they already were."""
-        was_on, self.watches_tasks = self.watches_tasks, is_on
+        was_on = self.watches_tasks
+        self.watches_tasks = is_on
         return was_on != is_on
 
     def beat(self) -> None:
@@ -100,8 +101,10 @@ class EventObserver(NodeObserver):
         """Queue the event for the outcome of a run."""
         if not job.task.send_events:
             return
-        now, task_id = self._clock.wall(), job.head.id
-        summary, verdict = done.summary or OutcomeSummary(), done.verdict
+        now = self._clock.wall()
+        task_id = job.head.id
+        summary = done.summary or OutcomeSummary()
+        verdict = done.verdict
         if done.state == SUCCESS:
             self._signals.pop(task_id, None)
             self._note("task-succeeded", now, {"uuid": task_id, "result": summary.text, "runtime": done.runtime_s})
@@ -120,7 +123,8 @@ class EventObserver(NodeObserver):
 
     def on_settled(self, item: SettleItem, delivery: Delivery | None) -> None:
         """Queue ``task-cancelled`` for a run that a shutdown has requeued."""
-        head, verdict = item.head, item.verdict
+        head = item.head
+        verdict = item.verdict
         is_cancelled = type(verdict) is Release and verdict.cause is Cause.SHUTDOWN and item.ended is None
         if is_cancelled and head is not None and self._sends_events(head.task):
             self._note("task-cancelled", self._clock.wall(), {"uuid": head.id})

@@ -22,5 +22,6 @@ class ReceivedLogger(NodeObserver):
 
     def before_dispatch(self) -> None:
         """Log the tasks together, before a child can log an outcome."""
-        heads, self._heads = self._heads, []
+        heads = self._heads
+        self._heads = []
         task_received(*heads)

@@ -240,7 +240,8 @@ class FailureMailer(NodeObserver):
         if not getattr(task, "send_error_emails", True):
             return
         # Unregistered names share one limit, because there can be any number of them.
-        name, now = "" if task is None else head.task, time.monotonic()
+        name = "" if task is None else head.task
+        now = time.monotonic()
         throttle = self._throttles.setdefault(name, LogThrottle(self._options.per_hour_max, _WINDOW_S))
         if not throttle.allow(now):
             return
@@ -263,7 +264,8 @@ class FailureMailer(NodeObserver):
 
     def _compose(self, report: _Report) -> tuple[str, str]:
         """Return the subject and the body. The task's arguments are left out, because any of them may be secret."""
-        head, error = report.head, hide_secrets(report.error, self._secrets)
+        head = report.head
+        error = hide_secrets(report.error, self._secrets)
         subject = on_one_line(f"[{self._hostname}] Task {head.task} failed: {error}")[:_SUBJECT_CHARS_MAX]
         parts = [
             f"Task:    {head.task}\nId:      {head.id}\nRetries: {head.retries}\nWorker:  {self._hostname}\nError:   {error}",
@@ -289,8 +291,11 @@ def _send(options: MailOptions, subject: str, body: str) -> None:
     from email.utils import formatdate, make_msgid
 
     mail = EmailMessage()
-    mail["Subject"], mail["From"], mail["To"] = subject, options.sender, ", ".join(options.to)
-    mail["Date"], mail["Message-ID"] = formatdate(localtime=True), make_msgid()
+    mail["Subject"] = subject
+    mail["From"] = options.sender
+    mail["To"] = ", ".join(options.to)
+    mail["Date"] = formatdate(localtime=True)
+    mail["Message-ID"] = make_msgid()
     mail["Auto-Submitted"] = "auto-generated"
     mail.set_content(body, cte="quoted-printable")
     context = None if options.tls == "off" else ssl.create_default_context(cafile=options.ca_file)

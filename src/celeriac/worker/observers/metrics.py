@@ -68,7 +68,8 @@ class WorkerMetrics(NodeObserver):
         self._count(head.task, final.state)
 
     def _measure(self, job: InFlightJob, done: DoneFrame) -> None:
-        head, delivery = job.head, job.arrival.delivery
+        head = job.head
+        delivery = job.arrival.delivery
         self._run_s.labels(head.task, delivery.message.queue).observe(done.runtime_s)
         since = None if history_of(delivery) else ready_at(delivery.message, head)
         if since is not None:
@@ -80,7 +81,8 @@ class WorkerMetrics(NodeObserver):
 
     def note_fronts(self, fronts: Mapping[str, Mapping[str, float | None]]) -> None:
         """Remember the `front_times` of each queue. A message without a known time is aged from now on."""
-        now, found = time.time(), {}
+        now = time.time()
+        found = {}
         for queue, times in fronts.items():
             known = self._ready_at.get(queue, {})
             found[queue] = {task_id: at or known.get(task_id, now) for task_id, at in times.items()}

@@ -59,7 +59,9 @@ class SignalObserver(NodeObserver):
 
     def on_interrupting(self, job: InFlightJob, interrupt: InterruptJob) -> None:
         """Call `Request.on_timeout`, or remember the signal that terminates the job."""
-        delivery, head, final = job.arrival.delivery, job.head, job.final
+        delivery = job.arrival.delivery
+        head = job.head
+        final = job.final
         if interrupt.how == "terminate":
             self._queue(self._notifier.note_terminated, head.id, interrupt.signal)
         elif head.task not in self._hooked:

@@ -13,8 +13,10 @@ from celeriac.model.errors import ImproperlyConfigured
 
 log = logging.getLogger("celeriac.worker")
 
-RUN, CLOSE, TERMINATE = 1, 2, 3
-"""The states of a started blueprint: running, stopping and stopped."""
+# The states of a started blueprint: running, stopping and stopped.
+RUN = 1
+CLOSE = 2
+TERMINATE = 3
 
 BUILT_IN: Mapping[str, Sequence[str]] = {
     "worker": ("Timer", "Hub", "Pool", "Autoscaler", "StateDB", "Beat", "Consumer"),

@@ -130,7 +130,8 @@ class WorkerTimer:
 
     def run_due(self, run: Callable[[Callable[[], object]], object]) -> float:
         """Pass each due call to `run`, and return the seconds until the next one. For the hub only."""
-        heap, now = self._heap, time.monotonic()
+        heap = self._heap
+        now = time.monotonic()
         while self._added:
             heapq.heappush(heap, self._added.popleft())
         while heap and heap[0][0] <= now:

@@ -59,7 +59,9 @@ class UserComponents(NodeObserver):
         notify_main: Callable[[str, str, int], object] | None,
     ) -> None:
         self._notify_main = notify_main
-        self._worker, self._consumer, self._hub = worker, worker.consumer, worker.hub
+        self._worker = worker
+        self._consumer = worker.consumer
+        self._hub = worker.hub
         self._mailbox = context.mailbox
         self._commands = commands
         self._emitter = emitter

@@ -179,7 +179,8 @@ class ConsumerStep(StartStopStep):
 
     def stop(self, parent: Any) -> None:
         """Stop consuming, and requeue the messages that are not acknowledged."""
-        readers, self._readers = self._readers, ()
+        readers = self._readers
+        self._readers = ()
         for reader in readers:
             reader.stop()
         for reader in readers:
@@ -196,7 +197,8 @@ class _QueueReader(threading.Thread):
     def __init__(self, parent: Any, consumer: Any) -> None:
         super().__init__(name="message-consumer", daemon=True)
         config = parent.controller.config
-        self._app, self._hub = parent.app, parent.hub
+        self._app = parent.app
+        self._hub = parent.hub
         self._consumer = consumer
         self._lease_s: float = config.lease_s
         self._accept = frozenset(consumer.accept or config.results.accept)
@@ -232,7 +234,8 @@ class _QueueReader(threading.Thread):
 
     def run(self) -> None:
         names = [queue.name for queue in self._queues]
-        wait_s, renew_at = min(_WAIT_S, self._lease_s / _RENEWALS_PER_LEASE), 0.0
+        wait_s = min(_WAIT_S, self._lease_s / _RENEWALS_PER_LEASE)
+        renew_at = 0.0
         while not self._is_stopping:
             try:
                 if not self._is_declared:
@@ -279,7 +282,8 @@ class _QueueReader(threading.Thread):
             self._call_back(message)
         except Exception as exc:
             disposition = "" if message.acknowledged else "; the message is moved to the dead letters"
-            text, queue = "a message from the queue %s could not be handled%s", delivery.message.queue
+            text = "a message from the queue %s could not be handled%s"
+            queue = delivery.message.queue
             log.exception(text, queue, disposition, extra={"action": "message_failed"})
             message.settle(Bury(f"its consumer raised {exc!r}"[:_REASON_CHARS_MAX]))
 

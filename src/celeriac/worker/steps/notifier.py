@@ -87,7 +87,8 @@ class TaskNotifier:
         """Return a new request without hooks for a task of a snapshot. Any thread may call this."""
         request = Request(held.delivery, head=held.head, task=self.tasks[held.head.task], config=self._config)
         if held.started_at is not None:
-            request.time_start, request.worker_pid = _wall_time(held.started_at), held.pid
+            request.time_start = _wall_time(held.started_at)
+            request.worker_pid = held.pid
         return request
 
     def _last_use(self, delivery: Delivery, head: Head) -> Request:
@@ -113,7 +114,8 @@ class TaskNotifier:
         request = self.request_of(delivery, head)
         # A task that runs again after its process died is accepted again.
         if request.time_start is None or request.worker_pid != pid:
-            request.time_start, request.worker_pid = _wall_time(at), pid
+            request.time_start = _wall_time(at)
+            request.worker_pid = pid
             request.on_accepted(pid, at)
 
     def time_out(self, delivery: Delivery, head: Head, soft: bool, limit_s: float) -> None:
@@ -126,7 +128,8 @@ class TaskNotifier:
 
     def finish(self, delivery: Delivery, head: Head, done: DoneFrame) -> None:
         """Call the hook for the outcome of a run."""
-        request, summary = self._last_use(delivery, head), done.summary or OutcomeSummary()
+        request = self._last_use(delivery, head)
+        summary = done.summary or OutcomeSummary()
         if done.state == SUCCESS:
             request.on_success((False, summary.text, done.runtime_s))
         elif done.state == RETRY:
@@ -141,7 +144,8 @@ class TaskNotifier:
             error = exception_of(final)
             request.on_failure(ExceptionInfo(error, f"{type(error).__name__}: {error}\n"))
             return
-        terminated, name = "terminated" in final.args, self._terminated_by.pop(head.id, "SIGTERM")
+        terminated = "terminated" in final.args
+        name = self._terminated_by.pop(head.id, "SIGTERM")
         signum = Signals.SIGTERM
         with suppress(ValueError):  # an unknown signal from another client falls back to SIGTERM
             signum = Signals(signal_number(name))

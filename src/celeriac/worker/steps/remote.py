@@ -73,7 +73,8 @@ def answer_call(node: object, fd: int) -> None:
         try:
             value: Any = reduce(getattr, path, node)
             if arguments is not None:
-                value = value(*arguments[0], **arguments[1])
+                args, kwargs = arguments
+                value = value(*args, **kwargs)
             reply = ("remote", None) if callable(value) or isinstance(value, _STAYS_IN_NODE) else ("value", value)
         except Exception as exc:  # noqa: BLE001 - raised again in the caller
             reply = ("raised", exc)

@@ -156,9 +156,8 @@ def _check_names(source: Source, loaded: Loaded) -> Iterator[Finding]:
         return
     seen: defaultdict[str, list[str]] = defaultdict(list)  # one line for each name in a file
     for name, place, is_own in source.names:
-        if (instead := advice(name)) and not any(
-            name == one or name.startswith((f"{one}.", f"{one}(")) for one in seen[place.file]
-        ):
+        instead = advice(name)
+        if instead and not any(name == one or name.startswith((f"{one}.", f"{one}(")) for one in seen[place.file]):
             seen[place.file].append(name)
             # The project may never import this module of a package.
             yield Finding("error" if is_own else "warning", "name", f"{name} is not available: {instead}", place)

@@ -74,7 +74,8 @@ class Loaded:
             given = set(map(setting_name, theirs.conf.table(censored=False)))
             values = {name: theirs.conf.get(name, NOT_LITERAL) for name in given & SETTINGS.keys()}
             self.settings = {name: value for name, value in values.items() if value is not NOT_LITERAL}
-            self.app, self.tasks = Celeriac(changes=self.settings, set_as_current=False), theirs.tasks
+            self.app = Celeriac(changes=self.settings, set_as_current=False)
+            self.tasks = theirs.tasks
         else:
             self.settings = self.app.conf.without_defaults()
             self.tasks = self.app.load_tasks()
@@ -177,7 +178,8 @@ def _warnings(notices: Iterable[str], url: Any) -> list[Finding]:
 
 
 def _check_backend(app: Celeriac) -> Iterator[Finding]:
-    notices, url = app.operations.servers.check_backend(), backend_url(app.conf)
+    notices = app.operations.servers.check_backend()
+    url = backend_url(app.conf)
     if notices and not is_same_server(url, broker_url(app.conf)):
         yield from _warnings(notices, url)
 

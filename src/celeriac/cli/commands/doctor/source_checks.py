@@ -97,7 +97,9 @@ def setting_name(written: str) -> str:
 
 class _Reader(ast.NodeVisitor):
     def __init__(self, source: Source, file: str, is_own: bool) -> None:
-        self._source, self._file, self._is_own = source, file, is_own
+        self._source = source
+        self._file = file
+        self._is_own = is_own
         self._imported: dict[str, str] = {}
         self._groups: set[str] = set()
         self._function: ast.FunctionDef | ast.AsyncFunctionDef | None = None
@@ -121,7 +123,8 @@ class _Reader(ast.NodeVisitor):
 
     def _visit_guarded(self, node: ast.AST, is_guard: bool) -> None:
         """Skip the names in code that is prepared for their absence."""
-        outer, self._is_guarded = self._is_guarded, self._is_guarded or is_guard
+        outer = self._is_guarded
+        self._is_guarded = self._is_guarded or is_guard
         self.generic_visit(node)
         self._is_guarded = outer
 
@@ -159,12 +162,16 @@ class _Reader(ast.NodeVisitor):
         for call in node.decorator_list:
             if isinstance(call, ast.Call) and self._is_task_decorator(call):
                 self._check_options(call, TASK_OPTIONS)
-        outer, imported, groups = self._function, dict(self._imported), set(self._groups)
+        outer = self._function
+        imported = dict(self._imported)
+        groups = set(self._groups)
         for argument in (*node.args.posonlyargs, *node.args.args, *node.args.kwonlyargs):
             self._imported.pop(argument.arg, None)
         self._function = node
         self.generic_visit(node)
-        self._function, self._imported, self._groups = outer, imported, groups
+        self._function = outer
+        self._imported = imported
+        self._groups = groups
 
     visit_AsyncFunctionDef = visit_FunctionDef  # noqa: N815 - the name that ast.NodeVisitor looks for
 
@@ -200,7 +207,8 @@ class _Reader(ast.NodeVisitor):
         )
 
     def visit_Call(self, node: ast.Call) -> None:
-        name, owner = _last_name(node.func), getattr(node.func, "value", None)
+        name = _last_name(node.func)
+        owner = getattr(node.func, "value", None)
         for keyword in node.keywords if self._dotted(node.func) else ():
             if keyword.arg:
                 self._use(f"{self._dotted(node.func)}({keyword.arg})", keyword.value)
@@ -219,7 +227,8 @@ class _Reader(ast.NodeVisitor):
     def _check_options(self, call: ast.Call, known: frozenset[str]) -> None:
         given = {keyword.arg: _literal(keyword.value) for keyword in call.keywords}
         for keyword in call.keywords:
-            name, value = keyword.arg or "", given[keyword.arg]
+            name = keyword.arg or ""
+            value = given[keyword.arg]
             if name not in known and (meant := nearest(name, known)):
                 self._report_pattern(keyword, f"{name} is not an option; did you mean {meant}?")
             elif name == "queue" and value == "":

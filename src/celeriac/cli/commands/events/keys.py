@@ -53,7 +53,8 @@ class KeyCommands:
         elif key == "q":
             self._quit()
         elif key == _ESCAPE:
-            self.selected, self._view = (self.selected if self._view else None), ""
+            self.selected = self.selected if self._view else None
+            self._view = ""
         elif key in _MOVES:
             self._move(_MOVES[key])
         elif key in {"i", "t", "r", "c", "l"} and self.selected is None:
@@ -61,7 +62,8 @@ class KeyCommands:
         elif key in {"i", "t", "r"}:
             self._view = "" if key == self._view else key
         elif key in {"c", "l"}:
-            self._question, self._typed = key, ""
+            self._question = key
+            self._typed = ""
 
     def _move(self, step: int) -> None:
         tasks = [task for _, task in self._state.tasks_by_time()]
@@ -95,7 +97,8 @@ class KeyCommands:
 
     def details(self) -> str | None:
         """Return the text of the open detail view, or None if the table is shown."""
-        task, view = self.selected, self._view
+        task = self.selected
+        view = self._view
         if task is None or not view:
             return None
         if view == "t":

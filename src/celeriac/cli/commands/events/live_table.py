@@ -30,7 +30,8 @@ def live(invocation: Invocation, state: State, freq_s: float, keys: KeyCommands)
 
     def draw() -> Group:
         rows_max = max(1, console.height - len(state.workers) - _AROUND)
-        footer, details = Text(_printable(keys.footer())), keys.details()
+        footer = Text(_printable(keys.footer()))
+        details = keys.details()
         if details is not None:
             lines = Text(_printable(details)).wrap(console, console.width)
             # Keep the title and the end, where a traceback says the most.

@@ -85,7 +85,8 @@ def _split(words: Sequence[str], flags: Collection[str]) -> tuple[list[str], lis
             continue
         value: str | None = None
         if not word.startswith("--") and word[2:3] not in ("", ":"):  # as in -Ofair
-            word, value = word[:2], word[2:]
+            value = word[2:]
+            word = word[:2]
         elif "=" in word:
             word, _, value = word.partition("=")
         name, _, targets = word.partition(":")
@@ -100,8 +101,10 @@ def _select(option: _Option, names: Sequence[str]) -> list[str]:
     selected: list[str] = []
     for target in option.targets.split(","):
         found = [name for name in names if target in (name, name.partition("@")[0])]
-        if not found and (numbers := re.fullmatch(r"([1-9]\d{0,3})(?:-(\d{1,4}))?", target)):
-            first, last = int(numbers[1]), int(numbers[2] or numbers[1])
+        positions = re.fullmatch(r"(?P<first>[1-9]\d{0,3})(?:-(?P<last>\d{1,4}))?", target)
+        if not found and positions:
+            first = int(positions["first"])
+            last = int(positions["last"] or first)
             found = list(names[first - 1 : last]) if last <= len(names) else []
         if not found:
             hint = f"Use positions from 1 to {len(names)}, or these names: {', '.join(names)}."
@@ -128,10 +131,10 @@ def _node(name: str, options: Sequence[_Option], settings: Sequence[str]) -> Mul
             after += [re.sub("%[nhdp]", lambda code: file_name_of(code[0], name, 0), word) for word in option.words()]
     own = ["worker", "--detach", "-n", name, f"--pidfile={pidfile}", f"--logfile={logfile}"]
     return MultiNode(
-        name,
-        [*before, *own, *after, *settings],
-        file_name_of(pidfile, name, 0),
-        file_name_of(logfile, name, 0),
-        values.get("--uid"),
-        values.get("--gid"),
+        name=name,
+        arguments=[*before, *own, *after, *settings],
+        pidfile=file_name_of(pidfile, name, 0),
+        logfile=file_name_of(logfile, name, 0),
+        user=values.get("--uid"),
+        group=values.get("--gid"),
     )

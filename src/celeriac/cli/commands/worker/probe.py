@@ -141,7 +141,8 @@ def _probe_in_process(app: Celeriac, purge: Sequence[str] | None) -> ProbeResult
     """Open the broker and the backend once, to report configuration errors before the worker starts."""
     broker = app.make_broker()
     facts = broker.facts
-    purged, lacks_scheduler = None, False
+    purged = None
+    lacks_scheduler = False
     try:
         broker.open()
         if purge is not None:
