@@ -317,7 +317,9 @@ class Scheduler:
             self._check_last_run(entry)
             return entry.is_due()
         except Exception:
-            logger.exception("Scheduler: cannot tell whether %s is due", entry.name, extra={"action": "beat.broken"})
+            logger.exception(
+                "Scheduler: cannot tell whether %s is due", entry.name, extra={"action": "beat.entry_failed"}
+            )
             return False, self.max_interval
 
     def _check_last_run(self, entry: ScheduleEntry) -> None:

@@ -377,7 +377,7 @@ class StoreScheduler(Scheduler):
                 steps.append(self._plan_times(active, now) if active.entry.is_predictable else self._ask(active, now))
             except Exception:  # noqa: BLE001 - a schedule may be user code
                 text = "Periodic task %r: its schedule raised an error"
-                logger.exception(text, active.entry.name, extra={"action": "beat.broken"})
+                logger.exception(text, active.entry.name, extra={"action": "beat.entry_failed"})
                 steps.append(_Step(active, active.cursor, [], 0.0, now + _BROKEN_RETRY_S))
         exclusive = [step for step in steps if step.ids and step.active.entry.overlap == "skip"]
         keys = [overlap_key(self.store, step.active.entry) for step in exclusive]

@@ -179,7 +179,7 @@ class AsyncProducer:
         with self._lock:
             self._arriving.put(sends)
             if self._thread is None:
-                self._thread = threading.Thread(target=self._run, name="celeriac-door", daemon=True)
+                self._thread = threading.Thread(target=self._run, name="celeriac-async-producer", daemon=True)
                 self._thread.start()
 
     def close(self) -> None:

@@ -182,7 +182,7 @@ class Dispatcher:
         with self._lock:
             if not self._offline:
                 log.warning(
-                    "cannot send events; buffering them until the broker is back", extra={"action": "events_kept"}
+                    "cannot send events; buffering them until the broker is back", extra={"action": "events_buffered"}
                 )
             self.dropped += max(0, len(self._offline) + len(events) - OFFLINE_MAX)
             self._offline.extend(events)

@@ -139,7 +139,9 @@ class Receiver:
                         asked = True
                     messages = subscription.receive(left_s)
                 except self.connection_errors as exc:
-                    log.warning("cannot listen to events, trying again: %s", exc, extra={"action": "events_unheard"})
+                    log.warning(
+                        "cannot listen to events, trying again: %s", exc, extra={"action": "events_not_received"}
+                    )
                     self.close()
                     time.sleep(min(backoff.next_delay(), max(0.0, left_s)))
                     continue

@@ -314,7 +314,9 @@ def retry_backend_call(do: Callable[[], R]) -> R:
             if isinstance(exc, SchemaTooNew) or time.monotonic() + pause_s > ends_at:
                 raise
             if pause_s == _RETRY_FIRST_S:
-                log_server_error("workflow_waits", f"a workflow waits for the result store, trying again: {exc}")
+                log_server_error(
+                    "workflow_backend_unavailable", f"a workflow waits for the result store, trying again: {exc}"
+                )
         time.sleep(pause_s)
         pause_s = min(2 * pause_s, _RETRY_MAX_S)
 

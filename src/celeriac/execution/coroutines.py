@@ -247,7 +247,7 @@ async def run_in_thread(call: Callable[[T], R], given: T) -> R:
         with suppress(RuntimeError):  # the loop is closed, so the caller is gone
             loop.call_soon_threadsafe(over.set_result, None)
 
-    threading.Thread(target=contextvars.copy_context().run, args=(target,), name="beside", daemon=True).start()
+    threading.Thread(target=contextvars.copy_context().run, args=(target,), name="blocking-call", daemon=True).start()
     while not over.done():
         with suppress(asyncio.CancelledError):
             await asyncio.wait([over])

@@ -171,7 +171,7 @@ def outcome_failed(fields: RequestFields, error: BaseException) -> None:
 
 def chord_update_failed(fields: RequestFields, error: BaseException) -> None:
     """Log that a chord could not be updated with the outcome of a task."""
-    _write(logging.ERROR, "task.part_uncounted", LOG_UNCOUNTED, _data(fields, exc=_text(error)))
+    _write(logging.ERROR, "task.chord_not_updated", LOG_UNCOUNTED, _data(fields, exc=_text(error)))
 
 
 def message_unreadable(message_id: str, task: str, error: BaseException) -> None:
@@ -184,7 +184,7 @@ def message_unreadable(message_id: str, task: str, error: BaseException) -> None
 def message_postponed(message_id: str, task: str, error: BaseException) -> None:
     """Log that a message is requeued because its blob or stored plan is unavailable."""
     data = {"id": message_id, "name": task, "exc": format_exception(error)}
-    _write(logging.WARNING, "task.put_off", LOG_PUT_OFF, data)
+    _write(logging.WARNING, "task.data_unavailable", LOG_PUT_OFF, data)
 
 
 def commit_found(task_id: str, task: str) -> None:
@@ -206,13 +206,13 @@ def durable_note(fields: RequestFields, reason: str) -> None:
 def tick_left_out(message: Message, reason: str) -> None:
     """Log that a run of a periodic task is dropped."""
     _write(
-        logging.WARNING, "task.left_out", LOG_TICK_LEFT_OUT, {"id": message.id, "name": message.task, "reason": reason}
+        logging.WARNING, "task.skipped", LOG_TICK_LEFT_OUT, {"id": message.id, "name": message.task, "reason": reason}
     )
 
 
 def blob_offload_failed(fields: RequestFields, error: BaseException) -> None:
     """Log that the large payloads of a finished task could not be written to the blob store."""
-    _write(logging.WARNING, "task.not_put_away", LOG_NOT_OFFLOADED, _data(fields, exc=_text(error)))
+    _write(logging.WARNING, "task.not_offloaded", LOG_NOT_OFFLOADED, _data(fields, exc=_text(error)))
 
 
 def message_refused(fields: RequestFields, error: BaseException) -> None:

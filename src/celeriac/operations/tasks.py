@@ -318,7 +318,7 @@ class TaskOperations:
             signal_number(signal)
         if cut_off := next(filter(is_cut_off, ids), None):
             text = "The id %s looks cut off: a task id usually has 36 characters. Only this exact id is revoked."
-            log.warning(text, cut_off, extra={"action": "revoked_id_cut_off"})
+            log.warning(text, cut_off, extra={"action": "revoked_id_truncated"})
         broker = app.producer.broker()  # senders revoke too, and need no second connection for it
         if broker.admin is None:
             raise NotImplementedError(f"the {broker.facts.name} broker cannot store cancellations")

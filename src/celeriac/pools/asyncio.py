@@ -387,7 +387,7 @@ class AsyncioHost:
                 text = (
                     "Code that a task left running on the event loop tried to exit the process; the child keeps running"
                 )
-                log.critical(text, exc_info=True, extra={"action": "loop_trouble"})
+                log.critical(text, exc_info=True, extra={"action": "event_loop_error"})
 
     def _end(self) -> None:
         """Stop the loop if the process may exit or the node has disconnected. Only once, because cleanup reuses the
@@ -429,4 +429,4 @@ _INTERRUPTIBLE_FILE = InterruptibleCoroutine.throw.__code__.co_filename
 def _log_loop_error(_loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
     """Log an unhandled exception on the loop."""
     text = "Unhandled error on the event loop of tasks: %s"
-    log.error(text, context.get("message"), exc_info=context.get("exception"), extra={"action": "loop_trouble"})
+    log.error(text, context.get("message"), exc_info=context.get("exception"), extra={"action": "event_loop_error"})

@@ -127,7 +127,7 @@ class NodeChannel:
             except BaseException as exc:  # noqa: BLE001 - a child without a control thread must exit
                 failed(exc)
 
-        thread = threading.Thread(target=target, name="orders", daemon=True)
+        thread = threading.Thread(target=target, name="control", daemon=True)
         thread.start()
         return thread
 

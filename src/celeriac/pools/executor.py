@@ -215,7 +215,7 @@ class ThreadExecutor:
                 raise
             log.warning(
                 "Cannot start another thread in this child; continuing with the existing threads",
-                extra={"action": "no_more_threads"},
+                extra={"action": "thread_not_started"},
             )
             self._threads_max = len(self._slots)
             return False

@@ -93,7 +93,7 @@ class PreforkHost:
         """Run jobs until the node requests an exit or closes the socket, or a child limit is reached."""
         if soft_signal:
             set_handler(SOFT_SIGNAL, self._on_soft_signal)
-        listener = threading.Thread(target=self._listen, name="recalls", daemon=True)
+        listener = threading.Thread(target=self._listen, name="control", daemon=True)
         listener.start()
         self._send(ReadyFrame(self._pid))
         while True:

@@ -72,7 +72,7 @@ def log_pool_warnings(config: WorkerConfig, tasks: Sequence[TaskPolicy]) -> None
             pool,
             default,
             _abbreviate(wanting),
-            extra={"action": "pool_absent", "data": {"pool": pool, "instead": default, "tasks": len(wanting)}},
+            extra={"action": "pool_missing", "data": {"pool": pool, "instead": default, "tasks": len(wanting)}},
         )
 
 

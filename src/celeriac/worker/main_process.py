@@ -264,7 +264,7 @@ class _MainProcess:
             while not self._has_ended and (received := self._channel.receive()) is not None:
                 self._on_message(*received)
         except EOFError:
-            log.critical("the supervisor is gone; the worker is exiting", extra={"action": "supervisor_gone"})
+            log.critical("the supervisor is gone; the worker is exiting", extra={"action": "supervisor_lost"})
             exit_now(1)
 
     def _on_message(self, message: ToMain, descriptors: list[int]) -> None:

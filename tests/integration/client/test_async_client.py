@@ -92,7 +92,7 @@ def test_hundreds_send_and_wait_at_once(app):
 
     assert asyncio.run(main()) == [2 * n for n in range(300)]
     names = [thread.name for thread in threading.enumerate()]
-    assert names.count("celeriac-door") <= 1
+    assert names.count("celeriac-async-producer") <= 1
     assert names.count("celeriac-results") <= 1
 
 

@@ -296,9 +296,9 @@ def test_loops_in_several_threads_send_at_once_through_one_thread(flaky, add):
     for each in clients:
         each.join(timeout=30)
     assert len(queued(flaky)) == 800
-    assert threads().count("celeriac-door") <= 1
+    assert threads().count("celeriac-async-producer") <= 1
     add.app.close()
-    assert "celeriac-door" not in threads()
+    assert "celeriac-async-producer" not in threads()
 
 
 def test_closing_waits_for_what_is_on_its_way_and_the_next_send_opens_anew(flaky, add):
@@ -320,7 +320,7 @@ def test_closing_is_received_together_with_what_was_sent_just_before(flaky, add)
     async def main():
         flaky.open_producer.clear()
         first = asyncio.ensure_future(add.adelay(1, 1))
-        await until(lambda: "celeriac-door" in threads())
+        await until(lambda: "celeriac-async-producer" in threads())
         arriving = add.app.producer._async_producer._arriving
         await until(arriving.empty)
         second = asyncio.ensure_future(add.adelay(2, 2))
@@ -328,7 +328,7 @@ def test_closing_is_received_together_with_what_was_sent_just_before(flaky, add)
         await until(lambda: arriving.qsize() == 2)
         flaky.open_producer.set()
         await asyncio.gather(first, second, closing)
-        assert "celeriac-door" not in threads()
+        assert "celeriac-async-producer" not in threads()
 
     async def until(condition):
         while not condition():  # noqa: ASYNC110 - another thread does it
@@ -512,10 +512,10 @@ def test_the_thread_that_sends_ends_when_idle_and_comes_back(flaky, add, monkeyp
             await add.adelay(n, 1)
             await asyncio.sleep(0.0005 * (n % 5))
         for _ in range(2000):
-            if "celeriac-door" not in threads():
+            if "celeriac-async-producer" not in threads():
                 return
             await asyncio.sleep(0.005)
 
     asyncio.run(main())
-    assert "celeriac-door" not in threads()
+    assert "celeriac-async-producer" not in threads()
     assert len(queued(flaky)) == 60

@@ -178,7 +178,7 @@ def _bury_undecodable(arrival: Arrival, out: StepOutput) -> None:
     fields = {"id": message.id, "queue": message.queue, "reason": reason}
     label = f"{message.task[:_NAME_CHARS_MAX]}[{message.id[:_NAME_CHARS_MAX]}]"
     text = f"Message {label} cannot be decoded ({reason}) and was moved to the dead letters."
-    out.effects.append(LogMessage("error", "message_buried", text, fields))
+    out.effects.append(LogMessage("error", "message_dead_lettered", text, fields))
 
 
 def _poison(state: EngineState, job: InFlightJob, now: Now, out: StepOutput) -> None:

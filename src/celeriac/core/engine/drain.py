@@ -151,4 +151,4 @@ def _warn_of_waits(state: EngineState, t: float, out: StepOutput) -> None:
     fields: dict[str, object] = {"running": len(in_flight), "tasks": sorted({job.head.task for job in in_flight})}
     if state.ends_at < inf:
         fields["grace_left_s"] = round(state.ends_at - t, 1)
-    out.effects.append(LogMessage("warning", "stop_waits", text, fields))
+    out.effects.append(LogMessage("warning", "shutdown_waiting", text, fields))

@@ -199,7 +199,7 @@ def _after_thread_calls(env: ProcessEnv, run: Run, result: JobResult) -> JobResu
         "Task %s[%s] met its time limit in a call on another thread, which is still blocked; replacing its process",
         run.task.name,
         run.context.id,
-        extra={"action": "thread_left_behind"},
+        extra={"action": "thread_abandoned"},
     )
     env.has_blocked_thread = True
     return replace(result, retires=True)

@@ -242,11 +242,11 @@ class EventEmitter:
             try:
                 self._has_subscribers = self._bus.publish_topic(topic, payload) != 0
             except (OperationalError, OSError) as exc:
-                self._log_once("events_unsaid", f"events cannot be sent, trying again: {exc}")
+                self._log_once("events_not_sent", f"events cannot be sent, trying again: {exc}")
                 return False
             except Exception as exc:  # noqa: BLE001 - an event less; the node goes on
                 self.dropped += count
                 self._log_once("event_refused", f"the broker refused an event, which was dropped: {exc}")
             outbox.popleft()
-        self._log_once.clear("events_unsaid")
+        self._log_once.clear("events_not_sent")
         return True

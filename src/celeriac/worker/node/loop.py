@@ -359,7 +359,7 @@ class Node:
         try:
             received = self._pool.spawner.receive()
         except EOFError:
-            log.critical("the main process is gone; the node is exiting", extra={"action": "main_gone"})
+            log.critical("the main process is gone; the node is exiting", extra={"action": "main_lost"})
             self._context.exit_code = 1
             return
         for item in received:

@@ -69,7 +69,7 @@ def node_main(worker: WorkController, tasks: Mapping[str, Runnable], fd: int, pa
             return EXIT_UNAVAILABLE if isinstance(exc, SchemaTooNew) else EXIT_FATAL
         except OperationalError as exc:
             text = "%s; giving up (see broker_connection_retry_on_startup and broker_connection_max_retries)"
-            log.critical(text, exc, extra={"action": "broker_away"})
+            log.critical(text, exc, extra={"action": "broker_unavailable"})
             return EXIT_UNAVAILABLE
         spawner.ready()
         code = node.run()

@@ -39,7 +39,7 @@ def retry_until_available(timeout_s: float | None, act: Callable[[], T]) -> T:
                 raise
             if str(exc) != logged:
                 logged = str(exc)
-                log.warning("cannot start yet, trying again: %s", logged, extra={"action": "broker_away"})
+                log.warning("cannot start yet, trying again: %s", logged, extra={"action": "broker_unavailable"})
         time.sleep(backoff.next_delay())
 
 

@@ -128,7 +128,9 @@ class LeaseRenewer(threading.Thread):
         try:
             self._maintain()
         except BaseException:
-            log.critical("lease renewal failed; ending the node", exc_info=True, extra={"action": "keeper_failed"})
+            log.critical(
+                "lease renewal failed; ending the node", exc_info=True, extra={"action": "lease_renewer_failed"}
+            )
             self._node.give_up()
 
     def _maintain(self) -> None:
@@ -195,10 +197,12 @@ class LeaseRenewer(threading.Thread):
         try:
             self._broker.report_running(running)
         except UNAVAILABLE_ERRORS as exc:
-            self._report("running_not_told", f"could not report the running tasks to the broker, trying again: {exc}")
+            self._report(
+                "running_not_reported", f"could not report the running tasks to the broker, trying again: {exc}"
+            )
         else:
             self._reported = running
-            self._report.clear("running_not_told")
+            self._report.clear("running_not_reported")
 
     def _sweep(self, now: float) -> None:
         try:
@@ -255,9 +259,9 @@ class ControlListener(threading.Thread):
                     subscription = self._subscription = self._channel.bus.subscribe(topics)
                 for _, data in subscription.receive(_RECEIVE_S):
                     self._on_message(data)
-                self._report.clear("control_unheard")
+                self._report.clear("control_not_received")
             except Exception as exc:  # noqa: BLE001 - a new subscription may work, whatever the error
-                self._report("control_unheard", f"cannot listen to the control topic, trying again: {exc}")
+                self._report("control_not_received", f"cannot listen to the control topic, trying again: {exc}")
                 self._close(subscription)
                 subscription = None
                 self._stopping.wait(_RESUBSCRIBE_S)

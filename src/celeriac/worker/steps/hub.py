@@ -213,7 +213,7 @@ class Hub:
             self.call_soon(callback, *args)
         elif self._throttle.allow(time.monotonic()):
             text = "user code cannot keep up (%s is running); signals, request hooks and custom commands are skipped"
-            log.warning(text, self.running or "a short call", extra={"action": "user_code_behind"})
+            log.warning(text, self.running or "a short call", extra={"action": "user_code_lagging"})
 
     def submit(self, function: Callable[[], Any]) -> Future[Any]:
         """Call `function` soon, and return a future for its result or exception."""

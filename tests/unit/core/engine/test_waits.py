@@ -202,7 +202,7 @@ def test_a_node_that_ends_and_has_nothing_but_jobs_that_wait_says_so_once_and_le
     while node.t < told_at:
         node.tick_when_due()
     (note,) = node.of(LogMessage)
-    assert (note.level, note.action) == ("warning", "stop_waits")
+    assert (note.level, note.action) == ("warning", "shutdown_waiting")
     assert note.fields == {"running": 1, "tasks": ["late"], **({"grace_left_s": 5.5} if grace_s else {})}
     node.tick(1.0)
     assert not node.of(LogMessage)
