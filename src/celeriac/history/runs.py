@@ -63,7 +63,7 @@ class TaskRun(Struct, frozen=True, gc=False, array_like=True):
     steps: tuple[WorkflowStep, ...] = ()
     """Later tasks of its workflow: those that it sent, and those that its message named if it was first or failed."""
     started_at: float | None = None
-    """POSIX seconds on the worker's clock. None if the task did not start, or an older release recorded the run."""
+    """POSIX seconds on the worker's clock. None if the task did not start."""
     pid: int | None = None
     """The process that ran it."""
     log: tuple[LogLine, ...] = ()

@@ -257,7 +257,7 @@ class DeadLetter(Struct, frozen=True, gc=False):
     crashes: int = 0
     parked: bool = False
     error: ErrorSummary | None = None
-    """None for a parked message, and if the broker or the release that buried it keeps no summaries."""
+    """None for a parked message, and if the broker keeps no summaries."""
     failed: bool = False
     """See `Bury.failed`."""
 

@@ -124,7 +124,7 @@ class LetterQuery:
                 return
 
     def ungrouped(self) -> list[DeadLetter]:
-        """Return the matching letters that are in no group: parked, or buried by a broker or a release without groups."""
+        """Return the matching letters that are in no group: parked, or buried by a broker without groups."""
         if self.wanted.group is not None:
             return []
         letters = self._connections.admin().dead(self.wanted.queue, LISTED_MAX)

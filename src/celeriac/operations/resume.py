@@ -52,9 +52,7 @@ _STEPS_GONE = "the later steps are no longer in the result store, so the workflo
 _REPLIES = "the result backend sends results to their callers, so the failures of the later steps cannot be reset"
 _NO_STORE = "the result store cannot count a member of a chord again, so a body that has failed will not run"
 _RESULTS_GONE = "the result store no longer has the results of the chord, so its body will not run"
-_COUNTED = (
-    "the chord has counted the task for good, as Celery and older workers do, so its body will not get the new result"
-)
+_COUNTED = "the chord has counted the task for good, as Celery does, so its body will not get the new result"
 
 
 class Resumption(Struct, frozen=True):

@@ -19,7 +19,7 @@ from celeriac.result.diagnosis import ask_workers
 STACK_TIMEOUT_S = 5.0
 """The default wait for a stack. A worker gives up on the task's process after about three seconds."""
 _LOG_TIMEOUT_S = 2.0
-_UNSUPPORTED = "it runs Celery, or an older release of Celeriac"
+_UNSUPPORTED = "it runs Celery"
 
 
 class CurrentRun(Struct, frozen=True, kw_only=True):
@@ -53,7 +53,7 @@ def find_active(connections: Connections, task_id: str, timeout_s: float | None 
 
 def current_run(connections: Connections, task: ActiveTask) -> CurrentRun:
     """Ask the worker of a running task for its log lines."""
-    # Every worker knows this command, so that a page that repeats it puts no errors into the log of an older one.
+    # Celery's workers know this command too, so a page that repeats it puts no errors into their logs.
     answer = _ask(connections, task.worker, "query_task", {"ids": [task.id]}, _LOG_TIMEOUT_S)
     state, info = (answer.get(task.id) if isinstance(answer, dict) else None) or (None, None)
     log: Sequence[LogLine] = ()

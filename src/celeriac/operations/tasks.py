@@ -253,7 +253,7 @@ class TaskOperations:
 
         Raises:
             NotFound: No worker says that it is running the task. The message tells what is known instead.
-            NotImplementedError: Its worker runs Celery or an older release, or workers cannot be asked on this broker.
+            NotImplementedError: Its worker runs Celery, or workers cannot be asked on this broker.
             OperationalError: Its worker did not answer in time.
         """
         broker = self._connections.broker()

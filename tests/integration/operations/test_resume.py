@@ -340,7 +340,7 @@ def test_a_pickled_member_resumes_its_chord_although_the_console_cannot_reset_it
         ("celery-taskset-meta-*", "no longer has the results"),
         ("celery-taskset-meta-*.j", "no longer has the results"),
         ("*celeriac-plan-*", "later steps are no longer"),
-        ("*:failures", "Celery and older workers"),
+        ("*:failures", "as Celery does"),
     ],
 )
 def test_a_workflow_that_cannot_resume_says_why_and_stays_failed(shop, redis_server, pattern, expected):

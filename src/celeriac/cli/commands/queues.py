@@ -310,7 +310,7 @@ def delete(invocation: Invocation, /, queue: str, **params: Any) -> int:
 @bulk_options
 @click.pass_obj
 def flatten(invocation: Invocation, /, queue: str, **params: Any) -> int:
-    """On Redis, take the tasks of QUEUE out of their lanes, so that Celery's workers and older ones see them."""
+    """On Redis, take the tasks of QUEUE out of their lanes, so that Celery's workers see them."""
     try:
         action = _open_queue(invocation, queue).queues.flattening(queue)
     except NotImplementedError as exc:

@@ -41,7 +41,7 @@ def mingle(config: WorkerConfig, channel: ControlChannel, admin: BrokerAdmin | N
     try:
         answers = request_replies(channel, Request("hello", {"from_node": config.hostname, "revoked": {}}), _MINGLE_S)
         replies = [reply.answer for reply in answers.replies if isinstance(reply.answer, dict)]
-        # A list of ids or, from older nodes, a mapping with the ids as keys.
+        # A list of ids or, from older releases of Celery, a mapping with the ids as keys.
         ids = {task_id for answer in replies for task_id in answer.get("revoked") or () if isinstance(task_id, str)}
         revoked = sorted(ids)[:_REVOKED_MAX]
         if revoked and admin is not None:
