@@ -204,3 +204,29 @@ def test_maybe_patch_concurrency_finds_the_pool_on_a_command_line(argv, expected
     called = []
     maybe_patch_concurrency(argv.split(), patches={name: lambda name=name: called.append(name) for name in POOLS})
     assert called == expected
+
+
+_NOTE_PATCH = """
+import time
+from celeriac.signals import worker_process_init
+
+_PATCHED_BY = time.sleep.__module__.partition(".")[0]
+
+@worker_process_init.connect
+def note_patch(**_):
+    note("started", _PATCHED_BY)
+"""
+
+
+@pytest.mark.parametrize("pool", POOLS)
+@pytest.mark.parametrize("pools", ["prefork,{}", pytest.param("{},prefork", marks=pytest.mark.proof)])
+def test_only_the_green_child_started_by_exec_is_patched_before_its_import(tmp_path, pool, pools):
+    require(pool)
+    options = ("-P", pools.format(pool), "-c", "1", "--", "worker_start=exec")
+    with green(tmp_path, *options, prelude=_NOTE_PATCH) as (app, worker):
+        eventually(lambda: len(lines(tmp_path / "started")) >= 2, 30)
+        assert sorted(lines(tmp_path / "started")) == [pool, "time"]
+        send(app, "patched_by").get(WAIT_S)
+        assert worker.stop() == 0
+        assert "Traceback" not in worker.output()
+        assert "MonkeyPatchWarning" not in worker.output()
