@@ -82,7 +82,7 @@ class SignalReceived(_Message, frozen=True):
     name: str
 
 
-class SlotTableFile(NamedTuple):
+class SlotTableRegion(NamedTuple):
     """Where a process that was not forked finds the slot table. `offset` and `size` are in bytes."""
 
     fd: int

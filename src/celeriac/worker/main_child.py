@@ -35,7 +35,7 @@ from celeriac.worker.ipc import (
     ServePool,
     ShareSlotTable,
     ShuttingDown,
-    SlotTableFile,
+    SlotTableRegion,
     SpawnRequest,
     Supervising,
     ToNode,
@@ -57,7 +57,7 @@ class MainChildOwner(Protocol):
     """What `MainChild` needs from the supervisor."""
 
     slot_table: SlotTable | None
-    slot_table_file: SlotTableFile | None
+    slot_table_file: SlotTableRegion | None
     """The descriptor, offset and size of the slot table."""
     selector: selectors.BaseSelector
 

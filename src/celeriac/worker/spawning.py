@@ -24,7 +24,7 @@ from celeriac.pools.hosts import Sockets
 from celeriac.system.processes import CAN_FORK, spawn
 from celeriac.worker.child.main import ChildPosition, connect_child
 from celeriac.worker.config import WorkerConfig
-from celeriac.worker.ipc import FromNode, ProcessChannel, ShareSlotTable, SlotTableFile, StartProcess
+from celeriac.worker.ipc import FromNode, ProcessChannel, ShareSlotTable, SlotTableRegion, StartProcess
 from celeriac.worker.steps.controller import WorkController
 
 _PROGRAM = (
@@ -86,7 +86,7 @@ class ProcessStarter:
         channel.send(StartProcess(pickle.dumps(launch)))
         return pid, channel
 
-    def start_child(self, position: ChildPosition, table: SlotTableFile, lifeline_fd: int) -> tuple[int, Sockets]:
+    def start_child(self, position: ChildPosition, table: SlotTableRegion, lifeline_fd: int) -> tuple[int, Sockets]:
         """Start a child, and return its process id and the node's ends of its sockets.
 
         `lifeline_fd` is the reading end of the pipe that closes when the supervisor dies.

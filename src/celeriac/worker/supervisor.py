@@ -63,7 +63,7 @@ from celeriac.worker.ipc import (
     ShuttingDown,
     SignalChild,
     SignalReceived,
-    SlotTableFile,
+    SlotTableRegion,
     SpawnRequest,
     ToNode,
 )
@@ -139,7 +139,7 @@ class Supervisor:
         self.selector: selectors.BaseSelector = selectors.DefaultSelector()
         self._children: dict[int, int] = {}
         self.slot_table: SlotTable | None = None
-        self.slot_table_file: SlotTableFile | None = None
+        self.slot_table_file: SlotTableRegion | None = None
         self._starter = starter
         self._node_pid = 0
         self._node_exit: int | None = None
@@ -335,7 +335,7 @@ class Supervisor:
             if self.main is not None:
                 self.main.on_shutting_down(message)
         elif isinstance(message, ShareSlotTable):
-            self._replace_slot_table(SlotTableFile(descriptors[0], message.offset, message.size))
+            self._replace_slot_table(SlotTableRegion(descriptors[0], message.offset, message.size))
         else:
             self._on_node_ready()
         for fd in descriptors:
@@ -349,7 +349,7 @@ class Supervisor:
         elif self.main is not None:
             self.main.signal(message.child, message.signum)
 
-    def _replace_slot_table(self, file: SlotTableFile) -> None:
+    def _replace_slot_table(self, file: SlotTableRegion) -> None:
         if self.slot_table is not None:
             self.slot_table.close()
         self.slot_table = map_slot_table(file.fd, file.offset, file.size)
