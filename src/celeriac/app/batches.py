@@ -49,7 +49,8 @@ def _of_one_item(function: Callable[..., Any], batching: Batching) -> Callable[.
     parameters = [*signature_of(function).parameters.values()]
     if len(parameters) != 1 or parameters[0].kind > inspect.Parameter.POSITIONAL_OR_KEYWORD:
         raise ValueError(f"{function.__name__}: a batch task has exactly one parameter, the list of items")
-    name, parameter = function.__name__, parameters[0].name
+    name = function.__name__
+    parameter = parameters[0].name
 
     def begin(args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Callable[[], Any], bool]:
         """Return the function that runs the body or joins the buffer, and whether it runs a batch of this item alone."""
@@ -57,7 +58,8 @@ def _of_one_item(function: Callable[..., Any], batching: Batching) -> Callable[.
 
         if len(args) + len(kwargs) != 1 or not (args or parameter in kwargs):
             raise TypeError(f"{name}() is a batch task, and a call of it has exactly one item")
-        item, run = args[0] if args else kwargs[parameter], get_current_run()
+        item = args[0] if args else kwargs[parameter]
+        run = get_current_run()
         if type(item) is batches.BatchItems:
             return partial(function, list(item)), False
         task: Any = None if run is None or run.context.called_directly else run.task
@@ -105,7 +107,8 @@ def _element_of(hint: Any) -> Any:
     """Return the type of the values in a list of this type, without exceptions."""
     elements: list[Any] = []
     for one in _alternatives(hint):
-        origin, inner = get_origin(one), get_args(one)
+        origin = get_origin(one)
+        inner = get_args(one)
         if origin is Annotated:
             elements.append(_element_of(inner[0]))
         elif isinstance(origin, type) and issubclass(origin, Iterable) and inner:

@@ -80,8 +80,11 @@ def begin_run(
     assert run is not None
     copy = str(fields.properties.get(COPY_PROPERTY, ""))
     claimant = Claimant(copy, str(fields.headers.get(TICKET_HEADER)) if copy else "", fields.replaced_task_nesting)
-    stored, token, now = StoredJournal(task.app, fields.id, hides_all(fields)), new_id(), task.app.times.wall()
-    admission, lost = Admission.RUN, None
+    stored = StoredJournal(task.app, fields.id, hides_all(fields))
+    token = new_id()
+    now = task.app.times.wall()
+    admission = Admission.RUN
+    lost = None
 
     def claim(journal: Journal) -> Journal | None:
         nonlocal admission
@@ -133,8 +136,12 @@ class DurableRun:
         self.task = task
         self.release_after_s = 0.0
         self.new_steps: list[tuple[str, float]] = []
-        self._run, self._fields, self._stored, self._on_record = run, fields, stored, on_record
-        self._token, self._clock = stored.journal.token, task.app.times
+        self._run = run
+        self._fields = fields
+        self._stored = stored
+        self._on_record = on_record
+        self._token = stored.journal.token
+        self._clock = task.app.times
         self._began_at = self._saved_at = self._clock.monotonic()
         self._lock = threading.Lock()
         self._changes: list[Callable[[Journal], Journal]] = []
@@ -157,7 +164,8 @@ class DurableRun:
 
     def perform(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Run the body like `Runnable.perform`, and record how it has ended."""
-        self._body, self._is_open = _caller() if self.task.custom_call is None else None, True
+        self._body = _caller() if self.task.custom_call is None else None
+        self._is_open = True
         try:
             if self._ending is not None:
                 value = None
@@ -178,7 +186,8 @@ class DurableRun:
     async def _perform_async(self, value: Coroutine[Any, Any, Any] | Any) -> Any:
         import asyncio  # loaded already: this runs on a loop
 
-        self._body, raised = _caller(), None
+        self._body = _caller()
+        raised = None
         try:
             try:
                 value = await value if type(value) is CoroutineType else value
@@ -210,12 +219,16 @@ class DurableRun:
         except Suspended:
             self._run.retry_calls.clear()
         finally:
-            ending, self._ending, self._may_write, self._is_open = self._ending, None, False, False
+            ending = self._ending
+            self._ending = None
+            self._may_write = False
+            self._is_open = False
             self._raised.clear()
         return ending
 
     def _end(self, value: Any, error: BaseException | None) -> None:
-        journal, result = self._stored.journal, None
+        journal = self._stored.journal
+        result = None
         state = states.SUCCESS if error is None else raised_outcome(error).state
         for name, (_, kind, _, _) in self._raised.items():
             if kind == "call":
@@ -233,7 +246,9 @@ class DurableRun:
         self.save()
 
     def _suspend(self, suspension: Suspended) -> None:
-        children, ticket, name = self._children, new_id(), self._awaited
+        children = self._children
+        ticket = new_id()
+        name = self._awaited
         try:
             wakeup = self._continuation(ticket, 0.0)
             if children is not None:
@@ -251,12 +266,17 @@ class DurableRun:
         suspension.messages = (self._continuation(ticket, delay_s) if delay_s else wakeup, *sent)
 
     def _continuation(self, ticket: str, delay_s: float) -> Message:
-        task, fields = self.task, amend_fields(self._fields, self._run.context)
-        headers, lane = {**fields.headers, TICKET_HEADER: ticket}, fields.lane
+        task = self.task
+        fields = amend_fields(self._fields, self._run.context)
+        headers = {**fields.headers, TICKET_HEADER: ticket}
+        lane = fields.lane
         if lane.startswith(ORDER):  # from a sender that does not know the task; a wakeup would wait behind its timer
-            headers, lane = {name: value for name, value in headers.items() if name != LANE_HEADER}, ""
-        fields, serializer = replace(fields, expires=None, headers=headers), by_content_type(fields.content_type).name
-        router, now = task.app.router(), self._clock.wall()
+            headers = {name: value for name, value in headers.items() if name != LANE_HEADER}
+            lane = ""
+        fields = replace(fields, expires=None, headers=headers)
+        serializer = by_content_type(fields.content_type).name
+        router = task.app.router()
+        now = self._clock.wall()
         call = prepare_retry(fields, router, serializer, {"countdown": delay_s}, fields.args, fields.kwargs, now)
         call = replace(call, retries=fields.retries, properties={**call.properties, COPY_PROPERTY: new_id()})
         if (hidden := ALL_HIDDEN if hides_all(fields) else task.policy.hidden) is not None:
@@ -276,7 +296,8 @@ class DurableRun:
         with self._lock:
             if not self._may_write:
                 raise Suspended
-            changes, cursors = [*self._changes], dict(self._cursors)
+            changes = [*self._changes]
+            cursors = dict(self._cursors)
             if not (changes or cursors):
                 return
 
@@ -308,7 +329,8 @@ class DurableRun:
         """Give up and return the message. It is never acknowledged, because the other run may have lost its lease."""
         # The delay keeps two copies of a message from displacing each other for ever.
         self.release_after_s = max(_RELEASE_S_MIN, 2 * (self._clock.monotonic() - self._began_at))
-        self._ending, self._may_write = Reject(reason, requeue=True), False
+        self._ending = Reject(reason, requeue=True)
+        self._may_write = False
         raise Suspended
 
     def _fail(self, kind: type[Exception], name: str, problem: object) -> NoReturn:
@@ -340,8 +362,10 @@ class DurableRun:
             raise RuntimeError(self.describe(name, "hooks and signal receivers cannot make durable calls"))
         if self._ending is not None or self._has_returned:
             raise Suspended
-        caller, steps = _caller(), self._stored.steps
-        is_body, is_wait = self._body in (None, caller), kind not in ("step", "loop")
+        caller = _caller()
+        steps = self._stored.steps
+        is_body = self._body in (None, caller)
+        is_wait = kind not in ("step", "loop")
         if _inside_step.get() is self:
             raise RuntimeError(self.describe(name, "a step cannot make durable calls; make them in the task's body"))
         if is_wait and (self._running or not is_body):
@@ -379,7 +403,8 @@ class DurableRun:
         try:
             yield record
         except self._run.propagates as error:
-            self._ending, self._may_write = error, False
+            self._ending = error
+            self._may_write = False
             raise
         except TaskPredicate:
             raise
@@ -396,7 +421,8 @@ class DurableRun:
             try:
                 self._on_record(point, name)
             except BaseException as error:
-                self._ending, self._may_write = error, False
+                self._ending = error
+                self._may_write = False
                 raise
 
     def pause_if_due(self, own_steps: int = 0) -> None:
@@ -425,7 +451,8 @@ class DurableRun:
         self, name: str, kind: StepKind, until_at: float | None, convert: Converter | None, node: Node | None = None
     ) -> None:
         """Turn the end of a new wait into a change, or else suspend the task. `node` is the workflow of a call."""
-        journal, now = self._stored.journal, self._clock.wall()
+        journal = self._stored.journal
+        now = self._clock.wall()
         begun = journal.open_steps.get(name) or OpenStep(kind, now, until_at)
         event = None if kind == "sleep" else journal.events.get(name)
         if event is not None and event.is_error:
@@ -447,7 +474,8 @@ class DurableRun:
                 self._children = prepare_children(self.task, self._fields, node, name, attempt)
                 begun = replace(begun, sent=rules.SentCall(attempt, self._children.task_ids))
             self._changes.append(partial(rules.with_open_step, name=name, begun=begun))
-            self._awaited, self._ending = name, Suspended(f"at {kind} {name!r}")
+            self._awaited = name
+            self._ending = Suspended(f"at {kind} {name!r}")
             raise self._ending
 
     def value_of(self, name: str, convert: Converter | None) -> Any:

@@ -228,7 +228,8 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             raise TypeError(f"kwargs of {self.name} must be a mapping, not {kwargs!r}")
         if self._checks_arguments and (kwargs or len(args) not in self._check_arguments.counts):
             self._check_arguments(args, kwargs)
-        app, resolved = self.app, self._resolved
+        app = self.app
+        resolved = self._resolved
         if resolved is None or resolved.version != app.conf.version + app.producer.generation:
             resolved = self.resolved()
         if task_id is not None:
@@ -503,7 +504,8 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         if target is None:
             raise RuntimeError(f"{self.name}: update_state() needs a task_id outside of a run")
         own = request if target == request.id else None
-        state, traceback = state or "PROGRESS", kwargs.get("traceback")
+        state = state or "PROGRESS"
+        traceback = kwargs.get("traceback")
         try:
             if hides_all(request):  # a backend that is written for Celery would store it in the clear
                 write_state(self.app, target, state, meta, own, traceback)
@@ -632,7 +634,8 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         It does not resolve the sending options, so a child process that only runs tasks loads neither broker nor
         backend.
         """
-        known, version = self._policy, self.app.conf.version
+        known = self._policy
+        version = self.app.conf.version
         if known is None or known[0] != version:
             self.annotate()
             known = (version, make_task_policy(self, self.app))
@@ -876,7 +879,8 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
 
     def resolved(self) -> ResolvedOptions:
         """Return the task's effective options. Raises TypeError or ValueError for an invalid option."""
-        resolved, app = self._resolved, self.app
+        resolved = self._resolved
+        app = self.app
         if resolved is None or resolved.version != app.conf.version + app.producer.generation:
             self.annotate()
             resolved = resolve_options(self, app)

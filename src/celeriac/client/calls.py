@@ -53,7 +53,10 @@ def make_call(
         The message, its publish retry policy, whether its result is ignored, and the `on_published` argument of
         `MessageProducer.send`.
     """
-    defaults, serializer, parent, on_published = resolved.send, resolved.serializer, None, None
+    defaults = resolved.send
+    serializer = resolved.serializer
+    parent = None
+    on_published = None
     in_task = peek_run() is not None
     if in_task:
         run = get_worker_run()
@@ -85,7 +88,8 @@ def make_call(
         if in_task:
             shield.mine.leave()
     ignore_result = call.ignore_result
-    retries, bytes_max = resolved.retries, defaults.body_bytes_max
+    retries = resolved.retries
+    bytes_max = defaults.body_bytes_max
     if bytes_max is not None and len(message.body) > bytes_max:
         raise EncodeError(
             f"the arguments of {message.task} are {len(message.body)} bytes encoded, over the limit of {bytes_max} "
@@ -106,7 +110,8 @@ def send_unique(
     options: Mapping[str, Any],
 ) -> str:
     """Publish the message of a task with `unique_for`, unless an equal call was sent. Return the id of the one task."""
-    app, uniqueness = task.app, task.policy.unique
+    app = task.app
+    uniqueness = task.policy.unique
     key = None
     if uniqueness is not None and not any(options.get(name) for name in OWN_IDENTITY):
         key = call_key("unique_for", uniqueness.by, task, args, kwargs)
@@ -138,7 +143,8 @@ def send_debounced(
 
     Return its message, and whether its result is ignored.
     """
-    app, debounce = task.app, resolved.policy.debounce
+    app = task.app
+    debounce = resolved.policy.debounce
     assert debounce is not None
     sent: list[tuple[Message, bool, Callable[[], None] | None]] = []
 
@@ -182,7 +188,8 @@ def make_follow_ups(
     This is one message, unless a custom `apply_async` or `send_task` sends a different number. Raises the errors of
     those methods.
     """
-    task, run = app.tasks.get(name), get_current_run()
+    task = app.tasks.get(name)
+    run = get_current_run()
     resolved = resolve_options_by_name(app, name) if task is None else task.resolved()
     if run is not None and is_encrypted_run(run):
         options["serializer"] = "encrypted"  # it carries this run's result and the rest of its workflow
@@ -207,7 +214,8 @@ def make_message(
 
     If `is_sent`, a worker commits the message later. All publish signals are sent now, while its run is current.
     """
-    resolved, task = resolve_options_by_name(app, name), app.tasks.get(name)
+    resolved = resolve_options_by_name(app, name)
+    task = app.tasks.get(name)
     if task is not None and resolved.names_shadow and not options.get("shadow"):
         options["shadow"] = task.shadow_name(args, kwargs, options)
     if not is_sent and not app.conf["task_eager_serializes"]:
@@ -229,8 +237,10 @@ def prepare_eager_call(
     task: TaskLike | None,
 ) -> Call:
     """Check and complete a call that runs in this process. Raises the errors of `Task.apply_async`."""
-    send, run = resolved.send, get_worker_run()
-    routed, parent = send.routed(args, kwargs, options, task), None if run is None else run.context
+    send = resolved.send
+    run = get_worker_run()
+    routed = send.routed(args, kwargs, options, task)
+    parent = None if run is None else run.context
     call = with_models(app, resolved, prepare(send, args, kwargs, routed, parent, app.times.wall(), new_id))
     call = with_lane(None, resolved.policy, call, options)
     return call if resolved.policy.hidden is None else with_hidden(resolved.policy.hidden, call)

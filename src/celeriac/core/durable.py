@@ -219,7 +219,8 @@ def with_failed_call(journal: Journal, name: str, count: int) -> Journal:
 
 def with_resumed_call(journal: Journal, name: str, attempt: int) -> Journal | None:
     """Wait for a failed call again, because its tasks are retried. Return None if the task has gone on without them."""
-    begun, event = journal.open_steps.get(name) or journal.resumable.get(name), journal.events.get(name)
+    begun = journal.open_steps.get(name) or journal.resumable.get(name)
+    event = journal.events.get(name)
     if begun is None or begun.sent is None or begun.sent.attempt != attempt or (event and not event.is_error):
         return None
     begun = replace(begun, sent=replace(begun.sent, is_resumed=True))

@@ -41,7 +41,8 @@ def seconds_of(duration: object) -> float:
 
 
 def _parse_duration(duration: str) -> float:
-    seconds, at = 0.0, 0
+    seconds = 0.0
+    at = 0
     text = duration.strip()
     while at < len(text):
         part = _PART.match(text, at)

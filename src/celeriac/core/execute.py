@@ -63,7 +63,8 @@ def execute(
     task = run.task
     task_id = run.context.id or ""
     hooks = task.own_hooks
-    run.parent, run.run_coroutine = peek_run(), run_coroutine
+    run.parent = peek_run()
+    run.run_coroutine = run_coroutine
     token = set_current_run(run)
     try:
         started = clock.monotonic()
@@ -180,7 +181,8 @@ def call_hooks(
     if run.ended_by is not None and outcome.state != states.SUCCESS:
         run.on_outcome = None
         return  # the node decides the final state, and another run calls the hooks for it
-    task, state = run.task, outcome.state
+    task = run.task
+    state = outcome.state
     if state == states.SUCCESS or outcome.raised is None:
         _report_outcome(run, outcome, args, kwargs, hook_failed)
     else:
@@ -195,7 +197,8 @@ def call_hooks(
 
 def call_while_handling(error: BaseException, call: Callable[[], T]) -> T:
     """Return ``call()``, during which `sys.exc_info` gives `error`, as ``logger.exception`` requires."""
-    frames, context = error.__traceback__, error.__context__
+    frames = error.__traceback__
+    context = error.__context__
     try:
         raise error
     except BaseException:  # noqa: BLE001 - raised on the line above
@@ -209,7 +212,9 @@ def _report_outcome(
     run: Run, outcome: Outcome, args: Sequence[Any], kwargs: Mapping[str, Any], hook_failed: HookFailed | None
 ) -> None:
     """Call the hook for the outcome, then send its signal."""
-    task, state, error = run.task, outcome.state, outcome.error
+    task = run.task
+    state = outcome.state
+    error = outcome.error
     task_id = run.context.id or ""
     own = task.own_hooks
     if state == states.SUCCESS and "on_success" in own:

@@ -32,7 +32,8 @@ def rate_interval_s(rate: object) -> float:
         return 0.0
     count, slash, unit = str(rate).partition("/")
     try:
-        starts, unit_s = float(count), UNITS_S[unit.strip()] if slash else 1.0
+        starts = float(count)
+        unit_s = UNITS_S[unit.strip()] if slash else 1.0
     except (ValueError, KeyError):
         starts = unit_s = -1.0
     if not 0 <= starts < inf or (starts and unit_s / starts == inf):

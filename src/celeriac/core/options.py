@@ -229,7 +229,8 @@ def check_options(options: Mapping[str, Any]) -> None:
 
 def check_lane_options(policy: TaskPolicy, options: Mapping[str, Any]) -> None:
     """Raise ValueError if the options of a call conflict with its lane."""
-    keys, rule = [name for name in ("fair_key", "order_key") if options.get(name) is not None], policy.lane
+    keys = [name for name in ("fair_key", "order_key") if options.get(name) is not None]
+    rule = policy.lane
     if rule is not None:
         own, same = ("ordered_by", "order_key") if rule.is_ordered else ("fair_by", "fair_key")
         keys = [own, *(name for name in keys if name != same)]
@@ -301,7 +302,8 @@ _CARRIED = _PROPERTIES | {"argsrepr", "kwargsrepr"}
 
 def with_reprs(call: Mapping[Any, Any]) -> dict[Any, Any]:
     """Return a signature or a periodic task's fields for display: `argsrepr` and `kwargsrepr` replace the arguments."""
-    options, shown = call.get("options"), dict(call)
+    options = call.get("options")
+    shown = dict(call)
     for name in ("args", "kwargs"):
         if isinstance(options, Mapping) and options.get(f"{name}repr") is not None:
             shown[name] = options[f"{name}repr"]
@@ -324,7 +326,8 @@ def nearest(name: str, known: Iterable[str]) -> str | None:
             continue
         distance = _edit_distance(name, candidate)
         if distance <= allowed and distance < best_distance:
-            best, best_distance = candidate, distance
+            best = candidate
+            best_distance = distance
     return best
 
 

@@ -168,7 +168,8 @@ def prepare(
 
 def _delivery_fields(chosen: Mapping[str, Any], address: Destination) -> dict[str, Any]:
     """Return the fields of a call that hold its destination, priority, properties and stamps."""
-    properties, stamped = properties_of(chosen), chosen.get("stamped_headers")
+    properties = properties_of(chosen)
+    stamped = chosen.get("stamped_headers")
     return {
         "queue": address.queue,
         "exchange": address.exchange,
@@ -183,7 +184,9 @@ def _delivery_fields(chosen: Mapping[str, Any], address: Destination) -> dict[st
 def check_deferred_options(options: Mapping[str, Any], now: float, priority_max: int) -> None:
     """Validate the options of a call that is sent later, as `prepare` will, except for the sender's settings."""
     merged = merge_options({}, options)
-    countdown, expires, queue = merged.get("countdown"), merged.get("expires"), merged.get("queue")
+    countdown = merged.get("countdown")
+    expires = merged.get("expires")
+    queue = merged.get("queue")
     check_priority("priority", merged.get("priority", 0), priority_max)
     if countdown:
         _after(now, countdown, "countdown")

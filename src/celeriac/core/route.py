@@ -110,7 +110,9 @@ class Router:
             TypeError, ValueError: The queue or the exchange is invalid.
             NotImplementedError: The broker does not support the exchange.
         """
-        exchange, queue, key = options.get("exchange"), options.get("queue"), options.get("routing_key")
+        exchange = options.get("exchange")
+        queue = options.get("queue")
+        key = options.get("routing_key")
         if exchange:
             try:
                 found = self._exchange(exchange, options.get("exchange_type"))

@@ -106,15 +106,19 @@ def _positional_names(task: Any) -> Sequence[str]:
 
 def _items(text: str) -> Iterator[tuple[str, str]]:
     """Yield the key, if any, and the value of each complete item in the `repr` of a tuple, a list or a dict."""
-    depth, start, key = 0, 1, ""
+    depth = 0
+    start = 1
+    key = ""
     for token in _TOKEN.finditer(text):
         mark = token[0]
         if depth == 1 and mark == ":" and text[0] == "{" and not key:
-            key, start = text[start : token.start()].strip(), token.end()
+            key = text[start : token.start()].strip()
+            start = token.end()
         elif depth == 1 and mark in {",", ")", "]", "}"}:
             if value := text[start : token.start()].strip():
                 yield key, value
-            key, start = "", token.end()
+            key = ""
+            start = token.end()
         depth += (mark in {"(", "[", "{"}) - (mark in {")", "]", "}"})
 
 

@@ -80,7 +80,8 @@ def limits_of_batch(runs: Iterable[Run]) -> list[tuple[float, BaseException]]:
     """Return the time limits of a batch in their order, with their exceptions. They are the shortest of its items."""
     soft_s = hard_s = inf
     for soft, hard in {time_limits_of(run.context) for run in runs}:
-        soft_s, hard_s = min(soft_s, soft or inf), min(hard_s, hard or inf)
+        soft_s = min(soft_s, soft or inf)
+        hard_s = min(hard_s, hard or inf)
     limits: list[tuple[float, BaseException]] = [(soft_s, SoftTimeLimitExceeded())] if soft_s < hard_s else []
     return [*limits, (hard_s, TimeLimitExceeded(hard_s))] if hard_s < inf else limits
 
@@ -102,7 +103,9 @@ class BatchBuffer:
     """
 
     def __init__(self, task: Any, body: Callable[[BatchItems], Any], size: int) -> None:
-        self._task, self._body, self._size = task, body, size
+        self._task = task
+        self._body = body
+        self._size = size
         self._waiting: dict[asyncio.Future[Any], _Member] = {}
         self._running: dict[asyncio.Future[Any], _Member] = {}
         self._due_at = inf
@@ -117,7 +120,8 @@ class BatchBuffer:
         loop = asyncio.get_running_loop()
         if run.context.attempt > 1 and run.context.attempt >= self._task.app.conf["task_crash_limit"]:
             wait_s = 0.0  # a last attempt has a process of its own, where no other message arrives
-        done, due_at = loop.create_future(), loop.time() + wait_s
+        done = loop.create_future()
+        due_at = loop.time() + wait_s
         self._waiting[done] = _Member(run, item, due_at)
         if due_at < self._due_at or len(self._waiting) == self._size:
             self._due_at = min(self._due_at, due_at)
@@ -163,7 +167,8 @@ class BatchBuffer:
 
     async def _run(self, members: Sequence[_Member]) -> object:
         """Call the body within its time limits. Return what it returns, or a `Raised`."""
-        loop, items = asyncio.get_running_loop(), BatchItems(member.item for member in members)
+        loop = asyncio.get_running_loop()
+        items = BatchItems(member.item for member in members)
         call: asyncio.Future[Any]
         if self._task.runs_on_loop:
             coroutine: Any = InterruptibleCoroutine(self._await_body(items))
@@ -175,7 +180,8 @@ class BatchBuffer:
             on_thread.submitted.add_done_callback(on_thread.settle)
             interrupt = on_thread.interrupt
         self._call = call, interrupt
-        began_at, hard_limit = loop.time(), None
+        began_at = loop.time()
+        hard_limit = None
         for limit_s, error in limits_of_batch(member.run for member in members):
             await asyncio.wait([call], timeout=began_at + limit_s - loop.time())
             if not call.done():
@@ -188,7 +194,8 @@ class BatchBuffer:
             if isinstance(call, ThreadCall):
                 self._thread = ThreadPoolExecutor(1, "batch")
                 for member in islice(self._running.values(), 1):  # its outcome has the process replaced
-                    member.run.thread_calls, member.run.interrupted_by = {call}, hard_limit
+                    member.run.thread_calls = {call}
+                    member.run.interrupted_by = hard_limit
             return Raised(hard_limit, None)
         # An interrupt can also arrive just before or after the body.
         failure = asyncio.CancelledError() if call.cancelled() else call.exception()

@@ -217,14 +217,14 @@ def resolve_next_step(following: FollowingSteps, turn: Callable[[FollowingSteps]
     Other clients may not have merged them. Raises DecodeError, and any exception of `turn`.
     """
     turned = turn(following)
-    node, rest, obsolete_keys = _node(turned.step), turned.rest, turned.obsolete_keys
+    node = _node(turned.step)
+    rest = turned.rest
+    obsolete_keys = turned.obsolete_keys
     while rest and ends_in_group(node):
         turned = turn(rest)
-        node, rest, obsolete_keys = (
-            concatenate(node, _node(turned.step)),
-            turned.rest,
-            (*obsolete_keys, *turned.obsolete_keys),
-        )
+        node = concatenate(node, _node(turned.step))
+        rest = turned.rest
+        obsolete_keys = (*obsolete_keys, *turned.obsolete_keys)
     return FollowingStep(node, rest, obsolete_keys)
 
 
@@ -236,7 +236,8 @@ def skipped_positions(signatures: Iterable[Any], reply_to: str) -> Iterator[Chor
     """Yield the chord positions of tasks that will not run, so that their chords can be failed."""
     for signature in signatures:
         for task_id, options in iter_task_ids(signature):
-            chord, group_id = options.get("chord"), options.get("group_id")
+            chord = options.get("chord")
+            group_id = options.get("group_id")
             if isinstance(chord, Mapping) and isinstance(group_id, str):
                 with suppress(Exception):  # the body is unreadable, so nothing can follow
                     yield chord_position(task_id, group_id, options.get("group_index"), chord, reply_to)
@@ -250,7 +251,8 @@ def join_chords(workflow: ChordWorkflow, ends: Iterable[HeaderOutcome]) -> Itera
     Raises:
         BackendUnavailable: The result store stayed unavailable. Nothing follows, and the run must be repeated.
     """
-    waiting, seen = deque(ends), set[tuple[str, str]]()
+    waiting = deque(ends)
+    seen = set[tuple[str, str]]()
     while waiting:
         end = waiting.popleft()
         position = end.position
@@ -263,7 +265,8 @@ def join_chords(workflow: ChordWorkflow, ends: Iterable[HeaderOutcome]) -> Itera
             if completed is None:
                 continue
             new_id = DerivedIds(position.task_id, "JOINED")
-            results, body = _decode_results(workflow, position.group_id, completed), workflow.open(position.following)
+            results = _decode_results(workflow, position.group_id, completed)
+            body = workflow.open(position.following)
             plan_builder = workflow.plan_builder("JOINED")
             actions = body_starts(body.node, results, new_id, position.reply_to, body.rest or None, plan_builder)
         except BackendUnavailable:
@@ -306,7 +309,8 @@ def _count(workflow: ChordWorkflow, end: HeaderOutcome) -> CompletedHeader | Non
 
 def retry_backend_call(do: Callable[[], R]) -> R:
     """Call `do`, retrying with backoff while the result store is down. Raises BackendUnavailable after five minutes."""
-    ends_at, pause_s = time.monotonic() + _UNAVAILABLE_S_MAX, _RETRY_FIRST_S
+    ends_at = time.monotonic() + _UNAVAILABLE_S_MAX
+    pause_s = _RETRY_FIRST_S
     while True:
         try:
             return do()
@@ -328,15 +332,19 @@ def header_outcome(
 
     `failed_id` names an earlier task whose failure this is, and `keep_s` is how long that can be retried.
     """
-    task_id, kept = failed_id or position.task_id, env.header_values
+    task_id = failed_id or position.task_id
+    kept = env.header_values
     if kept is not None and state == states.SUCCESS:
-        kept[task_id], value = value, None
+        kept[task_id] = value
+        value = None
     try:
         entry = encode_part(task_id, state, value, env.serializer)
     except Exception as exc:  # noqa: BLE001 - serializers call user code; the others' results must not be lost by it
         reported = exc if isinstance(exc, EncodeError) else EncodeError(str(exc))
-        state, entry = states.FAILURE, encode_part(task_id, states.FAILURE, reported, env.serializer)
-    entry, is_failure = sign_part(position.group_id, entry), state != states.SUCCESS
+        state = states.FAILURE
+        entry = encode_part(task_id, states.FAILURE, reported, env.serializer)
+    entry = sign_part(position.group_id, entry)
+    is_failure = state != states.SUCCESS
     expires_s = env.results.expires_s
     part = HeaderResult(position.group_id, position.task_id, position.index, entry, expires_s, is_failure, keep_s)
     return HeaderOutcome(position, part)

@@ -122,7 +122,8 @@ class GuardedCoroutine(InterruptibleCoroutine):
                 if is_finished(self.coroutine):
                     raise
                 # The interrupt arrived just before or after the coroutine's own code.
-                call, value = self.coroutine.throw, as_cancelled(error)
+                call = self.coroutine.throw
+                value = as_cancelled(error)
 
 
 def as_cancelled(error: BaseException) -> BaseException:
@@ -139,7 +140,8 @@ def unwrap_interrupt(error: BaseException) -> BaseException:
     original = vars(error).get("stands_for")
     if not isinstance(original, BaseException):
         return error
-    original.__cause__, original.__context__ = error.__cause__, error.__context__
+    original.__cause__ = error.__cause__
+    original.__context__ = error.__context__
     original.__suppress_context__ = error.__suppress_context__
     return original.with_traceback(error.__traceback__)
 

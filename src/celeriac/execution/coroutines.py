@@ -151,7 +151,8 @@ class CoroutineRunner:
         import asyncio
 
         loop = _prepared(process_loop.get() if process_loop.is_idle_here() else self._own_loop())
-        unwrapped, guard = _unwrap_interrupts(coroutine), self._guard
+        unwrapped = _unwrap_interrupts(coroutine)
+        guard = self._guard
         interruptible = InterruptibleCoroutine(unwrapped) if guard is None else GuardedCoroutine(unwrapped, guard)
         # The type stubs require a real coroutine; asyncio only requires its methods.
         body: Any = interruptible

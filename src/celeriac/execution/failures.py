@@ -81,9 +81,11 @@ def _raising_line(error: BaseException, task_module: str) -> str:
 
     The path starts at the top package, so that it is the same in every release directory and on every machine.
     """
-    best, is_application = "", False
+    best = ""
+    is_application = False
     for frame, number in walk_tb(error.__traceback__):
-        path, module = frame.f_code.co_filename, str(frame.f_globals.get("__name__"))
+        path = frame.f_code.co_filename
+        module = str(frame.f_globals.get("__name__"))
         package = module.partition(".")[0]
         if package in _OWN_PACKAGES or path.startswith("<"):
             continue
@@ -91,7 +93,8 @@ def _raising_line(error: BaseException, task_module: str) -> str:
         if is_own or not is_application:
             parts = path.split(os.sep)  # noqa: PTH206
             depth = module.count(".") + 1 + (parts[-1] == "__init__.py")
-            best, is_application = f"{'/'.join(parts[-depth:])}:{number}", is_own
+            best = f"{'/'.join(parts[-depth:])}:{number}"
+            is_application = is_own
     return best
 
 

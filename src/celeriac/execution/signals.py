@@ -45,7 +45,8 @@ class RunSignals:
     def prerun(self) -> None:
         """Send `task_prerun`."""
         if task_prerun.receivers:
-            fields, task = self._fields, self._run.task
+            fields = self._fields
+            task = self._run.task
             self._send(task_prerun, {"task_id": fields.id, "task": task, "args": fields.args, "kwargs": fields.kwargs})
 
     def outcome(self, outcome: Outcome) -> None:
@@ -73,12 +74,16 @@ class RunSignals:
         """Send `task_postrun`. The state and value are None if the run was interrupted or has no outcome."""
         if not task_postrun.receivers:
             return
-        run, fields = self._run, self._fields
-        state, value = None, None
+        run = self._run
+        fields = self._fields
+        state = None
+        value = None
         if outcome is not None and outcome.state == states.SUCCESS:
-            state, value = outcome.state, outcome.value
+            state = outcome.state
+            value = outcome.value
         elif outcome is not None and run.ended_by is None:
-            state, value = outcome.state, outcome.raised
+            state = outcome.state
+            value = outcome.raised
         self._send(
             task_postrun,
             {
@@ -110,7 +115,8 @@ class RunSignals:
 
     def _send(self, signal: Signal, named: dict[str, Any]) -> None:
         run = self._run
-        named["signal"], named["sender"] = signal, run.task
+        named["signal"] = signal
+        named["sender"] = run.task
         token = set_current_run(run)
         try:
             signal.deliver(named)

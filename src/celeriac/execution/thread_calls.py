@@ -35,7 +35,9 @@ class ThreadCall(asyncio.Future[Any]):
         super().__init__(loop=loop)
         if run.thread_calls is None:
             run.thread_calls = set()
-        self._run, self._calls, self._earlier_interrupt = run, run.thread_calls, run.interrupted_by
+        self._run = run
+        self._calls = run.thread_calls
+        self._earlier_interrupt = run.interrupted_by
         self._is_open = False
         self.is_abandoned = False
         self.ended = threading.Event()
@@ -76,7 +78,8 @@ class ThreadCall(asyncio.Future[Any]):
                 self._is_open = False
                 self._guard.close()
         finally:  # reached also if the interrupt arrives in the block above
-            self._is_open, shield.mine = False, own
+            self._is_open = False
+            shield.mine = own
             self._calls.discard(self)
             self.ended.set()
 

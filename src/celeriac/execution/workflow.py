@@ -109,7 +109,8 @@ class Workflow(Struct, eq=False):
             CeleriacError: A successor cannot be sent (EncodeError if it cannot be encoded).
             NotImplementedError: A chord follows and the result store does not support chords.
         """
-        run, links = self.run, self.links
+        run = self.run
+        links = self.links
         if run.retry_calls:  # the retry takes the workflow over
             return
         if not (links.callbacks or links.next_step):  # the common case: only a chord header task
@@ -140,7 +141,9 @@ class Workflow(Struct, eq=False):
 
     def discard_success(self) -> None:
         """Discard everything that was encoded for a success."""
-        self.messages, self.records, self.obsolete_keys = (), (), ()
+        self.messages = ()
+        self.records = ()
+        self.obsolete_keys = ()
         self.headers.clear()
         self.plan_builders.clear()
         if self.children:
@@ -189,14 +192,16 @@ class Workflow(Struct, eq=False):
         token = enter_run(self.run)
         try:
             ends = self._ends(outcome)
-            obsolete_keys, records = self.obsolete_keys, list[Record]()
+            obsolete_keys = self.obsolete_keys
+            records = list[Record]()
             for item in join_chords(self, ends) if ends else ():
                 if isinstance(item, Message):
                     self.messages = (*self.messages, item)
                 else:
                     records.append(item)
             if records:  # a body has failed; it needs its plan pages if a header task is retried
-                self.records, self.obsolete_keys = (*self.records, *records), obsolete_keys
+                self.records = (*self.records, *records)
+                self.obsolete_keys = obsolete_keys
             if self.plan_builders and (pages := self.pages()):
                 retry_backend_call(partial(self.run.task.plans().write, pages))
             if self.headers:
@@ -206,7 +211,9 @@ class Workflow(Struct, eq=False):
 
     def _ends(self, outcome: Outcome) -> Sequence[HeaderOutcome]:
         """Return the outcomes of the chord header tasks that end with this run, unless the node counts them."""
-        env, own, error = self.env, self.position, outcome.error
+        env = self.env
+        own = self.position
+        error = outcome.error
         if outcome.state == states.SUCCESS:
             if own is None:
                 return ()
@@ -233,7 +240,8 @@ class Workflow(Struct, eq=False):
 
     def _keep_s(self, state: str, error: BaseException) -> float:
         """Return for how long the message of this run may be kept for a retry. The node decides whether it is."""
-        task, results = self.run.task, self.env.results
+        task = self.run.task
+        results = self.env.results
         policy = task.policy
         if state == states.REVOKED:
             return 0.0
@@ -332,13 +340,15 @@ class Workflow(Struct, eq=False):
         self, signatures: Sequence[Any], state: str, error: BaseException, traceback: str | None
     ) -> Iterator[Record]:
         """Yield a record for each task that will not run."""
-        results, now = self.env.results, self.env.clock.wall()
+        results = self.env.results
+        now = self.env.clock.wall()
         seen = {self.fields.id}
         for signature in signatures:
             for task_id, options in iter_task_ids(signature):
                 if task_id not in seen:
                     seen.add(task_id)
-                    group, reply_to = options.get("group_id"), options.get("reply_to")
+                    group = options.get("group_id")
+                    reply_to = options.get("reply_to")
                     head = RecordHead(
                         task_id,
                         group if isinstance(group, str) else None,
@@ -442,7 +452,8 @@ def read_workflow(
     """
     callbacks = tuple(map(node_of, fields.callbacks)) if fields.callbacks else ()
     errbacks = tuple(map(node_of, fields.errbacks)) if fields.errbacks else ()
-    chain, position = fields.chain, None
+    chain = fields.chain
+    position = None
     if not chain:
         links = Links(callbacks, errbacks, (), None, (), fields.reply_to)
     elif type(chain[-1]) is dict and MARK not in chain[-1] and type(step := node_of(chain[-1])) is Leaf:

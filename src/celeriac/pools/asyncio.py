@@ -256,7 +256,8 @@ class AsyncioHost:
         jobs = self._channel.receive()
         if jobs is None:
             return False
-        is_coroutine, executor = self._factory.is_coroutine, self._executor
+        is_coroutine = self._factory.is_coroutine
+        executor = self._executor
         for job in jobs:
             (self._waiting if is_coroutine(job) else executor.waiting).append(job)
         return True

@@ -190,7 +190,9 @@ class ThreadExecutor:
             slot.thread.join(max(0.0, until - time.monotonic()))
 
     def _is_done(self, pending: _PendingInterrupt, now: float) -> bool:
-        slot, seq, error = pending.slot, pending.seq, pending.error
+        slot = pending.slot
+        seq = pending.seq
+        error = pending.error
         if slot.seq != seq:
             return True
         if now - slot.interrupted_at < _APART_S:

@@ -148,7 +148,8 @@ class GreenHost(ThreadsHost):
         for order in self._green_channel.peek_control():
             if not isinstance(order, InterruptFrame) or order in self._raised:
                 continue
-            slot, error = self._registry.running.get(order.seq), error_of(order)
+            slot = self._registry.running.get(order.seq)
+            error = error_of(order)
             if slot is not None and slot.guard is guard and slot.runner.accept_interrupt(error):
                 self._raised.add(order)
                 if not guard.inside:

@@ -68,7 +68,9 @@ class Inspector:
         *,
         owns_process: bool,
     ) -> None:
-        self._areas, self._stack_of, self._pid = areas, stack_of, os.getpid()
+        self._areas = areas
+        self._stack_of = stack_of
+        self._pid = os.getpid()
         with ExitStack() as undo, ExitStack() as sent:
             self._fd = anonymous_file("celeriac-inspection")
             undo.callback(os.close, self._fd)
@@ -116,7 +118,9 @@ class InspectedChild:
     """The node's end. Its descriptors stay open while any thread refers to it."""
 
     def __init__(self, pid: int, areas: int, fd: int, sock_fd: int) -> None:
-        self._pid, self._areas, self._fd = pid, areas, fd
+        self._pid = pid
+        self._areas = areas
+        self._fd = fd
         self._sock = _socket.socket(fileno=sock_fd)
         self._sock.setblocking(False)
         self._received = b""
@@ -174,14 +178,16 @@ class InspectedChild:
 
     def _receive(self, timeout_s: float) -> bytes:
         """Return the answer to the last request, or nothing if it does not arrive in time."""
-        ends_at, answer = time.monotonic() + timeout_s, b""
+        ends_at = time.monotonic() + timeout_s
+        answer = b""
         while self._unanswered and wait_readable([self._sock.fileno()], max(0.0, ends_at - time.monotonic())):
             data = self._sock.recv(_RECEIVE_BYTES)
             if not data:
                 raise ConnectionError
             *lines, self._received = (self._received + data).split(b"\n")
             for line in filter(None, lines):
-                answer, self._unanswered = line, self._unanswered - 1
+                answer = line
+                self._unanswered = self._unanswered - 1
         return b"" if self._unanswered else answer
 
     def _dump(self) -> str | None:

@@ -68,7 +68,8 @@ def _divide_table(pools: Sequence[PoolPolicy]) -> dict[tuple[str, bool], list[ra
             (False, pool.children_max, records_of(facts_of(pool))),
             (True, ISOLATED_CHILDREN_MAX if pool.is_shared else 0, _ISOLATED_RECORDS),
         ):
-            start, end = end, end + children * size
+            start = end
+            end = start + children * size
             shares[pool.name, alone] = [range(first, first + size) for first in reversed(range(start, end, size))]
     return shares
 

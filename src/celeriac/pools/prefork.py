@@ -147,7 +147,8 @@ class PreforkHost:
     def _run(self, job: JobFrame) -> bool:
         """Run one job and send its outcome. Return whether the child must exit afterwards."""
         self._slot_table.begin(self._record, 0 if job.final_state else job.key, job.seq, time.monotonic_ns())
-        self._seq, self._group = job.seq, job.group
+        self._seq = job.seq
+        self._group = job.group
         performed = self._perform(job)
         self._seq = 0
         if self._waits.depths:  # rare, and this is the path of every task

@@ -104,7 +104,8 @@ class SlotRegistry:
         """Record a fatal exception, raised by job `seq` if that is not 0, and begin to exit."""
         with self.lock:
             if self.failure is None:
-                self.failure, self._failed_at = failure, time.monotonic()
+                self._failed_at = time.monotonic()
+                self.failure = failure
                 _schedule_forced_exit()
             if seq:
                 self._lost.add(seq)
@@ -127,7 +128,8 @@ class SlotRegistry:
         if not self._is_limited and not retires:
             return False
         with self.lock:
-            count = self._count = self._count + 1
+            self._count += 1
+            count = self._count
         if not (retires or self.is_leaving or self._limits.is_reached(count)) or self._stays():
             return False
         with self.lock:

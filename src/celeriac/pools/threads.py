@@ -39,7 +39,8 @@ class ThreadsHost:
 
         A fatal exception of a job is re-raised after the other jobs have had time to finish.
         """
-        registry, channel = self._registry, self._channel
+        registry = self._registry
+        channel = self._channel
         sys.setswitchinterval(_SWITCH_S)
         channel.listen(self, registry.fail)
         channel.send_frame(ReadyFrame(os.getpid()))

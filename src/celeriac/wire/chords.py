@@ -34,7 +34,8 @@ def encode_part(task_id: str, state: str, value: Any, serializer: Serializer) ->
     if state in EXCEPTION_STATES:
         value = ensure_picklable(value) if serializer.name == "pickle" else exception_record(value, serializer.dumps)
     if serializer.content_type == ENCRYPTED:
-        serializer, value = JSON, encrypt_result(serializer, task_id, state, {"result": value})
+        value = encrypt_result(serializer, task_id, state, {"result": value})
+        serializer = JSON
     return serializer.dumps([_VERSION, task_id, state, value])
 
 
@@ -58,7 +59,9 @@ def sign_part(group_id: str, entry: bytes) -> bytes:
 
 def verify_part(group_id: str, data: bytes) -> bytes:
     """Return the entry without its signature. Raises SignatureError if that is wrong, or required and missing."""
-    signature, entry, signer = b"", data, current_signer()
+    signature = b""
+    entry = data
+    signer = current_signer()
     if data.startswith(_SIGNED):
         signature, _, entry = data.removeprefix(_SIGNED).partition(b"\n")
     if signer is not None and (signature or signer.requires_signed_headers):

@@ -134,10 +134,13 @@ def encode_envelope(message: Message, *, tag: str, reply_to: str = "") -> bytes:
     Raises:
         BrokerRejected: A field cannot be represented in an envelope.
     """
-    priority, properties, eta = message.priority, message.properties, message.eta_at
+    priority = message.priority
+    properties = message.properties
+    eta = message.eta_at
     kind = (message.queue, message.task, priority, type(priority), message.content_type, message.content_encoding)
     template = _templates.get(kind) or _build_template(kind)
-    headers, routing = message.headers, template.routing
+    headers = message.headers
+    routing = template.routing
     task_id = _text("id", message.id)
     first = b'"correlation_id": ' + task_id + b", "
     own = b""
@@ -206,7 +209,8 @@ def _direct_route(queue: str) -> bytes:
 
 def _exchange_route(message: Message) -> bytes:
     """Encode the delivery info of a message published to an exchange."""
-    exchange, key = _text("exchange", message.exchange), _text("routing_key", message.routing_key)
+    exchange = _text("exchange", message.exchange)
+    key = _text("routing_key", message.routing_key)
     return b'"exchange": %b, "routing_key": %b' % (exchange, key)
 
 
@@ -316,13 +320,16 @@ def decode_envelope(raw: bytes, queue: str) -> Envelope:
     try:
         if len(raw) > _LARGE_BYTES and (found := _up_to_body(raw)):
             # Base64 has no quotes or escapes, so the parser can be spared the body.
-            start, end = found.end(), raw.index(_QUOTE, found.end())
-            strict, text = _decode_strict(raw[:start] + raw[end:]), memoryview(raw)[start:end]
+            start = found.end()
+            end = raw.index(_QUOTE, found.end())
+            strict = _decode_strict(raw[:start] + raw[end:])
+            text = memoryview(raw)[start:end]
             is_text = bytes(strict.body) == b'""'
         else:
             strict = _decode_strict(raw)
             quoted = memoryview(strict.body)
-            text, is_text = quoted[1:-1], quoted[0] == _QUOTE
+            text = quoted[1:-1]
+            is_text = quoted[0] == _QUOTE
         if not is_text:
             return _decode_lenient(raw, queue)
         headers = bytes(strict.headers)
@@ -330,10 +337,13 @@ def decode_envelope(raw: bytes, queue: str) -> Envelope:
         body = b64decode(text, None, True)
     except (msgspec.DecodeError, ValueError, RecursionError):
         return _decode_lenient(raw, queue)
-    mark, sent = strict.celeriac, strict.properties
+    mark = strict.celeriac
+    sent = strict.properties
     if (sent.celeriac_id or names.id or sent.correlation_id) != sent.correlation_id:
         return _decode_lenient(raw, queue)  # the caller set a custom correlation id
-    info, number, task = sent.delivery_info, sent.priority, names.task
+    info = sent.delivery_info
+    number = sent.priority
+    task = names.task
     if mark is None or task is None or sent.celeriac_id is not None or sent.celeriac_priority is not None:
         return _envelope(_parts(strict, headers, body), raw, queue)
     message = Message(
@@ -435,7 +445,8 @@ def _envelope(parts: EnvelopeFields, raw: bytes, queue: str) -> Envelope:
 
 def _priority(parts: EnvelopeFields) -> Priority:
     """Return the priority as the sender gave it. A bare 0 is the encoding of "no priority"."""
-    given, number = parts.given, parts.priority
+    given = parts.given
+    number = parts.priority
     if (type(given) is str and given in _NUMBER_OF) or (type(given) is int and 0 <= given <= PRIORITY_MAX):
         return cast("Priority", given)
     return min(number, PRIORITY_MAX) if number > 0 else None

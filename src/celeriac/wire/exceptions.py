@@ -203,7 +203,8 @@ def exception_from(record: Any) -> BaseException:
         return Exception(record)
     if not isinstance(record, dict):
         raise DecodeError(f"an exception record is a {type(record).__name__}, not a mapping")
-    name, module = record.get("exc_type"), record.get("exc_module")
+    name = record.get("exc_type")
+    module = record.get("exc_module")
     if not isinstance(name, str) or not name:
         raise DecodeError("an exception record has no 'exc_type'")
     cls = _class_of(module if isinstance(module, str) else "", name)

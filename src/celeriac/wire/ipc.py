@@ -163,9 +163,14 @@ class FrameReader:
             self._missing -= len(data)
             if self._missing > 0:
                 return []
-            data, self._parts, self.wanted = b"".join(self._parts), [], _RECEIVE_BYTES
+            data = b"".join(self._parts)
+            self._parts = []
+            self.wanted = _RECEIVE_BYTES
         frames: list[Any] = []
-        start, end, decode, view = 0, len(data), self._decoder.decode, memoryview(data)
+        start = 0
+        end = len(data)
+        decode = self._decoder.decode
+        view = memoryview(data)
         try:
             while start < end:
                 stop = begin = start + _HEAD.size
@@ -175,13 +180,15 @@ class FrameReader:
                         raise DecodeError("unexpected data was written to the socket between the node and its child")
                     stop += length
                 if stop > end:
-                    self._parts, self._missing = [data[start:]], stop - end
+                    self._parts = [data[start:]]
+                    self._missing = stop - end
                     self.wanted = max(_RECEIVE_BYTES, min(self._missing, _RECEIVE_BYTES_MAX))
                     break
                 frames.append(decode(view[begin:stop]))
                 start = stop
         except (DecodeError, msgspec.MsgspecError, UnicodeDecodeError) as exc:
-            self._parts, self._missing = [data[start:]], 0  # later data fails in the same way
+            self._parts = [data[start:]]  # later data fails in the same way
+            self._missing = 0
             if isinstance(exc, DecodeError):
                 raise
             raise DecodeError(f"broken frame: {exc}") from exc

@@ -49,7 +49,8 @@ def _count_paths(items: Sequence[Any], length: int) -> float:
 def _count_item_paths(kind: str, given: Any, length: int) -> float:
     if kind in _REPEATS:
         fewest, most, inner = given
-        each, times = _count_paths(inner, length), min(int(most), length)
+        each = _count_paths(inner, length)
+        times = min(int(most), length)
         if each > 1 or not _has_width(inner):
             paths = 1.0
             for _ in range(times):

@@ -123,7 +123,8 @@ class PlanEncoder:
         if len(following) == 1 and cursor_of(following[0]) is not None:
             return following
         steps = [plain(each) for each in reversed(following)]
-        serializer, plan = self._serializer_of(first), self._new_id()
+        serializer = self._serializer_of(first)
+        plan = self._new_id()
         keep_s = KEEP_S + math.ceil(self._delay_s(plain(first)) + sum(map(self._delay_s, steps)))
         waiting = deque(steps[at : at + _STEPS_PER_PAGE] for at in range(0, len(steps), _STEPS_PER_PAGE))
         count = 0
@@ -137,7 +138,8 @@ class PlanEncoder:
             self.pages[f"{PREFIX}{plan}-{count}"] = PlanPage(data, keep_s)
             count += 1
         first_id, last_id, named = _ids_of(steps)
-        until, parts = math.floor(self._now + keep_s), _parts_of(steps[-1])
+        until = math.floor(self._now + keep_s)
+        parts = _parts_of(steps[-1])
         cursor = PlanCursor(plan, count, first_id, last_id, keep_s, until, named=named, parts=parts)
         return (cursor.to_signature(),)
 
@@ -146,7 +148,8 @@ class PlanEncoder:
         return max((self._delay_of(options) for _, options in iter_task_ids(step)), default=0.0)
 
     def _delay_of(self, options: Mapping[str, Any]) -> float:
-        countdown, eta = options.get("countdown"), options.get("eta")
+        countdown = options.get("countdown")
+        eta = options.get("eta")
         if isinstance(eta, datetime):
             return max(0.0, aware(eta).timestamp() - self._now)
         return max(0.0, float(countdown)) if isinstance(countdown, (int, float)) else 0.0

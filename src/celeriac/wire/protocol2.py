@@ -89,7 +89,9 @@ def encode_call(call: Call, serializer: Serializer | None = None, protocol: int 
         raise name_body_path(exc) from exc.__cause__
     if call.compression:
         body, compression = compress(body, call.compression)
-    custom, eta, headers = call.headers, call.eta, None
+    custom = call.headers
+    eta = call.eta
+    headers = None
     if not call.stamps and (not custom or STANDARD_HEADERS.isdisjoint(custom)):
         try:
             headers = _encode_fields(_header_fields(call, compression))
@@ -125,7 +127,10 @@ def encode_call(call: Call, serializer: Serializer | None = None, protocol: int 
 
 
 def _header_fields(call: Call, compression: str | None) -> HeaderFields:
-    eta, expires, argsrepr, kwargsrepr = call.eta, call.expires, call.argsrepr, call.kwargsrepr
+    eta = call.eta
+    expires = call.expires
+    argsrepr = call.argsrepr
+    kwargsrepr = call.kwargsrepr
     if argsrepr is None:
         argsrepr = "()" if type(call.args) is tuple and not call.args else saferepr(call.args)
     if kwargsrepr is None:
@@ -181,7 +186,8 @@ _last_chord: tuple[object, bytes] = (None, NO_LINKS)
 def _chord_links(call: Call) -> bytes | None:
     """Return the end of the JSON body of a call that has only a chord, or None if the caller may change that chord."""
     global _last_chord
-    chord, (known, encoded) = call.chord, _last_chord
+    chord = call.chord
+    known, encoded = _last_chord
     if chord is known:
         return encoded
     if not isinstance(chord, NODES) and not (type(chord) is dict and MARK in chord):
@@ -196,7 +202,8 @@ def _chord_links(call: Call) -> bytes | None:
 
 def _chain_links(chain: Sequence[Linked]) -> bytes | None:
     """Return the end of the JSON body of a call that has only a chain, or None unless its steps hold only simple values."""
-    steps, values = [], list[Any]()
+    steps = []
+    values = list[Any]()
     for step in chain:
         if type(step) is not Leaf or step.links or step.errlinks or "it" in step.kwargs:
             return None
@@ -208,7 +215,8 @@ def _chain_links(chain: Sequence[Linked]) -> bytes | None:
 
 def _encode_json_body(call: Call) -> bytes:
     """Encode ``[args, kwargs, links]`` as JSON, reusing the encoding of links that are known."""
-    args, kwargs = call.args, call.kwargs
+    args = call.args
+    kwargs = call.kwargs
     if type(args) not in _LISTS or type(kwargs) is not dict:
         return _encode_body(call, JSON)
     end = None
@@ -331,7 +339,8 @@ def decode_request(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         fields = None
     if fields is None or fields.stamps:
-        fields, headers = _standard_headers(message.headers), decode_mapping("headers", message.headers)
+        fields = _standard_headers(message.headers)
+        headers = decode_mapping("headers", message.headers)
         custom = {name: headers[name] for name in filterfalse(NOT_CUSTOM_HEADERS.__contains__, headers)}
     if fields.task is None:
         return protocol1.decode_request(message, accept)
@@ -368,8 +377,10 @@ def _request(
     links: Mapping[str, Any],
 ) -> RequestFields:
     limits = fields.timelimit or (None, None)
-    callbacks, errbacks = links.get("callbacks"), links.get("errbacks")
-    chain, chord = links.get("chain"), links.get("chord")
+    callbacks = links.get("callbacks")
+    errbacks = links.get("errbacks")
+    chain = links.get("chain")
+    chord = links.get("chord")
     is_plain = chain is None or (type(chain) is list and _ONLY_DICTS.issuperset(map(type, chain)))
     if not (is_plain and callbacks is None and errbacks is None and chord is None):
         check_links(links)

@@ -167,9 +167,11 @@ def _record(head: RecordHead, state: str, result: Any, traceback: str | None, do
         # Keep this key order, and do not let a stamp overwrite the task's outcome.
         meta = {**meta, **_extended(head.extended), **meta}
     meta["task_id"] = head.task_id
-    serializer, dumps = head.serializer, head.serializer.dumps
+    serializer = head.serializer
+    dumps = head.serializer.dumps
     if serializer.content_type == ENCRYPTED:
-        serializer, dumps = JSON, partial(_dumps_encrypted, serializer)
+        dumps = partial(_dumps_encrypted, serializer)
+        serializer = JSON
     try:
         payload = dumps(meta)
     except EncodeError:
@@ -266,7 +268,8 @@ def decode_record(record: Record, accept: Collection[str] = ACCEPT_DEFAULT, decr
         result = meta.get("result")
     if status in EXCEPTION_STATES and result is not None:
         result = exception_from(result)
-    children, names = meta.get("children"), meta.get("stamped_headers")
+    children = meta.get("children")
+    names = meta.get("stamped_headers")
     stamped = names if isinstance(names, (list, tuple)) else None
     return ResultMeta(
         task_id=str(meta.get("task_id") or record.id),

@@ -144,7 +144,8 @@ def _node_of(signature: object) -> Node:
     kind = signature.get("subtask_type")
     if kind is not None and not isinstance(kind, str):
         raise DecodeError(f"a signature has the unknown type {str(kind)[:60]!r}")
-    args, kwargs = _part(signature, "args", Sequence), _part(signature, "kwargs", Mapping)
+    args = _part(signature, "args", Sequence)
+    kwargs = _part(signature, "kwargs", Mapping)
     options = _part(signature, "options", Mapping)
     immutable = bool(signature.get("immutable"))
     own = {name: value for name, value in options.items() if name not in _NOT_OPTIONS}
@@ -171,7 +172,8 @@ def _node_of(signature: object) -> Node:
 
 
 def _chord_of(args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any], immutable: bool) -> Node:
-    header, body = kwargs.get("header"), kwargs.get("body")
+    header = kwargs.get("header")
+    body = kwargs.get("body")
     group = Group(tuple(node_of(part) for part in header)) if isinstance(header, (list, tuple)) else node_of(header)
     if not isinstance(group, Group):
         group = Group((group,))
@@ -237,7 +239,8 @@ def iter_task_ids(signature: object) -> Iterator[tuple[str, Mapping[str, Any]]]:
         if isinstance(part, (list, tuple)):
             waiting.extend(reversed(part))
         elif isinstance(part, Mapping):
-            options, kwargs = part.get("options"), part.get("kwargs")
+            options = part.get("options")
+            kwargs = part.get("kwargs")
             if part.get("subtask_type") in (None, *_KINDS.values()):
                 if isinstance(options, Mapping):
                     task_id = options.get("task_id")

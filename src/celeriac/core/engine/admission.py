@@ -48,7 +48,8 @@ _TICKET = attrgetter("ticket")
 
 def admit(state: EngineState, jobs: Sequence[InFlightJob], now: Now, out: StepOutput) -> None:
     """Hold newly delivered jobs of limited tasks, and return those whose turn is far away to the broker."""
-    t, limits = now.monotonic, state.limits
+    t = now.monotonic
+    limits = state.limits
     if t >= limits.sweep_at:
         _sweep(state, t)
     limits.is_active = True
@@ -60,13 +61,15 @@ def admit(state: EngineState, jobs: Sequence[InFlightJob], now: Now, out: StepOu
         else:
             is_held = _admit_or_defer(state, job, limiter, counts[limiter], t, out)
         if is_held:
-            job.held_at, job.release_at = t, t + HOLD_MAX_S
+            job.held_at = t
+            job.release_at = t + HOLD_MAX_S
             insort(state.limited, job, key=_TICKET)
             counts[limiter] += 1
 
 
 def _limiter_of(state: EngineState, job: InFlightJob) -> Limiter:
-    task, limits = job.task.name, job.task.limits
+    task = job.task.name
+    limits = job.task.limits
     assert limits is not None, "only the job of a limited task has a limiter"
     key = state.limits.key_of(job.arrival.delivery.message, limits) if limits.by else ""
     limiter = state.limits.limiters.get(f"{task}:{key}")
@@ -100,8 +103,10 @@ def _admit_with_lanes(
     state: EngineState, job: InFlightJob, limiter: Limiter, counts: Counter[Limiter | None], t: float, out: StepOutput
 ) -> bool:
     """Return whether a job is held. If not, it goes to a lane of its limiter, or stays first in its ordered lane."""
-    limits, delivery = state.limits, job.arrival.delivery
-    message, held = delivery.message, counts[limiter]
+    limits = state.limits
+    delivery = job.arrival.delivery
+    message = delivery.message
+    held = counts[limiter]
     is_in_lane = message.ordered or message.lane.startswith(limiter.lane)
     if not is_in_lane and not _may_move(delivery):
         return _admit_or_defer(state, job, limiter, held, t, out)
@@ -157,7 +162,8 @@ def _move_held(state: EngineState, limiter: Limiter, lane: str, out: StepOutput)
 
 def _held_max(state: EngineState, limiter: Limiter, held: int, t: float) -> int:
     """Return how many jobs of a limiter may be held now, when `held` already are."""
-    closed_s, pace_s = max(0.0, limiter.closed_until - t - EPSILON_S), limiter.pace_s(t)
+    closed_s = max(0.0, limiter.closed_until - t - EPSILON_S)
+    pace_s = limiter.pace_s(t)
     if closed_s > _HOLD_S or (len(state.limited) >= _HELD_MAX and closed_s + held):
         return 0
     starts = 1 + (_HOLD_S - closed_s) / pace_s if pace_s else inf
@@ -179,10 +185,12 @@ def note_claim(state: EngineState, event: Delivered) -> None:
 
 def update_lanes(state: EngineState, now: Now, out: StepOutput) -> None:
     """Skip the lanes of limiters that hold enough jobs, reopen them at half of that, and size the next claim."""
-    t, limits = now.monotonic, state.limits
+    t = now.monotonic
+    limits = state.limits
     counts = Counter(job.limiter for job in state.limited if job.limiter is not None)
     # Only these can have changed, of perhaps many thousands.
-    changed, limits.changed = limits.changed.union(counts), set(counts)
+    changed = limits.changed.union(counts)
+    limits.changed = set(counts)
     while limits.reopenings and limits.reopenings[0][0] <= t + EPSILON_S:
         limiter = limits.limiters.get(heapq.heappop(limits.reopenings)[1])
         if limiter is not None:
@@ -207,11 +215,14 @@ def update_lanes(state: EngineState, now: Now, out: StepOutput) -> None:
 
 
 def _skip_or_reopen(state: EngineState, limiter: Limiter, held: int, t: float) -> None:
-    limits, held_max = state.limits, _held_max(state, limiter, held, t)
+    limits = state.limits
+    held_max = _held_max(state, limiter, held, t)
     if held < held_max and (not limiter.is_skipped or held <= held_max // 2):
         if limiter.is_skipped:
             limits.skipped -= limiter.lanes
-            limiter.is_skipped, limits.has_new_skips, limits.passed = False, True, 0
+            limiter.is_skipped = False
+            limits.has_new_skips = True
+            limits.passed = 0
         limits.refilling.add(limiter)
         return
     if not limiter.is_skipped:
@@ -239,8 +250,10 @@ def _admit_or_defer(
     else:
         job.ticket = known[0]
         position = min(position, max(0, job.ticket - limiter.front))
-    closed_s, pace_s = max(0.0, limiter.closed_until - t), limiter.pace_s(t)
-    turn_s, line_s = closed_s + position * pace_s, closed_s + held * pace_s
+    closed_s = max(0.0, limiter.closed_until - t)
+    pace_s = limiter.pace_s(t)
+    turn_s = closed_s + position * pace_s
+    line_s = closed_s + held * pace_s
     is_near = line_s <= _REFILL_S or (turn_s <= _HOLD_S and line_s <= 2 * _HOLD_S)
     has_capacity = held < _HELD_PER_LIMIT_MAX and (len(state.limited) < _HELD_MAX or not line_s + held)
     if job.acked or (is_near and has_capacity):

@@ -44,7 +44,8 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput
         out.items.extend(SettleItem(arrival.delivery.receipt, BACK) for arrival in event.arrivals)
         return
     tasks = state.tasks
-    backlog, mixed = state.default_pool.backlog, state.mixed
+    backlog = state.default_pool.backlog
+    mixed = state.mixed
     wall = now.wall
     release_at = inf
     if not state.pinned:

@@ -14,7 +14,8 @@ from celeriac.core.engine.state import ChildState, EngineState, InFlightJob, Poo
 
 def dispatch_backlog(state: EngineState, pool: PoolState, now: Now, out: StepOutput) -> None:
     """Dispatch a pool's backlog evenly to idle slots first, and then up to each child's prefetch depth."""
-    backlog, t = pool.backlog, now.monotonic
+    backlog = pool.backlog
+    t = now.monotonic
     check_at = t + state.policy.overrun_s
     runs: dict[int, list[Job]] = {}
     ready = [child for child in pool.hosts if child.up and not child.leaving]
@@ -98,7 +99,8 @@ def on_confirmed(state: EngineState, event: Confirmed, now: Now, out: StepOutput
         held = state.confirming.pop(receipt, None)
         if held is None:
             continue
-        held.acked, held.needs_start_record = held.once, False
+        held.acked = held.once
+        held.needs_start_record = False
         runs = held.cancel is None and not (state.over if held.acked else state.stopping)
         child = _stop_awaiting(state, held, keep=runs)
         if held.cancel is not None:

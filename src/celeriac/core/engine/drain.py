@@ -54,7 +54,8 @@ def drain(state: EngineState, now: Now, out: StepOutput) -> None:
     """Advance the shutdown as far as is possible now."""
     t = now.monotonic
     if t >= state.ends_at:
-        is_first, state.over = not state.over, True
+        is_first = not state.over
+        state.over = True
         state.is_overdue = t >= state.ends_at + EXIT_WAIT_S
         for child in state.children.values():
             if state.is_overdue:

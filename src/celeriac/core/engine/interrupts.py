@@ -30,7 +30,9 @@ def mark_started(state: EngineState, child: ChildState, job: InFlightJob, at: fl
 
 def limits_of(state: EngineState, job: InFlightJob) -> tuple[float | None, float | None]:
     """The soft and the hard limit of a job: the message's own, else the task's, else the worker's."""
-    head, task, policy = job.head, job.task, state.policy
+    head = job.head
+    task = job.task
+    policy = state.policy
     # Celery's clients send 0 for "not set".
     soft = head.soft_time_limit_s or task.soft_time_limit_s or policy.soft_time_limit_s
     hard = head.time_limit_s or task.time_limit_s or policy.time_limit_s

@@ -49,13 +49,15 @@ def apply_limits(state: EngineState, now: Now, out: StepOutput) -> None:
     t = now.monotonic
     state.limits.wake_at = inf
     for pool in state.pools.values():
-        pool.limited_ready, pool.is_reserved = 0, False
+        pool.limited_ready = 0
+        pool.is_reserved = False
     kept: list[InFlightJob] = []
     without_permit: dict[Limiter, list[InFlightJob]] = {}
     with_permit: Counter[Limiter] = Counter()
     overdue: set[Limiter] = set()
     for job in state.limited:
-        limiter, expires_at = job.limiter, job.head.expires_at
+        limiter = job.limiter
+        expires_at = job.head.expires_at
         assert limiter is not None, "a limited job must have a limiter"
         # An expired message is recorded as such on its next delivery, and so does not use a turn.
         is_expired = expires_at is not None and expires_at <= now.wall
@@ -68,7 +70,8 @@ def apply_limits(state: EngineState, now: Now, out: StepOutput) -> None:
             hand_back(out, job)
             continue
         if job.permit_at is not None and t >= job.permit_at + _PERMIT_VALID_S:
-            job.permit_at, limiter.is_contended = None, False
+            job.permit_at = None
+            limiter.is_contended = False
             _release_permit(state, job.seq, out)
         if job.permit_at is None and limiter.limits.needs_store:
             without_permit.setdefault(limiter, []).append(job)
@@ -155,7 +158,8 @@ def _request_permits(
     state: EngineState, limiter: Limiter, pool: PoolState, wanted: int, taken: int, now: Now, out: StepOutput
 ) -> int:
     """Request permits if that is due. Return how many idle slots to keep for the answer; `taken` are already kept."""
-    t, limits = now.monotonic, limiter.limits
+    t = now.monotonic
+    limits = limiter.limits
     at = limiter.closed_until
     if limiter.asked or wanted <= 0:
         pass
@@ -166,7 +170,8 @@ def _request_permits(
         if limiter.is_contended and not _is_rare(limits):
             limiter.asked = min(wanted, max(1, idle)) if limits.concurrency_max else wanted
         elif idle > 0:
-            limiter.asked, limiter.keeps_slots_until = min(wanted, idle), t + _ANSWER_WAIT_S
+            limiter.asked = min(wanted, idle)
+            limiter.keeps_slots_until = t + _ANSWER_WAIT_S
         else:
             limiter.is_contended = False
             _await_slot(state, pool, wanted, now, out)
@@ -181,10 +186,12 @@ def _request_permits(
 
 def on_permits(state: EngineState, event: PermitsAnswered, now: Now, out: StepOutput) -> None:
     """Give the granted permits to the first jobs in line, and decide when to ask again."""
-    t, limiter = now.monotonic, state.limits.limiters[event.name]
+    t = now.monotonic
+    limiter = state.limits.limiters[event.name]
     starts = [max(t, t + at - now.wall) for at in event.starts]
     is_short = len(starts) < limiter.asked
-    limiter.asked, limiter.keeps_slots_until = 0, -inf
+    limiter.asked = 0
+    limiter.keeps_slots_until = -inf
     limiter.is_contended = is_short or starts[-1] > t
     limiter.refused_since = inf if starts else min(limiter.refused_since, t)
     if is_short:
@@ -195,7 +202,8 @@ def on_permits(state: EngineState, event: PermitsAnswered, now: Now, out: StepOu
             limiter.ask_at = t + max(_POLL_MIN_S, due_at - now.wall)
     jobs = [job for job in state.limited if job.limiter is limiter and job.permit_at is None]
     for job, at in zip(jobs, starts, strict=False):
-        job.permit_at, job.release_at = at, max(job.release_at, at + _PERMIT_VALID_S)
+        job.permit_at = at
+        job.release_at = max(job.release_at, at + _PERMIT_VALID_S)
         if limiter.limits.concurrency_max:
             state.limits.permits[job.seq] = limiter
     if limiter.limits.concurrency_max and len(starts) > len(jobs):
@@ -230,7 +238,10 @@ def on_rate_limit(state: EngineState, event: RateLimitChanged, now: Now, out: St
     state.tasks = {**state.tasks, event.task: policy}
     for limiter in state.limits.limiters.values():
         if limiter.task == event.task:
-            limiter.limits, limiter.ask_at, limiter.observed_s, limiter.refused_since = limits, -inf, 0.0, inf
+            limiter.limits = limits
+            limiter.ask_at = -inf
+            limiter.observed_s = 0.0
+            limiter.refused_since = inf
             if limiter.lanes:
                 state.limits.changed.add(limiter)
     backlog = state.pool_of(policy).backlog

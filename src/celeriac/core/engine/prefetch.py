@@ -48,7 +48,8 @@ def update_prefetch(state: EngineState, now: Now) -> None:
         else:
             average += (sample - average) * (_SLOWER if sample > average else _FASTER)
         child.avg_s = average
-        child.done, child.done_s = 0, 0.0
+        child.done = 0
+        child.done_s = 0.0
         child.blocked = False
         child.progress_at = t
         if not state.pinned:

@@ -102,7 +102,8 @@ def on_finished(state: EngineState, event: JobFinished, now: Now, out: StepOutpu
 
 def on_refused(state: EngineState, event: OutcomeRefused, now: Now, out: StepOutput) -> None:
     """Run the failure path for an outcome that cannot be committed. Its message becomes a dead letter."""
-    head, final = event.head, FinalState(*event.final)
+    head = event.head
+    final = FinalState(*event.final)
     task = state.tasks.get(head.task) or TaskPolicy(head.task)
     job = InFlightJob(state.take_seq(), event.arrival, head, task, acked=event.acked)
     schedule_failure_path(

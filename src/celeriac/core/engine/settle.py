@@ -49,7 +49,8 @@ def final_verdict(job: InFlightJob, reported: Verdict) -> Verdict:
     A failure is kept only if its task asks for that. So is the dead letter of a job that is already acknowledged,
     because it is no longer in the broker.
     """
-    verdict, final = job.verdict or reported, job.final
+    verdict = job.verdict or reported
+    final = job.final
     if job.verdict is not None and final is not None:
         failure = reported if isinstance(reported, Bury) and reported.failed else None
         if final.unsent and job.acked:  # the task itself has not failed
@@ -104,7 +105,8 @@ def hand_back(out: StepOutput, job: InFlightJob) -> None:
 
 def move_to_lane(out: StepOutput, delivery: Delivery, lane: str) -> None:
     """Move an unstarted message to the end of a lane of its queue. A broker with lanes does that in one transaction."""
-    ordered, message = lane.startswith(ORDER), delivery.message
+    ordered = lane.startswith(ORDER)
+    message = delivery.message
     priority = None if ordered else message.priority
     # Without the exchange, which could route it to other queues again.
     moved = replace(message, lane=lane, ordered=ordered, priority=priority, eta_at=None, exchange="", routing_key="")
@@ -167,7 +169,8 @@ def settle_without_child(out: StepOutput, job: InFlightJob, after_s: float = 0.0
     The job returns to the broker if other tasks depend on its failure path. Otherwise, and always for at-most-once
     jobs, only its final state is recorded.
     """
-    verdict, final = job.verdict, job.final
+    verdict = job.verdict
+    final = job.final
     assert verdict is not None, "only a concluding job can be settled without a child"
     assert final is not None, "a concluding job must have a final state"
     if needs_failure_path(job):
@@ -211,7 +214,9 @@ def count_crash(
     cause: Cause = Cause.NONE,
 ) -> str:
     """Requeue a job with one more crash, or fail and bury it at the crash limit. Return what was done, for the log."""
-    before, limit, delays = job.arrival.delivery.crashes, state.policy.crash_limit, state.policy.crash_delays_s
+    before = job.arrival.delivery.crashes
+    limit = state.policy.crash_limit
+    delays = state.policy.crash_delays_s
     if before + 1 >= limit:
         schedule_failure_path(state, out, now, job, bury, final)
         return f"it fails and becomes a dead letter after attempt {before + 1} of {limit}"

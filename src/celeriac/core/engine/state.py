@@ -253,7 +253,8 @@ class PoolState:
         if policy.size_min is not None and self.shared:
             self.slots = max(1, policy.size_min)
         elif policy.size_min is not None:
-            self.target, self.dormant = max(1, policy.size_min), not policy.size_min
+            self.target = max(1, policy.size_min)
+            self.dormant = not policy.size_min
         self.started_at = -inf
         """When the on-demand pool was started."""
         self.hosts: list[ChildState] = []

@@ -115,7 +115,8 @@ def step(state: EngineState, events: Sequence[Event], now: Now) -> list[Effect]:
         for event in events:
             _HANDLERS[type(event)](state, event, now, out)
         # Avoid calls that have nothing to do, because this runs several times per task on an idle worker.
-        t, alarms = now.monotonic, state.alarms
+        t = now.monotonic
+        alarms = state.alarms
         if state.learning:
             update_prefetch(state, now)
         if alarms and (alarms[0][0] <= t or len(alarms) > ALARMS_MANY):

@@ -79,9 +79,11 @@ def expand_text(field: CronField, spec: str | int) -> frozenset[int]:
         if found["single"]:
             first = last = _number(field, text, found["single"])
         elif found["first"]:
-            first, last = _number(field, text, found["first"]), _number(field, text, found["last"])
+            first = _number(field, text, found["first"])
+            last = _number(field, text, found["last"])
         else:
-            first, last = field.lowest, field.highest
+            first = field.lowest
+            last = field.highest
         wrapped = [*range(first, field.highest + 1), *range(field.lowest, last + 1)]
         selected = list(range(first, last + 1)) if first <= last else wrapped
         values.update(selected[:: int(found["step"] or 1)])
@@ -168,11 +170,13 @@ def _next_day(weekdays: frozenset[int], days: frozenset[int], months: frozenset[
 
 def _local_matches(spec: CronSpec, ordinal: int, from_minute: int) -> Iterator[tuple[int, int, int]]:
     """Yield the matching local times in order as (ordinal of the day, hour, minute), from a minute of a day on."""
-    hours, minutes = _in_order(spec.hour), _in_order(spec.minute)
+    hours = _in_order(spec.hour)
+    minutes = _in_order(spec.minute)
     while True:
         day = _next_day(spec.day_of_week, spec.day_of_month, spec.month_of_year, ordinal)
         start = from_minute if day == ordinal else 0
         for hour in hours[bisect_left(hours, start // 60) :]:
             for minute in minutes[bisect_left(minutes, start - 60 * hour) :]:
                 yield day, hour, minute
-        ordinal, from_minute = day + 1, 0
+        ordinal = day + 1
+        from_minute = 0

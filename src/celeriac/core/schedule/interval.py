@@ -10,7 +10,8 @@ _MICROSECOND = timedelta(microseconds=1)
 def next_multiple(start: float, every: timedelta, after: float) -> float:
     """Return the first time later than `after` that is a whole number of intervals after `start`."""
     # Whole microseconds, so that every scheduler computes exactly the same times.
-    start_us, every_us = round(start * 1e6), max(every // _MICROSECOND, 0)
+    start_us = round(start * 1e6)
+    every_us = max(every // _MICROSECOND, 0)
     passed = max(round(after * 1e6) - start_us, 0) // every_us if every_us else 0
     return (start_us + (passed + 1) * every_us) / 1e6
 

@@ -44,19 +44,22 @@ def plan_ticks(
         oldest = cursor if deadline_s is None else max(cursor, now - deadline_s)
         latest = _latest(next_after, at, missed_until)
         if missed == "skip" or latest <= oldest:
-            cursor, at = latest, next_after(latest)
+            cursor = latest
+            at = next_after(latest)
         else:
             at = latest if missed == "once" else next_after(oldest)
     dropped = at != first
     while at is not None and at <= now and len(due) < TICKS_MAX:
         due.append(at)
-        cursor, at = at, next_after(at)
+        cursor = at
+        at = next_after(cursor)
     return TickPlan(due, cursor, dropped)
 
 
 def _latest(next_after: NextAfter, first: float, until: float) -> float:
     """Return the last due time from `first` to `until`. It searches backwards, because there may be millions."""
-    latest, window_s = first, 1.0
+    latest = first
+    window_s = 1.0
     while until - window_s > first:
         at = next_after(until - window_s)
         if at is not None and at <= until:

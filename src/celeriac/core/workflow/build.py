@@ -97,7 +97,8 @@ def concatenate(left: Node, right: Node) -> Node:
         steps = left.steps
         if steps and isinstance(steps[-1], Leaf):  # fast path for building a long chain step by step
             return Chain((*steps, right))
-    before, after = strip_empty_group(left), strip_empty_group(right)
+    before = strip_empty_group(left)
+    after = strip_empty_group(right)
     is_open = after is not right or (before is not left and is_empty(after))
     if before is not left and not is_empty(after):
         after = Chord(Group(), after)
@@ -154,7 +155,8 @@ def split_chord(chord: Chord) -> tuple[Group, Node]:
     if not chord.options:
         return chord.header, chord.body
     options = _but(chord.options, _OF_THE_END)
-    header, body = apply_partial(chord.header, options=options), chord.body
+    header = apply_partial(chord.header, options=options)
+    body = chord.body
     assert isinstance(header, Group)
     options = {**_but(options, _OF_THE_START), **_only(chord.options, _OF_THE_END)}
     return header, apply_partial(body, options=options)

@@ -49,14 +49,16 @@ def _text(error: BaseException) -> str:
 
 def _find(value: Any, try_encode: Callable[[Any], object], root: str, depth_max: int = _DEPTH_MAX) -> tuple[str, Any]:
     """Descend into the first rejected element until one has no rejected children. Return its path and value."""
-    path, steps = root, 0
+    path = root
+    steps = 0
     for _ in range(depth_max):
         for step, child in _children(value):
             steps += 1
             if steps > _STEPS_MAX:
                 return path, None
             if not _accepts(try_encode, child):
-                path, value = path + step, child
+                path = path + step
+                value = child
                 break
         else:
             break

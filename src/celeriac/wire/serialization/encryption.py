@@ -55,7 +55,8 @@ class EncryptedSerializer:
                 raise ImproperlyConfigured(
                     f"setting encryption_keys: item {index} is not 32 bytes in URL-safe base64; make a key with {_MAKE_KEY}"
                 ) from None
-        self._fernet, self._invalid = MultiFernet(fernets), InvalidToken
+        self._fernet = MultiFernet(fernets)
+        self._invalid = InvalidToken
         self.ring = f"{self.name}:{sha256(repr(list(keys)).encode()).hexdigest()[:16]}"
 
     def dumps(self, value: Any) -> bytes:

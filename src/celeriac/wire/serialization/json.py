@@ -27,7 +27,8 @@ from celeriac.model.iso import format_iso, parse_iso
 from celeriac.wire.serialization.diagnose import describe_encode_error
 from celeriac.wire.serialization.models import is_model, is_same, plain_model
 
-_TYPE, _VALUE = "__type__", "__value__"
+_TYPE = "__type__"
+_VALUE = "__value__"
 TYPE_MARK = b'"__type__"'
 """JSON without these bytes contains no typed value."""
 _TYPE_MARK_TEXT = TYPE_MARK.decode("ascii")
@@ -196,7 +197,8 @@ def encode_text(value: Any) -> str:
     if not written:
         return text
     parts = [""] * (2 * len(written) + 1)
-    parts[::2], parts[1::2] = text.split(_QUOTED_PLACEHOLDER), written
+    parts[::2] = text.split(_QUOTED_PLACEHOLDER)
+    parts[1::2] = written
     return "".join(parts)
 
 
@@ -252,7 +254,9 @@ def _inspect(value: Any, items_max: int) -> tuple[bool, int]:
     Plain data has exactly the types of JSON, finite floats and plain keys. Each level is checked as a whole, so that
     most loops run in C.
     """
-    level, items, is_plain = [value], 0, True
+    level = [value]
+    items = 0
+    is_plain = True
     while level:
         kinds = {*map(type, level)}
         items += len(level)

@@ -33,7 +33,8 @@ def is_model(cls: Any) -> bool:
 
 def holds_model(value: Any) -> bool:
     """Return whether `value` is a model instance, or a built-in container with one at any depth."""
-    pending, seen = [value], set[int]()
+    pending = [value]
+    seen = set[int]()
     while pending:
         item = pending.pop()
         if type(item) in _SCALARS or id(item) in seen:
@@ -156,10 +157,12 @@ def difference(sent: Any, received: Any, path: str) -> str | None:
     if is_model(type(sent)):
         if type(received) is not type(sent):
             return f"{path} would arrive as {type(received).__name__}, not as {type(sent).__name__}"
-        before, after = _fields(sent), _fields(received)
+        before = _fields(sent)
+        after = _fields(received)
         pairs = ((before.get(name), after.get(name), f"{path}.{name}") for name in {**before, **after})
     elif is_model(type(received)):
-        before, after = sent if isinstance(sent, dict) else {}, _fields(received)
+        before = sent if isinstance(sent, dict) else {}
+        after = _fields(received)
         pairs = ((before[name], after[name], f"{path}.{name}") for name in after if holds_model(before.get(name)))
     elif isinstance(sent, dict) and isinstance(received, dict) and sent.keys() == received.keys():
         pairs = ((item, received[key], f"{path}[{key!r}]") for key, item in sent.items())

@@ -91,7 +91,8 @@ def read_store(pattern: str) -> dict[str, Certificate]:
         if one.is_expired():
             text = f"certificate {one.name!r} in {path} has expired: messages signed with it are rejected"
             warnings.warn(text, CeleriacWarning, stacklevel=3)
-        found[one.name], seen[one.name] = one, data
+        found[one.name] = one
+        seen[one.name] = data
     if not found:
         raise SecurityError(f"security_cert_store: no certificate matches {pattern!r}")
     return found
@@ -141,7 +142,8 @@ class SignedSerializer:
         self._inner = serializer_named(inner)
         self._accept = frozenset(accept) | {inner}
         self.requires_signed_headers = requires_signed_headers
-        hashes, padding = _library("hazmat.primitives.hashes"), _library("hazmat.primitives.asymmetric.padding")
+        hashes = _library("hazmat.primitives.hashes")
+        padding = _library("hazmat.primitives.asymmetric.padding")
         kind = getattr(hashes, digest.upper(), None)
         if kind is None:
             raise ImproperlyConfigured(f"security_digest: unknown hash {digest!r}; use sha256")
@@ -153,7 +155,8 @@ class SignedSerializer:
         """Serialize and sign a value, or raise `EncodeError` naming the offending element."""
         inner = self._inner
         body = inner.dumps(value)
-        kind, charset = inner.content_type.encode("ascii"), inner.content_encoding.encode("ascii")
+        kind = inner.content_type.encode("ascii")
+        charset = inner.content_encoding.encode("ascii")
         return b64encode(_SEPARATOR.join((self._sign(body), kind, charset, body)))
 
     def loads(self, data: bytes) -> Any:
@@ -165,7 +168,9 @@ class SignedSerializer:
         """
         try:
             parts = b64decode(data).split(_SEPARATOR, _PARTS - 1)
-            kind, charset, body = parts[2].decode("ascii"), parts[3].decode("ascii"), parts[4]
+            kind = parts[2].decode("ascii")
+            charset = parts[3].decode("ascii")
+            body = parts[4]
         except (ValueError, IndexError):
             raise SignatureError("the body is not a signed message") from None
         self._verify(_SEPARATOR.join(parts[:2]), body, "the body: the message was changed in transit")

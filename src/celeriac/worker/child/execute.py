@@ -103,7 +103,8 @@ def perform(
         return builder
     if RUN_WRAPPERS and wrapped is None:
         return RUN_WRAPPERS[0](builder.run, partial(perform, tasks, message, slot, wrapped=builder))
-    run, fields = builder.run, builder.fields
+    run = builder.run
+    fields = builder.fields
     run.guard = slot.guard
     slot.run = run
     if slot.early is not None:
@@ -224,7 +225,9 @@ class JobSlot(ExecutionSlot):
     def perform(self, job: JobFrame) -> JobResult:
         """Run one job. Raises only exceptions that must end the process."""
         final_state = None if job.final_state is None else FinalState(*job.final_state)
-        self.job, self.wants_summary, self.log.seq = job, job.wants_summary, job.seq
+        self.job = job
+        self.wants_summary = job.wants_summary
+        self.log.seq = job.seq
         try:
             if TICK_BYTES in job.message.headers:
                 return self._perform_tick(job, final_state)
@@ -237,14 +240,16 @@ class JobSlot(ExecutionSlot):
 
     def perform_async(self, job: JobFrame) -> Coroutine[Any, Any, JobResult]:
         """Run one job of a coroutine task. Await it in its own `asyncio.Task`."""
-        self.wants_summary, self.log.seq = job.wants_summary, job.seq
+        self.wants_summary = job.wants_summary
+        self.log.seq = job.seq
         if TICK_BYTES in job.message.headers:
             return self._perform_tick_async(job)
         return perform_async(self._tasks, job.message, self, history=job.history)
 
     def _perform_tick(self, job: JobFrame, final_state: FinalState | None) -> JobResult:
         """Run a job of a periodic task, unless it is a copy or would overlap with the previous run."""
-        guard, result = TickGuard(self._tasks, job), None
+        guard = TickGuard(self._tasks, job)
+        result = None
         try:
             instead = guard.admit(final_state)
             result = instead if isinstance(instead, JobResult) else self._perform_as(job, instead)
@@ -253,7 +258,8 @@ class JobSlot(ExecutionSlot):
             guard.release(result)
 
     async def _perform_tick_async(self, job: JobFrame) -> JobResult:
-        guard, result = TickGuard(self._tasks, job), None
+        guard = TickGuard(self._tasks, job)
+        result = None
         try:
             instead = await run_in_thread(guard.admit, None)
             if instead is None:
@@ -304,7 +310,8 @@ def _begin(
     attempt = attempt_of(history) if history else 1
     context = context_of(fields, policy, env.run_environment, redelivered, attempt)
     run = Run(task, context, collects=True, waiting=slot.waiting)
-    run.propagates, run.log = env.propagates, log
+    run.propagates = env.propagates
+    run.log = log
     ignored = policy.ignore_result if fields.ignore_result is None else fields.ignore_result
     builder = OutcomeBuilder(env, run, policy, fields, ignored or env.results.is_disabled, slot.wants_summary)
     # The timers of a durable task outlive the removal of the option.
@@ -335,7 +342,9 @@ def _begin(
 
 def _open_journal(tasks: Mapping[str, Runnable], builder: OutcomeBuilder, final: FinalState | None) -> JobResult | None:
     """Give the run of a durable task its journal. Return the job's result instead if the message must not run."""
-    run, fields, env = builder.run, builder.fields, builder.env
+    run = builder.run
+    fields = builder.fields
+    env = builder.env
     token = enter_run(run)
     try:
         opened = run.task.open_journal(fields, None if final is None else final.state, env.on_record)
@@ -357,7 +366,9 @@ def _consult_store(
     tasks: Mapping[str, Runnable], builder: OutcomeBuilder, slot: ExecutionSlot, final: FinalState | None
 ) -> JobResult | FinalState | None:
     """Prepare a durable or atomic run. Return the job's result, or the final state that still applies."""
-    run, fields, job = builder.run, builder.fields, slot.job
+    run = builder.run
+    fields = builder.fields
+    job = slot.job
     if not builder.policy.is_atomic or COPY_PROPERTY in fields.properties:
         return _open_journal(tasks, builder, final) or final
     if job is None or (final is not None and not yields_to_commit(final)):

@@ -114,7 +114,8 @@ class OutcomeBuilder(Struct, eq=False):
         state = outcome.state
         if state == states.SUCCESS:
             if not self.ignored:
-                env, value = self.env, outcome.value
+                env = self.env
+                value = outcome.value
                 if isinstance(value, ResultHandle):
                     value = value.as_tuple()
                 try:
@@ -263,7 +264,8 @@ class OutcomeBuilder(Struct, eq=False):
         return True
 
     def _head(self) -> RecordHead:
-        fields, env = self.fields, self.env
+        fields = self.fields
+        env = self.env
         children = self.run.context.__dict__.get("children", ())
         return RecordHead(
             fields.id,
@@ -325,10 +327,12 @@ class OutcomeBuilder(Struct, eq=False):
         return JobResult(state, verdict, outcome.runtime_s, records, messages, summary, obsolete_keys)
 
     def _log(self, outcome: Outcome, text: str | None) -> None:
-        task, fields = self.run.task, self.fields
+        task = self.run.task
+        fields = self.fields
         is_expected = outcome.state == states.FAILURE and isinstance(outcome.error, task.throws)
         if hides_all(fields):
-            outcome, text = shown_outcome(fields, outcome), ENCRYPTED_TEXT
+            outcome = shown_outcome(fields, outcome)
+            text = ENCRYPTED_TEXT
         log_tasks.task_ended(task, fields, outcome, bool(self.follow_ups), text, is_expected)
 
     def _is_shut_down(self) -> bool:
@@ -403,10 +407,12 @@ class OutcomeBuilder(Struct, eq=False):
 
     def _verdict(self, outcome: Outcome) -> Verdict:
         """Return the verdict according to the table in `celeriac.worker.child.execute`."""
-        state, policy = outcome.state, self.policy
+        state = outcome.state
+        policy = self.policy
         if state in (states.SUCCESS, states.RETRY, states.IGNORED, states.SUSPENDED):
             return ACK
-        raised, error = outcome.raised, outcome.error
+        raised = outcome.raised
+        error = outcome.error
         if policy.acks_late is False:
             return self.failure_verdict(error or raised) if policy.keep_failures else ACK
         if state == states.REJECTED:

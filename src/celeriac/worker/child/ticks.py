@@ -53,7 +53,9 @@ class TickGuard:
         Args:
             final_state: The final state of a run whose process has died, which only needs to be recorded.
         """
-        mark, message, own = self._headers.mark, self._message, self._message.id.encode()
+        mark = self._headers.mark
+        message = self._message
+        own = self._message.id.encode()
         if self._task is None or mark is None or mark.id != message.id:
             return final_state
         if COPY_BYTES in message.properties:  # a continuation; the journal decides, and `release` renews its mark
@@ -90,7 +92,8 @@ class TickGuard:
     def release(self, result: JobResult | None) -> None:
         """Let the next run start, unless this one is a durable task that has not ended."""
         if self._lock is not None and self._task is not None and self._task.policy.is_durable and result is not None:
-            key, own = self._lock[0] + _SUSPENDED, self._message.id.encode()
+            key = self._lock[0] + _SUSPENDED
+            own = self._message.id.encode()
             is_waiting = result.state == states.SKIPPED and COPY_BYTES in self._message.properties
             with suppress(BackendError, ImproperlyConfigured):  # runs may then overlap, or the mark expires
                 kv = self._task.open_state_store("periodic tasks")

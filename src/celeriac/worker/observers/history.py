@@ -117,7 +117,9 @@ class HistoryRecorder(NodeObserver):
 
     def on_finished(self, job: InFlightJob, done: DoneFrame) -> None:
         """Record the outcome that a child has reported."""
-        state, delivery, summary = done.state, job.arrival.delivery, done.summary or _NO_SUMMARY
+        state = done.state
+        delivery = job.arrival.delivery
+        summary = done.summary or _NO_SUMMARY
         if type(done.verdict) is Release:
             self._started.pop(job.head.id, None)
             return
@@ -153,7 +155,8 @@ class HistoryRecorder(NodeObserver):
         sent: Sequence[Message],
     ) -> None:
         root_id = head.root_id
-        now, (at, pid, log) = time.time(), self._started.pop(head.id, _NOT_STARTED)
+        now = time.time()
+        at, pid, log = self._started.pop(head.id, _NOT_STARTED)
         log = summary.log or log
         run = TaskRun(
             now,
@@ -213,11 +216,13 @@ class HistoryRecorder(NodeObserver):
                     self._events.append(StepEvent(at, head.id, head.shadow or head.task, RECEIVED, place))
         for _ in range(len(self._linked)):
             run, head, message, sent = self._linked.popleft()
-            request, planned = None, _NO_STEPS
+            request = None
+            planned = _NO_STEPS
             place = self._places.get(head, sent) if run.state == SUCCESS else None
             if place is None:
                 request = self._decode(message)
-                planned, place = self._planned(run, request), place_of(head, request, sent)
+                planned = self._planned(run, request)
+                place = place_of(head, request, sent)
                 if request is not None and place is not None:
                     self._places.add(head, request, place)
             self._runs.append(replace(run, steps=_steps(run, request, sent, planned)) if sent or planned else run)
@@ -238,15 +243,19 @@ class HistoryRecorder(NodeObserver):
         return ()
 
     def _write(self) -> None:
-        left, events_left = len(self._runs), len(self._events)
+        left = len(self._runs)
+        events_left = len(self._events)
         while left or events_left or not self._is_flushed:
             if self._is_flushed:
-                count, take = min(left, _RUNS_PER_WRITE), self._runs.popleft
+                count = min(left, _RUNS_PER_WRITE)
+                take = self._runs.popleft
                 self._writer.add_runs([take() for _ in range(count)])
                 events = [self._events.popleft() for _ in range(min(events_left, _RUNS_PER_WRITE))]
                 self._writer.add_events(events)
                 self._has_unmerged |= bool(events)
-                left, events_left, self._is_flushed = left - count, events_left - len(events), False
+                left = left - count
+                events_left = events_left - len(events)
+                self._is_flushed = False
             self._writer.flush()
             self._is_flushed = True
 
@@ -260,7 +269,8 @@ class HistoryRecorder(NodeObserver):
 
     def _trim(self) -> None:
         if time.monotonic() >= self._trim_at:
-            options, ends_at = self._options, time.monotonic() + _FLUSH_S
+            options = self._options
+            ends_at = time.monotonic() + _FLUSH_S
             while self._writer.trim(time.time(), options.expires_s, options.runs_max):
                 if time.monotonic() >= ends_at:
                     return  # it goes on after the next write
@@ -275,7 +285,8 @@ def _steps(
     after = (run.id,)
     callbacks: Sequence[object] = ()
     if request is not None and request.chord is not None and run.group_id and run.state == SUCCESS:
-        after, callbacks = (run.group_id,), [each.get("task") for each in request.callbacks or ()]
+        after = (run.group_id,)
+        callbacks = [each.get("task") for each in request.callbacks or ()]
     steps = [
         WorkflowStep(each.id, each.task, (run.id,) if each.task in callbacks else after)
         for each in sent[:_STEPS_MAX]
