@@ -15,7 +15,7 @@ from operator import attrgetter
 
 from celeriac.core.engine.effects import SettleItem, SkipLanes
 from celeriac.core.engine.events import Delivered, Now
-from celeriac.core.engine.limiter import Limiter
+from celeriac.core.engine.limiter import Deferral, Limiter, Reopening
 from celeriac.core.engine.settle import hand_back, move_to_lane
 from celeriac.core.engine.state import EPSILON_S, EngineState, InFlightJob, StepOutput
 from celeriac.core.lanes import LIMIT, lane_within
@@ -55,7 +55,8 @@ def admit(state: EngineState, jobs: Sequence[InFlightJob], now: Now, out: StepOu
     limits.is_active = True
     counts = Counter(job.limiter for job in state.limited)
     for job in jobs:
-        limiter = job.limiter = _limiter_of(state, job)
+        limiter = _limiter_of(state, job)
+        job.limiter = limiter
         if limits.has_lanes:
             is_held = _admit_with_lanes(state, job, limiter, counts, t, out)
         else:
@@ -86,8 +87,8 @@ def _sweep(state: EngineState, t: float) -> None:
     first_held = {job.limiter: job.ticket for job in reversed(state.limited)}
     running = {job.limiter for child in state.children.values() for job in child.in_flight.values()}
     for name, limiter in list(state.limits.limiters.items()):
-        limiter.deferred = {key: entry for key, entry in limiter.deferred.items() if entry[1] > t - _SWEEP_S}
-        first_deferred = min(limiter.deferred.values(), default=(limiter.tickets, t))[0]
+        limiter.deferred = {key: entry for key, entry in limiter.deferred.items() if entry.due_at > t - _SWEEP_S}
+        first_deferred = min((entry.ticket for entry in limiter.deferred.values()), default=limiter.tickets)
         limiter.front = min(first_deferred, first_held.get(limiter, first_deferred))
         is_used = limiter.deferred or limiter.asked or limiter.is_skipped or limiter in first_held or limiter in running
         # One whose lanes have just reopened is about to receive their messages.
@@ -114,7 +115,8 @@ def _admit_with_lanes(
     if is_in_lane and lane in limiter.lanes:
         limits.passed -= 1
     limits.changed.add(limiter)
-    if job.acked or (held < _held_max(state, limiter, held, t) and (is_in_lane or lane not in limiter.lanes)):
+    is_next_in_line = is_in_lane or lane not in limiter.lanes
+    if job.acked or (is_next_in_line and held < _held_max(state, limiter, held, t)):
         job.ticket = limiter.take_ticket()
         if message.ordered and not limiter.is_skipped:  # its next message may be of another task
             limiter.lanes.discard(lane)
@@ -125,11 +127,16 @@ def _admit_with_lanes(
         if held and lane not in limiter.lanes:
             counts[limiter] -= _move_held(state, limiter, lane, out)
         move_to_lane(out, delivery, lane)
-    limiter.lanes.add(lane)
-    if limiter.is_skipped and lane not in limits.skipped:
-        limits.skipped.add(lane)
-        limits.has_new_skips = True
+    _add_lane(state, limiter, lane)
     return False
+
+
+def _add_lane(state: EngineState, limiter: Limiter, lane: str) -> None:
+    """Record that messages of a limiter wait in a lane, and skip that lane if the limiter's others are skipped."""
+    limiter.lanes.add(lane)
+    if limiter.is_skipped and lane not in state.limits.skipped:
+        state.limits.skipped.add(lane)
+        state.limits.has_new_skips = True
 
 
 def _may_move(delivery: Delivery) -> bool:
@@ -191,8 +198,8 @@ def update_lanes(state: EngineState, now: Now, out: StepOutput) -> None:
     # Only these can have changed, of perhaps many thousands.
     changed = limits.changed.union(counts)
     limits.changed = set(counts)
-    while limits.reopenings and limits.reopenings[0][0] <= t + EPSILON_S:
-        limiter = limits.limiters.get(heapq.heappop(limits.reopenings)[1])
+    while limits.reopenings and limits.reopenings[0].at <= t + EPSILON_S:
+        limiter = limits.limiters.get(heapq.heappop(limits.reopenings).limiter)
         if limiter is not None:
             limiter.reopen_at = inf
             changed.add(limiter)
@@ -205,7 +212,7 @@ def update_lanes(state: EngineState, now: Now, out: StepOutput) -> None:
         limits.has_new_skips = False
         out.effects.append(SkipLanes(frozenset(limits.skipped)))
     if limits.reopenings:
-        limits.wake_at = min(limits.wake_at, limits.reopenings[0][0])
+        limits.wake_at = min(limits.wake_at, limits.reopenings[0].at)
     # Each lane may get an equal share of a claim, or all of it. Other messages enlarge the claim as they come, so
     # that a lane that has turned out to be empty does not slow them down.
     limits.claim_max = state.policy.batch_max
@@ -228,12 +235,13 @@ def _skip_or_reopen(state: EngineState, limiter: Limiter, held: int, t: float) -
     if not limiter.is_skipped:
         limits.refilling.discard(limiter)
         limits.skipped |= limiter.lanes
-        limiter.is_skipped = limits.has_new_skips = True
+        limiter.is_skipped = True
+        limits.has_new_skips = True
     until = limiter.closed_until
     at = until - _HOLD_S if until - _HOLD_S > t + EPSILON_S else until
     if not held and at < limiter.reopen_at:
         limiter.reopen_at = at
-        heapq.heappush(limits.reopenings, (at, limiter.name))
+        heapq.heappush(limits.reopenings, Reopening(at, limiter.name))
 
 
 # Without lanes.
@@ -248,7 +256,7 @@ def _admit_or_defer(
     if known is None:
         job.ticket = limiter.take_ticket()
     else:
-        job.ticket = known[0]
+        job.ticket = known.ticket
         position = min(position, max(0, job.ticket - limiter.front))
     closed_s = max(0.0, limiter.closed_until - t)
     pace_s = limiter.pace_s(t)
@@ -271,4 +279,4 @@ def _admit_or_defer(
 def keep_ticket(limiter: Limiter, job: InFlightJob, due_at: float) -> None:
     """Remember the ticket of a job that returns to the broker."""
     if len(limiter.deferred) < _DEFERRED_MAX:
-        limiter.deferred[job.head.id] = (job.ticket, due_at)
+        limiter.deferred[job.head.id] = Deferral(job.ticket, due_at)

@@ -43,53 +43,75 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput
     if state.stopping:
         out.items.extend(SettleItem(arrival.delivery.receipt, BACK) for arrival in event.arrivals)
         return
-    tasks = state.tasks
-    backlog = state.default_pool.backlog
-    mixed = state.mixed
-    wall = now.wall
-    release_at = inf
-    if not state.pinned:
-        release_at = now.monotonic + state.policy.hand_back_s - state.policy.overrun_s
-    elif mixed:
-        release_at = now.monotonic + _PINNED_HOLD_S
-    first = seq = state.next_seq
-    once = 0
+    release_at = _release_time(state, now)
+    first_seq = state.next_seq
+    once_count = 0
     limited: list[InFlightJob] = []
     for arrival in event.arrivals:
-        head = arrival.head
-        delivery = arrival.delivery
-        if head is None or arrival.decode_error is not None:
-            _bury_undecodable(arrival, out)
+        job = _accept(state, arrival, release_at, now, out)
+        if job is None:
             continue
-        task = tasks.get(head.task)
-        if task is not None and task.lane is not None and _moves_into_order(state, delivery, task.lane, out):
-            continue
-        expires_at = head.expires_at
-        if task is None or delivery.crashes or delivery.cancelled or (expires_at is not None and expires_at <= wall):
-            state.next_seq = seq
-            limited += _handle_special(state, arrival, head, task, now, release_at, out)
-            seq = state.next_seq
-            continue
-        is_once = task.acks_late is False and not delivery.message.ordered  # an acknowledgement frees the lane
-        job = InFlightJob(seq, arrival, head, task, is_once, release_at=release_at)
-        seq += 1
-        if job.once or delivery.needs_start_record:
-            job.needs_start_record = not job.once
-            once += task.limits is None
-        if task.limits is not None:
+        if job.task.limits is not None:
             limited.append(job)
-            continue
-        if mixed:
-            backlog = state.pool_of(task).backlog
-        backlog.append(job)
-    state.next_seq = seq
+        elif arrival.delivery.crashes:
+            _queue_crashed(state, job, now)
+        else:
+            state.pool_of(job.task).backlog.append(job)
+            if job.once or job.needs_start_record:
+                once_count += 1
     if limited:
         admit(state, limited, now, out)
-    if mixed:
+    if state.mixed:
         for pool in state.pools.values():
-            _learn_once_mixed(state, pool, first)
-    elif once or state.default_pool.once_share:
-        _learn_once(state, state.default_pool, once, len(event.arrivals), first)
+            _learn_once_mixed(state, pool, first_seq)
+    elif once_count or state.default_pool.once_share:
+        _learn_once(state, state.default_pool, once_count, len(event.arrivals), first_seq)
+
+
+def _release_time(state: EngineState, now: Now) -> float:
+    """Return when a job that arrives now is handed back if it has found no slot."""
+    if not state.pinned:
+        return now.monotonic + state.policy.hand_back_s - state.policy.overrun_s
+    return now.monotonic + _PINNED_HOLD_S if state.mixed else inf
+
+
+def _accept(state: EngineState, arrival: Arrival, release_at: float, now: Now, out: StepOutput) -> InFlightJob | None:
+    """Return the job of a message that is to run. Settle any other message, or queue its failure path, and return None."""
+    head = arrival.head
+    delivery = arrival.delivery
+    if head is None or arrival.decode_error is not None:
+        _bury_undecodable(arrival, out)
+        return None
+    task = state.tasks.get(head.task)
+    if task is not None and task.lane is not None and _moves_into_order(state, delivery, task.lane, out):
+        return None
+    if delivery.cancelled:
+        _end(state, arrival, head, task, _cancelled_state(task), now, out)
+        return None
+    if head.expires_at is not None and head.expires_at <= now.wall:
+        _end(state, arrival, head, task, _EXPIRED, now, out)
+        return None
+    if task is None:
+        _unknown(state, arrival, head, now, out)
+        return None
+    is_once = task.acks_late is False and not delivery.message.ordered  # an acknowledgement frees the lane
+    job = InFlightJob(state.take_seq(), arrival, head, task, once=is_once, release_at=release_at)
+    job.needs_start_record = delivery.needs_start_record and not is_once
+    if delivery.crashes and delivery.crashes >= state.policy.crash_limit:
+        _poison(state, job, now, out)
+        return None
+    return job
+
+
+def _cancelled_state(task: TaskPolicy | None) -> FinalState:
+    return _SUPERSEDED if task is not None and task.debounce else REVOKED_FINAL
+
+
+def _queue_crashed(state: EngineState, job: InFlightJob, now: Now) -> None:
+    """Queue a job whose message has crashed a process before, so that it may need a child of its own."""
+    if state.is_suspect(job, state.pool_of(job.task)):
+        job.release_at = now.monotonic + ALONE_WAIT_S
+    state.backlog_of(job).append(job)
 
 
 def _moves_into_order(state: EngineState, delivery: Delivery, rule: LaneRule, out: StepOutput) -> bool:
@@ -100,14 +122,15 @@ def _moves_into_order(state: EngineState, delivery: Delivery, rule: LaneRule, ou
     return True
 
 
-def _learn_once_mixed(state: EngineState, pool: PoolState, first: int) -> None:
-    new = [job.once or job.needs_start_record for job in pool.backlog if job.seq >= first]
+def _learn_once_mixed(state: EngineState, pool: PoolState, first_seq: int) -> None:
+    new = [job.once or job.needs_start_record for job in pool.backlog if job.seq >= first_seq]
     once = sum(new)
     if once or (new and pool.once_share):
-        _learn_once(state, pool, once, len(new), first)
+        _learn_once(state, pool, once, len(new), first_seq)
 
 
-def _learn_once(state: EngineState, pool: PoolState, once: int, arrivals: int, first: int) -> None:
+def _learn_once(state: EngineState, pool: PoolState, once: int, arrivals: int, first_seq: int) -> None:
+    """Update a pool's share of jobs that need an idle slot, after `once` of them among `arrivals` new messages."""
     if not arrivals:
         return
     share = pool.once_share
@@ -116,43 +139,8 @@ def _learn_once(state: EngineState, pool: PoolState, once: int, arrivals: int, f
     if once and not state.pinned:
         # At-most-once jobs need an empty slot and delay the rest of their batch, so hold all for `reserve_s` longer.
         for job in pool.backlog:
-            if job.seq >= first and not job.is_failure_path:
+            if job.seq >= first_seq and not job.is_failure_path:
                 job.release_at += state.policy.reserve_s
-
-
-def _handle_special(
-    state: EngineState,
-    arrival: Arrival,
-    head: Head,
-    task: TaskPolicy | None,
-    now: Now,
-    release_at: float,
-    out: StepOutput,
-) -> list[InFlightJob]:
-    """Handle a message that is cancelled, expired, has crashed before, or names an unknown task.
-
-    Return its job if that is to run and its task has limits.
-    """
-    if arrival.delivery.cancelled:
-        _end(state, arrival, head, task, _SUPERSEDED if task and task.debounce else REVOKED_FINAL, now, out)
-    elif head.expires_at is not None and head.expires_at <= now.wall:
-        _end(state, arrival, head, task, _EXPIRED, now, out)
-    elif task is None:
-        _unknown(state, arrival, head, now, out)
-    else:
-        is_once = task.acks_late is False and not arrival.delivery.message.ordered
-        job = InFlightJob(state.take_seq(), arrival, head, task, is_once, release_at=release_at)
-        job.needs_start_record = arrival.delivery.needs_start_record and not job.once
-        if arrival.delivery.crashes >= state.policy.crash_limit:
-            _poison(state, job, now, out)
-        elif task.limits is not None:
-            return [job]
-        elif state.is_suspect(job, state.pool_of(task)):
-            job.release_at = now.monotonic + ALONE_WAIT_S
-            state.backlog_of(job).append(job)
-        else:
-            state.backlog_of(job).append(job)
-    return []
 
 
 def _end(
@@ -185,16 +173,16 @@ def _bury_undecodable(arrival: Arrival, out: StepOutput) -> None:
 def _poison(state: EngineState, job: InFlightJob, now: Now, out: StepOutput) -> None:
     crashes = job.arrival.delivery.crashes
     reason = f"{crashes} runs of this task ended with the death of their process"
-    schedule_failure_path(
-        state, out, now, job, Bury(reason), FinalState(FAILURE, "WorkerLostError", (reason,)), again=True
-    )
+    final = FinalState(FAILURE, "WorkerLostError", (reason,))
+    schedule_failure_path(state, out, now, job, Bury(reason), final, again=True)
 
 
 def _unknown(state: EngineState, arrival: Arrival, head: Head, now: Now, out: StepOutput) -> None:
     name = head.task
     shown = name if len(name) <= _NAME_CHARS_MAX else f"{name[:_NAME_CHARS_MAX]}..."
     if state.policy.task_unknown == "fail":
-        _end(state, arrival, head, TaskPolicy(name), FinalState(FAILURE, "NotRegistered", (name,)), now, out)
+        final = FinalState(FAILURE, "NotRegistered", (name,))
+        _end(state, arrival, head, TaskPolicy(name), final, now, out)
     else:
         reason = f"no task {shown!r} is registered in this worker"
         out.items.append(SettleItem(arrival.delivery.receipt, Bury(reason, parked=True), head=head))

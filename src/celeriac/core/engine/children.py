@@ -141,7 +141,8 @@ def on_child_up(state: EngineState, event: ChildReady, now: Now, out: StepOutput
     if child is None or child.up:
         return
     child.up = True
-    child.base = child.slots = max(1, event.slots)
+    child.base = max(1, event.slots)
+    child.slots = child.base
     child.depth = first_depth(state, child)
     if child.pool_state.slots is not None and not child.alone:
         resize_child(state, child, child.pool_state.slots, now, out)

@@ -51,11 +51,18 @@ def on_died(state: EngineState, event: ChildDied, now: Now, out: StepOutput) -> 
     dispositions = [_crash(state, job, event.reason, now, out, is_blameless=is_blameless) for job in crashed]
     requeue_jobs(state, out, now, unstarted)
     _note_death(state, child, event, crashed, dispositions, out)
-    failures = 0 if child.proven or crashed else child.failures + 1
+    if not state.stopping:
+        failures = 0 if child.proven or crashed else child.failures + 1
+        _replace_child(state, child, failures, now, out, was_host=was_host)
+
+
+def _replace_child(
+    state: EngineState, child: ChildState, failures: int, now: Now, out: StepOutput, *, was_host: bool
+) -> None:
+    """Schedule the successor of a dead child if one is needed. `failures` counts the consecutive failed starts."""
+    pool = child.pool_state
     again_at = now.monotonic + respawn_delay_s(failures, state.policy.respawn_max_s)
-    if state.stopping:
-        pass
-    elif child.alone:
+    if child.alone:
         if failures and pool.suspects:
             state.spawns.append(PendingSpawn(again_at, pool, failures, alone=True))
     elif was_host and child.replace and count_missing(state, pool) > 0:
@@ -187,7 +194,10 @@ def _describe_death(reason: str, crashed: Sequence[InFlightJob], dispositions: S
 
 def _short_reason(reason: str) -> str:
     """Shorten ``signal 9 (SIGKILL)`` to ``SIGKILL``, and return any other reason unchanged."""
-    return reason.partition("(")[2][:-1] if reason.startswith("signal ") and reason.endswith(")") else reason
+    if not (reason.startswith("signal ") and reason.endswith(")")):
+        return reason
+    _, _, name = reason.removesuffix(")").partition("(")
+    return name
 
 
 def _was_intended(child: ChildState, crashed: Collection[InFlightJob]) -> bool:

@@ -10,6 +10,7 @@ full pool only when the budget is full. It does not search while the full pools 
 
 from __future__ import annotations
 
+from collections import deque
 from math import inf
 
 from celeriac.core.engine.effects import SettleItem
@@ -83,26 +84,44 @@ def expected_capacity(pool: PoolState, now: Now) -> int:
 
 def release_overdue(state: EngineState, pool: PoolState, out: StepOutput, now: Now) -> None:
     """Hand back jobs that found no slot in time, and settle failure paths that found no child."""
-    # A pool with no current or pending child will never run them. During a shutdown, `drain` decides that.
-    served = pool.hosts or pool.dormant or state.stopping or any(start.pool is pool for start in state.spawns)
-    t = now.monotonic if served else inf
     if pool.started_at > -inf and not any(child.up for child in pool.hosts):
         for job in pool.backlog:
             job.release_at = max(job.release_at, pool.started_at + START_WAIT_S)
-    for queue in (pool.backlog, pool.suspects):
-        if not any(job.release_at <= t for job in queue):
-            continue
-        kept: list[InFlightJob] = []
-        is_behind = False
-        for job in queue:
-            # A job that stayed would overtake the one that went back from in front of it.
-            if job.release_at <= t or (is_behind and job.release_at < inf and not job.is_failure_path):
-                _release(state, job, now, out, alone=queue is pool.suspects)
-                is_behind = is_behind or (state.mixed and queue is pool.backlog and not job.is_failure_path)
-            else:
-                kept.append(job)
-        queue.clear()
-        queue.extend(kept)
+    due_by = now.monotonic if _is_served(state, pool) else inf
+    _release_due(state, pool.backlog, due_by, now, out, alone=False)
+    _release_due(state, pool.suspects, due_by, now, out, alone=True)
+
+
+def _is_served(state: EngineState, pool: PoolState) -> bool:
+    """Return False if a pool has no current or pending child, and so will never run its jobs.
+
+    During a shutdown, `drain` decides that.
+    """
+    if pool.hosts or pool.dormant or state.stopping:
+        return True
+    return any(start.pool is pool for start in state.spawns)
+
+
+def _release_due(
+    state: EngineState, queue: deque[InFlightJob], due_by: float, now: Now, out: StepOutput, *, alone: bool
+) -> None:
+    """Release the jobs of a queue whose time is up at `due_by`. `alone` is True for a queue of suspects."""
+    if not any(job.release_at <= due_by for job in queue):
+        return
+    keeps_order = state.mixed and not alone
+    kept: list[InFlightJob] = []
+    is_behind_released = False
+    for job in queue:
+        # A job that stayed would overtake the one that went back from in front of it.
+        would_overtake = is_behind_released and job.release_at < inf and not job.is_failure_path
+        if job.release_at <= due_by or would_overtake:
+            _release(state, job, now, out, alone=alone)
+            if keeps_order and not job.is_failure_path:
+                is_behind_released = True
+        else:
+            kept.append(job)
+    queue.clear()
+    queue.extend(kept)
 
 
 def _release(state: EngineState, job: InFlightJob, now: Now, out: StepOutput, *, alone: bool) -> None:

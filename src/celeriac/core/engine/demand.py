@@ -4,63 +4,52 @@ from __future__ import annotations
 
 from math import inf
 
+from msgspec import Struct
+
 from celeriac.core.engine.deferral import expected_capacity, limit_request, postpone_search
 from celeriac.core.engine.effects import RequestMessages
 from celeriac.core.engine.events import Now
-from celeriac.core.engine.state import EngineState, StepOutput
+from celeriac.core.engine.state import EngineState, PoolState, StepOutput
 
 _LIMITED_PER_SLOT = 3
 """The prefetch while limited jobs wait for a slot. They are not sent ahead to a child, and every step scans them."""
 
 
-def request_messages(state: EngineState, now: Now, out: StepOutput) -> None:
-    """Emit a `RequestMessages` effect sized to the free prefetch capacity.
+class _Demand(Struct, frozen=True, gc=False):
+    """The room in one pool. Both numbers are negative if the node holds too many jobs for it."""
 
-    For each pool, `capacity` is the number of additional jobs that fit and `idle` the number that fit in idle slots.
-    Both are negative if the node holds too many. A request is due when a slot is idle or a child has less than half its
-    prefetch depth.
-    """
-    total = idle_slots = surplus = 0
+    capacity: int
+    """The number of additional jobs that fit."""
+    idle: int
+    """The number of additional jobs that fit in idle slots."""
+    is_due: bool
+    """Whether a slot is idle or a child has less than half its prefetch depth."""
+
+
+def request_messages(state: EngineState, now: Now, out: StepOutput) -> None:
+    """Emit a `RequestMessages` effect sized to the free prefetch capacity of all pools."""
+    total = 0
+    idle_slots = 0
+    surplus = 0
     least = state.policy.batch_max
     refilled = inf
     has_demand = False
-    for pool in () if state.stopping else state.pools.values():
+    pools = () if state.stopping else state.pools.values()
+    for pool in pools:
         if pool.dormant and pool.policy.is_for_batches:
             continue  # its task may never come to these queues, so the node does not search for it
-        capacity = idle = -len(pool.backlog) - pool.limited_ready
-        wants = pool.dormant
-        up = False
-        for child in pool.hosts:
-            if not child.up or child.leaving:
-                continue
-            up = True
-            held = len(child.in_flight)
-            slots = child.slots
-            depth = slots if child.blocked or child.depth < slots else child.depth
-            if pool.limited_ready:
-                depth = min(depth, slots * _LIMITED_PER_SLOT)
-            if slots > held:
-                idle += slots - held
-                wants = True
-            if depth > held:
-                capacity += depth - held
-                if held * 2 < depth:
-                    wants = True
-        if not up:
-            capacity += expected_capacity(pool, now)
-        elif pool.once_share and not state.pinned:
-            capacity = min(capacity, _capacity_for_once(idle, pool.once_share))
-        if capacity > 0:
-            total += capacity
-            least = min(least, capacity)
-            has_demand = has_demand or wants
+        demand = _demand_of(state, pool, now)
+        if demand.capacity > 0:
+            total += demand.capacity
+            least = min(least, demand.capacity)
+            has_demand |= demand.is_due
         else:
             least = 0
-            surplus -= capacity
+            surplus -= demand.capacity
             refilled = min(refilled, pool.capacity)
-        pool.capacity = capacity
-        if idle > 0:
-            idle_slots += idle
+        pool.capacity = demand.capacity
+        if demand.idle > 0:
+            idle_slots += demand.idle
     if state.mixed:
         if 0 < refilled < inf:
             postpone_search(state, now, refilled)
@@ -68,14 +57,45 @@ def request_messages(state: EngineState, now: Now, out: StepOutput) -> None:
         # The budget refills continuously, so the request would otherwise be enlarged at every step.
         idle_slots //= 2
     limit = min(total, state.limits.claim_max)
-    asked = state.asked
-    if asked:
-        if limit < asked or asked < min(idle_slots, limit):
-            state.asked = limit
-            out.take = RequestMessages(limit)
-    elif has_demand and limit > 0:
+    if _needs_request(state.asked, limit, idle_slots, has_demand=has_demand):
         state.asked = limit
         out.take = RequestMessages(limit)
+
+
+def _needs_request(asked: int, limit: int, idle_slots: int, *, has_demand: bool) -> bool:
+    """Return whether to request `limit` messages. `asked` is the limit of the outstanding request, or 0."""
+    if not asked:
+        return has_demand and limit > 0
+    return limit < asked or asked < min(idle_slots, limit)
+
+
+def _demand_of(state: EngineState, pool: PoolState, now: Now) -> _Demand:
+    waiting = len(pool.backlog) + pool.limited_ready
+    capacity = -waiting
+    idle = -waiting
+    is_due = pool.dormant
+    has_ready_child = False
+    for child in pool.hosts:
+        if not child.up or child.leaving:
+            continue
+        has_ready_child = True
+        held = len(child.in_flight)
+        slots = child.slots
+        depth = slots if child.blocked or child.depth < slots else child.depth
+        if pool.limited_ready:
+            depth = min(depth, slots * _LIMITED_PER_SLOT)
+        if slots > held:
+            idle += slots - held
+            is_due = True
+        if depth > held:
+            capacity += depth - held
+            if held * 2 < depth:
+                is_due = True
+    if not has_ready_child:
+        capacity += expected_capacity(pool, now)
+    elif pool.once_share and not state.pinned:
+        capacity = min(capacity, _capacity_for_once(idle, pool.once_share))
+    return _Demand(capacity, idle, is_due)
 
 
 def _capacity_for_once(idle: int, share: float) -> int:

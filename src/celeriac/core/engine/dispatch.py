@@ -14,61 +14,80 @@ from celeriac.core.engine.state import ChildState, EngineState, InFlightJob, Poo
 
 def dispatch_backlog(state: EngineState, pool: PoolState, now: Now, out: StepOutput) -> None:
     """Dispatch a pool's backlog evenly to idle slots first, and then up to each child's prefetch depth."""
-    backlog = pool.backlog
-    t = now.monotonic
-    check_at = t + state.policy.overrun_s
     runs: dict[int, list[Job]] = {}
     ready = [child for child in pool.hosts if child.up and not child.leaving]
-    for deep in (False,) if pool.limited_ready else (False, True):
-        if deep:
-            open_ = [c for c in ready if len(c.in_flight) < c.depth and not c.blocked and not c.awaiting]
-        else:
-            open_ = [c for c in ready if len(c.in_flight) < c.slots]
-        if len(open_) > 1:
-            open_.sort(key=_load)
-        while open_ and backlog:
-            some_full = False
-            for child in open_:
-                if not backlog or (deep and (backlog[0].once or backlog[0].needs_start_record)):
-                    open_ = []
-                    break
-                held = backlog.popleft()
-                in_flight = child.in_flight
-                if len(in_flight) < child.slots:
-                    child.progress_at = t
-                    child.blocked = False
-                in_flight[held.seq] = held
-                held.sent_at = t
-                if check_at < child.check_at:  # noqa: PLR1730 - once per job: no call
-                    child.check_at = check_at
-                some_full |= len(in_flight) >= (child.depth if deep else child.slots)
-                if held.needs_start_record or (held.once and not held.acked):
-                    _request_confirmation(state, child, held, out)
-                    continue
-                job = Job(held.seq, held.arrival, held.final if held.verdict is not None else None)
-                jobs = runs.get(child.id)
-                if jobs is None:
-                    runs[child.id] = [job]
-                else:
-                    jobs.append(job)
-            if some_full:
-                open_ = [c for c in open_ if len(c.in_flight) < (c.depth if deep else c.slots)]
-        if not backlog:
-            break
+    _fill_children(state, pool, ready, runs, now, out, is_prefetch=False)
+    if pool.backlog and not pool.limited_ready:
+        unblocked = [child for child in ready if not child.blocked and not child.awaiting]
+        _fill_children(state, pool, unblocked, runs, now, out, is_prefetch=True)
     for child_id, jobs in runs.items():
         out.effects.append(RunJobs(child_id, tuple(jobs)))
 
 
+def _fill_children(
+    state: EngineState,
+    pool: PoolState,
+    children: list[ChildState],
+    runs: dict[int, list[Job]],
+    now: Now,
+    out: StepOutput,
+    *,
+    is_prefetch: bool,
+) -> None:
+    """Give each child one job in turn until its slots are full or, if `is_prefetch`, its prefetch depth is reached.
+
+    The jobs that can be sent at once are added to `runs`, under the id of their child.
+    """
+    backlog = pool.backlog
+    with_room = _with_room(children, is_prefetch=is_prefetch)
+    if len(with_room) > 1:
+        with_room.sort(key=_load)
+    while with_room:
+        is_any_full = False
+        for child in with_room:
+            if not backlog:
+                return
+            held = backlog[0]
+            if is_prefetch and (held.once or held.needs_start_record):
+                return  # it needs an idle slot, and later jobs must not overtake it
+            backlog.popleft()
+            if len(child.in_flight) < child.slots:
+                child.progress_at = now.monotonic
+                child.blocked = False
+            if _assign(state, child, held, now, out):
+                final_state = None if held.verdict is None else held.final
+                runs.setdefault(child.id, []).append(Job(held.seq, held.arrival, final_state))
+            jobs_max = child.depth if is_prefetch else child.slots
+            is_any_full |= len(child.in_flight) >= jobs_max
+        if is_any_full and backlog:
+            with_room = _with_room(with_room, is_prefetch=is_prefetch)
+
+
+def _with_room(children: list[ChildState], *, is_prefetch: bool) -> list[ChildState]:
+    if is_prefetch:
+        return [child for child in children if len(child.in_flight) < child.depth]
+    return [child for child in children if len(child.in_flight) < child.slots]
+
+
 def dispatch_to_idle(state: EngineState, child: ChildState, held: InFlightJob, now: Now, out: StepOutput) -> None:
     """Dispatch one job to a child that has an idle slot."""
-    child.progress_at = held.sent_at = now.monotonic
+    child.progress_at = now.monotonic
     child.blocked = False
-    child.check_at = min(child.check_at, now.monotonic + state.policy.overrun_s)
+    if _assign(state, child, held, now, out):
+        out.effects.append(RunJobs(child.id, (Job(held.seq, held.arrival),)))
+
+
+def _assign(state: EngineState, child: ChildState, held: InFlightJob, now: Now, out: StepOutput) -> bool:
+    """Make a job one of the child's. Return whether it can be sent now, without a confirmation from the broker."""
     child.in_flight[held.seq] = held
+    held.sent_at = now.monotonic
+    check_at = now.monotonic + state.policy.overrun_s
+    if check_at < child.check_at:  # noqa: PLR1730 - once per job: no call
+        child.check_at = check_at
     if held.needs_start_record or (held.once and not held.acked):
         _request_confirmation(state, child, held, out)
-    else:
-        out.effects.append(RunJobs(child.id, (Job(held.seq, held.arrival),)))
+        return False
+    return True
 
 
 def _load(child: ChildState) -> float:
@@ -101,7 +120,8 @@ def on_confirmed(state: EngineState, event: Confirmed, now: Now, out: StepOutput
             continue
         held.acked = held.once
         held.needs_start_record = False
-        runs = held.cancel is None and not (state.over if held.acked else state.stopping)
+        is_too_late = state.over if held.acked else state.stopping
+        runs = held.cancel is None and not is_too_late
         child = _stop_awaiting(state, held, keep=runs)
         if held.cancel is not None:
             revoke(state, out, now, held)
@@ -111,7 +131,8 @@ def on_confirmed(state: EngineState, event: Confirmed, now: Now, out: StepOutput
             held.release_at = inf
             state.backlog_of(held).appendleft(held)
         else:
-            child.progress_at = held.sent_at = now.monotonic
+            held.sent_at = now.monotonic
+            child.progress_at = now.monotonic
             child.check_at = min(child.check_at, now.monotonic + state.policy.overrun_s)
             out.effects.append(RunJobs(child.id, (Job(held.seq, held.arrival),)))
 

@@ -54,21 +54,14 @@ def drain(state: EngineState, now: Now, out: StepOutput) -> None:
     """Advance the shutdown as far as is possible now."""
     t = now.monotonic
     if t >= state.ends_at:
-        is_first = not state.over
-        state.over = True
-        state.is_overdue = t >= state.ends_at + EXIT_WAIT_S
-        for child in state.children.values():
-            if state.is_overdue:
-                kill(child, out)
-            elif not child.killed:
-                _stop_jobs(state, child, now, out, is_first=is_first)
+        _end_grace(state, now, out)
     _empty_backlogs(state, out)
     _warn_of_waits(state, t, out)
     deadlines = (state.waits_note_at, state.ends_at, state.ends_at + CONFIRM_WAIT_S, state.ends_at + EXIT_WAIT_S)
     state.drain_at = min((at for at in deadlines if at > t), default=inf)
     if state.confirming and t < state.ends_at + CONFIRM_WAIT_S:
         return
-    if any(state.backlogs) or any(f for c in state.children.values() for f in c.in_flight.values() if not f.confirming):
+    if any(state.backlogs) or any(_has_sent_jobs(child) for child in state.children.values()):
         return
     for child in state.children.values():
         if child.in_flight:
@@ -81,6 +74,22 @@ def drain(state: EngineState, now: Now, out: StepOutput) -> None:
     if not state.children:
         state.exited = True
         out.exit = ExitNode(state.code)
+
+
+def _end_grace(state: EngineState, now: Now, out: StepOutput) -> None:
+    """Interrupt the jobs that outlast the grace period, and kill all children after `EXIT_WAIT_S` more."""
+    is_first = not state.over
+    state.over = True
+    state.is_overdue = now.monotonic >= state.ends_at + EXIT_WAIT_S
+    for child in state.children.values():
+        if state.is_overdue:
+            kill(child, out)
+        elif not child.killed:
+            _stop_jobs(state, child, now, out, is_first=is_first)
+
+
+def _has_sent_jobs(child: ChildState) -> bool:
+    return any(not job.confirming for job in child.in_flight.values())
 
 
 def _spawn_for_failure_paths(state: EngineState, pool: PoolState, out: StepOutput) -> None:
@@ -103,8 +112,10 @@ def _stop_jobs(state: EngineState, child: ChildState, now: Now, out: StepOutput,
             state.alarm(state.ends_at + UNWIND_WAIT_S, KILL, child.id, job.seq)
         if job.started_at is not None and not job.broken:
             interrupt_for_shutdown(child, job, now, out)
-    if is_first and (unstarted := [job for job in unstarted_jobs(child) if not job.is_failure_path]):
-        recall(child, unstarted, out)
+    if is_first:
+        unstarted = [job for job in unstarted_jobs(child) if not job.is_failure_path]
+        if unstarted:
+            recall(child, unstarted, out)
 
 
 def _empty_backlogs(state: EngineState, out: StepOutput) -> None:

@@ -4,10 +4,25 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from math import inf
+from typing import NamedTuple
 
 from celeriac.core.lanes import limit_lane
 from celeriac.model.message import Message
 from celeriac.model.policy import LaneRule, TaskLimits
+
+
+class Deferral(NamedTuple):
+    """A message that this node has returned to the broker until its turn."""
+
+    ticket: int
+    due_at: float
+
+
+class Reopening(NamedTuple):
+    """The time at which a skipped limiter without held jobs may have room."""
+
+    at: float
+    limiter: str
 
 
 class Limiter:
@@ -44,8 +59,8 @@ class Limiter:
         """The number of tickets issued. Jobs start in ticket order."""
         self.front = 0
         """The ticket that is expected to start next."""
-        self.deferred: dict[str, tuple[int, float]] = {}
-        """By task id, the ticket and the due time of the messages that this node returned to the broker."""
+        self.deferred: dict[str, Deferral] = {}
+        """The messages that this node has returned to the broker, by task id."""
         self.observed_s = 0.0
         """The moving average of how long the first job in line has waited for a permit and a slot."""
         self.asked = 0
@@ -139,5 +154,5 @@ class LimitState:
         """The largest claim that is unlikely to bring more limited jobs than can be held."""
         self.changed: set[Limiter] = set()
         """The limiters whose held jobs may have changed since their lanes were last skipped or reopened."""
-        self.reopenings: list[tuple[float, str]] = []
-        """A heap of the times at which skipped limiters without held jobs may have room, with their names."""
+        self.reopenings: list[Reopening] = []
+        """A heap, with the earliest reopening first."""

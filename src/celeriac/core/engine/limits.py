@@ -46,30 +46,44 @@ _OBSERVED_WEIGHT = 0.2
 
 def apply_limits(state: EngineState, now: Now, out: StepOutput) -> None:
     """Release the permits of finished jobs, start the limited jobs that are due, and request permits for others."""
-    t = now.monotonic
     state.limits.wake_at = inf
     for pool in state.pools.values():
         pool.limited_ready = 0
         pool.is_reserved = False
+    without_permit, unused_permits = _advance_line(state, now, out)
+    if state.limits.permits:
+        _release_finished(state, out)
+    kept_slots: Counter[PoolState] = Counter()
+    for limiter, jobs in without_permit.items():
+        pool = state.pool_of(jobs[0].task)
+        wanted = _permits_wanted(limiter, len(jobs), unused_permits[limiter])
+        kept_slots[pool] += _request_permits(state, limiter, pool, wanted, kept_slots[pool], now, out)
+    for pool, count in kept_slots.items():
+        pool.limited_ready += count
+        pool.is_reserved = count > 0 and len(pool.backlog) > _idle_slots(pool) - count
+    if state.limits.has_lanes:
+        update_lanes(state, now, out)
+    state.limits.is_active = bool(state.limited or state.limits.permits or state.limits.skipped)
+
+
+def _advance_line(
+    state: EngineState, now: Now, out: StepOutput
+) -> tuple[dict[Limiter, list[InFlightJob]], Counter[Limiter]]:
+    """Start the limited jobs that are due, and hand back those that cannot stay.
+
+    Returns:
+        By limiter, the remaining jobs that need a permit, and the number of those that have one.
+    """
     kept: list[InFlightJob] = []
     without_permit: dict[Limiter, list[InFlightJob]] = {}
-    with_permit: Counter[Limiter] = Counter()
+    unused_permits: Counter[Limiter] = Counter()
     overdue: set[Limiter] = set()
     for job in state.limited:
         limiter = job.limiter
-        expires_at = job.head.expires_at
         assert limiter is not None, "a limited job must have a limiter"
-        # An expired message is recorded as such on its next delivery, and so does not use a turn.
-        is_expired = expires_at is not None and expires_at <= now.wall
-        is_overdue = limiter in overdue or (job.release_at <= t and not _holds_longer(state, job, limiter, t))
-        if state.stopping or is_expired or is_overdue:
-            if not state.limits.has_lanes:
-                keep_ticket(limiter, job, t)
-            elif is_overdue and not limiter.limits.needs_store:
-                overdue.add(limiter)  # a later job that stayed would overtake this one
-            hand_back(out, job)
+        if _hand_back_if_due(state, job, limiter, overdue, now, out):
             continue
-        if job.permit_at is not None and t >= job.permit_at + _PERMIT_VALID_S:
+        if job.permit_at is not None and now.monotonic >= job.permit_at + _PERMIT_VALID_S:
             job.permit_at = None
             limiter.is_contended = False
             _release_permit(state, job.seq, out)
@@ -78,25 +92,35 @@ def apply_limits(state: EngineState, now: Now, out: StepOutput) -> None:
         elif _try_start(state, job, limiter, now, out):
             continue
         elif job.permit_at is not None:
-            with_permit[limiter] += 1
+            unused_permits[limiter] += 1
             state.limits.wake_at = min(state.limits.wake_at, job.permit_at + _PERMIT_VALID_S)
         kept.append(job)
     if len(kept) < len(state.limited):
         state.limited.clear()
         state.limited.extend(kept)
-    if state.limits.permits:
-        _release_finished(state, out)
-    kept_slots: Counter[PoolState] = Counter()
-    for limiter, jobs in without_permit.items():
-        pool = state.pool_of(jobs[0].task)
-        wanted = _permits_wanted(limiter, len(jobs), with_permit[limiter])
-        kept_slots[pool] += _request_permits(state, limiter, pool, wanted, kept_slots[pool], now, out)
-    for pool, count in kept_slots.items():
-        pool.limited_ready += count
-        pool.is_reserved = count > 0 and len(pool.backlog) > _idle_slots(pool) - count
-    if state.limits.has_lanes:
-        update_lanes(state, now, out)
-    state.limits.is_active = bool(state.limited or state.limits.permits or state.limits.skipped)
+    return without_permit, unused_permits
+
+
+def _hand_back_if_due(
+    state: EngineState, job: InFlightJob, limiter: Limiter, overdue: set[Limiter], now: Now, out: StepOutput
+) -> bool:
+    """Hand a job back if it has expired or waited too long, or the node is stopping. Return whether it was.
+
+    `overdue` collects the limiters whose later jobs must go back too.
+    """
+    t = now.monotonic
+    expires_at = job.head.expires_at
+    # An expired message is recorded as such on its next delivery, and so does not use a turn.
+    is_expired = expires_at is not None and expires_at <= now.wall
+    is_overdue = limiter in overdue or (job.release_at <= t and not _holds_longer(state, job, limiter, t))
+    if not (state.stopping or is_expired or is_overdue):
+        return False
+    if not state.limits.has_lanes:
+        keep_ticket(limiter, job, t)
+    elif is_overdue and not limiter.limits.needs_store:
+        overdue.add(limiter)  # a later job that stayed would overtake this one
+    hand_back(out, job)
+    return True
 
 
 def _holds_longer(state: EngineState, job: InFlightJob, limiter: Limiter, t: float) -> bool:

@@ -15,7 +15,8 @@ from celeriac.core.engine.state import ALONE_MAX, LINGER_S, SPARE, ChildState, E
 
 def count_missing(state: EngineState, pool: PoolState) -> int:
     """Return how many children the pool lacks, negative if it has too many. Spare and leaving ones do not count."""
-    staying = waiting = 0
+    staying = 0
+    waiting = 0
     for child in pool.hosts:
         if child.replace:
             staying += 1
@@ -161,12 +162,15 @@ def dispatch_suspects(state: EngineState, pool: PoolState, now: Now, out: StepOu
     for child in pool.alone:
         if suspects and child.up and not child.leaving and not child.in_flight:
             dispatch_to_idle(state, child, suspects.popleft(), now, out)
-    if not suspects or state.stopping or not pool.target:
-        return
+    if suspects and pool.target and not state.stopping:
+        _spawn_for_suspects(state, pool, out)
+
+
+def _spawn_for_suspects(state: EngineState, pool: PoolState, out: StepOutput) -> None:
     # A child whose job waits is not counted, because the awaited task may be a suspect too.
     waiting = min(state.policy.extra_max, sum(1 for child in pool.alone if child.waits))
-    there = sum(1 for child in pool.alone if not child.leaving) - waiting
-    there += sum(1 for start in state.spawns if start.pool is pool and start.alone)
+    present = sum(1 for child in pool.alone if not child.leaving) - waiting
+    present += sum(1 for start in state.spawns if start.pool is pool and start.alone)
     busy = sum(1 for child in pool.alone if child.in_flight and not child.waits)
-    for _ in range(min(ALONE_MAX, busy + len(suspects)) - there):
+    for _ in range(min(ALONE_MAX, busy + len(pool.suspects)) - present):
         spawn(state, out, pool, alone=True)

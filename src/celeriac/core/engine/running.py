@@ -38,6 +38,7 @@ from celeriac.core.engine.state import (
     RETIRE_WAIT_S,
     SOFT,
     SPARE,
+    Alarm,
     ChildState,
     EngineState,
     InFlightJob,
@@ -61,37 +62,10 @@ def on_finished(state: EngineState, event: JobFinished, now: Now, out: StepOutpu
     child = state.children.get(event.child)
     if child is None:
         return
-    job = child.in_flight.pop(event.seq, None)
-    if job is not None and job.confirming:
-        child.in_flight[event.seq] = job  # it was never sent, so no child can have finished it
-    elif job is not None:
-        if not child.done:
-            state.learning.append(child)
-        child.done += 1
-        if now.busy_s > state.policy.overrun_s:
-            child.done_s += least_time_s(job, event)
-        child.proven = True
-        if job.started_at is not None:
-            child.seen -= 1
-            if job.waiting:
-                stop_waiting(state, child, job, now, out)
-        if job.lost:
-            out.effects.append(OutcomeDropped(job.head))
-        elif job.broken and job.final is not None and not job.is_failure_path and event.state in _CUT_SHORT:
-            finish_interrupted(state, out, now, job, job.final)
-        elif isinstance(event.verdict, Release) and job.is_failure_path:
-            settle_without_child(out, job, event.verdict.after_s)  # its failure handling cannot run now
-        else:
-            verdict = job.verdict or event.verdict
-            if job.verdict is not None and event.state == SUCCESS and job.task.is_atomic:
-                verdict = event.verdict  # its failure path has found that it had committed
-            elif job.verdict is not None or type(verdict) is Bury:
-                verdict = final_verdict(job, event.verdict)
-            receipt = None if job.acked else job.arrival.delivery.receipt
-            item = SettleItem(
-                receipt, verdict, event.records, event.follow_ups, head=job.head, obsolete_keys=event.obsolete_keys
-            )
-            out.items.append(item)
+    job = child.in_flight.get(event.seq)
+    if job is not None and not job.confirming:  # a confirming job was never sent, so no child can have finished it
+        _free_slot(state, child, job, event, now, out)
+        _settle_finished(state, job, event, now, out)
     if not child.in_flight and child.pool_state.spares:
         swap_with_spare(state, child, now)
     if event.retiring and not child.retired:
@@ -100,15 +74,51 @@ def on_finished(state: EngineState, event: JobFinished, now: Now, out: StepOutpu
         leave_if_empty(state, child, now, out)
 
 
+def _free_slot(
+    state: EngineState, child: ChildState, job: InFlightJob, event: JobFinished, now: Now, out: StepOutput
+) -> None:
+    """Remove a finished job from its child, and count it for the child's prefetch depth."""
+    del child.in_flight[job.seq]
+    if not child.done:
+        state.learning.append(child)
+    child.done += 1
+    if now.busy_s > state.policy.overrun_s:
+        child.done_s += least_time_s(job, event)
+    child.proven = True
+    if job.started_at is not None:
+        child.seen -= 1
+        if job.waiting:
+            stop_waiting(state, child, job, now, out)
+
+
+def _settle_finished(state: EngineState, job: InFlightJob, event: JobFinished, now: Now, out: StepOutput) -> None:
+    """Settle a job with the outcome that its child has reported, unless the node knows better."""
+    if job.lost:
+        out.effects.append(OutcomeDropped(job.head))
+    elif job.broken and job.final is not None and not job.is_failure_path and event.state in _CUT_SHORT:
+        finish_interrupted(state, out, now, job, job.final)
+    elif isinstance(event.verdict, Release) and job.is_failure_path:
+        settle_without_child(out, job, event.verdict.after_s)  # its failure handling cannot run now
+    else:
+        verdict = event.verdict
+        # The failure path of an atomic task reports SUCCESS if it finds that the task had committed.
+        has_committed = job.task.is_atomic and job.is_failure_path and event.state == SUCCESS
+        if not has_committed and (job.verdict is not None or type(verdict) is Bury):
+            verdict = final_verdict(job, verdict)
+        item = SettleItem(
+            job.receipt, verdict, event.records, event.follow_ups, head=job.head, obsolete_keys=event.obsolete_keys
+        )
+        out.items.append(item)
+
+
 def on_refused(state: EngineState, event: OutcomeRefused, now: Now, out: StepOutput) -> None:
     """Run the failure path for an outcome that cannot be committed. Its message becomes a dead letter."""
     head = event.head
     final = FinalState(*event.final)
     task = state.tasks.get(head.task) or TaskPolicy(head.task)
     job = InFlightJob(state.take_seq(), event.arrival, head, task, acked=event.acked)
-    schedule_failure_path(
-        state, out, now, job, event.verdict if isinstance(event.verdict, Bury) else Bury(final.args[0]), final
-    )
+    verdict = event.verdict if isinstance(event.verdict, Bury) else Bury(final.args[0])
+    schedule_failure_path(state, out, now, job, verdict, final)
 
 
 def on_started(state: EngineState, event: JobStarted, now: Now, out: StepOutput) -> None:
@@ -156,32 +166,36 @@ def fire_alarms(state: EngineState, now: Now, out: StepOutput) -> None:
     if len(state.alarms) > ALARMS_MANY:
         _drop_stale_alarms(state)
     alarms = state.alarms
-    t = now.monotonic
-    while alarms and alarms[0][0] <= t:
-        _, kind, child_id, seq = heapq.heappop(alarms)
-        child = state.children.get(child_id)
+    while alarms and alarms[0].at <= now.monotonic:
+        alarm = heapq.heappop(alarms)
+        child = state.children.get(alarm.child)
         if child is None:
             continue
-        if kind == END:
+        if alarm.kind == END:
             _end(state, child, now, out)
-            continue
-        if kind == SPARE:
+        elif alarm.kind == SPARE:
             retire_spare(state, child, now, out)
+        elif alarm.seq not in child.in_flight:
             continue
-        job = child.in_flight.get(seq)
-        if job is None:
-            continue
-        if kind == KILL:
+        elif alarm.kind == KILL:
             mark_for_kill(state, child, now, out)
-        elif job.started_at is not None and not job.broken:
-            limit_s = limits_of(state, job)[kind]
-            # A job that was returned and restarted has a new deadline with its own alarm.
-            if limit_s is None or job.started_at + limit_s > t + EPSILON_S:
-                continue
-            if kind == SOFT:
-                out.effects.append(InterruptJob(child_id, seq, "soft"))
-            else:
-                enforce_hard_limit(state, child, job, limit_s, now, out)
+        else:
+            _enforce_time_limit(state, child, alarm, now, out)
+
+
+def _enforce_time_limit(state: EngineState, child: ChildState, alarm: Alarm, now: Now, out: StepOutput) -> None:
+    job = child.in_flight[alarm.seq]
+    if job.started_at is None or job.broken:
+        return
+    soft_s, hard_s = limits_of(state, job)
+    limit_s = soft_s if alarm.kind == SOFT else hard_s
+    # A job that was returned and restarted has a new deadline with its own alarm.
+    if limit_s is None or job.started_at + limit_s > now.monotonic + EPSILON_S:
+        return
+    if alarm.kind == SOFT:
+        out.effects.append(InterruptJob(child.id, job.seq, "soft"))
+    else:
+        enforce_hard_limit(state, child, job, limit_s, now, out)
 
 
 def _drop_stale_alarms(state: EngineState) -> None:
@@ -193,7 +207,7 @@ def _drop_stale_alarms(state: EngineState) -> None:
     kept = [
         alarm
         for alarm in state.alarms
-        if alarm[2] in children and (alarm[1] >= END or alarm[3] in children[alarm[2]].in_flight)
+        if alarm.child in children and (alarm.kind in (END, SPARE) or alarm.seq in children[alarm.child].in_flight)
     ]
     heapq.heapify(kept)
     state.alarms = kept
@@ -219,18 +233,25 @@ def on_cancelled(state: EngineState, event: TasksCancelled, now: Now, out: StepO
         if job.head.id in ids:
             job.cancel = signal
     for child in state.children.values():
-        unseen: list[InFlightJob] = []
-        for job in child.in_flight.values():
-            if job.head.id not in ids or job.is_failure_path or job.lost or job.confirming:
-                continue
-            if job.started_at is None:
-                job.cancel = signal
-                if not job.recalled:
-                    unseen.append(job)
-            elif signal:
-                terminate(state, child, job, signal, now, out)
-        if unseen:
-            recall(child, unseen, out)
+        _cancel_in_child(state, child, ids, signal, now, out)
+
+
+def _cancel_in_child(
+    state: EngineState, child: ChildState, ids: set[str], signal: str, now: Now, out: StepOutput
+) -> None:
+    """Recall a child's cancelled jobs that were not seen to start, and terminate the others if there is a `signal`."""
+    unseen: list[InFlightJob] = []
+    for job in child.in_flight.values():
+        if job.head.id not in ids or job.is_failure_path or job.lost or job.confirming:
+            continue
+        if job.started_at is None:
+            job.cancel = signal
+            if not job.recalled:
+                unseen.append(job)
+        elif signal:
+            terminate(state, child, job, signal, now, out)
+    if unseen:
+        recall(child, unseen, out)
 
 
 def on_limits(state: EngineState, event: TimeLimitsChanged, now: Now, out: StepOutput) -> None:  # noqa: ARG001 - nothing is done at once

@@ -50,20 +50,25 @@ def final_verdict(job: InFlightJob, reported: Verdict) -> Verdict:
     because it is no longer in the broker.
     """
     verdict = job.verdict or reported
-    final = job.final
-    if job.verdict is not None and final is not None:
-        failure = reported if isinstance(reported, Bury) and reported.failed else None
-        if final.unsent and job.acked:  # the task itself has not failed
+    if job.verdict is not None and job.final is not None:
+        if job.final.unsent and job.acked:  # the task itself has not failed
             return ACK
-        if not isinstance(verdict, Bury):
-            verdict = failure or verdict
-        elif verdict.error is None:
-            verdict = replace(verdict, error=_summary_of(final) if failure is None else failure.error)
+        verdict = _with_failure(job.verdict, reported, job.final)
     if not isinstance(verdict, Bury) or verdict.parked:
         return verdict
     if job.acked:
         verdict = replace(verdict, failed=True, message=job.arrival.delivery.message)
     return ACK if verdict.failed and not job.task.keep_failures else verdict
+
+
+def _with_failure(decided: Verdict, reported: Verdict, final: FinalState) -> Verdict:
+    """Combine the verdict that the node has decided with the failure that the job's failure path has reported, if any."""
+    failure = reported if isinstance(reported, Bury) and reported.failed else None
+    if not isinstance(decided, Bury):
+        return failure or decided
+    if decided.error is not None:
+        return decided
+    return replace(decided, error=_summary_of(final) if failure is None else failure.error)
 
 
 def settle_arrival(

@@ -57,7 +57,9 @@ EPSILON_S = 1e-6
 """The tolerance for rounding errors in sums of times."""
 
 SOFT = 0
+"""The alarm for a soft time limit."""
 HARD = 1
+"""The alarm for a hard time limit."""
 KILL = 2
 """The alarm for a hard interrupt that had no effect in time."""
 END = 3
@@ -279,6 +281,16 @@ class PoolState:
         """When the node last warned that more jobs are waiting than can be replaced."""
 
 
+class Alarm(Struct, frozen=True, order=True, gc=False):
+    """A timer for a job or a child. Alarms sort by their time."""
+
+    at: float
+    kind: int
+    """`SOFT`, `HARD` or `KILL` for a job; `END` or `SPARE` for a child."""
+    child: int
+    seq: int
+
+
 class PendingSpawn(NamedTuple):
     """A scheduled start of a child."""
 
@@ -353,8 +365,8 @@ class EngineState:
         self.spawns: list[PendingSpawn] = []
         """Children to start."""
         self.confirming: dict[Receipt, InFlightJob] = {}
-        self.alarms: list[tuple[float, int, int, int]] = []
-        """A heap of (when, kind, child, seq)."""
+        self.alarms: list[Alarm] = []
+        """A heap, with the earliest alarm first."""
         self.learning: list[ChildState] = []
         """The children that finished a job in this step."""
         self.check_at = inf
@@ -420,7 +432,7 @@ class EngineState:
 
     def alarm(self, at: float, kind: int, child: int, seq: int = 0) -> None:
         """Schedule an alarm for a job or child at monotonic time `at`."""
-        heapq.heappush(self.alarms, (at, kind, child, seq))
+        heapq.heappush(self.alarms, Alarm(at, kind, child, seq))
 
     def idle(self) -> bool:
         """Return whether the node holds no jobs."""

@@ -55,7 +55,7 @@ from celeriac.core.engine.running import (
     on_started,
 )
 from celeriac.core.engine.settle import BACK
-from celeriac.core.engine.state import EPSILON_S, EngineState, StepOutput
+from celeriac.core.engine.state import EPSILON_S, EngineState, PoolState, StepOutput
 from celeriac.core.engine.waits import on_resumes, on_waits
 from celeriac.model.policy import EnginePolicy, TaskPolicy
 
@@ -114,29 +114,10 @@ def step(state: EngineState, events: Sequence[Event], now: Now) -> list[Effect]:
     else:
         for event in events:
             _HANDLERS[type(event)](state, event, now, out)
-        # Avoid calls that have nothing to do, because this runs several times per task on an idle worker.
-        t = now.monotonic
-        alarms = state.alarms
-        if state.learning:
-            update_prefetch(state, now)
-        if alarms and (alarms[0][0] <= t or len(alarms) > ALARMS_MANY):
-            fire_alarms(state, now, out)
-        if state.spawns:
-            spawn_due(state, now, out)
-        if state.check_at <= t + EPSILON_S:
-            check_overruns(state, now, out)
-        if state.limited or state.limits.is_active:
-            apply_limits(state, now, out)
+        _handle_due(state, now, out)
         for pool in state.pools.values():
             if pool.backlog or pool.suspects:
-                if pool.dormant and not state.stopping:
-                    start_dormant_pool(state, pool, now, out)
-                if pool.backlog and not pool.is_reserved:
-                    dispatch_backlog(state, pool, now, out)
-                if pool.suspects:
-                    dispatch_suspects(state, pool, now, out)
-                if pool.backlog or pool.suspects:
-                    release_overdue(state, pool, out, now)
+                _dispatch_pool(state, pool, now, out)
         request_messages(state, now, out)
         if state.stopping:
             drain(state, now, out)
@@ -161,6 +142,35 @@ def wake_at(state: EngineState, now: Now) -> float | None:
     return None if at is None else max(at, now.monotonic)
 
 
+def _handle_due(state: EngineState, now: Now, out: StepOutput) -> None:
+    """Handle the timers and limits that are due after the events of a step."""
+    # Avoid calls that have nothing to do, because this runs several times per task on an idle worker.
+    t = now.monotonic
+    alarms = state.alarms
+    if state.learning:
+        update_prefetch(state, now)
+    if alarms and (alarms[0].at <= t or len(alarms) > ALARMS_MANY):
+        fire_alarms(state, now, out)
+    if state.spawns:
+        spawn_due(state, now, out)
+    if state.check_at <= t + EPSILON_S:
+        check_overruns(state, now, out)
+    if state.limited or state.limits.is_active:
+        apply_limits(state, now, out)
+
+
+def _dispatch_pool(state: EngineState, pool: PoolState, now: Now, out: StepOutput) -> None:
+    """Give a pool's waiting jobs to its children, and hand back those that have waited too long."""
+    if pool.dormant and not state.stopping:
+        start_dormant_pool(state, pool, now, out)
+    if pool.backlog and not pool.is_reserved:
+        dispatch_backlog(state, pool, now, out)
+    if pool.suspects:
+        dispatch_suspects(state, pool, now, out)
+    if pool.backlog or pool.suspects:
+        release_overdue(state, pool, out, now)
+
+
 def _refuse(events: Sequence[Event], out: StepOutput) -> None:
     for event in events:
         if isinstance(event, Delivered):
@@ -179,7 +189,7 @@ def _next_wake(state: EngineState) -> float | None:
     state.check_at = check_at
     if state.exited:
         return None
-    at = min(check_at, state.alarms[0][0]) if state.alarms else check_at
+    at = min(check_at, state.alarms[0].at) if state.alarms else check_at
     for queue in state.backlogs:
         for job in queue:
             at = min(at, job.release_at)
