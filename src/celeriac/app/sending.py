@@ -27,16 +27,17 @@ def publish_call(
     """
     debounce = resolved.policy.debounce
     if debounce is not None and task is not None and is_debounced(task, debounce, options):
-        message, ignored = send_debounced(task, resolved, args, kwargs, options)
-        task_id = message.id
+        encoded = send_debounced(task, resolved, args, kwargs, options)
+        task_id = encoded.message.id
     else:
-        message, retries, ignored, on_published = make_call(app, resolved, args, kwargs, options, task)
-        task_id = message.id
+        encoded = make_call(app, resolved, args, kwargs, options, task)
         if task is None or resolved.policy.unique is None:
-            app.producer.send(message, retries, on_published)
+            app.producer.send(encoded.message, encoded.retries, encoded.on_published)
+            task_id = encoded.message.id
         else:
-            task_id = send_unique(task, message, retries, on_published, args, kwargs, options)
-    result = AsyncResult(task_id, None, message.task, app, None, ignored, sent=True)
+            task_id = send_unique(task, encoded, args, kwargs, options)
+    message = encoded.message
+    result = AsyncResult(task_id, task_name=message.task, app=app, ignored=encoded.ignores_result, sent=True)
     if task_id == message.id and not message.exchange:  # with an exchange, the queue is only a label
         result.destination = (message.queue, message.eta_at)
     if peek_run() is not None:

@@ -218,20 +218,10 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             with self.app.batch(options.pop("transaction")):
                 # Not `self.apply_async`, because an override has already run.
                 return TaskBase.apply_async(self, args, kwargs, task_id, producer, link, link_error, shadow, **options)
-        if args is None:
-            args = ()
-        elif not isinstance(args, (tuple, list)):
-            raise TypeError(f"args of {self.name} must be a list or tuple, not {args!r}")
-        if kwargs is None:
-            kwargs = {}
-        elif not isinstance(kwargs, (dict, Mapping)):  # `dict` first, because the other check is slow
-            raise TypeError(f"kwargs of {self.name} must be a mapping, not {kwargs!r}")
+        args, kwargs = _call_arguments(self.name, args, kwargs)
         if self._checks_arguments and (kwargs or len(args) not in self._check_arguments.counts):
             self._check_arguments(args, kwargs)
-        app = self.app
-        resolved = self._resolved
-        if resolved is None or resolved.version != app.conf.version + app.producer.generation:
-            resolved = self.resolved()
+        resolved = self.resolved()
         if task_id is not None:
             options["task_id"] = as_text(task_id)
         if link or link_error or shadow:
@@ -247,8 +237,8 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         if resolved.own_send_task:
             if resolved.models is not None:
                 resolved.models.plain(args, kwargs, options.get("serializer") or resolved.serializer.name)  # raises
-            return app.send_task(self.name, args, kwargs, **options)
-        return publish_call(app, resolved, args, kwargs, options, self)
+            return self.app.send_task(self.name, args, kwargs, **options)
+        return publish_call(self.app, resolved, args, kwargs, options, self)
 
     @typed_as(aapply_async_signature)
     async def aapply_async(
@@ -453,24 +443,13 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             return retry_in_batch(self, retry, current if exc is None else exc, throw=throw)
         if max_retries is not None:
             request.update(_max_retries=max_retries)
-        decision = decide_retry(
-            Attempt(
-                self.name,
-                request.id,
-                request.retries,
-                self.max_retries if max_retries is None else max_retries,
-                request.args,
-                request.kwargs,
-                current,
-                shown_reprs(hidden, request.args or (), request.kwargs or {})
-                if (hidden := self.policy.hidden)
-                else None,
-            ),
-            exc,
-            countdown_s=countdown,
-            eta=eta,
-            default_delay_s=self.default_retry_delay,
+        hidden = self.policy.hidden
+        shown = shown_reprs(hidden, request.args or (), request.kwargs or {}) if hidden else None
+        retries_max = self.max_retries if max_retries is None else max_retries
+        attempt = Attempt(
+            self.name, request.id, request.retries, retries_max, request.args, request.kwargs, current, shown
         )
+        decision = decide_retry(attempt, exc, countdown_s=countdown, eta=eta, default_delay_s=self.default_retry_delay)
         if isinstance(decision, GiveUp):
             raise decision.error from decision.cause
         when = {"eta": decision.eta} if decision.eta is not None else {"countdown": decision.delay_s}
@@ -634,13 +613,16 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         It does not resolve the sending options, so a child process that only runs tasks loads neither broker nor
         backend.
         """
-        known = self._policy
         version = self.app.conf.version
-        if known is None or known[0] != version:
-            self.annotate()
-            known = (version, make_task_policy(self, self.app))
-            object.__setattr__(self, "_policy", known)
-        return known[1]
+        known = self._policy
+        if known is not None:
+            known_version, policy = known
+            if known_version == version:
+                return policy
+        self.annotate()
+        policy = make_task_policy(self, self.app)
+        object.__setattr__(self, "_policy", (version, policy))
+        return policy
 
     @property
     def runs_on_loop(self) -> bool:
@@ -686,7 +668,8 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             else:
                 value = self._enclosed(partial(self._body, *args, **kwargs))
         except self._autoretry_for as exc:
-            if (run := get_current_run()) is not None and run.atomic is not None and run.atomic.release_after_s:
+            run = get_current_run()
+            if run is not None and run.atomic is not None and run.atomic.release_after_s:
                 raise  # it may have committed, so it must not use up its retries and fail
             again = self._retry_automatically(exc)
             if again is exc:
@@ -949,3 +932,18 @@ if TYPE_CHECKING:
 else:
     CoroutineTask = Task
     """Alias of `Task` at run time; only type checkers distinguish the two."""
+
+
+def _call_arguments(
+    name: str, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None
+) -> tuple[Sequence[Any], Mapping[str, Any]]:
+    """Return the arguments of a call of the task `name`, with None as empty. Raises TypeError for other containers."""
+    if args is None:
+        args = ()
+    elif not isinstance(args, (tuple, list)):
+        raise TypeError(f"args of {name} must be a list or tuple, not {args!r}")
+    if kwargs is None:
+        kwargs = {}
+    elif not isinstance(kwargs, (dict, Mapping)):  # `dict` first, because the other check is slow
+        raise TypeError(f"kwargs of {name} must be a mapping, not {kwargs!r}")
+    return args, kwargs

@@ -7,6 +7,7 @@ from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.client.debounce import send_last
@@ -18,21 +19,31 @@ from celeriac.client.options import MAP_TASKS, publish_retries_for_call, resolve
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.client.retry_policy import PublishRetries
-from celeriac.client.signals import before_publish
+from celeriac.client.signals import before_publish, has_publish_receivers
 from celeriac.client.unique import OWN_IDENTITY, call_key, send_once
 from celeriac.core.prepare import prepare
 from celeriac.model.call import Call
-from celeriac.model.context import get_current_run, get_worker_run, peek_run
+from celeriac.model.context import Context, get_current_run, get_worker_run, peek_run
 from celeriac.model.errors import BrokerRejected, EncodeError
 from celeriac.model.hidden import ALL_HIDDEN
 from celeriac.model.ids import new_id
 from celeriac.model.message import Message
-from celeriac.model.ports import ImplicitTransactions
+from celeriac.model.ports import ImplicitTransactions, Serializer
 from celeriac.model.shield import shield
-from celeriac.runtime.signals import after_task_publish, before_task_publish, task_sent
 from celeriac.settings.serializers import accepted_content, app_serializer
 from celeriac.wire.protocol2 import encode_call
 from celeriac.wire.serialization.encryption import ENCRYPTED
+
+
+class EncodedCall(Struct, frozen=True, gc=False):
+    """The message of a call, with what is needed to publish it."""
+
+    message: Message
+    retries: PublishRetries
+    """The retry policy of the publish."""
+    ignores_result: bool
+    on_published: Callable[[], None] | None
+    """The function to call once the message is published, if a signal has a receiver."""
 
 
 def make_call(
@@ -42,44 +53,29 @@ def make_call(
     kwargs: Mapping[str, Any],
     options: Mapping[str, Any],
     task: TaskLike | None,
+    *,
     is_sent: bool = True,
-) -> tuple[Message, PublishRetries, bool, Callable[[], None] | None]:
+) -> EncodedCall:
     """Prepare and encode one call without sending it.
 
     The caller publishes the message with `MessageProducer.send`, then calls `record_child`. `task` is None if the
     task is known only by name. `is_sent` is False for a message that runs eagerly, which causes no publish signals.
-
-    Returns:
-        The message, its publish retry policy, whether its result is ignored, and the `on_published` argument of
-        `MessageProducer.send`.
     """
     defaults = resolved.send
-    serializer = resolved.serializer
     parent = None
     on_published = None
     in_task = peek_run() is not None
     if in_task:
-        run = get_worker_run()
-        parent = None if run is None else run.context
+        parent = _calling_request()
         # A time limit raised here would be mistaken for an encoding error.
         shield.mine.enter()
     try:
         chosen = options if defaults.router.is_static else defaults.routed(args, kwargs, options, task)
-        times = app.times
-        now = times.wall() if chosen or defaults.is_timed else 0.0
-        call = prepare(defaults, args, kwargs, chosen and times.placed(chosen), parent, now, new_id)
-        if resolved.models is not None or call.callbacks or call.task in MAP_TASKS:
-            call = with_models(app, resolved, call)
-        if (call.callbacks or call.errbacks or call.chain or call.task in MAP_TASKS) and embeds_encrypted(app, call):
-            call = replace(call, serializer="encrypted")
-        if call.serializer != serializer.name:
-            serializer = app_serializer(app.conf, call.serializer)
-        if serializer.content_type == ENCRYPTED:
-            call = with_hidden(ALL_HIDDEN, call)
-        elif resolved.policy.hidden is not None:
-            call = with_hidden(resolved.policy.hidden, call)
-        # `has_publish_receivers` is inlined here because every message takes this path.
-        if is_sent and (before_task_publish.receivers or after_task_publish.receivers or task_sent.receivers):
+        now = app.times.wall() if chosen or defaults.is_timed else 0.0
+        placed = app.times.placed(chosen) if chosen else chosen
+        call = prepare(defaults, args, kwargs, placed, parent, now, new_id)
+        call, serializer = _for_serializer(app, resolved, call)
+        if is_sent and has_publish_receivers():
             call, on_published = before_publish(app, call, resolved.protocol, chosen.get("retry_policy"))
         if resolved.policy.lane or resolved.policy.limits or "order_key" in options or "fair_key" in options:
             call = with_lane(app.producer if is_sent else None, resolved.policy, call, options)
@@ -87,30 +83,66 @@ def make_call(
     finally:
         if in_task:
             shield.mine.leave()
-    ignore_result = call.ignore_result
-    retries = resolved.retries
-    bytes_max = defaults.body_bytes_max
+    return _ready_to_publish(resolved, call, message, options, on_published)
+
+
+def _calling_request() -> Context | None:
+    """Return the request of the task that a worker is running here, if any."""
+    run = get_worker_run()
+    return None if run is None else run.context
+
+
+def _for_serializer(app: AppLike, resolved: ResolvedOptions, call: Call) -> tuple[Call, Serializer]:
+    """Choose the serializer of a call, convert its models, and mask the arguments that must not be shown."""
+    is_map = call.task in MAP_TASKS
+    if resolved.models is not None or call.callbacks or is_map:
+        call = with_models(app, resolved, call)
+    embeds_calls = call.callbacks or call.errbacks or call.chain or is_map
+    if embeds_calls and embeds_encrypted(app, call):
+        call = replace(call, serializer="encrypted")
+    serializer = resolved.serializer
+    if call.serializer != serializer.name:
+        serializer = app_serializer(app.conf, call.serializer)
+    if serializer.content_type == ENCRYPTED:
+        call = with_hidden(ALL_HIDDEN, call)
+    elif resolved.policy.hidden is not None:
+        call = with_hidden(resolved.policy.hidden, call)
+    return call, serializer
+
+
+def _ready_to_publish(
+    resolved: ResolvedOptions,
+    call: Call,
+    message: Message,
+    options: Mapping[str, Any],
+    on_published: Callable[[], None] | None,
+) -> EncodedCall:
+    """Check the size of a call's message, and add the options that apply after encoding."""
+    bytes_max = resolved.send.body_bytes_max
     if bytes_max is not None and len(message.body) > bytes_max:
         raise EncodeError(
             f"the arguments of {message.task} are {len(message.body)} bytes encoded, over the limit of {bytes_max} "
             "(setting task_body_bytes_max): store large data elsewhere and pass a reference, or raise the limit"
         )
+    retries = resolved.retries
     if options and ("retry" in options or "retry_policy" in options):
         retries = publish_retries_for_call(options, retries)
-    return message, retries, resolved.policy.ignore_result if ignore_result is None else ignore_result, on_published
+    ignores_result = resolved.policy.ignore_result if call.ignore_result is None else call.ignore_result
+    return EncodedCall(message, retries, ignores_result, on_published)
 
 
 def send_unique(
     task: TaskLike,
-    message: Message,
-    retries: PublishRetries,
-    on_published: Callable[[], None] | None,
+    encoded: EncodedCall,
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
     options: Mapping[str, Any],
 ) -> str:
     """Publish the message of a task with `unique_for`, unless an equal call was sent. Return the id of the one task."""
     app = task.app
+    message = encoded.message
+    retries = encoded.retries
+    on_published = encoded.on_published
     uniqueness = task.policy.unique
     key = None
     if uniqueness is not None and not any(options.get(name) for name in OWN_IDENTITY):
@@ -138,31 +170,28 @@ def send_debounced(
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
     options: Mapping[str, Any],
-) -> tuple[Message, bool]:
-    """Publish a call of a task with `debounce`, also inside a batch, and cancel the call that it supersedes.
-
-    Return its message, and whether its result is ignored.
-    """
+) -> EncodedCall:
+    """Publish a call of a task with `debounce`, also inside a batch, and cancel the call that it supersedes."""
     app = task.app
     debounce = resolved.policy.debounce
     assert debounce is not None
-    sent: list[tuple[Message, bool, Callable[[], None] | None]] = []
+    sent: list[EncodedCall] = []
 
     def publish(delay_s: float) -> str:
         delayed = {**options, "countdown": delay_s + (options.get("countdown") or 0)}
-        message, retries, ignored, on_published = make_call(app, resolved, args, kwargs, delayed, task)
-        app.producer.send_now(message, retries)
-        sent.append((message, ignored, on_published))
-        return message.id
+        encoded = make_call(app, resolved, args, kwargs, delayed, task)
+        app.producer.send_now(encoded.message, encoded.retries)
+        sent.append(encoded)
+        return encoded.message.id
 
     if (key := call_key("debounce", debounce.by, task, args, kwargs)) is None:
         publish(debounce.wait_s)
     else:
         send_last(task, debounce, key, options.get("task_id"), publish)
-    ((message, ignored, on_published),) = sent
-    if on_published is not None:
-        on_published()
-    return message, ignored
+    (published,) = sent
+    if published.on_published is not None:
+        published.on_published()
+    return published
 
 
 def can_roll_back(task: TaskLike, transactions: ImplicitTransactions) -> bool:
@@ -196,10 +225,7 @@ def make_follow_ups(
     is_own = resolved.own_apply_async or resolved.own_send_task
     is_eager = run is not None and run.context.is_eager
     if not (is_own or is_eager or resolved.names_shadow) and resolved.models is None:
-        message, _, _, on_published = make_call(app, resolved, args, kwargs, options, task)
-        if on_published is not None:
-            on_published()
-        return (message,)
+        return (_as_published(make_call(app, resolved, args, kwargs, options, task)),)
     if not is_own or resolved.always_eager or is_eager:
         return (make_message(app, name, args, kwargs, options, is_sent=not is_eager),)
     send = partial(app.send_task, name) if task is None else task.apply_async
@@ -222,10 +248,14 @@ def make_message(
         from celeriac.wire.local import local_message  # imported lazily: rarely needed
 
         return local_message(prepare_eager_call(app, resolved, args, kwargs, options, task), accepted_content(app.conf))
-    message, _, _, on_published = make_call(app, resolved, args, kwargs, options, task, is_sent)
-    if on_published is not None:
-        on_published()
-    return message
+    return _as_published(make_call(app, resolved, args, kwargs, options, task, is_sent=is_sent))
+
+
+def _as_published(encoded: EncodedCall) -> Message:
+    """Send the signals that follow a publish now, and return the message, which a worker commits later."""
+    if encoded.on_published is not None:
+        encoded.on_published()
+    return encoded.message
 
 
 def prepare_eager_call(
@@ -238,9 +268,8 @@ def prepare_eager_call(
 ) -> Call:
     """Check and complete a call that runs in this process. Raises the errors of `Task.apply_async`."""
     send = resolved.send
-    run = get_worker_run()
     routed = send.routed(args, kwargs, options, task)
-    parent = None if run is None else run.context
-    call = with_models(app, resolved, prepare(send, args, kwargs, routed, parent, app.times.wall(), new_id))
+    call = prepare(send, args, kwargs, routed, parent=_calling_request(), now=app.times.wall(), new_id=new_id)
+    call = with_models(app, resolved, call)
     call = with_lane(None, resolved.policy, call, options)
     return call if resolved.policy.hidden is None else with_hidden(resolved.policy.hidden, call)

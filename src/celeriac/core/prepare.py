@@ -131,6 +131,23 @@ def prepare(
     if not options and parent is None and not defaults.is_timed and template.priority is None:
         return structs.replace(template, id=template.id or new_id(), args=args, kwargs=kwargs)
     fields: dict[str, Any] = {"args": args, "kwargs": kwargs}
+    others = _set_independent_options(fields, options)
+    if others or defaults.is_timed:
+        is_routed = not _TIMING.issuperset(others)
+        chosen = merge_options(defaults.options, options if is_routed else others)
+        if is_routed:
+            fields.update(_delivery_fields(chosen, defaults.router.address_of(chosen)))
+        _set_times(fields, chosen, now)
+    if parent is not None:
+        _set_lineage(fields, template, parent)
+    _set_priority(fields, defaults, parent)
+    if not fields.get("id"):
+        fields["id"] = template.id or new_id()
+    return structs.replace(template, **fields)
+
+
+def _set_independent_options(fields: dict[str, Any], options: Mapping[str, Any]) -> dict[str, Any]:
+    """Check the options that depend on no other option and set their fields. Return the other options."""
     others: dict[str, Any] = {}
     for name, value in options.items():
         field = _FIELD_OF.get(name)
@@ -141,29 +158,34 @@ def prepare(
             if name in CHECKS:
                 CHECKS[name](name, value)
             fields[field] = _CONVERTED[name](value) if name in _CONVERTED else value
-    if others or defaults.is_timed:
-        is_routed = not _TIMING.issuperset(others)
-        chosen = merge_options(defaults.options, options if is_routed else others)
-        if is_routed:
-            fields.update(_delivery_fields(chosen, defaults.router.address_of(chosen)))
-        if "eta" in chosen:
-            fields["eta"] = _in_utc(chosen["eta"])
-        elif chosen.get("countdown"):
-            fields["eta"] = _after(now, chosen["countdown"], "countdown")
-        if "expires" in chosen:
-            fields["expires"] = _expires(chosen["expires"], now)
-    priority = fields.get("priority", template.priority)
-    if parent is not None:
-        fields["parent_id"] = fields.get("parent_id") or template.parent_id or parent.id
-        fields["root_id"] = fields.get("root_id") or template.root_id or parent.root_id or parent.id
-        if priority is None and defaults.inherit_priority:
-            priority = (parent.delivery_info or _NONE).get("priority")
-    if priority is not None:
-        priority = priority and check_priority("priority", priority, defaults.router.priority_max)
-        fields["priority"] = int(priority) if isinstance(priority, int) else priority  # unwrap an IntEnum
-    if not fields.get("id"):
-        fields["id"] = template.id or new_id()
-    return structs.replace(template, **fields)
+    return others
+
+
+def _set_times(fields: dict[str, Any], chosen: Mapping[str, Any], now: float) -> None:
+    if "eta" in chosen:
+        fields["eta"] = _in_utc(chosen["eta"])
+    elif chosen.get("countdown"):
+        fields["eta"] = _after(now, chosen["countdown"], "countdown")
+    if "expires" in chosen:
+        fields["expires"] = _expires(chosen["expires"], now)
+
+
+def _set_lineage(fields: dict[str, Any], template: Call, parent: Context) -> None:
+    """Take the parent id and the root id from the calling task, unless options give them."""
+    fields["parent_id"] = fields.get("parent_id") or template.parent_id or parent.id
+    fields["root_id"] = fields.get("root_id") or template.root_id or parent.root_id or parent.id
+
+
+def _set_priority(fields: dict[str, Any], defaults: SendDefaults, parent: Context | None) -> None:
+    """Check and set the priority of the call, or else of its task, or else the one that it inherits."""
+    priority = fields.get("priority", defaults.template.priority)
+    if priority is None and parent is not None and defaults.inherit_priority:
+        priority = (parent.delivery_info or _NONE).get("priority")
+    if priority is None:
+        return
+    if priority:
+        priority = check_priority("priority", priority, defaults.router.priority_max)
+    fields["priority"] = int(priority) if isinstance(priority, int) else priority  # unwrap an IntEnum
 
 
 def _delivery_fields(chosen: Mapping[str, Any], address: Destination) -> dict[str, Any]:
@@ -206,7 +228,7 @@ def _expires(expires: float | datetime | timedelta | str, now: float) -> datetim
         warnings.warn(
             f"expires={moment.isoformat()} is in the past: the task will be revoked instead of run",
             CeleriacWarning,
-            stacklevel=6,
+            stacklevel=7,  # the caller of `apply_async`
         )
     return moment
 
@@ -272,7 +294,7 @@ def prepare_retry(
         reply_to=fields.reply_to,
         is_transient=keeps_queue and router.address_of(kept).is_transient,
     )
-    call = prepare(defaults, args, kwargs, options, None, now, lambda: fields.id)
+    call = prepare(defaults, args, kwargs, options, parent=None, now=now, new_id=lambda: fields.id)
     if keeps_queue:
         # Send it only to the original queue, because an exchange could route it to other queues too.
         call = structs.replace(call, queue=fields.queue, exchange="", routing_key="")
