@@ -49,58 +49,75 @@ def _of_one_item(function: Callable[..., Any], batching: Batching) -> Callable[.
     parameters = [*signature_of(function).parameters.values()]
     if len(parameters) != 1 or parameters[0].kind > inspect.Parameter.POSITIONAL_OR_KEYWORD:
         raise ValueError(f"{function.__name__}: a batch task has exactly one parameter, the list of items")
-    name = function.__name__
-    parameter = parameters[0].name
-
-    def begin(args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Callable[[], Any], bool]:
-        """Return the function that runs the body or joins the buffer, and whether it runs a batch of this item alone."""
-        import celeriac.execution.batches as batches  # noqa: PLR0402 - lazily, as it loads asyncio; this form is faster
-
-        if len(args) + len(kwargs) != 1 or not (args or parameter in kwargs):
-            raise TypeError(f"{name}() is a batch task, and a call of it has exactly one item")
-        item = args[0] if args else kwargs[parameter]
-        run = get_current_run()
-        if type(item) is batches.BatchItems:
-            return partial(function, list(item)), False
-        task: Any = None if run is None or run.context.called_directly else run.task
-        if run is None or task is None or task.batching is not batching:
-            return partial(function, [item]), True
-        if not is_batch_item(run):
-            return partial(task, batches.BatchItems([item])), True
-        if (collect := batches.collector.get()) is not None:
-            return partial(collect, run, item), False
-        if (buffer := vars(task).get("_batch_buffer")) is None:
-            buffer = vars(task)["_batch_buffer"] = batches.BatchBuffer(task, task, batching.size)
-        return partial(buffer.add, run, item, batching.wait_s), False
-
-    def only_value(returned: object) -> Any:
-        from celeriac.execution.batches import outcomes_of, value_of  # imported lazily, as it loads asyncio
-
-        return value_of(outcomes_of(name, 1, returned)[0])
+    calls = _ItemCalls(function, parameters[0].name, batching)
 
     def call(*args: Any, **kwargs: Any) -> Any:
-        proceed, is_alone = begin(args, kwargs)
+        proceed, is_alone = calls.begin(args, kwargs)
         if not is_alone:
             return proceed()
         try:
             returned = proceed()
         except Retry as again:
             returned = [again]
-        return only_value(returned)
+        return calls.only_value(returned)
 
     async def call_later(*args: Any, **kwargs: Any) -> Any:
-        proceed, is_alone = begin(args, kwargs)
+        proceed, is_alone = calls.begin(args, kwargs)
         if not is_alone:
             return await proceed()
         try:
             returned = await proceed()
         except Retry as again:
             returned = [again]
-        return only_value(returned)
+        return calls.only_value(returned)
 
     run = wraps(function)(call_later if inspect.iscoroutinefunction(function) else call)
     setattr(run, CONVERT_HINTS, lambda hints: {name: _element_of(hint) for name, hint in hints.items()})
     return run
+
+
+class _ItemCalls:
+    """The calls of a batch function with one item each. `parameter` is the name of its only parameter."""
+
+    def __init__(self, function: Callable[..., Any], parameter: str, batching: Batching) -> None:
+        self._function = function
+        self._name = function.__name__
+        self._parameter = parameter
+        self._batching = batching
+
+    def begin(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Callable[[], Any], bool]:
+        """Return the function that runs the body or joins the buffer, and whether it runs a batch of this item alone."""
+        import celeriac.execution.batches as batches  # noqa: PLR0402 - lazily, as it loads asyncio; this form is faster
+
+        item = self._item_of(args, kwargs)
+        if type(item) is batches.BatchItems:
+            return partial(self._function, list(item)), False
+        run = get_current_run()
+        task: Any = None if run is None or run.context.called_directly else run.task
+        if run is None or task is None or task.batching is not self._batching:
+            return partial(self._function, [item]), True
+        if not is_batch_item(run):
+            return partial(task, batches.BatchItems([item])), True
+        collect = batches.collector.get()
+        if collect is not None:
+            return partial(collect, run, item), False
+        buffer = vars(task).get("_batch_buffer")
+        if buffer is None:
+            buffer = batches.BatchBuffer(task, task, self._batching.size)
+            vars(task)["_batch_buffer"] = buffer
+        return partial(buffer.add, run, item, self._batching.wait_s), False
+
+    def _item_of(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        if len(args) + len(kwargs) != 1 or not (args or self._parameter in kwargs):
+            raise TypeError(f"{self._name}() is a batch task, and a call of it has exactly one item")
+        return args[0] if args else kwargs[self._parameter]
+
+    def only_value(self, returned: object) -> Any:
+        """Return the value, or raise the error, that the function has returned for a batch of one item."""
+        from celeriac.execution.batches import outcomes_of, value_of  # imported lazily, as it loads asyncio
+
+        (outcome,) = outcomes_of(self._name, 1, returned)
+        return value_of(outcome)
 
 
 def _element_of(hint: Any) -> Any:

@@ -14,7 +14,7 @@ from contextvars import ContextVar
 from copy import deepcopy
 from functools import partial
 from types import CoroutineType
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 from msgspec.structs import replace
 
@@ -72,6 +72,16 @@ class _TakenOver(Exception):
     """Another run has claimed the journal."""
 
 
+class _StepError(NamedTuple):
+    """The error of a step, which the body may yet catch."""
+
+    caller: object
+    """The thread or asyncio task in which it was raised."""
+    kind: StepKind
+    started_at: float
+    error: BaseException
+
+
 def begin_run(
     task: TaskLike, fields: RequestFields, final_state: str | None, on_record: OnRecord | None
 ) -> DurableRun | JobResult | None:
@@ -79,12 +89,40 @@ def begin_run(
     run = get_current_run()
     assert run is not None
     copy = str(fields.properties.get(COPY_PROPERTY, ""))
-    claimant = Claimant(copy, str(fields.headers.get(TICKET_HEADER)) if copy else "", fields.replaced_task_nesting)
+    ticket = str(fields.headers.get(TICKET_HEADER)) if copy else ""
+    claimant = Claimant(copy, ticket, fields.replaced_task_nesting)
     stored = StoredJournal(task.app, fields.id, hides_all(fields))
-    token = new_id()
     now = task.app.times.wall()
+    admission, lost = _claim_journal(stored, claimant, final_state, now)
+    if admission is Admission.DISCARD:
+        if not copy and run.context.attempt == 1:
+            log_tasks.durable_note(fields, "is not run: a durable task with this id is in progress or has succeeded")
+        return JobResult(states.SKIPPED, Ack())
+    if final_state is not None:
+        return None
+    if admission is Admission.LOST:
+        lost = JournalLost(f"the journal of task {fields.task}[{fields.id}] is missing from the state store")
+    wait = stored.journal.wait
+    if wait is not None and lost is None:
+        if admission is Admission.WAIT:
+            return JobResult(states.SKIPPED, Release(rules.delay_s(stored.journal, wait.name, now)))
+        if admission is Admission.RESEND:
+            wakeup, *sent = wait.messages
+            return JobResult(states.SKIPPED, Ack(), follow_ups=(new_copy(wakeup), *sent))
+    return DurableRun(task, run, fields, stored, on_record, failure=lost)
+
+
+def _claim_journal(
+    stored: StoredJournal, claimant: Claimant, final_state: str | None, now: float
+) -> tuple[Admission, CeleriacError | None]:
+    """Decide whether a message may run, and record its claim or `final_state` in the journal.
+
+    Returns:
+        The decision, and the error if the journal is lost or the store has refused it.
+    """
+    copy = claimant.copy
+    token = new_id()
     admission = Admission.RUN
-    lost = None
 
     def claim(journal: Journal) -> Journal | None:
         nonlocal admission
@@ -104,21 +142,8 @@ def begin_run(
         if admission is Admission.RUN and final_state is None:
             stored.read_pages()
     except (JournalLost, BackendRejected) as error:
-        lost = error
-    wait = stored.journal.wait
-    if admission is Admission.DISCARD:
-        if not copy and run.context.attempt == 1:
-            log_tasks.durable_note(fields, "is not run: a durable task with this id is in progress or has succeeded")
-        return JobResult(states.SKIPPED, Ack())
-    if final_state is not None:
-        return None
-    if admission is Admission.LOST:
-        lost = JournalLost(f"the journal of task {fields.task}[{fields.id}] is missing from the state store")
-    if wait is not None and admission is Admission.WAIT and lost is None:
-        return JobResult(states.SKIPPED, Release(rules.delay_s(stored.journal, wait.name, now)))
-    if wait is not None and admission is Admission.RESEND and lost is None:
-        return JobResult(states.SKIPPED, Ack(), follow_ups=(new_copy(wait.messages[0]), *wait.messages[1:]))
-    return DurableRun(task, run, fields, stored, on_record, lost)
+        return admission, error
+    return admission, None
 
 
 class DurableRun:
@@ -142,18 +167,21 @@ class DurableRun:
         self._on_record = on_record
         self._token = stored.journal.token
         self._clock = task.app.times
-        self._began_at = self._saved_at = self._clock.monotonic()
+        self._began_at = self._clock.monotonic()
+        self._saved_at = self._began_at
         self._lock = threading.Lock()
         self._changes: list[Callable[[Journal], Journal]] = []
         self._cursors: dict[str, OpenStep] = {}
         """The positions of loops that are not saved yet."""
         self._reached: set[str] = set()
         self._running: set[str] = set()
-        self._raised: dict[str, tuple[object, StepKind, float, BaseException]] = {}
-        """The errors of steps that the body may yet catch, each with its thread or asyncio task and its start."""
+        self._raised: dict[str, _StepError] = {}
+        """The errors of steps that the body may yet catch, by the name of the step."""
         self._body: object = None
         """The thread or asyncio task of the body. None if a custom `__call__` has started it."""
-        self._has_progress = self._has_returned = self._is_open = False
+        self._has_progress = False
+        self._has_returned = False
+        self._is_open = False
         self._ending: BaseException | None = failure
         """What ends this run, whatever the body does next."""
         self._may_write = failure is None
@@ -230,8 +258,8 @@ class DurableRun:
         journal = self._stored.journal
         result = None
         state = states.SUCCESS if error is None else raised_outcome(error).state
-        for name, (_, kind, _, _) in self._raised.items():
-            if kind == "call":
+        for name, raised in self._raised.items():
+            if raised.kind == "call":
                 count = journal.failed_calls.get(name, 0) + 1
                 self._changes.append(partial(rules.with_failed_call, name=name, count=count))
         goes_on = self._run.retry_calls or (isinstance(error, Reject) and error.requeue) or self._run.ended_by
@@ -379,12 +407,16 @@ class DurableRun:
         known = steps.get(name) or self._stored.journal.open_steps.get(name)
         if known is not None and known.kind != kind:
             self._fail(DecodeError, name, f"it was recorded by durable.{known.kind}; give durable.{kind} another name")
-        # The error of another thread or asyncio task may still be on its way out of the body.
-        for failed, (raised_in, failed_kind, started_at, error) in [*self._raised.items()]:
-            if (is_body or raised_in == caller) and self._raised.pop(failed, None) is not None:
-                payload = self._encode(failed, caught_error_record(error, self._stored.encode))
-                self._add(failed, RecordedStep(failed_kind, started_at, self._clock.wall(), "error", payload))
+        self._record_caught_errors(caller, is_body=is_body)
         return name not in steps
+
+    def _record_caught_errors(self, caller: object, *, is_body: bool) -> None:
+        """Record the errors of earlier steps that `caller` must have caught, since it makes another durable call."""
+        for name, raised in [*self._raised.items()]:
+            # The error of another thread or asyncio task may still be on its way out of the body.
+            if (is_body or raised.caller == caller) and self._raised.pop(name, None) is not None:
+                payload = self._encode(name, caught_error_record(raised.error, self._stored.encode))
+                self._add(name, RecordedStep(raised.kind, raised.started_at, self._clock.wall(), "error", payload))
 
     @contextmanager
     def running(self, name: str, kind: StepKind) -> Iterator[Callable[[Any], None]]:
@@ -409,7 +441,7 @@ class DurableRun:
         except TaskPredicate:
             raise
         except Exception as error:
-            self._raised[name] = (_caller(), kind, started_at, unwrap_interrupt(error))
+            self._raised[name] = _StepError(_caller(), kind, started_at, unwrap_interrupt(error))
             raise
         finally:
             _inside_step.reset(token)
@@ -457,7 +489,7 @@ class DurableRun:
         event = None if kind == "sleep" else journal.events.get(name)
         if event is not None and event.is_error:
             error = caught_error_from(self._decode(name, event.payload, None))
-            self._raised[name] = (_caller(), kind, begun.started_at, error)
+            self._raised[name] = _StepError(_caller(), kind, begun.started_at, error)
             raise error
         if event is not None:
             try:

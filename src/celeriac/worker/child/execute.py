@@ -136,7 +136,9 @@ def perform(
     if builder.signals is not None:
         builder.send_postrun(outcome)
     run.is_over = True
-    return _after_thread_calls(slot.env, run, result) if run.thread_calls and run.interrupted_by else result
+    if run.thread_calls and run.interrupted_by:
+        return _after_thread_calls(slot.env, run, result)
+    return result
 
 
 async def perform_async(
@@ -145,7 +147,7 @@ async def perform_async(
     """Like `perform`, for a coroutine task on the running loop. Run it in its own `asyncio.Task`."""
 
     def begin(message: Message) -> OutcomeBuilder | JobResult:
-        return _begin(tasks, message, slot, history, None)
+        return _begin(tasks, message, slot, history, final_state=None)
 
     # Read and write blobs and journals on a thread, so that other tasks on the loop are not blocked.
     may_block = message.content_type == BLOB or getattr(tasks.get(message.task), "durable", False)
@@ -233,7 +235,8 @@ class JobSlot(ExecutionSlot):
                 return self._perform_tick(job, final_state)
             return perform(self._tasks, job.message, self, history=job.history, final_state=final_state)
         finally:
-            self.early = self.job = None
+            self.early = None
+            self.job = None
             for variable in TASK_SCOPED:
                 if variable.get():
                     variable.set(self._at_start.get(variable))
@@ -283,7 +286,7 @@ def _begin(
     history: int,
     final_state: FinalState | None,
 ) -> OutcomeBuilder | JobResult:
-    """Prepare the run, or return the job result if there is no body to run. An encrypted run keeps no log lines."""
+    """Decode the message and prepare its run, or return the job result if there is no body to run."""
     env = slot.env
     if final_state is not None and final_state.unsent:
         return _fail_unsent(tasks, slot, final_state)
@@ -296,48 +299,99 @@ def _begin(
     except DecodeError as error:
         return _unreadable(tasks, message, env, error, final_state)
     task = tasks.get(fields.task)
-    if task is None:
-        if final_state is not None:
-            return _fail_unknown(tasks, message, env.encrypting() if hides_all(fields) else env, fields, final_state)
+    if task is not None:
+        builder = _new_builder(task, fields, slot, history)
+        return _prepare_run(tasks, message, builder, slot, history, final_state)
+    if final_state is None:
         return JobResult(states.REJECTED, Bury(f"task {fields.task!r} is not registered here", parked=True))
+    if hides_all(fields):
+        env = env.encrypting()
+    return _fail_unknown(tasks, message, env, fields, final_state)
+
+
+def _new_builder(task: Runnable, fields: RequestFields, slot: ExecutionSlot, history: int) -> OutcomeBuilder:
+    """Create the run of a decoded message, and the builder of its outcome. An encrypted run keeps no log lines."""
+    env = slot.env
     policy = task.policy
     if policy.hidden is not None:  # its sender may not have hidden them
         fields = policy.hidden.in_fields(fields)
-    env, log = (env.encrypting(), None) if not fields.kwargsrepr and hides_all(fields) else (env, slot.log)
+    is_encrypted = not fields.kwargsrepr and hides_all(fields)
+    if is_encrypted:
+        env = env.encrypting()
     redelivered = history > 0
-    if history and policy.acks_late is False and cause_of(history) is Cause.HELD_BY_LOST_WORKER:
-        history = 0  # it would have been acknowledged before its start
-    attempt = attempt_of(history) if history else 1
+    attempt = _attempt_number(policy, history) if history else 1
     context = context_of(fields, policy, env.run_environment, redelivered, attempt)
     run = Run(task, context, collects=True, waiting=slot.waiting)
     run.propagates = env.propagates
-    run.log = log
-    ignored = policy.ignore_result if fields.ignore_result is None else fields.ignore_result
-    builder = OutcomeBuilder(env, run, policy, fields, ignored or env.results.is_disabled, slot.wants_summary)
+    run.log = None if is_encrypted else slot.log
+    ignores_result = policy.ignore_result if fields.ignore_result is None else fields.ignore_result
+    ignored = ignores_result or env.results.is_disabled
+    return OutcomeBuilder(env, run, policy, fields, ignored, slot.wants_summary)
+
+
+def _attempt_number(policy: TaskPolicy, history: int) -> int:
+    """Return which attempt, from 1, the run of a redelivered message is."""
+    if policy.acks_late is False and cause_of(history) is Cause.HELD_BY_LOST_WORKER:
+        return 1  # it would have been acknowledged before its start
+    return attempt_of(history)
+
+
+def _prepare_run(
+    tasks: Mapping[str, Runnable],
+    message: Message,
+    builder: OutcomeBuilder,
+    slot: ExecutionSlot,
+    history: int,
+    final_state: FinalState | None,
+) -> OutcomeBuilder | JobResult:
+    """Give a run its journal, signals and workflow, and report its start. Return the job result if it has no body."""
+    policy = builder.policy
+    fields = builder.fields
     # The timers of a durable task outlive the removal of the option.
     if policy.is_durable or policy.is_atomic or COPY_PROPERTY in fields.properties:
-        if isinstance(known := _consult_store(tasks, builder, slot, final_state), JobResult):
+        known = _consult_store(tasks, builder, slot, final_state)
+        if isinstance(known, JobResult):
             return known
         final_state = known
-    if any(map(get_receivers, RUN_SIGNALS)) and (policy.batch is None or policy.batch.sends_signals):
-        builder.signals = RunSignals(run, fields)
+    sends_signals = policy.batch is None or policy.batch.sends_signals
+    if sends_signals and any(map(get_receivers, RUN_SIGNALS)):
+        builder.signals = RunSignals(builder.run, fields)
     if fields.is_linked:
-        retries_backend = final_state is not None or policy.acks_late is False
-        try:
-            builder.workflow = read_workflow(env, tasks, run, fields, retries_backend=retries_backend)
-        except (DecodeError, BackendError, NotImplementedError) as error:
-            if isinstance(error, BackendUnavailable) and not retries_backend:
-                return _postpone(tasks, message, env, error, final_state)
-            builder.workflow = fallback_workflow(env, tasks, run, fields)
-            if final_state is None:
-                return _refuse(builder, error)
+        refused = _open_workflow(tasks, message, builder, final_state)
+        if refused is not None:
+            return refused
     if final_state is not None:
         return _run_failure_path(builder, final_state)
-    if attempt > 1:
-        log_tasks.task_repeated(fields, attempt, cause_of(history))
-    if env.results.track_started if policy.track_started is None else policy.track_started:
-        builder.report_start()
+    _report_start(builder, history)
     return builder
+
+
+def _report_start(builder: OutcomeBuilder, history: int) -> None:
+    """Log that a run is a repetition, and write the STARTED record if that is wanted."""
+    policy = builder.policy
+    attempt = _attempt_number(policy, history) if history else 1
+    if attempt > 1:
+        log_tasks.task_repeated(builder.fields, attempt, cause_of(history))
+    tracks_start = builder.env.results.track_started if policy.track_started is None else policy.track_started
+    if tracks_start:
+        builder.report_start()
+
+
+def _open_workflow(
+    tasks: Mapping[str, Runnable], message: Message, builder: OutcomeBuilder, final_state: FinalState | None
+) -> JobResult | None:
+    """Read what follows a linked task. Return the job's result instead if that fails and the task must not run."""
+    env = builder.env
+    retries_backend = final_state is not None or builder.policy.acks_late is False
+    try:
+        builder.workflow = read_workflow(env, tasks, builder.run, builder.fields, retries_backend=retries_backend)
+    except (DecodeError, BackendError, NotImplementedError) as error:
+        if isinstance(error, BackendUnavailable) and not retries_backend:
+            return _postpone(tasks, message, env, error, final_state)
+        builder.workflow = fallback_workflow(env, tasks, builder.run, builder.fields)
+        if final_state is None:
+            return _refuse(builder, error)
+    return None
 
 
 def _open_journal(tasks: Mapping[str, Runnable], builder: OutcomeBuilder, final: FinalState | None) -> JobResult | None:
@@ -525,7 +579,8 @@ def _unreadable(
 ) -> JobResult:
     """Dead-letter a message that cannot be decoded and record FAILURE, without running the task or its hooks."""
     task = tasks.get(message.task)
-    state, cause = (states.FAILURE, error) if final_state is None else (final_state.state, exception_of(final_state))
+    state = states.FAILURE if final_state is None else final_state.state
+    cause = error if final_state is None else exception_of(final_state)
     records = _bare_records(message, env, cause, state, None if task is None else task.policy)
     log_tasks.message_unreadable(message.id, message.task, error)
     return JobResult(state, Bury(f"cannot be decoded: {reason_of(error)}", error=summarize_error(error)), 0.0, records)

@@ -95,12 +95,8 @@ class OutcomeBuilder(Struct, eq=False):
         """
         if self.run.is_copy:
             exit_forked_task(outcome.raised)  # before its hooks run twice, and its end is logged twice
-        if outcome.raised is not None and outcome.raised is self.run.broken_by:  # interrupted before its first line
-            self.run.ended_by = None if isinstance(outcome.raised, SoftTimeLimitExceeded) else outcome.raised
-        if self.run.ended_by is not None and outcome.state != states.SUCCESS:
-            # The body was terminated, so discard any retry it requested while unwinding.
-            self.run.retry_calls.clear()
-            outcome = interrupted_outcome(outcome, self.run.ended_by)
+        if outcome.state != states.SUCCESS:
+            outcome = self._after_interrupt(outcome)
         if self.run.retry_calls:
             outcome = self._encode_retries(outcome)
         if not LINKS.isdisjoint(self.run.context.__dict__):
@@ -113,28 +109,43 @@ class OutcomeBuilder(Struct, eq=False):
                 outcome = raised_outcome(error, outcome.runtime_s)
         state = outcome.state
         if state == states.SUCCESS:
-            if not self.ignored:
-                env = self.env
-                value = outcome.value
-                if isinstance(value, ResultHandle):
-                    value = value.as_tuple()
-                try:
-                    if self.run.check_result is not None:
-                        self.run.check_result(value, env.serializer)
-                    record = encode_success(self._head(), value, env.clock.wall())
-                    if env.results.body_bytes_max is not None:
-                        require_fit(len(record.payload), env.results.body_bytes_max, "the result")
-                except Exception as error:  # noqa: BLE001 - serializers call user code
-                    outcome = _encoding_failure(error, outcome.runtime_s)
-                    if workflow is not None:
-                        workflow.discard_success()
-                    self.store_error(outcome, states.FAILURE)
-                else:
-                    self.run.record = None if env.results.written_by_task and self._write(record) else record
-        elif state == states.REJECTED and self._is_final_reject(outcome):
+            return outcome if self.ignored else self._store_success(outcome)
+        if state == states.REJECTED and self._is_final_reject(outcome):
             self.store_error(outcome, states.FAILURE)
         elif state in (states.FAILURE, states.RETRY):
             self.store_error(outcome, state)
+        return outcome
+
+    def _after_interrupt(self, outcome: Outcome) -> Outcome:
+        """Replace the outcome of a body that has not succeeded, if a hard time limit or a termination has ended it."""
+        run = self.run
+        if outcome.raised is not None and outcome.raised is run.broken_by:  # interrupted before its first line
+            run.ended_by = None if isinstance(outcome.raised, SoftTimeLimitExceeded) else outcome.raised
+        if run.ended_by is None:
+            return outcome
+        run.retry_calls.clear()  # discard any retry that the body has requested while unwinding
+        return interrupted_outcome(outcome, run.ended_by)
+
+    def _store_success(self, outcome: Outcome) -> Outcome:
+        """Encode the record of the result. If that is not possible, return a failure and encode its record."""
+        env = self.env
+        value = outcome.value
+        if isinstance(value, ResultHandle):
+            value = value.as_tuple()
+        try:
+            if self.run.check_result is not None:
+                self.run.check_result(value, env.serializer)
+            record = encode_success(self._head(), value, env.clock.wall())
+            if env.results.body_bytes_max is not None:
+                require_fit(len(record.payload), env.results.body_bytes_max, "the result")
+        except Exception as error:  # noqa: BLE001 - serializers call user code
+            failure = _encoding_failure(error, outcome.runtime_s)
+            if self.workflow is not None:
+                self.workflow.discard_success()
+            self.store_error(failure, states.FAILURE)
+            return failure
+        is_written = env.results.written_by_task and self._write(record)
+        self.run.record = None if is_written else record
         return outcome
 
     def _relinked(self, outcome: Outcome) -> Outcome:
@@ -302,29 +313,38 @@ class OutcomeBuilder(Struct, eq=False):
         """
         state = outcome.state
         verdict = ACK if state == states.SUCCESS else self._verdict(outcome)
-        summary = None
-        try:
-            if self.wants_summary and state == states.SUCCESS:
-                summary = self._summarize(outcome)
-            if log_tasks.logger.isEnabledFor(logging.INFO) if state == states.SUCCESS else not self._is_shut_down():
-                self._log(outcome, None if summary is None else summary.text)
-            if self.wants_summary and summary is None:
-                summary = self._summarize(outcome)
-        except self.run.propagates:
-            raise
-        except BaseException as error:  # noqa: BLE001 - a log line or an event never changes the outcome
-            log_tasks.outcome_failed(self.fields, error)
+        summary = self._report(outcome)
         if state == states.REJECTED and self._is_final_reject(outcome):
             state = states.FAILURE
         if outcome.raised is not None and self.signals is None:
             release(outcome.raised)
-        records = (() if self.run.record is None else (self.run.record,)) if self.workflow is None else self.records()
-        messages = tuple(self.follow_ups) if self.workflow is None else self.messages()
+        records = self.records()
+        messages = self.messages()
         if self.env.results.blob_bytes_min is not None:
             records, messages = self._offload_blobs(records, messages)
         # A retry starts from the same plan pages, so keep them.
         obsolete_keys = () if self.workflow is None or self.run.retry_calls else self.workflow.obsolete_keys
         return JobResult(state, verdict, outcome.runtime_s, records, messages, summary, obsolete_keys)
+
+    def _report(self, outcome: Outcome) -> OutcomeSummary | None:
+        """Log the outcome, and return its summary if that is wanted."""
+        summary = None
+        try:
+            if outcome.state == states.SUCCESS:
+                if self.wants_summary:
+                    summary = self._summarize(outcome)  # first, because the log line can reuse its text
+                if log_tasks.logger.isEnabledFor(logging.INFO):
+                    self._log(outcome, None if summary is None else summary.text)
+            else:
+                if not self._is_shut_down():
+                    self._log(outcome, None)
+                if self.wants_summary:
+                    summary = self._summarize(outcome)
+        except self.run.propagates:
+            raise
+        except BaseException as error:  # noqa: BLE001 - a log line or an event never changes the outcome
+            log_tasks.outcome_failed(self.fields, error)
+        return summary
 
     def _log(self, outcome: Outcome, text: str | None) -> None:
         task = self.run.task

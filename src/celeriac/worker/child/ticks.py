@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
+from typing import NamedTuple
 
 from celeriac.core.engine.effects import FinalState
 from celeriac.logs import tasks as log_tasks
@@ -27,22 +28,30 @@ _SUSPENDED = ":suspended"
 _OVERLAPPED = FinalState(states.REVOKED, "TaskRevokedError", ("skipped: the previous run has not finished",))
 
 
-def overlap_lock(job: JobFrame) -> tuple[str, bytes] | None:
-    """Return the key that a job holds while it runs, if any, and its value: the task id and which run of it this is."""
+class OverlapLock(NamedTuple):
+    """The entry in the state store that keeps other runs of a periodic task from starting."""
+
+    key: str
+    value: bytes
+    """The task id and which run of it this is."""
+
+
+def overlap_lock(job: JobFrame) -> OverlapLock | None:
+    """Return the lock that a job holds while it runs, if any."""
     headers = read_tick_headers(job.message.headers)
     mark = headers.mark
     if mark is None or mark.id != job.message.id or not mark.overlap_key:
         return None
-    return mark.overlap_key, f"{mark.id} {mark.copy} {headers.retries} {job.attempt}".encode()
+    return OverlapLock(mark.overlap_key, f"{mark.id} {mark.copy} {headers.retries} {job.attempt}".encode())
 
 
 class TickGuard:
     """The checks around one run of a periodic task. Call `admit` before the run, and `release` after it in any case."""
 
     def __init__(self, tasks: Mapping[str, Runnable], job: JobFrame) -> None:
-        self._message = message = job.message
+        self._message = job.message
         self._was_started = bool(job.history)
-        self._task = tasks.get(message.task)
+        self._task = tasks.get(job.message.task)
         self._headers = read_tick_headers(job.message.headers)
         self._lock = overlap_lock(job)
         self._held_in: AtomicKvStore | None = None
@@ -55,7 +64,6 @@ class TickGuard:
         """
         mark = self._headers.mark
         message = self._message
-        own = self._message.id.encode()
         if self._task is None or mark is None or mark.id != message.id:
             return final_state
         if COPY_BYTES in message.properties:  # a continuation; the journal decides, and `release` renews its mark
@@ -67,32 +75,43 @@ class TickGuard:
             if not (is_first or _claim(kv, mark.started_key, mark.copy.encode(), mark.keep_s)):
                 log_tasks.tick_left_out(message, "a scheduler or a gateway has sent this run twice")
                 return JobResult(states.IGNORED, Ack())
-            if self._lock is None:
-                return final_state
-            if _claim(kv, *self._lock, OVERLAP_LEASE_S):
-                self._held_in = kv
-                if not self._task.policy.is_durable or kv.get_many([self._lock[0] + _SUSPENDED])[0] in (None, own):
-                    return final_state
+            may_run = self._take_lock(kv, is_durable=self._task.policy.is_durable)
         except (BackendError, ImproperlyConfigured) as error:
-            if isinstance(error, ImproperlyConfigured) and not isinstance(error, BackendUnavailable):
-                return final_state  # no state store; the scheduler has warned of that
-            if final_state is not None or not can_wait:  # better twice than never
-                return final_state
-            log_tasks.message_postponed(message.id, message.task, error)
-            return JobResult(states.REJECTED, Release(_WAIT_S))
-        if final_state is not None:
+            return final_state if final_state is not None else self._without_store(error, can_wait=can_wait)
+        if may_run or final_state is not None:
             return final_state
-        if can_wait and (
-            self._was_started or self._headers.retries or not is_first
-        ):  # a run that has begun is not dropped
+        has_begun = self._was_started or self._headers.retries or not is_first
+        if has_begun and can_wait:  # a run that has begun is not dropped
             return JobResult(states.REJECTED, Release(_WAIT_S))
         log_tasks.tick_left_out(message, "its previous run has not finished")
         return _OVERLAPPED
 
+    def _take_lock(self, kv: AtomicKvStore, *, is_durable: bool) -> bool:
+        """Take the overlap lock, if the job has one. Return False if another run is in progress or suspended."""
+        lock = self._lock
+        if lock is None:
+            return True
+        if not _claim(kv, lock.key, lock.value, OVERLAP_LEASE_S):
+            return False
+        self._held_in = kv
+        if not is_durable:
+            return True
+        (suspended_id,) = kv.get_many([lock.key + _SUSPENDED])
+        return suspended_id in (None, self._message.id.encode())
+
+    def _without_store(self, error: Exception, *, can_wait: bool) -> JobResult | None:
+        """Return the result that postpones the job after an error of the state store, or None to run it unchecked."""
+        if isinstance(error, ImproperlyConfigured) and not isinstance(error, BackendUnavailable):
+            return None  # no state store; the scheduler has warned of that
+        if not can_wait:
+            return None  # better twice than never
+        log_tasks.message_postponed(self._message.id, self._message.task, error)
+        return JobResult(states.REJECTED, Release(_WAIT_S))
+
     def release(self, result: JobResult | None) -> None:
         """Let the next run start, unless this one is a durable task that has not ended."""
         if self._lock is not None and self._task is not None and self._task.policy.is_durable and result is not None:
-            key = self._lock[0] + _SUSPENDED
+            key = self._lock.key + _SUSPENDED
             own = self._message.id.encode()
             is_waiting = result.state == states.SKIPPED and COPY_BYTES in self._message.properties
             with suppress(BackendError, ImproperlyConfigured):  # runs may then overlap, or the mark expires
@@ -103,7 +122,7 @@ class TickGuard:
                     kv.compare_and_set(key, own, None, None)
         if self._held_in is not None and self._lock is not None:
             with suppress(BackendError):  # the node tries again
-                self._held_in.compare_and_set(*self._lock, None, None)
+                self._held_in.compare_and_set(self._lock.key, self._lock.value, None, None)
 
 
 def _claim(kv: AtomicKvStore, key: str, value: bytes, ttl_s: float) -> bool:

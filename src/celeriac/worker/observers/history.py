@@ -14,6 +14,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.core.engine.effects import FinalState, SettleItem
@@ -54,7 +55,18 @@ _ERROR_CHARS_MAX = 300
 _NO_STEPS: Sequence[WorkflowStep] = ()
 _STEPS_MAX = 200
 _NO_SUMMARY = OutcomeSummary()
-_NOT_STARTED = (None, None, b"")
+
+
+class _Start(Struct, frozen=True, gc=False):
+    """What is known of a run that is not recorded yet."""
+
+    at: float | None = None
+    """The monotonic time of its start."""
+    pid: int | None = None
+    log: bytes = b""
+
+
+_NOT_STARTED = _Start()
 
 
 class HistoryRecorder(NodeObserver):
@@ -81,8 +93,8 @@ class HistoryRecorder(NodeObserver):
         self._events: deque[StepEvent] = deque(maxlen=_WAITING_MAX)
         self._places = KnownPlaces()
         self._has_unmerged = False
-        self._started: dict[str, tuple[float | None, int | None, bytes]] = {}
-        """The monotonic start, the process and the log lines of the runs that are not recorded yet, by task id."""
+        self._started: dict[str, _Start] = {}
+        """The runs that are not recorded yet, by task id."""
         self._is_flushed = True
         self._trim_at = 0.0
         self._log_once = LogOnce(log_server_error)
@@ -104,16 +116,16 @@ class HistoryRecorder(NodeObserver):
         """Remember the start and the process of a run."""
         if len(self._started) >= _WAITING_MAX:  # a run that has lost its lease is never recorded
             self._started.clear()
-        self._started[job.head.id] = at, pid, b""
+        self._started[job.head.id] = _Start(at, pid)
 
     def on_interrupted(self, job: InFlightJob, done: DoneFrame) -> None:
         """Remember the log lines of a run until the node has decided its state."""
-        at, pid, _ = self._started.get(job.head.id, _NOT_STARTED)
-        self._started[job.head.id] = at, pid, (done.summary or _NO_SUMMARY).log
+        start = self._started.get(job.head.id, _NOT_STARTED)
+        self._started[job.head.id] = replace(start, log=(done.summary or _NO_SUMMARY).log)
 
     def on_killed(self, job: InFlightJob, pid: int, at: float | None, log: bytes) -> None:
         """Do the same for a run whose process has ended."""
-        self._started[job.head.id] = at, pid, log
+        self._started[job.head.id] = _Start(at, pid, log)
 
     def on_finished(self, job: InFlightJob, done: DoneFrame) -> None:
         """Record the outcome that a child has reported."""
@@ -125,11 +137,11 @@ class HistoryRecorder(NodeObserver):
             return
         if state == FAILURE and summary.text is None and isinstance(done.verdict, Bury):
             summary = OutcomeSummary(done.verdict.reason, log=summary.log)
-        self._record(job.head, delivery, state, done.runtime_s, summary, done.follow_ups)
+        self._record(job.head, delivery, state, summary, runtime_s=done.runtime_s, sent=done.follow_ups)
 
     def on_ended(self, head: Head, delivery: Delivery | None, final: FinalState) -> None:
         """Record a final state that no run reported."""
-        self._record(head, delivery, final.state, None, OutcomeSummary(saferepr(exception_of(final))), ())
+        self._record(head, delivery, final.state, OutcomeSummary(saferepr(exception_of(final))))
 
     def on_settled(self, item: SettleItem, delivery: Delivery | None) -> None:
         """Record a run that was interrupted and will start again."""
@@ -143,21 +155,22 @@ class HistoryRecorder(NodeObserver):
                 summary = OutcomeSummary(CAUSE_TEXTS[verdict.interruption])
                 head = decode_head(delivery.message, self._accept)
                 hidden = self._hidden_in(head.task)
-                self._record(hidden.in_fields(head) if hidden else head, delivery, INTERRUPTED, None, summary, ())
+                self._record(hidden.in_fields(head) if hidden else head, delivery, INTERRUPTED, summary)
 
     def _record(
         self,
         head: Head,
         delivery: Delivery | None,
         state: str,
-        runtime_s: float | None,
         summary: OutcomeSummary,
-        sent: Sequence[Message],
+        *,
+        runtime_s: float | None = None,
+        sent: Sequence[Message] = (),
     ) -> None:
         root_id = head.root_id
         now = time.time()
-        at, pid, log = self._started.pop(head.id, _NOT_STARTED)
-        log = summary.log or log
+        start = self._started.pop(head.id, _NOT_STARTED)
+        log = summary.log or start.log
         run = TaskRun(
             now,
             head.id,
@@ -175,17 +188,21 @@ class HistoryRecorder(NodeObserver):
             None if root_id == head.id else root_id,
             head.parent_id,
             head.group,
-            started_at=None if at is None else now - (time.monotonic() - at),
-            pid=pid,
+            started_at=None if start.at is None else now - (time.monotonic() - start.at),
+            pid=start.pid,
             log=decode_log(log) if log else (),
             durable_steps=summary.durable_steps,
         )
+        self._queue(run, head, None if delivery is None else delivery.message, sent)
+
+    def _queue(self, run: TaskRun, head: Head, message: Message | None, sent: Sequence[Message]) -> None:
+        """Leave a run to the history thread, with its messages if it may be part of a workflow."""
         if head.linked or head.group:
             self._held.pop(head.id, None)
         # A message that is not JSON always looks linked, so a successful one needs another sign of a workflow.
-        is_linked = head.linked and (state != SUCCESS or head.parent_id)
+        is_linked = head.linked and (run.state != SUCCESS or head.parent_id)
         if sent or is_linked or head.group or (head.parent_id and is_derived(head.id)):
-            self._linked.append((run, head, None if delivery is None else delivery.message, sent))
+            self._linked.append((run, head, message, sent))
         else:
             self._runs.append(run)
 
