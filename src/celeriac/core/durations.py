@@ -46,12 +46,13 @@ def _parse_duration(duration: str) -> float:
     text = duration.strip()
     while at < len(text):
         part = _PART.match(text, at)
-        unit = None if part is None else _NAMES.get(part[2].lower()) or _NAMES.get(part[2].lower().removesuffix("s"))
+        number, name = part.groups() if part is not None else ("", "")
+        unit = _NAMES.get(name.lower()) or _NAMES.get(name.lower().removesuffix("s"))
         if part is None or unit is None:
             raise ValueError(
                 f"{duration!r} is not a valid duration; use a form like '3 days', '1h 30m' or '90 seconds'"
             )
-        seconds += float(part[1]) * UNITS_S[unit]
+        seconds += float(number) * UNITS_S[unit]
         at = part.end()
     if not text:
         raise ValueError("an empty string is not a valid duration; use a form like '3 days', '1h 30m' or '90 seconds'")

@@ -47,7 +47,9 @@ def key_arguments(function: Callable[..., Any], names: object) -> tuple[KeyArgum
     Raises:
         ValueError: `names` has another type, or the function has no such parameter.
     """
-    wanted = () if names is None else (names,) if isinstance(names, str) else names
+    if names is None:
+        return ()
+    wanted = (names,) if isinstance(names, str) else names
     if not isinstance(wanted, (list, tuple)) or not all(isinstance(name, str) for name in wanted):
         raise ValueError(f"{names!r} is not the name of a parameter or a tuple of such names")
     if not wanted:

@@ -232,7 +232,8 @@ def check_lane_options(policy: TaskPolicy, options: Mapping[str, Any]) -> None:
     keys = [name for name in ("fair_key", "order_key") if options.get(name) is not None]
     rule = policy.lane
     if rule is not None:
-        own, same = ("ordered_by", "order_key") if rule.is_ordered else ("fair_by", "fair_key")
+        own = "ordered_by" if rule.is_ordered else "fair_by"
+        same = "order_key" if rule.is_ordered else "fair_key"
         keys = [own, *(name for name in keys if name != same)]
     elif policy.limits is not None and policy.limits.by:
         keys.append("limit_by")
@@ -343,7 +344,9 @@ def _guessed(name: str, known: frozenset[str]) -> str | None:
 
 
 def _edits_allowed(length: int) -> int:
-    return 0 if length < 4 else 1 if length < 8 else 2
+    if length < 4:
+        return 0
+    return 1 if length < 8 else 2
 
 
 def _edit_distance(one: str, other: str) -> int:

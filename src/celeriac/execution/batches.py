@@ -78,7 +78,8 @@ def value_of(outcome: Any) -> Any:
 
 def limits_of_batch(runs: Iterable[Run]) -> list[tuple[float, BaseException]]:
     """Return the time limits of a batch in their order, with their exceptions. They are the shortest of its items."""
-    soft_s = hard_s = inf
+    soft_s = inf
+    hard_s = inf
     for soft, hard in {time_limits_of(run.context) for run in runs}:
         soft_s = min(soft_s, soft or inf)
         hard_s = min(hard_s, hard or inf)

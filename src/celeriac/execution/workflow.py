@@ -120,11 +120,8 @@ class Workflow(Struct, eq=False):
             # The usual step of a chain: one task that already has its id.
             rest = links.rest or ()
             is_embedded = len(rest) > 1 or (rest and not (type(rest[0]) is dict and MARK in rest[0]))
-            if (
-                is_embedded
-                and (plan_builder := self.plan_builder(states.SUCCESS)) is not None
-                and len(rest) >= plan_builder.steps_min
-            ):
+            plan_builder = self.plan_builder(states.SUCCESS) if is_embedded else None
+            if plan_builder is not None and len(rest) >= plan_builder.steps_min:
                 rest = plan_builder.bind(rest, step)
             args = step.args if step.immutable else (value, *step.args)
             self.messages = tuple(self._encoded(SendCall(step, rest), args))
@@ -290,12 +287,15 @@ class Workflow(Struct, eq=False):
 
     def remaining_steps(self, following: FollowingSteps) -> Sequence[Any]:
         """Return the signatures of all remaining steps. They will not run, so their plan pages are marked obsolete."""
-        known = self.known_behind
-        if known is None or known[0] is not following:
-            found = retry_backend_call(partial(self.run.task.plans().remaining_steps, following, self.env.accept))
-            known = self.known_behind = (following, [plain(each) for each in found.signatures])
-            self.obsolete_keys += found.pages
-        return known[1]
+        if self.known_behind is not None:
+            known_for, signatures = self.known_behind
+            if known_for is following:
+                return signatures
+        found = retry_backend_call(partial(self.run.task.plans().remaining_steps, following, self.env.accept))
+        signatures = [plain(each) for each in found.signatures]
+        self.known_behind = (following, signatures)
+        self.obsolete_keys += found.pages
+        return signatures
 
     def body_failed(self, position: ChordPosition, error: BaseException) -> Iterator[Record | Message]:
         """Yield the failure records and error callback messages of a chord body that will not run."""
@@ -454,9 +454,11 @@ def read_workflow(
     errbacks = tuple(map(node_of, fields.errbacks)) if fields.errbacks else ()
     chain = fields.chain
     position = None
+    signature = chain[-1] if chain else None
+    step = node_of(signature) if type(signature) is dict and MARK not in signature else None
     if not chain:
         links = Links(callbacks, errbacks, (), None, (), fields.reply_to)
-    elif type(chain[-1]) is dict and MARK not in chain[-1] and type(step := node_of(chain[-1])) is Leaf:
+    elif type(step) is Leaf:
         links = Links(callbacks, errbacks, (step,), chain[:-1], (), fields.reply_to)
     else:
         following = resolve_next_step(chain, partial(_read_step, env, run.task, retries_backend=retries_backend))

@@ -215,7 +215,10 @@ class HostedPool:
     def on_ready(self, child: int) -> None:
         """Take over the access to the log lines and stacks of a child that has reported as ready."""
         connection = self._connections.get(child)
-        if connection is not None and (inspected := InspectedChild.receive(connection.control, connection.pid)):
+        if connection is None:
+            return
+        inspected = InspectedChild.receive(connection.control, connection.pid)
+        if inspected:
             self.inspected[child] = inspected
 
     def submit(self, child: int, jobs: Sequence[JobFrame]) -> bool:

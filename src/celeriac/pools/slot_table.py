@@ -27,6 +27,14 @@ import mmap
 
 RECORD_BYTES = 64
 _WORDS = RECORD_BYTES // 8
+# The words of a record after word 0, as in the table above.
+_SEQ = 1
+_STARTED_NS = 2
+_STOP_SEQ = 3
+_LAST_SEQ = 4
+_STOPPING = 5
+_REQUEST = 6
+_RECORD_COUNT = 7
 
 
 class SlotTable:
@@ -49,9 +57,9 @@ class SlotTable:
         words = self._words
         at = record * _WORDS
         words[at] = 0
-        words[at + 2] = started_ns
-        words[at + 4] = seq
-        words[at + 1] = seq
+        words[at + _STARTED_NS] = started_ns
+        words[at + _LAST_SEQ] = seq
+        words[at + _SEQ] = seq
         words[at] = key
 
     def clear(self, record: int) -> None:
@@ -59,56 +67,56 @@ class SlotTable:
         words = self._words
         at = record * _WORDS
         words[at] = 0
-        words[at + 1] = 0
-        words[at + 3] = 0
+        words[at + _SEQ] = 0
+        words[at + _STOP_SEQ] = 0
 
     def wipe(self, first: int, count: int) -> None:
         """Reset a range of records, including their last job."""
         blank = memoryview(bytearray(count * RECORD_BYTES)).cast("Q")
         if not first:
-            blank[5] = self._words[5]
+            blank[_STOPPING] = self._words[_STOPPING]
         self._words[first * _WORDS : (first + count) * _WORDS] = blank
 
     def assign(self, first: int, count: int) -> None:
         """Prepare a range of records for a new child."""
         self.wipe(first, count)
-        self._words[first * _WORDS + 7] = count
+        self._words[first * _WORDS + _RECORD_COUNT] = count
 
     def assigned(self, first: int) -> range:
         """Return the records of the child whose records begin at `first`."""
-        return range(first, first + self._words[first * _WORDS + 7])
+        return range(first, first + self._words[first * _WORDS + _RECORD_COUNT])
 
     def running(self, record: int) -> tuple[int, float]:
         """Return (job number, monotonic start time in seconds), or (0, 0.0) if the slot is idle."""
         at = record * _WORDS
         words = self._words
-        seq = words[at + 1]
-        started_ns = words[at + 2]
-        if not seq or words[at + 1] != seq:
+        seq = words[at + _SEQ]
+        started_ns = words[at + _STARTED_NS]
+        if not seq or words[at + _SEQ] != seq:
             return 0, 0.0
         return seq, started_ns / 1e9
 
     def all_running(self, first: int, count: int) -> list[int]:
         """Return the job number of each slot in the range, with 0 for idle slots."""
-        return self._words[first * _WORDS + 1 : (first + count) * _WORDS : _WORDS].tolist()
+        return self._words[first * _WORDS + _SEQ : (first + count) * _WORDS : _WORDS].tolist()
 
     def all_last(self, first: int, count: int) -> list[int]:
         """Return the job that each slot in the range started last, running or not, with 0 for none."""
-        return self._words[first * _WORDS + 4 : (first + count) * _WORDS : _WORDS].tolist()
+        return self._words[first * _WORDS + _LAST_SEQ : (first + count) * _WORDS : _WORDS].tolist()
 
     def keys_running(self, since_ns: int) -> list[int]:
         """Return the message keys of running jobs that started by the monotonic time `since_ns`. Thread-safe."""
         words = self._words
         keys = words[0 : self.records * _WORDS : _WORDS].tolist()
-        return [key for record, key in enumerate(keys) if key and words[record * _WORDS + 2] <= since_ns]
+        return [key for record, key in enumerate(keys) if key and words[record * _WORDS + _STARTED_NS] <= since_ns]
 
     def ask_to_stop(self, record: int, seq: int) -> None:
         """Set the job that the next interrupt signal is meant for."""
-        self._words[record * _WORDS + 3] = seq
+        self._words[record * _WORDS + _STOP_SEQ] = seq
 
     def is_asked_to_stop(self, record: int, seq: int) -> bool:
         """Return whether job `seq` was asked to stop, and clear the request if so."""
-        at = record * _WORDS + 3
+        at = record * _WORDS + _STOP_SEQ
         if self._words[at] != seq:
             return False
         self._words[at] = 0
@@ -116,29 +124,29 @@ class SlotTable:
 
     def ask_to_stay(self, first: int, *, stays: bool) -> None:
         """Set whether the child whose records begin at `first` postpones its recycling."""
-        self._words[first * _WORDS + 6] = stays
+        self._words[first * _WORDS + _REQUEST] = stays
 
     def is_asked_to_stay(self, first: int) -> bool:
         """Return whether the child whose records begin at `first` postpones its recycling."""
-        return bool(self._words[first * _WORDS + 6])
+        return bool(self._words[first * _WORDS + _REQUEST])
 
     def name_signal(self, record: int, signum: int) -> None:
         """Set the signal that the next interrupt of a slot stands for."""
-        self._words[record * _WORDS + 6] = signum
+        self._words[record * _WORDS + _REQUEST] = signum
 
     def take_signal(self, record: int) -> int:
         """Return and clear the signal that `name_signal` has set, or 0."""
-        at = record * _WORDS + 6
+        at = record * _WORDS + _REQUEST
         signum, self._words[at] = self._words[at], 0
         return signum
 
     def set_stopping(self, is_stopping: bool) -> None:
         """Publish whether the worker's shutdown has begun."""
-        self._words[5] = is_stopping
+        self._words[_STOPPING] = is_stopping
 
     def is_stopping(self) -> bool:
         """Return whether the worker's shutdown has begun."""
-        return bool(self._words[5])
+        return bool(self._words[_STOPPING])
 
     def close(self) -> None:
         """Unmap the shared memory."""

@@ -305,14 +305,13 @@ class AsyncResult(ResultBase, Generic[R_co]):
         app = self._app or self.app
         if current_batch() is not None:
             self.check_sent()
-        followed = () if self.parent is None or not follows else self.unfinished_before()
-        if self.member_of is not None and not followed and on_message is None and peek_run() is None:
-            members = self.member_of[0]()
-            if members is not None:
-                members.read_ahead(self.member_of[1])
+        followed = self._followed(follows)
+        is_plain_wait = not followed and on_message is None and peek_run() is None
+        if is_plain_wait and self.member_of is not None:
+            self._read_with_group(*self.member_of)
             if self._final is not None:
                 return self._final
-        if self._sent and not followed and on_message is None and peek_run() is None:
+        if is_plain_wait and self._sent:  # its result is unlikely to exist yet, so a first read would be wasted
             record = app.result_consumer.wait(self.id, timeout_s, None, on_interval, interval_s)
         else:
             record = None if followed else app.result_consumer.read(self.id, timeout_s)
@@ -325,6 +324,16 @@ class AsyncResult(ResultBase, Generic[R_co]):
             raise self._timeout_error(timeout_s, states.PENDING if last is None else last.state)
         return app.decode_result(record)
 
+    def _followed(self, follows: bool) -> list[str]:
+        """Return the ids of the earlier workflow steps whose failure also ends a wait."""
+        return self.unfinished_before() if follows and self.parent is not None else []
+
+    def _read_with_group(self, group_ref: ref[Any], position: int) -> None:
+        """Let the group of this result, if it still exists, read it together with the results after it."""
+        group = group_ref()
+        if group is not None:
+            group.read_ahead(position)
+
     async def _await_end(
         self, timeout_s: float | None, on_message: Callable[[Any], object] | None, follows: bool
     ) -> ResultMeta:
@@ -332,7 +341,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
 
         app = self._app or self.app
         self.check_sent()
-        followed = () if self.parent is None or not follows else self.unfinished_before()
+        followed = self._followed(follows)
         record, seen = await await_end(app, self.id, followed, timeout_s, on_message)
         if record is None:
             raise self._timeout_error(timeout_s, seen)

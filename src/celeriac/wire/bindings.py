@@ -36,7 +36,10 @@ def encode_binding(key: str, queue: str, sep: str, *, is_topic: bool = False) ->
 def decode_binding(member: bytes, sep: str) -> StoredBinding | None:
     """Decode a member of a binding set. Return None if it is malformed."""
     parts = member.decode("utf-8", "replace").split(sep)
-    return StoredBinding(parts[0], bool(parts[1]), parts[2]) if len(parts) == _PARTS and parts[2] else None
+    if len(parts) != _PARTS:
+        return None
+    key, pattern, queue = parts
+    return StoredBinding(key, bool(pattern), queue) if queue else None
 
 
 def matches_topic(pattern: str, routing_key: str) -> bool:

@@ -42,7 +42,8 @@ def encode_part(task_id: str, state: str, value: Any, serializer: Serializer) ->
 def decode_part(data: bytes, formats: ResultFormats) -> tuple[str, str, Any]:
     """Return the id, state, and result or exception. Raises DecodeError, ContentDisallowed, SecurityError."""
     _, task_id, state, value = _deserialize(data, formats, _require_part)
-    if type(value) in (str, dict) and (token := token_of(value, task_id)):
+    token = token_of(value, task_id) if type(value) in (str, dict) else None
+    if token:
         value = decrypt_result(token, task_id, state, formats.accepted).get("result")
     if state in EXCEPTION_STATES and value is not None:
         value = exception_from(value)
@@ -83,9 +84,11 @@ def decode_saved_group(data: bytes, formats: ResultFormats) -> Any:
 
 
 def _require_part(value: Any) -> None:
-    is_entry = isinstance(value, (list, tuple)) and len(value) == 4
-    if not (is_entry and isinstance(value[1], str) and isinstance(value[2], str)):
-        raise DecodeError("a part of a chord is not written as [1, id, state, result]")
+    if isinstance(value, (list, tuple)) and len(value) == 4:
+        _, task_id, state, _ = value
+        if isinstance(task_id, str) and isinstance(state, str):
+            return
+    raise DecodeError("a part of a chord is not written as [1, id, state, result]")
 
 
 def _require_saved(value: Any) -> None:

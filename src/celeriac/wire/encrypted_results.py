@@ -23,7 +23,8 @@ _MODULE = "celeriac.encrypted"
 def encrypt_result(serializer: Serializer, task_id: str, state: str, private: dict[str, Any]) -> Any:
     """Return what stands for the `private` fields, which include ``result``. May raise `EncodeError`."""
     token = f"{_MARK}{task_id}:" + serializer.dumps({**private, "task_id": task_id, "status": state}).decode("ascii")
-    if state not in EXCEPTION_STATES or not isinstance(error := private["result"], dict):
+    error = private["result"] if state in EXCEPTION_STATES else None
+    if not isinstance(error, dict):
         return token
     return {"exc_type": error.get("exc_type", "Exception"), "exc_message": [token], "exc_module": _MODULE}
 

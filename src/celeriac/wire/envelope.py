@@ -318,19 +318,8 @@ def decode_envelope(raw: bytes, queue: str) -> Envelope:
     reports the reason for such a message.
     """
     try:
-        if len(raw) > _LARGE_BYTES and (found := _up_to_body(raw)):
-            # Base64 has no quotes or escapes, so the parser can be spared the body.
-            start = found.end()
-            end = raw.index(_QUOTE, found.end())
-            strict = _decode_strict(raw[:start] + raw[end:])
-            text = memoryview(raw)[start:end]
-            is_text = bytes(strict.body) == b'""'
-        else:
-            strict = _decode_strict(raw)
-            quoted = memoryview(strict.body)
-            text = quoted[1:-1]
-            is_text = quoted[0] == _QUOTE
-        if not is_text:
+        strict, text = _split_body(raw)
+        if text is None:
             return _decode_lenient(raw, queue)
         headers = bytes(strict.headers)
         names = decode_names(headers)
@@ -346,6 +335,7 @@ def decode_envelope(raw: bytes, queue: str) -> Envelope:
     task = names.task
     if mark is None or task is None or sent.celeriac_id is not None or sent.celeriac_priority is not None:
         return _envelope(_parts(strict, headers, body), raw, queue)
+    _, eta_at, attempts, crashes, history = mark
     message = Message(
         names.id or sent.correlation_id,
         sent.celeriac_task or task,
@@ -355,13 +345,27 @@ def decode_envelope(raw: bytes, queue: str) -> Envelope:
         strict.content_type,
         strict.content_encoding,
         number if 0 < number <= PRIORITY_MAX else None,
-        mark[1],
+        eta_at,
         sent.reply_to,
     )
     if strict.lane is not None:
         message = _in_lane(message, raw)
-    history = mark[4] or info.redelivered * _RESTORED
-    return Envelope(message, mark[2] or int(info.redelivered), mark[3], history, info.exchange, info.routing_key)
+    history = history or info.redelivered * _RESTORED
+    return Envelope(message, attempts or int(info.redelivered), crashes, history, info.exchange, info.routing_key)
+
+
+def _split_body(raw: bytes) -> tuple[_StrictEnvelope, memoryview | None]:
+    """Parse an envelope, and return it with the text of its body, or with None if that is not a string."""
+    found = _up_to_body(raw) if len(raw) > _LARGE_BYTES else None
+    if found is None:
+        strict = _decode_strict(raw)
+        quoted = memoryview(strict.body)
+        return strict, quoted[1:-1] if quoted[0] == _QUOTE else None
+    # Base64 has no quotes or escapes, so the parser can be spared the body.
+    start = found.end()
+    end = raw.index(_QUOTE, start)
+    strict = _decode_strict(raw[:start] + raw[end:])
+    return strict, memoryview(raw)[start:end] if bytes(strict.body) == b'""' else None
 
 
 def _in_lane(message: Message, raw: bytes) -> Message:
@@ -369,7 +373,8 @@ def _in_lane(message: Message, raw: bytes) -> Message:
     found = _lane_entry(raw)
     if found is None:
         return message
-    return replace(message, lane=lane_name(found[1]), ordered=found[2] == b"o")
+    name, kind = found.group(1, 2)
+    return replace(message, lane=lane_name(name), ordered=kind == b"o")
 
 
 def lane_name(text: bytes) -> str:
@@ -412,7 +417,9 @@ def _envelope(parts: EnvelopeFields, raw: bytes, queue: str) -> Envelope:
     if mark is not None:
         _, eta_at, attempts, crashes, history = mark
     else:
-        attempts = crashes = history = 0
+        attempts = 0
+        crashes = 0
+        history = 0
         if eta is not None:
             eta_at = _parse_eta(eta)
     known_as = parts.id or task_id or parts.correlation_id

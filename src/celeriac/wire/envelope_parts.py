@@ -216,8 +216,7 @@ def _int_or_zero(value: object) -> int:
 def _parse_marker(value: object) -> tuple[int, float | None, int, int, int] | None:
     if not isinstance(value, list) or len(value) != _MARK_PARTS or value[0] != 1:
         return None
-    eta = value[1]
-    counts = value[2:]
+    _, eta, *counts = value
     if eta is not None and (type(eta) not in (int, float) or not -_ETA_MAX <= eta <= _ETA_MAX):
         return None  # also NaN, which fails every comparison
     if not all(type(count) is int and count >= 0 for count in counts):

@@ -209,7 +209,9 @@ def exception_from(record: Any) -> BaseException:
         raise DecodeError("an exception record has no 'exc_type'")
     cls = _class_of(module if isinstance(module, str) else "", name)
     message = record.get("exc_message")
-    args = message if isinstance(message, (list, tuple)) else () if message is None else (message,)
+    if message is None:
+        message = ()
+    args = message if isinstance(message, (list, tuple)) else (message,)
     for make in (cls, partial(cls.__new__, cls)):
         try:
             made: Any = make(*args)

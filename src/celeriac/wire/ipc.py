@@ -173,7 +173,8 @@ class FrameReader:
         view = memoryview(data)
         try:
             while start < end:
-                stop = begin = start + _HEAD.size
+                begin = start + _HEAD.size
+                stop = begin
                 if begin <= end:
                     length, check = _HEAD.unpack_from(data, start)
                     if length ^ _CHECK_MASK != check:

@@ -39,8 +39,8 @@ def matches(pattern: str, text: str) -> bool:
 def _count_paths(items: Sequence[Any], length: int) -> float:
     """Return an upper bound on the backtracking paths of a parsed sequence, or infinity above the limit."""
     paths = 1.0
-    for item in items:
-        paths *= _count_item_paths(str(item[0]), item[1], length)
+    for kind, given in items:
+        paths *= _count_item_paths(str(kind), given, length)
         if paths > PATHS_MAX:
             return float("inf")
     return paths
@@ -60,15 +60,18 @@ def _count_item_paths(kind: str, given: Any, length: int) -> float:
             return paths
         return max(1, times - min(int(fewest), times) + 1)
     if kind == "BRANCH":
-        return sum(_count_paths(one, length) for one in given[1])
+        _, alternatives = given
+        return sum(_count_paths(one, length) for one in alternatives)
     if kind == "SUBPATTERN":
         return _count_paths(given[-1], length)
     if kind in {"ASSERT", "ASSERT_NOT"}:
-        return _count_paths(given[1], length)
+        _, asserted = given
+        return _count_paths(asserted, length)
     if kind == "ATOMIC_GROUP":
         return _count_paths(given, length)
     if kind == "GROUPREF_EXISTS":
-        return _count_paths(given[1], length) + (_count_paths(given[2], length) if given[2] else 1)
+        _, if_matched, otherwise = given
+        return _count_paths(if_matched, length) + (_count_paths(otherwise, length) if otherwise else 1)
     return 1
 
 

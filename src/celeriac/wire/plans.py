@@ -193,9 +193,10 @@ def decode_page(data: bytes, cursor: PlanCursor, accept: Collection[str]) -> Seq
     head, _, body = data.partition(b"\n")
     content_type, _, encoding = head.decode("ascii", "replace").partition(" ")
     decoded = load_body(body, content_type, encoding, None, accept)
-    if not isinstance(decoded, (list, tuple)) or len(decoded) != 3 or not isinstance(decoded[2], (list, tuple)):
+    is_triple = isinstance(decoded, (list, tuple)) and len(decoded) == 3
+    plan, page, lines = decoded if is_triple else (None, None, None)
+    if not isinstance(lines, (list, tuple)):
         raise DecodeError("a stored workflow page is not in the form [plan, number, signatures]")
-    if (decoded[0], decoded[1]) != (cursor.plan, cursor.page) or not 0 <= cursor.line < len(decoded[2]):
+    if plan != cursor.plan or page != cursor.page or not 0 <= cursor.line < len(lines):
         raise DecodeError("a stored workflow page does not match its reference")
-    lines: Sequence[Any] = decoded[2]
     return lines

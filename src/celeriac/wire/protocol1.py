@@ -118,15 +118,15 @@ def decode_head(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -> H
     if by_content_type(message.content_type).name == "pickle":
         raise ContentDisallowed("a pickled protocol 1 message cannot be read outside a child process")
     fields, body = _read(message, accept, NODE_DECOMPRESSED_MAX)
-    limits = fields.timelimit or (None, None)
+    time_limit_s, soft_time_limit_s = fields.timelimit or (None, None)
     return Head(
         id=fields.id or message.id,
         task=fields.task or "",
         shadow=fields.shadow,
         expires_at=parse_header_timestamp(_expires(body, fields), "expires"),
         retries=fields.retries or 0,
-        time_limit_s=limits[0],
-        soft_time_limit_s=limits[1],
+        time_limit_s=time_limit_s,
+        soft_time_limit_s=soft_time_limit_s,
         ignore_result=fields.ignore_result,
         root_id=fields.root_id,
         parent_id=fields.parent_id,
@@ -139,7 +139,7 @@ def decode_request(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -
     """Decode the whole message. May raise `DecodeError` or `ContentDisallowed`."""
     check_readable(message)
     fields, body = _read(message, accept)
-    limits = fields.timelimit or (None, None)
+    time_limit_s, soft_time_limit_s = fields.timelimit or (None, None)
     args, kwargs = check_arguments(body.get("args"), body.get("kwargs"))
     check_links(body)
     # A signature does not cover headers.
@@ -157,8 +157,8 @@ def decode_request(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -
         content_encoding=message.content_encoding,
         compression=fields.compression or None,
         retries=fields.retries or 0,
-        time_limit_s=limits[0],
-        soft_time_limit_s=limits[1],
+        time_limit_s=time_limit_s,
+        soft_time_limit_s=soft_time_limit_s,
         root_id=fields.root_id,
         parent_id=fields.parent_id,
         group=fields.group,

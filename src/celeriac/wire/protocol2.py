@@ -56,6 +56,7 @@ _RESERVED_HEADERS = frozenset({"task", "id", "compression"})
 _BODY_PARTS = ("args", "kwargs", "links")
 
 _LISTS = (tuple, list)
+_NO_LIMITS = (None, None)
 
 _Step = msgspec.defstruct("_Step", KEYS, gc=False)
 _encode_fields = msgspec.json.Encoder().encode
@@ -89,24 +90,8 @@ def encode_call(call: Call, serializer: Serializer | None = None, protocol: int 
         raise name_body_path(exc) from exc.__cause__
     if call.compression:
         body, compression = compress(body, call.compression)
-    custom = call.headers
+    headers = _encode_headers(call, compression)
     eta = call.eta
-    headers = None
-    if not call.stamps and (not custom or STANDARD_HEADERS.isdisjoint(custom)):
-        try:
-            headers = _encode_fields(_header_fields(call, compression))
-            if custom:
-                is_text = {*map(type, custom), *map(type, custom.values())} == {str}
-                more = _encode_fields(custom) if is_text else encode_mapping("headers", custom)
-                headers = b"%b,%b" % (headers[:-1], more[1:])
-        except (ValueError, TypeError):
-            headers = None  # lone surrogates, which JSON escapes can carry, or an invalid value, reported below
-    if headers is None:
-        headers = encode_mapping("headers", headers_of(call, compression))
-    if len(headers) > HEADERS_BYTES_MAX:
-        raise EncodeError(
-            f"headers have {len(headers)} bytes, over the limit of {HEADERS_BYTES_MAX}: pass large data as arguments"
-        )
     return Message(
         call.id,
         call.task,
@@ -126,6 +111,28 @@ def encode_call(call: Call, serializer: Serializer | None = None, protocol: int 
     )
 
 
+def _encode_headers(call: Call, compression: str | None) -> bytes:
+    """Encode the standard and custom headers of a call. May raise `EncodeError`."""
+    custom = call.headers
+    headers = None
+    if not call.stamps and (not custom or STANDARD_HEADERS.isdisjoint(custom)):
+        try:
+            headers = _encode_fields(_header_fields(call, compression))
+            if custom:
+                is_text = {*map(type, custom), *map(type, custom.values())} == {str}
+                more = _encode_fields(custom) if is_text else encode_mapping("headers", custom)
+                headers = b"%b,%b" % (headers[:-1], more[1:])
+        except (ValueError, TypeError):
+            headers = None  # lone surrogates, which JSON escapes can carry, or an invalid value, reported below
+    if headers is None:
+        headers = encode_mapping("headers", headers_of(call, compression))
+    if len(headers) > HEADERS_BYTES_MAX:
+        raise EncodeError(
+            f"headers have {len(headers)} bytes, over the limit of {HEADERS_BYTES_MAX}: pass large data as arguments"
+        )
+    return headers
+
+
 def _header_fields(call: Call, compression: str | None) -> HeaderFields:
     eta = call.eta
     expires = call.expires
@@ -135,6 +142,7 @@ def _header_fields(call: Call, compression: str | None) -> HeaderFields:
         argsrepr = "()" if type(call.args) is tuple and not call.args else saferepr(call.args)
     if kwargsrepr is None:
         kwargsrepr = "{}" if type(call.kwargs) is dict and not call.kwargs else saferepr(call.kwargs)
+    # In the order of the fields: Python passes more than 15 keywords in a dict, which makes this call 7 times as slow.
     return HeaderFields(
         "py",
         call.task,
@@ -277,7 +285,7 @@ def decode_head(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -> H
         return protocol1.decode_head(message, accept)
     if fields.id is not None and not fields.id.isascii():
         _require_text(fields.id)
-    limits = fields.timelimit
+    time_limit_s, soft_time_limit_s = fields.timelimit or _NO_LIMITS
     expires = fields.expires
     # A cheap, conservative test: a differently formatted or compressed body counts as linked.
     linked = not message.body.endswith(NO_LINKS) or bool(fields.compression)
@@ -287,8 +295,8 @@ def decode_head(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -> H
         fields.shadow,
         None if expires is None else parse_header_timestamp(expires, "expires"),
         fields.retries or 0,
-        None if limits is None else limits[0],
-        None if limits is None else limits[1],
+        time_limit_s,
+        soft_time_limit_s,
         fields.ignore_result,
         fields.root_id,
         fields.parent_id,
@@ -332,16 +340,7 @@ def _standard_headers(data: bytes) -> HeaderFields:
 
 def decode_request(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -> RequestFields:
     """Decode the whole message, including its body. May raise `DecodeError` or `ContentDisallowed`."""
-    custom: Mapping[str, Any] = {}
-    try:
-        # Custom headers follow the standard ones, so the strict decoder would only fail at the very end.
-        fields = _decode_fields(message.headers) if message.headers.endswith(_NO_STAMPS) else None
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        fields = None
-    if fields is None or fields.stamps:
-        fields = _standard_headers(message.headers)
-        headers = decode_mapping("headers", message.headers)
-        custom = {name: headers[name] for name in filterfalse(NOT_CUSTOM_HEADERS.__contains__, headers)}
+    fields, custom = _decode_headers(message.headers)
     if fields.task is None:
         return protocol1.decode_request(message, accept)
     compression = fields.compression or None
@@ -368,6 +367,20 @@ def decode_request(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -
     return request
 
 
+def _decode_headers(data: bytes) -> tuple[HeaderFields, Mapping[str, Any]]:
+    """Return the standard headers and the custom ones. May raise `DecodeError`."""
+    try:
+        # Custom headers follow the standard ones, so the strict decoder would only fail at the very end.
+        fields = _decode_fields(data) if data.endswith(_NO_STAMPS) else None
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        fields = None
+    if fields is not None and not fields.stamps:
+        return fields, {}
+    fields = _standard_headers(data)
+    headers = decode_mapping("headers", data)
+    return fields, {name: headers[name] for name in filterfalse(NOT_CUSTOM_HEADERS.__contains__, headers)}
+
+
 def _request(
     message: Message,
     fields: HeaderFields,
@@ -376,14 +389,8 @@ def _request(
     kwargs: Mapping[str, Any],
     links: Mapping[str, Any],
 ) -> RequestFields:
-    limits = fields.timelimit or (None, None)
-    callbacks = links.get("callbacks")
-    errbacks = links.get("errbacks")
-    chain = links.get("chain")
-    chord = links.get("chord")
-    is_plain = chain is None or (type(chain) is list and _ONLY_DICTS.issuperset(map(type, chain)))
-    if not (is_plain and callbacks is None and errbacks is None and chord is None):
-        check_links(links)
+    time_limit_s, soft_time_limit_s = fields.timelimit or _NO_LIMITS
+    callbacks, errbacks, chain, chord = _checked_links(links)
     # In the order of the fields, because matching this many keywords would take as long as decoding the headers.
     return RequestFields(
         fields.id or _id_of(message),
@@ -398,8 +405,8 @@ def _request(
         message.content_encoding,
         fields.compression or None,
         fields.retries or 0,
-        limits[0],
-        limits[1],
+        time_limit_s,
+        soft_time_limit_s,
         fields.root_id,
         fields.parent_id,
         fields.group,
@@ -423,6 +430,18 @@ def _request(
         2,
         message.lane,
     )
+
+
+def _checked_links(links: Mapping[str, Any]) -> tuple[Any, Any, Any, Any]:
+    """Return the callbacks, error callbacks, chain and chord of a body. May raise `DecodeError`."""
+    callbacks = links.get("callbacks")
+    errbacks = links.get("errbacks")
+    chain = links.get("chain")
+    chord = links.get("chord")
+    is_plain_chain = chain is None or (type(chain) is list and _ONLY_DICTS.issuperset(map(type, chain)))
+    if not (is_plain_chain and callbacks is None and errbacks is None and chord is None):
+        check_links(links)
+    return callbacks, errbacks, chain, chord
 
 
 def _hybrid(fields: HeaderFields, body: Mapping[str, Any]) -> HeaderFields:

@@ -83,12 +83,21 @@ def encode_success(head: RecordHead, result: Any, done_at: float) -> Record:
     if head.serializer is JSON and head.extended is None:
         # A string template takes a fifth of the time of encoding a mapping.
         done = utc_iso(done_at)
-        is_short_int = type(result) is int and -_INT_MAX < result < _INT_MAX
-        text = "null" if result is None else str(result) if is_short_int else encode_text(result)
+        if result is None:
+            text = "null"
+        elif type(result) is int and -_INT_MAX < result < _INT_MAX:
+            text = str(result)
+        else:
+            text = encode_text(result)
         tail = "" if head.group_id is None else f'"group_id": {escape(head.group_id)}, '
         if head.parent_id is not None:
             tail += f'"parent_id": {escape(head.parent_id)}, '
-        children = "null" if head.children is None else encode_text(head.children) if head.children else "[]"
+        if head.children is None:
+            children = "null"
+        elif not head.children:
+            children = "[]"
+        else:
+            children = encode_text(head.children)
         payload = (
             f'{{"status": "SUCCESS", "result": {text}, "traceback": null, '
             f'"children": {children}, '
@@ -229,11 +238,10 @@ def _is_result_tuple(value: Any) -> bool:
         return isinstance(value, ResultHandle)
     head, members = value
     if isinstance(head, (list, tuple)):
-        if (
-            len(head) != _RESULT_TUPLE_LENGTH
-            or not isinstance(head[0], str)
-            or (head[1] and not _is_result_tuple(head[1]))
-        ):
+        if len(head) != _RESULT_TUPLE_LENGTH:
+            return False
+        task_id, parent = head
+        if not isinstance(task_id, str) or (parent and not _is_result_tuple(parent)):
             return False
     elif not isinstance(head, str):
         return False
@@ -248,27 +256,25 @@ def decode_record(record: Record, accept: Collection[str] = ACCEPT_DEFAULT, decr
         ContentDisallowed: Its serializer is not in `accept`.
         SecurityError: It names an exception type that is not an exception class.
     """
-    payload = record.payload
-    if payload.startswith(COMPRESSED_MARK):
-        payload = decompress_record(payload)
-    if record.content_type == JSON.content_type and "json" in accept:
-        meta = decode(payload)
-    else:
-        meta = load_body(payload, record.content_type, "binary", None, accept)
-    if not isinstance(meta, dict):
-        raise DecodeError(f"a result record is a {type(meta).__name__}, not a mapping")
+    meta = _load_meta(record, accept)
     status = meta.get("status")
     if not isinstance(status, str):
         if not record.id.startswith(SAVED_GROUP):
             raise DecodeError("a result record has no 'status'")
         status = _GROUP
     result = meta.get("result")
-    if decrypts and type(result) in (str, dict) and (token := token_of(result, meta.get("task_id") or record.id)):
-        meta |= decrypt_result(token, record.id, status, accept)
-        result = meta.get("result")
+    if decrypts and type(result) in (str, dict):
+        token = token_of(result, meta.get("task_id") or record.id)
+        if token:
+            meta |= decrypt_result(token, record.id, status, accept)
+            result = meta.get("result")
     if status in EXCEPTION_STATES and result is not None:
         result = exception_from(result)
     children = meta.get("children")
+    if children:
+        children = _result_tuples(children)
+    elif children != []:
+        children = None
     names = meta.get("stamped_headers")
     stamped = names if isinstance(names, (list, tuple)) else None
     return ResultMeta(
@@ -276,7 +282,7 @@ def decode_record(record: Record, accept: Collection[str] = ACCEPT_DEFAULT, decr
         status=status,
         result=result,
         traceback=meta.get("traceback"),
-        children=_result_tuples(children) if children else [] if children == [] else None,
+        children=children,
         date_done=meta.get("date_done"),
         group_id=meta.get("group_id"),
         parent_id=meta.get("parent_id"),
@@ -289,3 +295,17 @@ def decode_record(record: Record, accept: Collection[str] = ACCEPT_DEFAULT, decr
         stamped_headers=stamped,
         stamps={name: meta[name] for name in stamped if isinstance(name, str) and name in meta} if stamped else {},
     )
+
+
+def _load_meta(record: Record, accept: Collection[str]) -> dict[str, Any]:
+    """Decompress and deserialize the payload of a record."""
+    payload = record.payload
+    if payload.startswith(COMPRESSED_MARK):
+        payload = decompress_record(payload)
+    if record.content_type == JSON.content_type and "json" in accept:
+        meta = decode(payload)
+    else:
+        meta = load_body(payload, record.content_type, "binary", None, accept)
+    if not isinstance(meta, dict):
+        raise DecodeError(f"a result record is a {type(meta).__name__}, not a mapping")
+    return meta

@@ -156,12 +156,7 @@ def _node_of(signature: object) -> Node:
             raise DecodeError(f"a signature needs a task name under 'task', got {str(name)[:60]!r}")
         node = Leaf(name, tuple(args), kwargs, own, immutable)
     elif kind in ("chain", "group"):
-        parts = tuple(node_of(part) for part in _part(kwargs, "tasks", Sequence))
-        node = Chain(parts, own, immutable) if kind == "chain" else Group(parts, own, immutable)
-        # Arguments of the whole signature apply to a chain's first step, or to each member of a group.
-        more = {name: value for name, value in kwargs.items() if name != "tasks"}
-        if args or more:
-            node = apply_partial(node, tuple(args), more)
+        node = _chain_or_group_of(kind, args, kwargs, own, immutable)
     elif kind == "chord":
         node = _chord_of(args, kwargs, own, immutable)
     elif kind == "chunks":
@@ -169,6 +164,16 @@ def _node_of(signature: object) -> Node:
     else:
         raise DecodeError(f"a signature has the unknown type {str(kind)[:60]!r}")
     return with_links(node, options) if len(own) != len(options) else node
+
+
+def _chain_or_group_of(
+    kind: str, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any], immutable: bool
+) -> Node:
+    parts = tuple(node_of(part) for part in _part(kwargs, "tasks", Sequence))
+    node = Chain(parts, options, immutable) if kind == "chain" else Group(parts, options, immutable)
+    # Arguments of the whole signature apply to a chain's first step, or to each member of a group.
+    more = {name: value for name, value in kwargs.items() if name != "tasks"}
+    return apply_partial(node, tuple(args), more) if args or more else node
 
 
 def _chord_of(args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any], immutable: bool) -> Node:

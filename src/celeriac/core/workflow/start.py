@@ -174,22 +174,35 @@ def starts(
     if args or kwargs or options:
         node = apply_partial(node, args, kwargs, options)
     if isinstance(node, Leaf):
-        is_long = plan_builder is not None and rest and len(rest) >= plan_builder.steps_min
-        yield SendCall(node, plan_builder.bind(rest, node) if is_long and plan_builder is not None and rest else rest)
+        if plan_builder is not None and rest and len(rest) >= plan_builder.steps_min:
+            rest = plan_builder.bind(rest, node)
+        yield SendCall(node, rest)
     elif isinstance(node, Chain):
-        is_plain = not node.options and not node.immutable and {*map(type, node.steps)} == {Leaf}
-        steps = node.steps if is_plain else chain_of((node,)).steps
-        if steps:
-            later = (*(rest or ()), *steps[:0:-1])
-            yield from starts(steps[0], rest=later if later or rest is not None else None, plan_builder=plan_builder)
+        yield from _begin_chain(node, rest, plan_builder)
     elif isinstance(node, Chord):
         yield from _begin_chord(node, rest, plan_builder)
     else:
         assert not rest, "a group with a successor must be a chord"
-        group_id = node.options["task_id"]
-        for member in flat_members(node):
-            part = member if _is_part(member) else _placed(member, {"group_id": group_id})
-            yield from starts(part, plan_builder=plan_builder)
+        yield from _begin_group(node, plan_builder)
+
+
+def _begin_chain(chain: Chain, rest: FollowingSteps | None, plan_builder: PlanBuilder | None) -> Iterator[StartAction]:
+    """Start the first step of a chain, which carries the later steps."""
+    is_plain = not chain.options and not chain.immutable and {*map(type, chain.steps)} == {Leaf}
+    steps = chain.steps if is_plain else chain_of((chain,)).steps
+    if not steps:
+        return
+    first, *later = steps
+    if later or rest is not None:
+        rest = (*(rest or ()), *reversed(later))
+    yield from starts(first, rest=rest, plan_builder=plan_builder)
+
+
+def _begin_group(group: Group, plan_builder: PlanBuilder | None) -> Iterator[StartAction]:
+    group_id = group.options["task_id"]
+    for member in flat_members(group):
+        part = member if _is_part(member) else _placed(member, {"group_id": group_id})
+        yield from starts(part, plan_builder=plan_builder)
 
 
 def _begin_chord(chord: Chord, rest: FollowingSteps | None, plan_builder: PlanBuilder | None) -> Iterator[StartAction]:
