@@ -447,7 +447,14 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         shown = shown_reprs(hidden, request.args or (), request.kwargs or {}) if hidden else None
         retries_max = self.max_retries if max_retries is None else max_retries
         attempt = Attempt(
-            self.name, request.id, request.retries, retries_max, request.args, request.kwargs, current, shown
+            name=self.name,
+            id=request.id,
+            retries=request.retries,
+            max_retries=retries_max,
+            task_args=request.args,
+            task_kwargs=request.kwargs,
+            current=current,
+            reprs=shown,
         )
         decision = decide_retry(attempt, exc, countdown_s=countdown, eta=eta, default_delay_s=self.default_retry_delay)
         if isinstance(decision, GiveUp):

@@ -73,7 +73,9 @@ def shown_outcome(call: object, outcome: Outcome) -> Outcome:
         return outcome
     error, raised = (None if each is None else shown_error(call, each) for each in (outcome.error, outcome.raised))
     einfo = None if outcome.einfo is None or error is None else ExceptionInfo(error, traceback_text(error))
-    return Outcome(outcome.state, None, error, raised, einfo, outcome.runtime_s)
+    return Outcome(
+        state=outcome.state, value=None, error=error, raised=raised, einfo=einfo, runtime_s=outcome.runtime_s
+    )
 
 
 def _raising_line(error: BaseException, task_module: str) -> str:
@@ -136,4 +138,4 @@ def final_record(final: FinalState, head: Head, reply_to: str, results: ResultPo
         reply_to=reply_to,
         serializer=accepted_serializer(results.serializer, results.accept),
     )
-    return encode_failure(record_head, exception_of(final), None, wall, final.state)
+    return encode_failure(record_head, exception_of(final), traceback=None, done_at=wall, state=final.state)

@@ -457,12 +457,21 @@ def read_workflow(
     signature = chain[-1] if chain else None
     step = node_of(signature) if type(signature) is dict and MARK not in signature else None
     if not chain:
-        links = Links(callbacks, errbacks, (), None, (), fields.reply_to)
+        links = Links(callbacks, errbacks, next_step=(), rest=None, obsolete_keys=(), reply_to=fields.reply_to)
     elif type(step) is Leaf:
-        links = Links(callbacks, errbacks, (step,), chain[:-1], (), fields.reply_to)
+        links = Links(
+            callbacks, errbacks, next_step=(step,), rest=chain[:-1], obsolete_keys=(), reply_to=fields.reply_to
+        )
     else:
         following = resolve_next_step(chain, partial(_read_step, env, run.task, retries_backend=retries_backend))
-        links = Links(callbacks, errbacks, (following.node,), following.rest, following.obsolete_keys, fields.reply_to)
+        links = Links(
+            callbacks,
+            errbacks,
+            next_step=(following.node,),
+            rest=following.rest,
+            obsolete_keys=following.obsolete_keys,
+            reply_to=fields.reply_to,
+        )
     if fields.chord:
         if not (run.task if env.counter is None else env.counter).has_chord_store():
             raise NotImplementedError(

@@ -111,15 +111,15 @@ def pack_done(job: JobFrame, performed: JobResult, retiring: bool, perform: Perf
     try:
         return pack(
             DoneFrame(
-                job.seq,
-                performed.state,
-                performed.verdict,
-                performed.runtime_s,
-                performed.records,
-                performed.follow_ups,
-                retiring,
-                performed.summary,
-                performed.obsolete_keys,
+                seq=job.seq,
+                state=performed.state,
+                verdict=performed.verdict,
+                runtime_s=performed.runtime_s,
+                records=performed.records,
+                follow_ups=performed.follow_ups,
+                retiring=retiring,
+                summary=performed.summary,
+                obsolete_keys=performed.obsolete_keys,
             )
         )
     except Exception as exc:  # noqa: BLE001 - a lone surrogate in an id, an oversized frame, or no memory
@@ -131,6 +131,26 @@ def pack_failure(job: JobFrame, error: Exception, retiring: bool, perform: Perfo
     reason = f"its outcome cannot be sent to the node: {error}"
     failed = perform(replace(job, final_state=("FAILURE", "EncodeError", (reason,), ())))
     try:
-        return pack(DoneFrame(job.seq, failed.state, failed.verdict, 0.0, failed.records, failed.follow_ups, retiring))
+        return pack(
+            DoneFrame(
+                seq=job.seq,
+                state=failed.state,
+                verdict=failed.verdict,
+                runtime_s=0.0,
+                records=failed.records,
+                follow_ups=failed.follow_ups,
+                retiring=retiring,
+            )
+        )
     except Exception:  # noqa: BLE001 - the same again
-        return pack(DoneFrame(job.seq, "FAILURE", Bury(reason), 0.0, (), (), retiring))
+        return pack(
+            DoneFrame(
+                seq=job.seq,
+                state="FAILURE",
+                verdict=Bury(reason),
+                runtime_s=0.0,
+                records=(),
+                follow_ups=(),
+                retiring=retiring,
+            )
+        )

@@ -356,7 +356,16 @@ class HostedPool:
         inspected = self.inspected.pop(child, None)
         logs = {} if inspected is None else inspected.logs(frozenset(jobs))
         is_garbled = connection is not None and connection.broken
-        return ChildExit(child, exited.pid, jobs, exited.status, tuple(unread_frames), is_garbled, logs, started_at)
+        return ChildExit(
+            child=child,
+            pid=exited.pid,
+            running=jobs,
+            status=exited.status,
+            unread_frames=tuple(unread_frames),
+            garbled=is_garbled,
+            logs=logs,
+            started_at=started_at,
+        )
 
     def newly_started(self) -> list[tuple[int, int, float]]:
         """Return (child, job number, monotonic start time) for each running job not reported before."""

@@ -161,16 +161,16 @@ class PreforkHost:
         try:  # `pack_done` with the chord result, inline because every task passes here
             frame = pack(
                 DoneFrame(
-                    job.seq,
-                    performed.state,
-                    performed.verdict,
-                    performed.runtime_s,
-                    performed.records,
-                    performed.follow_ups,
-                    retiring,
-                    performed.summary,
-                    performed.obsolete_keys,
-                    self._part,
+                    seq=job.seq,
+                    state=performed.state,
+                    verdict=performed.verdict,
+                    runtime_s=performed.runtime_s,
+                    records=performed.records,
+                    follow_ups=performed.follow_ups,
+                    retiring=retiring,
+                    summary=performed.summary,
+                    obsolete_keys=performed.obsolete_keys,
+                    header_result=self._part,
                 )
             )
         except Exception as exc:  # noqa: BLE001 - a lone surrogate in an id, an oversized frame, or no memory

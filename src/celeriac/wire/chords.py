@@ -111,7 +111,7 @@ def _deserialize(data: bytes, formats: ResultFormats, require_shape: Callable[[A
     for candidate in formats.candidates(data):
         content_type = candidate if isinstance(candidate, str) else candidate.content_type
         try:
-            value = load_body(data, content_type, "binary", None, formats.accepted)
+            value = load_body(data, content_type, "binary", compression=None, accept=formats.accepted)
             require_shape(value)
         except (DecodeError, ContentDisallowed, SecurityError) as exc:
             errors.append(exc)

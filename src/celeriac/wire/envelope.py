@@ -337,21 +337,28 @@ def decode_envelope(raw: bytes, queue: str) -> Envelope:
         return _envelope(_parts(strict, headers, body), raw, queue)
     _, eta_at, attempts, crashes, history = mark
     message = Message(
-        names.id or sent.correlation_id,
-        sent.celeriac_task or task,
-        queue,
-        headers,
-        body,
-        strict.content_type,
-        strict.content_encoding,
-        number if 0 < number <= PRIORITY_MAX else None,
-        eta_at,
-        sent.reply_to,
+        id=names.id or sent.correlation_id,
+        task=sent.celeriac_task or task,
+        queue=queue,
+        headers=headers,
+        body=body,
+        content_type=strict.content_type,
+        content_encoding=strict.content_encoding,
+        priority=number if 0 < number <= PRIORITY_MAX else None,
+        eta_at=eta_at,
+        reply_to=sent.reply_to,
     )
     if strict.lane is not None:
         message = _in_lane(message, raw)
     history = history or info.redelivered * _RESTORED
-    return Envelope(message, attempts or int(info.redelivered), crashes, history, info.exchange, info.routing_key)
+    return Envelope(
+        message,
+        attempts=attempts or int(info.redelivered),
+        crashes=crashes,
+        history=history,
+        exchange=info.exchange,
+        routing_key=info.routing_key,
+    )
 
 
 def _split_body(raw: bytes) -> tuple[_StrictEnvelope, memoryview | None]:
@@ -391,20 +398,20 @@ def _parts(strict: _StrictEnvelope, headers: bytes, body: bytes) -> EnvelopeFiel
     sent = strict.properties
     info = sent.delivery_info
     return EnvelopeFields(
-        body,
-        strict.content_type,
-        strict.content_encoding,
-        headers,
-        strict.celeriac,
-        sent.correlation_id,
-        sent.reply_to,
-        sent.priority,
-        info.exchange,
-        info.routing_key,
-        info.redelivered,
-        sent.celeriac_task,
-        sent.celeriac_id,
-        sent.celeriac_priority,
+        body=body,
+        content_type=strict.content_type,
+        content_encoding=strict.content_encoding,
+        headers=headers,
+        mark=strict.celeriac,
+        correlation_id=sent.correlation_id,
+        reply_to=sent.reply_to,
+        priority=sent.priority,
+        exchange=info.exchange,
+        routing_key=info.routing_key,
+        redelivered=info.redelivered,
+        task=sent.celeriac_task,
+        id=sent.celeriac_id,
+        given=sent.celeriac_priority,
     )
 
 
@@ -428,25 +435,25 @@ def _envelope(parts: EnvelopeFields, raw: bytes, queue: str) -> Envelope:
     if not known_as:
         return _unreadable(raw, queue, "message has no id: header 'id' is missing and so is the correlation id")
     message = Message(
-        known_as,
-        parts.task or task or "",
-        queue,
-        parts.headers,
-        parts.body,
-        parts.content_type,
-        parts.content_encoding,
-        _priority(parts),
-        eta_at,
-        parts.reply_to,
-        parts.properties,
+        id=known_as,
+        task=parts.task or task or "",
+        queue=queue,
+        headers=parts.headers,
+        body=parts.body,
+        content_type=parts.content_type,
+        content_encoding=parts.content_encoding,
+        priority=_priority(parts),
+        eta_at=eta_at,
+        reply_to=parts.reply_to,
+        properties=parts.properties,
     )
     return Envelope(
-        message if mark is None else _in_lane(message, raw),
-        attempts or int(parts.redelivered),
-        crashes,
-        history or parts.redelivered * _RESTORED,
-        parts.exchange,
-        parts.routing_key or queue,
+        message=message if mark is None else _in_lane(message, raw),
+        attempts=attempts or int(parts.redelivered),
+        crashes=crashes,
+        history=history or parts.redelivered * _RESTORED,
+        exchange=parts.exchange,
+        routing_key=parts.routing_key or queue,
     )
 
 
@@ -478,4 +485,4 @@ def _unreadable(raw: bytes, queue: str, reason: str) -> Envelope:
         content_encoding="binary",
         properties=_encode({"unreadable": reason}),
     )
-    return Envelope(_in_lane(message, raw), 0, 0, 0, "", queue)
+    return Envelope(message=_in_lane(message, raw), attempts=0, crashes=0, history=0, exchange="", routing_key=queue)

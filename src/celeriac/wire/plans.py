@@ -140,7 +140,9 @@ class PlanEncoder:
         first_id, last_id, named = _ids_of(steps)
         until = math.floor(self._now + keep_s)
         parts = _parts_of(steps[-1])
-        cursor = PlanCursor(plan, count, first_id, last_id, keep_s, until, named=named, parts=parts)
+        cursor = PlanCursor(
+            plan, pages=count, first=first_id, last=last_id, keep_s=keep_s, until=until, named=named, parts=parts
+        )
         return (cursor.to_signature(),)
 
     def _delay_s(self, step: Mapping[str, Any]) -> float:
@@ -192,7 +194,7 @@ def decode_page(data: bytes, cursor: PlanCursor, accept: Collection[str]) -> Seq
     """Return the signatures on a cursor's page. May raise `DecodeError` or `ContentDisallowed`."""
     head, _, body = data.partition(b"\n")
     content_type, _, encoding = head.decode("ascii", "replace").partition(" ")
-    decoded = load_body(body, content_type, encoding, None, accept)
+    decoded = load_body(body, content_type, encoding, compression=None, accept=accept)
     is_triple = isinstance(decoded, (list, tuple)) and len(decoded) == 3
     plan, page, lines = decoded if is_triple else (None, None, None)
     if not isinstance(lines, (list, tuple)):

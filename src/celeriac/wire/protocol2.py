@@ -93,21 +93,21 @@ def encode_call(call: Call, serializer: Serializer | None = None, protocol: int 
     headers = _encode_headers(call, compression)
     eta = call.eta
     return Message(
-        call.id,
-        call.task,
-        call.queue,
-        headers,
-        body,
-        serializer.content_type,
-        serializer.content_encoding,
-        call.priority,
-        None if eta is None else aware(eta).timestamp(),
-        call.reply_to,
-        encode_mapping("properties", call.properties) if call.properties else b"",
-        call.exchange,
-        call.routing_key,
-        call.lane,
-        call.ordered,
+        id=call.id,
+        task=call.task,
+        queue=call.queue,
+        headers=headers,
+        body=body,
+        content_type=serializer.content_type,
+        content_encoding=serializer.content_encoding,
+        priority=call.priority,
+        eta_at=None if eta is None else aware(eta).timestamp(),
+        reply_to=call.reply_to,
+        properties=encode_mapping("properties", call.properties) if call.properties else b"",
+        exchange=call.exchange,
+        routing_key=call.routing_key,
+        lane=call.lane,
+        ordered=call.ordered,
     )
 
 
@@ -216,7 +216,16 @@ def _chain_links(chain: Sequence[Linked]) -> bytes | None:
         if type(step) is not Leaf or step.links or step.errlinks or "it" in step.kwargs:
             return None
         values += (*step.args, *step.kwargs.values(), *step.options.values())
-        steps.append(_Step(step.task, step.args, step.kwargs, step.options, None, step.immutable))
+        steps.append(
+            _Step(
+                task=step.task,
+                args=step.args,
+                kwargs=step.kwargs,
+                options=step.options,
+                subtask_type=None,
+                immutable=step.immutable,
+            )
+        )
     data = encode_simple(steps, values)
     return data and b', {"callbacks": null, "errbacks": null, "chain": %b, "chord": null}]' % data
 
@@ -290,20 +299,20 @@ def decode_head(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -> H
     # A cheap, conservative test: a differently formatted or compressed body counts as linked.
     linked = not message.body.endswith(NO_LINKS) or bool(fields.compression)
     return Head(
-        fields.id or _id_of(message),
-        fields.task,
-        fields.shadow,
-        None if expires is None else parse_header_timestamp(expires, "expires"),
-        fields.retries or 0,
-        time_limit_s,
-        soft_time_limit_s,
-        fields.ignore_result,
-        fields.root_id,
-        fields.parent_id,
-        fields.group,
-        fields.argsrepr or "",
-        fields.kwargsrepr or "",
-        linked,
+        id=fields.id or _id_of(message),
+        task=fields.task,
+        shadow=fields.shadow,
+        expires_at=None if expires is None else parse_header_timestamp(expires, "expires"),
+        retries=fields.retries or 0,
+        time_limit_s=time_limit_s,
+        soft_time_limit_s=soft_time_limit_s,
+        ignore_result=fields.ignore_result,
+        root_id=fields.root_id,
+        parent_id=fields.parent_id,
+        group=fields.group,
+        argsrepr=fields.argsrepr or "",
+        kwargsrepr=fields.kwargsrepr or "",
+        linked=linked,
     )
 
 

@@ -106,7 +106,7 @@ def encode_success(head: RecordHead, result: Any, done_at: float) -> Record:
         if head.compression:
             payload = _compressed(payload, head.compression)
         return Record(head.task_id, SUCCESS, payload, head.expires_s, head.reply_to)
-    return _record(head, SUCCESS, result, None, done_at)
+    return _record(head, SUCCESS, result, traceback=None, done_at=done_at)
 
 
 def encode_state(
@@ -190,7 +190,14 @@ def _record(head: RecordHead, state: str, result: Any, traceback: str | None, do
         meta.update(args=[saferepr(head.extended.args)], kwargs={"repr": saferepr(head.extended.kwargs)})
         payload = dumps(meta)
     payload = _compressed(payload, head.compression)
-    return Record(head.task_id, state, payload, head.expires_s, head.reply_to, serializer.content_type)
+    return Record(
+        id=head.task_id,
+        state=state,
+        payload=payload,
+        expires_s=head.expires_s,
+        reply_to=head.reply_to,
+        content_type=serializer.content_type,
+    )
 
 
 def _dumps_encrypted(serializer: Serializer, meta: dict[str, Any]) -> bytes:
@@ -224,7 +231,14 @@ def encode_group(head: RecordHead, form: Any) -> Record:
     """Encode the record of a saved group from its result tuple `form`. As in Celery, the payload has no state."""
     serializer = JSON if head.serializer.content_type == ENCRYPTED else head.serializer  # it holds only ids
     payload = _compressed(serializer.dumps({"result": form}), head.compression)
-    return Record(head.task_id, _GROUP, payload, head.expires_s, head.reply_to, serializer.content_type)
+    return Record(
+        id=head.task_id,
+        state=_GROUP,
+        payload=payload,
+        expires_s=head.expires_s,
+        reply_to=head.reply_to,
+        content_type=serializer.content_type,
+    )
 
 
 def _result_tuples(value: Any) -> Sequence[Any] | None:
@@ -305,7 +319,7 @@ def _load_meta(record: Record, accept: Collection[str]) -> dict[str, Any]:
     if record.content_type == JSON.content_type and "json" in accept:
         meta = decode(payload)
     else:
-        meta = load_body(payload, record.content_type, "binary", None, accept)
+        meta = load_body(payload, record.content_type, "binary", compression=None, accept=accept)
     if not isinstance(meta, dict):
         raise DecodeError(f"a result record is a {type(meta).__name__}, not a mapping")
     return meta

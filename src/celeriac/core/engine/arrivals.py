@@ -162,7 +162,7 @@ def _end(
 
 def _bury_undecodable(arrival: Arrival, out: StepOutput) -> None:
     reason = arrival.decode_error or "the head of the message could not be read"
-    settle_arrival(out, arrival, Bury(reason), FinalState(FAILURE, "DecodeError", (reason,)), None)
+    settle_arrival(out, arrival, Bury(reason), FinalState(FAILURE, "DecodeError", (reason,)), task=None)
     message = arrival.delivery.message
     fields = {"id": message.id, "queue": message.queue, "reason": reason}
     label = f"{message.task[:_NAME_CHARS_MAX]}[{message.id[:_NAME_CHARS_MAX]}]"

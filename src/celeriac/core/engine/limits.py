@@ -145,7 +145,7 @@ def _try_start(state: EngineState, job: InFlightJob, limiter: Limiter, now: Now,
     else:
         idle = [host for host in pool.hosts if host.up and not host.leaving and len(host.in_flight) < host.slots]
         if not idle:
-            _await_slot(state, pool, 1, now, out)
+            _await_slot(state, pool, count=1, now=now, out=out)
             return False
         dispatch_to_idle(state, min(idle, key=lambda host: len(host.in_flight)), job, now, out)
     limiter.observed_s += (t - max(limiter.started_at, job.held_at) - limiter.observed_s) * _OBSERVED_WEIGHT

@@ -235,7 +235,7 @@ def streamed_starts(
         yield tuple(starts(body, ([],), plan_builder=plan_builder))
         return
     unfinished = BeginChord(group_id, _SIZE_UNKNOWN)
-    place = _header_place(unfinished, body, None, seen[0], plan_builder)
+    place = _header_place(unfinished, body, rest=None, first=seen[0], plan_builder=plan_builder)
     yield (unfinished,)
     for member in flat:
         yield tuple(starts(as_part(seen[-1], place), plan_builder=plan_builder))

@@ -509,7 +509,14 @@ def _run_failure_path(builder: OutcomeBuilder, final: FinalState) -> JobResult:
         return JobResult(states.REJECTED, Release(builder.requeue_after_s))
     obsolete_keys = () if builder.workflow is None else builder.workflow.obsolete_keys
     verdict = builder.failure_verdict(outcome.error) if final.state == states.FAILURE else ACK
-    return JobResult(final.state, verdict, 0.0, builder.records(), builder.messages(), obsolete_keys=obsolete_keys)
+    return JobResult(
+        final.state,
+        verdict,
+        runtime_s=0.0,
+        records=builder.records(),
+        follow_ups=builder.messages(),
+        obsolete_keys=obsolete_keys,
+    )
 
 
 def _fail_unsent(tasks: Mapping[str, Runnable], slot: ExecutionSlot, final: FinalState) -> JobResult:
@@ -522,7 +529,7 @@ def _fail_unsent(tasks: Mapping[str, Runnable], slot: ExecutionSlot, final: Fina
             return result
         records += result.records
         messages += result.follow_ups
-    return JobResult(final.state, ACK, 0.0, tuple(records), tuple(messages))
+    return JobResult(final.state, ACK, runtime_s=0.0, records=tuple(records), follow_ups=tuple(messages))
 
 
 def _outcome_of(final: FinalState) -> Outcome:
@@ -553,7 +560,12 @@ def _fail_unknown(
         if isinstance(error, BackendUnavailable):
             return JobResult(states.REJECTED, Release(_UNAVAILABLE_DELAY_S))
     return JobResult(
-        final.state, ACK, 0.0, (*records, *workflow.records), workflow.messages, obsolete_keys=workflow.obsolete_keys
+        final.state,
+        ACK,
+        runtime_s=0.0,
+        records=(*records, *workflow.records),
+        follow_ups=workflow.messages,
+        obsolete_keys=workflow.obsolete_keys,
     )
 
 
@@ -571,7 +583,7 @@ def _refuse(builder: OutcomeBuilder, error: Exception) -> JobResult:
             log_tasks.chord_update_failed(builder.fields, backend_error)
     log_tasks.message_refused(builder.fields, refused)
     verdict = Bury(reason_of(refused), error=builder.error_summary(refused))
-    return JobResult(states.FAILURE, verdict, 0.0, builder.records(), builder.messages())
+    return JobResult(states.FAILURE, verdict, runtime_s=0.0, records=builder.records(), follow_ups=builder.messages())
 
 
 def _unreadable(
@@ -607,4 +619,4 @@ def _bare_records(
         reply_to=message.reply_to,
         serializer=env.serializer,
     )
-    return (failure_record(record_head, error, None, env.clock.wall(), state),)
+    return (failure_record(record_head, error, traceback=None, done_at=env.clock.wall(), state=state),)

@@ -279,15 +279,15 @@ class OutcomeBuilder(Struct, eq=False):
         env = self.env
         children = self.run.context.__dict__.get("children", ())
         return RecordHead(
-            fields.id,
-            fields.group,
-            fields.parent_id,
-            [*map(tuple_if_handle, children)] if children else (),
-            _extended(fields, env.run_environment.hostname) if env.results.extended else None,
-            env.results.expires_s if self.policy.unique is None else env.results.lifetime_s(self.policy),
-            fields.reply_to,
-            env.serializer,
-            env.results.compression,
+            task_id=fields.id,
+            group_id=fields.group,
+            parent_id=fields.parent_id,
+            children=[*map(tuple_if_handle, children)] if children else (),
+            extended=_extended(fields, env.run_environment.hostname) if env.results.extended else None,
+            expires_s=env.results.expires_s if self.policy.unique is None else env.results.lifetime_s(self.policy),
+            reply_to=fields.reply_to,
+            serializer=env.serializer,
+            compression=env.results.compression,
         )
 
     def report_start(self) -> None:
@@ -324,7 +324,15 @@ class OutcomeBuilder(Struct, eq=False):
             records, messages = self._offload_blobs(records, messages)
         # A retry starts from the same plan pages, so keep them.
         obsolete_keys = () if self.workflow is None or self.run.retry_calls else self.workflow.obsolete_keys
-        return JobResult(state, verdict, outcome.runtime_s, records, messages, summary, obsolete_keys)
+        return JobResult(
+            state,
+            verdict,
+            runtime_s=outcome.runtime_s,
+            records=records,
+            follow_ups=messages,
+            summary=summary,
+            obsolete_keys=obsolete_keys,
+        )
 
     def _report(self, outcome: Outcome) -> OutcomeSummary | None:
         """Log the outcome, and return its summary if that is wanted."""
@@ -405,8 +413,23 @@ class OutcomeBuilder(Struct, eq=False):
         is_expected = self._is_expected(error)
         record = None
         if error is not None and getattr(self.run.task, "Request", None) is not None:
-            record = failure_record(RecordHead(self.fields.id), error, None, 0.0, states.FAILURE, _ERROR_BYTES_MAX)
-        return OutcomeSummary(text, traceback, outcome.state == states.REJECTED, is_expected, record, log, steps)
+            record = failure_record(
+                RecordHead(self.fields.id),
+                error,
+                traceback=None,
+                done_at=0.0,
+                state=states.FAILURE,
+                bytes_max=_ERROR_BYTES_MAX,
+            )
+        return OutcomeSummary(
+            text,
+            traceback,
+            rejected=outcome.state == states.REJECTED,
+            is_expected=is_expected,
+            error=record,
+            log=log,
+            durable_steps=steps,
+        )
 
     def _is_expected(self, error: BaseException | None) -> bool:
         try:
@@ -499,14 +522,14 @@ def reason_of(error: BaseException | None) -> str:
 
 def _extended(fields: RequestFields, hostname: str) -> ExtendedFields:
     return ExtendedFields(
-        fields.shadow or fields.task,
-        fields.args,
-        fields.kwargs,
-        hostname,
-        fields.retries,
-        fields.queue,
-        fields.stamped_headers,
-        fields.stamps,
+        name=fields.shadow or fields.task,
+        args=fields.args,
+        kwargs=fields.kwargs,
+        worker=hostname,
+        retries=fields.retries,
+        queue=fields.queue,
+        stamped_headers=fields.stamped_headers,
+        stamps=fields.stamps,
     )
 
 

@@ -172,22 +172,22 @@ class HistoryRecorder(NodeObserver):
         start = self._started.pop(head.id, _NOT_STARTED)
         log = summary.log or start.log
         run = TaskRun(
-            now,
-            head.id,
-            head.shadow or head.task,
-            state,
-            "" if delivery is None else delivery.message.queue,
-            self._hostname,
-            runtime_s,
-            head.argsrepr[:_TEXT_CHARS_MAX],
-            head.kwargsrepr[:_TEXT_CHARS_MAX],
-            summary.text,
-            summary.traceback,
-            head.retries,
-            0 if delivery is None else delivery.history or 0,
-            None if root_id == head.id else root_id,
-            head.parent_id,
-            head.group,
+            ended_at=now,
+            id=head.id,
+            name=head.shadow or head.task,
+            state=state,
+            queue="" if delivery is None else delivery.message.queue,
+            worker=self._hostname,
+            runtime_s=runtime_s,
+            args=head.argsrepr[:_TEXT_CHARS_MAX],
+            kwargs=head.kwargsrepr[:_TEXT_CHARS_MAX],
+            outcome=summary.text,
+            traceback=summary.traceback,
+            retries=head.retries,
+            starts=0 if delivery is None else delivery.history or 0,
+            root_id=None if root_id == head.id else root_id,
+            parent_id=head.parent_id,
+            group_id=head.group,
             started_at=None if start.at is None else now - (time.monotonic() - start.at),
             pid=start.pid,
             log=decode_log(log) if log else (),
@@ -315,7 +315,16 @@ def _steps(
 def _event(run: TaskRun, place: WorkflowPlace) -> StepEvent:
     error = "" if run.state == SUCCESS else (run.outcome or "")[:_ERROR_CHARS_MAX]
     is_repeated = bool(run.retries or run.starts)
-    return StepEvent(run.ended_at, run.id, run.name, run.state, place, run.runtime_s or 0.0, error, is_repeated)
+    return StepEvent(
+        at=run.ended_at,
+        id=run.id,
+        name=run.name,
+        state=run.state,
+        place=place,
+        runtime_s=run.runtime_s or 0.0,
+        error=error,
+        is_repeated=is_repeated,
+    )
 
 
 def start_recorder(config: WorkerConfig, app: WorkerApp, tasks: Mapping[str, Runnable]) -> HistoryRecorder | None:
