@@ -101,6 +101,18 @@ def test_equal_calls_give_one_task_until_the_period_ends(app):
         assert len(sandbox.sent) == 3
 
 
+def test_a_call_stays_unique_for_its_whole_period_and_no_longer(app):
+    task = app.task(unique_for=60)(add)
+    with Sandbox(app) as sandbox:
+        first = task.delay(1)
+        sandbox.advance(59)
+        assert task.delay(1).id == first.id
+        assert len(sandbox.sent) == 1
+        sandbox.advance(2)
+        assert task.delay(1).id != first.id
+        assert len(sandbox.sent) == 2
+
+
 @dataclass
 class Order:
     number: int

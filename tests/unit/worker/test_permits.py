@@ -41,6 +41,22 @@ def test_nodes_share_the_permits_of_a_concurrency_limit(nodes):
     assert granted(nodes[2], 2) == 1
 
 
+def test_the_permits_that_a_node_holds_count_in_its_next_request(nodes):
+    node, other = nodes[:2]
+    assert granted(node, 2) == 2
+    assert granted(node, 2) == 1
+    assert granted(node, 1) == 0
+    assert granted(other, 1) == 0
+
+
+def test_the_permits_that_a_node_holds_count_when_it_looks_for_those_of_dead_nodes(nodes, clock):
+    node, dead = nodes[:2]
+    assert granted(dead, 1) == 1
+    assert granted(node, 2) == 2
+    clock.move_to(clock.monotonic() + LEASE_S + 1)
+    assert granted(node, 1) == 1
+
+
 def test_the_permits_of_a_dead_node_come_back_with_its_lease_and_those_of_a_live_one_do_not(nodes, clock):
     dead, live, other = nodes[:3]
     assert (granted(dead, 2), granted(live, 1)) == (2, 1)
