@@ -201,7 +201,7 @@ def never_enforces_the_hard_limit(patch):
 
 
 def never_kills_what_does_not_obey(patch):
-    patch.setattr(running, "condemn", nothing)
+    patch.setattr(running, "mark_for_kill", nothing)
 
 
 def blames_the_neighbours_of_what_it_broke_off(patch):
