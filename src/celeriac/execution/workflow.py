@@ -97,7 +97,7 @@ class Workflow(Struct, eq=False):
     """The builders of the plans that these messages refer to."""
     obsolete_keys: tuple[str, ...] = ()
     """The plan pages that are obsolete once the outcome is committed."""
-    known_behind: tuple[FollowingSteps, Sequence[Any]] | None = None
+    cached_remaining: tuple[FollowingSteps, Sequence[Any]] | None = None
     """The last argument and result of `remaining_steps`, as a cache."""
     errbacks_ran: bool = False
     """Whether the end of this run has called or sent error callbacks: its own, or those of a chord's body."""
@@ -169,7 +169,7 @@ class Workflow(Struct, eq=False):
             self.records = tuple(self._ended(remaining, state, error, outcome.traceback))
         token = enter_run(run)
         try:
-            self.messages = tuple(self._tell_callers(remaining, error))
+            self.messages = tuple(self._errors_for_callers(remaining, error))
             if state == states.FAILURE:
                 self.messages += tuple(
                     self._failed(self.links.errbacks, self.fields.id, run.context, error, outcome.traceback)
@@ -287,13 +287,13 @@ class Workflow(Struct, eq=False):
 
     def remaining_steps(self, following: FollowingSteps) -> Sequence[Any]:
         """Return the signatures of all remaining steps. They will not run, so their plan pages are marked obsolete."""
-        if self.known_behind is not None:
-            known_for, signatures = self.known_behind
+        if self.cached_remaining is not None:
+            known_for, signatures = self.cached_remaining
             if known_for is following:
                 return signatures
         found = retry_backend_call(partial(self.run.task.plans().remaining_steps, following, self.env.accept))
         signatures = [plain(each) for each in found.signatures]
-        self.known_behind = (following, signatures)
+        self.cached_remaining = (following, signatures)
         self.obsolete_keys += found.pages
         return signatures
 
@@ -301,7 +301,7 @@ class Workflow(Struct, eq=False):
         """Yield the failure records and error callback messages of a chord body that will not run."""
         reported = f"{type(error).__name__}: {error}\n"
         yield from self._ended(self.remaining_steps(position.following), states.FAILURE, error, reported)
-        yield from self._tell_callers(self.remaining_steps(position.following), error)
+        yield from self._errors_for_callers(self.remaining_steps(position.following), error)
         try:
             body = self.open(position.following).node
         except DecodeError:  # the body is unreadable, so its error callbacks are unknown
@@ -358,7 +358,7 @@ class Workflow(Struct, eq=False):
                     )
                     yield failure_record(head, error, traceback, now, state, results.body_bytes_max)
 
-    def _tell_callers(self, signatures: Sequence[Any], error: BaseException) -> Iterator[Message]:
+    def _errors_for_callers(self, signatures: Sequence[Any], error: BaseException) -> Iterator[Message]:
         """Yield the messages that pass an error to the durable tasks that wait for these steps, which will not run."""
         for _, options in (found for signature in signatures for found in iter_task_ids(signature)):
             if caller_of(options):

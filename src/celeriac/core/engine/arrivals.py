@@ -98,7 +98,7 @@ def _accept(state: EngineState, arrival: Arrival, release_at: float, now: Now, o
     job = InFlightJob(state.take_seq(), arrival, head, task, once=is_once, release_at=release_at)
     job.needs_start_record = delivery.needs_start_record and not is_once
     if delivery.crashes and delivery.crashes >= state.policy.crash_limit:
-        _poison(state, job, now, out)
+        _fail_at_crash_limit(state, job, now, out)
         return None
     return job
 
@@ -170,7 +170,7 @@ def _bury_undecodable(arrival: Arrival, out: StepOutput) -> None:
     out.effects.append(LogMessage("error", "message_dead_lettered", text, fields))
 
 
-def _poison(state: EngineState, job: InFlightJob, now: Now, out: StepOutput) -> None:
+def _fail_at_crash_limit(state: EngineState, job: InFlightJob, now: Now, out: StepOutput) -> None:
     crashes = job.arrival.delivery.crashes
     reason = f"{crashes} runs of this task ended with the death of their process"
     final = FinalState(FAILURE, "WorkerLostError", (reason,))

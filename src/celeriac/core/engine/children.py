@@ -71,7 +71,7 @@ def mark_for_kill(state: EngineState, child: ChildState, now: Now, out: StepOutp
     """Replace a child whose job ignores an interrupt, and kill it once its other running jobs finish."""
     if child.marked_for_kill or child.killed:
         return
-    if all(job.broken or job.started_at is None for job in child.in_flight.values()):
+    if all(job.interrupted or job.started_at is None for job in child.in_flight.values()):
         kill(child, out)
         return
     child.marked_for_kill = True
@@ -87,7 +87,7 @@ def mark_for_kill(state: EngineState, child: ChildState, now: Now, out: StepOutp
 
 def leave_if_empty(state: EngineState, child: ChildState, now: Now, out: StepOutput) -> None:
     """Retire a leaving child that is empty, or kill a condemned one that has only interrupted jobs left."""
-    if child.marked_for_kill and all(job.broken for job in child.in_flight.values()):
+    if child.marked_for_kill and all(job.interrupted for job in child.in_flight.values()):
         kill(child, out)
     elif child.up and not child.in_flight and not child.retired and not child.killed:
         child.retired = True

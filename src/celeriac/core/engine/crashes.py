@@ -52,7 +52,7 @@ def on_died(state: EngineState, event: ChildDied, now: Now, out: StepOutput) -> 
     requeue_jobs(state, out, now, unstarted)
     _note_death(state, child, event, crashed, dispositions, out)
     if not state.stopping:
-        failures = 0 if child.proven or crashed else child.failures + 1
+        failures = 0 if child.has_finished_job or crashed else child.failures + 1
         _replace_child(state, child, failures, now, out, was_host=was_host)
 
 
@@ -101,8 +101,8 @@ def _died_of_interrupt(child: ChildState, now: Now) -> bool:
     number can affect only that job.
     """
     if child.pool_state.shared:
-        return any(job.broken for job in child.in_flight.values())
-    return now.monotonic - child.broken_at <= INTERRUPT_DEATH_S
+        return any(job.interrupted for job in child.in_flight.values())
+    return now.monotonic - child.interrupted_at <= INTERRUPT_DEATH_S
 
 
 def _crash(state: EngineState, job: InFlightJob, reason: str, now: Now, out: StepOutput, *, is_blameless: bool) -> str:
@@ -119,7 +119,7 @@ def _crash(state: EngineState, job: InFlightJob, reason: str, now: Now, out: Ste
         schedule_failure_path(state, out, now, job, ACK, lost)
         return "it fails, because it was already acknowledged"
     if is_blameless:
-        cause = Cause.SHUTDOWN if state.over else Cause.NEIGHBOUR
+        cause = Cause.SHUTDOWN if state.is_grace_over else Cause.NEIGHBOUR
         out.items.append(SettleItem(job.receipt, Release(cause=cause), head=job.head))
         return "requeued without counting an attempt"
     if task.acks_late is True and task.reject_on_worker_lost is False:
@@ -140,7 +140,7 @@ def _crash_failure_path(
 ) -> None:
     """Handle a crash in a failure path. Retry it a few times if other tasks depend on it, else just settle."""
     # An interrupted job caused its child's death, so it always counts a try. Otherwise it would be retried forever.
-    job.tries += job.broken or not is_blameless
+    job.tries += job.interrupted or not is_blameless
     if job.head.linked and job.tries < FAILURE_PATH_TRIES_MAX:
         schedule_failure_path(state, out, now, job, verdict, final)
     else:
@@ -202,6 +202,6 @@ def _short_reason(reason: str) -> str:
 
 def _was_intended(child: ChildState, crashed: Collection[InFlightJob]) -> bool:
     """Return whether the node caused the child's death, by a kill or an interrupt, and no other job fails from it."""
-    if any(job.acked and not job.broken for job in crashed):
+    if any(job.acked and not job.interrupted for job in crashed):
         return False
-    return child.killed or (not child.pool_state.shared and bool(crashed) and all(job.broken for job in crashed))
+    return child.killed or (not child.pool_state.shared and bool(crashed) and all(job.interrupted for job in crashed))

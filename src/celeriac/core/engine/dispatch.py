@@ -120,12 +120,12 @@ def on_confirmed(state: EngineState, event: Confirmed, now: Now, out: StepOutput
             continue
         held.acked = held.once
         held.needs_start_record = False
-        is_too_late = state.over if held.acked else state.stopping
+        is_too_late = state.is_grace_over if held.acked else state.stopping
         runs = held.cancel is None and not is_too_late
         child = _stop_awaiting(state, held, keep=runs)
         if held.cancel is not None:
             revoke(state, out, now, held)
-        elif state.over or (child is None and not held.acked):
+        elif state.is_grace_over or (child is None and not held.acked):
             hand_back(out, held)
         elif child is None:
             held.release_at = inf

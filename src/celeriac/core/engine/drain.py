@@ -78,8 +78,8 @@ def drain(state: EngineState, now: Now, out: StepOutput) -> None:
 
 def _end_grace(state: EngineState, now: Now, out: StepOutput) -> None:
     """Interrupt the jobs that outlast the grace period, and kill all children after `EXIT_WAIT_S` more."""
-    is_first = not state.over
-    state.over = True
+    is_first = not state.is_grace_over
+    state.is_grace_over = True
     state.is_overdue = now.monotonic >= state.ends_at + EXIT_WAIT_S
     for child in state.children.values():
         if state.is_overdue:
@@ -110,7 +110,7 @@ def _stop_jobs(state: EngineState, child: ChildState, now: Now, out: StepOutput,
             continue
         if is_first:
             state.alarm(state.ends_at + UNWIND_WAIT_S, KILL, child.id, job.seq)
-        if job.started_at is not None and not job.broken:
+        if job.started_at is not None and not job.interrupted:
             interrupt_for_shutdown(child, job, now, out)
     if is_first:
         unstarted = [job for job in unstarted_jobs(child) if not job.is_failure_path]
@@ -123,7 +123,7 @@ def _empty_backlogs(state: EngineState, out: StepOutput) -> None:
     for pool in state.pools.values():
         _spawn_for_failure_paths(state, pool, out)
         for queue, children in ((pool.backlog, pool.hosts), (pool.suspects, pool.alone)):
-            can_run = not state.over and any(child.up and not child.killed for child in children)
+            can_run = not state.is_grace_over and any(child.up and not child.killed for child in children)
             can_run_failure_path = any(not child.leaving for child in children)
             for _ in range(len(queue)):
                 job = queue.popleft()
@@ -143,7 +143,7 @@ def _warn_of_waits(state: EngineState, t: float, out: StepOutput) -> None:
     They are not interrupted: another worker may be running those tasks, and a job that is handed back would send them
     all again on its next run.
     """
-    if state.waits_noted or state.over:
+    if state.waits_noted or state.is_grace_over:
         state.waits_note_at = inf
         return
     left = [child for child in state.children.values() if child.in_flight]

@@ -57,10 +57,10 @@ def enforce_hard_limit(
 
 def interrupt_job(state: EngineState, child: ChildState, job: InFlightJob, now: Now, out: StepOutput) -> None:
     """Send a hard interrupt to a running job, and schedule the kill of its child in case the job continues."""
-    if job.broken:
+    if job.interrupted:
         return
-    job.broken = True
-    child.broken_at = now.monotonic
+    job.interrupted = True
+    child.interrupted_at = now.monotonic
     # A job whose lease is lost may already run elsewhere, so a process of its own gets no time to unwind.
     out.effects.append(InterruptJob(child.id, job.seq, "hard", "SIGKILL" if job.lost else "SIGTERM"))
     state.alarm(now.monotonic + state.policy.interrupt_wait_s, KILL, child.id, job.seq)
@@ -69,8 +69,8 @@ def interrupt_job(state: EngineState, child: ChildState, job: InFlightJob, now: 
 def interrupt_for_shutdown(child: ChildState, job: InFlightJob, now: Now, out: StepOutput) -> None:
     """Interrupt a job that is still running after the grace period, and log it."""
     job.final = SHUTDOWN_FINAL
-    job.broken = True
-    child.broken_at = now.monotonic
+    job.interrupted = True
+    child.interrupted_at = now.monotonic
     disposition = "it fails, because it was already acknowledged" if job.acked else "it returns to its queue"
     text = f"Task {job.head.task}[{job.head.id}] is being stopped by the shutdown; {disposition}."
     fields = {"id": job.head.id, "task": job.head.task, "child": child.id}
@@ -83,8 +83,8 @@ def terminate(state: EngineState, child: ChildState, job: InFlightJob, signal: s
     if job.final is not None or job.lost:
         return
     job.final = FinalState(REVOKED, "TaskRevokedError", ("terminated",))
-    job.broken = True
-    child.broken_at = now.monotonic
+    job.interrupted = True
+    child.interrupted_at = now.monotonic
     out.effects.append(InterruptJob(child.id, job.seq, "terminate", signal))
     # If the job ignores the signal, its process is killed.
     wait_s = state.policy.interrupt_wait_s if child.pool_state.shared else state.policy.unwind_wait_s

@@ -36,7 +36,7 @@ def update_prefetch(state: EngineState, now: Now) -> None:
     """Update the average job time and the prefetch depth of the children that finished jobs in this step."""
     t = now.monotonic
     policy = state.policy
-    for child in state.learning:
+    for child in state.progressed:
         elapsed_s = max(0.0, t - child.progress_at)
         if now.busy_s > policy.overrun_s:
             # If a slow commit counted as the jobs' time, the slowest brokers would get the smallest batches.
@@ -58,7 +58,7 @@ def update_prefetch(state: EngineState, now: Now) -> None:
             child.depth = max(child.slots, int(min(wanted, child.depth * 2, most)))
         if child.in_flight:
             child.check_at = min(child.check_at, t + policy.overrun_s)
-    state.learning.clear()
+    state.progressed.clear()
 
 
 def check_overruns(state: EngineState, now: Now, out: StepOutput) -> None:

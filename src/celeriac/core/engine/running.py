@@ -80,11 +80,11 @@ def _free_slot(
     """Remove a finished job from its child, and count it for the child's prefetch depth."""
     del child.in_flight[job.seq]
     if not child.done:
-        state.learning.append(child)
+        state.progressed.append(child)
     child.done += 1
     if now.busy_s > state.policy.overrun_s:
         child.done_s += least_time_s(job, event)
-    child.proven = True
+    child.has_finished_job = True
     if job.started_at is not None:
         child.seen -= 1
         if job.waiting:
@@ -95,7 +95,7 @@ def _settle_finished(state: EngineState, job: InFlightJob, event: JobFinished, n
     """Settle a job with the outcome that its child has reported, unless the node knows better."""
     if job.lost:
         out.effects.append(OutcomeDropped(job.head))
-    elif job.broken and job.final is not None and not job.is_failure_path and event.state in _CUT_SHORT:
+    elif job.interrupted and job.final is not None and not job.is_failure_path and event.state in _CUT_SHORT:
         finish_interrupted(state, out, now, job, job.final)
     elif isinstance(event.verdict, Release) and job.is_failure_path:
         settle_without_child(out, job, event.verdict.after_s)  # its failure handling cannot run now
@@ -185,7 +185,7 @@ def fire_alarms(state: EngineState, now: Now, out: StepOutput) -> None:
 
 def _enforce_time_limit(state: EngineState, child: ChildState, alarm: Alarm, now: Now, out: StepOutput) -> None:
     job = child.in_flight[alarm.seq]
-    if job.started_at is None or job.broken:
+    if job.started_at is None or job.interrupted:
         return
     soft_s, hard_s = limits_of(state, job)
     limit_s = soft_s if alarm.kind == SOFT else hard_s

@@ -239,7 +239,7 @@ def requeue_jobs(state: EngineState, out: StepOutput, now: Now, in_flight: Seque
             continue
         if job.cancel is not None and not job.is_failure_path:
             revoke(state, out, now, job)
-        elif (state.over if job.acked else state.stopping) and not job.is_failure_path:
+        elif (state.is_grace_over if job.acked else state.stopping) and not job.is_failure_path:
             hand_back(out, job)
         else:
             if job.is_failure_path:

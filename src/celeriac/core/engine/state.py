@@ -89,7 +89,7 @@ class InFlightJob(Struct, gc=False):
     """When the job is handed back, or settled without its failure path, if it is still in the backlog."""
     lost: bool = False
     """Whether the lease is lost, in which case the outcome is discarded."""
-    broken: bool = False
+    interrupted: bool = False
     """Whether the job was interrupted."""
     cancel: str | None = None
     """Set if the job was cancelled before it was seen to start: the signal to terminate it with, or "" for none."""
@@ -136,22 +136,22 @@ class ChildState:
         "awaiting",
         "base",
         "blocked",
-        "broken_at",
         "check_at",
         "depth",
         "done",
         "done_s",
         "failures",
+        "has_finished_job",
         "has_idle_alarm",
         "id",
         "idle_since",
         "in_flight",
+        "interrupted_at",
         "killed",
         "leaving",
         "marked_for_kill",
         "pool_state",
         "progress_at",
-        "proven",
         "recalls",
         "replace",
         "retired",
@@ -186,7 +186,7 @@ class ChildState:
         self.killed = False
         self.marked_for_kill = False
         """Whether a job ignores an interrupt. The child is then killed once its other jobs finish."""
-        self.proven = False
+        self.has_finished_job = False
         """Whether the child has finished at least one job."""
         self.failures = failures
         """The number of consecutive predecessors that died without finishing a job."""
@@ -209,7 +209,7 @@ class ChildState:
         """When the child last finished a job, or received one while a slot was idle."""
         self.check_at = inf
         """When to check the child for overruns."""
-        self.broken_at = -inf
+        self.interrupted_at = -inf
         """When a job in the child was last interrupted."""
         self.recalls: deque[tuple[int, ...]] = deque()
         """The recalls that the child has not yet answered."""
@@ -319,17 +319,17 @@ class EngineState:
         "drain_at",
         "ends_at",
         "exited",
+        "is_grace_over",
         "is_overdue",
-        "learning",
         "limited",
         "limits",
         "mixed",
         "next_child",
         "next_seq",
-        "over",
         "pinned",
         "policy",
         "pools",
+        "progressed",
         "refill_at",
         "rest_at",
         "spawns",
@@ -367,7 +367,7 @@ class EngineState:
         self.confirming: dict[Receipt, InFlightJob] = {}
         self.alarms: list[Alarm] = []
         """A heap, with the earliest alarm first."""
-        self.learning: list[ChildState] = []
+        self.progressed: list[ChildState] = []
         """The children that finished a job in this step."""
         self.check_at = inf
         """The earliest `check_at` of all children."""
@@ -383,7 +383,7 @@ class EngineState:
         self.next_seq = 1
         self.next_child = 1
         self.stopping = False
-        self.over = False
+        self.is_grace_over = False
         """Whether the grace period has expired."""
         self.ends_at = inf
         self.is_overdue = False

@@ -147,7 +147,7 @@ def _handle_due(state: EngineState, now: Now, out: StepOutput) -> None:
     # Avoid calls that have nothing to do, because this runs several times per task on an idle worker.
     t = now.monotonic
     alarms = state.alarms
-    if state.learning:
+    if state.progressed:
         update_prefetch(state, now)
     if alarms and (alarms[0].at <= t or len(alarms) > ALARMS_MANY):
         fire_alarms(state, now, out)

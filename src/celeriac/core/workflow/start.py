@@ -258,10 +258,10 @@ def _header_place(
     """Return the options that make a task a part of this chord."""
     if not _is_part(body):
         body = _placed(body, {"group_id": join.group_id})
-    return {"group_id": join.group_id, "chord": _behind_header(body, rest, first, join.size, plan_builder)}
+    return {"group_id": join.group_id, "chord": _chord_reference(body, rest, first, join.size, plan_builder)}
 
 
-def _behind_header(
+def _chord_reference(
     body: Node, rest: FollowingSteps | None, first: Node, size: int, plan_builder: PlanBuilder | None
 ) -> Any:
     """Return the chord reference for header tasks: the body with its successors, or a cursor for both."""

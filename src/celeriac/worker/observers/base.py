@@ -168,7 +168,7 @@ class Observers:
             pid = self._context.pool.pid_of(child)
             at = self._context.clock.monotonic() - done.runtime_s
             self.tell(self.watching, "on_started", job, pid, at)
-        is_interrupted = job.broken and job.final is not None and done.state in (FAILURE, RETRY)
+        is_interrupted = job.interrupted and job.final is not None and done.state in (FAILURE, RETRY)
         self.tell(self.watching, "on_interrupted" if is_interrupted else "on_finished", job, done)
 
     def returned(self, seqs: Collection[int]) -> None:
