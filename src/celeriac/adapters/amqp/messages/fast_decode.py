@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import re
 import struct
-from collections.abc import Callable
-from itertools import count
 from typing import NamedTuple
 
 import msgspec
@@ -19,25 +17,22 @@ from celeriac.adapters.amqp.messages.segments import (
     SORTED_ORDER,
     HeaderOrder,
     Segment,
+    SegmentCache,
     json_segment_caches,
 )
 from celeriac.model.message import Message
 from celeriac.wire.headers import UNREADABLE
 
 _TEXTS_MAX = 1000
-_QUEUES_MAX = 1000
-_TEMPLATES_MAX = 4
-"""Number of templates tried per queue. Most queues carry one or two kinds of message."""
-_LAYOUTS_MAX = 4096
-_ID_BYTES = 36
-"""Length of the task ids that clients generate."""
-_REPLY_TO, _APP_ID = 0x02, 0x08
+_REPLY_TO = 0x02
+_APP_ID = 0x08
 _CLASS = b"\x00\x3c"
 _FLAGS_AT = 12
+_CONTENT_TYPE_AT = 14
+_LENGTH_BYTES = 4
 _MODES = {2: b"", 1: b'{"delivery_mode":1}'}
 """Maps a delivery mode to the corresponding `Message.properties`."""
 
-_length = struct.Struct(">I").pack
 _length_at = struct.Struct(">I").unpack_from
 _needs_escaping = re.compile(rb'[\x00-\x1f"\\]').search
 _encode = msgspec.json.Encoder().encode
@@ -74,7 +69,9 @@ class _TrailerCache(dict[bytes, "tuple[str, DeliveryMarks] | None"]):
         return made
 
     def _parse(self, raw: bytes) -> tuple[str, DeliveryMarks] | None:
-        at, reply_to, marks = 0, "", NO_MARKS
+        at = 0
+        reply_to = ""
+        marks = NO_MARKS
         if self._has_reply_to:
             at = 1 + raw[0]
             reply_to = raw[1:at].decode()
@@ -82,9 +79,11 @@ class _TrailerCache(dict[bytes, "tuple[str, DeliveryMarks] | None"]):
             begin = at + 1
             at = begin + raw[at]
             found = parse_app_id(raw[begin:at].decode())
-            if found is None or found[1]:
+            if found is None:
                 return None
-            marks = found[0]
+            marks, has_extra = found
+            if has_extra:
+                return None
         return (reply_to, marks) if at == len(raw) else None
 
 
@@ -93,54 +92,36 @@ _trailers = {flags: _TrailerCache(flags) for flags in (b"\xfe\x00", b"\xfe\x08",
 """One cache for each usual combination of property flags."""
 
 
-class _SharedFields(NamedTuple):
-    """The fields of a message other than its id, `argsrepr`, `kwargsrepr` and body."""
+class _SplitStep(NamedTuple):
+    """How to find one variable header, and to convert the segment before it."""
 
-    task: str
-    content_type: str
-    content_encoding: str
-    priority: int | None
-    eta_at: float | None
-    properties: bytes
-    delivery_count: int
+    marker: bytes
+    """The header's name and type, as a table encodes them."""
+    to_value: int
+    """The distance in bytes from the start of the marker to the value."""
+    segments: SegmentCache
 
 
-class _Template(NamedTuple):
-    """The common parts of messages that differ only in their id, `argsrepr` and `kwargsrepr`."""
+class _SplitPlan:
+    """The steps for splitting a table whose headers are in a given order."""
 
-    number: int
-    is_sorted: bool
-    begin: bytes
-    """The property flags, content type and content encoding."""
-    pieces: tuple[bytes, ...]
-    """The bytes before, between and after the four variable values, up to the correlation id, without their lengths."""
-    texts: tuple[bytes, ...]
-    """The same pieces as JSON."""
-    table_bytes: int
-    """Size of the header table without `argsrepr` and `kwargsrepr`."""
-    size_bytes: int
-    """Size of the content header without those two values and the bytes after the correlation id."""
-    args_at: int
-    """Offset of the length prefix of `argsrepr`."""
-    to_kwargs: int
-    """Distance from `args_at` to the length prefix of `kwargsrepr` if `argsrepr` is empty."""
-    trailers: _TrailerCache
-    shared: _SharedFields
+    __slots__ = ("eta_position", "id_position", "last_segments", "steps", "task_position")
+
+    def __init__(self, order: HeaderOrder) -> None:
+        *caches, self.last_segments = json_segment_caches(order)
+        self.steps: list[_SplitStep] = []
+        for name, cache in zip(order.varied, caches, strict=True):
+            marker = bytes((len(name),)) + name.encode() + b"S"
+            self.steps.append(_SplitStep(marker, len(marker) + _LENGTH_BYTES, cache))
+        self.id_position = order.varied.index("id")
+        """The position of the task id among the variable values."""
+        self.task_position = order.position_of("task")
+        self.eta_position = order.position_of("eta")
+        """The positions of the segments that contain these two headers."""
 
 
-class _Layout(NamedTuple):
-    """A template specialized for given lengths of `argsrepr` and `kwargsrepr`, so that all offsets are fixed."""
-
-    cut: Callable[[bytes], tuple[bytes, ...]]
-    """Splits a content header into five fixed pieces, the four values between them, and the correlation id."""
-    fixed: tuple[bytes, ...]
-
-
-_templates: dict[str, list[_Template]] = {}
-_NO_TEMPLATES: list[_Template] = []
-_layouts: dict[tuple[int, int, int], _Layout] = {}
-"""Keyed by the template number and the lengths of `argsrepr` and `kwargsrepr`."""
-_numbers = count()
+_celery_plan = _SplitPlan(CELERY_ORDER)
+_sorted_plan = _SplitPlan(SORTED_ORDER)
 
 
 def decode_message_fast(header: bytes, body: bytes, queue: str) -> tuple[Message, DeliveryMarks, int] | None:
@@ -148,215 +129,84 @@ def decode_message_fast(header: bytes, body: bytes, queue: str) -> tuple[Message
     if not header.startswith(_CLASS):
         return None
     try:
-        for template in _templates.get(queue, _NO_TEMPLATES):
-            found = _decode_by_template(template, header, body, queue)
-            if found is not None:
-                return found
-        return _decode_by_segments(header, body, queue)
+        return _decode(header, body, queue)
     except (IndexError, KeyError, struct.error, UnicodeDecodeError):
         return None
 
 
-# -------------------------------------------------------------------------------------------------------- by template
+def _decode(header: bytes, body: bytes, queue: str) -> tuple[Message, DeliveryMarks, int] | None:
+    # The properties, in order: content type, content encoding, header table, delivery mode, priority, correlation id
+    # and the trailer. A short string starts with its length in one byte.
+    trailers = _trailers[header[_FLAGS_AT:_CONTENT_TYPE_AT]]
+    encoding_at = _CONTENT_TYPE_AT + 1 + header[_CONTENT_TYPE_AT]
+    table_at = encoding_at + 1 + header[encoding_at]
+    entries_at = table_at + _LENGTH_BYTES
+    mode_at = entries_at + _length_at(header, table_at)[0]
+    priority_at = mode_at + 1
+    id_at = priority_at + 1
+    trailer_at = id_at + 1 + header[id_at]
 
-
-def _decode_by_template(
-    template: _Template, header: bytes, body: bytes, queue: str
-) -> tuple[Message, DeliveryMarks, int] | None:
-    """Decode the message if it matches `template`, else return None."""
-    number, is_sorted, _, _, texts, _, size_bytes, args_at, to_kwargs, trailers, shared = template
-    spare_bytes = len(header) - size_bytes
-    if spare_bytes < 0:
-        return None
-    args_bytes = _length_at(header, args_at)[0]
-    if args_bytes > spare_bytes:
-        return None
-    kwargs_bytes = _length_at(header, args_at + args_bytes + to_kwargs)[0]
-    varied_bytes = args_bytes + kwargs_bytes
-    if varied_bytes > spare_bytes:
-        return None
-    layout = _layouts.get((number, args_bytes, kwargs_bytes)) or _build_layout(template, args_bytes, kwargs_bytes)
-    begin, one, second, two, third, three, fourth, four, last, message_id = layout[0](header)
-    if (begin, second, third, fourth, last) != layout[1] or not message_id == two == (four if is_sorted else one):
-        return None
-    trailer = trailers[header[size_bytes + varied_bytes :]]
-    if trailer is None or _needs_escaping(b"".join((one, three, four))):
-        return None
-    headers = b"".join((texts[0], one, texts[1], two, texts[2], three, texts[3], four, texts[4]))
-    if not headers.isascii():
-        headers.decode()  # validates each piece too, because ASCII separates them
-    return _build_message(message_id, headers, body, queue, shared, trailer)
-
-
-def _build_layout(template: _Template, args_bytes: int, kwargs_bytes: int) -> _Layout:
-    sizes = (args_bytes, _ID_BYTES, kwargs_bytes, _ID_BYTES)
-    if not template.is_sorted:
-        sizes = (_ID_BYTES, _ID_BYTES, args_bytes, kwargs_bytes)
-    *before, last = template.pieces
-    fixed = [piece + _length(size) for piece, size in zip(before, sizes, strict=True)]
-    fixed[0] = template.begin + _length(template.table_bytes + args_bytes + kwargs_bytes) + fixed[0]
-    between = "".join(f"{len(piece)}s{size}s" for piece, size in zip(fixed, sizes, strict=True))
-    made = _Layout(struct.Struct(f"{_FLAGS_AT}x{between}{len(last)}s{_ID_BYTES}s").unpack_from, (*fixed, last))
-    if len(_layouts) >= _LAYOUTS_MAX:
-        _layouts.clear()
-    _layouts[template.number, args_bytes, kwargs_bytes] = made
-    return made
-
-
-def _build_message(
-    message_id: bytes,
-    headers: bytes,
-    body: bytes,
-    queue: str,
-    shared: _SharedFields,
-    trailer: tuple[str, DeliveryMarks],
-) -> tuple[Message, DeliveryMarks, int]:
-    task, content_type, content_encoding, priority, eta_at, properties, delivery_count = shared
-    reply_to, marks = trailer
-    message = Message(
-        message_id.decode(),
-        task,
-        queue,
-        headers,
-        body,
-        content_type,
-        content_encoding,
-        priority,
-        eta_at,
-        reply_to,
-        properties,
-    )
-    return message, marks, delivery_count
-
-
-# -------------------------------------------------------------------------------------------------------- by segments
-
-
-class _SplitPlan:
-    """The steps for splitting a table whose headers are in a given order."""
-
-    __slots__ = ("id_at", "is_sorted", "last", "steps")
-
-    def __init__(self, order: HeaderOrder) -> None:
-        *before, self.last = json_segment_caches(order)
-        marks = [bytes((len(name),)) + name.encode() + b"S" for name in order.varied]
-        self.steps = [(mark, len(mark) + 4, known) for mark, known in zip(marks, before, strict=True)]
-        self.id_at = order.varied.index("id")
-        self.is_sorted = order is SORTED_ORDER
-
-
-_celery_plan, _sorted_plan = _SplitPlan(CELERY_ORDER), _SplitPlan(SORTED_ORDER)
-
-
-def _decode_by_segments(header: bytes, body: bytes, queue: str) -> tuple[Message, DeliveryMarks, int] | None:
-    trailers = _trailers[header[_FLAGS_AT : _FLAGS_AT + 2]]
-    begin = 16 + header[14]
-    begin += header[begin - 1]
-    content_type, content_encoding = _types[header[14:begin]]
-    start = begin + 4
-    end = start + int(_length_at(header, begin)[0])
-    # The headers are followed by the delivery mode, the priority, the correlation id and the trailer.
-    at = end + 3 + header[end + 2]
-    message_id = header[end + 3 : at]
-    properties = _MODES.get(header[end])
-    trailer = trailers[header[at:]]
+    content_type, content_encoding = _types[header[_CONTENT_TYPE_AT:table_at]]
+    properties = _MODES.get(header[mode_at])
+    message_id = header[id_at + 1 : trailer_at]
+    trailer = trailers[header[trailer_at:]]
     if trailer is None or properties is None or content_type == UNREADABLE or not message_id:
         return None
-    cut = _split_table(header, start, end)
-    if cut is None or cut.values[cut.plan.id_at] != message_id:
+    reply_to, marks = trailer
+
+    plan = _celery_plan if header.startswith(b"\x04lang", entries_at) else _sorted_plan
+    split = _split_table(plan, header, entries_at, mode_at)
+    if split is None:
         return None
-    last = cut.segments[-1]
-    task = last.task if cut.plan.is_sorted else cut.segments[0].task
-    if not task:
+    segments, values = split
+    task = segments[plan.task_position].task
+    if not task or values[plan.id_position] != message_id:
         return None
-    shared = _SharedFields(
-        task,
-        content_type or "application/json",
-        content_encoding or "utf-8",
-        header[end + 1] or None,
-        cut.segments[1].eta_at,
-        properties,
-        last.delivery_count,
+    message = Message(
+        id=message_id.decode(),
+        task=task,
+        queue=queue,
+        headers=_join_as_json(segments, values),
+        body=body,
+        content_type=content_type or "application/json",
+        content_encoding=content_encoding or "utf-8",
+        priority=header[priority_at] or None,
+        eta_at=segments[plan.eta_position].eta_at,
+        reply_to=reply_to,
+        properties=properties,
     )
-    texts = tuple(segment.text for segment in cut.segments)
-    one, two, three, four = cut.values
-    if _needs_escaping(b"".join(cut.values)):
-        one, two, three, four = [_encode(value.decode())[1:-1] for value in cut.values]
-    elif cut.is_known and len(message_id) == _ID_BYTES:
-        _cache_template(cut, header[_FLAGS_AT:begin], header[end : end + 3], texts, shared, queue)
-    headers = b"".join((texts[0], one, texts[1], two, texts[2], three, texts[3], four, texts[4]))
-    if not headers.isascii():
-        headers.decode()  # validates UTF-8, as above
-    return _build_message(message_id, headers, body, queue, shared, trailer)
+    return message, marks, segments[-1].delivery_count
 
 
-class _SplitTable(NamedTuple):
-    """A table split into segments and the four values between them."""
-
-    plan: _SplitPlan
-    segments: list[Segment]
-    values: list[bytes]
-    pieces: list[bytes]
-    """The segments in their table encoding."""
-    is_known: bool
-    """Whether all segments were already cached."""
-
-
-def _split_table(data: bytes, at: int, limit: int) -> _SplitTable | None:
-    plan = _celery_plan if data.startswith(b"\x04lang", at) else _sorted_plan
-    segments, values, pieces, is_known = [], [], [], True
-    for mark, size, known in plan.steps:
-        found = data.find(mark, at, limit)
-        if found < 0:
+def _split_table(plan: _SplitPlan, data: bytes, at: int, end: int) -> tuple[list[Segment], list[bytes]] | None:
+    """Split the table entries in ``data[at:end]`` into five segments and the four values between them."""
+    segments = []
+    values = []
+    for marker, to_value, cache in plan.steps:
+        marker_at = data.find(marker, at, end)
+        if marker_at < 0:
             return None
-        raw = data[at:found]
-        is_known = is_known and raw in known
-        segment = known[raw]
+        segment = cache[data[at:marker_at]]
         if segment is None:
             return None
-        begin = found + size
-        pieces.append(data[at : begin - 4])
-        at = begin + _length_at(data, begin - 4)[0]
+        value_at = marker_at + to_value
+        at = value_at + _length_at(data, value_at - _LENGTH_BYTES)[0]
         segments.append(segment)
-        values.append(data[begin:at])
-    raw = data[at:limit]
-    is_known = is_known and raw in plan.last
-    last = plan.last[raw]
-    if last is None or at > limit:
+        values.append(data[value_at:at])
+    last = plan.last_segments[data[at:end]]
+    if last is None or at > end:
         return None
-    return _SplitTable(plan, [*segments, last], values, [*pieces, raw], is_known)
+    segments.append(last)
+    return segments, values
 
 
-def _cache_template(
-    cut: _SplitTable, begin: bytes, modes: bytes, texts: tuple[bytes, ...], shared: _SharedFields, queue: str
-) -> None:
-    """Cache a template for this message if its id equals its root id."""
-    one, two, _, four = cut.values
-    is_sorted = cut.plan.is_sorted
-    if two != (four if is_sorted else one):
-        return
-    pieces = (*cut.pieces[:-1], cut.pieces[-1] + modes)
-    first, second, third, fourth, _ = (len(piece) for piece in pieces)
-    value_bytes = 4 + _ID_BYTES
-    args_at = _FLAGS_AT + len(begin) + 4 + first
-    to_kwargs = 4 + (second + value_bytes + third if is_sorted else fourth)
-    if not is_sorted:
-        args_at += value_bytes + second + value_bytes + third
-    table_bytes = sum(map(len, cut.pieces)) + 4 * len(cut.values) + 2 * _ID_BYTES
-    size_bytes = _FLAGS_AT + len(begin) + 4 + table_bytes + len(modes) + _ID_BYTES
-    template = _Template(
-        next(_numbers),
-        is_sorted,
-        begin,
-        pieces,
-        texts,
-        table_bytes,
-        size_bytes,
-        args_at,
-        to_kwargs,
-        _trailers[begin[:2]],
-        shared,
-    )
-    if len(_templates) >= _QUEUES_MAX:
-        _templates.clear()
-    _templates[queue] = [template, *_templates.get(queue, _NO_TEMPLATES)[: _TEMPLATES_MAX - 1]]
+def _join_as_json(segments: list[Segment], values: list[bytes]) -> bytes:
+    """Return the headers as JSON. Raises UnicodeDecodeError if a value is not UTF-8."""
+    if _needs_escaping(b"".join(values)):
+        values = [_encode(value.decode())[1:-1] for value in values]
+    first, second, third, fourth, last = segments
+    one, two, three, four = values
+    headers = b"".join((first.text, one, second.text, two, third.text, three, fourth.text, four, last.text))
+    if not headers.isascii():
+        headers.decode()  # validates each value too, because ASCII separates them
+    return headers

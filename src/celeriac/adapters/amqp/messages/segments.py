@@ -46,6 +46,10 @@ class HeaderOrder(NamedTuple):
     allowed: tuple[frozenset[str], ...]
     """The names allowed before each of the four variable headers. Any other name may follow the last one."""
 
+    def position_of(self, name: str) -> int:
+        """Return the position of the segment that may contain a header."""
+        return next((position for position, names in enumerate(self.allowed) if name in names), len(self.allowed))
+
     def fits(self, fields: dict[str, Any], position: int) -> bool:
         """Return whether all these headers belong at this position and at no other."""
         if position < len(self.allowed):
