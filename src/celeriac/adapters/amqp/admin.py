@@ -118,7 +118,8 @@ class AmqpAdmin:
         paused = self._broker.state.paused(names)
         found: list[Depth] = []
         for name in names:
-            ready, dead = counts.get(self._server_name(name)), counts.get(dead_queue(self._server_name(name)))
+            ready = counts.get(self._server_name(name))
+            dead = counts.get(dead_queue(self._server_name(name)))
             found.append(
                 Depth(
                     name,
@@ -187,7 +188,8 @@ class AmqpAdmin:
         """Return dead letters to their queues with their crash counts reset, and return their number."""
         if parked_tasks and not ids:
             return self._unpark(frozenset(parked_tasks))
-        tasks, wanted = frozenset(parked_tasks), frozenset(ids)
+        tasks = frozenset(parked_tasks)
+        wanted = frozenset(ids)
         if not wanted:
             return 0
         return sum(
@@ -245,7 +247,8 @@ class AmqpAdmin:
 
     def _unpark(self, tasks: frozenset[str]) -> int:
         """Revive the parked messages of `tasks`. Workers call this often; an empty queue costs one round trip."""
-        seen, now = self._parked, time.monotonic()
+        seen = self._parked
+        now = time.monotonic()
         if now < seen.pause_until:
             return 0
         try:

@@ -13,7 +13,7 @@ import time
 import uuid
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from celeriac.adapters.amqp.client.channel import ChannelEnded, ChannelEvent, PendingReply, parse_reply
 from celeriac.adapters.amqp.client.errors import NOT_FOUND, PRECONDITION_FAILED, ChannelRefused, copy_error
@@ -43,16 +43,24 @@ class _Busy(Exception):
     """Another process has locked the queue, or has just deleted it."""
 
 
+class _Value(NamedTuple):
+    """A value in a locked queue, with its delivery tag."""
+
+    tag: int
+    stored: Stored
+
+
 class _Operation:
     """The channel of one operation on one queue."""
 
     def __init__(self, connection: SharedAmqpConnection, queue: str) -> None:
-        self._connection, self._queue = connection, queue
+        self._connection = connection
+        self._queue = queue
         self._awaited = PendingReply()
         self._fence_id = uuid.uuid4().hex
         self._last_tag = 0
         self._fence_tags: list[int] = []
-        self._values: list[tuple[int, Stored]] = []
+        self._values: list[_Value] = []
         self._is_deleted = False
         self.channel = connection.open_channel(self._on_event)
 
@@ -69,7 +77,7 @@ class _Operation:
             _, properties = decode_properties(event.header)
             if properties.type != _FENCE:
                 stored = Stored(event.body, properties.message_id, properties.table().get("expires_at"))
-                self._values.append((event.delivery_tag, stored))
+                self._values.append(_Value(event.delivery_tag, stored))
             elif properties.message_id == self._fence_id:
                 self._last_tag = event.delivery_tag
                 self._awaited.resolve()
@@ -79,7 +87,8 @@ class _Operation:
     def _publish(self, properties: Properties, body: bytes) -> None:
         """Publish to the queue, and wait for the event that answers it."""
         connection = self._connection
-        self._awaited = awaited = PendingReply()
+        awaited = PendingReply()
+        self._awaited = awaited
         if not self._is_deleted:
             self.channel.publish("", self._queue, encode_properties(properties), body)
             timeout_s = connection.timeouts.reply_timeout_s(time.monotonic())
@@ -107,15 +116,15 @@ class _Operation:
         if self._is_deleted:
             raise _Busy
         # More than one value, or another's fence, is left by a process that died.
-        self.channel.acknowledge([*self._fence_tags, *(tag for tag, _ in self._values[:-1])])
-        return self._values[-1][1] if self._values else None
+        self.channel.acknowledge([*self._fence_tags, *(value.tag for value in self._values[:-1])])
+        return self._values[-1].stored if self._values else None
 
     def replace(self, value: bytes, ttl_s: float | None) -> None:
         """Store a value in the locked queue, and only then delete the old one."""
         self.channel.call(methods.confirm_select(self.channel.number), replies.CONFIRM_SELECT_OK)
         headers = encode_table({} if ttl_s is None else {"expires_at": time.time() + ttl_s})
         self._publish(Properties(headers=headers, delivery_mode=2, message_id=uuid.uuid4().hex), value)
-        self.channel.acknowledge([tag for tag, _ in self._values[-1:]])
+        self.channel.acknowledge([old.tag for old in self._values[-1:]])
 
 
 class AmqpBackend(AtomicKeyValueBackend):
@@ -171,7 +180,8 @@ class AmqpBackend(AtomicKeyValueBackend):
 
         A missing queue is created with the arguments `wanted`, unless they are None.
         """
-        arguments, backoff = wanted, Backoff(0.002, 0.05)
+        arguments = wanted
+        backoff = Backoff(0.002, 0.05)
         deadline = time.monotonic() + 2 * self.timeout_s
         while time.monotonic() < deadline:
             with self._operation(key) as operation:

@@ -93,8 +93,10 @@ class AmqpBroker(_FacadeBroker):
     handles_tls_options = True
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
-        self.address = address = AmqpAddress.parse(url, options)
-        self._options = merged = AmqpAddress.merged_options(url, options)
+        address = AmqpAddress.parse(url, options)
+        self.address = address
+        merged = AmqpAddress.merged_options(url, options)
+        self._options = merged
         kind = str(merged.get("queue_type") or "classic")
         max_priority = int(merged.get("queue_max_priority") or 0)
         entities = merged.get("entities") or Entities(missing_kind=kind, max_priority=max_priority or None)
@@ -140,13 +142,15 @@ class AmqpBroker(_FacadeBroker):
 
     def _reset_consumers(self) -> None:
         """Build the consuming components with empty state."""
-        self._deduplicator = deduplicator = Deduplicator(self._store)
-        self._table = table = UnackedTable()
-        self._dispatcher = dispatcher = DeliveryDispatcher(table, secrets.token_hex(6))
+        deduplicator = Deduplicator(self._store)
+        self._deduplicator = deduplicator
+        table = UnackedTable()
+        self._table = table
+        dispatcher = DeliveryDispatcher(table, secrets.token_hex(6))
+        self._dispatcher = dispatcher
         dispatcher.must_claim = self._store is not None
-        self._copies = copies = Republisher(
-            self.publisher, self.publish_topology, deduplicator, self._dead, self.dead_keep_s
-        )
+        copies = Republisher(self.publisher, self.publish_topology, deduplicator, self._dead, self.dead_keep_s)
+        self._copies = copies
         self._settler = AmqpSettler(table, dispatcher, copies)
         self._push = PushConsumer(self.consume_connection, table, dispatcher, self.consume_topology)
         self._pull = PullConsumer(self.consume_connection, table, dispatcher, self.consume_topology)
@@ -154,13 +158,15 @@ class AmqpBroker(_FacadeBroker):
         fronts = FrontQueues(dispatcher, self._push)
         holds = HoldQueues(self.consume_connection, dispatcher, fronts, ttl_s)
         self._relay = HoldRelay(self.consume_connection, table, dispatcher, copies, self._settler, deduplicator, holds)
-        self._node = node = NodeConsumer(
+        node = NodeConsumer(
             self.publish_connection, dispatcher, self._push, fronts, self._relay, self._settler, self.state
         )
+        self._node = node
         node.relay_s = float(self._options.get("amqp_relay_s") or _RELAY_S)
         node.running_s = float(self._options.get("amqp_relay_running_s", _RUNNING_S))
         self._pull.run_pending_work = self._run_pending_work
-        self._settler.await_copies, self._settler.wake_maintenance = self._await_copies, node.wake_maintenance
+        self._settler.await_copies = self._await_copies
+        self._settler.wake_maintenance = node.wake_maintenance
         self._pid = os.getpid()
 
     def _cluster_id(self) -> str:
@@ -292,13 +298,13 @@ class AmqpBroker(_FacadeBroker):
                 raise
         return [
             Delivery(
-                one.message,
-                Receipt(one.key, one.attempt),
-                one.crashes,
-                one.redelivered,
-                bool(cancelled) and one.message.id in cancelled,
-                one.is_suspect,
-                one.history,
+                message=one.message,
+                receipt=Receipt(one.key, one.attempt),
+                crashes=one.crashes,
+                redelivered=one.redelivered,
+                cancelled=one.message.id in cancelled,
+                needs_start_record=one.is_suspect,
+                history=one.history,
             )
             for one in held
         ]
@@ -464,7 +470,8 @@ class AmqpBroker(_FacadeBroker):
 
     def next_due_at(self, queues: Sequence[str]) -> float | None:
         """Return the Unix time at which the next delayed message known to this object is due, or None."""
-        here, there = self._dispatcher.next_due_at, self._due_times.earliest(queues)
+        here = self._dispatcher.next_due_at
+        there = self._due_times.earliest(queues)
         if here is None or there is None:
             return there if here is None else here
         return min(here, there)

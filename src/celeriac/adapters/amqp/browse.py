@@ -169,12 +169,13 @@ class QueueBrowser:
         if not copies:
             return 0
         sent = list(copies)
+        messages = [outgoing for _, outgoing in copies]
         try:
-            self._publisher.publish([fit_headers(outgoing, self._connection.frame_max) for _, outgoing in copies])
+            self._publisher.publish([fit_headers(outgoing, self._connection.frame_max) for outgoing in messages])
         except Unroutable as exc:
             # The destination queue was just deleted.
             sent = [each for at, each in enumerate(copies) if at not in exc.unsent]
-            self._topology.forget({copies[at][1].routing_key for at in exc.unsent})
+            self._topology.forget({messages[at].routing_key for at in exc.unsent})
         channel.acknowledge(tag for tag, _ in sent)
         return len(sent)
 

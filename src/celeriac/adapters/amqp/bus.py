@@ -51,7 +51,7 @@ from celeriac.system.fork import after_fork_each
 TOPICS_EXCHANGE = "celeriac.topics"
 """The exchange for topics that Celery does not have."""
 _PIDBOX = re.compile(r"(?!reply\.)[^/*]+\.pidbox")
-_REPLIES = re.compile(r"(reply\.[^/*]+\.pidbox)/(.+)", re.DOTALL)
+_REPLIES = re.compile(r"(?P<exchange>reply\.[^/*]+\.pidbox)/(?P<key>.+)", re.DOTALL)
 _WILD = frozenset({"*", "#"})
 _EVERYTHING = "#"
 
@@ -118,7 +118,7 @@ def destination_of(topic: str, names: BusOptions) -> BusDestination:
     """Return the destination for a topic. Raises StoreRejected if the topic is too long."""
     found = _REPLIES.fullmatch(topic)
     if found is not None:
-        destination = BusDestination(BusExchange(found[1], "direct", False), found[2])
+        destination = BusDestination(BusExchange(found["exchange"], "direct", False), found["key"])
     elif _PIDBOX.fullmatch(topic) is not None:
         destination = BusDestination(BusExchange(topic, "fanout", False), "")
     else:
@@ -169,7 +169,7 @@ def _queue_name(
     if is_for_events:
         return "", (f"{names.event_prefix}.", "")
     if exchange.kind == "direct":
-        owner = topic.partition("/")[2]
+        _, _, owner = topic.partition("/")
         return f"{owner}.{exchange.name}", (f"{owner}.", f".{exchange.name}")
     return "", ("", f".{exchange.name}")
 
@@ -297,7 +297,8 @@ class AmqpBus:
         while True:  # at most twice: a refused exchange is then marked undeclarable
             channel = self._channel
             if channel is None or not channel.is_open:
-                channel = self._channel = connection.open_channel(timeout_s=_SEND_TIMEOUT_S)
+                channel = connection.open_channel(timeout_s=_SEND_TIMEOUT_S)
+                self._channel = channel
                 self._declared = set()
             if (
                 exchange.name in self._declared
@@ -462,14 +463,16 @@ class _BusSubscription:
             while not self._is_closed:
                 if not self._buffer and not connection.has_reader:
                     self._poll()
-                if (got := self._drain()) or self._is_closed:
+                got = self._drain()
+                if got or self._is_closed:
                     return got
                 left_s = deadline - time.monotonic()
                 if self._error is not None:
                     raise copy_error(self._error)
                 if left_s <= 0:
                     return ()
-                self._wakeup = wakeup = PendingReply()
+                wakeup = PendingReply()
+                self._wakeup = wakeup
                 # Events that arrived before the wakeup was installed did not trigger it.
                 if not self._should_wake():
                     with suppress(StoreUnavailable):  # the channel receives the error, too

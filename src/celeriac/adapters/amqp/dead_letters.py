@@ -157,7 +157,8 @@ def _with_retention(properties: bytes, death_info: DeadLetterInfo, keep_s: float
 def parse_dead_letter(header: bytes, body: bytes, queue_name: str) -> StoredDeadLetter:
     """Decode a message from a dead-letter queue, regardless of its publisher. Never raises."""
     try:
-        table = decode_properties(header)[1].table()
+        _, properties = decode_properties(header)
+        table = properties.table()
     except ProtocolError:
         table = {}
     queue = _text(table.get(_QUEUE)) or _death_queue(table) or queue_name.removesuffix(_SUFFIX)
@@ -169,7 +170,14 @@ def parse_dead_letter(header: bytes, body: bytes, queue_name: str) -> StoredDead
         crashes if type(crashes) is int and crashes >= 0 else 0,
         queue_name == PARKED,
     )
-    return StoredDeadLetter(header, body, arrival.message, death_info, arrival.marks, arrival.delivery_count)
+    return StoredDeadLetter(
+        header=header,
+        body=body,
+        message=arrival.message,
+        death_info=death_info,
+        marks=arrival.marks,
+        delivery_count=arrival.delivery_count,
+    )
 
 
 def _text(value: object) -> str:
@@ -192,7 +200,8 @@ def _death_reason(table: Mapping[str, Any]) -> str:
 
 
 def _death_time(table: Mapping[str, Any]) -> float:
-    ours, theirs = table.get(_BURIED_AT), _last_death(table).get("time")
+    ours = table.get(_BURIED_AT)
+    theirs = _last_death(table).get("time")
     if isinstance(ours, float):
         return ours
     return theirs.timestamp() if isinstance(theirs, datetime) else 0.0

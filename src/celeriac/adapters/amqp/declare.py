@@ -126,7 +126,12 @@ def queue_declarations(queue: Queue) -> list[Declaration]:
 def queue_declaration(queue: Queue) -> DeclareQueue:
     """Return the declaration of the queue alone."""
     return DeclareQueue(
-        queue.name, queue.durable, queue.exclusive, queue.auto_delete, queue.arguments, queue.no_declare
+        queue.name,
+        durable=queue.durable,
+        exclusive=queue.exclusive,
+        auto_delete=queue.auto_delete,
+        arguments=queue.arguments,
+        passive=queue.no_declare,
     )
 
 
@@ -226,7 +231,8 @@ class Declarer:
     def _opened(self) -> AmqpChannel:
         channel = self._channel
         if channel is None or not channel.is_open:
-            channel = self._channel = self._connection.open_channel()
+            channel = self._connection.open_channel()
+            self._channel = channel
         return channel
 
     def flush(self) -> None:
@@ -237,7 +243,8 @@ class Declarer:
         record at once, so this creates and deletes a scratch queue.
         """
         # Use few distinct names, because the server keeps each one in memory until it stops.
-        scratch, channel = f"celeriac.scratch.{secrets.token_hex(2)}", self._opened()
+        scratch = f"celeriac.scratch.{secrets.token_hex(2)}"
+        channel = self._opened()
         made = DeclareQueue(scratch, arguments=_SCRATCH).frames(channel.number)
         try:
             channel.calls([made, (methods.queue_delete(channel.number, scratch), replies.QUEUE_DELETE_OK)])

@@ -92,7 +92,10 @@ class Parent(NamedTuple):
 def parse_copy_id(text: str) -> CopyId:
     """Parse a copy id. Malformed text is treated as an original."""
     found = _TEXT.fullmatch(text)
-    return _FIRST if found is None else CopyId(found[1], int(found[2]), found[3], found[4])
+    if found is None:
+        return _FIRST
+    root, generation, nonce, base = found.groups()
+    return CopyId(root, int(generation), nonce, base)
 
 
 def should_run(recorded: CopyClaim | None, copy: CopyId) -> bool:
@@ -254,7 +257,10 @@ def _load_claim(kv: AtomicKvStore, key: str) -> tuple[bytes | None, CopyClaim | 
     """Return the stored value and the claim parsed from it. A malformed value yields no claim and is overwritten."""
     (value,) = kv.get_many([key])
     found = None if value is None else _VALUE.fullmatch(value)
-    return value, None if found is None else CopyClaim(int(found[1]), found[2].decode(), found[3].decode())
+    if found is None:
+        return value, None
+    generation, nonce, token = found.groups()
+    return value, CopyClaim(int(generation), nonce.decode(), token.decode())
 
 
 def _nonce() -> str:

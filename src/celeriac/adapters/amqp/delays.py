@@ -50,7 +50,8 @@ def level_declarations(kind: str) -> list[Declaration]:
     """Return the declarations of all levels, with queues of type `kind`."""
     declarations: list[Declaration] = []
     for level in range(LEVELS - 1, -1, -1):
-        name, stars = _level(level), "*." * (LEVELS - 1 - level)
+        name = _level(level)
+        stars = "*." * (LEVELS - 1 - level)
         declarations += [
             DeclareExchange(name, "topic"),
             DeclareQueue(name, arguments=_arguments(level, kind)),

@@ -217,7 +217,8 @@ class Topology:
         """Return the cache in which to record a declaration: that of the connection which just made it."""
         cache = self._current_cache()
         if cache is not self._cache:
-            cache = self._cache = _DeclarationCache(self._connection.epoch)
+            cache = _DeclarationCache(self._connection.epoch)
+            self._cache = cache
         return cache
 
     def _bind_to_delays_if_permitted(self, known: KnownQueue) -> None:

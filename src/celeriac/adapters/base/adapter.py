@@ -31,7 +31,8 @@ class BaseAdapter:
         self.options = options
         self.timeout_s = parse_seconds_option(options, ("connect_timeout_s",), DEFAULT_CONNECT_TIMEOUT_S)
         """The limit for connecting, and a suitable limit for one request."""
-        self._is_open = self._is_connected = False
+        self._is_open = False
+        self._is_connected = False
         self._opening = threading.RLock()
         _instances.add(self)
 
@@ -60,12 +61,15 @@ class BaseAdapter:
                         with suppress(Exception):
                             self._disconnect()
                     raise
-            self._is_open = self._is_connected = True
+            self._is_open = True
+            self._is_connected = True
 
     def close(self) -> None:
         """Disconnect. Idempotent; `open` may be called again."""
         with self._opening:
-            was_connected, self._is_open, self._is_connected = self._is_connected, False, False
+            was_connected = self._is_connected
+            self._is_open = False
+            self._is_connected = False
             if was_connected:
                 with suppress(Exception):  # a broken connection needs no goodbye
                     self._disconnect()
@@ -87,8 +91,10 @@ class BaseAdapter:
         except (CeleriacError, NotImplementedError):
             raise
         except Exception as exc:
-            kind, text = self._translate(exc), str(exc).replace(self.url, mask_url(self.url))
-            if kind is StoreUnavailable and (error := tls_error(exc, mask_url(self.url))):
+            kind = self._translate(exc)
+            text = str(exc).replace(self.url, mask_url(self.url))
+            error = tls_error(exc, mask_url(self.url)) if kind is StoreUnavailable else None
+            if error is not None:
                 raise error from exc
             raise kind(f"{mask_url(self.url)}: {type(exc).__name__}: {text}") from exc
 

@@ -49,5 +49,6 @@ def spread(total: int, count: int) -> list[int]:
     Equal distances would follow a pattern in the queue, such as two senders that take turns. The seed is fixed, so that
     the counts of a queue that does not change stay the same.
     """
-    count, choose = min(count, total), random.Random(0).randrange
+    count = min(count, total)
+    choose = random.Random(0).randrange
     return [choose(part * total // count, (part + 1) * total // count) for part in range(count)]

@@ -41,7 +41,8 @@ class BaseBroker(BaseAdapter, _FacadeBroker):
         if self._store is not None and not hasattr(self, "publish_topic"):
             # Instance attributes, so that a broker without a store is no `Bus`.
             bus = KvBus(self._store, parse_seconds_option(options, ("state_polling_interval",), 0.1))
-            self.publish_topic, self.subscribe = bus.publish_topic, bus.subscribe
+            self.publish_topic = bus.publish_topic
+            self.subscribe = bus.subscribe
 
     def close(self) -> None:
         """Disconnect from the broker and the state store. Idempotent."""

@@ -89,7 +89,8 @@ class ConnectionBroker(SimpleBroker):
     def _settle(self, handles: Sequence[Any], requeue: bool) -> Collection[Any]:
         connection = self._connection
         is_open = connection.error is None
-        if held := [handle for owner, handle in handles if owner is connection and is_open]:
+        held = [handle for owner, handle in handles if owner is connection and is_open]
+        if held:
             connection.settle(held, requeue)
         return [handle for handle in handles if not (handle[0] is connection and is_open)]
 
@@ -97,7 +98,8 @@ class ConnectionBroker(SimpleBroker):
         return handle[0].error is None and super()._move(queue, handle, target, message)
 
     def _count(self, queue: str) -> Depth:
-        now, waiting = time.time(), self._current().browse(queue)
+        now = time.time()
+        waiting = self._current().browse(queue)
         return Depth(queue, sum((decode_envelope(data, queue).message.eta_at or 0.0) <= now for data in waiting))
 
     def _queues(self) -> Iterable[str]:

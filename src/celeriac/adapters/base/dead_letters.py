@@ -45,8 +45,15 @@ _decode_note = msgspec.json.Decoder(_Note).decode
 def encode_dead_letter(envelope: Envelope, verdict: Bury, data: bytes) -> bytes:
     """Return the dead letter for the stored message `data`."""
     reason = verdict.reason[:_REASON_CHARS_MAX].encode(errors="replace").decode()
-    counters = envelope.attempts, envelope.crashes, envelope.history
-    note = _Note(envelope.message.queue, reason, time.time(), verdict.parked, *counters)
+    note = _Note(
+        queue=envelope.message.queue,
+        reason=reason,
+        buried_at=time.time(),
+        parked=verdict.parked,
+        attempts=envelope.attempts,
+        crashes=envelope.crashes,
+        history=envelope.history,
+    )
     return b"%b\n%b" % (msgspec.json.encode(note), data)
 
 
@@ -56,7 +63,8 @@ def _decode(data: bytes) -> tuple[DeadLetter, Envelope]:
     try:
         note = _decode_note(line)
     except (msgspec.DecodeError, UnicodeDecodeError):
-        note, stored = _Note(DEAD_QUEUE, "another program put this message into the queue", 0.0), data
+        note = _Note(DEAD_QUEUE, "another program put this message into the queue", 0.0)
+        stored = data
     envelope = decode_envelope(stored, note.queue)
     letter = DeadLetter(envelope.message, note.reason, note.buried_at, note.crashes, note.parked)
     history = note.history if note.parked else 0
@@ -90,7 +98,8 @@ class DeadLetterStore:
 
         The search of each queue ends after about `limit_s` seconds.
         """
-        broker, count = self._broker, 0
+        broker = self._broker
+        count = 0
         for queue in queues:
             stored = broker._peek(queue, sys.maxsize)
             if stored is not None and not any(matches(_decode(data)[0]) for data in stored):
@@ -109,14 +118,19 @@ class DeadLetterStore:
 
     def _search(self, queue: str, removed: set[Any], limit_s: float) -> Generator[tuple[Any, bytes], None, None]:
         """Claim and yield the messages of a queue, then release those whose handles are not in `removed`."""
-        broker, handles = self._broker, list[Any]()
+        broker = self._broker
+        handles = list[Any]()
         deadline = time.monotonic() + min(limit_s, _SEARCH_LEASE_S / 2)
         try:
             if not broker._count(queue).ready:  # this also avoids creating the queue
                 return
-            while time.monotonic() < deadline and (got := broker._receive(queue, _BATCH, _SEARCH_LEASE_S, 0.0)):
+            while time.monotonic() < deadline:
+                got = broker._receive(queue, _BATCH, _SEARCH_LEASE_S, 0.0)
+                if not got:
+                    return
                 handles += [each.handle for each in got]
                 yield from ((each.handle, each.data) for each in got)
         finally:
-            if kept := [handle for handle in handles if handle not in removed]:
+            kept = [handle for handle in handles if handle not in removed]
+            if kept:
                 broker._release(queue, kept)

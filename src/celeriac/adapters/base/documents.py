@@ -45,7 +45,13 @@ class Entry(NamedTuple):
         found = _NAME.fullmatch(name)
         assert found is not None
         level = int(found["level"] or NORMAL)
-        return cls(9 - level, found["stem"], int(found["due"] or 0), int(found["deliveries"] or 0), False, place)
+        return cls(
+            rank=9 - level,
+            stem=found["stem"],
+            due_ms=int(found["due"] or 0),
+            deliveries=int(found["deliveries"] or 0),
+            place=place,
+        )
 
     @property
     def name(self) -> str:
@@ -86,11 +92,13 @@ class DocumentBroker(SimpleBroker):
     ) -> None:
         super().__init__(url, options, traits, store_id, state_namespace)
         self._backlogs: dict[str, tuple[float, list[Entry]]] = {}
-        self._stamp_ns, self._stamping = 0, threading.Lock()
+        self._stamp_ns = 0
+        self._stamping = threading.Lock()
 
     def _after_fork(self) -> None:
         super()._after_fork()
-        self._backlogs, self._stamping = {}, threading.Lock()
+        self._backlogs = {}
+        self._stamping = threading.Lock()
 
     # ---------------------------------------------------------------- hooks
 
@@ -120,14 +128,16 @@ class DocumentBroker(SimpleBroker):
     def _new_entry(self, message: QueueItem) -> Entry:
         """Return the entry for a message that is stored now."""
         with self._stamping:
-            now_ns = self._stamp_ns = max(time.time_ns(), self._stamp_ns + 1)
+            now_ns = max(time.time_ns(), self._stamp_ns + 1)
+            self._stamp_ns = now_ns
         stem = f"{now_ns // 10**6}_{now_ns % 10**6:06}{uuid.uuid4().hex[:16]}"
         return Entry(9 - message.level, stem, after_ms(message.delay_s) if message.delay_s else 0)
 
     def _receive(self, queue: str, limit: int, lease_s: float, wait_s: float) -> Sequence[Received]:
         listed_at, entries = self._backlogs.pop(queue, (0.0, []))
         if len(entries) < _BACKLOG or time.monotonic() > listed_at + _BACKLOG_S:
-            listed_at, entries = time.monotonic(), self._ready(queue, limit)[::-1]
+            listed_at = time.monotonic()
+            entries = self._ready(queue, limit)[::-1]
         if not self._outages.leases_may_end():
             entries = [entry for entry in entries if not entry.is_claimed]
         got: list[Received] = []
@@ -137,7 +147,8 @@ class DocumentBroker(SimpleBroker):
         return got
 
     def _count(self, queue: str) -> Depth:
-        entries, now_ms = list(self._list(queue)), after_ms(0)
+        entries = list(self._list(queue))
+        now_ms = after_ms(0)
         later = [entry.is_claimed for entry in entries if entry.due_ms > now_ms]
         return Depth(queue, len(entries) - len(later), later.count(False), later.count(True))
 

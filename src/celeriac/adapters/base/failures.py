@@ -66,7 +66,15 @@ def make_group(name: str, count: int, first: int, last: int, newest: tuple[str, 
     task_id, task, error, failed = newest
     summary = decode_error(error) or ErrorSummary("", "")
     return FailureGroup(
-        name, task, summary, task_id, count, first / 1e6, last / 1e6, bool(failed), name in MIXED_GROUPS
+        id=name,
+        task=task,
+        error=summary,
+        example_id=task_id,
+        count=count,
+        first_at=first / 1e6,
+        last_at=last / 1e6,
+        failed=bool(failed),
+        is_mixed=name in MIXED_GROUPS,
     )
 
 
@@ -74,8 +82,10 @@ def count_outside(
     oldest: Iterable[tuple[int, int]], totals: FailureTotals, limits: FailureLimits, now: float
 ) -> tuple[int, int]:
     """Return how many of the `oldest` failures (position, bytes) have expired, and how many more must be dropped."""
-    expired = dropped = 0
-    size_bytes, expired_until = totals.size_bytes, position_at(now - (limits.expires_s or now))
+    expired = 0
+    dropped = 0
+    size_bytes = totals.size_bytes
+    expired_until = position_at(now - (limits.expires_s or now))
     for position, its_bytes in oldest:
         if position <= expired_until:
             expired += 1

@@ -41,7 +41,9 @@ class HttpClient:
         context = (tls or TlsOptions()).context() if url.scheme == "https" else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         proxy = None if proxy_bypass(url.netloc) else getproxies().get(url.scheme)
         self._transport = httpx.HTTPTransport(verify=context, proxy=proxy)
-        self._lock, self._users, self._is_closed = threading.Lock(), 0, False
+        self._lock = threading.Lock()
+        self._users = 0
+        self._is_closed = False
 
     def close(self) -> None:
         """Close the connections, at once or else when the requests of other threads have ended."""

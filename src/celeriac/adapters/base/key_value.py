@@ -112,7 +112,8 @@ class KeyValueBackend(BaseAdapter, _FacadeBackend):
                 raise
 
     def _write(self, record: Record) -> None:
-        key, value = self._record_key(record.id), value_of(record, self.formats)
+        key = self._record_key(record.id)
+        value = value_of(record, self.formats)
         self._check_size(f"the result of {record.id}", value)
 
         def unless_succeeded(old: Stored | None) -> tuple[bytes, float | None] | None:
@@ -274,7 +275,8 @@ class AtomicKeyValueBackend(KeyValueBackend, _FacadeStateBackend):
 
         def add(stored: Stored | None) -> tuple[bytes, float | None]:
             nonlocal total
-            value, life_s = _live_value(stored), ttl_s
+            value = _live_value(stored)
+            life_s = ttl_s
             total = add_to_counter(key, value, by)
             if stored is not None and value is not None:
                 life_s = max(0.001, (_unwrap(stored).expires_at or math.inf) - time.time())

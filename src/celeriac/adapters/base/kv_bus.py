@@ -9,6 +9,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import msgspec
 
@@ -45,7 +46,8 @@ class KvBus:
 
     def publish_topic(self, topic: str, data: bytes) -> None:
         """Send `data` to the subscribers of `topic`, who cannot be counted."""
-        store, log = self._store, _logs_of(topic)[0]
+        store = self._store
+        log = _logs_of(topic)[0]
         with store.session() as kv:
             number = kv.incr(store.key("bus", log), 1, None)
             kv.set(store.key(log, str(number % _SLOTS)), msgspec.msgpack.encode((number, topic, data)), _MESSAGE_S)
@@ -53,6 +55,15 @@ class KvBus:
     def subscribe(self, topics: Sequence[str]) -> KvSubscription:
         """Start collecting the messages of `topics`."""
         return KvSubscription(self._store, topics, self._poll_s)
+
+
+class _Gap(NamedTuple):
+    """A message that is missing from a log."""
+
+    head: int
+    """The head of the log when it was found missing."""
+    wait_until: float
+    """The monotonic time until which to wait for it."""
 
 
 class KvSubscription:
@@ -67,8 +78,7 @@ class KvSubscription:
         self._closed = threading.Event()
         self._read = self._heads()
         """By log, the number of the last message that was read or skipped."""
-        self._gaps: dict[str, tuple[int, float]] = {}
-        """By log, the head when a message was found missing, and the monotonic time until which to wait for it."""
+        self._gaps: dict[str, _Gap] = {}
 
     def receive(self, wait_s: float) -> Sequence[tuple[str, bytes]]:
         """Wait up to `wait_s` seconds for messages, and return them as (topic, data)."""
@@ -103,9 +113,9 @@ class KvSubscription:
         for number, value in zip(numbers, values, strict=True):
             stored_number, topic, data = (0, "", b"") if value is None else _decode(value)
             if stored_number != number:
-                if number > self._gaps.get(log, (0, 0.0))[0]:
-                    self._gaps[log] = head, time.monotonic() + _GAP_S
-                if time.monotonic() < self._gaps[log][1]:
+                if log not in self._gaps or number > self._gaps[log].head:
+                    self._gaps[log] = _Gap(head, time.monotonic() + _GAP_S)
+                if time.monotonic() < self._gaps[log].wait_until:
                     break
             elif topic in self._exact or topic.startswith(self._prefixes):
                 got.append((topic, data))

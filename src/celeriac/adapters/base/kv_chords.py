@@ -104,7 +104,11 @@ def _store_result(store: Callable[[bytes], object], result: _Result) -> None:
 
 def _leaves(tree: Any) -> list[str]:
     """Return the task ids in a saved group."""
-    return [tree[0][0]] if tree[1] is None else [task_id for member in tree[1] for task_id in _leaves(member)]
+    node, members = tree
+    if members is None:
+        task_id, *_ = node
+        return [task_id]
+    return [task_id for member in members for task_id in _leaves(member)]
 
 
 class CountedChords:
@@ -137,7 +141,8 @@ class CountedChords:
 
     def add_result(self, part: HeaderResult) -> CompletedHeader | None:
         """Count a header result. Return all header results if this task completed the chord, else None."""
-        group_id, until = part.group_id, _until(part.expires_s)
+        group_id = part.group_id
+        until = _until(part.expires_s)
         chord = self._change(
             group_id, lambda old: replace(old, until=until) if part.expires_s and until > old.until else old
         )
@@ -170,8 +175,11 @@ class CountedChords:
         return None
 
     def _take_slot(self, part: HeaderResult, ttl_s: float | None) -> int:
-        kv, group_id, me = self._kv, part.group_id, part.task_id.encode()
-        key, next_key = _key(group_id, "result", part.task_id), _key(group_id, "next")
+        kv = self._kv
+        group_id = part.group_id
+        me = part.task_id.encode()
+        key = _key(group_id, "result", part.task_id)
+        next_key = _key(group_id, "next")
         for _ in range(_SWAPS_MAX):
             stored, hint = kv.get_many([key, next_key])
             free = int(hint or 0)  # all slots below it are taken
@@ -222,8 +230,10 @@ class PolledChords:
 
     def add_result(self, part: HeaderResult) -> CompletedHeader | None:
         """Store a header result. Return all header results if this task completed the chord, else None."""
-        kv, group_id = self._kv, part.group_id
-        elected, me = _key(group_id, "completed_by"), part.task_id.encode()
+        kv = self._kv
+        group_id = part.group_id
+        elected = _key(group_id, "completed_by")
+        me = part.task_id.encode()
         stored, completed_by = kv.get_many([_key(group_id, "chord"), elected])
         if stored is None:
             return None  # a Celery client began the chord, and has sent celery.chord_unlock

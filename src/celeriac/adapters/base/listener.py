@@ -122,7 +122,8 @@ class ResultMailbox(Generic[E]):
         self._watches: list[WatchState] = []
         self._orphans: deque[tuple[WatchState, set[str]]] = deque()
         """Watches that were garbage collected without being closed."""
-        self.listener = self._listener = self._make_listener(self._holds, self._dispatch)
+        self.listener = self._make_listener(self._holds, self._dispatch)
+        self._listener = self.listener
 
     # ---------------------------------------------------------------- lifecycle
 
@@ -174,7 +175,8 @@ class ResultMailbox(Generic[E]):
 
     def catch_up(self, wait_s: float) -> bool:
         """Wait until all records that the server has now are received. Return False on timeout. Raises like `until`."""
-        deadline, is_complete = time.monotonic() + wait_s, False
+        deadline = time.monotonic() + wait_s
+        is_complete = False
         guard = shield.mine
         guard.enter()
         try:
@@ -217,7 +219,8 @@ class ResultMailbox(Generic[E]):
 
     def _release(self, ids: Iterable[str]) -> None:
         """Release these ids, and unsubscribe from those that no other waiter wants."""
-        holds, gone = self._holds, []
+        holds = self._holds
+        gone = []
         for task_id in ids:
             count = holds.get(task_id, 0) - 1
             if count > 0:
@@ -288,7 +291,8 @@ class ResultMailbox(Generic[E]):
             due_at = listener.run_timers()
             listener_fd = listener.fileno()
             wait_s = min(deadline, due_at) - time.monotonic()
-            pipe = self._pipe = self._pipe or Wakeup()
+            pipe = self._pipe or Wakeup()
+            self._pipe = pipe
             wake_end = pipe.fileno()
             fds = [wake_end] if listener_fd is None else [wake_end, listener_fd]
         if listener_fd is None and wait_s <= 0:

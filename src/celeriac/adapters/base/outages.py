@@ -21,7 +21,8 @@ class OutageWatch:
     """
 
     def __init__(self, lease_s: float, timeout_s: float) -> None:
-        self._lease_s, self._timeout_s = lease_s, timeout_s
+        self._lease_s = lease_s
+        self._timeout_s = timeout_s
         self._slow_s = lease_s / 2
         self._pending: dict[object, float] = {}
         self._grace_until = 0.0
@@ -34,7 +35,8 @@ class OutageWatch:
     @contextmanager
     def request(self, may_be_slow: bool = False) -> Iterator[None]:
         """Enclose one or more requests. They show an outage if they fail or, unless they `may_be_slow`, are slow."""
-        token, began = object(), time.monotonic()
+        token = object()
+        began = time.monotonic()
         self._pending[token] = began
         try:
             yield

@@ -66,7 +66,8 @@ def value_of(record: Record, formats: ResultFormats = JSON_ONLY) -> bytes:
         or (built_in_type(payload) == record.content_type and _state(payload, record.content_type) == record.state)
     ):
         return payload
-    state, content_type = record.state.encode(), record.content_type.encode()
+    state = record.state.encode()
+    content_type = record.content_type.encode()
     return b"".join((_OWN_MARK, state, b"\0", content_type, b"\0", payload))
 
 
@@ -82,8 +83,10 @@ def record_of(task_id: str, value: bytes, formats: ResultFormats = JSON_ONLY) ->
     if value.startswith(_OWN_MARK):
         parts = value[len(_OWN_MARK) :].split(b"\0", 2)
         if len(parts) == 3:
-            state, kind = (part.decode("utf-8", "replace") for part in parts[:2])
-            return Record(task_id, state, parts[2], content_type=kind)
+            state, kind, payload = parts
+            return Record(
+                task_id, state.decode("utf-8", "replace"), payload, content_type=kind.decode("utf-8", "replace")
+            )
     plain = value
     if value.startswith(COMPRESSED_MARK):
         try:
@@ -93,9 +96,11 @@ def record_of(task_id: str, value: bytes, formats: ResultFormats = JSON_ONLY) ->
     tried: list[str] = []
     for candidate in formats.candidates(plain):
         if isinstance(candidate, str):
-            found, content_type = _state(plain, candidate), candidate
+            found = _state(plain, candidate)
+            content_type = candidate
         else:
-            found, content_type = _custom_state(plain, candidate), candidate.content_type
+            found = _custom_state(plain, candidate)
+            content_type = candidate.content_type
         if found is not None:
             return Record(task_id, found, value, content_type=content_type)
         tried.append(content_type)
@@ -108,8 +113,10 @@ def _custom_state(payload: bytes, serializer: Serializer) -> str | None:
         meta = serializer.loads(payload)
     except (DecodeError, SecurityError):
         return None
+    if not isinstance(meta, dict):
+        return None
     # A saved group has a result and no state.
-    state = meta.get("status", FAILURE if "result" in meta else None) if isinstance(meta, dict) else None
+    state = meta.get("status", FAILURE if "result" in meta else None)
     return state if isinstance(state, str) else None
 
 

@@ -112,9 +112,12 @@ class SimpleBroker(QueueHooks):
         self._poll_s = parse_seconds_option(options, ("polling_interval",), traits.poll_s)
         self._priority_queues = bool(options.get("priority_queues")) and not traits.priorities
         self._dead_letters = DeadLetterStore(self)
-        self._parked_check_at, self._expiry_check_at = 0.0, time.monotonic() + _EXPIRY_CHECK_S
+        self._parked_check_at = 0.0
+        self._expiry_check_at = time.monotonic() + _EXPIRY_CHECK_S
         self._reset_claims()
-        limit, kind = traits.message_bytes_max, type(self)
+        queues_per_name = 3 if self._priority_queues else 1
+        limit = traits.message_bytes_max
+        kind = type(self)
         self.facts = BrokerFacts(
             name=traits.name,
             run_tracking="reported",
@@ -122,7 +125,7 @@ class SimpleBroker(QueueHooks):
             durability=traits.durability,
             shared=True,
             ordered=traits.ordered,
-            priorities=LEVELS if traits.priorities else 3 if self._priority_queues else 1,
+            priorities=LEVELS if traits.priorities else queues_per_name,
             delays=True,
             batch_is_atomic=False,
             atomic_commit=False,
@@ -161,7 +164,8 @@ class SimpleBroker(QueueHooks):
     def close(self) -> None:
         """Return undelivered messages and disconnect. Delivered ones stay claimed until their lease ends."""
         with self._lock:
-            undelivered, self._undelivered = list(self._undelivered.values()), {}
+            undelivered = list(self._undelivered.values())
+            self._undelivered = {}
         with suppress(*STORE_ERRORS), self._calling():  # otherwise their leases end
             for claim in self._still_held(undelivered):
                 self._hand_back(claim)
@@ -185,8 +189,10 @@ class SimpleBroker(QueueHooks):
         batches: dict[str, list[QueueItem]] = defaultdict(list)
         for message in messages:
             validate_message(message)
-            target, outgoing = self._outgoing(Envelope(message, 0, 0, 0, "", ""))
-            limit, body_limit = self.traits.message_bytes_max or math.inf, self.facts.body_bytes_max or math.inf
+            envelope = Envelope(message, attempts=0, crashes=0, history=0, exchange="", routing_key="")
+            target, outgoing = self._outgoing(envelope)
+            limit = self.traits.message_bytes_max or math.inf
+            body_limit = self.facts.body_bytes_max or math.inf
             if len(message.body) > body_limit or len(outgoing.data) > limit - _GROWTH_BYTES:
                 raise StoreRejected(
                     f"task {message.task}[{message.id}] is too large for {self.facts.name}: its body has "
@@ -207,9 +213,11 @@ class SimpleBroker(QueueHooks):
     def _outgoing(self, envelope: Envelope) -> tuple[str, QueueItem]:
         """Return the system's queue for a message, and what to store there."""
         message = envelope.message
-        level, target = priority_level(message.priority), message.queue
+        level = priority_level(message.priority)
+        target = message.queue
         if self._priority_queues and level != NORMAL:
-            target = self._sources(target)[0 if level > NORMAL else 2]
+            high, _, low = self._sources(target)
+            target = high if level > NORMAL else low
         data = encode_envelope(message, tag=str(uuid.uuid4()))
         delay_s = 0.0 if message.eta_at is None else max(0.0, message.eta_at - time.time())
         delay_s = min(delay_s, self.traits.delay_max_s, self._delay_max_s(target))
@@ -231,11 +239,13 @@ class SimpleBroker(QueueHooks):
 
     def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
         """Claim up to `limit` messages, waiting up to `wait_s` seconds for the first."""
-        deadline, key = time.monotonic() + wait_s, tuple(queues)
+        deadline = time.monotonic() + wait_s
+        key = tuple(queues)
         while True:
             with self._lock:
                 idle = self._idle.setdefault(key, _Idle(Backoff(min(0.01, self._poll_s), self._poll_s)))
-                if (pause_s := min(deadline, idle.poll_at) - time.monotonic()) > 0:
+                pause_s = min(deadline, idle.poll_at) - time.monotonic()
+                if pause_s > 0:
                     self._lock.wait(pause_s)
             with self._calling():
                 active = [queue for queue in queues if not self.state.is_paused(queue)]
@@ -251,7 +261,9 @@ class SimpleBroker(QueueHooks):
                 idle.poll_at = (began if can_wait else now) + idle.pauses.next_delay()
                 if wait_s >= _LONG_POLL_S:
                     self._on_idle(active, deadline)
-            if deliveries or (now >= deadline and not (has_received and now < deadline + _LONG_POLL_S)):
+            # Messages that were received but are not due may hide others that are, so look a little longer.
+            until = deadline + _LONG_POLL_S if has_received else deadline
+            if deliveries or now >= until:
                 return deliveries
 
     def _due(self, queues: Collection[str]) -> list[HeldMessage]:
@@ -265,7 +277,8 @@ class SimpleBroker(QueueHooks):
 
     def _fill(self, queues: Sequence[str], limit: int, wait_s: float) -> bool:
         """Receive until `limit` undelivered messages are due. Return whether anything was received."""
-        wanted, has_received = limit - len(self._due(queues)), False
+        wanted = limit - len(self._due(queues))
+        has_received = False
         for queue in rotated(queues, next(self._turn)):
             for source in self._sources(queue):
                 if wanted <= 0:
@@ -279,12 +292,15 @@ class SimpleBroker(QueueHooks):
 
     def _admit(self, queue: str, source: str, received: Received, lease_until: float) -> bool:
         """Keep a received message for delivery, or postpone it. Return whether it is due."""
-        envelope, lost = decode_envelope(received.data, queue), received.deliveries - 1
+        envelope = decode_envelope(received.data, queue)
+        lost = received.deliveries - 1
         due_at = envelope.message.eta_at or 0.0
         is_due = due_at <= time.time()
         receipt = Receipt(next(self._keys), envelope.attempts + 1 + (lost if is_due else 0))
         lease_until = math.inf if self.traits.connection_lease else lease_until
-        claim = HeldMessage(source, received, envelope, receipt, time.monotonic(), lease_until, due_at=due_at)
+        claim = HeldMessage(
+            source, received, envelope, receipt, claimed_at=time.monotonic(), lease_until=lease_until, due_at=due_at
+        )
         if not is_due and (lost or min(self.traits.delay_max_s, self._delay_max_s(source)) > 0):
             self._requeue(claim, envelope)
             return False
@@ -311,14 +327,23 @@ class SimpleBroker(QueueHooks):
                 if self._undelivered.pop(claim.receipt.key, None) is None:
                     continue  # another thread was faster
                 self._claims[claim.receipt.key] = claim
-                message, attempt, crashes, history, _, _ = claim.envelope = self._with_lost_deliveries(claim)
-                is_cancelled = message.id in cancelled
-                deliveries.append(Delivery(message, claim.receipt, crashes, attempt > 1, is_cancelled, False, history))
+                envelope = self._with_lost_deliveries(claim)
+                claim.envelope = envelope
+                delivery = Delivery(
+                    message=envelope.message,
+                    receipt=claim.receipt,
+                    crashes=envelope.crashes,
+                    redelivered=envelope.attempts > 1,
+                    cancelled=envelope.message.id in cancelled,
+                    history=envelope.history,
+                )
+                deliveries.append(delivery)
         return deliveries
 
     def _with_lost_deliveries(self, claim: HeldMessage) -> Envelope:
         """Add the deliveries whose leases ended to the crash count and the run history."""
-        envelope, deliveries = claim.envelope, claim.received.deliveries
+        envelope = claim.envelope
+        deliveries = claim.received.deliveries
         if deliveries == 1:
             return envelope
         crashes = claim.lost_runs if self._store is not None else max(0, deliveries - 1 - _FREE_DELIVERIES)
@@ -335,7 +360,8 @@ class SimpleBroker(QueueHooks):
     def report_running(self, keys: Sequence[int]) -> None:
         """Record in the state store which messages are running, so that only they count a crash if this process dies."""
         for key in self._running.symmetric_difference(keys):
-            if (claim := self._claims.get(key)) is not None:
+            claim = self._claims.get(key)
+            if claim is not None:
                 self._store_runs(claim, claim.lost_runs + (key in keys))
         self._running = set(keys)
 
@@ -379,8 +405,9 @@ class SimpleBroker(QueueHooks):
         self._drop(lost)
         lost_keys = {claim.receipt.key for claim in lost}
         held = [claim for claim in rest if claim.receipt.key not in lost_keys]
-        for claim in () if self.traits.connection_lease else held:
-            claim.lease_until = now + lease_s
+        if not self.traits.connection_lease:
+            for claim in held:
+                claim.lease_until = now + lease_s
         return held
 
     def _still_held(self, claims: Sequence[HeldMessage]) -> list[HeldMessage]:
@@ -425,25 +452,37 @@ class SimpleBroker(QueueHooks):
         verdicts: dict[Receipt, Ack | Release | Bury] = {}
         stale: list[Receipt] = []
         for each in settlements:
-            if each.receipt is not None and (each.receipt in verdicts or self._claim_of(each.receipt) is None):
+            if each.receipt is None:
+                continue
+            if each.receipt in verdicts or self._claim_of(each.receipt) is None:
                 stale.append(each.receipt)
-            elif each.receipt is not None:
+            else:
                 verdicts[each.receipt] = each.verdict
         with self._calling():
-            # The order of the keys is the order in which the messages were taken.
-            held = self._still_held([claim for claim in map(self._claim_of, sorted(verdicts)) if claim is not None])
-            done: set[Receipt] = set()
-            for claim in held:
-                verdict = verdicts[claim.receipt]
-                if not isinstance(verdict, Ack):
-                    if self._bury(claim, verdict) if isinstance(verdict, Bury) else self._return(claim, verdict):
-                        done.add(claim.receipt)
-                    self._drop([claim])
-                    self._wake()
-            acked = [claim for claim in held if isinstance(verdicts[claim.receipt], Ack)]
-            done |= {claim.receipt for claim in acked} - {claim.receipt for claim in self._apply(acked, self._ack)}
-            self._drop(acked)
-        return SettleResult((*stale, *(receipt for receipt in verdicts if receipt not in done)))
+            done = self._apply_verdicts(verdicts)
+        stale += [receipt for receipt in verdicts if receipt not in done]
+        return SettleResult(tuple(stale))
+
+    def _apply_verdicts(self, verdicts: Mapping[Receipt, Ack | Release | Bury]) -> set[Receipt]:
+        """Apply verdicts, and return the receipts that were still held."""
+        # The order of the keys is the order in which the messages were taken.
+        claims = [claim for claim in map(self._claim_of, sorted(verdicts)) if claim is not None]
+        done: set[Receipt] = set()
+        acked: list[HeldMessage] = []
+        for claim in self._still_held(claims):
+            verdict = verdicts[claim.receipt]
+            if isinstance(verdict, Ack):
+                acked.append(claim)
+                continue
+            was_held = self._bury(claim, verdict) if isinstance(verdict, Bury) else self._return(claim, verdict)
+            if was_held:
+                done.add(claim.receipt)
+            self._drop([claim])
+            self._wake()
+        lost = self._apply(acked, self._ack)
+        self._drop(acked)
+        done |= {claim.receipt for claim in acked} - {claim.receipt for claim in lost}
+        return done
 
     def _return(self, claim: HeldMessage, verdict: Release) -> bool:
         old = claim.envelope
@@ -472,7 +511,8 @@ class SimpleBroker(QueueHooks):
             depths: list[Depth] = []
             for queue in sorted(set(queues)):
                 counts = [self._count(source) for source in self._sources(queue)]
-                ready, delayed = sum(each.ready for each in counts), sum(each.delayed for each in counts)
+                ready = sum(each.ready for each in counts)
+                delayed = sum(each.delayed for each in counts)
                 claimed = (
                     sum(each.claimed for each in counts) if self.traits.depth_counts_all else len(self._own(queue))
                 )
@@ -513,7 +553,8 @@ class SimpleBroker(QueueHooks):
 
     def revive(self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = ()) -> int:
         """Return dead letters to their queues, and return their number."""
-        wanted, tasks = set(ids), set(parked_tasks)
+        wanted = set(ids)
+        tasks = set(parked_tasks)
         queues = (DEAD_QUEUE, PARKED_QUEUE) if wanted else (PARKED_QUEUE,) if tasks else ()
         # Workers revive parked messages on the thread that renews their leases.
         limit_s = math.inf if wanted else self._lease_s / 3
@@ -538,7 +579,8 @@ class SimpleBroker(QueueHooks):
         """Delete expired dead letters, once per hour. Return 0, because the system itself ends leases."""
         keep_s = self.options.get("dead_expires_s")
         if keep_s and time.monotonic() >= self._expiry_check_at:
-            self._expiry_check_at, oldest = time.monotonic() + _EXPIRY_CHECK_S, time.time() - keep_s
+            self._expiry_check_at = time.monotonic() + _EXPIRY_CHECK_S
+            oldest = time.time() - keep_s
             with self._calling():
                 self._dead_letters.remove((DEAD_QUEUE,), lambda each: each.buried_at < oldest, None, self._lease_s / 3)
         return 0

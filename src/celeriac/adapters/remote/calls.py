@@ -204,7 +204,8 @@ class CallSignature(NamedTuple):
 def signature_of(method: str) -> CallSignature:
     """Return the signature of one of `METHODS`."""
     function = getattr(METHODS[method][1], method)
-    hints, names = get_type_hints(function), tuple(inspect.signature(function).parameters)[1:]
+    hints = get_type_hints(function)
+    names = tuple(inspect.signature(function).parameters)[1:]
     array: Any = tuple
     arguments = msgspec.msgpack.Decoder(array[tuple(hints[name] for name in names)])
     return CallSignature(names, arguments.decode, msgspec.msgpack.Decoder(hints["return"]).decode)

@@ -63,10 +63,8 @@ class RemoteStore(BaseAdapter):
         self._new_session()
 
     def _new_session(self) -> None:
-        lease_s, keep_s = (
-            parse_seconds_option(self.options, ("lease_s",), DEFAULT_LEASE_S),
-            self.options.get("dead_expires_s"),
-        )
+        lease_s = parse_seconds_option(self.options, ("lease_s",), DEFAULT_LEASE_S)
+        keep_s = self.options.get("dead_expires_s")
         self._session = calls.Session(uuid.uuid4().hex, self._address.store, lease_s, self._durability, keep_s)
         self._idle: list[calls.RemoteConnection] = []
         self._skipped_lanes: frozenset[str] | None = None
@@ -212,10 +210,12 @@ class RemoteBroker(RemoteStore, _FacadeBroker):
         claims = set(self._call("renew", lease_s))
         with self._lock:
             self._held -= held_before - claims
-            unknown, orphans = claims - self._held, set[Receipt]()
+            unknown = claims - self._held
+            orphans = set[Receipt]()
             if not self._awaited & self._claiming:
                 orphans = self._unknown & unknown
-                self._unknown, self._awaited = unknown, set(self._claiming)
+                self._unknown = unknown
+                self._awaited = set(self._claiming)
         if orphans:
             self._call("settle", [Settlement(receipt, Release()) for receipt in sorted(orphans)], None)
         return [receipt for receipt in receipts if receipt not in claims]
@@ -293,8 +293,10 @@ class RemoteSubscription:
     """A subscription that the server keeps while this object calls `receive` at least once per minute."""
 
     def __init__(self, broker: RemoteBroker, topics: Sequence[str]) -> None:
-        self._call, self._wait = broker._call, broker._wait  # noqa: SLF001 - a part of the broker
-        self._name, self._topics = uuid.uuid4().hex, list(topics)
+        self._call = broker._call  # noqa: SLF001 - a part of the broker
+        self._wait = broker._wait  # noqa: SLF001 - a part of the broker
+        self._name = uuid.uuid4().hex
+        self._topics = list(topics)
         self._is_closed = False
         self._call("subscribe", self._name, self._topics)
 

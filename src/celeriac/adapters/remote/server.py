@@ -99,7 +99,8 @@ class StoreServer:
                 f"other machines can reach {self.address.location}, so the URL needs a password of at least "
                 f"{_PASSWORD_CHARS_MIN} characters: {parse_url(url).scheme}://:PASSWORD@{self.address.location}"
             )
-        self._directory, self._any_name = directory.absolute(), any_name
+        self._directory = directory.absolute()
+        self._any_name = any_name
         self._sessions: dict[calls.Session, _Session] = {}
         self._opened: set[str] = set()
         self._lock = threading.Lock()

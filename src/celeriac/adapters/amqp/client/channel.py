@@ -149,8 +149,16 @@ class AmqpChannel:
         timeout_s: float | None = None,
     ) -> None:
         """Write one message without waiting for a confirm, which `AmqpPublisher` would do. Raises as `send`."""
-        frame_max = self.connection.frame_max
-        self.send(publish_frames(self.number, exchange, routing_key, properties, body, frame_max, mandatory), timeout_s)
+        frames = publish_frames(
+            self.number,
+            exchange,
+            routing_key,
+            properties,
+            body,
+            frame_max=self.connection.frame_max,
+            mandatory=mandatory,
+        )
+        self.send(frames, timeout_s)
 
     def acknowledge(self, tags: Iterable[int]) -> None:
         """Acknowledge each of these delivery tags in one write. Raises as `send`."""

@@ -116,7 +116,8 @@ class AmqpConnection:
         self.agreed_heartbeat_s = 0.0
         """The negotiated heartbeat interval; 0 if heartbeats are off."""
         self.last_tick_at = 0.0
-        self._received_at = self._sent_at = 0.0
+        self._received_at = 0.0
+        self._sent_at = 0.0
         self._asked_at = 0.0
         """The time of the first request since the server last sent anything; 0 if there was none."""
         self._events: deque[Event] = deque()
@@ -195,7 +196,8 @@ class AmqpConnection:
 
     def _dispatch(self) -> bool:
         dispatched = False
-        events, channels = self._events, self._channels
+        events = self._events
+        channels = self._channels
         while events:
             event = events.popleft()
             number = event.channel
@@ -421,7 +423,8 @@ class AmqpConnection:
         try:
             replies.read_method(answer)
         except ProtocolError as exc:
-            sock, made = self._sock, connection_error(f"{self.peer} sent invalid AMQP data: {exc}", maybe_done=True)
+            sock = self._sock
+            made = connection_error(f"{self.peer} sent invalid AMQP data: {exc}", maybe_done=True)
             if sock is not None:
                 self._fail(sock, made)
             raise made from exc
@@ -430,7 +433,8 @@ class AmqpConnection:
         """Detach the socket without closing it. The caller holds the mutex."""
         if self._sock is not None and self._wakeup is not None:
             self._wakeup.unwatch(self._sock.fd)
-        self._sock = self._established = None
+        self._sock = None
+        self._established = None
         self.agreed_heartbeat_s = 0.0
 
     def _install(self, opened: OpenedConnection) -> None:
@@ -442,7 +446,8 @@ class AmqpConnection:
             self.server = handshake.server
             self.peer = sock.peer
             self.agreed_heartbeat_s = handshake.heartbeat_s
-            self._received_at = self._sent_at = time.monotonic()
+            self._received_at = time.monotonic()
+            self._sent_at = self._received_at
             self._asked_at = 0.0
             self.blocked_by = ""
             self._events = deque(handshake.events)

@@ -95,7 +95,8 @@ def error_from_reply(code: int, reason: str, peer: str) -> AmqpError:
     kind, meaning = _MEANINGS.get(code, (StoreRejected, "the server refused it"))
     for known, sign, its_kind, its_meaning in _BY_REASON:
         if code == known and sign in reason:
-            kind, meaning = its_kind, its_meaning
+            kind = its_kind
+            meaning = its_meaning
             break
     text = f"{peer} reported an error: {meaning} (server reply: {code} {reason})"
     if kind is StoreRejected:
@@ -107,7 +108,8 @@ def error_from_reply(code: int, reason: str, peer: str) -> AmqpError:
 
 def is_access_refused(exc: BaseException) -> bool:
     """Return whether an exception reports the reply code 403. `StoreMisconfigured` has the code only in its text."""
-    return str(exc).partition("(server reply: ")[2].startswith(f"{ACCESS_REFUSED} ")
+    _, _, server_reply = str(exc).partition("(server reply: ")
+    return server_reply.startswith(f"{ACCESS_REFUSED} ")
 
 
 def is_not_permitted(exc: BaseException) -> bool:

@@ -112,7 +112,9 @@ class AdaptiveTimeout:
         """Whether timeouts double after each expiry. Set only where no caller relies on a fixed limit."""
         self._reply_timeout_s = reply_timeout_s
         self._handshake_timeout_s = handshake_timeout_s
-        self._reply_factor = self._handshake_factor = self._silence_factor = 1
+        self._reply_factor = 1
+        self._handshake_factor = 1
+        self._silence_factor = 1
         self._since = 0.0
 
     def reply_timeout_s(self, now: float) -> float:

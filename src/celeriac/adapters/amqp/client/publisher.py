@@ -51,7 +51,8 @@ class Unroutable(ChannelRefused):
 
     def __init__(self, text: str, code: int, reason: str, unsent: Sequence[int]) -> None:
         super().__init__(text, code, reason)
-        self.unsent = self.refused = tuple(unsent)
+        self.unsent = tuple(unsent)
+        self.refused = self.unsent
 
 
 class Nacked(StoreUnavailable):
@@ -121,7 +122,8 @@ class AmqpPublisher:
         bound_s = timeout_s or self.connection.timeouts.reply_timeout_s(now)
         deadline = now + bound_s
         batch = _Batch(items)
-        at = taken = 0
+        at = 0
+        taken = 0
         try:
             while at < len(items):
                 channel = self._confirm_channel(deadline, bound_s, at > 0)
@@ -136,7 +138,8 @@ class AmqpPublisher:
                     taken = at - batch.missing
                     deadline = time.monotonic() + bound_s
         except StoreUnavailable as exc:
-            exc.maybe_sent = exc.maybe_done = exc.maybe_done or at > 0
+            exc.maybe_done = exc.maybe_done or at > 0
+            exc.maybe_sent = exc.maybe_done
             raise
         finally:
             if batch.missing:
@@ -208,7 +211,8 @@ class AmqpPublisher:
             channel = self._channel
             if channel is not None and not self._pending:
                 # A late confirm for a caller that gave up would be mistaken for one on the next channel.
-                self._channel, channel.on_event = None, ignore_event
+                self._channel = None
+                channel.on_event = ignore_event
                 self.connection.drop(channel)
         finally:
             self._order.end()
@@ -217,13 +221,22 @@ class AmqpPublisher:
 
     def _write(self, channel: AmqpChannel, batch: _Batch, at: int, deadline: float) -> int:
         """Write as many items as the window allows, starting at position `at`, and return the next position."""
-        number, frame_max, items = channel.number, self.connection.frame_max, batch.items
+        number = channel.number
+        frame_max = self.connection.frame_max
+        items = batch.items
         pieces: list[bytes] = []
-        size, stop = 0, at
+        size = 0
+        stop = at
         while stop < len(items) and size < _WRITE_BYTES and stop - at < _WINDOW // 2:
             one = items[stop]
             piece = publish_frames(
-                number, one.exchange, one.routing_key, one.properties, one.body, frame_max, one.mandatory
+                number,
+                one.exchange,
+                one.routing_key,
+                one.properties,
+                one.body,
+                frame_max=frame_max,
+                mandatory=one.mandatory,
             )
             pieces.append(piece)
             size += len(piece)
@@ -356,8 +369,10 @@ def _nacked_error(peer: str, batch: _Batch) -> StoreUnavailable:
         f"{peer} did not accept {len(batch.nacked)} of {len(batch.items)} messages ({destination}): the queue is full "
         "(max-length with reject-publish), or the node that hosts it is unavailable; try again later"
     )
-    made.nacked, made.unsent = tuple(batch.nacked), (*batch.nacked, *batch.returned)
-    made.maybe_sent = made.maybe_done = len(batch.nacked) + len(batch.returned) < len(batch.items)
+    made.nacked = tuple(batch.nacked)
+    made.unsent = (*batch.nacked, *batch.returned)
+    made.maybe_sent = len(batch.nacked) + len(batch.returned) < len(batch.items)
+    made.maybe_done = made.maybe_sent
     return made
 
 

@@ -170,7 +170,8 @@ class SharedAmqpConnection(AmqpConnection):
             number = next((n for n in range(1, self._channels_max + 1) if n not in self._channels), 0)
             if not number:
                 raise connection_error(f"all {self._channels_max} channels to {self.peer} are in use", maybe_done=False)
-            channel = self._channels[number] = AmqpChannel(self, number, self.epoch, on_event)
+            channel = AmqpChannel(self, number, self.epoch, on_event)
+            self._channels[number] = channel
         return channel
 
     @shielded
@@ -227,7 +228,9 @@ class SharedAmqpConnection(AmqpConnection):
             or self.wait(awaited, time.monotonic() + _GRACE_S)
         ):
             now = time.monotonic()
-            sock, asked_at, alarm = self._sock, self._asked_at, self.blocked_by
+            sock = self._sock
+            asked_at = self._asked_at
+            alarm = self.blocked_by
             is_silent = bool(asked_at) and now - asked_at >= _SILENCE_TOLERANCE * timeouts.silence_s
             if self.agreed_heartbeat_s and self.holds_claims():
                 is_silent = False
@@ -345,7 +348,8 @@ class SharedAmqpConnection(AmqpConnection):
             return False
         try:
             self._read_available()
-            sock, now = self._sock, time.monotonic()
+            sock = self._sock
+            now = time.monotonic()
             if sock is None:
                 return False
             if self.agreed_heartbeat_s and now - self._received_at > _SILENT_INTERVALS * self.agreed_heartbeat_s:

@@ -24,7 +24,8 @@ class AmqpSocket:
 
     def __init__(self, target: tuple[str, int], timeout_s: float, tls: TlsOptions | None) -> None:
         """Connect to `target`, a (host, port) pair. Raises StoreUnavailable, StoreMisconfigured."""
-        self.peer = f"RabbitMQ at {target[0]}:{target[1]}"
+        host, port = target
+        self.peer = f"RabbitMQ at {host}:{port}"
         self._sock: socket.socket | None = None
         self.wrote_bytes = 0
         """How many bytes of the last write were sent."""

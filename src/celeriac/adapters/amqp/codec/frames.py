@@ -24,7 +24,10 @@ OVERHEAD = 8
 """Size of a frame's header and end marker."""
 FRAME_END = 0xCE
 
-_METHOD, _HEADER, _BODY, _HEARTBEAT = 1, 2, 3, 8
+_METHOD = 1
+_HEADER = 2
+_BODY = 3
+_HEARTBEAT = 8
 _KINDS = frozenset({1, 2, 3, 8})
 _SOURCES_MAX = 1000
 """Maximum number of cached (consumer, destination) pairs. A connection normally sees few."""
@@ -168,14 +171,14 @@ def _build_source(channel: int, consumer_tag: bytes, destination: bytes) -> _Sou
     middle = destination + _between(FRAME_END, _HEADER, channel)
     layout = Struct(f">{len(begin)}sQB{len(middle)}sIHxxQ")
     return _Source(
-        layout.unpack_from,
-        layout.size,
-        begin,
-        middle,
-        channel,
-        decode_short_string(consumer_tag),
-        exchange,
-        routing_key,
+        layout=layout.unpack_from,
+        size_bytes=layout.size,
+        begin=begin,
+        middle=middle,
+        channel=channel,
+        consumer_tag=decode_short_string(consumer_tag),
+        exchange=exchange,
+        routing_key=routing_key,
     )
 
 
@@ -248,7 +251,10 @@ class FrameParser:
 
     def _parse(self, data: bytes, events: list[Event]) -> int:
         """Parse all complete frames and return the offset of the remainder. Set `_need` to the size it must reach."""
-        at, end, partial, size_max = 0, len(data), self._partial, self.frame_max - OVERHEAD
+        at = 0
+        end = len(data)
+        partial = self._partial
+        size_max = self.frame_max - OVERHEAD
         while end - at >= OVERHEAD:
             kind, channel, size = _frame_at(data, at)
             start = at + 7
@@ -289,7 +295,8 @@ class FrameParser:
         if source is None:
             if len(self._sources) >= _SOURCES_MAX:
                 self._sources.clear()
-            self._sources[cache_key] = source = _build_source(*cache_key)
+            source = _build_source(*cache_key)
+            self._sources[cache_key] = source
         first = start - _FRAME_HEAD_BYTES
         at = self._parse_deliveries_fast(source, data, first, events)
         if at == first:
@@ -306,7 +313,8 @@ class FrameParser:
         is then parsed frame by frame.
         """
         layout, size_bytes, begin, middle, channel, consumer_tag, exchange, routing_key = source
-        last, size_max = len(data) - size_bytes, self.frame_max - OVERHEAD
+        last = len(data) - size_bytes
+        size_max = self.frame_max - OVERHEAD
         body_max = min(size_max, self.body_bytes_max - self._buffered_bytes)
         while at <= last:
             head, number, redelivered, between, size, class_id, body_bytes = layout(data, at)

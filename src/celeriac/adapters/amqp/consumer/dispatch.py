@@ -22,6 +22,7 @@ from enum import Enum
 from hashlib import sha256
 from heapq import heappop, heappush
 from itertools import takewhile
+from typing import NamedTuple
 
 from celeriac.adapters.amqp.client.channel import ChannelEnded
 from celeriac.adapters.amqp.client.errors import AmqpError
@@ -43,7 +44,7 @@ from celeriac.model.history import CAUSES, Cause, after
 
 HOLD_PREFIX = "celeriac.hold."
 FRONT_PREFIX = "celeriac.front."
-_OWNER_PATTERN = re.compile(re.escape(HOLD_PREFIX) + r"([0-9a-f]{12})\.")
+_OWNER_PATTERN = re.compile(re.escape(HOLD_PREFIX) + r"(?P<owner>[0-9a-f]{12})\.")
 """Matches only hold queue names that contain a well-formed owner id."""
 DELIVERY_COUNT_LIMIT = 8
 """The delivery count at which a message is republished, which resets the count. Quorum queues on newer servers drop a
@@ -72,6 +73,13 @@ class Disposition(Enum):
     """Like `RECORD_START`, but one such delivery at a time, because it was running during a crash."""
 
 
+class _KeptDelivery(NamedTuple):
+    """A delivery that waits in the process until it is due."""
+
+    due_at: float
+    key: int
+
+
 def hold_queue_name(instance: str, queue: str) -> str:
     """Return the name of a node's hold queue for `queue`. `instance` must not contain a dot."""
     return _prefixed_name(f"{HOLD_PREFIX}{instance}.", queue)
@@ -96,7 +104,7 @@ def hold_queue_owner(deaths: Sequence[tuple[str, str, int]]) -> str | None:
     for queue, _, _ in deaths:
         found = _OWNER_PATTERN.match(queue)
         if found is not None:
-            return found[1]
+            return found["owner"]
     return None
 
 
@@ -127,7 +135,7 @@ def history_after(marks: DeliveryMarks, was_held: bool, returns: int) -> int:
 def choose_disposition(
     *, is_done: bool, left_s: float, was_delayed: bool, crashes: int, is_suspect: bool
 ) -> Disposition:
-    """The first that fits.
+    """Return the action to take for a delivery.
 
     Args:
         is_done: It was settled here before the connection was lost.
@@ -139,7 +147,8 @@ def choose_disposition(
     if is_done:
         return Disposition.DROP
     if left_s > 0:
-        return Disposition.DELAY if left_s >= (_EARLY_AGAIN_S if was_delayed else EARLY_S) else Disposition.KEEP
+        shortest_delay_s = _EARLY_AGAIN_S if was_delayed else EARLY_S
+        return Disposition.DELAY if left_s >= shortest_delay_s else Disposition.KEEP
     if crashes:
         return Disposition.ISOLATE
     return Disposition.RECORD_START if is_suspect else Disposition.DELIVER
@@ -175,8 +184,8 @@ class DeliveryDispatcher:
         self.error: AmqpError | None = None
         """The error that last closed a channel."""
         self._active_isolated: UnackedDelivery | None = None
-        self._early: list[tuple[float, int]] = []
-        """A heap of (due time, key) for deliveries that wait in the process."""
+        self._early: list[_KeptDelivery] = []
+        """A heap of the deliveries that wait in the process."""
 
     def rename(self) -> str:
         """Switch to a new owner id and return it. Messages from earlier ids are still recognized as this process's."""
@@ -186,117 +195,125 @@ class DeliveryDispatcher:
 
     def process_incoming(self, inbound: InboundChannel) -> None:
         """Process all events that a channel has received."""
-        incoming, table = inbound.incoming, self.table
-        held_now, consumers = table.held, inbound.consumers
-        now, wall = time.monotonic(), 0.0
-        pop = incoming.popleft
+        incoming = inbound.incoming
+        now = time.monotonic()
         while incoming:
-            event = pop()
+            event = incoming.popleft()
             if type(event) is not Deliver:
                 self._handle_event(inbound, event)
                 continue
-            _, tag, delivery_tag, redelivered, exchange, _, header, body = event
-            consumer = consumers.get(tag)
+            consumer = inbound.consumers.get(event.consumer_tag)
             if consumer is None:
                 # The consumer is unknown. The delivery is requeued when the channel closes.
                 continue
             feed = consumer.feed
-            arrival = decode_message(header, body, feed.queue)
-            message, marks = arrival.message, arrival.marks
+            arrival = decode_message(event.header, event.body, feed.queue)
             # A copy that expired in the hold queue, because this node was slow, arrives through the task queue.
-            if (feed.is_hold or marks.copy) and self._adopt_relayed_copy(
-                arrival, inbound, delivery_tag, consumer, header, now
-            ):
+            may_be_relayed = feed.is_hold or arrival.marks.copy
+            if may_be_relayed and self._adopt_relayed_copy(arrival.marks, inbound, consumer, event):
                 continue
-            consumer.unacked += 1
-            feed.unacked += 1
-            key = table.new_key()
-            held = UnackedDelivery(key, 1, message, marks, header, inbound, delivery_tag, consumer, redelivered, 0, now)
-            held_now[key] = held
+            held = self._add(arrival, inbound, consumer, event, now)
             if (
-                marks is NO_MARKS
-                and not redelivered
-                and message.eta_at is None
+                arrival.marks is NO_MARKS
+                and not event.redelivered
+                and arrival.message.eta_at is None
                 and not arrival.deaths
                 and not arrival.delivery_count
             ):
                 feed.ready.append(held)
             else:
-                wall = wall or time.time()
-                self._classify(held, arrival, exchange.startswith(PREFIX) or bool(arrival.deaths), wall)
+                self._classify(held, arrival, event.exchange)
 
     def admit(self, inbound: InboundChannel, consumer: AmqpConsumer, got: GetOk, is_fetched: bool = False) -> None:
         """Process a message fetched with basic.get."""
         arrival = decode_message(got.header, got.body, consumer.feed.queue)
-        if self._adopt_relayed_copy(arrival, inbound, got.delivery_tag, consumer, got.header, time.monotonic()):
+        if self._adopt_relayed_copy(arrival.marks, inbound, consumer, got):
             return
+        held = self._add(arrival, inbound, consumer, got, time.monotonic())
+        held.is_fetched = is_fetched
+        self._classify(held, arrival, got.exchange)
+
+    def _add(
+        self,
+        arrival: DecodedDelivery,
+        inbound: InboundChannel,
+        consumer: AmqpConsumer,
+        delivery: Deliver | GetOk,
+        now: float,
+    ) -> UnackedDelivery:
+        """Add a delivery to the table, as a first attempt."""
         consumer.unacked += 1
         consumer.feed.unacked += 1
-        key = self.table.new_key()
         held = UnackedDelivery(
-            key,
-            1,
-            arrival.message,
-            arrival.marks,
-            got.header,
-            inbound,
-            got.delivery_tag,
-            consumer,
-            got.redelivered,
-            0,
-            time.monotonic(),
-            is_fetched=is_fetched,
+            key=self.table.new_key(),
+            attempt=1,
+            message=arrival.message,
+            marks=arrival.marks,
+            header=delivery.header,
+            inbound=inbound,
+            tag=delivery.delivery_tag,
+            consumer=consumer,
+            redelivered=delivery.redelivered,
+            crashes=0,
+            received_at=now,
         )
-        self.table.held[key] = held
-        self._classify(held, arrival, got.exchange.startswith(PREFIX) or bool(arrival.deaths), time.time())
+        self.table.held[held.key] = held
+        return held
 
-    def _classify(self, held: UnackedDelivery, arrival: DecodedDelivery, was_delayed: bool, wall: float) -> None:
+    def _classify(self, held: UnackedDelivery, arrival: DecodedDelivery, exchange: str) -> None:
         """Classify a delivery that needs more than the fast path: a copy, a redelivery, or one with an ETA."""
-        marks, message = held.marks, held.message
-        delivered = marks.attempts
-        came_back = held.redelivered or arrival.delivery_count > 0 or bool(arrival.deaths)
-        if held.redelivered or arrival.delivery_count:
-            returned = self.table.returned(message, marks)
-            delivered = max(delivered + max(1, arrival.delivery_count), returned)
-        else:
-            returned = 0
-        owner = self.instance if held.consumer.feed.is_hold else hold_queue_owner(arrival.deaths)
-        if owner in self._former:
-            owner = self.instance
-        held.attempt = delivered + 1
-        held.crashes = count_crashes(marks.crashes, marks.running, owner, self.instance)
-        # Only a copy in the hold queue shows the next owner that the task was running.
-        held.is_running = marks.running and held.consumer.feed.is_hold
-        is_suspect = marks.suspect or marks.running or (held.redelivered and not returned and owner is None)
-        held.is_suspect = self.is_node and (is_suspect or held.crashes > 0)
-        is_unexplained = (held.redelivered or arrival.delivery_count > 0) and not returned
-        held.history = history_after(marks, owner is not None, max(1, arrival.delivery_count) * is_unexplained)
-        held.redelivered = delivered > 0
+        # A classic queue only sets the flag; a quorum queue also counts.
+        requeues = max(int(held.redelivered), arrival.delivery_count)
+        was_dead_lettered = bool(arrival.deaths)
+        owner = self._previous_owner(held, arrival)
+        is_suspect = self._count_earlier_deliveries(held, requeues, owner)
+        came_back = requeues > 0 or was_dead_lettered
+        eta_at = held.message.eta_at
         disposition = choose_disposition(
             is_done=came_back and self.table.was_done(held.fingerprint),
-            left_s=0.0 if message.eta_at is None else message.eta_at - wall,
-            was_delayed=was_delayed,
+            left_s=0.0 if eta_at is None else eta_at - time.time(),
+            was_delayed=was_dead_lettered or exchange.startswith(PREFIX),
             crashes=held.crashes,
             is_suspect=is_suspect,
         )
-        is_claimed = disposition in (Disposition.DELIVER, Disposition.RECORD_START, Disposition.ISOLATE) or (
-            marks.follows and disposition is not Disposition.DROP
-        )
-        if self.must_claim and is_claimed and self._may_be_duplicate(held, owner):
-            held.needs_claim = True
-        if self.is_node and owner is not None and held.crashes > marks.crashes:
-            held.owner = owner
-        if (
-            self.is_node
-            and (held.is_fetched or arrival.delivery_count >= DELIVERY_COUNT_LIMIT)
-            and not held.consumer.feed.is_hold
-        ):
-            self.urgent.append((held, held.inbound))
+        held.needs_claim = self.must_claim and _needs_claim(held, disposition, owner)
+        if self.is_node:
+            held.is_suspect = is_suspect or held.crashes > 0
+            if owner is not None and held.crashes > held.marks.crashes:
+                held.owner = owner
+            is_urgent = held.is_fetched or arrival.delivery_count >= DELIVERY_COUNT_LIMIT
+            if is_urgent and not held.consumer.feed.is_hold:
+                self.urgent.append((held, held.inbound))
         self._dispatch(disposition, held)
 
-    def _may_be_duplicate(self, held: UnackedDelivery, owner: str | None) -> bool:
+    def _previous_owner(self, held: UnackedDelivery, arrival: DecodedDelivery) -> str | None:
+        """Return the owner of the hold queue that a delivery was in, or None. This process has its current id."""
+        if held.consumer.feed.is_hold:
+            return self.instance
+        owner = hold_queue_owner(arrival.deaths)
+        return self.instance if owner in self._former else owner
+
+    def _count_earlier_deliveries(self, held: UnackedDelivery, requeues: int, owner: str | None) -> bool:
+        """Set the attempt, the crash count and the run history of a delivery, and return whether it may have run.
+
+        Args:
+            held: A delivery that has just arrived.
+            requeues: How often the server has requeued this copy of the message.
+            owner: The result of `_previous_owner`.
+        """
         marks = held.marks
-        return held.redelivered or owner is not None or bool(marks.copy) or marks.follows
+        # If this process requeued the message itself, it is known not to have run.
+        returned_in_attempt = self.table.returned(held.message, marks) if requeues else 0
+        unexplained_requeues = 0 if returned_in_attempt else requeues
+        is_from_unknown_consumer = held.redelivered and not returned_in_attempt and owner is None
+        delivered = max(marks.attempts + requeues, returned_in_attempt)
+        held.attempt = delivered + 1
+        held.redelivered = delivered > 0
+        held.crashes = count_crashes(marks.crashes, marks.running, owner, self.instance)
+        held.history = history_after(marks, was_held=owner is not None, returns=unexplained_requeues)
+        # Only a copy in the hold queue shows the next owner that the task was running.
+        held.is_running = marks.running and held.consumer.feed.is_hold
+        return marks.suspect or marks.running or is_from_unknown_consumer
 
     def _dispatch(self, disposition: Disposition, held: UnackedDelivery) -> None:
         if disposition is Disposition.DROP:
@@ -350,7 +367,7 @@ class DeliveryDispatcher:
     def keep(self, held: UnackedDelivery) -> None:
         """Keep a delivery in the process until it is due."""
         assert held.message.eta_at is not None
-        heappush(self._early, (held.message.eta_at, held.key))
+        heappush(self._early, _KeptDelivery(held.message.eta_at, held.key))
 
     def take_ready(
         self, queues: Sequence[str], limit: int, first: int, paused: Container[str] = ()
@@ -381,38 +398,36 @@ class DeliveryDispatcher:
 
     def _dispatch_due(self, wall: float) -> None:
         """Dispatch the kept deliveries that are due at the Unix time `wall`."""
-        early, held_now = self._early, self.table.held
-        while early and early[0][0] <= wall:
-            held = held_now.get(heappop(early)[1])
+        early = self._early
+        while early and early[0].due_at <= wall:
+            held = self.table.held.get(heappop(early).key)
             if held is not None:
                 self._dispatch(Disposition.ISOLATE if held.crashes else Disposition.DELIVER, held)
 
     @property
     def next_due_at(self) -> float | None:
         """The Unix time at which the next kept delivery is due, or None."""
-        while self._early and self._early[0][1] not in self.table.held:
+        while self._early and self._early[0].key not in self.table.held:
             heappop(self._early)
-        return self._early[0][0] if self._early else None
+        return self._early[0].due_at if self._early else None
 
     # ---------------------------------------------------------------- relayed copies and channel events
 
     def _adopt_relayed_copy(
         self,
-        arrival: DecodedDelivery,
+        marks: DeliveryMarks,
         inbound: InboundChannel,
-        delivery_tag: int,
         consumer: AmqpConsumer,
-        header: bytes,
-        now: float,
+        delivery: Deliver | GetOk,
     ) -> bool:
         """Return whether the message is a copy that this node relayed, and if so hold it in place of its original.
 
         The copy is dropped if the original was settled meanwhile.
         """
-        marks, table = arrival.marks, self.table
+        table = self.table
         if marks.copy in table.orphans:
             table.orphans.discard(marks.copy)
-            self.done.append((inbound, delivery_tag))
+            self.done.append((inbound, delivery.delivery_tag))
             return True
         key = table.copies.pop(marks.copy, None)
         if key is None:
@@ -426,8 +441,13 @@ class DeliveryDispatcher:
         held.consumer.feed.unacked -= 1
         consumer.unacked += 1
         consumer.feed.unacked += 1
-        held.inbound, held.tag, held.consumer = inbound, delivery_tag, consumer
-        held.marks, held.header, held.copy, held.received_at = marks, header, "", now
+        held.inbound = inbound
+        held.tag = delivery.delivery_tag
+        held.consumer = consumer
+        held.marks = marks
+        held.header = delivery.header
+        held.copy = ""
+        held.received_at = time.monotonic()
         held.is_running = marks.running and consumer.feed.is_hold
         table.held[key] = held
         return True
@@ -439,16 +459,33 @@ class DeliveryDispatcher:
         elif isinstance(event, Method) and (event.class_id, event.method_id) in (BASIC_CANCEL, BASIC_CONSUME_OK):
             # A malformed method identifies no consumer.
             with suppress(ProtocolError):
-                parsed = read_method(event)
-                consumer = (
-                    inbound.consumers.get(parsed.tag) if isinstance(parsed, (CancelledByServer, ConsumeOk)) else None
-                )
-                if consumer is not None and isinstance(parsed, ConsumeOk):
-                    consumer.is_confirmed = True
-                elif consumer is not None and consumer.feed.consumer is consumer:
-                    consumer.feed.consumer = None
-                    consumer.feed.was_cancelled = True
+                _update_consumer(inbound, read_method(event))
         # Other replies need no handling.
+
+
+def _update_consumer(inbound: InboundChannel, reply: object) -> None:
+    """Record that the server has confirmed or cancelled a consumer."""
+    if not isinstance(reply, (CancelledByServer, ConsumeOk)):
+        return
+    consumer = inbound.consumers.get(reply.tag)
+    if consumer is None:
+        return
+    if isinstance(reply, ConsumeOk):
+        consumer.is_confirmed = True
+    elif consumer.feed.consumer is consumer:
+        consumer.feed.consumer = None
+        consumer.feed.was_cancelled = True
+
+
+def _needs_claim(held: UnackedDelivery, disposition: Disposition, owner: str | None) -> bool:
+    """Return whether a delivery may be a duplicate that has to be claimed in the state store now."""
+    if disposition is Disposition.DROP:
+        return False
+    if held.marks.follows:
+        return True
+    if disposition in (Disposition.KEEP, Disposition.DELAY):
+        return False
+    return held.redelivered or owner is not None or bool(held.marks.copy)
 
 
 def _insert_ready(held: UnackedDelivery) -> None:

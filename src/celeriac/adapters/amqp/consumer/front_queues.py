@@ -58,7 +58,9 @@ class FrontQueues:
 
         Raises StoreUnavailable if the connection is lost.
         """
-        task_queue, name, now = feed.task_queue, front_queue_name(feed.task_queue), time.monotonic()
+        task_queue = feed.task_queue
+        name = front_queue_name(feed.task_queue)
+        now = time.monotonic()
         with self._declaring:
             until, pause_s = self._backoff.get(task_queue, (0.0, _REDECLARE_S / 2))
             if feed.needs_consumer or not self._dispatcher.is_node or now < until:
@@ -77,11 +79,13 @@ class FrontQueues:
                     return True
             except InternalServerError as exc:
                 # The error may recur on every attempt, and it closes the connection.
-                why, pause_s = str(exc), _BACKOFF_MAX_S
+                why = str(exc)
+                pause_s = _BACKOFF_MAX_S
             except STORE_ERRORS as exc:
                 if not self._push.connection.is_open:
                     raise
-                why, pause_s = str(exc), _BACKOFF_MAX_S if is_not_permitted(exc) else pause_s
+                why = str(exc)
+                pause_s = _BACKOFF_MAX_S if is_not_permitted(exc) else pause_s
             self._backoff[task_queue] = (now + pause_s, min(2 * pause_s, _BACKOFF_MAX_S))
         text = "interrupted tasks of queue %s go to the end of the queue for now, because front queue %s cannot be used: %s"
         log.warning(text, task_queue, name, why, extra={"action": "amqp_no_front", "queue": task_queue})
@@ -92,7 +96,8 @@ class FrontQueues:
 
         Raises StoreUnavailable.
         """
-        table, push = self._table, self._push
+        table = self._table
+        push = self._push
         if time.monotonic() < self._polled_at + interval_s:
             return
         feeds = [push.feeds[queue] for queue in queues if queue in push.feeds and queue not in push.paused]
@@ -128,7 +133,8 @@ class FrontQueues:
             return [found.messages for found in self._declarer.counts(names)]
 
     def _fetch(self, task_feed: QueueFeed, count: int) -> None:
-        table, push = self._table, self._push
+        table = self._table
+        push = self._push
         with table.lock:
             push.process_incoming()
             count = min(
@@ -136,9 +142,12 @@ class FrontQueues:
             )
         if count <= 0:
             return
-        inbound = push.front_inbound = push.front_inbound or InboundChannel(push.connection)
+        inbound = push.front_inbound or InboundChannel(push.connection)
+        push.front_inbound = inbound
         feed = QueueFeed(task_feed.queue, task_feed.ready)
-        feed.task_queue, feed.source, feed.kind = task_feed.task_queue, front_queue_name(task_feed.task_queue), "quorum"
+        feed.task_queue = task_feed.task_queue
+        feed.source = front_queue_name(task_feed.task_queue)
+        feed.kind = "quorum"
         try:
             answers = inbound.channel.calls(
                 [(methods.basic_get(inbound.channel.number, feed.source), replies.BASIC_GET_OK)] * count

@@ -93,7 +93,9 @@ class HoldQueues:
             return False
         if feed is None:
             feed = QueueFeed(task_feed.queue, task_feed.ready)
-            feed.task_queue, feed.kind, feed.is_hold = task_queue, task_feed.kind, True
+            feed.task_queue = task_queue
+            feed.kind = task_feed.kind
+            feed.is_hold = True
             feed.source = hold_queue_name(self._dispatcher.instance, task_queue)
         try:
             self._ensure_usable(feed)
@@ -103,7 +105,8 @@ class HoldQueues:
             return False
         except InternalServerError as exc:
             # The error may recur on every such declaration, and it closes the connection.
-            self._failed[task_queue] = failed = self._failed.get(task_queue, 0) + 1
+            failed = self._failed.get(task_queue, 0) + 1
+            self._failed[task_queue] = failed
             if failed >= _FAILURES_MAX:
                 self._refuse(task_queue, exc)
             raise
@@ -128,7 +131,8 @@ class HoldQueues:
             self.process_incoming()
         inbound = self.inbound
         if inbound is None or not inbound.is_open:
-            inbound = self.inbound = InboundChannel(self._connection)
+            inbound = InboundChannel(self._connection)
+            self.inbound = inbound
         return inbound
 
     def _ensure_usable(self, feed: QueueFeed) -> None:
@@ -147,7 +151,8 @@ class HoldQueues:
             feed.source,
             extra={"action": "amqp_hold_dead", "queue": feed.source},
         )
-        feed.source, feed.consumer = hold_queue_name(self._dispatcher.rename(), feed.task_queue), None
+        feed.source = hold_queue_name(self._dispatcher.rename(), feed.task_queue)
+        feed.consumer = None
         self._declare(feed.source, feed.task_queue)
         if not self._has_leader(feed.source):
             raise connection_error(
@@ -219,7 +224,8 @@ class HoldQueues:
         inbound = self.inbound
         if inbound is None or not feeds or had_gaps:
             return
-        channel, number = inbound.channel, inbound.channel.number
+        channel = inbound.channel
+        number = inbound.channel.number
         consumers = [feed.consumer for feed in feeds.values() if feed.consumer is not None]
         channel.calls(
             [(methods.basic_cancel(number, consumer.tag), replies.BASIC_CANCEL_OK) for consumer in consumers], _DELETE_S

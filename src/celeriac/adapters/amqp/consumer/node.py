@@ -124,7 +124,8 @@ class NodeConsumer:
     ) -> None:
         self._connection = push.connection
         self._publish_connection = publish_connection
-        self._table = table = dispatcher.table
+        self._table = dispatcher.table
+        table = dispatcher.table
         self._connection.holds_claims = lambda: table.held
         self._dispatcher = dispatcher
         self._push = push
@@ -140,7 +141,8 @@ class NodeConsumer:
         self._idle_at = 0.0
         """The monotonic time since which the node has neither listened nor taken."""
         self._running: frozenset[int] = frozenset()
-        self._pauses_at = self._records_starts_at = 0.0
+        self._pauses_at = 0.0
+        self._records_starts_at = 0.0
         self._maintenance: MaintenanceThread | None = None
 
     # ---------------------------------------------------------------- the node's thread
@@ -148,12 +150,14 @@ class NodeConsumer:
     def listen(self, queues: Sequence[str]) -> int | None:
         """Start push delivery and return the descriptor to wait on. An empty `queues` suspends listening."""
         if not queues:
-            self.is_listening = self._connection.has_reader = False
+            self.is_listening = False
+            self._connection.has_reader = False
             self._idle_at = time.monotonic()
             self.wake_maintenance()
             return None
         self._dispatcher.is_node = True
-        self._connection.timeouts.grows = self._publish_connection.timeouts.grows = True
+        self._connection.timeouts.grows = True
+        self._publish_connection.timeouts.grows = True
         if self.queues != tuple(queues):
             gone = [queue for queue in self.queues if queue not in queues]
             self.queues = tuple(queues)
@@ -162,7 +166,8 @@ class NodeConsumer:
         if self._maintenance is None:
             self._maintenance = MaintenanceThread(self._run_round)
             self._maintenance.start()
-        self.is_listening = self._connection.has_reader = True
+        self.is_listening = True
+        self._connection.has_reader = True
         # An error here is raised by the next take().
         with suppress(*STORE_ERRORS):
             if self._has_no_consumer():
@@ -245,7 +250,8 @@ class NodeConsumer:
         Those in a hold queue or older than `running_s` are marked as running on the server, and stopped ones are
         unmarked.
         """
-        self._running = running = frozenset(keys)
+        running = frozenset(keys)
+        self._running = running
         with self._table.lock:
             over = [
                 held
@@ -376,7 +382,8 @@ class NodeConsumer:
         if not self._state.has_store or time.monotonic() < self._pauses_at:
             return
         self._pauses_at = time.monotonic() + _INTERVAL_S
-        before, self._push.paused = self._push.paused, self._state.paused(self.queues)
+        before = self._push.paused
+        self._push.paused = self._state.paused(self.queues)
         if self._push.paused:
             self._settler.release_unwanted(self._push.take_surplus(sorted(self._push.paused)))
         if before - self._push.paused:

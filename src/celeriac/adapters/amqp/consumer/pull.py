@@ -62,7 +62,8 @@ class PullConsumer:
         with self._lock:
             inbound = self._inbound
             if inbound is None or not inbound.is_open:
-                inbound = self._inbound = InboundChannel(self._connection)
+                inbound = InboundChannel(self._connection)
+                self._inbound = inbound
                 self._used = [one for one in self._used if not one.is_closed]
         feeds = [self._feed(queue) for queue in queues]
         got = self._take_ready(queues, limit)
@@ -84,7 +85,8 @@ class PullConsumer:
                 feed = self._feeds.setdefault(queue, QueueFeed(queue, self._table.ready.setdefault(queue, deque())))
         if feed.epoch != self._connection.epoch or self._connection.epoch == 0:
             known = self._topology.declare_for_consuming(queue)
-            feed.task_queue = feed.source = known.name
+            feed.task_queue = known.name
+            feed.source = known.name
             feed.kind = known.kind
             feed.arguments = known.consumer_arguments
             feed.epoch = self._connection.epoch
@@ -245,5 +247,6 @@ def _consumer_for_gets(inbound: InboundChannel, feed: QueueFeed) -> AmqpConsumer
     tag = f"get:{feed.queue}"
     consumer = inbound.consumers.get(tag)
     if consumer is None:
-        consumer = inbound.consumers[tag] = AmqpConsumer(feed, tag, 1, 0.0)
+        consumer = AmqpConsumer(feed, tag, 1, 0.0)
+        inbound.consumers[tag] = consumer
     return consumer

@@ -149,7 +149,8 @@ class PushConsumer:
         for queue in queues:
             feed = self.feeds.get(queue)
             if feed is None:
-                feed = self.feeds[queue] = QueueFeed(queue, self._table.ready.setdefault(queue, deque()))
+                feed = QueueFeed(queue, self._table.ready.setdefault(queue, deque()))
+                self.feeds[queue] = feed
             consumer = feed.consumer
             if queue in self.paused or feed.is_changing:
                 continue
@@ -215,8 +216,10 @@ class PushConsumer:
             feed.epoch = -1
         if feed.epoch != self.connection.epoch:
             known = self._topology.declare_for_consuming(feed.queue)
-            feed.task_queue = feed.source = known.name
-            feed.kind, feed.has_priorities = known.kind, known.max_priority > 0
+            feed.task_queue = known.name
+            feed.source = known.name
+            feed.kind = known.kind
+            feed.has_priorities = known.max_priority > 0
             feed.arguments = known.consumer_arguments
             feed.needs_consumer = known.needs_consumer
             feed.epoch = self.connection.epoch
@@ -238,7 +241,8 @@ class PushConsumer:
         """Replace a feed's consumer with one that has the given window. Raises a store error."""
         inbound = feed.inbound
         if inbound is None:
-            inbound = feed.inbound = InboundChannel(self.connection)
+            inbound = InboundChannel(self.connection)
+            feed.inbound = inbound
         number = inbound.channel.number
         with self._table.lock:
             old = feed.consumer
@@ -272,7 +276,8 @@ class PushConsumer:
                 feed.consumer = None
                 self.process_incoming()
             raise
-        feed.retry_at, feed.refusal = 0.0, ""
+        feed.retry_at = 0.0
+        feed.refusal = ""
 
     def take_surplus(self, queues: Sequence[str] | None = None, keep_recent: bool = False) -> list[UnackedDelivery]:
         """Cancel consumers and return their untaken deliveries, which the caller must release. Raises a store error.

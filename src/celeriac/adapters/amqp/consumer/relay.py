@@ -119,15 +119,16 @@ class HoldRelay:
                 if not yes:
                     log.info(_DISCARDED, held.message.task, held.message.id, extra={"action": "amqp_duplicate"})
             batch[:] = [item for item in batch if item not in needs_claim]
-        for item in [
+        needs_owner_check = [
             (disposition, held) for disposition, held in batch if held.owner and disposition is not Disposition.DELAY
-        ]:
-            self._check_owner(item[1])
-            batch.remove(item)
+        ]
+        for disposition, held in needs_owner_check:
+            self._check_owner(held)
+            batch.remove((disposition, held))
         early = [held for disposition, held in batch if disposition is Disposition.DELAY]
         if early:
             self._settler.delay(early)
-            batch[:] = [item for item in batch if item[0] is not Disposition.DELAY]
+            batch[:] = [(disposition, held) for disposition, held in batch if disposition is not Disposition.DELAY]
 
     def _check_owner(self, held: UnackedDelivery) -> None:
         """Check whether the previous owner is dead. A live one consumes its hold queue again soon after a connection
@@ -260,9 +261,9 @@ class HoldRelay:
         """Handle the server's confirms for these copy ids."""
         table = self._table
         with table.lock:
-            originals = [former for name in sent if (former := table.unconfirmed.pop(name, None)) is not None]
+            originals = [table.unconfirmed.pop(name, None) for name in sent]
         # Acknowledge the original before the copy may run, so that a later connection loss leaves no duplicate.
-        for inbound, tag in originals:
+        for inbound, tag in filter(None, originals):
             with suppress(*STORE_ERRORS):
                 inbound.acknowledge([tag])
 

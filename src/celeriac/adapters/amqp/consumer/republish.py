@@ -95,7 +95,8 @@ class Republisher:
         try:
             self.publish([message for _, messages in parents for message in messages], marks)
         except (Unroutable, Nacked) as exc:
-            unsent, first = set(exc.unsent), 0
+            unsent = set(exc.unsent)
+            first = 0
             for _, messages in parents:
                 left = [message for at, message in enumerate(messages, first) if at in unsent]
                 first += len(messages)
@@ -194,12 +195,19 @@ class Republisher:
 
     def _copy(self, move: CopyRequest, name: str, now: float) -> Outgoing:
         held = move.held
-        message, task_queue = held.message, held.consumer.feed.task_queue
+        message = held.message
+        task_queue = held.consumer.feed.task_queue
         if move.death_info is not None:
             return dead_copy(task_queue, held.header, message.body, move.death_info, self._dead_keep_s)
         history = after(held.history, move.cause)
         marks = DeliveryMarks(
-            held.attempt, move.crashes, move.running, name, held.marks.follows, held.is_suspect, history
+            attempts=held.attempt,
+            crashes=move.crashes,
+            running=move.running,
+            copy=name,
+            follows=held.marks.follows,
+            suspect=held.is_suspect,
+            history=history,
         )
         until = now + move.after_s if move.after_s > 0 else None
         eta_at = message.eta_at if until is None else until

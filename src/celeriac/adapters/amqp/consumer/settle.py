@@ -72,7 +72,8 @@ class AmqpSettler:
                     continue
                 verdict = settlement.verdict
                 if is_node and _is_plain_release(verdict):
-                    held.is_handed_out = held.is_start_recorded = False
+                    held.is_handed_out = False
+                    held.is_start_recorded = False
                     _count_start(held, verdict)
                     back.append(held)
                     continue
@@ -86,14 +87,7 @@ class AmqpSettler:
         if back:
             self.wake_maintenance()
         if others:
-            others.sort(key=lambda item: item[0].key)
-            try:
-                acked += self._copy_or_requeue(others)
-            except BaseException:
-                with table.lock:
-                    for held in (*acked, *(held for held, _ in others)):
-                        table.restore(held)
-                raise
+            acked += self._release_or_bury(others, acked)
         if acked:
             self._acknowledge(acked)
         if self._dispatcher.isolated:
@@ -101,6 +95,22 @@ class AmqpSettler:
                 self._dispatcher.release_next_isolated()
             self.wake_maintenance()
         return SettleResult(tuple(stale))
+
+    def _release_or_bury(
+        self, verdicts: list[tuple[UnackedDelivery, Verdict]], acked: Sequence[UnackedDelivery]
+    ) -> list[UnackedDelivery]:
+        """Apply verdicts in the order of delivery, and return the deliveries to acknowledge.
+
+        After an error, these deliveries and those in `acked` are put back into the table.
+        """
+        verdicts.sort(key=lambda item: item[0].key)
+        try:
+            return self._copy_or_requeue(verdicts)
+        except BaseException:
+            with self._table.lock:
+                for held in (*acked, *(held for held, _ in verdicts)):
+                    self._table.restore(held)
+            raise
 
     def _await_copies(self, settlements: Sequence[Settlement]) -> None:
         """Wait for in-flight copies, which would otherwise be redelivered after their originals are settled."""
@@ -205,7 +215,8 @@ def _is_plain_release(verdict: Verdict) -> bool:
 def _count_start(held: UnackedDelivery, verdict: Verdict) -> None:
     """Update the run history of a delivery that stays in this process."""
     if isinstance(verdict, Release) and verdict.interruption:
-        held.history, held.needs_copy = after(held.history, verdict.interruption), True
+        held.history = after(held.history, verdict.interruption)
+        held.needs_copy = True
 
 
 def _requeue_locally(back: list[UnackedDelivery]) -> None:

@@ -48,7 +48,8 @@ class DeliveryTags:
                 earlier call are not repeated.
         """
         tags.sort()
-        low, done = self._low, self._done
+        low = self._low
+        done = self._done
         top = 0
         alone: list[int] = []
         for tag in tags:
@@ -107,8 +108,10 @@ class QueueFeed:
     def __init__(self, queue: str, ready: deque[UnackedDelivery]) -> None:
         self.queue = queue
         """The task queue's name in the app, which may be an alias."""
-        self.task_queue = self.source = queue
-        """The task queue's name on the server, and the queue that is actually consumed."""
+        self.task_queue = queue
+        """The task queue's name on the server."""
+        self.source = queue
+        """The queue that is actually consumed."""
         self.is_hold = False
         self.is_changing = False
         """Whether a thread is about to start a consumer."""
@@ -301,7 +304,8 @@ class UnackedDelivery(Struct, gc=False, eq=False):
     @property
     def fingerprint(self) -> Fingerprint:
         """The value by which a redelivery of this message is recognized."""
-        message, marks = self.message, self.marks
+        message = self.message
+        marks = self.marks
         return (
             self.consumer.feed.task_queue,
             message.id,
@@ -413,7 +417,8 @@ class UnackedTable:
         self._done_count += len(done)
         self.settled += len(done)
         while self._done_count > _DONE_MAX and len(self._done) > 1:
-            self._done_count -= len(self._done.popleft()[1])
+            _, oldest = self._done.popleft()
+            self._done_count -= len(oldest)
 
     def was_done(self, fingerprint: Fingerprint) -> bool:
         """Return whether this message was settled here and its acknowledgement may have been lost."""

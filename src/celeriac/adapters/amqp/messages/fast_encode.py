@@ -35,7 +35,8 @@ _to_first, _to_second, _to_third, _, _to_last = table_segment_caches(CELERY_ORDE
 _KWARGS = b"\x0akwargsreprS"
 _KWARGS_TEXT = b'","kwargsrepr":"'
 _TO_ARGS = b',"argsrepr":"'
-_TO_ID, _TO_ROOT = b',"id":"', b',"root_id":"'
+_TO_ID = b',"id":"'
+_TO_ROOT = b',"root_id":"'
 
 _rest_of_string = re.compile(rb'[^"\\]*(?:\\.[^"\\]*)*', re.DOTALL).match
 _decode_text = msgspec.json.Decoder(str).decode
@@ -58,7 +59,8 @@ def encode_properties_fast(
     table = _build_table(message, task_id)
     if table is None:
         return None
-    size, message_id = _length(len(table)), bytes((len(task_id),)) + task_id
+    size = _length(len(table))
+    message_id = bytes((len(task_id),)) + task_id
     return b"".join((surround.before, size, table, surround.modes, message_id, surround.reply_to, app_id))
 
 
@@ -99,8 +101,10 @@ def _build_table(message: Message, task_id: bytes) -> bytes | None:
     if not headers.startswith(_KWARGS_TEXT[1:], to_kwargs):
         return None
     kwargs, to_last = _string_at(headers, to_kwargs + len(_KWARGS_TEXT) - 1)
-    first, second = _to_first[headers[:to_id]], _to_second[headers[end + 1 : to_root]]
-    third, last = _to_third[headers[after + 1 : to_args]], _to_last[headers[to_last:-1]]
+    first = _to_first[headers[:to_id]]
+    second = _to_second[headers[end + 1 : to_root]]
+    third = _to_third[headers[after + 1 : to_args]]
+    last = _to_last[headers[to_last:-1]]
     if first is None or second is None or third is None or last is None:
         return None
     if first.task != message.task or second.eta_at != message.eta_at:

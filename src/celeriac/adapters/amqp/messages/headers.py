@@ -76,7 +76,8 @@ def _to_table_value(value: Any) -> Any:
 
 
 def _unwrap_typed(value: Mapping[str, Any]) -> Any:
-    kind, text = value["__type__"], value["__value__"]
+    kind = value["__type__"]
+    text = value["__value__"]
     if not isinstance(text, str):
         return value
     found: Any = None

@@ -49,7 +49,8 @@ NO_MARKS = DeliveryMarks()
 def format_app_id(marks: DeliveryMarks, extra: bool) -> str:
     """Format `marks` as an `app_id`. `extra` announces the header `x-celeriac`."""
     flags = "r" * marks.running + "f" * marks.follows + "s" * marks.suspect + "x" * extra
-    attempts, crashes = min(marks.attempts, _COUNT_MAX), min(marks.crashes, _COUNT_MAX)
+    attempts = min(marks.attempts, _COUNT_MAX)
+    crashes = min(marks.crashes, _COUNT_MAX)
     history = f"/{min(marks.history, _COUNT_MAX)}" if marks.history else ""
     text = f"{APP_ID_PREFIX}{attempts} {crashes}{history} {flags or '-'}"
     return f"{text} {marks.copy}" if marks.copy else text
@@ -58,11 +59,19 @@ def format_app_id(marks: DeliveryMarks, extra: bool) -> str:
 def parse_app_id(app_id: str) -> tuple[DeliveryMarks, bool] | None:
     """Return the marks in an `app_id` and whether it announces `x-celeriac`, or None for a foreign `app_id`."""
     found = _read(app_id)
-    if found is None or not found[4]:
+    if found is None:
         return None
     attempts, crashes, history, flags, copy = found.groups()
+    if not flags:
+        return None
     marks = DeliveryMarks(
-        int(attempts), int(crashes), "r" in flags, copy or "", "f" in flags, "s" in flags, int(history or 0)
+        attempts=int(attempts),
+        crashes=int(crashes),
+        running="r" in flags,
+        copy=copy or "",
+        follows="f" in flags,
+        suspect="s" in flags,
+        history=int(history or 0),
     )
     return marks, "x" in flags
 

@@ -99,7 +99,9 @@ class SegmentCache(dict[bytes, "Segment | None"]):
 
 
 def _segment(text: bytes, fields: dict[str, Any]) -> Segment | None:
-    task, eta, count = fields.get("task"), fields.get("eta"), fields.get(DELIVERY_COUNT, 0)
+    task = fields.get("task")
+    eta = fields.get("eta")
+    count = fields.get(DELIVERY_COUNT, 0)
     if (
         type(count) is not int
         or not 0 <= count <= _COUNT_MAX
@@ -108,8 +110,10 @@ def _segment(text: bytes, fields: dict[str, Any]) -> Segment | None:
         return None
     if eta is None:
         return Segment(text, task or "", None, count)
+    if type(eta) is not str:
+        return None
     try:
-        return Segment(text, task or "", parse_header_timestamp(eta, "eta"), count) if type(eta) is str else None
+        return Segment(text, task or "", parse_header_timestamp(eta, "eta"), count)
     except DecodeError:
         return None
 

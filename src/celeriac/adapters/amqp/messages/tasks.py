@@ -187,14 +187,15 @@ def _encode_extra(message: Message, sent: Properties, app_id: str) -> bytes | No
     task, task_id, eta = identity_from_headers(message.headers)
     known = task_id or sent.correlation_id
     text = _properties_text(sent, message.id, app_id)
-    number, priority = sent.priority or None, message.priority
+    number = sent.priority or None
+    priority = message.priority
     due = _parse_eta(eta)
     extra = _Extra(
-        message.task if message.task != (task or "") else None,
-        message.id if message.id != known else None,
-        priority if priority is not None and priority != number else None,
-        message.eta_at if message.eta_at != due else UNSET,
-        message.properties.decode() if message.properties != text else None,
+        task=message.task if message.task != (task or "") else None,
+        id=message.id if message.id != known else None,
+        priority=priority if priority is not None and priority != number else None,
+        eta=message.eta_at if message.eta_at != due else UNSET,
+        properties=message.properties.decode() if message.properties != text else None,
     )
     return None if extra == _NO_EXTRA else _encode(extra)
 
@@ -241,7 +242,7 @@ def _decode_message_slow(header: bytes, body: bytes, queue: str) -> DecodedDeliv
     marks, has_extra = found or (NO_MARKS, False)
     extra = _parse_extra(table) if has_extra else _NO_EXTRA
     app_id = "" if found else sent.app_id
-    message = _build_message(sent, table, body, queue, extra, app_id)
+    message = _build_message(sent, table, body, queue, extra=extra, app_id=app_id)
     if message is None:
         reason = "message has no id: header 'id' is missing and so is the correlation id"
         message = _unreadable_message(header, body, queue, reason)
@@ -261,7 +262,8 @@ def _build_message(
 ) -> Message | None:
     task_headers = strip_broker_headers(table)
     headers = table_to_json(task_headers)
-    task, task_id = (_text(task_headers.get(name)) for name in ("task", "id"))
+    task = _text(task_headers.get("task"))
+    task_id = _text(task_headers.get("id"))
     eta_at = _parse_eta(_eta_text(task_headers.get("eta")))
     content_type = sent.content_type or "application/json"
     content_encoding = sent.content_encoding or "utf-8"
@@ -270,32 +272,48 @@ def _build_message(
         task, own_id, eta_at = identity_from_body(parts)
         task_id = task_id or own_id
     message_id = extra.id or task_id or sent.correlation_id
-    if not message_id and not (extra.task or task):  # a message for a custom consumer needs no id
-        message_id = f"message-{sha256(headers + body).hexdigest()[:_DIGEST_CHARS]}"
     if not message_id:
-        return None
+        if extra.task or task:
+            return None
+        # A message for a custom consumer needs no id.
+        message_id = f"message-{sha256(headers + body).hexdigest()[:_DIGEST_CHARS]}"
     if content_type == UNREADABLE and not task_headers:
         headers = b""
     properties = _properties_text(sent, message_id, app_id) if extra.properties is None else extra.properties.encode()
+    if extra.task is not None:
+        task = extra.task
     return Message(
-        message_id,
-        task or "" if extra.task is None else extra.task,
-        queue,
-        headers,
-        body,
-        content_type,
-        content_encoding,
-        _priority(extra.priority, sent.priority),
-        eta_at if extra.eta is UNSET else extra.eta,
-        sent.reply_to,
-        properties,
+        id=message_id,
+        task=task or "",
+        queue=queue,
+        headers=headers,
+        body=body,
+        content_type=content_type,
+        content_encoding=content_encoding,
+        priority=_priority(extra.priority, sent.priority),
+        eta_at=eta_at if extra.eta is UNSET else extra.eta,
+        reply_to=sent.reply_to,
+        properties=properties,
     )
 
 
 def _parts(headers: bytes, body: bytes, content_type: str, content_encoding: str) -> EnvelopeFields:
     """Build the `EnvelopeFields` that `identity_from_body` needs."""
     return EnvelopeFields(
-        body, content_type, content_encoding, headers, None, "", "", 0, "", "", False, None, None, None
+        body=body,
+        content_type=content_type,
+        content_encoding=content_encoding,
+        headers=headers,
+        mark=None,
+        correlation_id="",
+        reply_to="",
+        priority=0,
+        exchange="",
+        routing_key="",
+        redelivered=False,
+        task=None,
+        id=None,
+        given=None,
     )
 
 
@@ -380,7 +398,8 @@ def copy_properties(
     except ProtocolError:
         table = {DEATHS: None}  # forces the undecodable table to be replaced
     found = parse_app_id(sent.app_id)
-    extra = table.get(EXTRA_HEADER) if found is not None and found[1] else None
+    _, has_extra = found or (NO_MARKS, False)
+    extra = table.get(EXTRA_HEADER) if has_extra else None
     if found is None and (sent.app_id or sent.user_id or sent.expiration):
         text = _properties_text(sent, _text(table.get("id")) or sent.correlation_id, sent.app_id)
         extra = _encode(_Extra(properties=text.decode())).decode()

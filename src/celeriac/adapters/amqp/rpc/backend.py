@@ -11,7 +11,7 @@ import time
 import weakref
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec import Struct
 
@@ -92,6 +92,13 @@ class ReplyLayout(Struct, frozen=True):
         return ReplyLayout(address, float(expires_s) if expires_s else None, is_persistent, kind == "quorum", formats)
 
 
+class _Refusals(NamedTuple):
+    """The monotonic times at which a queue first and last refused a result."""
+
+    first_at: float
+    last_at: float
+
+
 class ReplyStore:
     """The result queue, cache and publisher that all backends with the same layout share in a process.
 
@@ -104,8 +111,8 @@ class ReplyStore:
         self.mailbox = _mailbox(layout)
         self._own: AmqpPublisher | None = None
         self._users: set[int] = set()
-        self._refusals: dict[str, tuple[float, float]] = {}
-        """Queues that refuse results, with the monotonic times of their first and last refusal."""
+        self._refusals: dict[str, _Refusals] = {}
+        """The queues that refuse results."""
 
     def open(self, user: int) -> None:
         """Register a user of the store. Connections are made on demand."""
@@ -153,11 +160,11 @@ class ReplyStore:
         known = {
             name: span
             for name, span in self._refusals.items()
-            if name not in taking and now - span[1] < _REFUSAL_RESET_S
+            if name not in taking and now - span.last_at < _REFUSAL_RESET_S
         }
-        spans = {name: (known[name][0] if name in known else now, now) for name in refusing}
+        spans = {name: _Refusals(known[name].first_at if name in known else now, now) for name in refusing}
         self._refusals = known | spans
-        return min((last - first for first, last in spans.values()), default=0.0)
+        return min((span.last_at - span.first_at for span in spans.values()), default=0.0)
 
     def _own_publisher(self) -> AmqpPublisher:
         if self._own is None:
@@ -197,7 +204,12 @@ class ReplyStore:
 def _mailbox(layout: ReplyLayout) -> ResultMailbox[RpcResultListener]:
     return ResultMailbox(
         lambda wanted, on_record: RpcResultListener(
-            layout.address, layout.expires_s, wanted, on_record, layout.is_replicated, layout.formats
+            layout.address,
+            layout.expires_s,
+            wanted,
+            on_record,
+            is_replicated=layout.is_replicated,
+            formats=layout.formats,
         )
     )
 
@@ -211,7 +223,8 @@ def reply_store(layout: ReplyLayout) -> ReplyStore:
     with _lock:
         store = _stores.get(layout)
         if store is None:
-            store = _stores[layout] = ReplyStore(layout)
+            store = ReplyStore(layout)
+            _stores[layout] = store
             # Also runs at exit if the program never closes the backend; otherwise its queue would remain for a day.
             weakref.finalize(store, _close_quietly, store.mailbox)
         return store

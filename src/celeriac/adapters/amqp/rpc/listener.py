@@ -17,6 +17,7 @@ import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
+from typing import NamedTuple
 
 from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEvent
 from celeriac.adapters.amqp.client.errors import connection_error
@@ -87,7 +88,8 @@ class ReplyCache:
 
     def put(self, record: Record) -> bool:
         """Store a record. Return False if the task already has a SUCCESS record, which is never replaced."""
-        records, now = self._records, time.monotonic()
+        records = self._records
+        now = time.monotonic()
         old = records.get(record.id)
         if old is not None:
             if old[0].state == SUCCESS:
@@ -168,6 +170,14 @@ _WRITE_S = 1.0
 _CLOSE_S = 1.0
 
 
+class _Fence(NamedTuple):
+    """A fence that was sent and has not come back."""
+
+    number: int
+    deadline: float
+    """The monotonic time at which the connection counts as lost."""
+
+
 class RpcResultListener:
     """The result listener for reply queues. All methods but `connect` and `declare_reply_queue` run under its owner's lock.
 
@@ -221,7 +231,7 @@ class RpcResultListener:
         self._tag = 0
         """The last delivery tag on this channel."""
         self._unacked = 0
-        self._fences: deque[tuple[int, float]] = deque()
+        self._fences: deque[_Fence] = deque()
         """The fences in flight, as (number, monotonic deadline)."""
         self._received_at = 0.0
         self._down_since: float | None = None
@@ -263,7 +273,8 @@ class RpcResultListener:
             channel = self._channel
             is_new = channel is None or not channel.is_open
             if channel is None or is_new:
-                self._subscription = number = self._subscription + 1
+                number = self._subscription + 1
+                self._subscription = number
                 channel = self.connection.open_channel(lambda event: self._events.append((number, event)), timeout_s)
                 self._channel = channel
             now = time.monotonic()
@@ -321,7 +332,7 @@ class RpcResultListener:
         except StoreUnavailable:
             self.disconnect()
         else:
-            self._fences.append((self._asked, time.monotonic() + _FENCE_TIMEOUT_S))
+            self._fences.append(_Fence(self._asked, time.monotonic() + _FENCE_TIMEOUT_S))
 
     def unsubscribe(self, ids: Iterable[str]) -> None:
         """Do nothing, because every result for this process arrives on the same queue."""
@@ -339,8 +350,8 @@ class RpcResultListener:
             self.answered = self._asked
             return now + _POLL_S
         if self._fences:
-            if now < self._fences[0][1]:
-                return self._fences[0][1]
+            if now < self._fences[0].deadline:
+                return self._fences[0].deadline
             self.connection.close()
             self.disconnect()
         elif now >= self._received_at + _SILENCE_S:
@@ -353,7 +364,7 @@ class RpcResultListener:
     def _due_at(self) -> float:
         if not self._consumes:
             return self._reconnect_at
-        return self._fences[0][1] if self._fences else self._received_at + _SILENCE_S
+        return self._fences[0].deadline if self._fences else self._received_at + _SILENCE_S
 
     # ---------------------------------------------------------------- receiving
 
@@ -377,7 +388,8 @@ class RpcResultListener:
 
     def _process_events(self) -> None:
         events = self._events
-        gone, tag = False, 0
+        gone = False
+        tag = 0
         while events:
             number, event = events.popleft()
             if type(event) is Deliver:
@@ -404,7 +416,9 @@ class RpcResultListener:
 
     def acknowledge(self) -> None:
         """Acknowledge all results received so far."""
-        channel, unacked, self._unacked = self._channel, self._unacked, 0
+        channel = self._channel
+        unacked = self._unacked
+        self._unacked = 0
         if unacked and self._consumes and channel is not None:
             with suppress(*STORE_ERRORS):  # on failure they are redelivered
                 channel.send(methods.basic_ack(channel.number, self._tag, multiple=True), _WRITE_S)
@@ -413,7 +427,7 @@ class RpcResultListener:
         # A number that was never sent belongs to another sender.
         if number <= self._asked:
             self.answered = max(self.answered, number)
-        while self._fences and self._fences[0][0] <= number:
+        while self._fences and self._fences[0].number <= number:
             self._fences.popleft()
 
     # ---------------------------------------------------------------- the connection
@@ -440,9 +454,11 @@ class RpcResultListener:
 
     def attach(self, connection: AmqpChannel) -> None:
         """Start receiving results on a channel returned by `connect`."""
-        self._channel = self._consumer_channel = connection
+        self._channel = connection
+        self._consumer_channel = connection
         self._consumes = True
-        self._tag = self._unacked = 0
+        self._tag = 0
+        self._unacked = 0
         self._received_at = time.monotonic()
         self._down_since = None
         self._connect_backoff.reset()
@@ -473,7 +489,8 @@ class RpcResultListener:
         self._events.clear()
         self.cache.clear()
         self.answered = self._asked
-        self._down_since, self._reconnect_at = None, 0.0
+        self._down_since = None
+        self._reconnect_at = 0.0
         self._connect_backoff.reset()
 
     def _schedule_reconnect(self) -> None:

@@ -13,7 +13,8 @@ from celeriac.wire.records import COMPRESSED_MARK
 from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
 from celeriac.wire.serialization.serializers import BY_CONTENT_TYPE
 
-_TRANSIENT, _PERSISTENT = 1, 2
+_TRANSIENT = 1
+_PERSISTENT = 2
 _FENCE = "celeriac.fence"
 _OWN_MARK = b"\0celeriac\0"
 _EMPTY_TABLE_BYTES = 4
@@ -21,7 +22,8 @@ _EMPTY_TABLE_BYTES = 4
 
 def encode_reply(record: Record, persistent: bool, formats: ResultFormats = JSON_ONLY) -> tuple[bytes, bytes]:
     """Return the properties and body of the reply for a record. Raises StoreRejected if its id is too long."""
-    body, compression = value_of(record, formats), ""
+    body = value_of(record, formats)
+    compression = ""
     if body.startswith(COMPRESSED_MARK):
         # In a reply, a header names the compression instead of a prefix in the body.
         method, _, body = body[len(COMPRESSED_MARK) :].partition(b"\0")
