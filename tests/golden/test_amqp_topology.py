@@ -99,7 +99,7 @@ def test_what_comes_out_of_celerys_delays_is_known_as_delayed():
 
 def test_a_queue_is_bound_to_the_delays_by_any_delay_and_its_own_name():
     bound, spare = queue_bindings("eu.orders")
-    assert spare == BindQueue("eu.orders", "celery_delayed_delivery", "celeriac-spare")
+    assert spare == BindQueue("eu.orders", "celery_delayed_delivery", "celeriac-placeholder")
     assert bound == BindQueue("eu.orders", "celery_delayed_delivery", "*." * 28 + "eu.orders")
 
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Literal, NamedTuple, Union
 
-from msgspec import Struct, field
+from msgspec import Struct
 
 from celeriac.model.history import CAUSES, Cause
 
@@ -105,7 +105,7 @@ class Delivery(Struct, frozen=True, gc=False):
     """Whether the message was delivered before, even if only to be put aside. Tasks see `history_of` instead."""
     cancelled: bool = False
     """Whether the task was cancelled and must not run."""
-    needs_start_record: bool = field(default=False, name="unsecured")
+    needs_start_record: bool = False
     """Whether the message may have crashed a worker, and the broker would not notice another crash.
 
     If so, call `SupportsRedeliveryGuard.record_start` once it has a slot, before its body runs.

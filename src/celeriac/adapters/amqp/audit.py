@@ -51,7 +51,7 @@ class AmqpAuditLog:
         self._queue = mark.rstrip("-")
         self._mark = mark
         self._left = tasks
-        self._connection = SharedAmqpConnection(AmqpAddress.parse(url, dict(options or {})), "celeriac-book", 0.0)
+        self._connection = SharedAmqpConnection(AmqpAddress.parse(url, dict(options or {})), "celeriac-audit", 0.0)
         self._thread: threading.Thread | None = None
         self._stopping = threading.Event()
         self._records: list[RecordEntry] = []

@@ -186,7 +186,7 @@ class QueueBrowser:
             yield False
             return
         digest = sha256(queue_name.encode()).hexdigest()[:_DIGEST_CHARS]
-        lock = f"celeriac.looking.{digest}"
+        lock = f"celeriac.browse-lock.{digest}"
         until = time.monotonic() + _LOCK_S
         channel = self._connection.open_channel()
         try:

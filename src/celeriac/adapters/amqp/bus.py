@@ -505,7 +505,7 @@ class _BusSubscription:
                     got.append((topic, decode_broadcast(deliver)))
         if dropped:
             text = "%d broadcast messages were lost: they arrive faster than the subscriber reads them"
-            log.warning(text, dropped, extra={"action": "letters_lost"})
+            log.warning(text, dropped, extra={"action": "broadcasts_dropped"})
         return got
 
     def close(self) -> None:

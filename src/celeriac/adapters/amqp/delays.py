@@ -68,7 +68,10 @@ def queue_bindings(queue: str) -> list[Declaration]:
     """Return the bindings that route delayed messages to `queue` alone, independently of its other bindings."""
     # A killed server may forget the last binding that it confirmed (one time in seven on 3.10), so the last one is a
     # dummy that matches no message.
-    return [BindQueue(queue, DELIVERY, _ANY_DELAY + _key_suffix(queue)), BindQueue(queue, DELIVERY, "celeriac-spare")]
+    return [
+        BindQueue(queue, DELIVERY, _ANY_DELAY + _key_suffix(queue)),
+        BindQueue(queue, DELIVERY, "celeriac-placeholder"),
+    ]
 
 
 def celery_bindings(queue: Queue) -> list[Declaration]:

@@ -1,7 +1,7 @@
 """Definitions shared by all chord stores.
 
-A chord that has failed is *held*: its size is increased by one, as if a task had been added that never ends. Older
-workers and Celery's therefore go on counting in it, and none completes it. The hold ends with its last failure.
+A chord that has failed is *held*: its size is increased by one, as if a task had been added that never ends. Celery's
+workers therefore go on counting in it, and none completes it. The hold ends with its last failure.
 
 To bound the failed chords without adding up their sizes, a store can log each hold with its *offset*: the bytes of all
 holds so far. Those that are `bytes_max` behind the newest are deleted, if their chords still have that hold.

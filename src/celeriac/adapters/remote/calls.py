@@ -182,14 +182,6 @@ _PORTS: tuple[tuple[Target, type, str], ...] = (
 )
 METHODS = {name: (target, port) for target, port, names in _PORTS for name in names.split()}
 """The only methods that a client can call."""
-WIRE_NAMES = {
-    "report_running": "note_running",
-    "register_chords": "expect",
-    "add_header_task": "enlarge",
-    "add_result": "join",
-}
-"""The methods that have another name in a request, which clients and servers of one `VERSION` must agree on."""
-METHOD_OF_WIRE_NAME = {WIRE_NAMES.get(name, name): name for name in METHODS}
 
 
 class CallSignature(NamedTuple):

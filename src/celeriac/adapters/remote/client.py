@@ -94,9 +94,8 @@ class RemoteStore(BaseAdapter):
 
     def _request(self, method: str, arguments: tuple[Any, ...]) -> Any:
         try:
-            wire_name = calls.WIRE_NAMES.get(method, method)
             skipped = self._skipped_lanes if method in {"take", "settle"} else None
-            request = calls.RemoteRequest(calls.VERSION, self._session, wire_name, calls.to_raw(arguments), skipped)
+            request = calls.RemoteRequest(calls.VERSION, self._session, method, calls.to_raw(arguments), skipped)
         except (TypeError, ValueError, OverflowError) as exc:
             raise StoreRejected(f"the arguments of {method} cannot be sent: {exc}") from exc
         connection = self._connection()

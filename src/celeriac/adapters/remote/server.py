@@ -139,9 +139,9 @@ class StoreServer:
             request = _decode_request(data)
         except (msgspec.DecodeError, UnicodeDecodeError):
             request = None
-        if request is None or request.version != calls.VERSION or request.method not in calls.METHOD_OF_WIRE_NAME:
+        if request is None or request.version != calls.VERSION or request.method not in calls.METHODS:
             raise StoreMisconfigured("the server does not know this request; use the same version of Celeriac for both")
-        method = calls.METHOD_OF_WIRE_NAME[request.method]
+        method = request.method
         signature = calls.signature_of(method)
         try:
             arguments = dict(zip(signature.names, signature.decode_arguments(request.arguments), strict=True))

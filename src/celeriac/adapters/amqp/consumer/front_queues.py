@@ -88,7 +88,7 @@ class FrontQueues:
                 pause_s = _BACKOFF_MAX_S if is_not_permitted(exc) else pause_s
             self._backoff[task_queue] = (now + pause_s, min(2 * pause_s, _BACKOFF_MAX_S))
         text = "interrupted tasks of queue %s go to the end of the queue for now, because front queue %s cannot be used: %s"
-        log.warning(text, task_queue, name, why, extra={"action": "amqp_no_front", "queue": task_queue})
+        log.warning(text, task_queue, name, why, extra={"action": "amqp_no_front_queue", "queue": task_queue})
         return False
 
     def poll_backlogs(self, queues: Sequence[str], interval_s: float) -> None:

@@ -122,7 +122,7 @@ class HoldQueues:
             "of this node are not counted: %s",
             task_queue,
             exc,
-            extra={"action": "amqp_no_hold", "queue": task_queue},
+            extra={"action": "amqp_no_hold_queue", "queue": task_queue},
         )
 
     def _open_channel(self) -> InboundChannel:
@@ -149,7 +149,7 @@ class HoldQueues:
         log.warning(
             "hold queue %s does not answer; replacing it with a new one",
             feed.source,
-            extra={"action": "amqp_hold_dead", "queue": feed.source},
+            extra={"action": "amqp_hold_queue_unavailable", "queue": feed.source},
         )
         feed.source = hold_queue_name(self._dispatcher.rename(), feed.task_queue)
         feed.consumer = None

@@ -90,7 +90,7 @@ class MaintenanceThread(threading.Thread):
                 "RabbitMQ maintenance failed in this worker, trying again: %s",
                 text,
                 exc_info=exc_info,
-                extra={"action": "amqp_trouble"},
+                extra={"action": "amqp_maintenance_failed"},
             )
 
 
@@ -238,7 +238,7 @@ class NodeConsumer:
             if self._connection.is_open:
                 self._records_starts_at = time.monotonic() + _UNRECORDED_S
                 text = "redelivered tasks cannot be marked as running; they run anyway, but a crash of this node is not counted: %s"
-                log.warning(text, exc, extra={"action": "amqp_not_secured"})
+                log.warning(text, exc, extra={"action": "amqp_start_not_recorded"})
         if self._push.is_waiting:
             self._connection.notify()
 
