@@ -21,6 +21,7 @@ from celeriac.adapters.amqp.client.errors import NOT_FOUND, ChannelRefused
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.consumer.wakeups import AmqpWakeups
 from celeriac.adapters.amqp.dead_letters import (
     PARKED,
     DeadLetterQueues,
@@ -28,9 +29,10 @@ from celeriac.adapters.amqp.dead_letters import (
     StoredDeadLetter,
     dead_queue,
 )
-from celeriac.adapters.amqp.topology import Topology
+from celeriac.adapters.amqp.topology import AmqpTopology
 from celeriac.adapters.base.state import BrokerState
 from celeriac.model.message import DeadLetter, Depth, MessageState, PeekedMessage
+from celeriac.model.ports import BrokerAdmin
 
 log = logging.getLogger("celeriac.amqp")
 
@@ -45,13 +47,14 @@ _UNPARK_PAUSE_FACTOR = 20
 
 
 class BrokerComponents(Protocol):
-    """The parts of the broker that `AmqpAdmin` uses."""
+    """The components of the broker that `AmqpAdmin` uses."""
 
     consume_connection: SharedAmqpConnection
     publisher: AmqpPublisher
-    consume_topology: Topology
-    publish_topology: Topology
+    consume_topology: AmqpTopology
+    publish_topology: AmqpTopology
     state: BrokerState
+    wakeups: AmqpWakeups
     dead_keep_s: float
 
     def known_queues(self) -> Iterable[str]:
@@ -80,8 +83,8 @@ class _ParkedScan(NamedTuple):
 _NEVER_SCANNED = _ParkedScan(0, frozenset(), 0.0, 0.0)
 
 
-class AmqpAdmin:
-    """The implementation of `BrokerAdmin` for RabbitMQ. Thread-safe."""
+class AmqpAdmin(BrokerAdmin):
+    """The administration of queues and dead letters. Thread-safe."""
 
     def __init__(self, broker: BrokerComponents) -> None:
         self._broker = broker
@@ -184,7 +187,9 @@ class AmqpAdmin:
                 return 0
         return parse_reply(reply, replies.CountOk).messages
 
-    def revive(self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = ()) -> int:
+    def revive(
+        self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = (), until_at: float | None = None
+    ) -> int:
         """Return dead letters to their queues with their crash counts reset, and return their number."""
         if parked_tasks and not ids:
             return self._unpark(frozenset(parked_tasks))
@@ -199,7 +204,7 @@ class AmqpAdmin:
             for dead_queue_name in self._dead_letter_queues()
         )
 
-    def drop(self, ids: Sequence[str]) -> int:
+    def drop(self, ids: Sequence[str], *, until_at: float | None = None) -> int:
         """Delete dead letters permanently and return their number."""
         wanted = frozenset(ids)
         if not wanted:
@@ -208,6 +213,11 @@ class AmqpAdmin:
             self._browser.visit(dead_queue_name, _make_matcher(wanted))
             for dead_queue_name in self._dead_letter_queues()
         )
+
+    def pause(self, queue: str, paused: bool) -> None:
+        """Pause or resume deliveries from a queue. Pausing requires a state store."""
+        self._broker.state.pause(queue, paused)
+        self._broker.wakeups.wake_waiters()
 
     def cancel(self, ids: Sequence[str], keep_s: float = 86400.0) -> None:
         """Mark tasks as cancelled, and requeue their parked messages so that a worker finishes them.

@@ -1,8 +1,9 @@
 """The RabbitMQ broker, using Celery's queue layout: ``amqp://``, ``amqps://`` and ``pyamqp://``.
 
 Messages are consumed in one of two ways. Occasional callers poll the queues (`celeriac.adapters.amqp.consumer.pull`).
-A worker node calls `listen` once; from then on the server pushes to it (`celeriac.adapters.amqp.consumer.push`) and a
-background thread maintains its unacknowledged deliveries (`celeriac.adapters.amqp.consumer.node`).
+A worker node calls `AmqpWakeups.listen` once; from then on the server pushes to it
+(`celeriac.adapters.amqp.consumer.push`) and a background thread maintains its unacknowledged deliveries
+(`celeriac.adapters.amqp.consumer.node`).
 """
 
 from __future__ import annotations
@@ -30,29 +31,26 @@ from celeriac.adapters.amqp.consumer.relay import HoldRelay
 from celeriac.adapters.amqp.consumer.republish import Republisher
 from celeriac.adapters.amqp.consumer.settle import AmqpSettler
 from celeriac.adapters.amqp.consumer.unacked import UnackedDelivery, UnackedTable
+from celeriac.adapters.amqp.consumer.wakeups import AmqpWakeups
 from celeriac.adapters.amqp.dead_letters import DeadLetterQueues
 from celeriac.adapters.amqp.dedupe import Deduplicator
 from celeriac.adapters.amqp.delays import DueTimes
-from celeriac.adapters.amqp.topology import Topology
-from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected
+from celeriac.adapters.amqp.topology import AmqpTopology
+from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.base.state import BrokerState, StateStore
-from celeriac.model.entities import Entities, Exchange, Queue
+from celeriac.model.entities import Entities
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.facts import BrokerFacts
 from celeriac.model.message import (
     Claim,
-    DeadLetter,
     Delivery,
-    Depth,
     Message,
-    MessageState,
     PeekedMessage,
     Receipt,
     Settlement,
     SettleResult,
 )
-from celeriac.model.ports import Subscription
-from celeriac.model.ports._facade import _FacadeBroker
+from celeriac.model.ports import Broker
 from celeriac.model.shield import shielded
 
 _RELAY_S = 20.0
@@ -72,10 +70,8 @@ _NUMBERS_MAX = 9
 """The highest numeric priority that every broker supports."""
 
 
-class AmqpBroker(_FacadeBroker):
+class AmqpBroker(Broker):
     """A broker on RabbitMQ, with its connections, consumers and unacknowledged deliveries. Thread-safe.
-
-    The guide "Write a broker" lists the ports that it implements.
 
     Args:
         url: The broker URL. Separate the nodes of a cluster with semicolons.
@@ -84,13 +80,16 @@ class AmqpBroker(_FacadeBroker):
             - ``amqp_relay_s``, ``amqp_relay_running_s``, ``amqp_hold_ttl_s``: the timing of hold queues, in seconds.
             - ``queue_type`` ("classic" or "quorum"), ``queue_max_priority``: for queues that the app does not declare.
             - ``entities``: the app's queues and exchanges.
-            - ``state``: a `AtomicKvStore` adapter for cancellations, pauses and deduplication.
+            - ``state``: a `StateBackend` for cancellations, pauses and deduplication.
 
     Raises:
         StoreMisconfigured: The URL or an option is invalid.
     """
 
     handles_tls_options = True
+    admin: AmqpAdmin
+    bus: AmqpBus
+    wakeups: AmqpWakeups
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         address = AmqpAddress.parse(url, options)
@@ -106,22 +105,22 @@ class AmqpBroker(_FacadeBroker):
         # A producer needs only one connection, so it takes over the one that open() made.
         self.publish_connection.spare = self.consume_connection
         self.publisher = AmqpPublisher(self.publish_connection)
-        self.consume_topology = Topology(self.consume_connection, entities)
-        self.publish_topology = Topology(self.publish_connection, entities)
+        self.consume_topology = AmqpTopology(self.consume_connection, entities)
+        self.publish_topology = AmqpTopology(self.publish_connection, entities)
         kv = merged.get("state")
         self._store = None if kv is None else StateStore(kv, self._cluster_id)
         self.state = BrokerState(self._store)
         self._dead = DeadLetterQueues(self.publish_connection, self.publish_topology)
         self._due_times = DueTimes()
-        self._admin = AmqpAdmin(self)
         self._known: dict[str, None] = {}
         self._is_open = False
-        self._polled_at = 0.0
+        self.topology = self.consume_topology
+        self.wakeups = AmqpWakeups(self.consume_connection, self._due_times, self._check_open)
+        self.admin = AmqpAdmin(self)
+        self.bus = AmqpBus(self.consume_connection, self.publish_connection, options)
         self._reset_consumers()
-        self._bus = AmqpBus(self.consume_connection, self.publish_connection, options)
-        self._facts = BrokerFacts(
+        self.facts = BrokerFacts(
             name="amqp",
-            run_tracking="reported",
             lease="connection",
             durability="process",
             shared=True,
@@ -138,18 +137,19 @@ class AmqpBroker(_FacadeBroker):
             pauses=self.state.has_store,
             requeue_position="last" if kind == "quorum" else "place",
             crash_requeue_position="last",
+            run_tracking="reported",
         )
 
     def _reset_consumers(self) -> None:
         """Build the consuming components with empty state."""
-        deduplicator = Deduplicator(self._store)
-        self._deduplicator = deduplicator
         table = UnackedTable()
-        self._table = table
         dispatcher = DeliveryDispatcher(table, secrets.token_hex(6))
-        self._dispatcher = dispatcher
         dispatcher.must_claim = self._store is not None
+        deduplicator = Deduplicator(self._store)
         copies = Republisher(self.publisher, self.publish_topology, deduplicator, self._dead, self.dead_keep_s)
+        self._table = table
+        self._dispatcher = dispatcher
+        self._deduplicator = deduplicator
         self._copies = copies
         self._settler = AmqpSettler(table, dispatcher, copies)
         self._push = PushConsumer(self.consume_connection, table, dispatcher, self.consume_topology)
@@ -157,11 +157,26 @@ class AmqpBroker(_FacadeBroker):
         ttl_s = float(self._options.get("amqp_hold_ttl_s") or _HOLD_TTL_S)
         fronts = FrontQueues(dispatcher, self._push)
         holds = HoldQueues(self.consume_connection, dispatcher, fronts, ttl_s)
-        self._relay = HoldRelay(self.consume_connection, table, dispatcher, copies, self._settler, deduplicator, holds)
+        self._relay = HoldRelay(
+            connection=self.consume_connection,
+            table=table,
+            dispatcher=dispatcher,
+            copies=copies,
+            settler=self._settler,
+            deduplicator=deduplicator,
+            holds=holds,
+        )
         node = NodeConsumer(
-            self.publish_connection, dispatcher, self._push, fronts, self._relay, self._settler, self.state
+            publish_connection=self.publish_connection,
+            dispatcher=dispatcher,
+            push=self._push,
+            fronts=fronts,
+            relay=self._relay,
+            settler=self._settler,
+            state=self.state,
         )
         self._node = node
+        self.wakeups.node = node
         node.relay_s = float(self._options.get("amqp_relay_s") or _RELAY_S)
         node.running_s = float(self._options.get("amqp_relay_running_s", _RUNNING_S))
         self._pull.run_pending_work = self._run_pending_work
@@ -173,11 +188,6 @@ class AmqpBroker(_FacadeBroker):
         self.consume_connection.open()
         return f"{self.consume_connection.server.get('cluster_name', '')}/{self.address.vhost}"
 
-    @property
-    def facts(self) -> BrokerFacts:
-        """The capabilities and guarantees of this broker."""
-        return self._facts
-
     # ---------------------------------------------------------------- lifecycle
 
     def open(self) -> None:
@@ -187,7 +197,7 @@ class AmqpBroker(_FacadeBroker):
             if self._pid != os.getpid():
                 self._reset_consumers()
             self._is_open = True
-        self._bus.open()
+        self.bus.open()
         publisher.register(self.address, self.publisher)
 
     def close(self) -> None:
@@ -196,7 +206,7 @@ class AmqpBroker(_FacadeBroker):
         Waits a bounded time for the server to process outstanding acknowledgements.
         """
         publisher.unregister(self.address, self.publisher)
-        self._bus.close()
+        self.bus.close()
         if not self._is_open:
             return
         self._is_open = False
@@ -367,45 +377,6 @@ class AmqpBroker(_FacadeBroker):
         """Return the receipts that are no longer held. The others stay held while the connection is open."""
         return self.stale_receipts(receipts)
 
-    # ---------------------------------------------------------------- BrokerAdmin
-
-    def depth(self, queues: Sequence[str] = ()) -> Sequence[Depth]:
-        """Return each queue's ready, dead and parked counts and this object's claims, sorted by name."""
-        return self._admin.depth(queues)
-
-    def peek(self, queue: str, limit: int, state: MessageState | None = None) -> Sequence[PeekedMessage]:
-        """Return the next messages in delivery order, optionally only those in `state`."""
-        return self._admin.peek(queue, limit, state)
-
-    def count_consumers(self, queue: str) -> int:
-        """Return the number of consumers of a queue."""
-        return self._admin.count_consumers(queue)
-
-    def purge(self, queue: str) -> int:
-        """Delete the ready messages of a queue and return their number."""
-        return self._admin.purge(queue)
-
-    def dead(self, queue: str | None, limit: int) -> Sequence[DeadLetter]:
-        """Return dead and parked messages, newest first."""
-        return self._admin.dead(queue, limit)
-
-    def revive(self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = ()) -> int:
-        """Return dead letters to their queues with their crash counts reset, and return their number."""
-        return self._admin.revive(ids, parked_tasks=parked_tasks)
-
-    def drop(self, ids: Sequence[str]) -> int:
-        """Delete dead letters permanently and return their number."""
-        return self._admin.drop(ids)
-
-    def pause(self, queue: str, paused: bool) -> None:
-        """Pause or resume deliveries from a queue. Pausing requires a state store."""
-        self.state.pause(queue, paused)
-        self._wake_waiters()
-
-    def cancel(self, ids: Sequence[str], keep_s: float = 86400.0) -> None:
-        """Mark tasks as cancelled and requeue their parked messages. Does nothing without a state store."""
-        self._admin.cancel(ids, keep_s)
-
     # ---------------------------------------------------------------- used by AmqpAdmin
 
     def held(self, queue: str | None = None) -> Sequence[PeekedMessage]:
@@ -423,80 +394,9 @@ class AmqpBroker(_FacadeBroker):
 
     def sync_acks(self, timeout_s: float | None = None) -> None:
         """Block until the server has processed every acknowledgement. Raises a store error."""
-        inbound_channels = [
-            *self._push.inbound_channels,
-            *self._pull.inbound_channels,
-            *([self._relay.holds.inbound] if self._relay.holds.inbound is not None else []),
-        ]
-        for inbound in inbound_channels:
-            if inbound.is_open:
+        for inbound in (*self._push.inbound_channels, *self._pull.inbound_channels, self._relay.holds.inbound):
+            if inbound is not None and inbound.is_open:
                 inbound.sync(timeout_s)
-
-    def _wake_waiters(self) -> None:
-        """Wake the waiting threads and the maintenance thread."""
-        self.consume_connection.notify()
-        self._node.wake_maintenance()
-
-    # ---------------------------------------------------------------- Bus
-
-    def publish_topic(self, topic: str, data: bytes) -> int | None:
-        """Publish to all current subscribers without waiting. Returns None, as their number is unknown."""
-        return self._bus.publish(topic, data)
-
-    def subscribe(self, topics: Sequence[str]) -> Subscription:
-        """Subscribe to messages published to `topics` from now on."""
-        return self._bus.subscribe(topics)
-
-    # ---------------------------------------------------------------- SupportsWakeup
-
-    def listen(self, queues: Sequence[str]) -> int | None:
-        """Start push delivery and return the descriptor to wait on. An empty `queues` suspends listening."""
-        self._check_open()
-        return self._node.listen(queues)
-
-    def drain_wakeups(self) -> bool:
-        """Read pending input and return whether `take` should be called."""
-        return self._node.drain_wakeups()
-
-    def has_changed(self) -> bool:
-        """Return whether `take` should be called even though the descriptor is not readable."""
-        if self._node.is_listening:
-            return self._push.is_waiting or self._push.needs_demand(self._node.queues)
-        now = time.monotonic()
-        if now - self._polled_at < _POLL_S:
-            return False
-        self._polled_at = now
-        return True
-
-    def next_due_at(self, queues: Sequence[str]) -> float | None:
-        """Return the Unix time at which the next delayed message known to this object is due, or None."""
-        here = self._dispatcher.next_due_at
-        there = self._due_times.earliest(queues)
-        if here is None or there is None:
-            return there if here is None else here
-        return min(here, there)
-
-    def wake_listener(self, queue: str) -> None:
-        """Wake the threads that wait on this object. Raises BrokerUnavailable if it is closed."""
-        self._check_open()
-        self._wake_waiters()
-
-    # ---------------------------------------------------------------- SupportsTopology
-
-    def check_queue(self, queue: str) -> None:
-        """Declare a queue and its bindings, so that published messages reach it. Raises BrokerRejected."""
-        try:
-            self.consume_topology.declare_for_consuming(queue)
-        except StoreMisconfigured as exc:
-            raise StoreRejected(str(exc)) from exc
-
-    def queue_declaration(self, queue: str) -> Queue:
-        """Return the queue definition that is declared for this name."""
-        return self.consume_topology.entities.queue(queue)
-
-    def bind_queue(self, queue: str, exchange: Exchange, routing_key: str) -> None:
-        """Bind `queue` to `exchange` with `routing_key`."""
-        self.consume_topology.bind(queue, exchange, routing_key)
 
     # ---------------------------------------------------------------- Crash counting and maintenance
 
@@ -530,10 +430,6 @@ class AmqpBroker(_FacadeBroker):
         self._process_closed_channels()
         with self._table.lock:
             return [receipt for receipt in receipts if self._table.find(receipt) is None]
-
-    def sweep(self) -> int:
-        """Return 0, because the server itself requeues the deliveries of dead workers."""
-        return 0
 
     def notices(self) -> Sequence[str]:
         """Return a notice about the features that are missing without a state store."""

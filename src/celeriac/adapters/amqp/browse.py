@@ -27,7 +27,7 @@ from celeriac.adapters.amqp.declare import Declarer
 from celeriac.adapters.amqp.dedupe import unclaimed_copy
 from celeriac.adapters.amqp.header_limit import fit_headers
 from celeriac.adapters.amqp.messages.tasks import DecodedDelivery, copy_properties, decode_message
-from celeriac.adapters.amqp.topology import Topology
+from celeriac.adapters.amqp.topology import AmqpTopology
 from celeriac.model.errors import DecodeError, EncodeError
 
 _BATCH = 256
@@ -53,7 +53,7 @@ class QueueBrowser:
     """
 
     def __init__(
-        self, connection: SharedAmqpConnection, publisher: AmqpPublisher, topology: Topology, keep_s: float | None
+        self, connection: SharedAmqpConnection, publisher: AmqpPublisher, topology: AmqpTopology, keep_s: float | None
     ) -> None:
         self._connection = connection
         self._publisher = publisher

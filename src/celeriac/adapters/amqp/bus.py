@@ -44,7 +44,7 @@ from celeriac.adapters.amqp.messages.broadcast import decode_broadcast, encode_b
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.model.entities import NAME_BYTES_MAX
 from celeriac.model.ids import random_id
-from celeriac.model.ports import Subscription
+from celeriac.model.ports import Bus, Subscription
 from celeriac.model.shield import shielded
 from celeriac.system.fork import after_fork_each
 
@@ -212,7 +212,7 @@ _TRIES = 3
 _TAG = "bus"
 
 
-class AmqpBus:
+class AmqpBus(Bus):
     """The broadcast bus of one broker object.
 
     Args:
@@ -250,7 +250,7 @@ class AmqpBus:
     # ---------------------------------------------------------------- publishing
 
     @shielded
-    def publish(self, topic: str, data: bytes) -> int | None:
+    def publish_topic(self, topic: str, data: bytes) -> int | None:
         """Publish to all current subscribers. Returns None, as their number is unknown. Raises a store error."""
         self._check_open()
         destination = destination_of(topic, self._names)

@@ -27,7 +27,7 @@ from celeriac.adapters.amqp.header_limit import CONTENT_HEAD
 from celeriac.adapters.amqp.messages.headers import DEATHS
 from celeriac.adapters.amqp.messages.marks import DeliveryMarks
 from celeriac.adapters.amqp.messages.tasks import copy_properties, decode_message, encode_message
-from celeriac.adapters.amqp.topology import Topology
+from celeriac.adapters.amqp.topology import AmqpTopology
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected
 from celeriac.model.entities import NAME_BYTES_MAX
 from celeriac.model.errors import DecodeError, EncodeError
@@ -217,7 +217,7 @@ class DeadLettersRefused(StoreRejected):
 class DeadLetterQueues:
     """A cache that declares each dead-letter queue once per connection. Thread-safe."""
 
-    def __init__(self, connection: SharedAmqpConnection, topology: Topology) -> None:
+    def __init__(self, connection: SharedAmqpConnection, topology: AmqpTopology) -> None:
         self._connection = connection
         self._topology = topology
         self._declarer = Declarer(connection)

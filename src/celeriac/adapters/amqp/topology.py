@@ -21,9 +21,10 @@ from celeriac.adapters.amqp.declare import (
     queue_names,
 )
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected
-from celeriac.model.entities import Entities, Exchange
+from celeriac.model.entities import Entities, Exchange, Queue
 from celeriac.model.errors import CeleriacWarning
 from celeriac.model.message import Message
+from celeriac.model.ports import Topology
 from celeriac.system.fork import after_fork_each
 
 log = logging.getLogger("celeriac.amqp")
@@ -41,7 +42,7 @@ any publish fail. Quorum delay queues, the default, keep unroutable messages unt
 
 
 class DelaysRefused(StoreRejected):
-    """The user may not use the server's delay queues. `Topology` has logged this."""
+    """The user may not use the server's delay queues. `AmqpTopology` has logged this."""
 
 
 class Route(NamedTuple):
@@ -67,7 +68,7 @@ class _DeclarationCache:
         self.has_delays = False
 
 
-class Topology:
+class AmqpTopology(Topology):
     """A router that declares each entity once per connection, before its first use. Thread-safe.
 
     An entity that exists with other arguments is used as it is. Methods raise StoreUnavailable, and StoreRejected or
@@ -161,7 +162,18 @@ class Topology:
                     self._cache.consumed.add(known.name)
         return known
 
-    def bind(self, queue: str, exchange: Exchange, routing_key: str) -> None:
+    def check_queue(self, queue: str) -> None:
+        """Declare a queue and its bindings, so that published messages reach it. Raises StoreRejected."""
+        try:
+            self.declare_for_consuming(queue)
+        except StoreMisconfigured as exc:
+            raise StoreRejected(str(exc)) from exc
+
+    def queue_declaration(self, queue: str) -> Queue:
+        """Return the queue definition that is declared for this name."""
+        return self.entities.queue(queue)
+
+    def bind_queue(self, queue: str, exchange: Exchange, routing_key: str) -> None:
         """Add a binding from `exchange` to `queue`, declaring both if necessary."""
         entity = self.entities.bind(queue, exchange, routing_key)
         with self._lock:
@@ -283,5 +295,5 @@ class Topology:
         )
 
 
-_topologies = after_fork_each(Topology._reset_state)  # noqa: SLF001 - our own class
+_topologies = after_fork_each(AmqpTopology._reset_state)  # noqa: SLF001 - our own class
 """A forked child forgets all declarations, since a parent thread may have been declaring."""

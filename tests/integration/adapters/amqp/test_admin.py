@@ -15,6 +15,7 @@ from celeriac import Celeriac
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.amqp.consumer.dispatch import DELIVERY_COUNT_LIMIT
 from celeriac.adapters.base.errors import StoreUnavailable
+from celeriac.adapters.filesystem.backend import FileBackend
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.exceptions import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
 from celeriac.model.message import Ack, Bury, Delivery, Message, Release, Settlement, Verdict
@@ -244,19 +245,19 @@ def test_the_tools_of_an_app_show_all_its_queues(rabbit_vhost: Vhost):
 # ---------------------------------------------------------------- a store of keys beside the server
 
 
-class Away(SqliteBackend):
+class Away(FileBackend):
     """A store that can be switched off."""
 
     is_away = False
 
-    def get_many(self, keys):
+    def _get_many(self, keys):
         if self.is_away:
             raise StoreUnavailable("the disk is gone")
-        return super().get_many(keys)
+        return super()._get_many(keys)
 
 
 def test_nothing_is_run_while_nobody_can_say_whether_it_is_cancelled(opened: Open, tmp_path: Path):
-    state = Away(f"sqlite:///{tmp_path}/state.db", {})
+    state = Away(tmp_path.as_uri(), {})
     broker = opened(state=state)
     broker.publish([message("a"), message("b")])
     broker.admin.cancel(["b"])
@@ -284,10 +285,10 @@ def test_a_pause_is_known_under_every_address_of_the_server(rabbit_vhost: Vhost,
         for broker in brokers:
             broker.open()
         brokers[0].publish([message("a")])
-        brokers[0].pause("q", True)
-        assert [each.paused for each in brokers[1].depth(["q"])] == [True]
+        brokers[0].admin.pause("q", True)
+        assert [each.paused for each in brokers[1].admin.depth(["q"])] == [True]
         assert not brokers[1].take(["q"], 1, 0.0)
-        brokers[1].pause("q", False)
+        brokers[1].admin.pause("q", False)
         assert taken(brokers[0]).message.id == "a"
     finally:
         for broker in brokers:

@@ -48,9 +48,9 @@ def taken(node: AmqpBroker, count: int = 1) -> list[Delivery]:
         got.extend(node.take(["q"], count - len(got), 0.1))
         return len(got) == count
 
-    node.listen(["q"])
+    node.wakeups.listen(["q"])
     eventually(are_all, 15)
-    node.listen([])
+    node.wakeups.listen([])
     return got
 
 
@@ -179,7 +179,7 @@ def test_a_node_that_gets_nothing_done_is_sent_no_more_than_it_asks_for(
     monkeypatch.setattr("celeriac.adapters.amqp.consumer.push._QUICK_S", 600.0)
     node = opened(amqp_relay_s=600.0)
     send(node, BACKLOG)
-    node.listen(["q"])
+    node.wakeups.listen(["q"])
     got: list[Delivery] = []
     while len(got) < 200:
         got += node.take(["q"], 10, 0.01)
@@ -221,6 +221,6 @@ def test_a_task_whose_headers_fill_a_frame_is_counted_and_buried_as_any_other(op
         assert (got.message.id, got.crashes) == ("full", crashes)
         assert not node.record_start([got.receipt])
     node.settle([Settlement(got.receipt, Bury("it kills", crashed=True))])
-    (letter,) = eventually(lambda: node.dead("q", 10), 15)
+    (letter,) = eventually(lambda: node.admin.dead("q", 10), 15)
     assert (letter.message.id, letter.message.body, letter.reason) == ("full", got.message.body, "it kills")
     assert b"kept" in letter.message.headers

@@ -71,7 +71,7 @@ def test_the_first_task_survives_of_a_user_who_may_declare_nothing_but_its_queue
 def test_the_first_task_of_a_hold_queue_survives(server: RabbitServer, opened: Opened) -> None:
     node = opened()
     node.publish([MESSAGE])
-    node.listen(["q"])
+    node.wakeups.listen(["q"])
     assert not node.record_start([taken(node).receipt])
     kill_both(server, node)
     other = opened()

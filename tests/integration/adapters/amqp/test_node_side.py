@@ -455,7 +455,7 @@ def test_what_has_come_is_taken_without_a_reply_from_the_server(rabbit_vhost, ra
         broker = open_broker(rabbit_vhost.url(port=proxy.port), timeout_s=3 * BOUND_S)
         broker.publish([message("a"), message("b")])
         broker.wakeups.listen(["q"])
-        wait_until(broker.drain_wakeups, BOUND_S * scale(), "the first one is here")
+        wait_until(broker.wakeups.drain_wakeups, BOUND_S * scale(), "the first one is here")
         proxy.stall("to_client")
         began = time.monotonic()
         assert [each.message.id for each in broker.take(["q"], 5, 0.0)] == ["a"]

@@ -140,9 +140,9 @@ def test_a_forked_child_has_a_queue_of_its_own_and_leaves_its_parents_alone(
     if not pid:
         try:
             child = made(rpc(rabbit_url))
-            child.write([success("b", child.address)])
-            found = child.wait(["b"], WAIT_S)
-            told = f"{child.address} {[record.id for record in found]}"
+            child.write([success("b", child.waits.address)])
+            found = child.waits.wait(["b"], WAIT_S)
+            told = f"{child.waits.address} {[record.id for record in found]}"
             child.close()
         except BaseException as exc:
             told = repr(exc)

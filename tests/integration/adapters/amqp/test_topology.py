@@ -18,7 +18,7 @@ from celeriac.adapters.amqp.client.url import AmqpAddress
 from celeriac.adapters.amqp.declare import KnownQueue
 from celeriac.adapters.amqp.delays import DELAY_S_MAX, DELIVERY, delay_key
 from celeriac.adapters.amqp.messages.tasks import encode_message
-from celeriac.adapters.amqp.topology import Route, Topology
+from celeriac.adapters.amqp.topology import AmqpTopology, Route
 from celeriac.exceptions import BrokerMisconfigured, BrokerRejected, CeleriacWarning
 from celeriac.model.entities import Entities
 from celeriac.model.message import Message
@@ -36,7 +36,7 @@ class Client:
     def __init__(self, url: str, entities: Entities | None = None) -> None:
         self.connection = SharedAmqpConnection(AmqpAddress.parse(url, PATIENT), "test")
         # Classic delays, but where they are what is tried: a vhost that goes while quorum ones start breaks RabbitMQ.
-        self.topology = Topology(self.connection, entities or Entities(delay_kind="classic"))
+        self.topology = AmqpTopology(self.connection, entities or Entities(delay_kind="classic"))
         self.publisher = AmqpPublisher(SharedAmqpConnection(AmqpAddress.parse(url, PATIENT), "test-send"))
 
     def send(self, *messages: Message) -> list[Route]:

@@ -109,7 +109,8 @@ _UNRECORDED_S = 5.0
 class NodeConsumer:
     """The consuming state of a listening worker node.
 
-    `listen`, `drain_wakeups`, `take` and `record_start` run on the node's thread. The other methods may run on any thread.
+    `start_listening`, `suspend_listening`, `take` and `record_start` run on the node's thread. The other methods may run
+    on any thread.
     """
 
     def __init__(
@@ -127,8 +128,8 @@ class NodeConsumer:
         self._table = dispatcher.table
         table = dispatcher.table
         self._connection.holds_claims = lambda: table.held
-        self._dispatcher = dispatcher
-        self._push = push
+        self.dispatcher = dispatcher
+        self.push = push
         self._fronts = fronts
         self._relay = relay
         self._settler = settler
@@ -147,22 +148,23 @@ class NodeConsumer:
 
     # ---------------------------------------------------------------- the node's thread
 
-    def listen(self, queues: Sequence[str]) -> int | None:
-        """Start push delivery and return the descriptor to wait on. An empty `queues` suspends listening."""
-        if not queues:
-            self.is_listening = False
-            self._connection.has_reader = False
-            self._idle_at = time.monotonic()
-            self.wake_maintenance()
-            return None
-        self._dispatcher.is_node = True
+    def suspend_listening(self) -> None:
+        """Stop waiting for deliveries. The maintenance thread releases those that are not taken soon."""
+        self.is_listening = False
+        self._connection.has_reader = False
+        self._idle_at = time.monotonic()
+        self.wake_maintenance()
+
+    def start_listening(self, queues: Sequence[str]) -> None:
+        """Start push delivery from exactly these queues, and the maintenance thread."""
+        self.dispatcher.is_node = True
         self._connection.timeouts.grows = True
         self._publish_connection.timeouts.grows = True
         if self.queues != tuple(queues):
             gone = [queue for queue in self.queues if queue not in queues]
             self.queues = tuple(queues)
             if gone:
-                self._settler.release_unwanted(self._push.take_surplus(gone))
+                self._settler.release_unwanted(self.push.take_surplus(gone))
         if self._maintenance is None:
             self._maintenance = MaintenanceThread(self._run_round)
             self._maintenance.start()
@@ -171,29 +173,21 @@ class NodeConsumer:
         # An error here is raised by the next take().
         with suppress(*STORE_ERRORS):
             if self._has_no_consumer():
-                self._push.take(self.queues, 0, 1)
-        return self._connection.fileno()
+                self.push.take(self.queues, 0, 1)
 
     def _has_no_consumer(self) -> bool:
-        feeds = self._push.feeds
+        feeds = self.push.feeds
         return not any(queue in feeds and feeds[queue].consumer is not None for queue in self.queues)
 
-    def drain_wakeups(self) -> bool:
-        """Read pending input and return whether `take` should be called."""
-        with suppress(*STORE_ERRORS):
-            self._connection.poll_events(0.0, is_reader=True)
-        self._process_hold_queues()
-        return self._push.is_waiting or not self._connection.is_open
-
-    def _process_hold_queues(self) -> None:
+    def process_hold_queues(self) -> None:
         """Process copies that arrived on the hold queues, so that their originals can be acknowledged."""
         holds = self._relay.holds
         if holds.inbound is not None and holds.inbound.incoming:
             with self._table.lock:
                 holds.process_incoming()
             with suppress(*STORE_ERRORS):
-                self._push.flush_acks()
-        if self._dispatcher.pending_work or self._dispatcher.urgent:
+                self.push.flush_acks()
+        if self.dispatcher.pending_work or self.dispatcher.urgent:
             self.wake_maintenance()
 
     def take(
@@ -203,19 +197,19 @@ class NodeConsumer:
         if not self._connection.is_open:
             # The maintenance thread reconnects, so that the node does not block on it.
             self.wake_maintenance()
-            error = self._dispatcher.error
+            error = self.dispatcher.error
             raise BrokerUnavailable("the connection to RabbitMQ is lost") if error is None else copy_error(error)
-        if not self._push.is_waiting:
+        if not self.push.is_waiting:
             self._connection.poll_events(0.0)
         self._idle_at = 0.0
         try:
             while True:
-                held = self._push.take(queues, limit)
-                self._process_hold_queues()
+                held = self.push.take(queues, limit)
+                self.process_hold_queues()
                 left_s = deadline - time.monotonic()
                 if held or left_s <= 0 or is_closed():
                     return held
-                due_at = self._dispatcher.next_due_at
+                due_at = self.dispatcher.next_due_at
                 step_s = _WAIT_STEP_S if due_at is None else max(0.001, due_at - time.time())
                 with self._connection.reading_here():
                     self._connection.poll_events(min(left_s, step_s))
@@ -233,13 +227,13 @@ class NodeConsumer:
         try:
             with self._connection.reading_here():
                 self._relay.record_start(suspects)
-                self._push.flush_acks()
+                self.push.flush_acks()
         except (OperationalError, ImproperlyConfigured) as exc:
             if self._connection.is_open:
                 self._records_starts_at = time.monotonic() + _UNRECORDED_S
                 text = "redelivered tasks cannot be marked as running; they run anyway, but a crash of this node is not counted: %s"
                 log.warning(text, exc, extra={"action": "amqp_start_not_recorded"})
-        if self._push.is_waiting:
+        if self.push.is_waiting:
             self._connection.notify()
 
     # ---------------------------------------------------------------- the lease renewer's thread
@@ -264,7 +258,7 @@ class NodeConsumer:
                 self._relay.move(moved, is_running=is_running)
         if late or over:
             self._relay.await_copies([*late, *over])
-            self._push.flush_acks()
+            self.push.flush_acks()
 
     def _unmarked(self) -> list[UnackedDelivery]:
         """Return the running deliveries that should be marked as running but are not yet."""
@@ -318,7 +312,7 @@ class NodeConsumer:
             self._process_pending,
             self._relay_old,
             self._apply_pauses,
-            self._push.flush_acks,
+            self.push.flush_acks,
             self._release_surplus,
         )
         for step in steps:
@@ -351,17 +345,17 @@ class NodeConsumer:
             self._connection.open()
         self._relay.resume()
         if self.is_listening and self._has_no_consumer():
-            self._push.take(self.queues, 0, 1)
+            self.push.take(self.queues, 0, 1)
         if not was_open:
             self._connection.notify()
 
     def _process_received(self) -> None:
         with self._table.lock:
-            self._push.process_incoming()
+            self.push.process_incoming()
             self._relay.holds.process_incoming()
-            self._dispatcher.release_next_isolated()
-        self._push.flush_acks()
-        for inbound in (*self._push.inbound_channels, self._relay.holds.inbound):
+            self.dispatcher.release_next_isolated()
+        self.push.flush_acks()
+        for inbound in (*self.push.inbound_channels, self._relay.holds.inbound):
             if inbound is not None:
                 inbound.flush()
 
@@ -382,18 +376,18 @@ class NodeConsumer:
         if not self._state.has_store or time.monotonic() < self._pauses_at:
             return
         self._pauses_at = time.monotonic() + _INTERVAL_S
-        before = self._push.paused
-        self._push.paused = self._state.paused(self.queues)
-        if self._push.paused:
-            self._settler.release_unwanted(self._push.take_surplus(sorted(self._push.paused)))
-        if before - self._push.paused:
+        before = self.push.paused
+        self.push.paused = self._state.paused(self.queues)
+        if self.push.paused:
+            self._settler.release_unwanted(self.push.take_surplus(sorted(self.push.paused)))
+        if before - self.push.paused:
             if self.is_listening:
-                self._push.take(self.queues, 0, 1)
+                self.push.take(self.queues, 0, 1)
             self._connection.notify()
 
     def _release_surplus(self) -> float:
         """Release untaken deliveries for other nodes and stop receiving more. Return the seconds until the next check."""
-        push = self._push
+        push = self.push
         abandoned = [
             queue
             for queue, feed in list(push.feeds.items())

@@ -25,7 +25,7 @@ from celeriac.adapters.amqp.consumer.unacked import (
     UnackedDelivery,
     UnackedTable,
 )
-from celeriac.adapters.amqp.topology import Topology
+from celeriac.adapters.amqp.topology import AmqpTopology
 
 _WAIT_S = 1.0
 """The longest single wait before rechecking conditions that trigger no delivery, such as a closed broker."""
@@ -36,7 +36,11 @@ class PullConsumer:
     """A consumer for programs that take messages occasionally. Thread-safe."""
 
     def __init__(
-        self, connection: SharedAmqpConnection, table: UnackedTable, dispatcher: DeliveryDispatcher, topology: Topology
+        self,
+        connection: SharedAmqpConnection,
+        table: UnackedTable,
+        dispatcher: DeliveryDispatcher,
+        topology: AmqpTopology,
     ) -> None:
         self._connection = connection
         self._table = table

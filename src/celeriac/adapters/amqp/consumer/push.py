@@ -29,7 +29,7 @@ from celeriac.adapters.amqp.consumer.unacked import (
     UnackedTable,
     acknowledge,
 )
-from celeriac.adapters.amqp.topology import Topology
+from celeriac.adapters.amqp.topology import AmqpTopology
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreUnavailable
 
 log = logging.getLogger("celeriac.amqp")
@@ -54,7 +54,11 @@ class PushConsumer:
     """
 
     def __init__(
-        self, connection: SharedAmqpConnection, table: UnackedTable, dispatcher: DeliveryDispatcher, topology: Topology
+        self,
+        connection: SharedAmqpConnection,
+        table: UnackedTable,
+        dispatcher: DeliveryDispatcher,
+        topology: AmqpTopology,
     ) -> None:
         self.connection = connection
         self.feeds: dict[str, QueueFeed] = {}

@@ -21,7 +21,7 @@ from celeriac.adapters.amqp.dedupe import Deduplicator, Parent, follow_copies
 from celeriac.adapters.amqp.header_limit import fit_headers
 from celeriac.adapters.amqp.messages.marks import DeliveryMarks
 from celeriac.adapters.amqp.messages.tasks import amqp_priority, copy_properties, encode_message
-from celeriac.adapters.amqp.topology import Route, Topology
+from celeriac.adapters.amqp.topology import AmqpTopology, Route
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.model.errors import BrokerRejected, DecodeError, EncodeError
 from celeriac.model.history import Cause, after, attempt_of, cause_of
@@ -57,7 +57,7 @@ class Republisher:
     def __init__(
         self,
         publisher: AmqpPublisher,
-        topology: Topology,
+        topology: AmqpTopology,
         deduplicator: Deduplicator,
         dead: DeadLetterQueues,
         dead_keep_s: float,

@@ -28,8 +28,7 @@ from celeriac.model.entities import NAME_BYTES_MAX
 from celeriac.model.errors import BackendUnavailable
 from celeriac.model.facts import BackendFacts
 from celeriac.model.message import Record
-from celeriac.model.ports import ResultWatch
-from celeriac.model.ports._facade import _FacadeBackend
+from celeriac.model.ports import Backend, ResultWaits, ResultWatch
 from celeriac.model.states import READY_STATES, SUCCESS
 from celeriac.model.tls import find_tls_options
 from celeriac.model.urls import mask_url, parse_url
@@ -110,38 +109,33 @@ class ReplyStore:
         self.layout = layout
         self.mailbox = _mailbox(layout)
         self._own: AmqpPublisher | None = None
-        self._users: set[int] = set()
+        self._users: set[object] = set()
         self._refusals: dict[str, _Refusals] = {}
         """The queues that refuse results."""
 
-    def open(self, user: int) -> None:
-        """Register a user of the store. Connections are made on demand."""
-        self.mailbox.open()
-        self._users.add(user)
+    def open(self, user: object) -> None:
+        """Register a user of the store. Connections are made on demand. Idempotent."""
+        if user not in self._users:
+            self.mailbox.open()
+            self._users.add(user)
 
-    def close(self, user: int) -> None:
+    def close(self, user: object) -> None:
         """Unregister a user. After the last one, close the connections and discard the queue and the cached results."""
+        if user not in self._users:
+            return
         self._users.discard(user)
         if not self._users:
             self.mailbox.close()
             if self._own is not None:
                 self._own.close()
 
-    def write(self, records: Sequence[Record]) -> None:
-        """Send each record to its `reply_to` queue. A missing `reply_to` or a deleted queue is not an error."""
-        persistent = self.layout.is_persistent
-        items: list[Outgoing] = []
-        for record in records:
-            reply_to = record.reply_to
-            if not reply_to or len(reply_to.encode("utf-8", "replace")) > NAME_BYTES_MAX:
-                continue
-            if reply_to == self.mailbox.listener.queue:
-                self.mailbox.listener.declare_reply_queue()
-            items.append(
-                Outgoing("", reply_to, *encode_reply(record, persistent, self.layout.formats), mandatory=False)
-            )
-        if not items:
-            return
+    def check_open(self, user: object) -> None:
+        """Raise BackendUnavailable unless the user is registered."""
+        if user not in self._users:
+            raise BackendUnavailable("the rpc backend is closed; call open() first")
+
+    def publish(self, items: Sequence[Outgoing]) -> None:
+        """Publish replies. Those for a queue that keeps refusing them are dropped, so that the others are not held up."""
         try:
             publisher.publisher_for(self.layout.address, self._own_publisher).publish(items)
         except Nacked as exc:
@@ -172,30 +166,21 @@ class ReplyStore:
             self._own = AmqpPublisher(SharedAmqpConnection(self.layout.address, "celeriac-replies", 0.0))
         return self._own
 
-    def read(self, ids: Sequence[str]) -> list[Record | None]:
-        """Return the received record for each of `ids`, or None. Raises StoreUnavailable."""
-        with self.mailbox.lock:
-            found = [self._cached(task_id) for task_id in ids]
+    def latest(self, ids: Sequence[str]) -> list[Record | None]:
+        """Return the latest record that was sent for each of `ids`, or None. Raises StoreUnavailable."""
+        found = self._cached(ids)
         if all(record is not None and record.state == SUCCESS for record in found):
             return found  # a success is never replaced
-        self._catch_up()
+        self.catch_up()
+        return self._cached(ids)
+
+    def _cached(self, ids: Sequence[str]) -> list[Record | None]:
         with self.mailbox.lock:
-            return [self._cached(task_id) for task_id in ids]
+            cache = self.mailbox.listener.cache
+            return [cache.get(task_id) for task_id in ids]
 
-    def _cached(self, task_id: str) -> Record | None:
-        return self.mailbox.listener.cache.get(task_id)
-
-    def forget(self, ids: Sequence[str]) -> None:
-        """Discard the received records of `ids`. Raises StoreUnavailable."""
-        if ids:
-            # Receive records in flight first, or they would be cached afterwards.
-            self._catch_up()
-            with self.mailbox.lock:
-                for task_id in ids:
-                    self.mailbox.listener.cache.forget(task_id)
-                self.mailbox.listener.acknowledge()
-
-    def _catch_up(self) -> None:
+    def catch_up(self) -> None:
+        """Receive all records that the server has now. Raises StoreUnavailable."""
         timeout_s = self.layout.address.timeout_s
         if not self.mailbox.catch_up(timeout_s):
             raise StoreUnavailable(f"{self.mailbox.listener.connection.peer} did not answer within {timeout_s:g} s")
@@ -235,10 +220,8 @@ def _close_quietly(mailbox: ResultMailbox[RpcResultListener]) -> None:
         mailbox.close()
 
 
-class RpcBackend(_FacadeBackend):
+class RpcBackend(Backend):
     """A backend whose results are available only in the process that sent the task.
-
-    Implements Backend, SupportsWait and SupportsReplyQueue.
 
     Args:
         url: ``rpc://`` to use the broker's server, or a URL with its own host.
@@ -255,8 +238,10 @@ class RpcBackend(_FacadeBackend):
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         layout = ReplyLayout.of(url, options)
         self._store = reply_store(layout)
-        self._is_open = False
-        self._facts = BackendFacts(
+        self._user = object()
+        """Stands for this backend in the store."""
+        self.waits = RpcWaits(self._store, self._user)
+        self.facts = BackendFacts(
             name="rpc",
             shared=True,
             durability="none",
@@ -266,65 +251,82 @@ class RpcBackend(_FacadeBackend):
             addressed=True,
         )
 
-    @property
-    def facts(self) -> BackendFacts:
-        """The capabilities and guarantees of this backend."""
-        return self._facts
-
-    @property
-    def address(self) -> str:
-        """The name of the process's result queue, shared by its threads. A forked child gets a new one."""
-        return self._store.mailbox.listener.queue
-
-    def declare_reply_queue(self) -> None:
-        """Make sure that the result queue exists before a message names it. Cheap if it does."""
-        self._store.mailbox.listener.declare_reply_queue()
-
     def open(self) -> None:
         """Open the backend. Connections are made on the first send or wait. Idempotent."""
-        if not self._is_open:
-            self._store.open(id(self))
-            self._is_open = True
+        self._store.open(self._user)
 
     def close(self) -> None:
         """Close the connections and delete the queue, unless another object uses them. Idempotent.
 
         Waiting callers get BackendUnavailable.
         """
-        if self._is_open:
-            self._is_open = False
-            self._store.close(id(self))
-
-    def _check_open(self) -> None:
-        if not self._is_open:
-            raise BackendUnavailable("the rpc backend is closed; call open() first")
+        self._store.close(self._user)
 
     def write(self, records: Sequence[Record]) -> None:
         """Send each record to its `reply_to` queue. A record without one, or whose queue is gone, is discarded."""
-        self._check_open()
-        self._store.write(records)
+        self._store.check_open(self._user)
+        layout = self._store.layout
+        listener = self._store.mailbox.listener
+        items: list[Outgoing] = []
+        for record in records:
+            reply_to = record.reply_to
+            if not reply_to or len(reply_to.encode("utf-8", "replace")) > NAME_BYTES_MAX:
+                continue
+            if reply_to == listener.queue:
+                listener.declare_reply_queue()
+            properties, body = encode_reply(record, layout.is_persistent, layout.formats)
+            items.append(Outgoing("", reply_to, properties, body, mandatory=False))
+        if items:
+            self._store.publish(items)
 
     def read(self, ids: Sequence[str]) -> Sequence[Record | None]:
         """Return the record that this process has received for each of `ids`, or None."""
-        self._check_open()
-        return self._store.read(ids)
+        self._store.check_open(self._user)
+        return self._store.latest(ids)
 
     def forget(self, ids: Sequence[str]) -> None:
         """Discard the received records of `ids`."""
-        self._check_open()
-        self._store.forget(ids)
+        self._store.check_open(self._user)
+        if not ids:
+            return
+        # Receive records in flight first, or they would be cached afterwards.
+        self._store.catch_up()
+        mailbox = self._store.mailbox
+        with mailbox.lock:
+            for task_id in ids:
+                mailbox.listener.cache.forget(task_id)
+            mailbox.listener.acknowledge()
+
+
+class RpcWaits(ResultWaits):
+    """Waiting on the result queue of this process.
+
+    It does not refer to its backend: with such a cycle, the queue would outlive the last backend until a garbage collection.
+    """
+
+    def __init__(self, store: ReplyStore, user: object) -> None:
+        self._store = store
+        self._user = user
+        self._mailbox = store.mailbox
+
+    @property
+    def address(self) -> str:
+        """The name of the process's result queue, shared by its threads. A forked child gets a new one."""
+        return self._mailbox.listener.queue
+
+    def declare_reply_queue(self) -> None:
+        """Make sure that the result queue exists before a message names it. Cheap if it does."""
+        self._mailbox.listener.declare_reply_queue()
 
     def wait(self, ids: Sequence[str], wait_s: float, final: bool = False) -> Sequence[Record]:
-        """Block until one of `ids` has a record (with `final`, in a ready state). Return none after about `wait_s`
-        seconds.
-        """
-        self._check_open()
+        """Block until one of `ids` has a record. Without a wait, first receive all that the server has now."""
+        self._store.check_open(self._user)
         if wait_s > 0:
-            return self._store.mailbox.wait(ids, wait_s, final)
-        found = [record for record in self._store.read(ids) if record is not None]
+            return self._mailbox.wait(ids, wait_s, final)
+        found = [record for record in self._store.latest(ids) if record is not None]
         return [record for record in found if record.state in READY_STATES] if final else found
 
     def watch(self) -> ResultWatch:
         """Return a watch, which waits for many records over repeated calls."""
-        self._check_open()
-        return MailboxWatch(self._store.mailbox)
+        self._store.check_open(self._user)
+        return MailboxWatch(self._mailbox)
